@@ -71,7 +71,7 @@ const RESTRICTED_NAMES: [(&str, &[&str]); 8] = [
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
-        .expect("tests lies in the workspace")
+        .expect("the tests crate is in the workspace")
         .to_owned()
 }
 
@@ -104,7 +104,7 @@ fn sources(suffixes: &[&str]) -> Vec<Source> {
         .map(|name| root.join(name))
         .collect();
     while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("the folder is there").flatten() {
+        for entry in fs::read_dir(&folder).expect("the directory exists").flatten() {
             let path = entry.path();
             if path.is_dir() {
                 folders.push(path);
@@ -123,7 +123,7 @@ fn sources(suffixes: &[&str]) -> Vec<Source> {
         }
     }
     files.sort_by(|a, b| a.path.cmp(&b.path));
-    assert!(!files.is_empty(), "no file with an ending of {suffixes:?}");
+    assert!(!files.is_empty(), "no file ends with any of {suffixes:?}");
     files
 }
 
@@ -140,7 +140,7 @@ fn files_stay_short() {
     };
     let violations: Vec<_> = sources(&[".rs", ".proto"]).iter().filter_map(long).collect();
     assert_no_violations(
-        &format!("a file has at most {MAX_LINES} lines: give its second idea a file of its own"),
+        &format!("a file has at most {MAX_LINES} lines: split it by concern"),
         &violations,
     );
 }
@@ -214,7 +214,7 @@ fn core_has_no_io_dependencies() {
         .filter(|name| names.contains(*name))
         .map(|n| (*n).to_owned())
         .collect();
-    assert_no_violations("shoal-core decides and must not depend on", &violations);
+    assert_no_violations("shoal-core does no I/O and must not depend on", &violations);
 }
 
 #[test]
@@ -238,7 +238,10 @@ fn restricted_names_stay_in_their_modules() {
             );
         }
     }
-    assert_no_violations("a library is named only where its door is", &violations);
+    assert_no_violations(
+        "a restricted library is used only in its designated modules",
+        &violations,
+    );
 }
 
 /// Returns whether `line` contains `name`, other than as the suffix of a longer identifier.
@@ -252,7 +255,7 @@ fn contains_name(line: &str, name: &str) -> bool {
 #[test]
 fn top_level_has_only_the_expected_entries() {
     let names: BTreeSet<String> = fs::read_dir(root())
-        .expect("the root is there")
+        .expect("the workspace root exists")
         .flatten()
         .map(|entry| entry.file_name().to_string_lossy().into_owned())
         .filter(|name| !name.starts_with('.') && name != "target")
@@ -356,7 +359,10 @@ fn readme_paths_exist() {
             }
         }
     }
-    assert_no_violations("a code map names a file or folder that is not there", &violations);
+    assert_no_violations(
+        "a code map names a file or directory that does not exist",
+        &violations,
+    );
 }
 
 #[test]

@@ -210,7 +210,11 @@ fn upgrade(cluster: &Cluster) -> Result<()> {
     run_section(&cluster.bed, "upgrade.md", "Upgrade the other hosts")?;
 
     third.sh("systemctl stop shoal-manager")?;
-    first.wait_sh("h3 to be missed", SOON, "shoal version | grep 'h3 .*unreachable'")?;
+    first.wait_sh(
+        "h3 to be unreachable",
+        SOON,
+        "shoal version | grep 'h3 .*unreachable'",
+    )?;
     assert_refused(
         first,
         "shoal cluster upgrade --finish",
@@ -237,7 +241,7 @@ fn old_programs_work_at_the_new_level(cluster: &Cluster) -> Result<()> {
         host.wait_sh(
             "the reason",
             SOON,
-            "shoal why newer_pinned.1 | grep 'needs level 2, which agent 0.1.0'",
+            "shoal why newer_pinned.1 | grep 'requires feature level 2, which agent 0.1.0'",
         )?;
         host.sh("shoal service ps --no-trunc newer_pinned | grep 'agent older than level 2'")?;
     }

@@ -153,7 +153,7 @@ fn kernel_and_userspace_wireguard_interoperate(fixture: &Fixture) -> Result<()> 
         .sh("pgrep -f '[s]hoal-agent tunnel' || ip -details link show shlwg | grep -w wireguard")?;
     vm.sh("ip link delete shlwg")?;
     wait_for_traffic(fixture)?;
-    wait_for_output(cluster, "network doctor", "vm put back")
+    wait_for_output(cluster, "network doctor", "vm repaired")
 }
 
 fn cluster_traffic_passes_ufw(fixture: &Fixture) -> Result<()> {

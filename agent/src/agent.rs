@@ -209,7 +209,7 @@ impl Agent {
                 match assignments.apply(*update) {
                     ApplyResult::Applied => self.local.has_complete_set |= extent == UpdateKind::Complete,
                     rejection => {
-                        tracing::warn!(?rejection, ?index, ours = ?assignments.index, "set not obeyed")
+                        tracing::warn!(?rejection, ?index, ours = ?assignments.index, "assignment update rejected")
                     }
                 }
             }
@@ -299,7 +299,7 @@ impl Agent {
     /// Compares a container list with the cache, and inspects each container that is new, changed or missing.
     fn handle_list(&mut self, list: &[ListedContainer], instance: String) {
         if self.instance.as_ref() != Some(&instance) {
-            tracing::info!(instance, "engine answers");
+            tracing::info!(instance, "connected to the Docker Engine");
             self.cache_sync = CacheSync::Stale;
             self.instance = Some(instance);
         }
@@ -332,7 +332,7 @@ impl Agent {
 
     fn mark_engine_unreachable(&mut self, error: String) {
         if self.instance.take().is_some() {
-            tracing::warn!(error, "engine is silent");
+            tracing::warn!(error, "Docker Engine is unreachable");
         }
         self.cache_sync = CacheSync::Stale;
         self.outbox
@@ -467,7 +467,7 @@ async fn save(store: StateStore, mut states: watch::Receiver<Arc<PersistedState>
         let store = store.clone();
         let written = tokio::task::spawn_blocking(move || store.save(&saved)).await;
         if let Ok(Err(error)) = written {
-            tracing::error!(%error, "state could not be written");
+            tracing::error!(%error, "failed to save agent state");
         }
         if ended {
             return;

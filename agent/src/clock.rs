@@ -17,7 +17,7 @@ pub fn now() -> Timestamp {
 /// Returns the wall-clock time. Use it for display and for the managers' clock-skew check, never for
 /// timeouts.
 #[must_use]
-#[expect(clippy::disallowed_methods, reason = "this is the file that reads the time")]
+#[expect(clippy::disallowed_methods, reason = "only this module reads the clock")]
 pub fn wall() -> Timestamp {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)

@@ -188,7 +188,7 @@ fn serve_control_socket(socket: &LocalSocket, state: watch::Receiver<DaemonState
         .serve_with_incoming(socket.incoming());
     tokio::spawn(async move {
         if let Err(error) = serving.await {
-            tracing::error!(%error, "local socket is not served any more");
+            tracing::error!(%error, "control socket server failed");
         }
     });
     requests
@@ -196,8 +196,8 @@ fn serve_control_socket(socket: &LocalSocket, state: watch::Receiver<DaemonState
 
 fn unjoined_state() -> DaemonState {
     let message =
-        "this host belongs to no cluster: `shoal-agent join ADDR --token T` makes it a node; on a manager, \
-                   `shoal cluster join-token worker` prints the token"
+        "this host is not in a cluster; join one with `shoal-agent join ADDR --token T` (to get the token, \
+         run `shoal cluster join-token worker` on a manager)"
             .to_owned();
     DaemonState {
         message,
@@ -221,7 +221,7 @@ impl Daemon {
                 MembershipEnd::Removed(reason) => {
                     tracing::error!(
                         reason,
-                        "this node was removed from its cluster; what it ran is gone"
+                        "this node was removed from its cluster; its tasks were deleted"
                     );
                     return Ok(Exit::Removed);
                 }
@@ -235,8 +235,8 @@ impl Daemon {
                 MembershipEnd::Reconnect(joined, responder) => member = self.reconnect(*joined, responder)?,
                 MembershipEnd::LeaveFailed(responder, leftovers) => {
                     let reason = format!(
-                        "this host stays a member, because not all of the cluster could be removed from it: {}; leave \
-                         all the same with --force",
+                        "cannot leave the cluster because cleanup of this host is incomplete: {}; use \
+                 --force to leave anyway",
                         leftovers.join("; ")
                     );
                     if let Some(responder) = responder {
@@ -262,10 +262,10 @@ impl Daemon {
                 | DaemonCommand::Unlock(..)
                 | DaemonCommand::Recover(..)
                 | DaemonCommand::Restore(..) => request.reject(MANAGER_ONLY_MESSAGE),
-                DaemonCommand::Leave(_, responder) => reject(responder, "this host belongs to no cluster"),
+                DaemonCommand::Leave(_, responder) => reject(responder, "this host is not in a cluster"),
                 DaemonCommand::Reconnect(_, responder) => reject(
                     responder,
-                    "this host belongs to no cluster: run `shoal-agent join` instead",
+                    "this host is not in a cluster; run `shoal-agent join` instead",
                 ),
                 DaemonCommand::Join(request, responder) => {
                     if let Some(member) = self.join(request, responder).await {
@@ -305,7 +305,7 @@ impl Daemon {
             }
             Ok(JoinResult::AlreadyMember | JoinResult::ResetRequired) => {
                 let reason =
-                    "the manager on this host belongs to another cluster: `shoal-manager leave` first";
+                    "the manager on this host belongs to another cluster; run `shoal-manager leave` first";
                 reject(responder, reason);
                 None
             }
@@ -391,7 +391,7 @@ impl Daemon {
         running.stop().await;
         // Delete the secret and config files even if a container remains, because it is no longer a task.
         if let Err(error) = self.files.sweep(&BTreeSet::new()) {
-            tracing::error!(%error, "files of tasks could not be removed");
+            tracing::error!(%error, "failed to delete secret and config files");
         }
         store.delete()?;
         self.identity_store.remove()?;
@@ -539,8 +539,7 @@ impl ActiveMembership {
 
     fn problems(&self) -> Vec<String> {
         let progress = self.handle.progress.borrow();
-        let unreachable =
-            (!progress.engine_reachable).then(|| "the Docker Engine does not answer".to_owned());
+        let unreachable = (!progress.engine_reachable).then(|| "the Docker Engine is unreachable".to_owned());
         unreachable
             .into_iter()
             .chain(progress.network.problems.iter().cloned())
@@ -597,4 +596,4 @@ impl ActiveMembership {
 }
 
 const MANAGER_ONLY_MESSAGE: &str =
-    "this is the agent's socket: only `shoal-manager` founds, unlocks, recovers or restores a cluster";
+    "this is the agent's socket; use `shoal-manager` to initialize, unlock, recover or restore a cluster";

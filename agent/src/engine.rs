@@ -68,7 +68,7 @@ pub const API_MIN: (u32, u32) = (1, 41);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EngineError {
     /// The Engine did not respond. This implies no change in any container's state.
-    #[error("engine does not answer: {0}")]
+    #[error("the Docker Engine is unreachable: {0}")]
     Unreachable(String),
     /// The object does not exist.
     #[error("{0}")]
@@ -96,7 +96,7 @@ pub enum EngineError {
     )]
     Rootless,
     /// The Engine is too old for a feature that the task uses.
-    #[error("engine API {api} cannot do {feature}: needs API {required_api}")]
+    #[error("{feature} requires Docker Engine API {required_api}, but this node has API {api}")]
     UnsupportedFeature {
         /// The name of the feature.
         feature: String,

@@ -26,7 +26,7 @@ fn main() -> ExitCode {
         .max_blocking_threads(4)
         .enable_all()
         .build();
-    let runtime = runtime.expect("a runtime can be made");
+    let runtime = runtime.expect("the tokio runtime starts");
     match runtime.block_on(dispatch(cli)) {
         Ok(code) => code,
         Err(error) => {
@@ -109,7 +109,8 @@ async fn leave(args: LeaveArgs) -> anyhow::Result<ExitCode> {
     };
     print_warnings(&connect(&args.socket).await?.leave(mode).await?);
     println!(
-        "this host belongs to no cluster any more; its volumes stay; `shoal node rm` takes it off the managers' list"
+        "this host left the cluster; its volumes were kept; run `shoal node rm` to remove it from the node \
+         list"
     );
     Ok(ExitCode::SUCCESS)
 }

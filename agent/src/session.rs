@@ -149,7 +149,7 @@ impl SessionContext {
             })
         });
         if let Err(error) = written {
-            tracing::error!(%error, "list of managers could not be kept");
+            tracing::error!(%error, "failed to save the manager list");
         }
     }
 
@@ -259,7 +259,7 @@ async fn handle_disconnect(
         DisconnectReason::Removed(error) => NextStep::Removed(error),
         DisconnectReason::Redirect(leader) if leader.is_empty() => {
             context.update_status(|session_status| {
-                session_status.message = "no manager leads at this moment".to_owned()
+                session_status.message = "the cluster currently has no leader".to_owned()
             });
             tokio::time::sleep(Duration::from_millis(NO_LEADER_MS)).await;
             NextStep::TryNextManager
@@ -267,7 +267,7 @@ async fn handle_disconnect(
         DisconnectReason::Redirect(leader) => NextStep::FollowRedirect(leader),
         DisconnectReason::Lost(error) => {
             if let Some(suppressed) = log_limiter.should_log(address, &error, clock::now()) {
-                tracing::warn!(address, error, suppressed, "no session");
+                tracing::warn!(address, error, suppressed, "cannot connect to manager");
             }
             context.update_status(|session_status| session_status.message = error);
             NextStep::TryNextManager
@@ -277,7 +277,7 @@ async fn handle_disconnect(
         }
         DisconnectReason::Rejected(status) => {
             if let Some(suppressed) = log_limiter.should_log(address, status.message(), clock::now()) {
-                tracing::warn!(address, code = ?status.code(), message = status.message(), suppressed, "session refused");
+                tracing::warn!(address, code = ?status.code(), message = status.message(), suppressed, "manager rejected the session");
             }
             context.update_status(|session_status| session_status.message = status.message().to_owned());
             if is_expired(&status) {

@@ -426,10 +426,12 @@ impl TaskRecord {
         }
         let waiting = match predecessor {
             Predecessor::Gone => None,
-            Predecessor::Present(task) => Some(format!("waits for the container of task {task} to be gone")),
+            Predecessor::Present(task) => {
+                Some(format!("waiting for the container of task {task} to be removed"))
+            }
             Predecessor::HoldsVolume { container, volume } => Some(format!(
-                "waits for volume {volume}, which container {container} uses; the managers do not know that container, and \
-                 `shoal cluster purge` removes it"
+                "waiting for volume {volume}: in use by container {container}, which is unknown to the \
+                 managers; remove it with `shoal cluster purge`"
             )),
         };
         if let Some(message) = waiting {

@@ -38,7 +38,7 @@ const SWEEP_RETRY_DELAY: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VolumeError {
     /// The volume does not exist on this node.
-    #[error("there is no volume {0} on this node")]
+    #[error("volume {0} not found on this node")]
     Missing(String),
     /// A container uses the volume.
     #[error("volume {volume} is in use: {by}")]
@@ -49,23 +49,19 @@ pub enum VolumeError {
         by: String,
     },
     /// The restore target holds data, and replacing it was not allowed.
-    #[error(
-        "volume {0} is not empty: --replace puts the backup in the place of what it holds, which is then gone"
-    )]
+    #[error("volume {0} is not empty: pass --replace to delete its contents and restore the backup")]
     NotEmpty(String),
     /// The volume is not a plain local directory, so a restore cannot swap its content atomically.
     #[error(
-        "volume {0} is mounted from elsewhere by its driver or its options, where a backup cannot take the place of what \
-         is there at one moment: unpack it by hand with tar -xzf"
+        "cannot restore volume {0} atomically: its driver or options mount it from another location; \
+         unpack the backup manually with tar -xzf"
     )]
     NotLocalDirectory(String),
     /// No running task uses the volume, so the backup hooks have no container to run in.
-    #[error(
-        "no running task of the cluster uses volume {0} on this node, in which --before and --after could run"
-    )]
+    #[error("cannot run --before and --after: no running task uses volume {0} on this node")]
     NoTask(String),
     /// A backup hook failed.
-    #[error("`{command}` ended with {code}: {output}")]
+    #[error("`{command}` exited with code {code}: {output}")]
     Hook {
         /// The command as the operator gave it.
         command: String,
@@ -75,10 +71,10 @@ pub enum VolumeError {
         output: String,
     },
     /// The backup is truncated or corrupt.
-    #[error("what arrived is no backup: {0}")]
+    #[error("invalid backup: {0}")]
     Corrupt(#[from] shoal_proto::backup::TrailerError),
     /// The client stopped sending or receiving.
-    #[error("the transfer was cut off")]
+    #[error("the transfer was interrupted")]
     Interrupted,
     /// An Engine call failed.
     #[error(transparent)]
@@ -142,10 +138,10 @@ async fn find(
 
 fn in_use_error(volume: &ObservedVolume, user: &VolumeUser, remedy: &str) -> VolumeError {
     let by = match user.owner {
-        ContainerOwner::VolumeHelper => "a backup or a restore of it is under way".to_owned(),
-        ContainerOwner::Task(_) => format!("container {} of a task has it: {remedy}", user.name),
+        ContainerOwner::VolumeHelper => "a backup or restore is in progress".to_owned(),
+        ContainerOwner::Task(_) => format!("mounted by task container {}; {remedy}", user.name),
         ContainerOwner::Foreign => format!(
-            "container {}, which is not the cluster's, has it: {remedy}",
+            "mounted by container {}, which the cluster does not manage; {remedy}",
             user.name
         ),
     };
@@ -167,7 +163,7 @@ pub async fn remove(engine: &dyn Engine, cluster: ClusterId, name: &str) -> Resu
     let blocks_removal =
         |user: &&VolumeUser| user.state != ContainerState::Exited || user.owner == ContainerOwner::Foreign;
     if let Some(user) = volume.users.iter().find(blocks_removal) {
-        return Err(in_use_error(&volume, user, "stop and remove that first"));
+        return Err(in_use_error(&volume, user, "stop and remove the container first"));
     }
     for user in &volume.users {
         engine.remove(&user.container).await?;
@@ -231,7 +227,7 @@ pub async fn backup_with_hooks(
     };
     let after = hook::run(engine, &task, &hooks.after).await;
     if let (Err(_), Err(error)) = (&saved, &after) {
-        tracing::warn!(volume = target.0, %error, "after a backup that failed, so did its last command");
+        tracing::warn!(volume = target.0, %error, "--after command failed after a failed backup");
     }
     saved.and(after)
 }
@@ -243,7 +239,7 @@ async fn ensure_no_writer(
 ) -> Result<ObservedVolume, VolumeError> {
     let existing = find(engine, cluster, name).await?;
     let volume = existing.ok_or_else(|| VolumeError::Missing(name.to_owned()))?;
-    let remedy = "stop it, or say --live where a copy of files that change meanwhile is good enough";
+    let remedy = "stop it, or pass --live to accept a possibly inconsistent copy";
     match volume.writer() {
         Some(user) if live == LiveBackup::Forbidden => Err(in_use_error(&volume, user, remedy)),
         _ => Ok(volume),
@@ -259,7 +255,7 @@ pub async fn sweep(engine: &dyn Engine, cluster: ClusterId) {
                 tokio::time::sleep(SWEEP_RETRY_DELAY).await
             }
             Err(error) => {
-                return tracing::warn!(%error, "leftovers of a backup or restore could not be removed");
+                return tracing::warn!(%error, "failed to clean up after a backup or restore");
             }
             Ok(()) => return,
         }

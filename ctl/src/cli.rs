@@ -111,7 +111,8 @@ impl Cli {
     /// Returns the command's error. [`crate::exit::from_error`] maps it to an exit code.
     pub async fn run(self) -> anyhow::Result<Exit> {
         if self.stale && !self.noun.is_read_only() {
-            let message = "--stale is for commands that only read: status, ls, ps, inspect, services, history, why, version";
+            let message = "--stale only applies to read-only commands: status, ls, ps, inspect, services, history, \
+                 why, version";
             return Err(ExitError::with(Exit::Usage, message));
         }
         let freshness = if self.stale {

@@ -237,10 +237,9 @@ fn is_retryable(status: &Status) -> bool {
     }
 }
 
-const NOT_SERVING_MESSAGE: &str = "the manager that answers does not serve this: it belongs to no cluster yet (`shoal-manager \
-                            status` says so; `shoal-manager init` founds one, `shoal-manager join ADDR --token T` joins \
-                            one), it is locked (`shoal-manager unlock`), or it is of another version than this \
-                            program (`shoal --version`)";
+const NOT_SERVING_MESSAGE: &str = "the manager does not serve this request: it is not in a cluster yet (check with `shoal-manager \
+     status`, then run `shoal-manager init` or `shoal-manager join ADDR --token T`), it is locked (run \
+     `shoal-manager unlock`), or its version differs from this client's (see `shoal --version`)";
 
 /// The message with which managers from 0.1.0 on reject an unknown method.
 const UNKNOWN_METHOD: &str = "the call is not in the call table";
@@ -262,9 +261,10 @@ fn status_to_error(status: &Status) -> anyhow::Error {
         ),
         Code::OutOfRange => ExitError::with(Exit::StalePlan, message),
         Code::DeadlineExceeded => ExitError::with(Exit::TimedOut, message),
-        _ if is_retryable(status) => {
-            ExitError::with(Exit::NoManager, format!("the manager went away: {message}"))
-        }
+        _ if is_retryable(status) => ExitError::with(
+            Exit::NoManager,
+            format!("lost connection to the manager: {message}"),
+        ),
         _ => ExitError::with(Exit::Failure, message),
     }
 }

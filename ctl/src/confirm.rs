@@ -24,10 +24,10 @@ impl ConfirmArgs {
             return Ok(());
         }
         if !std::io::stdin().is_terminal() {
-            let message = format!("{description}: say --force where nobody can be asked");
+            let message = format!("{description}: no terminal to confirm on; pass --force");
             return Err(ExitError::with(Exit::Usage, message));
         }
-        anstream::eprint!("{description}. Go on? [y/N] ");
+        anstream::eprint!("{description}. Continue? [y/N] ");
         std::io::stderr().flush()?;
         read_confirmation(BufReader::new(std::io::stdin())).await
     }

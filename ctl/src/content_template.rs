@@ -20,10 +20,10 @@ pub(crate) fn validate(driver: Option<&str>, bytes: &[u8]) -> anyhow::Result<Con
     };
     anyhow::ensure!(
         driver == TEMPLATE_DRIVER,
-        "there is no template driver {driver:?}: {TEMPLATE_DRIVER} is the one there is"
+        "unknown template driver {driver:?}: only {TEMPLATE_DRIVER} is supported"
     );
     let text = std::str::from_utf8(bytes).map_err(|error| {
-        anyhow::anyhow!("a template is text in UTF-8, byte {} is not", error.valid_up_to())
+        anyhow::anyhow!("the template is not valid UTF-8 at byte {}", error.valid_up_to())
     })?;
     let mut template = Template::new("");
     for name in TEMPLATE_FUNCTIONS {
@@ -37,7 +37,7 @@ pub(crate) fn validate(driver: Option<&str>, bytes: &[u8]) -> anyhow::Result<Con
     match result {
         Ok(Err(TemplateError::UndefinedFunction(name))) => {
             let suggestion = did_you_mean(&name, TEMPLATE_FUNCTIONS.into_iter());
-            anyhow::bail!("the template asks for {name}, and there is no such function{suggestion}")
+            anyhow::bail!("the template calls unknown function {name}{suggestion}")
         }
         Ok(_) => Ok(ContentForm::Template),
         Err(
@@ -50,7 +50,7 @@ pub(crate) fn validate(driver: Option<&str>, bytes: &[u8]) -> anyhow::Result<Con
         ) => {
             anyhow::bail!("line {line}, column {col} of the template: {message}")
         }
-        Err(error) => anyhow::bail!("the template cannot be read: {error}"),
+        Err(error) => anyhow::bail!("cannot parse the template: {error}"),
     }
 }
 
@@ -69,6 +69,6 @@ mod tests {
         assert!(error_for("golang", b"a\nb={{env \"USER\"").starts_with("line 2, column "));
         assert!(error_for("golang", b"{{secert \"x\"}}").ends_with("did you mean secret?"));
         assert!(error_for("golang", b"ab\xff").contains("byte 2"));
-        assert!(error_for("jinja", b"x").contains("\"jinja\": golang is the one"));
+        assert!(error_for("jinja", b"x").contains("\"jinja\": only golang is supported"));
     }
 }

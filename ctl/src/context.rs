@@ -50,7 +50,7 @@ impl ContextStore {
         let valid = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if name.is_empty() || name.len() > 64 || name.starts_with('.') || !name.chars().all(valid) {
             bail!(
-                "{name:?} is not a name for a context: use up to 64 letters, digits, dots, dashes and underscores"
+                "invalid context name {name:?}: use up to 64 letters, digits, dots, dashes and underscores"
             );
         }
         Ok(IdentityDir::new(self.dir.join("contexts").join(name)))
@@ -87,7 +87,7 @@ impl ContextStore {
     /// If the context does not exist or the selection cannot be saved.
     pub fn set_current(&self, name: &str) -> anyhow::Result<()> {
         if !self.folder(name)?.path().exists() {
-            bail!("there is no context {name}: `shoal context ls` lists them");
+            bail!("context {name} not found: list contexts with `shoal context ls`");
         }
         let path = self.dir.join(CURRENT_FILE);
         fs::write(&path, name).with_context(|| format!("cannot write {}", path.display()))
@@ -100,7 +100,7 @@ impl ContextStore {
     pub fn remove(&self, name: &str) -> anyhow::Result<()> {
         let folder = self.folder(name)?;
         if !folder.path().exists() {
-            bail!("there is no context {name}: `shoal context ls` lists them");
+            bail!("context {name} not found: list contexts with `shoal context ls`");
         }
         fs::remove_dir_all(folder.path())
             .with_context(|| format!("cannot remove {}", folder.path().display()))?;
@@ -119,7 +119,7 @@ mod tests {
     fn rejects_path_traversal_in_names() {
         let contexts = ContextStore::in_dir(std::path::Path::new("/nowhere"));
         for name in ["", "..", "a/b", ".hidden", "a b"] {
-            assert!(contexts.folder(name).is_err(), "{name:?} was taken");
+            assert!(contexts.folder(name).is_err(), "{name:?} was accepted");
         }
     }
 

@@ -89,7 +89,7 @@ impl std::error::Error for ExitError {}
 /// Returns the generic Ctrl-C error, for commands that have no more specific message.
 #[must_use]
 pub fn interrupted() -> anyhow::Error {
-    let message = "interrupted; what was asked for before goes on in the cluster";
+    let message = "interrupted; changes already submitted continue in the background";
     ExitError::with(Exit::Interrupted, message)
 }
 

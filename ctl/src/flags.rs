@@ -202,7 +202,7 @@ pub(crate) fn parse_key_value(text: &str) -> anyhow::Result<(String, String)> {
     if key.is_empty() {
         return Err(ExitError::with(
             Exit::Usage,
-            format!("{text:?}: a key must stand before the =, as in zone=a"),
+            format!("{text:?}: a key is required before the =, as in zone=a"),
         ));
     }
     Ok((key.to_owned(), value.to_owned()))

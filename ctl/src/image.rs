@@ -6,7 +6,9 @@ const NAME_MAX: usize = 255;
 /// Validates the syntax of an image reference. Does not check that the image exists.
 pub(crate) fn validate(text: &str) -> Result<(), String> {
     if text.is_empty() {
-        return Err("the image is empty; is the variable in it set?".to_owned());
+        return Err(
+            "the image name is empty; if it uses a variable, check that the variable is set".to_owned(),
+        );
     }
     let invalid = |reason: &str| Err(format!("{text:?} is not an image: {reason}"));
     let (rest, digest) = match text.split_once('@') {
@@ -39,7 +41,7 @@ pub(crate) fn validate(text: &str) -> Result<(), String> {
         ));
     }
     if path.chars().any(|c| c.is_ascii_uppercase()) {
-        return invalid("names of images are lowercase");
+        return invalid("image names must be lowercase");
     }
     let part = |part: &str| {
         let is_inner_char =
@@ -65,7 +67,7 @@ mod tests {
             assert_eq!(validate(image), Ok(()), "{image}");
         }
         for (image, reason) in [
-            ("", "is the variable in it set"),
+            ("", "check that the variable is set"),
             ("Shoal/Idle", "lowercase"),
             ("nginx:", "not a tag"),
             ("nginx@sha256:12", "64 hexadecimal digits"),

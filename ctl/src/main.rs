@@ -31,7 +31,7 @@ fn main() -> ExitCode {
     match result {
         Ok(exit) => match output::stdout_error() {
             Some(reason) => {
-                anstream::eprintln!("error: standard output cannot be written: {reason}");
+                anstream::eprintln!("error: cannot write to standard output: {reason}");
                 Exit::Failure.into()
             }
             None => exit.into(),

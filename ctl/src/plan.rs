@@ -110,7 +110,7 @@ pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
         let mut notes = notes(change);
         if change_kind == ChangeKind::Rolled && fields.iter().all(|field| field.effect == TaskImpact::InPlace)
         {
-            notes.insert(0, "its paused update goes on".to_owned());
+            notes.insert(0, "resumes the paused update".to_owned());
         }
         PlannedChange {
             kind: change.kind.clone(),
@@ -127,7 +127,7 @@ fn notes(change: &StackChange) -> Vec<String> {
     let mut notes = Vec::new();
     if let Some((cause, at)) = &change.drift {
         notes.push(format!(
-            "{} changed its content {} ({}): that is set back",
+            "reverting a change made by {} {} ({})",
             inspect::actor(&cause.actor),
             time_ago(*at),
             cause.action
@@ -135,13 +135,13 @@ fn notes(change: &StackChange) -> Vec<String> {
     }
     for (setting, (writer, at)) in &change.reset_settings {
         notes.push(format!(
-            "{writer} changed {setting} {}: that is set to what the file says",
+            "resetting {setting} to the file's value (changed by {writer} {})",
             time_ago(*at)
         ));
     }
     if let Some(writer) = &change.scaled_by {
         notes.push(format!(
-            "replicas stays as {writer} set it: the file has not changed there"
+            "keeping the current replicas (scaled by {writer}); the file's value has not changed"
         ));
     }
     if let Some((before, after)) = &change.digests {
@@ -153,7 +153,7 @@ fn notes(change: &StackChange) -> Vec<String> {
             tasks => format!("{node} ({tasks})"),
         });
         notes.push(format!(
-            "its tasks would be on {}",
+            "tasks would be placed on {}",
             placements.collect::<Vec<_>>().join(", ")
         ));
     }
@@ -161,7 +161,7 @@ fn notes(change: &StackChange) -> Vec<String> {
         change
             .pending_reasons
             .iter()
-            .map(|reason| format!("DOES NOT FIT, tasks would wait: {reason}")),
+            .map(|reason| format!("DOES NOT FIT, tasks would stay pending: {reason}")),
     );
     notes
 }
@@ -187,7 +187,7 @@ pub fn between_revisions(from: &StackRevisionDetail, to: &StackRevisionDetail) -
         let mut notes = Vec::new();
         let mut fields = Vec::new();
         if pruned.contains(name) {
-            notes.push("what it was made of is not kept any more".to_owned());
+            notes.push("the spec of this revision is no longer retained".to_owned());
         } else {
             fields = diff_specs((old, new), (&from.names, &to.names));
         }
@@ -260,9 +260,7 @@ fn order_change(before: &ServiceSpec, after: &ServiceSpec, changes: &[FieldChang
     (before.template != after.template && !replaces_tasks).then(|| FieldChange {
         field: "order".to_owned(),
         before: None,
-        after: Some(
-            "entries of a list stand in another order, or the same name means another thing".to_owned(),
-        ),
+        after: Some("a list was reordered, or a name now refers to a different object".to_owned()),
         effect: TaskImpact::ReplacesAll,
     })
 }

@@ -71,10 +71,10 @@ fn login_from_file(host: &str) -> anyhow::Result<Login> {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
-    let config = parse(&text).with_context(|| format!("{} is damaged", path.display()))?;
+    let config = parse(&text).with_context(|| format!("cannot parse {}", path.display()))?;
     config.login(host, run_helper)?.ok_or_else(|| {
         anyhow!(
-            "no credentials for {host} in {}: `docker login {host}` or `shoal registry login {host}`",
+            "no credentials for {host} in {}: run `docker login {host}` or `shoal registry login {host}`",
             path.display()
         )
     })

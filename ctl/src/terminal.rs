@@ -80,7 +80,7 @@ mod system {
 
     impl RawModeGuard {
         pub(crate) fn enable() -> std::io::Result<Self> {
-            let words = "this system's terminals are not known here: leave out -t";
+            let words = "terminals are not supported on this platform: omit -t";
             Err(std::io::Error::new(std::io::ErrorKind::Unsupported, words))
         }
     }

@@ -8,13 +8,13 @@ use shoal_proto::spec::container::BindRecursion;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseValueError {
     /// Invalid duration.
-    #[error("{0:?} is not a duration: write numbers with units, such as 90s, 1m30s or 500ms")]
+    #[error("{0:?} is not a duration: expected numbers with units, such as 90s, 1m30s or 500ms")]
     Duration(String),
     /// Invalid size.
-    #[error("{0:?} is not a size: write bytes or a number with a unit, such as 512k, 64m or 2g")]
+    #[error("{0:?} is not a size: expected bytes or a number with a unit, such as 512k, 64m or 2g")]
     Bytes(String),
     /// Invalid CPU count.
-    #[error("{0:?} is not a number of CPUs: write a number with at most nine decimals, such as 0.5 or 2")]
+    #[error("{0:?} is not a number of CPUs: expected a number with at most nine decimals, such as 0.5 or 2")]
     Cpus(String),
 }
 
@@ -66,7 +66,7 @@ pub fn format_duration(ms: u64) -> String {
     let mut out = String::new();
     for (number, unit) in [(hours, "h"), (minutes, "m"), (seconds, "s"), (rest, "ms")] {
         if number > 0 {
-            write!(out, "{number}{unit}").expect("a string takes any text");
+            write!(out, "{number}{unit}").expect("writing to a String cannot fail");
         }
     }
     if out.is_empty() { "0s".to_owned() } else { out }
@@ -150,7 +150,7 @@ pub fn parse_bind_recursion(text: &str) -> Result<BindRecursion, String> {
         "writable" => Ok(BindRecursion::Writable),
         "readonly" => Ok(BindRecursion::ReadOnly),
         _ => Err(format!(
-            "{text:?} is not possible; expected enabled, disabled, writable or readonly"
+            "invalid value {text:?}; expected enabled, disabled, writable or readonly"
         )),
     }
 }
@@ -172,7 +172,7 @@ mod tests {
             assert_eq!(parse_duration_ms(text), Ok(ms), "{text}");
         }
         for text in ["", "5", "5 s", "-1s", "1x", "s"] {
-            assert!(parse_duration_ms(text).is_err(), "{text:?} was taken");
+            assert!(parse_duration_ms(text).is_err(), "{text:?} was accepted");
         }
     }
 
@@ -196,7 +196,7 @@ mod tests {
             assert_eq!(parse_bytes(text), Ok(size), "{text}");
         }
         for text in ["", "m", "-1", "10x", "1e3"] {
-            assert!(parse_bytes(text).is_err(), "{text:?} was taken");
+            assert!(parse_bytes(text).is_err(), "{text:?} was accepted");
         }
     }
 
@@ -225,7 +225,7 @@ mod tests {
             assert_eq!(parse_nano_cpus(text), Ok(nano), "{text}");
         }
         for text in ["", "-1", "1.0000000001", "a", "."] {
-            assert!(parse_nano_cpus(text).is_err(), "{text:?} was taken");
+            assert!(parse_nano_cpus(text).is_err(), "{text:?} was accepted");
         }
     }
 }

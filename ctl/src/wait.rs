@@ -252,9 +252,8 @@ impl WaitState {
             }
             if self.skipped.insert(progress.id.clone()) {
                 let summary = progress.summary();
-                self.display.warn(&format!(
-                    "not waited for, as nothing new was asked of it: {summary}"
-                ));
+                self.display
+                    .warn(&format!("not waiting for unchanged service {summary}"));
             }
             progress.state = ProgressState::Converged;
         }

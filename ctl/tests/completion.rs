@@ -21,7 +21,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(manager: FakeManager) -> Self {
-        let folder = tempfile::tempdir().expect("there is room for a folder");
+        let folder = tempfile::tempdir().expect("the temporary directory is created");
         let runtime = Runtime::new().expect("a runtime starts");
         let _inside = runtime.enter();
         manager.listen(&folder.path().join("sock"));
@@ -32,7 +32,10 @@ impl Fixture {
     }
 
     fn run(&self, program: &Path, arguments: &[&str]) -> Output {
-        let folder = program_path().parent().expect("it is in a folder").to_owned();
+        let folder = program_path()
+            .parent()
+            .expect("the binary has a parent directory")
+            .to_owned();
         let path = format!(
             "{}:{}",
             folder.display(),
@@ -184,13 +187,15 @@ fn each_shell_has_a_script_and_install_help() {
         ("zsh", "/usr/local/share/zsh/site-functions/_shoal"),
         ("fish", "/etc/fish/completions/shoal.fish"),
     ] {
-        let script = String::from_utf8(fixture.shoal(&["completion", shell]).stdout).expect("it is text");
+        let script = String::from_utf8(fixture.shoal(&["completion", shell]).stdout)
+            .expect("the script is valid UTF-8");
         assert!(script.contains("shoal __complete -- "), "{script}");
-        let help = String::from_utf8(fixture.shoal(&["completion", "--help"]).stdout).expect("it is text");
+        let help = String::from_utf8(fixture.shoal(&["completion", "--help"]).stdout)
+            .expect("the help is valid UTF-8");
         assert!(help.contains(install_path), "{help}");
     }
     let file = fixture.folder.path().join("script");
-    std::fs::write(&file, fixture.shoal(&["completion", "bash"]).stdout).expect("there is room");
+    std::fs::write(&file, fixture.shoal(&["completion", "bash"]).stdout).expect("the script is written");
     let file = file.to_string_lossy().into_owned();
     let out = fixture.run(Path::new("bash"), &["-n", &file]);
     assert!(out.status.success() && out.stderr.is_empty(), "{out:?}");

@@ -39,14 +39,14 @@ fn mismatch(output: &Output, expected: &str) -> Option<String> {
     let is_title = |line: &&str| line.starts_with("error: ") || line.starts_with("warning: ");
     let titles: String = all.lines().filter(is_title).collect();
     if output.status.code() != Some(INVALID) {
-        return Some(format!("ended with {}: {start}", output.status));
+        return Some(format!("unexpected {}: {start}", output.status));
     }
-    (!titles.contains(expected)).then(|| format!("does not say {expected:?}: {start}"))
+    (!titles.contains(expected)).then(|| format!("no error or warning contains {expected:?}: {start}"))
 }
 
 /// Runs a command on every corpus file and returns the mismatches.
 fn mismatches(subcommand: &str) -> Vec<String> {
-    let folder = tempfile::tempdir().expect("there is room for a folder");
+    let folder = tempfile::tempdir().expect("the temporary directory is created");
     let mut failures = Vec::new();
     for (number, (text, expected)) in corpus::FILES.iter().enumerate() {
         let file = format!("{number}.yaml");
@@ -82,7 +82,7 @@ fn deploy_rejects_malformed_files_before_connecting() {
 
 #[test]
 fn large_deep_and_binary_files_are_refused_within_their_limits() {
-    let folder = tempfile::tempdir().expect("there is room for a folder");
+    let folder = tempfile::tempdir().expect("the temporary directory is created");
     let mut failures = Vec::new();
     for (name, bytes, expected) in large::files() {
         fs::write(folder.path().join(name), bytes).expect("a file can be written");

@@ -116,7 +116,9 @@ where
 
 async fn wait_for_exit(child: Child) -> Output {
     let output = tokio::task::spawn_blocking(move || child.wait_with_output()).await;
-    output.expect("it is waited for").expect("it has ended")
+    output
+        .expect("the blocking task does not panic")
+        .expect("the child process exits")
 }
 
 /// Spawns `shoal`. The mock manager shares the test's thread, so it does not respond until the test awaits.
@@ -124,7 +126,7 @@ fn start<A>(args: &str, responder: A) -> (tempfile::TempDir, Child)
 where
     A: Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
 {
-    let folder = tempfile::tempdir().expect("there is room for a folder");
+    let folder = tempfile::tempdir().expect("the temporary directory is created");
     let file = folder.path().join("compose.yaml");
     std::fs::write(file, "services: {web: {image: nginx}}").expect("a file is written");
     let named = "name: old\nx-shoal: {on_failure: rollback}\nservices: {web: {image: nginx}}";
@@ -153,7 +155,7 @@ where
 /// Parses standard output as JSON lines.
 fn lines(output: &Output) -> Vec<Value> {
     let text = String::from_utf8_lossy(&output.stdout);
-    let read = |line: &str| serde_json::from_str(line).unwrap_or_else(|_| panic!("no data: {line}"));
+    let read = |line: &str| serde_json::from_str(line).unwrap_or_else(|_| panic!("invalid JSON: {line}"));
     text.lines().map(read).collect()
 }
 
@@ -245,7 +247,7 @@ fn services() -> Vec<u8> {
         "rollout": null,
         "removed_at": null,
     });
-    let service: Service = serde_json::from_value(service).expect("nothing is missing");
+    let service: Service = serde_json::from_value(service).expect("the JSON is a valid service");
     let row = wire::ServiceRow {
         service: Some((&service).into()),
         desired_tasks: 1,
@@ -335,7 +337,10 @@ async fn superseded_deploy_fails() {
     };
     let output = followed_by(3).await;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(stderr.contains("overtaken by revision 3 (bob)"), "{stderr}");
+    assert!(
+        stderr.contains("superseded by revision 3 (deployed by bob)"),
+        "{stderr}"
+    );
     assert_eq!(output.status.code(), Some(7));
     // A later revision that leaves this service unchanged does not supersede the deployment.
     let output = followed_by(2).await;
@@ -357,7 +362,7 @@ async fn warns_when_a_variable_renames_an_existing_stack() {
     let output = output.await;
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
-        stderr.contains("a new stack new, beside old, which is there"),
+        stderr.contains("a new stack new, although stack old already exists"),
         "{stderr}"
     );
     assert_eq!(output.status.code(), Some(0), "{stderr}");
@@ -389,7 +394,10 @@ async fn reports_a_rollback_despite_unhealthy_services() {
     });
     let output = output.await;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(stderr.contains("stack shop went back to revision 1"), "{stderr}");
+    assert!(
+        stderr.contains("stack shop was rolled back to revision 1"),
+        "{stderr}"
+    );
     assert_eq!(output.status.code(), Some(3), "{stderr}");
 }
 
@@ -410,7 +418,10 @@ async fn unchanged_unhealthy_service_does_not_fail_a_deploy() {
     });
     let output = output.await;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(stderr.contains("warning: not waited for"), "{stderr}");
+    assert!(
+        stderr.contains("warning: not waiting for unchanged service"),
+        "{stderr}"
+    );
     assert_eq!(output.status.code(), Some(0), "{stderr}");
 }
 
@@ -426,7 +437,7 @@ async fn dry_runs_support_json() {
     assert_eq!(types(&rollback), ["change", "outcome"]);
     let plan = run(&DEPLOY.replace("deploy", "deploy --dry-run"), responder).await;
     assert_eq!(types(&plan), ["change", "plan", "outcome"]);
-    assert_eq!(lines(&plan)[1]["Revision"], 0, "the stack is not there yet");
+    assert_eq!(lines(&plan)[1]["Revision"], 0, "the stack does not exist yet");
 }
 
 #[tokio::test]
@@ -456,16 +467,20 @@ async fn json_reports_ctrl_c_before_the_wait_starts() {
     let known = Arc::clone(&pid);
     let (_folder, child) = start(DEPLOY, move |method| match method {
         "DeployStack" => {
-            let pid = *known.get().expect("it was just started");
-            kill_process(pid, Signal::INT).expect("it runs");
+            let pid = *known.get().expect("the child's pid is set");
+            kill_process(pid, Signal::INT).expect("the child process is running");
             Ok(deployed())
         }
         _ => Ok(Vec::new()),
     });
-    pid.set(Pid::from_child(&child)).expect("it is set once");
+    pid.set(Pid::from_child(&child))
+        .expect("the pid is set only once");
     let output = wait_for_exit(child).await;
     let actual = lines(&output);
-    assert_eq!(actual.last().expect("there is an outcome")["ExitCode"], 130);
+    assert_eq!(
+        actual.last().expect("the output ends with an outcome")["ExitCode"],
+        130
+    );
     assert_eq!(output.status.code(), Some(130));
 }
 
@@ -497,7 +512,7 @@ async fn repeated_stack_rm_waits_for_remaining_tasks() {
     });
     let output = output.await;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(stderr.contains("stack shop was removed before"), "{stderr}");
+    assert!(stderr.contains("stack shop is already being removed"), "{stderr}");
     assert_eq!(output.status.code(), Some(0), "{stderr}");
 
     let unknown = |method: &str| match method {
@@ -510,10 +525,10 @@ async fn repeated_stack_rm_waits_for_remaining_tasks() {
 #[tokio::test]
 async fn file_options_require_a_compose_file() {
     for (args, expected) in [
-        ("stack pull --only web shop", "--only is about a file"),
-        ("stack pull --strict shop", "--strict is about a file"),
+        ("stack pull --only web shop", "--only requires a Compose file"),
+        ("stack pull --strict shop", "--strict requires a Compose file"),
         ("stack pull --pull always shop", "--compose-file"),
-        ("stack diff --profile x shop", "--profile is about a file"),
+        ("stack diff --profile x shop", "--profile requires a Compose file"),
         ("stack diff --prune shop", "--compose-file"),
         ("stack diff --pull always shop", "--compose-file"),
     ] {
@@ -535,17 +550,20 @@ async fn stalled_deploy_honours_timeout_and_detach() {
             _ => Ok(Vec::new()),
         });
         let output = output.await;
-        let last = lines(&output).pop().expect("there is an outcome");
+        let last = lines(&output).pop().expect("the output ends with an outcome");
         (output.status.code(), last["Message"].to_string())
     };
     let (code, actual) = outcome(&DEPLOY.replace("20s", "100ms")).await;
     assert!(
-        actual.contains("no progress for 100ms, it goes on in the cluster"),
+        actual.contains("no progress for 100ms; the operation continues in the background"),
         "{actual}"
     );
     assert_eq!(code, Some(4));
     let (code, actual) = outcome(&DEPLOY.replace("deploy", "deploy --detach")).await;
-    assert!(actual.contains("accepted, and not waited for"), "{actual}");
+    assert!(
+        actual.contains("accepted; not waiting for completion"),
+        "{actual}"
+    );
     assert_eq!(code, Some(0));
 }
 
@@ -604,7 +622,7 @@ async fn volume_inspect_prints_one_entry_per_node() {
     assert_eq!(
         inspect("d").await.status.code(),
         Some(1),
-        "a beginning is no name"
+        "a prefix does not match a volume name"
     );
 }
 
@@ -621,9 +639,11 @@ async fn on_failure_flag_overrides_the_file() {
         });
         let output = wait_for_exit(child).await;
         assert_eq!(output.status.code(), Some(0), "{output:?}");
-        let recorded = std::fs::read(folder.path().join("DeployStack")).expect("it is deployed");
-        let request = wire::DeployStackRequest::decode(recorded.as_slice()).expect("it is a request");
-        let spec = request.spec.expect("it has a stack");
+        let recorded =
+            std::fs::read(folder.path().join("DeployStack")).expect("the deploy request was recorded");
+        let request =
+            wire::DeployStackRequest::decode(recorded.as_slice()).expect("the recorded request decodes");
+        let spec = request.spec.expect("the request has a stack spec");
         assert_eq!(spec.on_failure, Some(i32::from(expected)), "{args}");
     }
 }
@@ -654,7 +674,10 @@ async fn stack_rm_volumes_requires_confirmation() {
         let output = wait_for_exit(child).await;
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(code), "{stderr}");
-        let is_reported = stderr.contains("will be gone for good: volume shop_data on node h1: say --force");
+        let is_reported = stderr.contains(
+            "will be permanently deleted: volume shop_data on node h1: no terminal to confirm on; pass \
+             --force",
+        );
         assert_eq!(is_reported, code != 0, "{stderr}");
         for removal in ["RemoveStack", "RemoveVolume"] {
             assert_eq!(

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 /// Runs `shoal stack config` with standard output redirected to `output`.
 fn run_stack_config(output: impl Into<Stdio>) -> Output {
-    let folder = tempfile::tempdir().expect("there is room for a folder");
+    let folder = tempfile::tempdir().expect("the temporary directory is created");
     std::fs::write(
         folder.path().join("compose.yaml"),
         "services: {web: {image: nginx}}",
@@ -26,16 +26,16 @@ fn full_disk_is_an_error_but_broken_pipe_is_not() {
     let full = File::options()
         .write(true)
         .open("/dev/full")
-        .expect("Linux has it");
+        .expect("/dev/full exists on Linux");
     let result = run_stack_config(full);
     let stderr = String::from_utf8_lossy(&result.stderr);
     assert_eq!(result.status.code(), Some(1), "{stderr}");
     assert!(
-        stderr.contains("standard output cannot be written: No space left on device"),
+        stderr.contains("cannot write to standard output: No space left on device"),
         "{stderr}"
     );
 
-    let (reader, writer) = std::io::pipe().expect("a pipe is made");
+    let (reader, writer) = std::io::pipe().expect("the pipe is created");
     drop(reader);
     assert_eq!(run_stack_config(writer).status.code(), Some(0));
 }

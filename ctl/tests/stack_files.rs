@@ -25,15 +25,15 @@ fn run(mut command: Command) -> (Option<i32>, String, String) {
         stdout,
         stderr,
     } = command.output().expect("the program starts");
-    let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("the program writes text");
+    let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("the output is valid UTF-8");
     (status.code(), text(stdout), text(stderr))
 }
 
 fn folder(files: &[(&str, &str)]) -> tempfile::TempDir {
-    let folder = tempfile::tempdir().expect("there is room for a folder");
+    let folder = tempfile::tempdir().expect("the temporary directory is created");
     for (name, text) in files {
         let path = folder.path().join(name);
-        fs::create_dir_all(path.parent().expect("it is in a folder")).expect("a folder is made");
+        fs::create_dir_all(path.parent().expect("the path has a parent")).expect("the directory is created");
         fs::write(path, text).expect("a file is written");
     }
     folder
@@ -95,7 +95,7 @@ fn config_output_round_trips() {
     let path = folder.path().join("printed");
     fs::write(&path, &printed).expect("a file is written");
     let mut again = shoal(folder.path(), &["config", "-c", "-"]);
-    again.stdin(File::open(path).expect("it was just written"));
+    again.stdin(File::open(path).expect("the file was just written"));
     assert_eq!(run(again), (Some(0), printed, String::new()));
 }
 
@@ -116,10 +116,10 @@ fn compose_file_entries_are_merged_in_order() {
 fn piped_env_file_works_with_the_default_compose_file() {
     let text = "services: {web: {image: nginx, environment: ['PASSWORD=${PASSWORD}']}}\n";
     let folder = folder(&[("compose.yaml", text)]);
-    let (reader, mut writer) = std::io::pipe().expect("a pipe is made");
+    let (reader, mut writer) = std::io::pipe().expect("the pipe is created");
     writer
         .write_all(b"PASSWORD=hunter2\n")
-        .expect("the pipe has room");
+        .expect("the data fits in the pipe buffer");
     drop(writer);
     let mut command = shoal(folder.path(), &["config", "--env-file", "/dev/stdin"]);
     command.stdin(reader);
@@ -149,7 +149,7 @@ fn prune_rejects_an_empty_file_and_only() {
     ]);
     for (options, expected) in [
         (["-c", "empty.yaml"], "would remove the whole stack"),
-        (["--only", "web"], "leaves the other services as they are"),
+        (["--only", "web"], "leaves the other services unchanged"),
     ] {
         let mut command = shoal(folder.path(), &["deploy", "--prune", "st"]);
         command.args(options);

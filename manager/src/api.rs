@@ -173,7 +173,7 @@ fn try_acquire(semaphore: &Arc<Semaphore>, kind: &str, limit: usize) -> Result<O
     let permit = semaphore.clone().try_acquire_owned();
     permit.map_err(|_| {
         Status::resource_exhausted(format!(
-            "{limit} {kind} are open at this manager, which is the limit: try another"
+            "this manager has reached its limit of {limit} concurrent {kind}: try another manager"
         ))
     })
 }

@@ -79,7 +79,7 @@ pub enum DaemonError {
     #[error(transparent)]
     Health(#[from] HealthError),
     /// Raft stopped with a fatal error.
-    #[error("the log cannot go on: {0}")]
+    #[error("Raft failed: {0}")]
     Failed(String),
 }
 
@@ -169,7 +169,7 @@ pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonE
     daemon.socket.remove();
     daemon.stop.cancel();
     if health.await.is_err() {
-        tracing::warn!("the health page ended badly");
+        tracing::warn!("health server task failed");
     }
     ended
 }
@@ -239,7 +239,7 @@ impl Daemon {
             }
             Ok(None) => reject(
                 responder,
-                "this host has no identity: `shoal-manager leave --force` clears away its log",
+                "this host has no identity: run `shoal-manager leave --force` to delete its Raft log",
             ),
             Err(error) => reject(responder, &error.to_string()),
         }
@@ -258,7 +258,7 @@ impl Daemon {
         }
         self.state.send_replace(waiting_state());
         tracing::info!(
-            "no identity here: waiting for `shoal-manager init` or `shoal-manager join ADDR --token T`"
+            "no identity found; waiting for `shoal-manager init` or `shoal-manager join ADDR --token T`"
         );
     }
 
@@ -306,7 +306,7 @@ impl Daemon {
         );
         let start_mode = loop {
             let command = tokio::select! {
-                command = commands.recv() => command.expect("the service that takes orders lives as long as the daemon"),
+                command = commands.recv() => command.expect("the command service outlives the command loop"),
                 () = self.stop.cancelled() => break None,
             };
             let start_mode = self.execute(command).await;
@@ -361,7 +361,8 @@ impl Daemon {
             .map_err(|error| internal(&error))?
         {
             return Err(Status::failed_precondition(format!(
-                "this host is {} of cluster {} already: join that cluster with a manager token instead of founding one",
+                "this host is already {} of cluster {}: join that cluster with a manager token instead of \
+                 initializing a new one",
                 membership
                     .node
                     .map_or_else(|| "a member".to_owned(), |node| format!("node {node}")),
@@ -376,7 +377,8 @@ impl Daemon {
         match recorded_former {
             Some(previous) if former == ExistingMembership::Keep => {
                 Err(Status::failed_precondition(format!(
-                    "this host belonged to cluster {} once; if that one is gone for good, found a new one with --reset",
+                    "this host previously belonged to cluster {}; if that cluster is permanently gone, \
+                 initialize a new one with --reset",
                     previous.cluster
                 )))
             }
@@ -454,8 +456,8 @@ impl Daemon {
         // `--reset` does not override this: the agent runs tasks of that cluster, and only the agent can stop
         // them.
         Err(Status::failed_precondition(format!(
-            "this host's agent is a member of cluster {}; the token is of the cluster with the authority {}: leave \
-             the one first with `shoal-agent leave`",
+            "this host's agent is a member of cluster {}, but the token is for the cluster with root CA \
+             {}: leave the current cluster first with `shoal-agent leave`",
             membership.cluster,
             command.token.root()
         )))
@@ -545,7 +547,8 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 async fn check_no_listener(peer: &str) -> Result<(), Status> {
     match tokio::time::timeout(PEER_TIMEOUT, tokio::net::TcpStream::connect(peer)).await {
         Ok(Ok(_)) => Err(Status::failed_precondition(format!(
-            "{peer} answers: there may be a cluster already, join it with `shoal-manager join {peer} --token T`"
+            "{peer} accepts connections, so a cluster may already exist: join it with `shoal-manager join \
+             {peer} --token T`"
         ))),
         _ => Ok(()),
     }

@@ -185,7 +185,7 @@ pub async fn run(handle: LeaderHandle, raft: RaftHandle, mut runner: StepRunner,
             () = stop.cancelled() => break,
         };
         let Ok(number) = waited else { break };
-        tracing::info!(term = number, "leads");
+        tracing::info!(term = number, "became leader");
         handle.begin_term(number);
         let lost = async {
             // A new term starts with new leader state, even if this manager is re-elected.
@@ -200,7 +200,7 @@ pub async fn run(handle: LeaderHandle, raft: RaftHandle, mut runner: StepRunner,
             () = stop.cancelled() => {}
         }
         handle.end_term();
-        tracing::info!(term = number, "leads no more");
+        tracing::info!(term = number, "lost leadership");
     }
     handle.end_term();
 }
@@ -225,7 +225,7 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, runner: &mu
             Err(error) => {
                 // Every manager would hit the same panic. Stay leader, so that an operator can remove the
                 // cause.
-                tracing::error!(%error, "a step was not decided; all is looked at anew");
+                tracing::error!(%error, "reconcile step failed; retrying with a full resync");
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
@@ -237,7 +237,7 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, runner: &mu
             continue;
         }
         if let Err(error) = commit(handle, raft, step.groups).await {
-            tracing::warn!(%error, "a step was not carried out; all is looked at anew");
+            tracing::warn!(%error, "failed to commit reconcile step; retrying with a full resync");
             runner.reset();
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -260,7 +260,7 @@ async fn wait(handle: &LeaderHandle, applied: &mut watch::Receiver<u64>, step: &
         None => IDLE_INTERVAL,
     };
     tokio::select! {
-        changed = applied.changed() => changed.expect("the machine outlives its leader"),
+        changed = applied.changed() => changed.expect("the state machine outlives the leader"),
         () = handle.0.dirty.notified() => {}
         // `Notify` stores a permit, so an acknowledgement that arrived during the step is not lost.
         () = handle.0.acknowledged.notified(), if step.awaits_acks => {}
@@ -292,7 +292,7 @@ async fn commit(handle: &LeaderHandle, raft: &RaftHandle, groups: Vec<Group>) ->
 /// Splits a chunk that cannot be encoded, so that only the group at fault is dropped.
 fn split_chunk(mut groups: Vec<Group>, pending: &mut Vec<Vec<Group>>, error: &EncodeError) {
     if groups.len() <= CHUNK_GROUPS_MIN {
-        tracing::error!(%error, "a decision cannot be written to the log: {groups:?}");
+        tracing::error!(%error, "cannot encode changes for the raft log: {groups:?}");
         return;
     }
     let second = groups.split_off(groups.len() / 2);
@@ -323,10 +323,10 @@ fn log_conflicts(encoded_reply: &[u8]) {
     match rmp_serde::from_slice::<ApplyReply>(encoded_reply) {
         Ok(reply) => {
             for conflict in reply.results.iter().filter_map(|result| result.as_ref().err()) {
-                tracing::debug!(%conflict, "a group of the step met a conflict");
+                tracing::debug!(%conflict, "change group rejected with a conflict");
             }
         }
-        Err(error) => tracing::error!(%error, "the machine's answer cannot be read"),
+        Err(error) => tracing::error!(%error, "cannot decode the state machine's reply"),
     }
 }
 

@@ -24,7 +24,7 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime can be made");
+    let runtime = tokio::runtime::Runtime::new().expect("the tokio runtime starts");
     match runtime.block_on(run_command(cli)) {
         Ok(code) => code,
         Err(error) => {
@@ -82,24 +82,26 @@ async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
     print_warnings(&outcome.warnings);
     if let Some(other) = conflicting_subnet.filter(|_| !outcome.already_member) {
         let detail = if overlay == default_subnet {
-            "has nothing else free: choose with --overlay-subnet".to_owned()
+            "and no alternative subnet is free; set one with --overlay-subnet".to_owned()
         } else {
-            format!("so nodes have their addresses of the overlay in {overlay}")
+            format!("so the overlay subnet is {overlay} instead")
         };
-        eprintln!("{default_subnet} holds {other}, which this host needs, {detail}");
+        eprintln!(
+            "the default overlay subnet {default_subnet} overlaps {other}, which this host uses, {detail}"
+        );
     }
     let state = if outcome.already_member {
-        "is there already"
+        "already exists"
     } else {
-        "founded"
+        "initialized"
     };
     println!(
         "cluster {} {state}; this host is node {}",
         outcome.cluster, outcome.node
     );
-    println!("next: let this host run tasks, and others join, with");
-    println!("  shoal cluster join-token worker     (then there: shoal-agent join ADDR --token T)");
-    println!("  shoal cluster join-token manager    (then there: shoal-manager join ADDR --token T)");
+    println!("next: to run tasks on this host or add other hosts, get a join token:");
+    println!("  shoal cluster join-token worker     (then on that host: shoal-agent join ADDR --token T)");
+    println!("  shoal cluster join-token manager    (then on that host: shoal-manager join ADDR --token T)");
     Ok(ExitCode::SUCCESS)
 }
 
@@ -135,7 +137,7 @@ async fn leave(args: LeaveArgs) -> anyhow::Result<ExitCode> {
         LeaveMode::Graceful
     };
     daemon.leave(mode).await?;
-    println!("this host is a manager no more; the daemon waits for `init`, `join` or `restore`");
+    println!("this host is no longer a manager; the daemon is waiting for `init`, `join` or `restore`");
     Ok(ExitCode::SUCCESS)
 }
 
@@ -174,7 +176,8 @@ async fn recover(args: RecoverArgs) -> anyhow::Result<ExitCode> {
     connect(&args.socket).await?.recover(mode).await?;
     println!("recovered: this host is the only manager now");
     println!(
-        "next: `shoal cluster status`; `shoal node rm --force` what is lost; `shoal node promote` others"
+        "next: check `shoal cluster status`, remove lost nodes with `shoal node rm --force`, and add \
+         managers with `shoal node promote`"
     );
     Ok(ExitCode::SUCCESS)
 }

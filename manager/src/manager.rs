@@ -86,13 +86,13 @@ pub enum StartError {
         source: std::io::Error,
     },
     /// Raft could not be initialized, or did not commit the first entry.
-    #[error("the cluster could not be founded: {0}")]
+    #[error("failed to initialize the cluster: {0}")]
     Init(#[from] ProposeError),
     /// The first entry could not be encoded, or the state machine rejected it.
-    #[error("the cluster could not be founded: {0}")]
+    #[error("failed to initialize the cluster: {0}")]
     FirstEntry(String),
     /// Recovery from quorum loss failed.
-    #[error("the recovery did not come through, and is tried again at the next start: {0}")]
+    #[error("recovery failed and will be retried at the next start: {0}")]
     Recovery(#[source] std::io::Error),
     /// The identity cannot be created.
     #[error(transparent)]
@@ -380,7 +380,7 @@ impl Manager {
         if self.raft.leadership().borrow().is_leader()
             && let Some(next) = self.raft.step_down().await
         {
-            tracing::info!(%next, "handed over the leadership");
+            tracing::info!(%next, "transferred leadership");
         }
         self.tasks.stop.cancel();
         for task in self.tasks.running {
@@ -414,7 +414,7 @@ fn server_builder(
 
 fn log_server_exit(server: &str, result: Result<(), tonic::transport::Error>) {
     if let Err(error) = result {
-        tracing::error!(server, %error, "a door closed");
+        tracing::error!(server, %error, "server stopped with an error");
     }
 }
 

@@ -41,10 +41,10 @@ impl Checksum {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TrailerError {
     /// The file does not end with a trailer.
-    #[error("it is cut off, or was not made by `shoal volume backup`")]
+    #[error("the file is truncated, or was not created by `shoal volume backup`")]
     Missing,
     /// The checksum does not match the content.
-    #[error("its checksum does not fit: it was damaged or changed")]
+    #[error("checksum mismatch: the file was damaged or modified")]
     Checksum,
 }
 

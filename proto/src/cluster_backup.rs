@@ -102,7 +102,7 @@ pub enum BackupError {
     )]
     EmptyPassphrase,
     /// No passphrase was given, and prompting for one failed.
-    #[error("cannot ask for the passphrase ({0}); pass --passphrase-file")]
+    #[error("cannot prompt for the passphrase ({0}); pass --passphrase-file")]
     Prompt(io::Error),
     /// A recipient is not a public key.
     #[error("a recipient is not an age public key: `age-keygen` prints one, and it starts with age1")]

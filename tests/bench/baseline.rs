@@ -147,7 +147,7 @@ fn on_all_hosts<T: Send>(
             .collect();
         handles
             .into_iter()
-            .try_for_each(|handle| handle.join().expect("asking an Engine does not panic"))
+            .try_for_each(|handle| handle.join().expect("the request thread does not panic"))
     })?;
     Ok(())
 }

@@ -17,7 +17,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
 /// Returns the Unix time in seconds, from the same clock as the Engines' timestamps.
 #[expect(
     clippy::disallowed_methods,
-    reason = "a benchmark compares its own clock with the Engines' stamps"
+    reason = "the benchmark compares its clock with Docker Engine timestamps"
 )]
 pub(crate) fn now_s() -> f64 {
     SystemTime::now()
@@ -102,7 +102,7 @@ pub(crate) fn wait_for_count(bed: &Bed, selector: Selector, wanted: usize) -> Re
             if running == wanted {
                 Ok(())
             } else {
-                Err(format!("{running} run"))
+                Err(format!("{running} running"))
             }
         },
     )?)

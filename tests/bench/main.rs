@@ -29,7 +29,7 @@ use crate::workloads::{BenchTarget, Workload};
 
 /// Compare Shoal with Docker Swarm
 #[derive(Debug, Parser)]
-#[command(about = "Shoal beside Docker Swarm on a bed of several hosts")]
+#[command(about = "Benchmark Shoal against Docker Swarm on a multi-host test bed")]
 #[command(args_conflicts_with_subcommands = true)]
 struct Arguments {
     #[command(subcommand)]

@@ -114,7 +114,7 @@ pub(crate) fn leader<'a>(orchestrator: &dyn Orchestrator, bed: &'a Bed) -> Resul
         let leader = hosts.find(|host| orchestrator.is_leader(host).unwrap_or(false));
         leader
             .map(Host::number)
-            .ok_or_else(|| "no manager says that it leads".to_owned())
+            .ok_or_else(|| "no manager reports being the leader".to_owned())
     })?;
     Ok(bed.host(number))
 }
@@ -132,5 +132,5 @@ pub(crate) fn wait_all_ready(orchestrator: &dyn Orchestrator, bed: &Bed) -> Resu
             Err(format!("{ready_count} of {wanted}"))
         }
     })
-    .with_context(|| format!("{} is not whole", orchestrator.name()))
+    .with_context(|| format!("not all {} nodes are ready", orchestrator.name()))
 }

@@ -49,7 +49,7 @@ pub(crate) fn measure(arguments: &PathsArguments) -> Result<()> {
         .filter(|path| is_selected(path.name));
     let mut paths: Vec<_> = paths.collect();
     if paths.is_empty() {
-        bail!("no path has a name with one of {:?}", arguments.only);
+        bail!("no path name contains any of {:?}", arguments.only);
     }
     let mut report = Report::default();
     let result = (1..=arguments.rounds).try_for_each(|round| {

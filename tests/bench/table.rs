@@ -55,7 +55,7 @@ impl Results {
                 cell(shoal),
                 cell(ratio)
             )
-            .expect("a string takes any text");
+            .expect("writing to a String cannot fail");
         }
         out
     }

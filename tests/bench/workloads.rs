@@ -185,7 +185,7 @@ fn create(
         results.push(measurement(format!("{name}, CPU with Engines (s)"), total_s));
         if !daemons.is_empty() {
             results.push(measurement(
-                format!("{name}, CPU of its own daemons (s)"),
+                format!("{name}, CPU of orchestrator daemons (s)"),
                 daemons_s,
             ));
         }
@@ -299,7 +299,7 @@ fn node_loss(target: &BenchTarget<'_>, timing: FailoverTiming) -> Result<Vec<Mea
     let bed = target.bed;
     let lost = bed.hosts().last().expect("a bed has hosts");
     if is_manager(lost) {
-        bail!("node-loss needs a worker: give --hosts 4 or more");
+        bail!("node-loss needs a worker: pass --hosts 4 or more");
     }
     target.leader()?.sh(&target.orchestrator.heartbeat(period))?;
     target.start(NewService {

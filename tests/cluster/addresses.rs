@@ -12,11 +12,14 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 fn assert_rejected(cluster: &Cluster, arguments: &str, expected: &[&str]) -> Result<()> {
     let out = cluster.shoal(arguments)?;
     let text = out.text();
-    assert!(!out.success(), "`shoal {arguments}` was done:\n{text}");
+    assert!(
+        !out.success(),
+        "`shoal {arguments}` unexpectedly succeeded:\n{text}"
+    );
     for fragment in expected {
         assert!(
             text.contains(fragment),
-            "`shoal {arguments}` does not say {fragment:?}:\n{text}"
+            "the output of `shoal {arguments}` does not contain {fragment:?}:\n{text}"
         );
     }
     Ok(())
@@ -41,11 +44,11 @@ fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
         "network create --subnet 172.31.0.128/25 back",
         &["overlaps 172.31.0.0/24 of network front"],
     )?;
-    assert_rejected(&cluster, "network create ingress", &["is the cluster's own"])?;
+    assert_rejected(&cluster, "network create ingress", &["is reserved"])?;
     assert_rejected(
         &cluster,
         "network create --opt com.docker.network.driver.mtu=9000 jumbo",
-        &["asks for packets of 9000 bytes", "1450 fit, as on h1"],
+        &["requests MTU 9000", "the maximum between nodes is 1450 (on h1)"],
     )?;
     cluster.ok("cluster update --overlay-subnet 10.255.0.0/24")?;
     assert_rejected(
@@ -57,7 +60,7 @@ fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
     assert_rejected(
         &cluster,
         "network rm ingress",
-        &["stays as long as the cluster does"],
+        &["is built in and cannot be removed"],
     )?;
     assert_rejected(
         &cluster,
@@ -80,7 +83,7 @@ fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
     host.sh(
         "ip link add other type bridge && ip link set other up && ip route add 172.31.0.64/26 dev other",
     )?;
-    wait_for("a warning of the route", TIMEOUT, || {
+    wait_for("a warning about the route", TIMEOUT, || {
         let out = cluster
             .shoal("cluster status")
             .map_err(|error| error.to_string())?;

@@ -21,10 +21,14 @@ fn hosts_are_separate_and_reach_each_other() -> Result<()> {
     second.unplug()?;
     assert!(
         !first.exec("busybox ping -c 1 -W 1 10.99.0.12")?.success(),
-        "an unplugged host answers"
+        "an unplugged host is still reachable"
     );
     second.plug()?;
-    first.wait_sh("h2 to answer again", TIMEOUT, "busybox ping -c 1 -W 1 10.99.0.12")?;
+    first.wait_sh(
+        "h2 to be reachable again",
+        TIMEOUT,
+        "busybox ping -c 1 -W 1 10.99.0.12",
+    )?;
     first.sh("touch /var/lib/shoal/mine /etc/mine")?;
     assert!(
         !second.exec("ls /var/lib/shoal/mine /etc/mine")?.success(),
@@ -40,13 +44,13 @@ fn a_power_cut_kills_processes_and_keeps_the_disk() -> Result<()> {
     image::load(bed.hosts())?;
     let boot = host.sh("cat /proc/sys/kernel/random/boot_id")?;
     host.sh("docker run --detach --name web --publish 8000:8000 shoal/web:1")?;
-    host.wait_sh("web to answer", TIMEOUT, "curl -sf http://10.99.0.11:8000/")?;
+    host.wait_sh("web to respond", TIMEOUT, "curl -sf http://10.99.0.11:8000/")?;
     host.sh("echo kept > /var/lib/shoal/note; touch /run/gone")?;
     host.reboot()?;
     assert_ne!(
         host.sh("cat /proc/sys/kernel/random/boot_id")?,
         boot,
-        "a boot has an id of its own"
+        "each boot has a new boot id"
     );
     assert_eq!(host.sh("cat /var/lib/shoal/note")?, "kept");
     assert!(

@@ -18,7 +18,7 @@ fn expect_output(cluster: &Cluster, command: &str, code: i32, expected: &[&str])
         return Ok(text);
     }
     Err(BedError::Other(format!(
-        "`{command}` -> {:?}, wanted {code} and {expected:?}:\n{text}",
+        "`{command}` -> {:?}, expected {code} and {expected:?}:\n{text}",
         out.code
     )))
 }
@@ -61,12 +61,12 @@ fn every_exit_code(cluster: &Cluster) -> Result<()> {
     let differs = "printf 'services: {one: {image: shoal/idle:1}}' > /root/diff.yaml && \
                    shoal stack diff --exit-code --resolve-image never -c /root/diff.yaml diff";
     let timed_out = [
-        "no progress for 2s, it goes on in the cluster",
-        "`shoal node ps h1` shows it",
+        "timed out after no progress for 2s; the operation continues in the background",
+        "check progress with `shoal node ps h1`",
     ];
     for (command, code, expected) in [
         ("shoal service ls", 0, &["web"][..]),
-        ("shoal service ps nosuch", 1, &["no service \"nosuch\" is known"]),
+        ("shoal service ps nosuch", 1, &["service \"nosuch\" not found"]),
         ("shoal service ps", 2, &["Usage: shoal service ps"]),
         (&bad_image("rollback"), 3, &["web was rolled back: "]),
         (
@@ -78,21 +78,29 @@ fn every_exit_code(cluster: &Cluster) -> Result<()> {
         (
             "shoal node update --availability drain --dry-run h1",
             1,
-            &["WITHOUT A PLACE", "drained"],
+            &["UNSCHEDULABLE", "drained"],
         ),
         (
             "shoal node update --dry-run --label-add a=b h1",
             2,
-            &["--dry-run goes with --availability drain"],
+            &["--dry-run requires --availability drain"],
         ),
         (&bad_image("pause"), 5, &["web is paused: "]),
-        ("shoal --host unix:///nope node ls", 6, &["no manager answers"]),
+        (
+            "shoal --host unix:///nope node ls",
+            6,
+            &["cannot connect to the manager"],
+        ),
         (
             differs,
             8,
             &["+ service diff_one: created", "image: shoal/idle:1"],
         ),
-        (&wait, 130, &["interrupted, it goes on in the cluster"]),
+        (
+            &wait,
+            130,
+            &["interrupted; the operation continues in the background"],
+        ),
     ] {
         expect_output(cluster, command, code, expected)?;
     }
@@ -108,20 +116,28 @@ fn updates_can_be_paused_resumed_and_aborted(cluster: &Cluster) -> Result<()> {
     let before = cluster.bed.host(1).sh(image)?;
     for (flags, code, expected) in [
         (bad, 5, &["web is paused: "][..]),
-        ("--resume web", 1, &["was paused because ", "--continue goes on"]),
-        ("--pause web", 1, &["is paused already: "]),
+        (
+            "--resume web",
+            1,
+            &["was paused because ", "use --continue to ignore these failures"],
+        ),
+        ("--pause web", 1, &["is already paused: "]),
         ("--pause --abort web", 2, &["cannot be used with"]),
-        ("--abort --replicas 3 web", 2, &["give them alone"]),
+        (
+            "--abort --replicas 3 web",
+            2,
+            &["cannot be combined with other changes"],
+        ),
         ("--continue --detach web", 0, &["web"]),
         ("--abort web", 0, &["web"]),
-        ("--abort web", 1, &["has no update under way to abort"]),
+        ("--abort web", 1, &["has no update in progress to abort"]),
     ] {
         expect_output(cluster, &format!("{update} {flags}"), code, expected)?;
     }
     assert_eq!(
         cluster.bed.host(1).sh(image)?,
         before,
-        "an aborted update leaves its image"
+        "aborting an update restores the previous image"
     );
     expect_output(cluster, &format!("{begin} && {update} --pause web"), 0, &["web"])?;
     let inspect = "shoal service inspect web";
@@ -132,7 +148,7 @@ fn updates_can_be_paused_resumed_and_aborted(cluster: &Cluster) -> Result<()> {
 }
 
 fn unknown_and_conflicting_names_are_rejected(cluster: &Cluster) -> Result<()> {
-    let not_found = |kind: &str| format!("no {kind} \"nosuch\" is known: `shoal {kind} ls` lists them");
+    let not_found = |kind: &str| format!("{kind} \"nosuch\" not found: list them with `shoal {kind} ls`");
     for (command, kind) in [
         ("node inspect nosuch", "node"),
         ("node update --availability drain nosuch", "node"),
@@ -159,7 +175,7 @@ fn unknown_and_conflicting_names_are_rejected(cluster: &Cluster) -> Result<()> {
     let by_short_id =
         "id=$(shoal service ls -f name=web | tail -n 1 | cut -d ' ' -f 1); shoal service ps $id";
     expect_output(cluster, by_short_id, 0, &["web.1"])?;
-    let unknown = ["unknown filter \"colour\": known here are id, name"];
+    let unknown = ["unknown filter \"colour\": expected one of id, name"];
     expect_output(cluster, "shoal service ls -f colour=red", 1, &unknown)?;
     expect_output(
         cluster,
@@ -171,19 +187,19 @@ fn unknown_and_conflicting_names_are_rejected(cluster: &Cluster) -> Result<()> {
         cluster,
         "shoal service ls --format yaml",
         2,
-        &["neither table, nor json, nor a template"],
+        &["expected table, json, or a template"],
     )?;
     expect_output(cluster, "shoal service crate", 2, &["'create'"])?;
     expect_output(
         cluster,
         "shoal service create --name web --no-resolve-image shoal/web:1",
         1,
-        &["a service named \"web\" exists already: update it, or choose another name"],
+        &["a service named \"web\" already exists: update it, or choose another name"],
     )?;
     let twice = "printf x | shoal secret create key - && printf x | shoal secret create key -";
     let used = [
-        "name \"key\" is used already by secret",
-        "choose another, or remove that first",
+        "name \"key\" is already in use by secret",
+        "choose another name, or remove that first",
     ];
     expect_output(cluster, twice, 1, &used)?;
     let rm = "shoal network create back && shoal service create --name user --network back -q --no-resolve-image \
@@ -213,25 +229,25 @@ fn bad_tokens_and_manager_addresses_are_rejected(cluster: &Cluster) -> Result<()
         cluster,
         &worker,
         1,
-        &["`shoal cluster join-token operator` prints it"],
+        &["print it with `shoal cluster join-token operator`"],
     )?;
     let rotated = format!(
         "old=$(shoal cluster join-token operator -q); shoal cluster join-token operator --rotate -q; {}",
         create("$old", &here)
     );
-    expect_output(cluster, &rotated, 1, &["is not valid: it was rotated"])?;
+    expect_output(cluster, &rotated, 1, &["invalid join token: it was rotated"])?;
     let closed_port = create("$(shoal cluster join-token operator -q)", &format!("{address}:1"));
     expect_output(
         cluster,
         &closed_port,
         6,
-        &[":1 is not reached: Connection refused"],
+        &["cannot connect to 10.99.0.11:1: Connection refused"],
     )?;
     expect_output(
         cluster,
         "shoal --host unix:///nope node ls",
         6,
-        &["no manager answers on /nope", "are you root?"],
+        &["cannot connect to the manager at /nope", "are you root?"],
     )?;
     // systemd timers run without `HOME`.
     expect_output(cluster, "env -u HOME shoal node ls", 0, &["h1"])?;
@@ -241,7 +257,7 @@ fn bad_tokens_and_manager_addresses_are_rejected(cluster: &Cluster) -> Result<()
         cluster,
         "shoal --context nosuch node ls",
         1,
-        &["`shoal context ls` lists them"],
+        &["list contexts with `shoal context ls`"],
     )
     .map(drop)
 }
@@ -252,18 +268,18 @@ fn invalid_specs_are_rejected(cluster: &Cluster) -> Result<()> {
         (
             "--constraint node.colour==red shoal/idle:1",
             1,
-            "no node ever has \"node.colour\"; expected one of node.id",
+            "unknown key \"node.colour\"; expected one of node.id",
         ),
         (
             "--constraint node.role=worker shoal/idle:1",
             2,
-            "write KEY==VALUE or KEY!=VALUE",
+            "expected KEY==VALUE or KEY!=VALUE",
         ),
         ("--limit-memory 1k shoal/idle:1", 1, "is too small: at least"),
         (
             "--reserve-cpu 2 --limit-cpu 1 shoal/idle:1",
             1,
-            "a reservation is at most the limit",
+            "the reservation of 2000000000 exceeds the limit of 1000000000",
         ),
         (
             "--secret nosuch shoal/idle:1",
@@ -278,14 +294,14 @@ fn invalid_specs_are_rejected(cluster: &Cluster) -> Result<()> {
         (
             "--mode global --replicas 2 shoal/idle:1",
             2,
-            "replicas go with replicated services",
+            "replicas apply only to replicated services",
         ),
         (
             "--health-interval 5 shoal/idle:1",
             2,
-            "write numbers with units, such as 90s",
+            "expected numbers with units, such as 90s",
         ),
-        ("Shoal/Idle:1", 2, "names of images are lowercase"),
+        ("Shoal/Idle:1", 2, "image names must be lowercase"),
         ("--nmae x shoal/idle:1", 2, "'--name'"),
     ] {
         expect_output(cluster, &create(arguments), code, &[expected])?;
@@ -295,7 +311,7 @@ fn invalid_specs_are_rejected(cluster: &Cluster) -> Result<()> {
     let out = cluster.bed.host(1).exec(elsewhere)?;
     assert_eq!(out.code, Some(1), "{}", out.text());
     assert!(
-        out.stderr.contains("no node ever has") && !out.stderr.contains("digest"),
+        out.stderr.contains("unknown key \"node.colour\"") && !out.stderr.contains("digest"),
         "{}",
         out.text()
     );
@@ -304,7 +320,7 @@ fn invalid_specs_are_rejected(cluster: &Cluster) -> Result<()> {
     let impossible = interrupted_after(&create("--reserve-cpu 1000 shoal/idle:1"), "no suitable node");
     let expected = [
         "CPUs missing on 1 node",
-        "interrupted, it goes on in the cluster",
+        "interrupted; the operation continues in the background",
         "`shoal service ps no`",
     ];
     expect_output(cluster, &impossible, 130, &expected)?;
@@ -338,7 +354,7 @@ fn malformed_compose_files_are_rejected(cluster: &Cluster) -> Result<()> {
     let findings = [
         "unknown key prots; did you mean ports?",
         "/root/bad.yaml:4:5",
-        "\"many\" is not a whole number",
+        "\"many\" is not a non-negative integer",
         "/root/bad.yaml:6:17",
         "nothing has changed",
     ];
@@ -361,11 +377,11 @@ fn malformed_compose_files_are_rejected(cluster: &Cluster) -> Result<()> {
 
 fn size_limits_are_enforced(cluster: &Cluster) -> Result<()> {
     let secret = "head -c 600000 /dev/zero | shoal secret create big -";
-    expect_output(cluster, secret, 1, &["larger than the 500 KiB"])?;
+    expect_output(cluster, secret, 1, &["exceeds the size limit of 500 KiB"])?;
     let config = "head -c 1100000 /dev/zero | shoal config create big -";
-    expect_output(cluster, config, 1, &["larger than the 1000 KiB"])?;
+    expect_output(cluster, config, 1, &["exceeds the size limit of 1000 KiB"])?;
     let many = "shoal service scale web=100001";
-    expect_output(cluster, many, 1, &["100001: at most 100000"])?;
+    expect_output(cluster, many, 1, &["100001: the maximum is 100000"])?;
     let empty = "shoal secret create none - < /dev/null";
     expect_output(cluster, empty, 1, &["needs at least one byte"]).map(drop)
 }
@@ -382,7 +398,7 @@ fn missing_images_are_reported(cluster: &Cluster) -> Result<()> {
         cluster,
         &create(&missing),
         1,
-        &["the registry has no image", "manifest unknown"],
+        &["not found in the registry", "manifest unknown"],
     )?;
     for (image, expected) in [
         (format!("--no-resolve-image {missing}"), "manifest unknown"),
@@ -403,7 +419,7 @@ fn missing_images_are_reported(cluster: &Cluster) -> Result<()> {
         let last_line = text.lines().last().unwrap_or_default();
         assert!(
             last_line.contains(expected),
-            "the last line does not say why: {text}"
+            "the last line does not contain the cause: {text}"
         );
         cluster.ok("service rm no")?;
     }
@@ -418,14 +434,14 @@ fn port_conflicts_are_reported(cluster: &Cluster) -> Result<()> {
         &format!("{create} -p 8000:8000 shoal/web:1"),
         1,
         &[
-            "port 8000/tcp is published already by service web (",
+            "port 8000/tcp is already published by service web (",
             "choose another",
         ],
     )?;
     let host = cluster.bed.host(1);
     let mut listener = host.spawn("exec busybox nc -l -p 7777")?;
     host.wait_sh(
-        "somebody to listen",
+        "a listener on port 7777",
         TIMEOUT,
         "ss -Hltn sport = :7777 | grep -q .",
     )?;
@@ -498,7 +514,10 @@ fn progress_is_live_on_a_terminal_and_line_based_otherwise(cluster: &Cluster) ->
     let out = cluster.shoal(dies)?;
     assert_eq!(out.code, Some(5), "{}", out.text());
     cluster.ok("service rm dies")?;
-    assert!(!out.stderr.contains('\u{1b}'), "no terminal, no escapes");
+    assert!(
+        !out.stderr.contains('\u{1b}'),
+        "output without a terminal must not contain escape sequences"
+    );
     assert_eq!(cluster.shoal("service scale -q lone=2")?.stderr, "");
     assert_eq!(cluster.shoal("service scale -d lone=1")?.stderr, "");
     // `stack rm` returns only after the containers have stopped.
@@ -529,12 +548,12 @@ fn run_passes_on_output_and_exit_code(cluster: &Cluster) -> Result<()> {
         &["as me"],
     )?;
     cluster.ok("service rm like")?;
-    expect_output(cluster, run, 2, &["name an image, or a service with --service"])?;
+    expect_output(cluster, run, 2, &["an image or --service is required"])?;
     expect_output(
         cluster,
         &format!("{run} --replicas 2 shoal/idle:1"),
         2,
-        &["run is for one task"],
+        &["`shoal run` runs a single task"],
     )?;
     let interrupted = interrupted_after(
         &format!("{run} shoal/idle:1 sh -c 'echo begun; sleep 600'"),
@@ -549,7 +568,7 @@ fn run_passes_on_output_and_exit_code(cluster: &Cluster) -> Result<()> {
     )?;
     expect_output(cluster, "shoal service ls", 0, &["kept", "0/1 (1/1 completed)"])?;
     cluster.ok("service rm kept")?;
-    assert_eq!(cluster.ok("service ls -q")?, before, "nothing is left");
+    assert_eq!(cluster.ok("service ls -q")?, before, "no job is left behind");
     Ok(())
 }
 
@@ -567,7 +586,7 @@ fn a_failure_shows_its_reason_and_log_tail(cluster: &Cluster) -> Result<()> {
         .lines()
         .filter(|line| line.starts_with("bad: 0/1 running; bad.1 failed"))
         .count();
-    assert!(failed <= 1, "the same failure is told again and again: {text}");
+    assert!(failed <= 1, "the same failure is printed repeatedly: {text}");
     cluster.ok("service rm bad").map(drop)
 }
 
@@ -591,7 +610,12 @@ fn logs_can_be_followed_and_filtered(cluster: &Cluster) -> Result<()> {
     // `--until` ends `--follow`.
     expect_output(cluster, "shoal service logs -f --until 0 talk", 0, &["hello"])?;
     let refused = "shoal service logs --since yesterday talk";
-    expect_output(cluster, refused, 2, &["is no time: write how long ago"])?;
+    expect_output(
+        cluster,
+        refused,
+        2,
+        &["invalid time \"yesterday\": expected a relative time"],
+    )?;
     // The logs of a removed container are reported as missing, and the other tasks' logs are still printed.
     cluster
         .bed
@@ -622,14 +646,16 @@ fn an_interrupted_update_continues(cluster: &Cluster) -> Result<()> {
     cluster
         .ok("service create --name web --replicas 3 --no-resolve-image --update-monitor 1s shoal/web:1")?;
     let update = "shoal service update --no-resolve-image --image shoal/web:2 web";
-    let expected = ["interrupted, it goes on in the cluster; `shoal service ps web` shows it"];
+    let expected = [
+        "interrupted; the operation continues in the background; check progress with `shoal service ps web`",
+    ];
     expect_output(
         cluster,
         &interrupted_after(update, "web: 0/3 updated"),
         130,
         &expected,
     )?;
-    wait_for("the update to go on without its caller", TIMEOUT, || {
+    wait_for("the update to finish after the client exited", TIMEOUT, || {
         let running = cluster.running("web");
         let new = running.iter().filter(|one| one.image.contains("web:2")).count();
         if new == 3 {
@@ -669,7 +695,7 @@ fn stored_credentials_are_used_after_a_reschedule(cluster: &Cluster) -> Result<(
     let moved = cluster.wait_running("web", 1, TIMEOUT)?;
     assert_eq!(
         moved[0].host, 2,
-        "pulled with the cluster's credentials where nobody logged in"
+        "a node without a docker login pulls with the cluster's credentials"
     );
     check_resolve_image_policies(cluster, &registry)?;
     expect_output(
@@ -709,12 +735,12 @@ fn exec_works_in_a_task_on_another_node(cluster: &Cluster) -> Result<()> {
         (
             "shoal exec nosuch true",
             125,
-            &["no service and no task \"nosuch\" is known"],
+            &["service or task \"nosuch\" not found"],
         ),
         (
             "shoal exec -it far sh < /dev/null",
             2,
-            &["leave -t out in scripts and pipes"],
+            &["omit -t in scripts and pipes"],
         ),
         ("shoal exec far cat", 0, &[]),
     ] {
@@ -726,9 +752,9 @@ fn exec_works_in_a_task_on_another_node(cluster: &Cluster) -> Result<()> {
     for (host, daemon) in [(1, "shoal-manager"), (2, "shoal-agent")] {
         let log = cluster.bed.host(host).log(daemon)?;
         let mut lines = log.lines();
-        let is_logged =
-            lines.any(|line| line.contains("runs a command beside a task") && line.contains("exit 42"));
-        assert!(is_logged, "{daemon} says who ran what");
+        let is_logged = lines
+            .any(|line| line.contains("running a command in a task's container") && line.contains("exit 42"));
+        assert!(is_logged, "{daemon} logs the exec command");
     }
     let typed = "rm -f /root/typed; \
                  (until grep -q begun /root/typed; do sleep 0.1; done; echo 'stty size; exit 7') 2> /dev/null | \
@@ -745,7 +771,7 @@ fn exec_works_in_a_task_on_another_node(cluster: &Cluster) -> Result<()> {
         let command = format!("shoal exec far sh -c \"{trap}echo begun; while :; do sleep 4321; done\"");
         expect_output(cluster, &interrupted_after(&command, "begun"), 130, &["begun"])?;
     }
-    wait_for("the command to end with its operator", TIMEOUT, || {
+    wait_for("the command to stop after its client exited", TIMEOUT, || {
         let left = cluster.bed.host(2).sh(&format!("docker top {}", task.container));
         match left {
             Ok(left) if !left.contains("4321") => Ok(()),
@@ -784,7 +810,7 @@ fn check_resolve_image_policies(cluster: &Cluster, registry: &Registry) -> Resul
     for policy in ["never", "changed"] {
         let text = deploy(policy)?;
         assert!(text.contains("unchanged service moving_it"), "{text}");
-        assert_eq!(running_image()?, first, "{policy} keeps what runs");
+        assert_eq!(running_image()?, first, "policy {policy} keeps the running image");
     }
     cluster.ok("service update --label-add by=hand moving_it")?;
     let again = "shoal stack deploy --pull always -c /root/moving.yaml moving";
@@ -792,9 +818,13 @@ fn check_resolve_image_policies(cluster: &Cluster, registry: &Registry) -> Resul
         cluster,
         again,
         0,
-        &["image sha256:", " → sha256:", " changed labels "],
+        &[
+            "image sha256:",
+            " → sha256:",
+            "resetting labels to the file's value (changed by ",
+        ],
     )?;
-    assert_ne!(running_image()?, first, "always asks again");
+    assert_ne!(running_image()?, first, "policy always resolves the tag again");
     assert!(
         !cluster
             .ok("service inspect -f '{{.Spec.Labels}}' moving_it")?
@@ -834,7 +864,7 @@ fn check_with_registry_auth(cluster: &Cluster, address: &str) -> Result<()> {
     cluster.ok(&create("logged"))?;
     assert!(
         cluster.ok("registry ls -q")?.contains(address),
-        "the cluster keeps them for the next pull"
+        "the cluster stores the credentials for later pulls"
     );
     Ok(())
 }
@@ -858,19 +888,23 @@ fn check_volume_in_use_is_protected(cluster: &Cluster, backup: &str) -> Result<(
         (
             "shoal volume backup -o /root/x.tar.gz nosuch",
             1,
-            &["no volume \"nosuch\" is known"],
+            &["volume \"nosuch\" not found"],
         ),
         (
             "shoal volume backup --before 'echo why; exit 3' -o /root/x.tar.gz keep_data",
             1,
-            &["ended with 3: why"],
+            &["exited with code 3: why"],
         ),
         (
             "shoal volume rm --force keep_data",
             1,
             &["is in use by task keep_db.1"],
         ),
-        ("shoal volume rm keep_data", 2, &["for good", "say --force"]),
+        (
+            "shoal volume rm keep_data",
+            2,
+            &["permanently deleted", "pass --force"],
+        ),
         ("ls /root/x.tar.gz* 2>&1", 2, &["No such file"]),
     ] {
         expect_output(cluster, command, code, expected)?;
@@ -897,7 +931,7 @@ fn a_volume_survives_backup_and_restore(cluster: &Cluster) -> Result<()> {
     check_volume_in_use_is_protected(cluster, &backup)?;
     let dump =
         format!("{backup} --before 'date > /data/dump; chown 70 /data/dump' --after 'touch /data/after'");
-    expect_output(cluster, &dump, 0, &["whole and checked"])?;
+    expect_output(cluster, &dump, 0, &["checksum verified"])?;
     in_db(cluster, "test -f /data/after")?;
     let before = in_db(cluster, fingerprint)?;
     expect_output(
@@ -911,7 +945,7 @@ fn a_volume_survives_backup_and_restore(cluster: &Cluster) -> Result<()> {
         cluster,
         "shoal stack rm keep",
         0,
-        &["kept with its data: volume keep_data on node h2"],
+        &["volumes kept with their data: volume keep_data on node h2"],
     )?;
     let restore = format!("shoal volume restore keep_data {file}");
     expect_output(cluster, &restore, 1, &["is not empty", "--replace"])?;
@@ -928,15 +962,15 @@ fn a_volume_survives_backup_and_restore(cluster: &Cluster) -> Result<()> {
         cluster,
         "shoal volume restore --node h2 keep_data /root/half.tar.gz",
         2,
-        &["it is cut off"],
+        &["the file is truncated"],
     )?;
-    expect_output(cluster, &restore, 1, &["say --node"])?;
+    expect_output(cluster, &restore, 1, &["pass --node"])?;
     expect_output(cluster, &format!("{restore} --node h2"), 0, &["keep_data"])?;
     cluster.ok(deploy)?;
     assert_eq!(
         in_db(cluster, fingerprint)?,
         before,
-        "the task went to its data, which is what it was"
+        "the task runs on its volume's node, and the data is unchanged"
     );
 
     expect_output(cluster, "shoal stack rm --volumes --force keep", 0, &["keep"])?;
@@ -997,15 +1031,22 @@ fn services_start_in_dependency_order(cluster: &Cluster) -> Result<()> {
         cluster,
         &format!("{deploy} --format json"),
         3,
-        &["stack shop went back to revision 1: shop_db: ", "\"ExitCode\":3"],
+        &[
+            "stack shop was rolled back to revision 1: shop_db: ",
+            "\"ExitCode\":3",
+        ],
     )?;
     assert_eq!(text.matches("\"ExitCode\"").count(), 1, "one outcome:\n{text}");
-    assert_eq!(cluster.running("shop_web"), web, "nobody touched what waited");
+    assert_eq!(
+        cluster.running("shop_web"),
+        web,
+        "the dependent service's tasks are not replaced"
+    );
     expect_output(
         cluster,
         "shoal stack history shop",
         0,
-        &["rolled back", "back to 1"],
+        &["rolled back", "rollback to 1"],
     )?;
     expect_output(cluster, "shoal service inspect shop_cache", 0, &["SIZE=1"])?;
     cluster.ok("stack rm shop").map(drop)
@@ -1024,7 +1065,7 @@ fn everyday_stack_commands_work(cluster: &Cluster) -> Result<()> {
         cluster,
         dry,
         0,
-        &["its tasks would be on h1 (2)", "--if-revision 0"],
+        &["tasks would be placed on h1 (2)", "--if-revision 0"],
     )?;
     let deploy = |key: &str, revision: u32, code, expected: &[&str]| {
         host.put("/root/key", key)?;
@@ -1036,7 +1077,7 @@ fn everyday_stack_commands_work(cluster: &Cluster) -> Result<()> {
     let site = "for c in $(docker ps -q -f label=com.docker.swarm.service.name=day_web); do docker exec $c cat /site; echo; \
                 done | sort";
     expect_output(cluster, site, 0, &["anna:one:1\nanna:one:2"])?;
-    deploy("two", 0, 7, &["the plan is stale", "at revision 1 now"])?;
+    deploy("two", 0, 7, &["the plan is stale", "the current revision is 1"])?;
     deploy("two", 1, 0, &["converged"])?;
     expect_output(cluster, site, 0, &["anna:two:1\nanna:two:2"])?;
     let versions = "shoal secret ls --format '{{.Name}} {{json .Versions}} {{join .UsedBy \",\"}}'";
@@ -1049,7 +1090,7 @@ fn everyday_stack_commands_work(cluster: &Cluster) -> Result<()> {
     assert_eq!(
         cluster.running("day_web").len(),
         0,
-        "the command waits for their end"
+        "`stack stop` waits for the tasks to stop"
     );
     expect_output(cluster, "shoal stack pull day", 0, &["[1/1] h1 shoal/idle:1"])?;
     let json_fields = ["\"Type\":\"progress\"", "\"Done\":2", "\"ExitCode\":0"];

@@ -55,18 +55,22 @@ fn a_context_survives_the_loss_of_its_first_manager() -> Result<()> {
     assert_eq!(known_manager_count(client)?, 1);
     cluster.ok("node promote h2 h3")?;
     // Each command refreshes the context's list of managers.
-    wait_for("the workstation to know three managers", TIMEOUT, || {
-        client.sh("shoal node ls").map_err(|e| e.to_string())?;
-        let known = known_manager_count(client).map_err(|e| e.to_string())?;
-        if known == 3 {
-            Ok(())
-        } else {
-            Err(format!("{known} managers"))
-        }
-    })?;
+    wait_for(
+        "the workstation to store three manager addresses",
+        TIMEOUT,
+        || {
+            client.sh("shoal node ls").map_err(|e| e.to_string())?;
+            let known = known_manager_count(client).map_err(|e| e.to_string())?;
+            if known == 3 {
+                Ok(())
+            } else {
+                Err(format!("{known} managers"))
+            }
+        },
+    )?;
     first.power_off()?;
     client.wait_sh(
-        "the others to lead",
+        "the remaining managers to elect a leader",
         TIMEOUT,
         "shoal service create --name one --detach --no-resolve-image shoal/web:1",
     )?;
@@ -77,13 +81,13 @@ fn a_context_survives_the_loss_of_its_first_manager() -> Result<()> {
     assert_rejected(
         &out,
         NO_MANAGER,
-        &format!("{}:4600 is not reached", first.address()),
+        &format!("cannot connect to {}:4600", first.address()),
     );
     client.sh(&format!("shoal --host {} node ls", cluster.bed.host(2).address()))?;
     cluster.bed.host(2).power_off()?;
     cluster.bed.host(3).power_off()?;
     let out = client.exec("shoal node ls")?;
-    assert_rejected(&out, NO_MANAGER, "no manager of context prod answers");
+    assert_rejected(&out, NO_MANAGER, "cannot connect to any manager of context prod");
     for host in &cluster.bed.hosts()[..3] {
         assert!(out.stderr.contains(host.address()), "{}", out.text());
     }
@@ -108,7 +112,7 @@ fn context_errors_name_their_cause() -> Result<()> {
     assert_rejected(
         &create(&manager, &worker)?,
         Some(1),
-        "this is the worker token, the operator token is needed",
+        "this is the worker token, but the operator token is required",
     );
     assert_rejected(
         &create(&manager, "SHOAL-1-nonsense")?,
@@ -119,7 +123,7 @@ fn context_errors_name_their_cause() -> Result<()> {
     assert_rejected(
         &create("10.99.0.99", &old)?,
         NO_MANAGER,
-        "10.99.0.99:4600 is not reached",
+        "cannot connect to 10.99.0.99:4600",
     );
     assert_rejected(
         &create(&format!("{manager}:22"), &old)?,
@@ -130,11 +134,11 @@ fn context_errors_name_their_cause() -> Result<()> {
     assert_rejected(
         &create(&manager, &old)?,
         Some(1),
-        "the join token is not valid: it was rotated",
+        "invalid join token: it was rotated",
     );
     client.sh("! shoal context show && test -z \"$(shoal context ls -q)\"")?;
     create(&manager, &new)?.ok()?;
-    assert_rejected(&create(&manager, &new)?, Some(1), "context prod exists already");
+    assert_rejected(&create(&manager, &new)?, Some(1), "context prod already exists");
     // Create a second context and switch between the two.
     client.sh(&format!(
         "shoal context create test --manager {manager} --token {new}"
@@ -145,7 +149,7 @@ fn context_errors_name_their_cause() -> Result<()> {
     assert_rejected(
         &client.exec("shoal --context nope node ls")?,
         Some(1),
-        "there is no context nope",
+        "context nope not found",
     );
     client.sh("shoal context rm test && ! shoal context show")?;
     // A one-use token creates only one context.
@@ -154,7 +158,7 @@ fn context_errors_name_their_cause() -> Result<()> {
     client.sh(&format!(
         "{create_test} && shoal --context test node ls && shoal context rm test"
     ))?;
-    let message = "make another with `shoal cluster join-token operator --one-use`";
+    let message = "create another with `shoal cluster join-token operator --one-use`";
     assert_rejected(&client.exec(&create_test)?, Some(1), message);
     // A certificate stays valid after the token that obtained it is rotated.
     client.sh("shoal context use prod && shoal node ls")?;
@@ -170,14 +174,14 @@ fn an_uninitialised_or_stopped_manager_is_reported() -> Result<()> {
     let host = bed.host(1);
     package::install(host, "")?.ok()?;
     host.wait_sh(
-        "the manager to wait",
+        "the manager to be in the waiting state",
         TIMEOUT,
         "shoal-manager status | grep -q waiting",
     )?;
     assert_rejected(
         &host.exec("shoal node ls")?,
         NO_MANAGER,
-        "it belongs to no cluster yet",
+        "it is not in a cluster yet",
     );
     host.sh("systemctl stop shoal-manager")?;
     let out = host.exec("shoal node ls")?;

@@ -58,7 +58,7 @@ pub(crate) fn assert_exit(output: &Output, code: i32, parts: &[&str]) {
     let text = output.text();
     assert!(
         output.code == Some(code) && parts.iter().all(|part| text.contains(part)),
-        "wanted {code} and {parts:?}, got {:?}:\n{text}",
+        "expected {code} and {parts:?}, got {:?}:\n{text}",
         output.code
     );
 }
@@ -302,7 +302,7 @@ networks: {default: {internal: true}}",
     );
     for (from, to) in [(1, 2), (2, 1)] {
         cluster.bed.host(1).wait_sh(
-            "the name",
+            "the hostname to resolve",
             TIMEOUT,
             &format!("shoal exec names_mq.{from} nslookup -type=a mq-{to}"),
         )?;

@@ -126,7 +126,7 @@ fn containers_find_services_by_name(cluster: &Cluster) -> Result<()> {
         assert_eq!(
             own,
             addresses(&format!("Name: {}", CUSTOM_RESOLVER.0)),
-            "its own resolver is asked"
+            "the service uses its custom resolver"
         );
     }
     Ok(())
@@ -164,7 +164,11 @@ fn scaling_updates_dns_on_every_node(cluster: &Cluster) -> Result<()> {
     let written = Instant::now();
     let wait_for_change = |host: &Host| -> Result<()> {
         resolve(host, ("ask", "tasks.web"), 2)?;
-        println!("{}: another answer after {:?}", host.name(), written.elapsed());
+        println!(
+            "{}: DNS response changed after {:?}",
+            host.name(),
+            written.elapsed()
+        );
         Ok(())
     };
     std::thread::scope(|scope| {
@@ -173,12 +177,14 @@ fn scaling_updates_dns_on_every_node(cluster: &Cluster) -> Result<()> {
             .map(|host| scope.spawn(move || wait_for_change(host)))
             .collect();
         let mut handles = handles.into_iter();
-        handles.try_for_each(|wait_for_change| wait_for_change.join().expect("it does not panic"))
+        handles.try_for_each(|wait_for_change| {
+            wait_for_change.join().expect("the polling thread does not panic")
+        })
     })?;
     cluster.ok("service scale turns=0 web=0")?;
     for host in cluster.bed.hosts() {
         resolve(host, ("ask", "web"), 1)?;
-        let empty_response = wait_for("no task of turns", TIMEOUT, || {
+        let empty_response = wait_for("an empty DNS response for service turns", TIMEOUT, || {
             let text = nslookup(host, "ask", "turns").map_err(|e| e.to_string())?;
             if addresses(&text).is_empty() {
                 Ok(text)
@@ -188,7 +194,7 @@ fn scaling_updates_dns_on_every_node(cluster: &Cluster) -> Result<()> {
         })?;
         assert!(
             !empty_response.contains("NXDOMAIN"),
-            "it is known: {empty_response}"
+            "a service without tasks must not return NXDOMAIN: {empty_response}"
         );
     }
     cluster.ok("service scale web=3")?;
@@ -230,7 +236,7 @@ fn names_resolve_behind_a_firewall(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(3);
     host.sh(ENABLE_FIREWALL)?;
     host.wait_sh(
-        "our rules",
+        "Shoal's firewall rules",
         TIMEOUT,
         "iptables-nft-save -t filter | grep -e '-j SHOAL-INPUT'",
     )?;

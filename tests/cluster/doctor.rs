@@ -44,11 +44,11 @@ fn wait_doctor(cluster: &Cluster, description: &str, accept: impl Fn(&str) -> bo
     wait_for(description, TIMEOUT, || {
         let out = cluster.shoal("network doctor").map_err(|e| e.to_string())?;
         let text = out.text();
-        let wrong = text.contains("WRONG");
+        let wrong = text.contains("PROBLEM");
         assert_eq!(
             out.success(),
             !wrong,
-            "the exit code says whether anything is wrong: {text}"
+            "the exit code must be nonzero exactly when a problem is reported: {text}"
         );
         if accept(&text) { Ok(()) } else { Err(text) }
     })
@@ -56,14 +56,14 @@ fn wait_doctor(cluster: &Cluster, description: &str, accept: impl Fn(&str) -> bo
 
 /// Returns the reported problems, except for sporadic packet loss, which a busy machine can cause.
 fn problems(text: &str) -> impl Iterator<Item = &str> {
-    let wrong = text.lines().filter(|line| line.starts_with("WRONG: "));
-    wrong.filter(|line| !line.ends_with("packets are lost"))
+    let wrong = text.lines().filter(|line| line.starts_with("PROBLEM: "));
+    wrong.filter(|line| !line.ends_with("% packet loss"))
 }
 
 /// Waits until the doctor reports no problem and every task reaches every other.
 fn wait_healthy(cluster: &Cluster) -> Result<()> {
-    wait_doctor(cluster, "a sound network", |text| {
-        text.contains("Nothing is wrong.")
+    wait_doctor(cluster, "a healthy network", |text| {
+        text.contains("No problems found.")
     })?;
     wait_full_connectivity(cluster, "each")
 }
@@ -109,14 +109,19 @@ fn a_blocked_tunnel_port_is_reported(cluster: &Cluster) -> Result<()> {
         "nft 'add table ip strict; add chain ip strict early {{ type filter hook prerouting priority -300; }}; \
          add rule ip strict early ip saddr {other} udp dport 4788 drop'"
     ))?;
-    let closed = "h1 <-> h2: the host answers, the overlay does not: UDP port 4788 (the tunnel's) is closed";
+    let closed =
+        "h1 <-> h2: the host is reachable, but the overlay is not: UDP port 4788 (tunnel) is blocked";
     let rule = format!(
-        "h1: a rule of this host drops what {other} sends to UDP port 4788 of {one}: \
-         `nft delete rule ip strict early handle"
+        "h1: a firewall rule on this host drops packets from {other} to UDP port 4788 of {one}; remove it \
+         with `nft delete rule ip strict early handle"
     );
-    wait_doctor(cluster, "a port and a rule to be named, and host 3 not", |text| {
-        text.contains(closed) && text.contains(&rule) && problems(text).all(|line| !line.contains("h3"))
-    })?;
+    wait_doctor(
+        cluster,
+        "a report of the blocked port and the rule, with no problem on h3",
+        |text| {
+            text.contains(closed) && text.contains(&rule) && problems(text).all(|line| !line.contains("h3"))
+        },
+    )?;
     cluster.bed.at_switch("nft delete table bridge closed")?.ok()?;
     cluster.bed.host(1).sh("nft delete table ip strict")?;
     wait_healthy(cluster)
@@ -125,10 +130,10 @@ fn a_blocked_tunnel_port_is_reported(cluster: &Cluster) -> Result<()> {
 fn a_low_path_mtu_is_reported(cluster: &Cluster) -> Result<()> {
     // Lower the MTU of host 3's switch port. The host's own interface is unchanged.
     cluster.bed.at_switch("ip link set h3 mtu 1300")?.ok()?;
-    wait_doctor(cluster, "lost large packets to be named", |text| {
+    wait_doctor(cluster, "a report of dropped large packets", |text| {
         let pair = |one: &str| {
             text.contains(&format!(
-                "{one} <-> h3: small packets pass, packets of 1450 bytes do not"
+                "{one} <-> h3: small packets pass, but packets of 1450 bytes are dropped"
             ))
         };
         pair("h1") && pair("h2") && problems(text).all(|line| line.contains("h3"))
@@ -140,15 +145,20 @@ fn a_low_path_mtu_is_reported(cluster: &Cluster) -> Result<()> {
 fn agent_repairs_are_reported(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(3);
     host.sh("iptables -I INPUT -p udp --dport 4788 -j DROP && ip route flush proto 171")?;
-    wait_doctor(cluster, "the rule of ours and the routes to be told", |text| {
-        let is_firewall_rule =
-            |line: &str| line.starts_with("h3 keeps: ") && line.contains("INPUT → SHOAL-INPUT");
-        let is_repaired_route =
-            |line: &str| line.starts_with("h3 put back ") && line.contains(" ago: route 10.");
-        text.lines().any(is_firewall_rule)
-            && text.lines().any(is_repaired_route)
-            && text.contains("Nothing is wrong.")
-    })?;
+    wait_doctor(
+        cluster,
+        "a report of Shoal's firewall rule and the repaired routes",
+        |text| {
+            let is_firewall_rule = |line: &str| {
+                line.starts_with("h3 maintains firewall rule: ") && line.contains("INPUT → SHOAL-INPUT")
+            };
+            let is_repaired_route =
+                |line: &str| line.starts_with("h3 repaired ") && line.contains(" ago: route 10.");
+            text.lines().any(is_firewall_rule)
+                && text.lines().any(is_repaired_route)
+                && text.contains("No problems found.")
+        },
+    )?;
     host.sh("iptables -D INPUT -p udp --dport 4788 -j DROP")?;
     wait_healthy(cluster)
 }
@@ -156,8 +166,8 @@ fn agent_repairs_are_reported(cluster: &Cluster) -> Result<()> {
 fn a_hung_agent_is_reported(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
     host.kill("shoal-agent", "STOP")?;
-    wait_doctor(cluster, "a silent agent to be named", |text| {
-        text.contains("WRONG: h2: ")
+    wait_doctor(cluster, "a report of the unresponsive agent", |text| {
+        text.contains("PROBLEM: h2: ")
     })?;
     host.kill("shoal-agent", "CONT")?;
     wait_healthy(cluster)
@@ -183,7 +193,7 @@ fn traffic_recovers_after_reboot_upgrade_and_address_change(cluster: &Cluster) -
         "ip addr del {}/24 dev eth0 && ip addr add {NEW_ADDRESS}/24 dev eth0 && ip route add default via {gateway}",
         third.address()
     ))?;
-    wait_for("the other address to be told", TIMEOUT, || {
+    wait_for("the new address to be reported", TIMEOUT, || {
         let text = cluster.ok("node inspect h3").map_err(|e| e.to_string())?;
         if text.contains(NEW_ADDRESS) {
             Ok(())

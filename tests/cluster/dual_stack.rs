@@ -174,7 +174,10 @@ fn the_guides_table_restricts_a_port_in_both_families(cluster: &Cluster) -> Resu
             traffic.display()
         );
         allowed.wait_sh("a response to the allowed client", TIMEOUT, &request)?;
-        assert!(!other.exec(&request)?.success(), "{target} is open to everybody");
+        assert!(
+            !other.exec(&request)?.success(),
+            "{target} is reachable from a client that is not allowed"
+        );
     }
     entry.sh("nft delete table inet restrict").map(drop)
 }
@@ -220,10 +223,7 @@ fn names_have_ipv6_addresses(cluster: &Cluster) -> Result<()> {
             "four",
             "cat /proc/net/if_inet6 2>/dev/null || true",
         )?;
-        assert!(
-            !own.contains("fd"),
-            "an address on a network of IPv4 alone: {own}"
-        );
+        assert!(!own.contains("fd"), "IPv6 address on an IPv4-only network: {own}");
     }
     Ok(())
 }
@@ -256,7 +256,7 @@ fn networks_are_isolated(cluster: &Cluster) -> Result<()> {
             let target = format!("[{address}]:9000");
             assert!(
                 is_unreachable(cluster, Origin::Task(host, from), &target)?,
-                "{target} is reached from {from} on host {host}"
+                "{target} is reachable from {from} on host {host}"
             );
         }
     }
@@ -326,7 +326,7 @@ fn a_port_can_be_published_in_one_address_family(cluster: &Cluster) -> Result<()
             traffic.display()
         ))
     };
-    wait_for("the port of IPv4 to answer", TIMEOUT, || {
+    wait_for("the IPv4 port to respond", TIMEOUT, || {
         let text = request(8001).map_err(|e| e.to_string())?;
         if text.contains(" version ") {
             Ok(())
@@ -371,11 +371,15 @@ fn a_host_without_ipv6_uses_ipv4_and_reports_it() -> Result<()> {
     assert_eq!(addresses(&cluster.bed.host(1).sh(&request)?).len(), 1);
     assert_eq!(addresses(&cluster.bed.host(2).sh(&request)?).len(), 0);
     for command in ["service ps --no-trunc each", "network doctor || true"] {
-        wait_for(&format!("`{command}` to say it"), TIMEOUT, || {
-            let text = cluster.shoal(command).map_err(|e| e.to_string())?.text();
-            let is_reported = text.contains("IPv6 is off on this host");
-            if is_reported { Ok(()) } else { Err(text) }
-        })?;
+        wait_for(
+            &format!("`{command}` to report that IPv6 is off"),
+            TIMEOUT,
+            || {
+                let text = cluster.shoal(command).map_err(|e| e.to_string())?.text();
+                let is_reported = text.contains("IPv6 is off on this host");
+                if is_reported { Ok(()) } else { Err(text) }
+            },
+        )?;
     }
     Ok(())
 }

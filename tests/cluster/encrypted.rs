@@ -81,7 +81,7 @@ fn capture(host: &Host, port: u16, action: impl FnOnce() -> Result<()>) -> Resul
     host.sh(&format!(
         "rm -f /tmp/wire; setsid {tcpdump} >/dev/null 2>&1 </dev/null &"
     ))?;
-    host.wait_sh("somebody to listen on the wire", TIMEOUT, "test -s /tmp/wire")?;
+    host.wait_sh("tcpdump to start capturing", TIMEOUT, "test -s /tmp/wire")?;
     action()?;
     host.sh("pkill -INT -x tcpdump; while pgrep -x tcpdump >/dev/null; do sleep 0.1; done")?;
     let plaintext_lines = host.sh(&format!("grep -a -c '{PLAINTEXT}' /tmp/wire || true"))?;
@@ -142,10 +142,10 @@ fn the_routing_mesh_preserves_the_client_address(cluster: &Cluster) -> Result<()
             Err(text)
         }
     };
-    wait_for("all tasks to answer a node", TIMEOUT, || {
+    wait_for("all tasks to respond to a node", TIMEOUT, || {
         all(cluster.bed.host(3).sh(&command))
     })?;
-    let text = wait_for("all tasks to answer from outside", TIMEOUT, || {
+    let text = wait_for("all tasks to respond to an external client", TIMEOUT, || {
         all(cluster.bed.at_switch(&command).and_then(Output::ok))
     })?;
     let from = format!(" from {} ", cluster.bed.switch_address());
@@ -160,7 +160,7 @@ fn the_wireguard_implementation_is_reported(cluster: &Cluster) -> Result<()> {
     wait_for_output(cluster, "network doctor", &format!(" {kernel} "))?;
     let status = host.sh("shoal-agent status")?;
     assert_eq!(
-        status.contains("sealed by a program"),
+        status.contains("use userspace WireGuard"),
         kernel == "program",
         "{status}"
     );
@@ -184,12 +184,9 @@ fn captured_traffic_is_encrypted(cluster: &Cluster) -> Result<()> {
             assert_eq!(
                 plaintext_lines > 0,
                 is_readable,
-                "{network}: {plaintext_lines} answers of {to} can be read"
+                "{network}: {plaintext_lines} responses from {to} are in plaintext"
             );
-            assert!(
-                sent >= 40,
-                "{network}: only {sent} packets to {to} were on the wire"
-            );
+            assert!(sent >= 40, "{network}: only {sent} packets to {to} were captured");
         }
     }
     Ok(())
@@ -208,11 +205,11 @@ fn plaintext_is_neither_sent_nor_accepted(cluster: &Cluster) -> Result<()> {
             let text = send_requests(cluster, (2, "web"), &flags(to))?;
             assert!(
                 responders(&text).is_empty(),
-                "{to} is reached without a seal: {text}"
+                "{to} is reachable without encryption: {text}"
             );
             Ok(())
         })?;
-        assert_eq!(plaintext_lines, 0, "it was sent in the clear");
+        assert_eq!(plaintext_lines, 0, "traffic was sent in plaintext");
     }
     // Simulate a compromised host that routes the traffic through the unencrypted tunnel.
     host.sh(&format!(
@@ -220,10 +217,13 @@ fn plaintext_is_neither_sent_nor_accepted(cluster: &Cluster) -> Result<()> {
     ))?;
     let (_, sent) = capture(cluster.bed.host(1), 4788, || {
         let text = send_requests(cluster, (2, "web"), &flags(&to))?;
-        assert!(responders(&text).is_empty(), "it came in the clear: {text}");
+        assert!(
+            responders(&text).is_empty(),
+            "plaintext traffic was accepted: {text}"
+        );
         Ok(())
     })?;
-    assert!(sent >= 8, "only {sent} packets came in the clear");
+    assert!(sent >= 8, "only {sent} plaintext packets arrived");
     host.sh("systemctl start shoal-agent")?;
     wait_full_connectivity(cluster, TIMEOUT)
 }
@@ -254,7 +254,7 @@ fn traffic_survives_agent_and_tunnel_faults(cluster: &Cluster) -> Result<()> {
             let run = format!("docker exec {} traffic ask {run} 2>&1", container("web"));
             let client = cluster.bed.host(from).spawn(&run)?;
             host.sh(fault)?;
-            let text = client.wait_with_output().expect("it ends").stdout;
+            let text = client.wait_with_output().expect("the client exits").stdout;
             let text = String::from_utf8_lossy(&text);
             assert!(
                 !text.contains("lost") && text.lines().count() == 60,
@@ -271,7 +271,7 @@ fn traffic_survives_agent_and_tunnel_faults(cluster: &Cluster) -> Result<()> {
 
 fn wait_for_output(cluster: &Cluster, arguments: &str, expected: &str) -> Result<()> {
     wait_for(
-        &format!("`shoal {arguments}` to say {expected:?}"),
+        &format!("`shoal {arguments}` to print {expected:?}"),
         TIMEOUT,
         || {
             let text = cluster.shoal(arguments).map_err(|e| e.to_string())?.text();
@@ -299,16 +299,16 @@ fn a_port_conflict_is_reported(cluster: &Cluster) -> Result<()> {
     let held = "ss -Hlun sport = :4787 | grep -q .";
     host.wait_sh("the port to be free", TIMEOUT, &format!("! {held}"))?;
     host.sh(&serve)?;
-    host.wait_sh("the port to be taken", TIMEOUT, held)?;
+    host.wait_sh("the port to be in use", TIMEOUT, held)?;
     host.sh("systemctl start shoal-agent")?;
-    let reason = "encrypted networks: UDP port 4787, on which sealed packets come, is taken by";
+    let reason = "encrypted networks: WireGuard's UDP port 4787 is in use by";
     wait_for_output(cluster, "service ps --no-trunc web", reason)?;
     wait_for_output(cluster, "network doctor", reason)?;
     cluster.ok("service create --detach --name late --mode global --network sealed --no-resolve-image shoal/traffic:1")?;
     wait_for_output(
         cluster,
         "service ps --no-trunc late",
-        "waits until this node seals encrypted networks",
+        "waiting for network encryption to be ready on this node",
     )?;
     host.sh(&format!(
         "pkill -KILL -f '{} [s]erve --udp 4787'",
@@ -324,7 +324,7 @@ fn a_new_key_reaches_the_peers(cluster: &Cluster) -> Result<()> {
     let key = |host: usize| cluster.bed.host(host).sh("wg show shlwg public-key");
     let before = key(2)?;
     cluster.bed.host(2).sh("rm /var/lib/shoal/agent/tunnel.keys")?;
-    wait_for("another key", TIMEOUT, || {
+    wait_for("the new key to reach the peer", TIMEOUT, || {
         let peers = cluster
             .bed
             .host(1)
@@ -356,6 +356,9 @@ fn a_removed_node_is_cut_off(cluster: &Cluster) -> Result<()> {
         )?;
     }
     let text = send_requests(cluster, (3, "web"), &flags)?;
-    assert!(responders(&text).is_empty(), "it still gets in: {text}");
+    assert!(
+        responders(&text).is_empty(),
+        "the removed node can still reach the network: {text}"
+    );
     host.kill("shoal-agent", "CONT")
 }

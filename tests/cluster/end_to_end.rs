@@ -147,7 +147,7 @@ fn why_and_simulate_explain_placement(cluster: &Cluster) -> Result<()> {
         ("simulate --drain h5", 0, "job_web."),
         ("simulate --kill h4 --kill h5 --kill h6", 1, "job_web."),
         ("cluster status", 0, "job_db.1"),
-        (unschedulable, 0, "its tasks wait"),
+        (unschedulable, 0, "tasks will stay pending"),
     ] {
         let out = cluster.shoal(command)?;
         assert!(
@@ -188,7 +188,7 @@ fn an_update_survives_a_leader_failover(cluster: &Cluster) -> Result<()> {
         }
     })?;
     let after = cluster.wait_running("job_db", 1, TIMEOUT)?;
-    assert_eq!(after, db, "db did not change and was replaced");
+    assert_eq!(after, db, "db was replaced although it did not change");
     Ok(())
 }
 
@@ -216,13 +216,13 @@ fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
     })?;
     assert!(
         cluster.running("job_db").iter().all(|one| one.host == 4),
-        "db left its volume"
+        "db was moved away from its volume"
     );
     cluster.bed.host(4).plug()?;
     cluster.wait_ready(6)?;
     wait_for_image(cluster, &image, 6)?;
     // Retry, because the returning node stops its old containers and a listed one may disappear.
-    wait_for("db to find its volume again", TIMEOUT, || {
+    wait_for("db to restart with its volume", TIMEOUT, || {
         let back = cluster.running("job_db");
         let [db] = &back[..] else {
             return Err(format!("{back:#?}"));

@@ -52,12 +52,12 @@ fn without_live_restore_tasks_are_replaced_and_not_counted_as_failed() -> Result
             [1, 2],
             "replaced on the same node"
         );
-        assert!(after.contains(&before[0]), "the other node's task was touched");
+        assert!(after.contains(&before[0]), "the other node's task was replaced");
     }
     let tasks = cluster.ok("service ps --no-trunc web")?;
     assert!(
         tasks.contains("engine restarted without live-restore"),
-        "the reason is told: {tasks}"
+        "the reason is missing: {tasks}"
     );
     Ok(())
 }
@@ -79,7 +79,7 @@ fn a_hung_engine_marks_its_node_down_after_a_grace_period() -> Result<()> {
             .to_owned())
     };
     wait_for(
-        "h2 to be down for its Engine",
+        "h2 to be marked down because its Engine hangs",
         Duration::from_secs(90),
         || match status()? {
             down if down.contains("down") => Ok(()),
@@ -94,10 +94,7 @@ fn a_hung_engine_marks_its_node_down_after_a_grace_period() -> Result<()> {
     hung.kill("docker", "CONT")?;
     cluster.wait_ready(2)?;
     let after = cluster.wait_running("web", 2, TIMEOUT)?;
-    assert!(
-        after.contains(&before[0]),
-        "the task of the node that was well was touched"
-    );
+    assert!(after.contains(&before[0]), "the healthy node's task was replaced");
     Ok(())
 }
 
@@ -108,7 +105,7 @@ fn a_private_image_is_pulled_with_stored_credentials() -> Result<()> {
     let image = registry.push(cluster.bed.host(1), "shoal/idle:1")?;
     let create = "service create --name private --constraint node.hostname==h2";
     cluster.ok(&format!("{create} --no-resolve-image --detach {image}"))?;
-    wait_for("the registry's words", TIMEOUT, || {
+    wait_for("the registry's error message", TIMEOUT, || {
         let tasks = cluster.ok("service ps --no-trunc private");
         let tasks = tasks.map_err(|e| e.to_string())?;
         let is_reported = tasks.contains("no basic auth credentials");
@@ -140,7 +137,7 @@ fn a_private_image_is_pulled_with_stored_credentials() -> Result<()> {
     for host in cluster.bed.hosts() {
         for folder in ["/var/lib/shoal", "/run/shoal", "/var/lib/docker", "/etc/shoal"] {
             let matches = host.exec(&format!("grep -rlF {PASSWORD} {folder}"))?;
-            assert_eq!(matches.stdout, "", "a password lies in clear text");
+            assert_eq!(matches.stdout, "", "a password is stored in plaintext");
         }
     }
     Ok(())

@@ -62,7 +62,10 @@ fn firewalld_passes_cluster_traffic_and_is_left_clean() -> Result<()> {
     }
     wait_for_traffic(&cluster)?;
     let report = manager.wait_sh("a clean report from the doctor", DEADLINE, "shoal network doctor")?;
-    assert!(report.contains("h2 keeps: firewalld: zone shoal"), "{report}");
+    assert!(
+        report.contains("h2 maintains firewall rule: firewalld: zone shoal"),
+        "{report}"
+    );
     worker.sh("shoal-agent leave")?;
     wait_for_clean_firewalld(worker)?;
     manager.sh(PURGE)?;

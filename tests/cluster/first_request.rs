@@ -71,7 +71,7 @@ fn targets(cluster: &Cluster, host: &Host) -> Result<[(&'static str, String); 3]
         "docker inspect --format '{{.NetworkSettings.Networks.front.IPAddress}}' \
          $(docker ps --quiet --filter label=com.docker.swarm.service.name=web | head -n 1)",
     )?;
-    let tasks = wait_for("all tasks to be known", TIMEOUT, || {
+    let tasks = wait_for("all tasks to appear in DNS", TIMEOUT, || {
         let tasks = resolve("tasks.web").map_err(|e: shoal_tests::bed::BedError| e.to_string())?;
         if tasks.len() == cluster.bed.hosts().len() {
             Ok(tasks)
@@ -136,7 +136,7 @@ fn the_first_request_succeeds(cluster: &Cluster, bridge_netfilter: &str, port_fl
     )?;
     let failed_calls = failed_requests(host, &targets, calls());
     host.sh("touch /tmp/enough")?;
-    restarts.wait().expect("it ends");
+    restarts.wait().expect("the restart loop exits");
     let failed_calls = failed_calls?;
     assert!(
         failed_calls.is_empty(),
@@ -166,8 +166,8 @@ fn names_resolve_while_the_agent_restarts(cluster: &Cluster) -> Result<()> {
         "true",
     ] {
         host.sh(fault)?;
-        let before = count().expect("it counts");
-        wait_for(&format!("names to be asked after `{fault}`"), TIMEOUT, || {
+        let before = count().expect("the query count is readable");
+        wait_for(&format!("DNS queries after `{fault}`"), TIMEOUT, || {
             let now = count()?;
             if now >= before + 60 {
                 Ok(())
@@ -177,8 +177,8 @@ fn names_resolve_while_the_agent_restarts(cluster: &Cluster) -> Result<()> {
         })?;
     }
     host.sh(&format!("{task} touch /tmp/asked"))?;
-    resolver_loop.wait().expect("it ends");
+    resolver_loop.wait().expect("the query loop exits");
     let failures = host.sh(&format!("{task} cat /tmp/unknown 2>/dev/null || true"))?;
-    assert_eq!(failures, "", "a name was not answered");
+    assert_eq!(failures, "", "a DNS query failed");
     Ok(())
 }

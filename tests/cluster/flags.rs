@@ -531,7 +531,11 @@ fn cluster() -> Result<Cluster> {
     let resources = "gpu=GPU-1 /dev/null:/dev/null-card\ngpu=GPU-2 /dev/zero:/dev/card\nlicence=4\n";
     host.put("/etc/shoal/resources", resources)?;
     let is_advertised = "shoal node ls | grep -q 'gpu=2 licence=4'";
-    host.wait_sh("the node to lend what its file says", TIMEOUT, is_advertised)?;
+    host.wait_sh(
+        "the node to advertise its generic resources",
+        TIMEOUT,
+        is_advertised,
+    )?;
     host.sh("printf %s hunter2 | shoal secret create key -")?;
     host.sh("printf %s colour=red | shoal config create conf -")?;
     cluster.ok("network create --attachable back")?;
@@ -574,7 +578,7 @@ fn update_flags_take_effect(cluster: &Cluster) -> Result<()> {
             assert_ne!(
                 value_to_string(after.pointer(pointer)),
                 *expected,
-                "the removal of --{flag} left it"
+                "the value of --{flag} was not removed"
             );
         }
     }
@@ -598,7 +602,10 @@ fn health_start_interval_needs_api_1_44(cluster: &Cluster) -> Result<()> {
         assert_eq!(host.sh(&set)?.trim(), "2s");
     } else {
         let text = out.text();
-        assert!(!out.success() && text.contains("needs API 1.44"), "{text}");
+        assert!(
+            !out.success() && text.contains("requires Docker Engine API 1.44"),
+            "{text}"
+        );
     }
     let stored = inspect(cluster, "slow")?;
     let pointer = "/Spec/TaskTemplate/ContainerSpec/Healthcheck/StartInterval";

@@ -111,5 +111,8 @@ fn troubleshooting_messages_exist_in_the_source() {
         .iter()
         .filter(|message| !sources.contains(**message))
         .collect();
-    assert!(missing.is_empty(), "nobody says: {missing:?}");
+    assert!(
+        missing.is_empty(),
+        "messages not found in the source: {missing:?}"
+    );
 }

@@ -160,7 +160,8 @@ fn check(cluster: &Cluster) -> Result<()> {
     }
     let unknown = seen.len() - seen.iter().filter(|name| is_acknowledged(&writes, name)).count();
     println!(
-        "{acknowledged} of {} writes acknowledged, all kept; {unknown} of the others were carried out; {} reads",
+        "{acknowledged} of {} writes acknowledged, none lost; {unknown} unacknowledged writes were \
+         applied; {} reads",
         writes.len(),
         reads.len()
     );
@@ -179,7 +180,7 @@ fn assert_no_duplicate_write(writes: &[Write]) {
     let repeated = writes.iter().find(|write| {
         !write.acknowledged && (write.error.contains("already") || write.error.contains("taken"))
     });
-    assert!(repeated.is_none(), "carried out twice: {repeated:?}");
+    assert!(repeated.is_none(), "a write was applied twice: {repeated:?}");
 }
 
 fn assert_reads_match_writes(writes: &[Write], reads: &[Read]) {
@@ -191,12 +192,16 @@ fn assert_reads_match_writes(writes: &[Write], reads: &[Read]) {
         let missing: Vec<_> = before.filter(|write| !read.names.contains(&write.name)).collect();
         assert!(
             missing.is_empty(),
-            "a read from {} on misses {missing:?}",
+            "the read that started at {} is missing {missing:?}",
             read.start
         );
         let was_begun = |name: &&String| begun.get(name.as_str()).is_some_and(|start| *start < read.end);
         let invented = read.names.iter().find(|name| !was_begun(name));
-        assert_eq!(invented, None, "read before {} and not written yet", read.end);
+        assert_eq!(
+            invented, None,
+            "the read that ended at {} returned a name that was not written yet",
+            read.end
+        );
     }
 }
 
@@ -213,7 +218,11 @@ fn assert_monotonic_reads(reads: &mut [Read]) -> BTreeSet<String> {
             seen.extend(reads[index].names.iter().cloned());
         }
         let lost = seen.difference(&later.names).next();
-        assert_eq!(lost, None, "seen before {} and not after", later.start);
+        assert_eq!(
+            lost, None,
+            "a name that was read before {} is missing from a later read",
+            later.start
+        );
     }
     by_end.for_each(|index| seen.extend(reads[index].names.iter().cloned()));
     seen
@@ -223,7 +232,7 @@ fn assert_monotonic_reads(reads: &mut [Read]) -> BTreeSet<String> {
 /// the leader's.
 fn wait_each_name_once(host: &Host, names: &BTreeSet<&str>) -> Result<()> {
     wait_for(
-        &format!("all that was written on {}", host.name()),
+        &format!("all committed writes on {}", host.name()),
         TIMEOUT,
         || {
             let out = host
@@ -237,7 +246,7 @@ fn wait_each_name_once(host: &Host, names: &BTreeSet<&str>) -> Result<()> {
             }
             match names.iter().find(|name| counts.get(**name) != Some(&1)) {
                 None => Ok(()),
-                Some(name) => Err(format!("{name} is there {:?} times", counts.get(*name))),
+                Some(name) => Err(format!("{name} appears {:?} times", counts.get(*name))),
             }
         },
     )
@@ -246,7 +255,7 @@ fn wait_each_name_once(host: &Host, names: &BTreeSet<&str>) -> Result<()> {
 fn write(line: &str) -> Write {
     let fields: Vec<&str> = line.splitn(6, ' ').collect();
     let [_, start, end, code, name, ref error @ ..] = fields[..] else {
-        panic!("a writer's line: {line}")
+        panic!("malformed line in the write log: {line}")
     };
     Write {
         start: start.parse().expect("a time"),

@@ -48,13 +48,13 @@ fn no_connection_fails_during_an_update(cluster: &Cluster) -> Result<()> {
     let successes = || host.sh("grep -sx 0 /tmp/codes | wc -l");
     let wait_for_traffic = |phase: &str| {
         let before: u64 = successes()?.trim().parse().expect("a number");
-        wait_for(&format!("answers {phase}"), TIMEOUT, || {
+        wait_for(&format!("responses {phase}"), TIMEOUT, || {
             let now = successes().map_err(|e| e.to_string())?;
             let now: u64 = now.trim().parse().expect("a number");
             if now > before + 20 {
                 Ok(())
             } else {
-                Err(format!("{now} answers"))
+                Err(format!("{now} responses"))
             }
         })
     };
@@ -80,7 +80,7 @@ fn no_connection_fails_during_an_update(cluster: &Cluster) -> Result<()> {
     wait_for_traffic("with three tasks")?;
     host.sh("touch /tmp/stop")?;
     for mut client in clients {
-        client.wait().expect("clients end");
+        client.wait().expect("the client exits");
     }
     assert_eq!(
         host.sh("grep -vx 0 /tmp/codes || true")?,
@@ -103,16 +103,20 @@ fn udp_keeps_flowing_during_an_update(cluster: &Cluster) -> Result<()> {
     // Waits for 20 matching responses after line `since` of the client's output, and returns all lines after
     // it.
     let wait_for_responses = |since: usize, expected: &str| {
-        wait_for(&format!("datagrams answered with {expected:?}"), TIMEOUT, || {
-            let all = host.sh("cat /tmp/datagrams").map_err(|e| e.to_string())?;
-            let new: Vec<String> = all.lines().skip(since).map(str::to_owned).collect();
-            let matching = new.iter().filter(|line| line.contains(expected)).count();
-            if matching >= 20 {
-                Ok(new)
-            } else {
-                Err(new.join("\n"))
-            }
-        })
+        wait_for(
+            &format!("UDP responses that contain {expected:?}"),
+            TIMEOUT,
+            || {
+                let all = host.sh("cat /tmp/datagrams").map_err(|e| e.to_string())?;
+                let new: Vec<String> = all.lines().skip(since).map(str::to_owned).collect();
+                let matching = new.iter().filter(|line| line.contains(expected)).count();
+                if matching >= 20 {
+                    Ok(new)
+                } else {
+                    Err(new.join("\n"))
+                }
+            },
+        )
     };
     let initial = wait_for_responses(0, " version 1 ")?;
     let task = |line: &String| line.split(' ').next().map(str::to_owned);
@@ -137,7 +141,7 @@ fn udp_keeps_flowing_during_an_update(cluster: &Cluster) -> Result<()> {
          wc -l </tmp/datagrams"
     ))?;
     let lines_at_kill: usize = lines_at_kill.trim().parse().expect("a number");
-    let after = wait_for("another task to answer", TIMEOUT, || {
+    let after = wait_for("another task to respond", TIMEOUT, || {
         let new = wait_for_responses(lines_at_kill, " version 2 ").map_err(|e| e.to_string())?;
         let other = new
             .last()
@@ -148,17 +152,17 @@ fn udp_keeps_flowing_during_an_update(cluster: &Cluster) -> Result<()> {
     let lost = after.iter().filter(|line| line.starts_with("lost")).count();
     assert!(
         lost <= LOST_MAX,
-        "a dead task's client waited for long: {after:?}"
+        "the client of a killed task lost too many datagrams: {after:?}"
     );
     host.sh("touch /tmp/enough")?;
-    client.wait().expect("the client ends");
+    client.wait().expect("the client exits");
     Ok(())
 }
 
 /// Waits until both tasks respond, and asserts that they run version 1. The wait is needed because a
 /// container runs before its process listens, and the node learns of the task slightly later.
 fn wait_both_tasks_respond(host: &Host, command: &str) -> Result<()> {
-    let lines = wait_for("both tasks to answer", TIMEOUT, || {
+    let lines = wait_for("both tasks to respond", TIMEOUT, || {
         let lines = host.sh(&format!("{command} --count 24 --fresh yes"));
         let lines = lines.map_err(|e| e.to_string())?;
         let tasks = lines.lines().filter_map(|line| line.split(' ').next());
@@ -180,7 +184,7 @@ fn a_port_conflict_names_the_process_and_resolves() -> Result<()> {
         [8000, 8001].map(|port| host.spawn(&format!("exec busybox nc -l -p {port}")).expect("nc"));
     for port in [8000, 8001] {
         let taken = format!("ss -Hltn | grep -q ':{port} '");
-        host.wait_sh("the port to be taken", TIMEOUT, &taken)?;
+        host.wait_sh("the port to be in use", TIMEOUT, &taken)?;
     }
     let created = cluster.shoal(
         "service create --detach --name ingress --restart-delay 500ms --no-resolve-image -p 8000:8000 shoal/web:1",
@@ -196,7 +200,7 @@ fn a_port_conflict_names_the_process_and_resolves() -> Result<()> {
          --publish mode=host,published=8001,target=8000 shoal/web:1",
     )?;
     for (service, port) in [("ingress", 8000), ("host", 8001)] {
-        wait_for("the holder's name", TIMEOUT, || {
+        wait_for("the name of the process that uses the port", TIMEOUT, || {
             let tasks = cluster.ok(&format!("service ps --no-trunc {service}"));
             let tasks = tasks.map_err(|e| e.to_string())?;
             let expected = format!("  port {port}/tcp of this node is taken by process busybox (pid ");
@@ -208,8 +212,8 @@ fn a_port_conflict_names_the_process_and_resolves() -> Result<()> {
         })?;
     }
     for holder in &mut holders {
-        holder.kill().expect("it runs");
-        holder.wait().expect("it ends");
+        holder.kill().expect("nc is running");
+        holder.wait().expect("nc exits");
     }
     host.sh("pkill -x busybox || true")?;
     for port in [8000, 8001] {

@@ -62,7 +62,11 @@ fn install_and_uninstall_are_repeatable_and_leave_containers_alone() -> Result<(
     );
     let again = package::install(host, "")?.ok()?;
     assert!(again.contains("live-restore is set"), "{again}");
-    assert_eq!(host.sh(started)?, before, "the Engine's containers were touched");
+    assert_eq!(
+        host.sh(started)?,
+        before,
+        "an existing container was restarted or stopped"
+    );
 
     host.sh("/usr/local/lib/shoal/uninstall.sh")?;
     host.sh("test ! -e /usr/local/bin/shoal && test -d /var/lib/shoal")?;
@@ -216,7 +220,7 @@ fn purge_removes_only_shoals_tasks_and_state() -> Result<()> {
                 add rule inet wall in tcp dport 1 drop";
     host.sh(&format!("nft '{firewall}'"))?;
     host.wait_sh(
-        "our rules",
+        "Shoal's firewall rules",
         TIMEOUT,
         "iptables-nft-save | grep SHOAL-FORWARD && nft list chain inet wall in | grep shoal",
     )?;
@@ -239,7 +243,7 @@ fn purge_removes_only_shoals_tasks_and_state() -> Result<()> {
         let left = host.sh(&format!(
             "ip {family} rule | grep 'proto 171'; ip {family} route show table all proto 171"
         ))?;
-        assert_eq!(left, "", "of ip {family}");
+        assert_eq!(left, "", "rules or routes remain in ip {family}");
     }
     Ok(())
 }

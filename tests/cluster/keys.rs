@@ -44,8 +44,12 @@ fn unlock(key: &str) -> String {
 /// Waits until the manager's plaintext private key file is gone (`negation` is `"!"`) or exists (`negation` is empty).
 fn wait_key_file(host: &Host, negation: &str) -> Result<()> {
     let check = format!("test {negation} -e /var/lib/shoal/identity/manager.key");
-    host.wait_sh("the manager's key to move", TIMEOUT, &check)
-        .map(drop)
+    host.wait_sh(
+        "the manager's key file to be removed or restored",
+        TIMEOUT,
+        &check,
+    )
+    .map(drop)
 }
 
 #[test]
@@ -68,29 +72,34 @@ fn ca_rotation_waits_for_an_offline_host_and_restarts_no_task() -> Result<()> {
         ))?;
     }
     let old = cluster.ok("cluster ca")?;
-    assert_rejected(first, "shoal cluster ca --rotate", 2, "ends all join tokens")?;
+    assert_rejected(
+        first,
+        "shoal cluster ca --rotate",
+        2,
+        "invalidates all join tokens",
+    )?;
     third.sh("systemctl stop shoal-agent && systemctl stop shoal-manager")?;
     assert_rejected(
         first,
         &as_operator("mine", "cluster ca --rotate --force --timeout 2s"),
         4,
-        "h3: it goes on when they are back",
+        "h3); it continues when the remaining nodes reconnect",
     )?;
     assert_rejected(
         first,
         &as_operator("stolen", "cluster ca"),
         1,
-        "has ended; join again",
+        "is no longer a cluster member; join again",
     )?;
     restart(first, "running")?;
     first.wait_sh(
-        "the others to be done",
+        "the rotation to wait only for h3",
         TIMEOUT,
         "shoal cluster status | grep 'step 1 of 2.*waiting for h3$'",
     )?;
     third.sh("systemctl start shoal-manager && systemctl start shoal-agent")?;
     first.wait_sh(
-        "the rotation to end",
+        "the rotation to finish",
         TIMEOUT,
         "shoal cluster status --format json | grep 'RootRotation.:null'",
     )?;
@@ -105,11 +114,11 @@ fn ca_rotation_waits_for_an_offline_host_and_restarts_no_task() -> Result<()> {
         first,
         &as_operator("stolen", "node ls"),
         6,
-        "if the root was rotated",
+        "missed a root rotation",
     )?;
     for host in cluster.bed.hosts() {
         let count = "test $(cat /var/lib/shoal/identity/*.crt | grep -c BEGIN) = 4";
-        host.wait_sh("both daemons to hold one root", TIMEOUT, count)?;
+        host.wait_sh("both daemons to have a single root certificate", TIMEOUT, count)?;
     }
     third.sh("systemctl restart shoal-agent")?;
     restart(third, "running")?;
@@ -140,7 +149,7 @@ fn autolock_blocks_the_manager_but_not_its_agent() -> Result<()> {
     }
     let new = cluster.ok("cluster unlock-key --rotate --quiet")?;
     assert_rejected(second, &unlock("SWMKEY-1-abc"), 1, "not an unlock key")?;
-    assert_rejected(second, &unlock(&new), 1, "it needs the one before")?;
+    assert_rejected(second, &unlock(&new), 1, "use the previous key")?;
     let sum = "sha256sum </var/lib/shoal/manager/key";
     let changed = || {
         second
@@ -149,7 +158,7 @@ fn autolock_blocks_the_manager_but_not_its_agent() -> Result<()> {
     };
     let rotated = changed()?;
     second.sh(&unlock(&old))?;
-    second.wait_sh("the new key to be taken", TIMEOUT, &rotated)?;
+    second.wait_sh("the manager to switch to the new unlock key", TIMEOUT, &rotated)?;
     second.sh(&join)?;
     assert_eq!(cluster.list("node ls")?.len(), 3, "one host is one node");
     // Renewing the certificate must not write the key in plaintext.
@@ -162,11 +171,11 @@ fn autolock_blocks_the_manager_but_not_its_agent() -> Result<()> {
         TIMEOUT,
         "shoal-agent status | grep '^agent running'",
     )?;
-    assert_rejected(second, &unlock(&old), 1, "not the unlock key")?;
+    assert_rejected(second, &unlock(&old), 1, "wrong unlock key")?;
     let unlocked = changed()?;
     second.sh(&unlock(&new))?;
     cluster.ok("cluster update --autolock=false")?;
-    second.wait_sh("the lock to go", TIMEOUT, &unlocked)?;
+    second.wait_sh("autolock to be disabled", TIMEOUT, &unlocked)?;
     wait_key_file(second, "")?;
     restart(second, "running")
 }
@@ -182,26 +191,27 @@ fn recovery_keeps_unknown_tasks_running_until_purged() -> Result<()> {
     cluster.ok("cluster update --autolock")?;
     let key = cluster.ok("cluster unlock-key --quiet")?;
     wait_key_file(first, "!")?;
-    assert_rejected(first, "shoal-manager recover --force", 1, "which is a majority")?;
+    assert_rejected(first, "shoal-manager recover --force", 1, "which is a quorum")?;
     restart(first, "locked")?;
     second.sh(&create("unheard"))?;
     third.power_off()?;
     second.sh("systemctl stop shoal-manager")?;
     first.sh(&unlock(&key))?;
-    assert_rejected(first, "shoal-manager recover", 1, "which does not answer")?;
+    assert_rejected(first, "shoal-manager recover", 1, "which is unreachable")?;
     first.sh("shoal-manager recover --force")?;
     assert_eq!(cluster.list("service ls")?.len(), 1);
     first.sh("shoal cluster status | grep -E '^node +h3 +(unknown|down)'")?;
-    let is_reported = "shoal cluster status 2>&1 | grep 'h1 has tasks that only the lost managers knew'";
+    let is_reported =
+        "shoal cluster status 2>&1 | grep 'h1 has tasks that were known only to the lost managers'";
     let stray = "docker ps --quiet --filter label=com.docker.swarm.service.name=unheard | grep .";
-    first.wait_sh("the stray to be told", TIMEOUT, is_reported)?;
+    first.wait_sh("the unknown task to be reported", TIMEOUT, is_reported)?;
     first.sh("systemctl restart shoal-agent")?;
     first.sh(&create("later"))?;
-    first.wait_sh("the stray to be told again", TIMEOUT, is_reported)?;
+    first.wait_sh("the unknown task to be reported again", TIMEOUT, is_reported)?;
     first.sh(stray)?;
     cluster.ok("cluster purge --force")?;
     first.wait_sh(
-        "the stray to go",
+        "the unknown task to be removed",
         TIMEOUT,
         &format!("! {stray} && ! {is_reported}"),
     )?;

@@ -42,7 +42,7 @@ fn followers_serve_requests_catch_up_and_encrypt_secrets() -> Result<()> {
     assert_eq!(
         raft_metric(lagging, "snapshot_index")?,
         0,
-        "five entries came by snapshot"
+        "a snapshot was sent for only five entries"
     );
 
     let last_index = raft_metric(lagging, "last_index")?;
@@ -52,19 +52,21 @@ fn followers_serve_requests_catch_up_and_encrypt_secrets() -> Result<()> {
          shoal config create large-$n large || exit; done"
     );
     leader_host.exec_with_timeout(LARGE_TIMEOUT, &write)?.ok()?;
-    wait_for("the log to be cut", LARGE_TIMEOUT, || {
+    wait_for("the log to be compacted", LARGE_TIMEOUT, || {
         let purged = raft_metric(leader_host, "purged_index").map_err(|e| e.to_string())?;
         if purged > last_index {
             Ok(())
         } else {
-            Err(format!("cut up to {purged}, the other had {last_index}"))
+            Err(format!(
+                "purged up to index {purged}; the follower's last index was {last_index}"
+            ))
         }
     })?;
     lagging.sh("systemctl start shoal-manager")?;
     wait_caught_up(leader_host, lagging)?;
     assert!(
         raft_metric(lagging, "snapshot_index")? > last_index,
-        "it came without a snapshot"
+        "the follower caught up without a snapshot"
     );
     let names = lagging.sh("shoal --stale config ls --format json")?;
     assert_eq!(names.lines().count(), 3 + 5 + LARGE_CONFIGS, "{names}");
@@ -83,7 +85,7 @@ fn check_requests_through_each_manager(cluster: &Cluster) -> Result<()> {
         let read = host.sh("shoal config ls --format json")?;
         assert!(
             read.contains(&format!("by-{name}")),
-            "{name} does not read what it wrote: {read}"
+            "{name} does not read its own write: {read}"
         );
         // `service create` uses a watch to wait for the task. The container prints the line that `service
         // logs` must return.
@@ -104,7 +106,7 @@ fn raft_metric(host: &Host, name: &str) -> Result<u64> {
 }
 
 fn wait_caught_up(leader: &Host, other: &Host) -> Result<()> {
-    wait_for("the other manager to have everything", LARGE_TIMEOUT, || {
+    wait_for("the other manager to catch up", LARGE_TIMEOUT, || {
         let committed = raft_metric(leader, "committed_index").map_err(|e| e.to_string())?;
         let applied = raft_metric(other, "applied_index").map_err(|e| e.to_string())?;
         if applied >= committed {
@@ -135,8 +137,18 @@ fn assert_no_secret_on_disk(cluster: &Cluster) -> Result<()> {
         let files_exist = format!("{files} && [ $({files} | wc -l) -ge 2 ]");
         host.wait_sh("a log and a snapshot", LARGE_TIMEOUT, &files_exist)?;
         let disk = "/var/lib/shoal /etc/shoal /var/log/journal /root /etc/docker -xdev";
-        assert_eq!(search(SECRET, disk)?, "", "on the disk of {}", host.name());
-        assert_eq!(search(PASSWORD, disk)?, "", "on the disk of {}", host.name());
+        assert_eq!(
+            search(SECRET, disk)?,
+            "",
+            "the secret is in plaintext on the disk of {}",
+            host.name()
+        );
+        assert_eq!(
+            search(PASSWORD, disk)?,
+            "",
+            "the password is in plaintext on the disk of {}",
+            host.name()
+        );
     }
     Ok(())
 }
@@ -172,7 +184,7 @@ fn a_full_disk_blocks_only_writes(cluster: &Cluster) -> Result<()> {
     assert_eq!(
         cluster.wait_running("web", 3, TIMEOUT)?,
         tasks,
-        "a task was touched"
+        "a task was replaced"
     );
     Ok(())
 }
@@ -196,9 +208,9 @@ fn check_full_leader(cluster: &Cluster, full: usize, next: usize) -> Result<()> 
     )?;
     host.sh("shoal config create while-full /etc/hostname")?;
     cluster.bed.host(next).wait_sh(
-        "the full disk to count",
+        "the full disk to reduce the fault tolerance",
         TIMEOUT,
-        "shoal cluster status | grep '0 more may be lost'",
+        "shoal cluster status | grep 'failures tolerated: 0'",
     )?;
     let stale = host.exec("shoal --stale config ls --format json")?;
     assert!(
@@ -207,7 +219,7 @@ fn check_full_leader(cluster: &Cluster, full: usize, next: usize) -> Result<()> 
         stale.text()
     );
     assert!(
-        stale.stderr.contains("may have missed the last"),
+        stale.stderr.contains("stale: the response may be up to"),
         "{}",
         stale.text()
     );
@@ -215,7 +227,7 @@ fn check_full_leader(cluster: &Cluster, full: usize, next: usize) -> Result<()> 
     cluster
         .bed
         .host(next)
-        .wait_sh("the status to tell", TIMEOUT, &is_reported)
+        .wait_sh("the status to report the full disk", TIMEOUT, &is_reported)
         .map(drop)
 }
 
@@ -226,7 +238,7 @@ fn check_all_disks_full(cluster: &Cluster, first: usize) -> Result<()> {
         fill_disk(host)?;
     }
     for host in cluster.bed.hosts() {
-        let refused = wait_for("a write to be refused", TIMEOUT, || {
+        let refused = wait_for("a write to be rejected", TIMEOUT, || {
             let out = host
                 .exec("shoal config create x-$(date +%s%N) /etc/hostname")
                 .map_err(|e| e.to_string())?;
@@ -250,14 +262,14 @@ fn check_all_disks_full(cluster: &Cluster, first: usize) -> Result<()> {
     }
     for host in cluster.bed.hosts() {
         let write = format!("shoal config create again-{} /etc/hostname", host.name());
-        host.wait_sh("a write with room again", TIMEOUT, &write)?;
+        host.wait_sh("a write to succeed after disk space is freed", TIMEOUT, &write)?;
         host.wait_sh(
-            "the reserve to be back",
+            "the disk reserve to be restored",
             TIMEOUT,
             "[ -e /var/lib/shoal/manager/reserve ]",
         )?;
         host.wait_sh(
-            "what was written meanwhile",
+            "the config that was created while the disk was full",
             TIMEOUT,
             "shoal --stale config ls --format json | grep while-full",
         )?;
@@ -270,7 +282,7 @@ fn assert_rejected(out: &Output, expected: &[&str]) {
     for fragment in expected {
         assert!(
             out.text().contains(fragment),
-            "without {fragment:?}: {}",
+            "missing {fragment:?}: {}",
             out.text()
         );
     }
@@ -290,13 +302,13 @@ fn a_corrupt_log_is_rejected_with_remedies(cluster: &Cluster) -> Result<()> {
     ))?;
     damaged.sh("systemctl start shoal-manager || true")?;
     damaged.wait_sh(
-        "the manager to give up",
+        "the manager's unit to fail",
         TIMEOUT,
         "systemctl is-active shoal-manager | grep -x failed",
     )?;
     let output = damaged.log_tail("shoal-manager");
-    for expected in [log, "is damaged", "ways out:", "shoal node demote", "backup"] {
-        assert!(output.contains(expected), "without {expected:?}: {output}");
+    for expected in [log, "is damaged", "To recover:", "shoal node demote", "backup"] {
+        assert!(output.contains(expected), "missing {expected:?}: {output}");
     }
     damaged.sh("sha256sum -c sum")?;
     assert_eq!(
@@ -309,19 +321,19 @@ fn a_corrupt_log_is_rejected_with_remedies(cluster: &Cluster) -> Result<()> {
     leader.wait_sh("the demotion", 2 * TIMEOUT, &demote)?;
     damaged.sh("mv /var/lib/shoal/manager /root/damaged; systemctl start shoal-manager")?;
     leader.wait_sh(
-        "a promotion where a manager waits",
+        "the promotion to succeed",
         TIMEOUT,
         &format!("shoal node promote {name}"),
     )?;
     damaged.wait_sh(
-        "all that was written",
+        "the config that was created before the corruption",
         TIMEOUT,
         "shoal --stale config ls --format json | grep before-damage",
     )?;
     assert_eq!(
         cluster.wait_running("web", 3, TIMEOUT)?,
         tasks,
-        "a task was touched"
+        "a task was replaced"
     );
     Ok(())
 }

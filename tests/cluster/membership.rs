@@ -12,7 +12,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 fn init_and_join_are_idempotent() -> Result<()> {
     let cluster = Cluster::new(2, 1)?;
     let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
-    assert!(first.sh("shoal-manager init")?.contains("there already"));
+    assert!(first.sh("shoal-manager init")?.contains("already exists"));
     let token = first.sh("shoal cluster join-token worker --quiet")?;
     second.sh(&format!(
         "shoal-agent join {}:{PORT} --token {token}",
@@ -20,7 +20,10 @@ fn init_and_join_are_idempotent() -> Result<()> {
     ))?;
     assert_eq!(cluster.list("node ls")?.len(), 2);
     let out = second.exec("shoal-manager init")?;
-    assert!(!out.success(), "a worker's host founded a cluster of its own");
+    assert!(
+        !out.success(),
+        "init succeeded on a host that is already a worker"
+    );
     assert!(out.text().contains("join that cluster"), "{}", out.text());
     Ok(())
 }
@@ -67,21 +70,25 @@ fn invalid_tokens_are_rejected_with_the_reason() -> Result<()> {
     let damaged = &new[..new.len() - 3];
     let (agent, manager_daemon) = ("shoal-agent", "shoal-manager");
     for (daemon, wrong, expected) in [
-        (agent, old.as_str(), "was rotated, or never was this cluster's"),
+        (
+            agent,
+            old.as_str(),
+            "was rotated, or was not issued by this cluster",
+        ),
         (agent, "SHOAL-1-nonsense", "not a join token: expected SHOAL-1-"),
         (agent, "SWMTKN-1-2-3", "this is a docker swarm token"),
         (
             agent,
             damaged,
-            "the join token's secret is damaged: was it copied whole?",
+            "the join token's secret is malformed: check that the whole token was copied",
         ),
-        (agent, &manager, "`shoal cluster join-token worker` prints it"),
+        (agent, &manager, "print it with `shoal cluster join-token worker`"),
         (
             manager_daemon,
             &new,
-            "this is the worker token, the manager token is needed",
+            "this is the worker token, but the manager token is required",
         ),
-        (agent, &once, "was for one use and was used "),
+        (agent, &once, "the one-use join token was already used "),
         (agent, &once, "with `shoal cluster join-token worker --one-use`"),
         (manager_daemon, &expiring, "the one-use join token expired "),
         (
@@ -95,7 +102,7 @@ fn invalid_tokens_are_rejected_with_the_reason() -> Result<()> {
         assert!(out.stderr.contains(expected), "{expected}: {}", out.text());
         assert!(
             !out.text().contains(wrong),
-            "the token is repeated: {}",
+            "the output contains the token: {}",
             out.text()
         );
     }
@@ -111,7 +118,7 @@ fn join_with(cluster: &Cluster, host: &Host, daemon: &str, token: &str) -> Resul
 /// Waits until the host's agent has been rejected and has exited. Returns the tail of its log.
 fn wait_rejected(host: &Host) -> Result<String> {
     host.wait_sh(
-        "its return to be refused",
+        "the agent to be rejected and exit",
         TIMEOUT,
         "! systemctl is-active shoal-agent",
     )?;
@@ -126,7 +133,7 @@ fn a_removed_node_cleans_up_and_cannot_return() -> Result<()> {
     cluster.wait_running("web", 3, TIMEOUT)?;
     cluster.ok("node rm h3")?;
     third.wait_sh(
-        "its containers to go",
+        "the removed node's containers to be deleted",
         TIMEOUT,
         "[ -z \"$(docker ps -aq -f label=io.shoal.cluster)\" ]",
     )?;
@@ -138,14 +145,14 @@ fn a_removed_node_cleans_up_and_cannot_return() -> Result<()> {
     cluster.ok("node rm --force h2")?;
     cluster.bed.host(2).plug()?;
     cluster.bed.host(2).wait_sh(
-        "its containers to go",
+        "the removed node's agent to log its removal",
         TIMEOUT,
-        "journalctl -u shoal-agent | grep -q 'was removed\\|has ended'",
+        "journalctl -u shoal-agent | grep -q 'was removed\\|is no longer a cluster member'",
     )?;
     assert_eq!(
         third.sh(state)?,
         restarts,
-        "a removed agent is started again and again"
+        "the removed node's agent is in a restart loop"
     );
     assert_eq!(cluster.list("node ls")?.len(), 1);
     Ok(())
@@ -162,7 +169,7 @@ fn a_removal_drains_first_and_revokes_at_once() -> Result<()> {
     )?;
     second.sh("test -n \"$(find /run/shoal/secrets -type f)\"")?;
     second.sh("docker network ls -q -f label=io.shoal.cluster | grep -q .")?;
-    second.wait_sh("a copy of its disk", TIMEOUT, COPY_DATA_DIR)?;
+    second.wait_sh("a copy of the data directory", TIMEOUT, COPY_DATA_DIR)?;
     cluster.ok("node rm h2")?;
     // When the command returns, the node's tasks already run on another node.
     assert!(
@@ -173,21 +180,25 @@ fn a_removal_drains_first_and_revokes_at_once() -> Result<()> {
     );
     let is_clean = "[ -z \"$(docker ps -aq -f label=io.shoal.cluster)\" ] && [ -z \"$(docker network ls -q -f \
                    label=io.shoal.cluster)\" ] && [ -z \"$(find /run/shoal/secrets -type f)\" ]";
-    second.wait_sh("containers, networks and secrets to go", TIMEOUT, is_clean)?;
-    second.wait_sh("its daemon to end", TIMEOUT, "! systemctl is-active shoal-agent")?;
+    second.wait_sh(
+        "containers, networks and secrets to be removed",
+        TIMEOUT,
+        is_clean,
+    )?;
+    second.wait_sh("the agent to exit", TIMEOUT, "! systemctl is-active shoal-agent")?;
     // Restoring a backup of the disk does not restore the membership.
     second
         .sh("rm -rf /var/lib/shoal/* && cp -a /root/kept/. /var/lib/shoal/ && systemctl start shoal-agent")?;
     let log = wait_rejected(second)?;
     assert!(
-        log.contains("membership of the certificate's holder has ended") || log.contains("was removed"),
+        log.contains("the certificate's holder is no longer a cluster member") || log.contains("was removed"),
         "{log}"
     );
     assert_eq!(cluster.list("node ls")?.len(), 1);
     // With a token, the host joins as a new node.
     second.sh("systemctl start shoal-agent")?;
     second.wait_sh(
-        "the agent to wait",
+        "the agent to be in the waiting state",
         TIMEOUT,
         "shoal-agent status | grep -q waiting",
     )?;
@@ -205,16 +216,16 @@ fn a_node_that_leaves_cleans_up_and_can_rejoin() -> Result<()> {
     )?;
     cluster.wait_running("web", 2, TIMEOUT)?;
     let output = second.sh("shoal-agent leave")?;
-    assert!(output.contains("belongs to no cluster any more"), "{output}");
+    assert!(output.contains("this host left the cluster"), "{output}");
     second.sh(IS_CLEAN)?;
     second.wait_sh(
-        "the agent to wait",
+        "the agent to be in the waiting state",
         TIMEOUT,
         "shoal-agent status | grep -q waiting",
     )?;
     let out = second.exec("shoal-agent leave")?;
     assert!(
-        !out.success() && out.text().contains("belongs to no cluster"),
+        !out.success() && out.text().contains("is not in a cluster"),
         "{}",
         out.text()
     );
@@ -227,31 +238,35 @@ fn a_node_that_leaves_cleans_up_and_can_rejoin() -> Result<()> {
 /// that it could not remove.
 fn check_forced_leave(cluster: &Cluster) -> Result<()> {
     let second = cluster.bed.host(2);
-    second.wait_sh("a copy of its disk", TIMEOUT, COPY_DATA_DIR)?;
+    second.wait_sh("a copy of the data directory", TIMEOUT, COPY_DATA_DIR)?;
     let secrets = "find /run/shoal/secrets -type f | wc -l";
     second.wait_sh("a task's secret", TIMEOUT, &format!("[ $({secrets}) = 1 ]"))?;
     second.unplug()?;
     second.engine_kill()?;
     let out = second.exec("shoal-agent leave")?;
     assert_eq!(out.code, Some(1), "{}", out.text());
-    for expected in ["stays a member", "the Engine does not answer", "with --force"] {
+    for expected in [
+        "cannot leave the cluster",
+        "the Docker Engine is unreachable",
+        "use --force",
+    ] {
         assert!(out.stderr.contains(expected), "{expected}: {}", out.text());
     }
     let out = second.exec("shoal-agent leave --force")?;
     assert!(
-        out.success() && out.stdout.contains("its volumes stay"),
+        out.success() && out.stdout.contains("its volumes were kept"),
         "{}",
         out.text()
     );
-    let expected = "containers and networks of the cluster may be left";
+    let expected = "cluster containers and networks may remain";
     assert!(out.stderr.contains(expected), "{}", out.text());
     assert_eq!(
         second.sh(secrets)?,
         "0",
-        "secrets stay of a cluster that was left"
+        "secrets remain after leaving the cluster"
     );
     second.wait_sh(
-        "the agent to wait",
+        "the agent to be in the waiting state",
         TIMEOUT,
         "shoal-agent status | grep -q waiting",
     )?;
@@ -262,7 +277,7 @@ fn check_forced_leave(cluster: &Cluster) -> Result<()> {
     }
     second.sh(IS_CLEAN)?;
     let out = second.exec("shoal-agent leave --force")?;
-    let expected = "belongs to no cluster";
+    let expected = "is not in a cluster";
     assert!(!out.success() && out.text().contains(expected), "{}", out.text());
     // Once the managers have removed the node too, a backup of the disk does not restore the membership.
     cluster.wait_ready(1)?;
@@ -276,7 +291,10 @@ fn check_forced_leave(cluster: &Cluster) -> Result<()> {
     second.sh("systemctl stop shoal-agent; rm -rf /var/lib/shoal/*; cp -a /root/kept/. /var/lib/shoal/")?;
     second.sh("systemctl start shoal-agent || true")?;
     let log = wait_rejected(second)?;
-    assert!(log.contains("has ended") || log.contains("was removed"), "{log}");
+    assert!(
+        log.contains("is no longer a cluster member") || log.contains("was removed"),
+        "{log}"
+    );
     Ok(())
 }
 
@@ -308,19 +326,13 @@ fn an_unreachable_manager_is_reported_with_the_reason() -> Result<()> {
     let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
     let token = cluster.ok("cluster join-token worker --quiet")?;
     for (address, expected) in [
-        ("10.99.0.99".to_owned(), "10.99.0.99:4600 is not reached: "),
-        (
-            format!("{}:22", first.address()),
-            ":22 is not reached: Connection refused",
-        ),
+        ("10.99.0.99".to_owned(), "cannot connect to 10.99.0.99:4600: "),
+        (format!("{}:22", first.address()), ":22: Connection refused"),
         (
             "no.such.host".to_owned(),
-            "no.such.host:4600 is not reached: failed to lookup address",
+            "cannot connect to no.such.host:4600: failed to lookup address",
         ),
-        (
-            second.address().to_owned(),
-            ":4600 is not reached: Connection refused",
-        ),
+        (second.address().to_owned(), ":4600: Connection refused"),
     ] {
         let out = second.exec(&format!("shoal-agent join {address} --token {token}"))?;
         assert_eq!(out.code, Some(1), "{}", out.text());
@@ -332,10 +344,11 @@ fn an_unreachable_manager_is_reported_with_the_reason() -> Result<()> {
         first.address()
     ))?;
     let logged = format!(
-        "journalctl -u shoal-manager | grep -q 'no connection with {}:.*it does not speak TLS'",
+        "journalctl -u shoal-manager | grep -q 'connection from {}:.* failed: .*the client is not using \
+         TLS'",
         second.address()
     );
-    first.wait_sh("the log to tell of it", TIMEOUT, &logged)?;
+    first.wait_sh("the failed connection to be logged", TIMEOUT, &logged)?;
     second.sh("systemctl stop shoal-agent")?;
     let out = second.exec(&format!("shoal-agent join {} --token {token}", first.address()))?;
     assert!(
@@ -357,13 +370,13 @@ fn a_cloned_host_joins_after_the_printed_remedy() -> Result<()> {
     let second = cluster.bed.host(2);
     second.sh("hostname h1 && systemctl restart shoal-agent")?;
     second.wait_sh(
-        "the agent to wait",
+        "the agent to be in the waiting state",
         TIMEOUT,
         "shoal-agent status | grep -q waiting",
     )?;
     let error = second.expect_failure(&join(&cluster, "worker")?)?;
     assert!(error.contains("so it is a clone"), "{error}");
-    second.sh(error.split('`').nth(1).expect("the refusal names a command"))?;
+    second.sh(error.split('`').nth(1).expect("the error contains a command"))?;
     let out = second.exec(&join(&cluster, "worker")?)?;
     assert!(
         out.success() && out.stderr.contains("has the hostname h1 too"),
@@ -404,14 +417,14 @@ fn a_copied_identity_is_rejected_with_both_addresses() -> Result<()> {
     second.sh("systemctl start shoal-agent")?;
     let log = "journalctl --merge -u shoal-agent -o cat";
     let both = format!("{log} | grep {} | grep -q {}", first.address(), second.address());
-    second.wait_sh("the refusal to name both places", TIMEOUT, &both)?;
+    second.wait_sh("the error to contain both addresses", TIMEOUT, &both)?;
     // The original node is unaffected.
     cluster.wait_ready(1)?;
     // With a different machine id, the agent rejects the copied identity before it contacts a manager.
     second.sh("systemctl stop shoal-agent && echo 0123456789abcdef0123456789abcdef >/etc/machine-id")?;
     second.sh("systemctl start shoal-agent || true")?;
     second.wait_sh(
-        "the copy to be refused",
+        "the copied identity to be rejected",
         TIMEOUT,
         &format!("{log} | grep -q machine && ! systemctl is-active shoal-agent"),
     )?;
@@ -439,10 +452,14 @@ fn promotion_needs_a_waiting_manager_daemon() -> Result<()> {
     // The first agent must learn of the new managers, although its session began when there was only one.
     let newest = cluster.bed.host(3).address();
     let is_stored = format!("grep -qF {newest}: /var/lib/shoal/identity/cluster.json");
-    first.wait_sh("the first host to know of the others", TIMEOUT, &is_stored)?;
+    first.wait_sh(
+        "the first host to store the other managers' addresses",
+        TIMEOUT,
+        &is_stored,
+    )?;
     cluster.ok("node demote h3")?;
     cluster.bed.host(3).wait_sh(
-        "its manager to wait again",
+        "the demoted manager to be in the waiting state",
         TIMEOUT,
         "shoal-manager status | grep -q waiting",
     )?;
@@ -451,10 +468,14 @@ fn promotion_needs_a_waiting_manager_daemon() -> Result<()> {
     let third = cluster.bed.host(3);
     third.sh("systemctl stop shoal-manager shoal-agent")?;
     third.sh("systemctl start shoal-agent")?;
-    let begun = "journalctl -u shoal-agent --invocation 0 | grep -q 'session begins'";
+    let begun = "journalctl -u shoal-agent --invocation 0 | grep -q 'session started'";
     third.wait_sh("a session without a waiting manager", TIMEOUT, begun)?;
     let out = cluster.shoal("node promote h3")?;
-    assert!(out.text().contains("no shoal-manager waits"), "{}", out.text());
-    assert!(!out.success(), "promoted where no manager waits");
+    assert!(
+        out.text().contains("no standby shoal-manager is running"),
+        "{}",
+        out.text()
+    );
+    assert!(!out.success(), "promoted a node that has no standby manager");
     Ok(())
 }

@@ -127,7 +127,7 @@ fn cluster() -> Result<Cluster> {
 
 fn create(cluster: &Cluster, name: &str, networks: &[&str], rest: &str) -> Result<()> {
     let networks = networks.iter().fold(String::new(), |mut text, network| {
-        write!(text, "--network {network} ").expect("a text takes all");
+        write!(text, "--network {network} ").expect("writing to a String cannot fail");
         text
     });
     cluster.ok(&format!(
@@ -168,7 +168,7 @@ fn published_ports_reach_tasks_on_any_network(cluster: &Cluster) -> Result<()> {
         .bed
         .host(2)
         .sh("mkdir -p /tmp/enough; touch /tmp/enough/now")?;
-    standalone.wait().expect("the container ends");
+    standalone.wait().expect("the container exits");
     let output = cluster.bed.host(2).sh("cat /tmp/by_hand")?;
     assert!(
         responders(&output).len() == 2 && !output.contains("lost"),
@@ -214,7 +214,7 @@ fn internal_networks_have_no_outbound_access(cluster: &Cluster) -> Result<()> {
     let traffic = image::traffic()?;
     let mut server = external.spawn(&format!("exec {} serve --tcp 9999", traffic.display()))?;
     let target = format!("{}:9999", external.address());
-    wait_until("somebody to call outside", || responds(external, &target))?;
+    wait_until("the external server to respond", || responds(external, &target))?;
     for (service, reaches) in [("forth", true), ("mixed", true), ("hidden", false)] {
         let host = host_running(cluster, service)?;
         let inside = format!(
@@ -228,8 +228,8 @@ fn internal_networks_have_no_outbound_access(cluster: &Cluster) -> Result<()> {
             "{service} calls {target}: {text}"
         );
     }
-    server.kill().expect("it runs");
-    server.wait().expect("it ends");
+    server.kill().expect("the server is running");
+    server.wait().expect("the server exits");
     Ok(())
 }
 
@@ -237,7 +237,7 @@ fn a_changed_default_route_is_reported(cluster: &Cluster) -> Result<()> {
     let host = host_running(cluster, "forth")?;
     let id = container(host, "forth")?;
     let wait_reported = |message: &'static str| {
-        wait_until(&format!("`{message}` to be told"), || {
+        wait_until(&format!("`{message}` to be reported"), || {
             Ok(cluster.ok("service ps --no-trunc forth")?.contains(message))
         })
     };
@@ -246,12 +246,12 @@ fn a_changed_default_route_is_reported(cluster: &Cluster) -> Result<()> {
     let before = host.sh(&format!("{inside} ip route show default"))?;
     let gateway = host.sh("docker network inspect --format '{{(index .IPAM.Config 0).Gateway}}' omega")?;
     host.sh(&format!("{inside} ip route replace default via {gateway}"))?;
-    wait_reported("published ports do not reach the task: its default route leads through ")?;
+    wait_reported("published ports cannot reach the task: its default route goes through ")?;
     host.sh(&format!("{inside} ip route replace {before}"))?;
-    wait_until("the problem to go", || {
+    wait_until("the problem to be cleared", || {
         Ok(!cluster
             .ok("service ps --no-trunc forth")?
-            .contains("published ports do not"))
+            .contains("published ports cannot"))
     })
 }
 
@@ -274,7 +274,7 @@ fn an_update_may_change_the_networks(cluster: &Cluster) -> Result<()> {
     // Wait for responses from the old tasks before the update, and from the new tasks before stopping the
     // client.
     let wait_responders = |tasks: usize| {
-        wait_until(&format!("{tasks} tasks to have answered"), || {
+        wait_until(&format!("responses from {tasks} tasks"), || {
             Ok(responders(&client.sh("cat /tmp/moving")?).len() == tasks)
         })
     };
@@ -282,7 +282,7 @@ fn an_update_may_change_the_networks(cluster: &Cluster) -> Result<()> {
     cluster.ok("service update --network-rm alpha --network-add omega --no-resolve-image moves")?;
     wait_responders(4)?;
     client.sh("touch /tmp/moved")?;
-    client_process.wait().expect("the client ends");
+    client_process.wait().expect("the client exits");
     let output = client.sh("cat /tmp/moving")?;
     assert_eq!(
         responders(&output).len(),
@@ -337,7 +337,7 @@ fn a_port_bound_to_an_address_listens_only_there(cluster: &Cluster) -> Result<()
     ))?;
     let second = cluster.bed.host(3);
     second.sh("ip addr add 10.99.0.77/24 dev $(ip -o -4 addr show | awk '/10.99.0.13/ {print $2; exit}')")?;
-    wait_until("the new address to answer", || {
+    wait_until("the new address to respond", || {
         responds(external, "10.99.0.77:9012")
     })?;
     assert!(!responds(external, &format!("{}:9012", second.address()))?);
@@ -392,7 +392,7 @@ fn port_ranges_are_published(cluster: &Cluster) -> Result<()> {
     }
     let second = "service create --name second --no-resolve-image -p 9099-9100:80-81 shoal/idle:1";
     let refused = cluster.shoal(second)?;
-    let message = "port 9100/tcp is published already by service range";
+    let message = "port 9100/tcp is already published by service range";
     assert!(
         refused.code == Some(1) && refused.text().contains(message),
         "{}",
@@ -432,11 +432,11 @@ fn prefer_local_routes_to_local_tasks_first(cluster: &Cluster) -> Result<()> {
     ))?;
     cluster.ok(&format!("node update --availability drain {}", entry.name()))?;
     wait_until("the task to leave", || Ok(container(entry, "near")?.is_empty()))?;
-    wait_until("both tasks behind the node without one", || {
+    wait_until("the drained node to route to both tasks", || {
         Ok(count_responders(entry)? == 2)
     })?;
     external.sh("touch /tmp/drained")?;
-    client_process.wait().expect("the client ends");
+    client_process.wait().expect("the client exits");
     let output = external.sh("cat /tmp/draining")?;
     let lost: Vec<_> = output.lines().filter(|line| line.starts_with("lost")).collect();
     assert!(lost.is_empty() && !output.is_empty(), "{lost:?}");

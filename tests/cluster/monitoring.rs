@@ -42,7 +42,7 @@ fn the_service_down_alert_fires_and_resolves() -> Result<()> {
     ] {
         manager.put(
             &format!("/root/monitoring/{file}"),
-            std::fs::read(example.join(file)).expect("the example has it"),
+            std::fs::read(example.join(file)).expect("the example contains the file"),
         )?;
     }
     guide::run_section(&cluster.bed, "monitoring.md", "Open the metrics port")?;

@@ -131,7 +131,7 @@ fn networks_are_isolated(cluster: &Cluster) -> Result<()> {
         )?;
         assert!(
             text.ends_with("shut"),
-            "{address} is reached from another network: {text}"
+            "{address} is reachable from another network: {text}"
         );
     }
     let text = exec_in(cluster, 1, "apart", "nslookup -type=a web || echo unknown")?;
@@ -293,19 +293,19 @@ fn connections_to_removed_tasks_do_not_hang(cluster: &Cluster) -> Result<()> {
     let mut held = Vec::new();
     for (host, run) in &clients {
         held.push(host.spawn(run)?);
-        host.wait_sh("an answer", TIMEOUT, "grep -m 1 ' version ' /tmp/held")?;
+        host.wait_sh("a response", TIMEOUT, "grep -m 1 ' version ' /tmp/held")?;
     }
     cluster.ok("service scale web=0")?;
     for (host, _) in &clients {
         host.wait_sh(
-            "the end of a connection to be seen",
+            "the client to detect the closed connection",
             TIMEOUT,
             "grep -m 1 ^lost /tmp/held",
         )?;
     }
     for client in &mut held {
-        client.kill().expect("it asks on, or has ended");
-        client.wait().expect("it ends");
+        client.kill().expect("the client is running or has exited");
+        client.wait().expect("the client exits");
     }
     Ok(())
 }

@@ -25,7 +25,7 @@ fn a_service_survives_daemon_restarts() -> Result<()> {
     assert_eq!(
         cluster.wait_running("web", 2, TIMEOUT)?,
         first,
-        "a restarted agent adopts"
+        "a restarted agent adopts its containers"
     );
     host.kill("shoal-agent", "KILL")?;
     host.wait_sh("the agent to be back", TIMEOUT, "systemctl is-active shoal-agent")?;
@@ -33,7 +33,7 @@ fn a_service_survives_daemon_restarts() -> Result<()> {
     assert_eq!(
         cluster.wait_running("web", 2, TIMEOUT)?,
         first,
-        "an agent that was killed adopts"
+        "a killed agent adopts its containers after it restarts"
     );
     host.kill("shoal-manager", "KILL")?;
     host.wait_sh("the manager to be back", TIMEOUT, "shoal service ls")?;
@@ -41,7 +41,7 @@ fn a_service_survives_daemon_restarts() -> Result<()> {
     assert_eq!(
         cluster.wait_running("web", 2, TIMEOUT)?,
         first,
-        "a manager's end concerns no task"
+        "a manager crash does not affect tasks"
     );
     assert!(
         cluster
@@ -112,11 +112,11 @@ fn secrets_are_not_stored_in_plaintext() -> Result<()> {
         "/root",
     ] {
         let out = host.exec(&format!("grep -rlF correct-horse-battery {folder}"))?;
-        assert_eq!(out.stdout, "", "a secret lies in clear text");
+        assert_eq!(out.stdout, "", "a secret is stored in plaintext");
     }
     cluster.ok("service rm idle")?;
     host.wait_sh(
-        "the secret to go with its task",
+        "the secret to be removed with its task",
         TIMEOUT,
         "[ -z \"$(find /run/shoal/secrets -type f)\" ]",
     )?;

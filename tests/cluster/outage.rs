@@ -154,7 +154,7 @@ fn a_leader_with_a_blocked_port_steps_down_and_is_reported(cluster: &Cluster) ->
     assert_exit(
         &other.exec("shoal cluster status --check")?,
         8,
-        &["0 more may be lost"],
+        &["failures tolerated: 0"],
     );
     blocked.sh("nft delete table inet block")?;
     wait_healthy(cluster)
@@ -219,7 +219,7 @@ fn a_manager_at_a_new_address_is_repaired_by_the_printed_command(cluster: &Clust
         TIMEOUT,
         "shoal cluster status | grep '^manager h2 .*SHOAL_ADVERTISE=10.99.0.52'",
     )?;
-    moved.sh(problem.split('`').nth(1).expect("the problem names a command"))?;
+    moved.sh(problem.split('`').nth(1).expect("the problem contains a command"))?;
     wait_healthy(cluster)
 }
 
@@ -241,7 +241,7 @@ fn a_node_with_a_volume_is_retired_as_advised_and_joins_again(cluster: &Cluster)
     cluster.ok("exec db sh -c 'echo kept >/data/file'")?;
     cluster.ok("service scale db=0")?;
     let refused = manager.expect_failure("shoal node rm h3")?;
-    manager.sh(refused.split('`').nth(1).expect("the refusal names a command"))?;
+    manager.sh(refused.split('`').nth(1).expect("the error contains a command"))?;
     cluster.ok("service scale db=1")?;
     assert_eq!(cluster.ok("exec db cat /data/file")?, "kept");
 

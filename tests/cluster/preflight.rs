@@ -104,7 +104,7 @@ fn a_port_conflict_names_the_process() -> Result<()> {
             "busybox nc -l -p {port} 127.0.0.1 >/dev/null 2>&1 & echo $! >/run/holder; true"
         ))?;
         host.wait_sh(
-            "the port to be taken",
+            "the port to be in use",
             TIMEOUT,
             &format!("ss -Hltn | grep -q :{port}"),
         )?;

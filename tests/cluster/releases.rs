@@ -98,13 +98,13 @@ fn a_tag_that_moved_is_deployed(cluster: &Cluster) -> Result<()> {
     assert_exit(
         &deploy(&format!("IMAGE={image}-typo"))?,
         1,
-        &["the registry has no image", "nothing has changed"],
+        &["not found in the registry", "no changes made"],
     );
     drop(registry);
     assert_exit(
         &deploy("PULL=always")?,
         0,
-        &["keeps the digest", "unchanged service"],
+        &["keeping the current digest", "unchanged service"],
     );
     cluster.ok("stack rm tag").map(drop)
 }
@@ -119,12 +119,16 @@ fn only_pulled_images_are_pruned(cluster: &Cluster) -> Result<()> {
     let pulled = format!("docker images --all --quiet {}/app", registry.address());
     assert_ne!(host.sh(&pulled)?, "");
     host.wait_sh(
-        "the agent to learn that a revision names the image",
+        "the agent to record that a revision references the image",
         TIMEOUT,
         r#"grep -rqE ":5001/app[^}]*was_kept.:true" /var/lib/shoal/agent"#,
     )?;
     cluster.ok("service rm pruned")?;
-    host.wait_sh("the image to go", TIMEOUT, &format!("test -z \"$({pulled})\""))?;
+    host.wait_sh(
+        "the image to be pruned",
+        TIMEOUT,
+        &format!("test -z \"$({pulled})\""),
+    )?;
     host.sh("docker image inspect shoal/web:2").map(drop)
 }
 
@@ -143,7 +147,7 @@ fn volumes_declared_by_the_image_are_detected(cluster: &Cluster) -> Result<()> {
     assert_exit(
         &run(cluster, "anon", "export TARGET=/conf; deploy")?,
         0,
-        &["keeps /data in an anonymous volume"],
+        &["stores /data in an anonymous volume"],
     );
     Ok(())
 }
@@ -220,7 +224,11 @@ fn a_bad_release_is_explained_and_wait_has_its_exit_code(cluster: &Cluster) -> R
             .all(|line| line.as_bytes()[2] == b':'),
         "{text}"
     );
-    assert_exit(&cluster.shoal("stack wait bad")?, 3, &["went back to revision 1"]);
+    assert_exit(
+        &cluster.shoal("stack wait bad")?,
+        3,
+        &["was rolled back to revision 1"],
+    );
     cluster.ok("service update --detach --update-monitor 60s --args false bad_app")?;
     assert_exit(&cluster.shoal("service wait bad_app")?, 3, &["was rolled back"]);
     cluster.ok("stack rm bad").map(drop)

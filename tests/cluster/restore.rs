@@ -201,7 +201,7 @@ fn a_second_restore_of_the_same_file_takes_over(lost: &LostCluster) -> Result<()
     lost.restore()?;
     lost.wait_output("shoal cluster status", "h2 .*container db.1")?;
     let log = lost.cluster.bed.host(2).log("shoal-agent")?;
-    assert!(!log.contains("set not obeyed"), "{log}");
+    assert!(!log.contains("assignment update rejected"), "{log}");
     lost.assert_containers_kept();
     Ok(())
 }
@@ -211,7 +211,7 @@ fn a_manager_of_the_lost_cluster_returns_without_harm(lost: &LostCluster) -> Res
     let old = lost.cluster.bed.host(1);
     old.boot()?;
     old.wait_sh(
-        "the old cluster to miss its workers",
+        "the old cluster to mark its workers down",
         TIMEOUT,
         "shoal node ls | grep 'h2 .*down'",
     )?;
@@ -229,7 +229,7 @@ fn resumed_tasks_wait_for_held_and_missing_volumes(lost: &LostCluster) -> Result
     let spare = lost.cluster.bed.host(4);
     lost.wait_output("shoal cluster status", "h2 .*container db.1")?;
     spare.sh("shoal node rm --force h1 && shoal cluster resume")?;
-    lost.wait_output("shoal why db", "waits for volume data")?;
+    lost.wait_output("shoal why db", "waiting for volume data")?;
     lost.wait_output("shoal why files.1", "shoal volume restore files FILE")?;
     lost.assert_containers_kept();
 

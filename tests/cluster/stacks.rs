@@ -26,11 +26,11 @@ pub(crate) fn copy_stack(host: &Host, stack: &str) -> Result<()> {
         .join("cluster/stacks")
         .join(stack);
     for entry in std::fs::read_dir(&folder)
-        .expect("a folder of that name")
+        .expect("the stack directory exists")
         .flatten()
     {
-        let content = std::fs::read(entry.path()).expect("files are read");
-        let name = entry.file_name().into_string().expect("names are text");
+        let content = std::fs::read(entry.path()).expect("the stack file is readable");
+        let name = entry.file_name().into_string().expect("file names are UTF-8");
         host.put(&format!("/root/{stack}/{name}"), content)?;
     }
     Ok(())
@@ -96,7 +96,11 @@ fn overrides_and_profiles_are_applied(cluster: &Cluster) -> Result<()> {
     deploy(cluster, "shop", "-c compose.yaml -c compose.prod.yaml")?;
     assert_eq!(cluster.wait_running("shop_web", 2, TIMEOUT)?.len(), 2);
     assert_eq!(exec_in(cluster, "shop_web", print_env)?, format!("2 warn {url}"));
-    assert_eq!(cluster.running("shop_db"), database, "it is the same everywhere");
+    assert_eq!(
+        cluster.running("shop_db"),
+        database,
+        "the database is the same in both environments"
+    );
     assert!(cluster.wait_http_response(3, 80, TIMEOUT)?.contains("version 2"));
     for port in [8080, 9229] {
         let call = format!(
@@ -112,11 +116,7 @@ fn overrides_and_profiles_are_applied(cluster: &Cluster) -> Result<()> {
         );
     }
 
-    assert_eq!(
-        cluster.running("shop_adminer"),
-        [],
-        "nobody asked for the profile"
-    );
+    assert_eq!(cluster.running("shop_adminer"), [], "the profile was not enabled");
     deploy(
         cluster,
         "shop",
@@ -146,7 +146,7 @@ fn hardening_options_take_effect(cluster: &Cluster) -> Result<()> {
         let output = exec_in(cluster, "guarded_api", &format!("{script}; true"))?;
         assert!(
             output.contains(expected),
-            "`{script}` says {output:?}, not {expected:?}"
+            "`{script}` printed {output:?}, expected {expected:?}"
         );
     }
     cluster.ok("stack rm guarded").map(drop)
@@ -175,7 +175,7 @@ fn lifecycle_hooks_run(cluster: &Cluster) -> Result<()> {
     let output = out.text();
     assert_ne!(out.code, Some(0), "{output}");
     assert!(
-        output.contains("post_start hook") && output.contains("ended with 7"),
+        output.contains("post_start hook") && output.contains("exited with code 7"),
         "{output}"
     );
     let all = cluster.ok("service logs hooks_cache")?;
@@ -226,14 +226,18 @@ fn dns_round_robin_follows_scaling(cluster: &Cluster) -> Result<()> {
             &format!("wget -q -O - http://{address}:8000/"),
         )?);
     }
-    assert_eq!(names.len(), 4, "each address is another task: {names:?}");
+    assert_eq!(
+        names.len(),
+        4,
+        "each address belongs to a different task: {names:?}"
+    );
     // The chance that 80 requests miss a task is about one in a billion.
     let calls = "for i in $(seq 80); do wget -q -O - http://api:8000/; done | sort -u";
     let called: BTreeSet<String> = exec_in(cluster, "api_client", calls)?
         .lines()
         .map(str::to_owned)
         .collect();
-    assert_eq!(called, names, "the name leads to each of them");
+    assert_eq!(called, names, "the service name resolves to every task");
     cluster.ok("service scale api_api=2")?;
     addresses(2)?;
     exec_in(cluster, "api_client", "wget -q -O - http://api:8000/")?;
@@ -246,7 +250,7 @@ fn prometheus_discovers_global_exporters(cluster: &Cluster) -> Result<()> {
     deploy(cluster, "monitoring", "")?;
     let exporters = cluster.running("monitoring_node-exporter");
     let hosts: Vec<usize> = exporters.iter().map(|one| one.host).collect();
-    assert_eq!(hosts, [1, 2, 3], "one on each");
+    assert_eq!(hosts, [1, 2, 3], "one exporter per node");
     let arguments = exec_in(
         cluster,
         "monitoring_node-exporter",
@@ -260,20 +264,24 @@ fn prometheus_discovers_global_exporters(cluster: &Cluster) -> Result<()> {
         let host = cluster.bed.host(exporter.host);
         let exporter = format!("monitoring_node-exporter.{}", host.name());
         let hostname = cluster.ok(&format!("exec {exporter} cat /host/etc/hostname"))?;
-        assert_eq!(hostname.trim(), host.name(), "it sees the node that it is on");
+        assert_eq!(
+            hostname.trim(),
+            host.name(),
+            "the exporter reads its own node's hostname"
+        );
     }
     let prometheus = cluster.running("monitoring_prometheus");
     assert_eq!(
         prometheus.iter().map(|one| one.host).collect::<Vec<_>>(),
         [1],
-        "the manager"
+        "Prometheus runs on the manager"
     );
     // Do as Prometheus does: resolve the name in its configuration, and scrape each address.
     let scrape = "name=$(sed -n \"s/.*names: .\\(.*\\)./\\1/p\" /etc/prometheus/prometheus.yml); \
                   nslookup -type=a $name | sed \"1,/^Name/d\" | sed -n \"s/^Address: //p\" | \
                   while read -r address; do wget -q -O - http://$address:9100/; done | sort -u";
     let scraped = exec_in(cluster, "monitoring_prometheus", scrape)?;
-    assert_eq!(scraped.lines().count(), 3, "all of them answer: {scraped}");
+    assert_eq!(scraped.lines().count(), 3, "all exporters respond: {scraped}");
     cluster.ok("stack rm monitoring").map(drop)
 }
 
@@ -285,7 +293,7 @@ fn a_gpu_task_gets_its_device(cluster: &Cluster) -> Result<()> {
     cluster
         .bed
         .host(1)
-        .wait_sh("the node to lend its GPU", TIMEOUT, is_advertised)?;
+        .wait_sh("the node to advertise its GPU", TIMEOUT, is_advertised)?;
     copy_stack(cluster.bed.host(1), "training")?;
     deploy(cluster, "training", "")?;
     let running = cluster.running("training_train");
@@ -302,7 +310,7 @@ fn a_gpu_task_gets_its_device(cluster: &Cluster) -> Result<()> {
 /// Runs a command block from the guide verbatim.
 fn run(cluster: &Cluster, block: &Block) -> Result<String> {
     let [number] = block.hosts[..] else {
-        panic!("a block for one host: {block:?}")
+        panic!("expected a block for exactly one host: {block:?}")
     };
     let command = format!("set -e\n{}", block.commands);
     let host = cluster.bed.host(number);
@@ -329,7 +337,7 @@ fn a_canary_gets_its_share_of_requests(cluster: &Cluster) -> Result<()> {
     let page = blocks(&page("releases.md"));
     run(cluster, &page[0])?;
     let shares = count_by_version(cluster, REQUESTS)?;
-    println!("answers by version: {shares:?}");
+    println!("responses by version: {shares:?}");
     assert_eq!(shares.values().sum::<u32>(), REQUESTS);
     assert_eq!(shares.len(), 2, "no request fails: {shares:?}");
     assert!(CANARY_SHARE.contains(&shares["2"]), "{shares:?}");
@@ -376,7 +384,7 @@ fn blue_green_switches_without_failed_requests(cluster: &Cluster) -> Result<()> 
     }
     for (host, client) in hosts.iter().zip(&mut clients) {
         host.sh("touch /tmp/stop")?;
-        client.wait().expect("clients end");
+        client.wait().expect("the client exits");
         let other = host.sh("grep -v 'version [12]$' /tmp/colours || true")?;
         assert_eq!(other, "", "requests failed on {}", host.name());
     }
@@ -384,7 +392,7 @@ fn blue_green_switches_without_failed_requests(cluster: &Cluster) -> Result<()> 
         assert_eq!(
             ids(&cluster.running(service)),
             ids(&before),
-            "nobody touched {service}"
+            "the tasks of {service} are unchanged"
         );
     }
     run(cluster, &page[5]).map(drop)
@@ -393,7 +401,7 @@ fn blue_green_switches_without_failed_requests(cluster: &Cluster) -> Result<()> 
 /// Waits for enough consecutive responses from one colour. Returns the number of lines that the client has
 /// logged.
 fn wait_for_colour(host: &Host, since: usize, colour: &str) -> Result<usize> {
-    wait_for(&format!("answers with {colour:?}"), TIMEOUT, || {
+    wait_for(&format!("responses with {colour:?}"), TIMEOUT, || {
         let all = host.sh("cat /tmp/colours").map_err(|error| error.to_string())?;
         let lines: Vec<&str> = all.lines().collect();
         let last = lines

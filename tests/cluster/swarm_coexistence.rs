@@ -51,13 +51,17 @@ fn wait_tasks_respond(host: &Host, service: &str) -> Result<()> {
          for a in $(docker exec $c nslookup -type=a tasks.{service} | sed -n 's/^Address: *\\([0-9.]*\\)$/\\1/p'); do \
          docker exec $c traffic ask --tcp $a:9000 --wait 500; done"
     );
-    wait_for(&format!("{service} to answer {}", host.name()), TIMEOUT, || {
-        let text = host.sh(&request).map_err(|error| error.to_string())?;
-        match text.matches(" version ").count() {
-            2 => Ok(()),
-            _ => Err(text),
-        }
-    })
+    wait_for(
+        &format!("{service} to respond to {}", host.name()),
+        TIMEOUT,
+        || {
+            let text = host.sh(&request).map_err(|error| error.to_string())?;
+            match text.matches(" version ").count() {
+                2 => Ok(()),
+                _ => Err(text),
+            }
+        },
+    )
 }
 
 fn wait_swarm_responds(bed: &Bed) -> Result<()> {
@@ -75,7 +79,7 @@ fn wait_both_respond(cluster: &Cluster) -> Result<()> {
             "{} ask --tcp 127.0.0.1:9100 --wait 500 | grep version",
             traffic.display()
         );
-        host.wait_sh("our published port", TIMEOUT, &request)?;
+        host.wait_sh("Shoal's published port", TIMEOUT, &request)?;
     }
     Ok(())
 }

@@ -36,7 +36,7 @@ fn a_leader_failover_restarts_no_task() -> Result<()> {
     assert_eq!(
         cluster.wait_running("web", 3, TIMEOUT)?,
         before,
-        "a task was restarted for a manager's end"
+        "a task was restarted after the leader was killed"
     );
     assert_job_completes(&cluster)
 }
@@ -67,7 +67,7 @@ fn assert_job_completes(cluster: &Cluster) -> Result<()> {
     assert_eq!(
         tasks.lines().count(),
         6,
-        "five that did their work and one that failed: {tasks}"
+        "five completed tasks and one failed task: {tasks}"
     );
     Ok(())
 }
@@ -161,11 +161,15 @@ fn a_shorter_heartbeat_applies_without_marking_nodes_down() -> Result<()> {
     cluster.bed.host(1).sh("sleep 3")?;
     assert_eq!(node_states(&cluster)?, states);
     cluster.bed.host(3).power_off()?;
-    wait_for("the node to be down by the new rule", TIMEOUT, || {
-        let output = cluster.ok("node inspect h3").map_err(|e| e.to_string())?;
-        let down = output.contains("no heartbeat of node") && output.contains("for 1.8 s");
-        if down { Ok(()) } else { Err(output) }
-    })
+    wait_for(
+        "the node to be down under the new heartbeat settings",
+        TIMEOUT,
+        || {
+            let output = cluster.ok("node inspect h3").map_err(|e| e.to_string())?;
+            let down = output.contains("no heartbeat from node") && output.contains("for 1.8 s");
+            if down { Ok(()) } else { Err(output) }
+        },
+    )
 }
 
 #[test]
@@ -183,13 +187,13 @@ fn the_cluster_survives_daemon_crashes_and_rolling_reboots() -> Result<()> {
     assert_eq!(
         cluster.wait_running("web", 3, TIMEOUT)?,
         before,
-        "a task was restarted for the end of managers and agents"
+        "a task was restarted after the managers and agents were killed"
     );
     for host in cluster.bed.hosts() {
         host.reboot()?;
         cluster.wait_ready(3)?;
         cluster.wait_running("web", 3, TIMEOUT)?;
-        let configs = host.wait_sh("what was written", TIMEOUT, "shoal config ls --format json")?;
+        let configs = host.wait_sh("the config list", TIMEOUT, "shoal config ls --format json")?;
         assert!(
             configs.contains("written-after"),
             "through {}: {configs}",
@@ -246,12 +250,13 @@ fn a_demotion_that_would_lose_quorum_is_rejected() -> Result<()> {
     let cluster = Cluster::new(3, 3)?;
     cluster.bed.host(3).sh("systemctl stop shoal-manager")?;
     let refused = cluster.bed.host(1).wait_sh(
-        "a refusal by a leader",
+        "the leader to reject the demotion",
         TIMEOUT,
-        "shoal node demote h2 2>&1 | grep 'there would be 2 managers, of which 2 are needed and 1 are reachable'",
+        "shoal node demote h2 2>&1 | grep 'would lose quorum (1 of 2 remaining managers reachable, 2 \
+         needed)'",
     )?;
     assert!(
-        refused.contains("bring back or remove first: ") && refused.contains("10.99.0.13"),
+        refused.contains("; restore or remove ") && refused.contains("10.99.0.13"),
         "{refused}"
     );
     cluster.ok("config create still-written /etc/hostname")?;
@@ -260,6 +265,6 @@ fn a_demotion_that_would_lose_quorum_is_rejected() -> Result<()> {
     cluster
         .bed
         .host(1)
-        .wait_sh("the demotion with all in touch", TIMEOUT, demoted)
+        .wait_sh("the demotion with all managers reachable", TIMEOUT, demoted)
         .map(drop)
 }

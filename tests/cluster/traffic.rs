@@ -111,7 +111,7 @@ fn no_request_fails_while_services_are_updated_and_the_entry_node_is_drained() -
     if failed > 0 {
         let report: String = result.iter().map(|result| result.report.as_str()).collect();
         panic!(
-            "of {asked} requests {failed} failed:\n{report}\n{}",
+            "{failed} of {asked} requests failed:\n{report}\n{}",
             diagnostics(&cluster)
         );
     }
@@ -150,7 +150,11 @@ fn update_waits_for_a_frozen_node_until_the_ack_timeout() -> Result<()> {
     })?;
     let result = clients.finish(&cluster)?;
     let report = format!("{}\n{}", result.report, diagnostics(&cluster));
-    assert_eq!(result.failed, 0, "of {}: {report}", result.requests);
+    assert_eq!(
+        result.failed, 0,
+        "failures in {} requests: {report}",
+        result.requests
+    );
     assert_eq!(unacked_nodes(&cluster)?, Vec::<String>::new());
 
     cluster.ok("cluster update --ack-timeout 5s")?;
@@ -158,10 +162,13 @@ fn update_waits_for_a_frozen_node_until_the_ack_timeout() -> Result<()> {
     let started = Instant::now();
     // The update completes while the agent is still frozen.
     update(&cluster, quick(), 1)?;
-    eprintln!("updated beside a node that hangs within {:?}", started.elapsed());
+    eprintln!("updated with a frozen node in {:?}", started.elapsed());
     assert_eq!(unacked_nodes(&cluster)?, ["h3", "h3"], "once for each task");
     let table = cluster.ok("service ps --no-trunc quick")?;
-    assert!(table.contains("node h3 was not waited for"), "{table}");
+    assert!(
+        table.contains("timed out waiting for node h3 to stop routing to the task"),
+        "{table}"
+    );
     h3.kill("shoal-agent", "CONT")?;
 
     cluster.wait_ready(3)?;
@@ -179,7 +186,7 @@ fn update_waits_for_a_frozen_node_until_the_ack_timeout() -> Result<()> {
     let result = clients.finish(&cluster)?;
     assert!(
         result.failed > 0,
-        "nobody was waited for, and of {} requests none went where nobody is",
+        "none of {} requests failed, although the update did not wait for the frozen node",
         result.requests
     );
     Ok(())
@@ -201,13 +208,17 @@ fn cluster_with_a_client() -> Result<Cluster> {
 fn requests_succeed_with_the_drain(cluster: &Cluster) -> Result<()> {
     let result = update_slow_service(cluster, "drained", "8s")?;
     let report = format!("{}\n{}", result.report, diagnostics(cluster));
-    assert_eq!(result.failed, 0, "of {}: {report}", result.requests);
+    assert_eq!(
+        result.failed, 0,
+        "failures in {} requests: {report}",
+        result.requests
+    );
     cluster.ok("service rm drained").map(drop)
 }
 
 fn requests_fail_without_the_drain(cluster: &Cluster) -> Result<()> {
     let result = update_slow_service(cluster, "undrained", "0s")?;
-    assert!(result.failed > 0, "of {} none failed", result.requests);
+    assert!(result.failed > 0, "none of {} requests failed", result.requests);
     Ok(())
 }
 
@@ -324,7 +335,7 @@ impl Clients {
             ClientLocation::Container => format!("{INSIDE} traffic"),
         };
         let first = format!("{traffic} ask --tcp {address} --wait 12000");
-        host.wait_sh("an answer", SOON, &first)?;
+        host.wait_sh("a response", SOON, &first)?;
         let load = format!("{traffic} load --tcp {address} {load} --until {file}.enough");
         let clients = Self {
             process: host.spawn(&format!("{load} >{file} 2>&1"))?,
@@ -355,12 +366,12 @@ impl Clients {
 
     fn wait_result(mut self, cluster: &Cluster) -> Result<TrafficResult> {
         let host = cluster.bed.host(self.host);
-        self.process.wait().expect("clients end");
+        self.process.wait().expect("the client exits");
         let output = host.sh(&format!("cat {}", self.file))?;
         let numbers = output.lines().filter(|line| line.starts_with("asked "));
         let numbers = numbers.flat_map(|line| line.split(' ').filter_map(|word| word.parse().ok()));
         let [requests, failed] = numbers.collect::<Vec<u64>>()[..] else {
-            panic!("{} counted nothing: {output}", self.file);
+            panic!("{} has no request count: {output}", self.file);
         };
         Ok(TrafficResult {
             requests,

@@ -151,7 +151,7 @@ fn check_load(texts: &[String], folder: &std::path::Path) {
     let Ok(loaded) = outcome else {
         assert!(
             report.findings.count(Severity::Error) > 0,
-            "refused without a reason"
+            "rejected without an error finding"
         );
         return;
     };
@@ -159,10 +159,7 @@ fn check_load(texts: &[String], folder: &std::path::Path) {
     let printed = compose::yaml::emit::to_yaml(&loaded.tree);
     match load(std::slice::from_ref(&printed), folder) {
         Ok(reloaded) => assert_eq!(spec, compose::convert(&reloaded.model, "st"), "{printed}"),
-        Err(report) => panic!(
-            "what is printed cannot be read:\n{printed}\n{:?}",
-            report.findings
-        ),
+        Err(report) => panic!("cannot load the printed YAML:\n{printed}\n{:?}", report.findings),
     }
 }
 

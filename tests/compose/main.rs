@@ -26,8 +26,8 @@ use shoal_proto::spec::engine::EngineOptions;
 fn cases() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("compose/cases");
     let mut cases: Vec<PathBuf> = fs::read_dir(folder)
-        .expect("the cases lie beside this file")
-        .map(|entry| entry.expect("the folder of cases can be read").path())
+        .expect("the cases directory exists")
+        .map(|entry| entry.expect("the cases directory is readable").path())
         .collect();
     cases.sort();
     cases
@@ -78,7 +78,7 @@ fn outcome(case: &Path) -> String {
             let converted = compose::convert(&loaded.model, &loaded.stack);
             out.push_str("---\n");
             out.push_str(
-                &serde_json::to_string_pretty(&specs_json(&converted)).expect("JSON values always print"),
+                &serde_json::to_string_pretty(&specs_json(&converted)).expect("a JSON value serializes"),
             );
             out.push('\n');
         }
@@ -103,7 +103,7 @@ fn specs_json(converted: &ConvertedStack) -> Value {
                 .blobs
                 .iter()
                 .find(|blob| blob.digest == content.digest)
-                .expect("what a spec names by digest comes with its bytes");
+                .expect("every digest in a spec has a blob");
             let is_template = content.form.is_template();
             json!({"name": content.name, "labels": content.labels, "template": is_template, "text": String::from_utf8_lossy(&blob.bytes)})
         };
@@ -246,7 +246,7 @@ fn guide_key_table_is_up_to_date() {
     assert_eq!(
         fs::read_to_string(&path).unwrap(),
         expected,
-        "write it anew with SHOAL_WRITE_WANTED=1"
+        "regenerate it with SHOAL_WRITE_WANTED=1"
     );
 }
 

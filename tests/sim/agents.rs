@@ -153,7 +153,7 @@ impl Agent {
     pub(crate) fn persist(&mut self) {
         let records: Vec<&TaskRecord> = self.local.records.values().collect();
         let persisted = (&self.local.assignments, records);
-        self.persisted = serde_json::to_vec(&persisted).expect("an agent's memory can be written");
+        self.persisted = serde_json::to_vec(&persisted).expect("agent state serializes");
     }
 
     fn load_persisted(&mut self) {
@@ -163,7 +163,7 @@ impl Agent {
             return;
         }
         let (assignments, records): (Assignments, Vec<TaskRecord>) =
-            serde_json::from_slice(&self.persisted).expect("an agent's memory can be read");
+            serde_json::from_slice(&self.persisted).expect("agent state deserializes");
         self.local.assignments = assignments;
         self.local.records = records.into_iter().map(|record| (record.task, record)).collect();
     }
@@ -332,7 +332,7 @@ impl World {
                     engine.exit(&container, code);
                     self.oracle.ground_truth.record_failure(task);
                     self.coverage.count(CoveragePoint::ContainerExited);
-                    self.trace_line(|| format!("container {container} on {agent} ends with {code}"));
+                    self.trace_line(|| format!("container {container} on {agent} exits with code {code}"));
                     self.reconcile_agent(agent);
                 }
             }
@@ -381,7 +381,7 @@ impl World {
         let engine_status = if engine_responds {
             EngineStatus::Responsive
         } else {
-            EngineStatus::Unresponsive("silent".to_owned())
+            EngineStatus::Unresponsive("unresponsive".to_owned())
         };
         host.reporter.record_engine(engine_status);
         self.send_reports(agent);
@@ -483,7 +483,7 @@ impl World {
         let container_plan =
             assigned.map(|assigned| plan(assigned, &host.local.assignments.networks, &host.facts));
         let container_plan =
-            container_plan.map(|planned| planned.expect("the simulation's templates have no mistakes"));
+            container_plan.map(|planned| planned.expect("the simulation's templates are valid"));
         let result = host.engine.perform(action, container_plan);
         self.oracle.ground_truth.record_action(action, &result);
         self.count_pull(action, &result);
@@ -566,7 +566,9 @@ impl World {
                     ApplyResult::Applied => host.local.has_complete_set |= extent == UpdateKind::Complete,
                     refused => {
                         self.coverage.count(CoveragePoint::AssignmentsRejected);
-                        self.trace_line(|| format!("agent {agent} does not obey a set: {refused:?}"));
+                        self.trace_line(|| {
+                            format!("agent {agent} rejects an assignment update: {refused:?}")
+                        });
                     }
                 }
                 if !affects_tasks {

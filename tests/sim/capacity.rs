@@ -23,7 +23,7 @@ impl World {
             if let Some(node) = state.nodes().find(|node| has_capacity(node)) {
                 let (task, node) = (task.id, node.name());
                 self.fail(&format!(
-                    "task {task} waits, and {node} has room for it\n{}",
+                    "task {task} is pending although it fits on {node}\n{}",
                     self.dump_state()
                 ));
             }

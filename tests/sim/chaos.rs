@@ -97,7 +97,7 @@ impl World {
         }
         let id = cluster.id;
         let mut group = Group::new();
-        let ingress = subnet::ingress(&cluster.spec).expect("a pool");
+        let ingress = subnet::ingress(&cluster.spec).expect("the default pool has an ingress subnet");
         group.put(cluster);
         group.put(ingress);
         for _ in 0..hosts {
@@ -147,10 +147,7 @@ impl World {
         self.check_assignments_sent();
         self.check_stacks_settled();
         if !is_idle(self) {
-            self.fail(&format!(
-                "the cluster does not come to rest\n{}",
-                self.dump_state()
-            ));
+            self.fail(&format!("the cluster does not settle\n{}", self.dump_state()));
         }
     }
 }

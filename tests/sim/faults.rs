@@ -17,26 +17,26 @@ listed! {
     /// listed.
     Fault {
         LeaderLost = "a leader is lost",
-        LeaderLostMidProposal = "a leader is lost with a proposal on its way",
+        LeaderLostMidProposal = "a leader is lost with a proposal in flight",
         ManagerCrashes = "a manager crashes",
         AgentCrashes = "an agent crashes",
-        PowerLost = "a host loses its power",
+        PowerLost = "a host loses power",
         LinkCut = "a host is cut off",
-        EngineUnresponsive = "an engine falls silent",
+        EngineUnresponsive = "an engine stops responding",
         EngineRestarts = "an engine restarts with live-restore",
         EngineRestartsWithoutLiveRestore = "an engine restarts without live-restore",
-        ContainerRemoved = "a container is removed by hand",
-        ContainerExits = "a container ends",
+        ContainerRemoved = "a container is removed manually",
+        ContainerExits = "a container exits",
         NodeRemoved = "a node is removed by force",
         HostJoins = "a host joins",
-        LeaderPartitioned = "a leader is lost and goes on acting",
-        ClockJump = "the clock of a manager is set by hours",
-        ImageMissing = "an image is published later than it is asked for",
+        LeaderPartitioned = "a partitioned leader keeps acting as leader",
+        ClockJump = "a manager's clock jumps by hours",
+        ImageMissing = "an image is published after it is deployed",
         ChecksFail = "health checks fail everywhere",
-        CheckFlaps = "a health check fails and holds again",
+        CheckFlaps = "a health check fails and recovers",
         HooksFail = "hooks fail everywhere",
         EngineSlow = "an engine is slow",
-        RequestStorm = "many calls are planned on one old state",
+        RequestStorm = "many requests are planned on the same stale state",
         ClusterSplit = "half of the hosts are cut off",
     }
 }
@@ -142,7 +142,7 @@ impl World {
     /// Powers a host off without scheduling its return.
     pub(crate) fn cut_power(&mut self, agent: usize) {
         self.coverage.count(CoveragePoint::PowerLost);
-        self.trace_line(|| format!("host {agent} loses its power"));
+        self.trace_line(|| format!("host {agent} loses power"));
         self.agent_stop(agent);
         let host = &mut self.agents[agent];
         host.powered = false;
@@ -183,7 +183,7 @@ impl World {
     /// Reconnects a host to the network.
     pub fn restore_link(&mut self, agent: usize) {
         if !self.agents[agent].linked {
-            self.trace_line(|| format!("link of agent {agent} is mended"));
+            self.trace_line(|| format!("link of agent {agent} is restored"));
             self.agents[agent].linked = true;
         }
     }
@@ -213,7 +213,7 @@ impl World {
 
     fn freeze_engine(&mut self, agent: usize) {
         self.coverage.count(CoveragePoint::EngineUnresponsive);
-        self.trace_line(|| format!("engine {agent} falls silent"));
+        self.trace_line(|| format!("engine {agent} stops responding"));
         self.agents[agent].engine.set_unreachable(true);
         self.reconcile_agent(agent);
         let downtime_ms = self.between(1_000, 60_000);
@@ -239,7 +239,7 @@ impl World {
         let Some(container) = self.random_container(agent) else {
             return;
         };
-        self.trace_line(|| format!("container {container} of host {agent} is removed by hand"));
+        self.trace_line(|| format!("container {container} of host {agent} is removed manually"));
         if self.agents[agent].engine.remove(&container).is_ok() {
             self.coverage.count(CoveragePoint::ContainerRemoved);
             self.reconcile_agent(agent);
@@ -264,7 +264,7 @@ impl World {
 
     /// Heals all faults and disables further ones.
     pub(crate) fn heal(&mut self) {
-        self.trace_line(|| "everything is mended".to_owned());
+        self.trace_line(|| "all faults are healed".to_owned());
         self.faults = Faults::Off;
         self.stale_leader = None;
         self.end_transient_failures();

@@ -68,20 +68,22 @@ impl World {
             let has_health_check = container.is_some_and(|container| container.health.is_some());
             let has_hooks = container.is_some_and(|container| !container.hooks.post_start.is_empty());
             if !truth.started.contains(&id) {
-                self.fail(&format!("task {id} is said to run and was never started"));
+                self.fail(&format!("task {id} is reported as running but was never started"));
             }
             if has_health_check && !truth.healthy.contains(&id) {
-                self.fail(&format!("task {id} is said to run and never was healthy"));
+                self.fail(&format!("task {id} is reported as running but was never healthy"));
             }
             if has_hooks && !truth.hooks_done.contains(&id) {
-                self.fail(&format!("task {id} is said to run before its hooks have"));
+                self.fail(&format!(
+                    "task {id} is reported as running before its hooks finished"
+                ));
             }
         }
         let ended = !before.status.state.is_terminal() && after.status.state.is_terminal();
         if ended && after.status.fault == Fault::Own && !truth.at_fault.contains(&id) {
             let reason = &after.status.reason;
             self.fail(&format!(
-                "task {id} is blamed for an end that was not its own: {reason:?}"
+                "task {id} is blamed for a failure that it did not cause: {reason:?}"
             ));
         }
     }

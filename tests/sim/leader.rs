@@ -254,7 +254,7 @@ impl World {
                 (second, 1)
             };
             if lead.steps.1 > STEPS_PER_SECOND_MAX {
-                self.fail("the leader does not come to rest");
+                self.fail("the leader does not settle");
             }
         }
         for proposal in proposals {
@@ -346,7 +346,7 @@ impl World {
             let expected = assignments_for(state, self.agents[*agent].node);
             let missed = AssignmentDiff::between(&session.set, &expected);
             if !missed.is_empty() {
-                self.fail(&format!("agent {agent} was not told of {missed:?}"));
+                self.fail(&format!("agent {agent} was not sent {missed:?}"));
             }
         }
     }

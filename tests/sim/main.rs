@@ -45,11 +45,11 @@ fn run_mutants(seeds: u64) -> ExitCode {
     match mutation::run(seeds) {
         Ok(0) => ExitCode::SUCCESS,
         Ok(missed) => {
-            eprintln!("{missed} mistakes are not found in {seeds} seeds");
+            eprintln!("{missed} mutants were not detected in {seeds} seeds");
             ExitCode::FAILURE
         }
         Err(error) => {
-            eprintln!("mistakes cannot be made: {error}");
+            eprintln!("cannot run the mutants: {error}");
             ExitCode::FAILURE
         }
     }
@@ -58,11 +58,11 @@ fn run_mutants(seeds: u64) -> ExitCode {
 fn run_traced(seed: u64) -> ExitCode {
     match run(seed, TraceMode::Printed) {
         Ok(result) => {
-            println!("seed {seed} holds, and met:\n{}", result.coverage.table());
+            println!("seed {seed} passed; coverage:\n{}", result.coverage.table());
             ExitCode::SUCCESS
         }
         Err(_) => {
-            eprintln!("seed {seed} fails, as said above");
+            eprintln!("seed {seed} failed; see above");
             ExitCode::FAILURE
         }
     }
@@ -76,14 +76,14 @@ fn run_many(first: u64, seeds: u64) -> ExitCode {
     };
     let took_s = started.elapsed().as_secs_f64();
     println!(
-        "{seeds} seeds from {first} on hold, in {took_s:.0} s, and met:\n{}",
+        "{seeds} seeds starting at {first} passed in {took_s:.0} s; coverage:\n{}",
         coverage.table()
     );
     let missing = coverage.missing();
     if seeds < SEEDS || missing.is_empty() {
         return ExitCode::SUCCESS;
     }
-    eprintln!("never met in {seeds} seeds: {}", missing.join(", "));
+    eprintln!("not covered in {seeds} seeds: {}", missing.join(", "));
     ExitCode::FAILURE
 }
 
@@ -91,9 +91,9 @@ fn run_many(first: u64, seeds: u64) -> ExitCode {
 fn explain(failure: &Failure) -> ExitCode {
     let seed = failure.seed;
     if run(seed, TraceMode::Buffered).is_ok() {
-        eprintln!("seed {seed} failed once and not again, so two runs of it differ. It said:");
+        eprintln!("seed {seed} failed but passed on a rerun, so it is not deterministic. The failure was:");
         eprintln!("{}", failure.message);
     }
-    eprintln!("seed {seed} fails; the whole story: cargo sim {seed}");
+    eprintln!("seed {seed} failed; for the full trace, run: cargo sim {seed}");
     ExitCode::FAILURE
 }

@@ -298,7 +298,7 @@ impl World {
             );
             if follower.state.checksum() != *checksum {
                 self.fail(&format!(
-                    "manager {manager} holds another state than the others at index {index}"
+                    "the state of manager {manager} diverges at index {index}"
                 ));
             }
         }
@@ -349,15 +349,17 @@ impl World {
             return;
         }
         self.coverage.count(CoveragePoint::SnapshotRead);
-        self.trace_line(|| format!("manager {manager} comes back"));
+        self.trace_line(|| format!("manager {manager} restarts"));
         let follower = &mut self.managers[manager];
-        let snapshot = follower.snapshot.to_snapshot().expect("a state can be written");
-        follower.state = State::from_snapshot(&snapshot).expect("a snapshot can be read");
+        let snapshot = follower.snapshot.to_snapshot().expect("the state serializes");
+        follower.state = State::from_snapshot(&snapshot).expect("the snapshot deserializes");
         follower.ring = EventRing::new(follower.state.index(), WATCH_EVENTS);
         follower.up = true;
         self.replay(manager, self.log.last_index());
         if self.managers[manager].state != self.log.state {
-            self.fail(&format!("manager {manager} reads another state than it wrote"));
+            self.fail(&format!(
+                "the state of manager {manager} differs after restoring its snapshot"
+            ));
         }
         if self.lead.is_none() {
             self.schedule_after(300, Event::Elect);
@@ -372,7 +374,7 @@ pub(crate) fn pack_proposals(now: Timestamp, groups: Vec<Group>) -> Vec<Proposal
         return vec![Proposal::new(now, cause, groups)];
     }
     let proposals = Proposal::pack(now, &cause, groups);
-    proposals.unwrap_or_else(|error| panic!("a step cannot be written: {error}"))
+    proposals.unwrap_or_else(|error| panic!("cannot pack a step into proposals: {error}"))
 }
 
 /// Formats an entry for the trace: its action, the result of each group, and the objects that changed.
@@ -396,7 +398,7 @@ fn format_entry(proposal: &Proposal, applied: &Applied) -> String {
 fn format_change(event: &StateEvent) -> String {
     let key = event.key();
     match event.after() {
-        None => format!("{key} is gone"),
+        None => format!("{key} deleted"),
         Some(Object::Task(task)) => format!("{key} {} of {}", task.status.state, task.plan.desired),
         Some(Object::Node(node)) => format!("{key} {} {}", node.status.state, node.plan.availability),
         Some(_) => key.to_string(),

@@ -54,7 +54,7 @@ pub(crate) fn run(seeds: u64) -> io::Result<usize> {
     fs::write(copy.join("Cargo.toml"), manifest(&root)?)?;
     fs::copy(root.join("Cargo.lock"), copy.join("Cargo.lock"))?;
     if !simulation(&copy, BASELINE_SEEDS).status()?.success() {
-        let message = format!("the copy in {COPY} does not hold without any mistake: see above");
+        let message = format!("the copy in {COPY} fails with no mutant active: see above");
         return Err(io::Error::other(message));
     }
     let mut missed = 0;
@@ -138,7 +138,7 @@ fn manifest(root: &Path) -> io::Result<String> {
     let text = fs::read_to_string(root.join("Cargo.toml"))?;
     let members = text.split_once("members = [");
     let around = members.and_then(|(head, rest)| Some((head, rest.split_once(']')?.1)));
-    let (head, rest) = around.ok_or_else(|| io::Error::other("Cargo.toml names no members"))?;
+    let (head, rest) = around.ok_or_else(|| io::Error::other("Cargo.toml has no members list"))?;
     let absolute = format!("path = \"{}/", root.display());
     let mut rest = rest.replace("path = \"", &absolute);
     for folder in COPIED {

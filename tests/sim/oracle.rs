@@ -42,7 +42,7 @@ impl World {
             Some(first) if first.iter().any(Result::is_ok) => {
                 self.coverage.count(CoveragePoint::RequestDeduplicated);
                 if applied.results != first || !applied.events.is_empty() {
-                    self.fail(&format!("call {request} came again and was carried out again"));
+                    self.fail(&format!("repeated request {request} was applied twice"));
                 }
             }
             _ => drop(self.oracle.first_results.insert(request, applied.results.clone())),
@@ -71,7 +71,10 @@ impl World {
             if let (Some(candidate), Some(good)) = (rollback, good)
                 && content(self.committed_state(), candidate.to) != Some(good)
             {
-                self.fail(&format!("service {} goes back to what was not good", new.name));
+                self.fail(&format!(
+                    "service {} rolled back to a revision other than its last good one",
+                    new.name
+                ));
             }
         }
     }
@@ -136,7 +139,7 @@ impl World {
                 && status.state == NodeState::Down
             {
                 self.fail(&format!(
-                    "node {node} is called down by who leads for {led_ms} ms"
+                    "node {node} was marked down only {led_ms} ms after the election"
                 ));
             }
         }
@@ -164,10 +167,14 @@ impl World {
         match action {
             TaskAction::Start(id, _) => {
                 if task.is_some_and(|task| task.plan.node != Some(node)) {
-                    self.fail(&format!("agent {agent} starts task {id}, which is not its own"));
+                    self.fail(&format!(
+                        "agent {agent} starts task {id}, which is not assigned to its node"
+                    ));
                 }
                 if !self.oracle.created.contains(id) {
-                    self.fail(&format!("agent {agent} starts task {id}, which nobody made"));
+                    self.fail(&format!(
+                        "agent {agent} starts task {id}, which was never created"
+                    ));
                 }
             }
             TaskAction::Stop(id, container) | TaskAction::Remove(id, container) => {
@@ -186,7 +193,9 @@ impl World {
                 let removed = &self.agents[agent].local.assignments.removed;
                 let removed_implicitly = removed.contains(id) && !self.oracle.dismissed.contains(id);
                 if removed_implicitly || (runs && wanted && !is_local_failure) {
-                    self.fail(&format!("agent {agent} stops task {id} without a word"));
+                    self.fail(&format!(
+                        "agent {agent} stops task {id} without a command from the leader"
+                    ));
                 }
             }
             TaskAction::Prepare(_) | TaskAction::Cancel(_) | TaskAction::PostStart(..) => {}
@@ -220,7 +229,7 @@ impl World {
                 .map(|task| task.id);
             let expected: BTreeSet<TaskId> = expected.collect();
             if running != expected {
-                let message = format!("agent {index} runs {running:?}, the state says {expected:?}");
+                let message = format!("agent {index} runs {running:?}, but the state has {expected:?}");
                 self.fail(&format!("{message}\n{}", self.dump_state()));
             }
         }

@@ -70,5 +70,5 @@ pub fn run_all(seeds: &Range<u64>) -> Result<Coverage, Failure> {
 fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-    text.unwrap_or("it panics without a word").to_owned()
+    text.unwrap_or("panic without a message").to_owned()
 }

@@ -34,12 +34,12 @@ fn a_seed_is_deterministic() {
     let seed = 4_711;
     let (one, other) = (run(seed, TraceMode::Off), run(seed, TraceMode::Buffered));
     assert!(one.is_ok(), "{one:?}");
-    assert_eq!(one, other, "whether somebody reads it or not");
+    assert_eq!(one, other, "tracing does not change the run");
     let next = run(seed + 1, TraceMode::Off);
     assert_ne!(
         one.map(|result| result.hash),
         next.map(|result| result.hash),
-        "another seed is another story"
+        "a different seed gives a different run"
     );
 }
 
@@ -101,9 +101,9 @@ fn the_tasks_of_a_lost_host_are_replaced_and_only_those() {
         assert_eq!(
             world.tasks_created() - created,
             lost,
-            "a returning host makes no tasks, seed {seed}"
+            "a returning host creates no tasks, seed {seed}"
         );
-        assert_eq!(world.all_running().len(), 8, "no duplicates stay, seed {seed}");
+        assert_eq!(world.all_running().len(), 8, "no duplicates remain, seed {seed}");
         world.check_settled();
     }
 }

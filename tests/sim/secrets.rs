@@ -38,7 +38,7 @@ impl World {
         {
             self.coverage.count(CoveragePoint::SecretAwaited);
             return Err(JobOutcome::Deferred(
-                "waits for the content of a secret".to_owned(),
+                "waiting for the content of a secret".to_owned(),
             ));
         }
         self.coverage.count(CoveragePoint::SecretFetched);
@@ -86,7 +86,7 @@ impl World {
             self.coverage.count(CoveragePoint::SecretSwept);
             if self.agents[agent].running().contains_key(&task) {
                 self.fail(&format!(
-                    "agent {agent} takes the secrets from task {task}, which runs"
+                    "agent {agent} deletes the secrets of running task {task}"
                 ));
             }
         }
@@ -109,7 +109,7 @@ impl World {
         for agent in agents {
             if let Some(task) = self.lingering(agent) {
                 self.fail(&format!(
-                    "agent {agent} keeps the secrets of task {task}, which is over"
+                    "agent {agent} keeps the secrets of finished task {task}"
                 ));
             }
         }

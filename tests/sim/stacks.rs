@@ -166,7 +166,7 @@ impl World {
                 other => other == DeployState::TurnsBack,
             };
             if is_stuck || stack.removed_at.is_some() {
-                self.fail(&format!("the stack comes to no end\n{}", self.dump_state()));
+                self.fail(&format!("the stack does not settle\n{}", self.dump_state()));
             }
         }
     }
@@ -199,9 +199,9 @@ fn classify_transition(state: &State, old: &Stack, new: &Stack) -> Result<Covera
             let is_restored = after.restores == Some(good.number) && matches_revision(state, new, good);
             is_restored
                 .then_some(CoveragePoint::StackRolledBack)
-                .ok_or("is not back where it was good")
+                .ok_or("was not restored to its last good revision")
         }
-        _ => Err("does not do what its policy says"),
+        _ => Err("does not follow its failure policy"),
     }
 }
 

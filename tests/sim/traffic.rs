@@ -51,7 +51,7 @@ impl World {
         if let Some(agent) = up.find(|agent| sends(agent) && is_waited_for(agent)) {
             let (id, host) = (task.id, &agent.hostname);
             self.fail(&format!(
-                "task {id} is told to stop while {host} sends to it: {drain:?}\n{}",
+                "task {id} was stopped while {host} still routes to it: {drain:?}\n{}",
                 self.dump_state()
             ));
         }

@@ -101,7 +101,7 @@ impl World {
         } else if loses_response {
             engine.fail(
                 FakeCall::CreateResponse,
-                EngineError::Unreachable("answer lost".to_owned()),
+                EngineError::Unreachable("response lost".to_owned()),
             );
             self.coverage.count(CoveragePoint::EngineResponseLost);
         }

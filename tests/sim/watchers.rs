@@ -44,7 +44,7 @@ impl Watcher {
         });
         if index <= self.upto || self.objects.get(&key) != event.before().filter(is_watched) {
             return Err(format!(
-                "{key} at {index} does not follow what a watcher knew at {}",
+                "{key} at {index} is inconsistent with the watcher's state at {}",
                 self.upto
             ));
         }
@@ -105,7 +105,7 @@ impl World {
         watcher.upto = upto;
         if (upto, &watcher.objects) != (expected.upto, &expected.objects) {
             return Err(format!(
-                "a watcher was not told all that manager {manager} holds at {upto}"
+                "a watcher's state differs from that of manager {manager} at {upto}"
             ));
         }
         Ok(CoveragePoint::WatcherResumed)

@@ -267,7 +267,7 @@ impl Drop for Bed {
         }
         if std::thread::panicking() && std::env::var_os("SHOAL_BED_KEEP").is_some() {
             eprintln!(
-                "bed {} stays for a look: {}",
+                "bed {} is kept for inspection: {}",
                 self.name(),
                 self.layout.dir.display()
             );

@@ -84,7 +84,7 @@ impl Cluster {
         let cluster = Self { bed, managers };
         let first = cluster.bed.host(1);
         first.wait_sh(
-            "the manager to wait",
+            "the manager's socket",
             FORM_TIMEOUT,
             "test -S /run/shoal/manager.sock",
         )?;
@@ -94,7 +94,7 @@ impl Cluster {
         let worker_token = first.sh("shoal cluster join-token worker --quiet")?;
         for host in &cluster.bed.hosts()[1..managers] {
             host.wait_sh(
-                "the manager to wait",
+                "the manager's socket",
                 FORM_TIMEOUT,
                 "test -S /run/shoal/manager.sock",
             )?;
@@ -104,7 +104,11 @@ impl Cluster {
             ))?;
         }
         for host in &cluster.bed.hosts()[..agents] {
-            host.wait_sh("the agent to wait", FORM_TIMEOUT, "test -S /run/shoal/agent.sock")?;
+            host.wait_sh(
+                "the agent's socket",
+                FORM_TIMEOUT,
+                "test -S /run/shoal/agent.sock",
+            )?;
             host.sh(&format!(
                 "shoal-agent join {}:{PORT} --token {worker_token}",
                 first.address()
@@ -122,7 +126,7 @@ impl Cluster {
     /// Runs `shoal` with `arguments` on the first manager host that is powered on.
     pub fn shoal(&self, arguments: &str) -> Result<Output> {
         let on = self.managers().iter().find(|host| host.is_on());
-        let host = on.ok_or_else(|| BedError::Other("no manager's host has power".into()))?;
+        let host = on.ok_or_else(|| BedError::Other("all manager hosts are powered off".into()))?;
         host.exec_with_timeout(Duration::from_secs(180), &format!("shoal {arguments}"))
     }
 
@@ -188,7 +192,7 @@ impl Cluster {
             let reported = others
                 .filter_map(leader_reported_by)
                 .find(|number| *number != excluded);
-            reported.ok_or_else(|| "no manager tells of one".to_owned())
+            reported.ok_or_else(|| "no manager reports a leader".to_owned())
         })
     }
 
@@ -225,7 +229,7 @@ impl Cluster {
     pub fn wait_http_response(&self, host: usize, port: u16, timeout: Duration) -> Result<String> {
         let host = self.bed.host(host);
         let command = format!("curl -sf --max-time 2 http://{}:{port}/", host.address());
-        host.wait_sh(&format!("port {port} to answer"), timeout, &command)
+        host.wait_sh(&format!("port {port} to respond"), timeout, &command)
     }
 }
 

@@ -39,9 +39,11 @@ pub fn page(name: &str) -> String {
 pub fn blocks(page: &str) -> Vec<Block> {
     let mut parsed = Vec::new();
     for part in page.split("```sh\n").skip(1) {
-        let (block, _) = part.split_once("```").expect("a block ends");
+        let (block, _) = part.split_once("```").expect("a code block has a closing fence");
         let (first, commands) = block.split_once('\n').expect("a block has lines");
-        let hosts = first.strip_prefix("# on ").expect("a block says where it runs");
+        let hosts = first
+            .strip_prefix("# on ")
+            .expect("a code block starts with `# on HOST`");
         let number = |host: &str| host.trim_start_matches('h').parse().expect("h1, h2, h3");
         let hosts = hosts.split_whitespace().map(number).collect();
         parsed.push(Block {

@@ -136,12 +136,12 @@ fn exists(root: &Path, name: &str) -> bool {
 #[test]
 fn every_requirement_has_a_test_or_a_reason() {
     let root = root();
-    let text = fs::read_to_string(root.join(TABLE)).expect("the table of conformance");
+    let text = fs::read_to_string(root.join(TABLE)).expect("the conformance table");
     let rows = rows(&text);
     let mut violations = Vec::new();
     for row in &rows {
         let Some((_, tests)) = STATUSES.iter().find(|(status, _)| *status == row.status) else {
-            violations.push(format!("{}: {:?} is no verdict", row.number, row.status));
+            violations.push(format!("{}: unknown status {:?}", row.number, row.status));
             continue;
         };
         if row.description.is_empty() || row.proof.is_empty() {
@@ -154,7 +154,7 @@ fn every_requirement_has_a_test_or_a_reason() {
         violations.extend(missing.map(|name| format!("{}: no test {name}", row.number)));
     }
     assert_no_violations(
-        "a row names tests that exist, or says why it has none",
+        "a row names tests that exist, or explains why it has none",
         &violations,
     );
     let expected: Vec<String> = GROUPS
@@ -167,7 +167,7 @@ fn every_requirement_has_a_test_or_a_reason() {
 
 #[test]
 fn conformance_totals_match_the_rows() {
-    let text = fs::read_to_string(root().join(TABLE)).expect("the table of conformance");
+    let text = fs::read_to_string(root().join(TABLE)).expect("the conformance table");
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for row in rows(&text) {
         *counts.entry(row.status).or_default() += 1;
@@ -178,7 +178,7 @@ fn conformance_totals_match_the_rows() {
         .filter(|(status, count)| !text.contains(&format!("| {status} | {count} |")))
         .map(|(status, count)| format!("{status}: {count}"))
         .collect();
-    assert_no_violations("the count at the top is what the rows say", &violations);
+    assert_no_violations("the totals at the top match the rows", &violations);
 }
 
 #[test]

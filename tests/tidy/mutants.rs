@@ -24,7 +24,7 @@ fn every_mutant_matches_exactly_once() {
         }
     }
     assert_no_violations(
-        "a mutant replaces an expression that is there once (tests/sim/mutants.rs)",
+        "a mutant replaces an expression that occurs exactly once (tests/sim/mutants.rs)",
         &violations,
     );
 }

@@ -88,7 +88,9 @@ impl TestNode {
             let Report::Tasks(batch) = report else { continue };
             let numbered = batch.into_iter().map(|(task, status)| {
                 (
-                    (1..10).find(|n| task_id(*n) == task).expect("a task of the test"),
+                    (1..10)
+                        .find(|n| task_id(*n) == task)
+                        .expect("the task id belongs to this test"),
                     status.state,
                 )
             });
@@ -109,7 +111,11 @@ impl TestNode {
                     .ok();
             }
         });
-        assert!(waited.await.is_ok(), "never: {description}; {:?}", self.states);
+        assert!(
+            waited.await.is_ok(),
+            "timed out waiting for {description}; {:?}",
+            self.states
+        );
     }
 
     async fn until_state(&mut self, n: u64, state: TaskState) {
@@ -172,7 +178,7 @@ async fn an_unreachable_engine_is_reported_and_fails_no_task() {
         assigned(1, DesiredState::Running),
         assigned(2, DesiredState::Running),
     ]);
-    node.until("task 2 heard of", |node| node.states.contains_key(&2))
+    node.until("a report for task 2", |node| node.states.contains_key(&2))
         .await;
     assert!(node.states[&2] < TaskState::Ready);
     node.engine.with(|core| core.set_unreachable(false));
@@ -217,8 +223,10 @@ async fn a_secret_file_is_deleted_when_its_task_stops() {
     assert_eq!(std::fs::read(&path).expect("secret"), bytes);
     task.desired = DesiredState::Shutdown;
     node.assign(vec![task]);
-    node.until("secret gone", |_| !std::path::Path::new(&path).exists())
-        .await;
+    node.until("the secret file to be deleted", |_| {
+        !std::path::Path::new(&path).exists()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -270,7 +278,7 @@ async fn remove_all_deletes_every_container() {
     node.until_state(1, TaskState::Running).await;
     node.until_state(2, TaskState::Running).await;
     node.handle.send(ManagerCommand::RemoveAll);
-    node.until("no container", |node| {
+    node.until("all containers to be removed", |node| {
         node.engine.with(|core| core.containers().is_empty())
     })
     .await;
@@ -349,7 +357,7 @@ async fn no_task_starts_on_a_volume_that_an_unassigned_container_holds() {
     node.assign(vec![with_volume(1)]);
     node.until_state(1, TaskState::Running).await;
     node.assign(vec![with_volume(2)]);
-    node.until_message(2, "waits for volume data").await;
+    node.until_message(2, "waiting for volume data").await;
     assert_eq!(node.count("start"), 1);
     node.handle.send(ManagerCommand::Remove(task_id(1)));
     node.until_state(2, TaskState::Running).await;

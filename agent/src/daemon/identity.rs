@@ -14,8 +14,8 @@ pub enum IdentityError {
     Store(#[from] IdentityStoreError),
     /// The host already belongs to a different cluster.
     #[error(
-        "this host is node {node} of cluster {current}; the token is of cluster {requested}: leave the one first \
-         (`shoal-agent leave`), or give it up with --reset"
+        "this host is already node {node} of cluster {current}, but the token is for cluster {requested}; \
+         run `shoal-agent leave` first, or discard the current membership with --reset"
     )]
     OtherCluster {
         /// The host's current node id.
@@ -26,7 +26,7 @@ pub enum IdentityError {
         requested: String,
     },
     /// The certificate contains no node id.
-    #[error("the certificate in the identity folder names no node: join again with --reset")]
+    #[error("the certificate in the identity directory has no node id; join again with --reset")]
     NoNode,
 }
 
@@ -104,7 +104,7 @@ pub async fn reconnect(
 async fn other_cluster_error(current: &Membership, request: &JoinCommand) -> IdentityError {
     let requested = match dial_pinned(&request.address, request.token.root(), None).await {
         Ok(pinned) => pinned.cluster.to_string(),
-        Err(_) => format!("with the authority {}", request.token.root()),
+        Err(_) => format!("with CA digest {}", request.token.root()),
     };
     let node = current.node.map(|node| node.to_string()).unwrap_or_default();
     IdentityError::OtherCluster {

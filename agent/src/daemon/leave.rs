@@ -71,15 +71,15 @@ impl LeaveTimeouts {
 pub fn leftovers_message(progress: &AgentProgress, cluster: ClusterId) -> String {
     let summary = match (progress.engine_reachable, progress.containers) {
         (false, _) => {
-            "the Engine does not answer, so containers and networks of the cluster may be left".to_owned()
+            "the Docker Engine is unreachable, so cluster containers and networks may remain".to_owned()
         }
-        (true, 0) => "networks or files of the cluster are left".to_owned(),
-        (true, containers) => format!("{containers} containers of the cluster are left, with their networks"),
+        (true, 0) => "cluster networks or files remain".to_owned(),
+        (true, containers) => format!("{containers} containers of the cluster and their networks remain"),
     };
     let filter = format!("--filter label={LABEL_CLUSTER}={cluster}");
     format!(
-        "{summary}: `docker rm -f $(docker ps -aq {filter})` and `docker network rm $(docker network ls -q {filter})` remove \
-         them"
+        "{summary}; remove them with `docker rm -f $(docker ps -aq {filter})` and `docker network rm \
+         $(docker network ls -q {filter})`"
     )
 }
 
@@ -136,7 +136,7 @@ mod tests {
         let cluster = facts().cluster;
         let unreachable = leftovers_message(&progress(false, 0), cluster);
         assert!(
-            unreachable.contains("the Engine does not answer"),
+            unreachable.contains("the Docker Engine is unreachable"),
             "{unreachable}"
         );
         let some = leftovers_message(&progress(true, 2), cluster);

@@ -128,7 +128,7 @@ impl DockerEngine {
             },
             ClientError::DockerStreamError { error } => EngineError::Rejected(error),
             ClientError::JsonDataError { message, .. } => {
-                EngineError::Rejected(format!("answer of the engine was not understood: {message}"))
+                EngineError::Rejected(format!("invalid response from the Docker Engine: {message}"))
             }
             ClientError::SocketNotFoundError(path) => {
                 EngineError::Unreachable(format!("no socket at {path}"))
@@ -182,8 +182,11 @@ impl DockerEngine {
         let version = version.map_err(|error| self.convert_error(error))?;
         let text = version.api_version.unwrap_or_default();
         let api = parse_api(&text);
-        let api =
-            api.ok_or_else(|| EngineError::Rejected(format!("engine names no API version: {text:?}")))?;
+        let api = api.ok_or_else(|| {
+            EngineError::Rejected(format!(
+                "the Docker Engine reported an invalid API version: {text:?}"
+            ))
+        })?;
         let new_enough = api >= API_MIN;
         *self.api.lock().unwrap_or_else(PoisonError::into_inner) = new_enough.then_some(api);
         if !new_enough {

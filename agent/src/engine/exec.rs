@@ -123,7 +123,7 @@ impl Drop for ExecGuard {
         let (engine, id) = (Arc::clone(&self.engine), self.id.clone());
         runtime.spawn(async move {
             if let Err(error) = engine.hang_up(&id).await {
-                tracing::warn!(%error, "a command whose operator is gone may run on");
+                tracing::warn!(%error, "failed to stop an exec command after its client disconnected; it may still be running");
             }
         });
     }

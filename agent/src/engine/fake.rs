@@ -235,7 +235,7 @@ impl FakeCore {
 
     fn check_failure(&mut self, op: FakeCall) -> EngineResult<()> {
         if self.unreachable {
-            return Err(EngineError::Unreachable("fake engine is silent".to_owned()));
+            return Err(EngineError::Unreachable("fake engine is unreachable".to_owned()));
         }
         let next = self.failures.get_mut(&op).and_then(VecDeque::pop_front);
         next.map_or(Ok(()), Err)
@@ -257,7 +257,7 @@ impl FakeCore {
         self.check_failure(FakeCall::Pull)?;
         self.calls.push(format!("pull {reference}"));
         if !self.registry.contains_key(reference) {
-            let message = format!("pull of {reference}: manifest unknown");
+            let message = format!("failed to pull {reference}: manifest unknown");
             return Err(EngineError::NotFound(message));
         }
         self.images.insert(reference.to_owned());

@@ -172,13 +172,15 @@ pub enum PlanError {
     #[error(transparent)]
     Template(#[from] UnknownPlaceholder),
     /// The task refers to a network that the assignment does not include.
-    #[error("network {0} of the task is not in its assignment")]
+    #[error("network {0} is missing from the task's assignment")]
     UnknownNetwork(String),
     /// The task combines `host` or `none` networking with other networks.
-    #[error("task is on the host's network or none, and on others, too: only one of these is possible")]
+    #[error("a task cannot combine the host or none network with other networks")]
     MixedNetworkModes,
     /// A network's MTU option is not a number.
-    #[error("network {network}: {OPTION_MTU}={text} is not a number of bytes such as 1400")]
+    #[error(
+        "network {network}: invalid option {OPTION_MTU}={text}: expected a number of bytes, such as 1400"
+    )]
     InvalidMtu {
         /// The network's name.
         network: String,

@@ -45,7 +45,7 @@ pub async fn watch(
         let probe_error = match probe.await {
             Ok(Ok(_)) => None,
             Ok(Err(error)) => Some(error.to_string()),
-            Err(_) => Some(format!("no answer within {POLL_TIMEOUT_MS} ms")),
+            Err(_) => Some(format!("no response within {POLL_TIMEOUT_MS} ms")),
         };
         if let Some(probe_error) = probe_error {
             sender
@@ -72,7 +72,7 @@ async fn follow(
             _ = tick.tick() => {
                 let polled = tokio::time::timeout(Duration::from_millis(POLL_TIMEOUT_MS), poll(engine, cluster));
                 let (list, instance) = polled.await.map_err(|_| {
-                    EngineError::Unreachable(format!("no list of containers within {POLL_TIMEOUT_MS} ms"))
+                    EngineError::Unreachable(format!("listing containers timed out after {POLL_TIMEOUT_MS} ms"))
                 })??;
                 if sender.send(EngineObservation::List(list, instance)).is_err() {
                     return Ok(());

@@ -116,7 +116,7 @@ impl FamilyAddressing {
     /// Maps an address to a host prefix (`/32` or `/128`) in this family.
     #[must_use]
     pub fn host_prefix(self, of: Ipv4Addr) -> Cidr {
-        self.block(Subnet::containing(of, 32).expect("32 is a length"))
+        self.block(Subnet::containing(of, 32).expect("32 is a valid prefix length"))
     }
 }
 

@@ -62,13 +62,13 @@ pub fn misrouted_tasks<'a>(
         let description = match seen.default_route {
             DefaultRoute::Unknown => return None,
             DefaultRoute::Via(actual) if actual == gateway => return None,
-            DefaultRoute::Via(actual) => format!("leads through {actual}"),
+            DefaultRoute::Via(actual) => format!("goes through {actual}"),
             DefaultRoute::Missing => "is missing".to_owned(),
         };
         let name = &network.spec.name;
         let problem = format!(
-            "published ports do not reach the task: its default route {description} and not through {gateway}, its node's \
-             gateway on network {name}"
+            "published ports cannot reach the task: its default route {description}, but must go through \
+             {gateway}, the node's gateway on network {name}"
         );
         Some((seen.task, problem))
     });

@@ -15,8 +15,8 @@ use super::kernel::Kernel;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Impact of any missing nftables feature. The table is applied atomically, so all of its rules are lost.
-const WITHOUT_RULES: &str = "names, virtual IPs, published ports and the way out do not work, and networks are not \
-     kept apart; tasks run, and those of one node reach each other by address";
+const WITHOUT_RULES: &str = "DNS, virtual IPs, published ports, outbound traffic and network isolation do not work; tasks still \
+     run, and tasks on the same node can reach each other by address";
 
 /// An optional kernel feature that cluster networking uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,16 +53,14 @@ impl KernelFeature {
     const fn name(self) -> &'static str {
         match self {
             Self::Vxlan => "vxlan (modprobe vxlan)",
-            Self::Nftables => "nftables (modprobe nf_tables), or this host no program nft of 1.0.6 or newer",
-            Self::Nat => "address translation in nftables (modprobe nft_chain_nat)",
-            Self::ConntrackMarks => "marks of connections in nftables (modprobe nft_ct)",
+            Self::Nftables => "nftables (modprobe nf_tables), or nft 1.0.6 or newer is not installed",
+            Self::Nat => "NAT in nftables (modprobe nft_chain_nat)",
+            Self::ConntrackMarks => "conntrack marks in nftables (modprobe nft_ct)",
             Self::FibLookups => "address lookups in nftables (modprobe nft_fib_ipv4)",
-            Self::Numgen => "maps keyed by chance in nftables (modprobe nft_numgen)",
+            Self::Numgen => "numgen maps in nftables (modprobe nft_numgen)",
             Self::PolicyRouting => "policy routing (CONFIG_IP_MULTIPLE_TABLES)",
             Self::BridgeFiltering => "nftables for bridges (CONFIG_NF_TABLES_BRIDGE)",
-            Self::Wireguard => {
-                "wireguard (modprobe wireguard), and no tun for the program that would take its place"
-            }
+            Self::Wireguard => "wireguard (modprobe wireguard), and no tun for userspace WireGuard",
         }
     }
 
@@ -70,18 +68,23 @@ impl KernelFeature {
     const fn impact(self) -> &'static str {
         match self {
             Self::Vxlan => {
-                "tasks of other nodes are out of reach; those of this node reach each other and the outside"
+                "tasks on other nodes are unreachable; tasks on this node can still reach each other and \
+                 external hosts"
             }
             Self::Nftables | Self::Nat | Self::ConntrackMarks | Self::FibLookups | Self::Numgen => {
                 WITHOUT_RULES
             }
             Self::PolicyRouting => {
-                "clients from outside that call another node get no answer from tasks of this one; all else works"
+                "external clients that connect through another node get no response from tasks on this \
+                 node; everything else works"
             }
             Self::BridgeFiltering => {
-                "while no agent runs, new tasks reach others of their node past the rules; all else works"
+                "while the agent is not running, new tasks can bypass the rules to reach other tasks on \
+                 this node; everything else works"
             }
-            Self::Wireguard => "encrypted networks carry nothing from node to node here; all others work",
+            Self::Wireguard => {
+                "encrypted networks cannot carry traffic between this node and other nodes; all others work"
+            }
         }
     }
 }
@@ -175,13 +178,17 @@ mod tests {
             KernelFeature::Wireguard,
         ]);
         let mut lacking = FeatureMonitor::start_with_interval(kernel.clone(), Duration::from_millis(5));
-        lacking.missing.changed().await.expect("it looks");
+        lacking
+            .missing
+            .changed()
+            .await
+            .expect("the monitor probes the kernel");
         let problems = lacking.problems();
         assert_eq!(problems.len(), 2, "{problems:?}");
         assert_eq!(
             problems[0],
-            "this kernel has no vxlan (modprobe vxlan): tasks of other nodes are out of reach; those of this node \
-             reach each other and the outside"
+            "this kernel has no vxlan (modprobe vxlan): tasks on other nodes are unreachable; tasks on \
+             this node can still reach each other and external hosts"
         );
         assert!(problems[1].contains("nft_ct"), "{problems:?}");
         let limitations = lacking.limitations();
@@ -190,7 +197,11 @@ mod tests {
             "{limitations:?}"
         );
         kernel.set_missing_features(&[]);
-        lacking.missing.changed().await.expect("it looks again");
+        lacking
+            .missing
+            .changed()
+            .await
+            .expect("the monitor probes the kernel again");
         assert!(lacking.problems().is_empty() && lacking.limitations().is_empty());
     }
 }

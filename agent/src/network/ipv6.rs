@@ -71,7 +71,7 @@ impl Ipv6State {
     #[must_use]
     pub fn limitation(self) -> Option<String> {
         (self != Self::Enabled)
-            .then(|| format!("{self}: networks with IPv6 have IPv4 alone here; all else works"))
+            .then(|| format!("{self}: dual-stack networks are IPv4-only on this node; everything else works"))
     }
 
     /// Returns a message if the host has no IPv6 but is part of a network that was created with it. The
@@ -86,7 +86,7 @@ impl Ipv6State {
         names.sort_unstable();
         (self != Self::Enabled && !names.is_empty()).then(|| {
             format!(
-                "tasks of this node have IPv4 addresses only on networks with IPv6 ({}): {self}",
+                "tasks on this node get only IPv4 addresses on dual-stack networks ({}): {self}",
                 names.join(", ")
             )
         })
@@ -161,13 +161,19 @@ mod tests {
         view.networks.get_mut(&network(1)).expect("there").prefix = prefix;
         assert_eq!(Ipv6State::Enabled.problem(&view), None);
         assert_eq!(Ipv6State::Enabled.restrict(view.clone()), view);
-        let problem = Ipv6State::Disabled.problem(&view).expect("it is missing");
+        let problem = Ipv6State::Disabled
+            .problem(&view)
+            .expect("disabled IPv6 is reported");
         assert!(problem.contains("(net1): IPv6 is off on this host"), "{problem}");
         let carried = Ipv6State::Disabled.restrict(view.clone());
         assert!(carried.overlay.prefix.is_none());
         assert!(carried.networks.values().all(|network| network.prefix.is_none()));
         let own = view.networks.remove(&network(1)).expect("there");
         view.networks.insert(ingress_network(), own);
-        assert_eq!(Ipv6State::Disabled.problem(&view), None, "nobody asked for it");
+        assert_eq!(
+            Ipv6State::Disabled.problem(&view),
+            None,
+            "no user network requests IPv6"
+        );
     }
 }

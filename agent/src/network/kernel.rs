@@ -50,10 +50,10 @@ const CONCURRENT_OPS_MAX: usize = 64;
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
     /// A netlink socket cannot be opened.
-    #[error("the kernel's netlink socket cannot be opened: the agent needs root and a Linux kernel")]
+    #[error("cannot open a netlink socket (the agent requires root and a Linux kernel)")]
     Open(#[source] std::io::Error),
     /// A netlink request failed.
-    #[error("the kernel refused: {request}")]
+    #[error("netlink request failed: {request}")]
     Netlink {
         /// Description of the request.
         request: String,
@@ -65,7 +65,7 @@ pub enum KernelError {
     #[error("{0}")]
     MissingFeature(KernelFeature),
     /// A sysctl cannot be read or written.
-    #[error("the setting {path} of the kernel")]
+    #[error("cannot access sysctl {path}")]
     Sysctl {
         /// Path below `/proc/sys`.
         path: String,
@@ -74,31 +74,31 @@ pub enum KernelError {
         source: std::io::Error,
     },
     /// A conntrack request failed.
-    #[error("connections that the kernel tracks cannot be looked at")]
+    #[error("conntrack request failed")]
     Conntrack(#[source] std::io::Error),
     /// `nft` cannot be run.
-    #[error("nft does not run: nftables 1.0.6 or newer must be installed")]
+    #[error("cannot run nft (nftables 1.0.6 or newer is required)")]
     NftMissing(#[source] std::io::Error),
     /// `nft` exited with an error.
-    #[error("nft refused: {stderr}")]
+    #[error("nft failed: {stderr}")]
     Nft {
         /// Standard error output of `nft`.
         stderr: String,
     },
     /// `nft` timed out.
-    #[error("nft did not answer within {limit_ms} ms")]
+    #[error("nft timed out after {limit_ms} ms")]
     NftTimeout {
         /// The timeout that expired.
         limit_ms: u64,
     },
     /// The output of `nft` cannot be parsed.
-    #[error("nft listed what is no ruleset: {reason}")]
+    #[error("cannot parse nft output: {reason}")]
     NftParse {
         /// Description of the parse error.
         reason: String,
     },
     /// An object that an operation depends on does not exist.
-    #[error("{object} is not there")]
+    #[error("{object} not found")]
     Missing {
         /// Description of the object.
         object: String,

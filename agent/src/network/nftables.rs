@@ -337,7 +337,7 @@ fn line((family, table): (IpFamily, &str), change: &NftChange) -> String {
         }
         NftChange::RemoveChain(name) => format!("delete chain {table} {name}"),
         NftChange::AddElement(..) | NftChange::RemoveElement(..) => {
-            unreachable!("elements are written by `script`")
+            unreachable!("`script` handles set elements")
         }
     }
 }

@@ -64,7 +64,7 @@ impl NetworkStatus {
     pub fn note(&self) -> &'static str {
         match self.wireguard_backend {
             Some(WireguardBackend::Userspace) => {
-                "encrypted networks are sealed by a program: this kernel has no wireguard"
+                "encrypted networks use userspace WireGuard: this kernel has no wireguard module"
             }
             Some(WireguardBackend::Kernel) | None => "",
         }
@@ -337,7 +337,7 @@ impl NodeNetwork {
                 .problems
                 .first()
                 .or(firewall_status.problems.first())
-                .map(|message| format!("network of this node: {message}"))
+                .map(|message| format!("network problem on this node: {message}"))
         };
         own.or_else(all).unwrap_or_default()
     }
@@ -454,7 +454,7 @@ mod tests {
         };
         tokio::time::timeout(Duration::from_secs(20), cleared)
             .await
-            .expect("in time");
+            .expect("the network is cleared before the timeout");
         let status = network.status();
         assert_eq!(status.problems, [KernelFeature::ConntrackMarks.to_string()]);
         assert!(

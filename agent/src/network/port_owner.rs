@@ -14,7 +14,7 @@ const ENGINE_PROXY: &str = "docker-proxy";
 pub fn port_owner(protocol: Protocol, port: u16) -> String {
     let inodes = inodes(protocol, port);
     let found = inodes.iter().find_map(|inode| find_process(inode, port));
-    found.unwrap_or_else(|| "a process that could not be named".to_owned())
+    found.unwrap_or_else(|| "an unknown process".to_owned())
 }
 
 /// Returns the inodes of the sockets bound to the port, from `/proc/net`.
@@ -67,7 +67,7 @@ fn find_process(inode: &str, port: u16) -> Option<String> {
 fn describe_process(name: &str, pid: &str, port: u16) -> String {
     let process = format!("process {name} (pid {pid})");
     if name == ENGINE_PROXY {
-        return format!("{process} for a container: `docker ps --filter publish={port}` names it");
+        return format!("{process} for a container; find it with `docker ps --filter publish={port}`");
     }
     process
 }

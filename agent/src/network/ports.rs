@@ -91,7 +91,7 @@ impl PortReservations {
             PortReservation::Bound(socket) => match listen(&socket, 0) {
                 Ok(()) => Some((key, PortReservation::Listening { _socket: socket })),
                 Err(error) => {
-                    tracing::warn!(%error, port = key.port, "port was taken by another process meanwhile");
+                    tracing::warn!(%error, port = key.port, "cannot listen on a reserved port; another process took it");
                     None
                 }
             },
@@ -170,10 +170,10 @@ fn keys(port: &IngressPort, ipv6: Ipv6Publishing) -> Result<Vec<PortKey>, String
         (None, _) => return Ok(vec![key(Ipv4Addr::UNSPECIFIED.into())]),
         (Some(IpAddr::V6(_)), Ipv6Publishing::Nowhere) => "no network of this node has IPv6",
         (Some(IpAddr::V6(address)), _) if address.is_loopback() => {
-            "published ports answer on 127.0.0.1 and not on ::1"
+            "published ports are reachable on 127.0.0.1 but not on ::1"
         }
         (Some(IpAddr::V6(_)), Ipv6Publishing::No) => {
-            "the network through which its tasks reach the outside has no IPv6"
+            "the network that provides the tasks' default route has no IPv6"
         }
         (Some(address), _) => return Ok(vec![key(address)]),
     };
@@ -256,12 +256,12 @@ mod tests {
         assert_eq!(
             refused.kind(),
             ErrorKind::ConnectionRefused,
-            "no rule leads it yet"
+            "no rule forwards the port yet"
         );
         ports.listen();
         assert!(
             TcpListener::bind(("127.0.0.1", number)).is_err(),
-            "nobody else gets it"
+            "no other process can bind the port"
         );
     }
 
@@ -275,11 +275,11 @@ mod tests {
             ports.reserve(&mut cluster).remove(&service(1))
         };
         let other: Ipv6Addr = "2001:db8::5".parse().unwrap();
-        let refused = message(&cluster, other).expect("there is no IPv6");
+        let refused = message(&cluster, other).expect("no network has IPv6");
         assert!(refused.contains("no network of this node has IPv6"), "{refused}");
         enable_ipv6(&mut cluster, 1);
         assert_eq!(message(&cluster, other), None);
-        let refused = message(&cluster, Ipv6Addr::LOCALHOST).expect("it does not answer there");
+        let refused = message(&cluster, Ipv6Addr::LOCALHOST).expect("the IPv6 loopback address is rejected");
         assert!(refused.contains("127.0.0.1"), "{refused}");
     }
 
@@ -312,7 +312,7 @@ mod tests {
         assert_eq!(
             reserve_and_check(&cluster, None),
             (true, (false, true)),
-            "of IPv4 alone"
+            "only the IPv4 port is reserved"
         );
         assert_eq!(reserve_and_check(&cluster, ipv6), (false, (true, true)));
         enable_ipv6(&mut cluster, 1);

@@ -179,10 +179,7 @@ impl Probes {
                     self.serve(&socket).await;
                 }
                 Err(error) => {
-                    let message = format!(
-                        "udp port {} for probes between the nodes: {error}",
-                        address.port()
-                    );
+                    let message = format!("cannot bind UDP port {} for node probes: {error}", address.port());
                     if self.problem().as_ref() != Some(&message) {
                         tracing::warn!("{message}");
                     }

@@ -225,7 +225,7 @@ impl NetworkReconciler {
         let limit = Duration::from_millis(DEREGISTER_TIMEOUT_MS);
         let waited = tokio::time::timeout(limit, deregistered).await.is_ok();
         if !waited {
-            tracing::warn!(%task, "connections may still be led to a task that is stopped");
+            tracing::warn!(%task, "timed out removing a stopping task from load balancing; it may still receive connections");
         }
         let Some(flows) = self.dnat_flows(task) else {
             return;
@@ -334,7 +334,9 @@ impl ReconcileLoop {
     fn watch(&mut self) -> Option<mpsc::UnboundedReceiver<KernelEvent>> {
         let watching = self.kernel.watch();
         watching
-            .inspect_err(|error| tracing::error!(error = error_chain(error), "kernel cannot be watched"))
+            .inspect_err(|error| {
+                tracing::error!(error = error_chain(error), "cannot subscribe to kernel events")
+            })
             .ok()
     }
 
@@ -408,7 +410,11 @@ impl ReconcileLoop {
                 vec![error_chain(&error)]
             }
         };
-        tracing::debug!(index = ports_index, problems = problems.len(), "view carried out");
+        tracing::debug!(
+            index = ports_index,
+            problems = problems.len(),
+            "network reconcile finished"
+        );
         self.publish(ReconcileStatus {
             applied: ports_index,
             ports_index,
@@ -432,7 +438,7 @@ impl ReconcileLoop {
         let last_read = self.last_full_read;
         self.refresh(host).await?;
         self.remove_stale_bridges(view).await;
-        let observed = self.observed.as_mut().expect("it was looked");
+        let observed = self.observed.as_mut().expect("refresh has read the kernel state");
         let wanted = view.map_or_else(DesiredNetworkState::default, |view| {
             desired(view, &observed.local)
         });
@@ -443,7 +449,7 @@ impl ReconcileLoop {
             let count = self.kernel.upgrade_marks(&subnets).await?;
             tracing::info!(count, "converted the connection marks of the previous release");
         }
-        tracing::debug!(steps = ops.len(), failed = failed.len(), took = ?started.elapsed(), "steps taken");
+        tracing::debug!(steps = ops.len(), failed = failed.len(), took = ?started.elapsed(), "applied network operations");
         if !failed.is_empty() {
             self.observed = None;
             return Ok(failure_messages(&failed));
@@ -460,8 +466,11 @@ impl ReconcileLoop {
         let ended = stale_flows(self.applied_view.as_ref(), view);
         if ended != StaleFlows::default() {
             match self.kernel.delete_connections(&ended).await {
-                Ok(count) => tracing::debug!(count, ?ended, "connections ended"),
-                Err(error) => tracing::error!(error = error_chain(&error), "connections could not be ended"),
+                Ok(count) => tracing::debug!(count, ?ended, "deleted stale conntrack entries"),
+                Err(error) => tracing::error!(
+                    error = error_chain(&error),
+                    "failed to delete stale conntrack entries"
+                ),
             }
         }
         self.applied_view = view.cloned();
@@ -578,7 +587,7 @@ impl ReconcileLoop {
     fn next_delay(&mut self) -> Duration {
         let status = self.status.borrow();
         for problem in &status.problems {
-            tracing::error!(problem, "network of this node is not as it should be");
+            tracing::error!(problem, "network reconcile failed");
         }
         if !status.problems.is_empty() || !status.ports.is_empty() {
             let wait = Duration::from_millis(self.retry_ms);

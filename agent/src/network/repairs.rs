@@ -37,7 +37,7 @@ impl Repair {
         let is_recurring = self.count >= REPEAT_THRESHOLD && self.last.elapsed() < RECENT;
         is_recurring.then(|| {
             format!(
-                "something on this host takes away, again and again, what the agent puts back: {}",
+                "another program on this host keeps removing network state that the agent restores: {}",
                 self.objects
             )
         })
@@ -87,7 +87,7 @@ pub(super) fn record_repair(history: &mut Vec<Repair>, objects: String) {
     if objects.is_empty() {
         return;
     }
-    tracing::warn!("taken away by somebody else on this host, and put back: {objects}");
+    tracing::warn!("restored network state that another program removed: {objects}");
     history.retain(|one| one.last.elapsed() < RETENTION);
     let before = history.iter().position(|one| one.objects == objects);
     let before = before.map_or(0, |index| history.remove(index).count);
@@ -211,8 +211,11 @@ mod tests {
             "{history:?}"
         );
         record_ops(&mut history, &setting(0));
-        let problem = history[0].problem().expect("it does not end");
-        assert!(problem.ends_with("puts back: setting net/0"), "{problem}");
+        let problem = history[0].problem().expect("repeated repairs are reported");
+        assert!(
+            problem.ends_with("the agent restores: setting net/0"),
+            "{problem}"
+        );
         (1..=HISTORY_MAX).for_each(|n| record_ops(&mut history, &setting(n)));
         assert!(
             history.len() == HISTORY_MAX && history[0].objects == "setting net/1",

@@ -36,7 +36,7 @@ pub(super) fn task(n: u16) -> TaskId {
 
 /// Returns node `k`'s block on network `n`, `10.128.(16n+8).(16k)/28`. The network is `10.128.(16n).0/20`.
 pub(super) fn block(n: u8, k: u8) -> Subnet {
-    Subnet::containing([10, 128, n * 16 + 8, k * 16].into(), 28).expect("a length")
+    Subnet::containing([10, 128, n * 16 + 8, k * 16].into(), 28).expect("a valid prefix length")
 }
 
 /// Returns a task or service address on network `n`.
@@ -55,7 +55,7 @@ pub(super) fn view(nodes: u8, networks: u8) -> View {
     };
     let carried = |n: u8| ViewNetwork {
         name: format!("net{n}"),
-        subnet: Subnet::containing(address(n, 0), 20).expect("a length"),
+        subnet: Subnet::containing(address(n, 0), 20).expect("a valid prefix length"),
         blocks: (1..=nodes).map(|k| (node(k), block(n, k))).collect(),
         external_access: if n == 3 {
             ExternalAccess::Blocked

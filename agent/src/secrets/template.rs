@@ -60,7 +60,7 @@ pub(crate) fn render(
     };
     let with_context = |detail: String| format!("template of {kind} {}{detail}", file.name);
     let text = std::str::from_utf8(&file.bytes)
-        .map_err(|error| with_context(format!(": byte {} is no text in UTF-8", error.valid_up_to())))?;
+        .map_err(|error| with_context(format!(": invalid UTF-8 at byte {}", error.valid_up_to())))?;
     let state = Arc::new(Mutex::new(RenderState::default()));
     let rendered = execute(text, new_template(all, env, &state), values);
     let state = state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -84,20 +84,20 @@ fn execute(text: &str, template: Template, values: &PlaceholderValues) -> Result
 fn new_template(all: &Arc<Vec<SourceFile>>, env: &[String], state: &Arc<Mutex<RenderState>>) -> Template {
     let pairs = env.iter().filter_map(|pair| pair.split_once('='));
     let env: BTreeMap<String, String> = pairs.map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
-    let variable = lookup_function(state, "variable of the task", move |name| {
+    let variable = lookup_function(state, "environment variable", move |name| {
         let known = env.keys().cloned().collect();
         env.get(name).cloned().ok_or(known)
     });
     let secret_state = state.clone();
     let secrets = file_lookup(all, FileKind::Secret);
-    let secret = lookup_function(state, "secret of the task", move |name| {
+    let secret = lookup_function(state, "secret", move |name| {
         secret_state
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .uses_secret = true;
         secrets(name)
     });
-    let config = lookup_function(state, "config of the task", file_lookup(all, FileKind::Config));
+    let config = lookup_function(state, "config", file_lookup(all, FileKind::Config));
     Template::new("")
         .missing_key(MissingKey::Error)
         .max_range_iters(RANGE_ITERATIONS_MAX)
@@ -121,7 +121,7 @@ fn lookup_function(
     move |arguments| {
         let [Value::String(name)] = arguments else {
             return Err(TemplateError::Exec(format!(
-                "one name in quotes is wanted, of a {description}"
+                "expected one quoted {description} name"
             )));
         };
         find(name)
@@ -136,7 +136,9 @@ fn lookup_function(
                 } else {
                     known.join(", ")
                 };
-                TemplateError::Exec(format!("no {description} is called {name:?}: there is {known}"))
+                TemplateError::Exec(format!(
+                    "the task has no {description} named {name:?}; available: {known}"
+                ))
             })
     }
 }
@@ -161,7 +163,7 @@ fn file_lookup(
 fn join(arguments: &[Value]) -> Result<Value, TemplateError> {
     let [Value::List(parts), Value::String(separator)] = arguments else {
         return Err(TemplateError::Exec(
-            "join wants a list and a separator".to_owned(),
+            "join requires a list and a separator".to_owned(),
         ));
     };
     let parts: Vec<String> = parts.iter().map(ToString::to_string).collect();
@@ -172,7 +174,7 @@ fn join(arguments: &[Value]) -> Result<Value, TemplateError> {
 fn index(arguments: &[Value]) -> Result<Value, TemplateError> {
     let Some((first, keys)) = arguments.split_first() else {
         return Err(TemplateError::Exec(
-            "index wants a map or a list, and a key".to_owned(),
+            "index requires a map or a list, and a key".to_owned(),
         ));
     };
     let found = keys
@@ -242,16 +244,19 @@ fn format_error(text: &str, error: &TemplateError, failed_argument: Option<&str>
         } => (Some((*line, *col)), message.clone()),
         TemplateError::MissingKey { key } => (
             position_of(text, &format!(".{key}")),
-            format!("there is no .{key}: known are .Service, .Node and .Task"),
+            format!("unknown field .{key}; the top-level fields are .Service, .Node and .Task"),
         ),
         TemplateError::Exec(detail) => (
             failed_argument.and_then(|argument| position_of(text, argument)),
             detail.clone(),
         ),
         TemplateError::UndefinedFunction(name) => {
-            (position_of(text, name), format!("there is no function {name}"))
+            (position_of(text, name), format!("unknown function {name}"))
         }
-        TemplateError::Write => (None, format!("it becomes larger than {CONFIG_BYTES_MAX} bytes")),
+        TemplateError::Write => (
+            None,
+            format!("the rendered output exceeds the limit of {CONFIG_BYTES_MAX} bytes"),
+        ),
         other => (None, other.to_string()),
     };
     match position {

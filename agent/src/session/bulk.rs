@@ -53,7 +53,7 @@ struct BulkRequest {
 
 pub(super) async fn run(context: SessionContext, address: String, bulk_id: u64) {
     if let Err(error) = serve(&context, &address, bulk_id).await {
-        tracing::warn!(address, error, "second connection ended");
+        tracing::warn!(address, error, "bulk connection failed");
     }
 }
 
@@ -102,7 +102,7 @@ where
                 continue;
             }
             Some(_) if jobs.len() >= REQUESTS_MAX => {
-                let error = format!("this node has {REQUESTS_MAX} requests to answer already");
+                let error = format!("this node has reached its limit of {REQUESTS_MAX} pending requests");
                 send(out, Up::End(wire::BulkEnd { request, error })).await?;
                 continue;
             }
@@ -139,7 +139,7 @@ pub(super) async fn send(out: &BulkSender, message: Up) -> Result<(), String> {
     };
     out.send(envelope)
         .await
-        .map_err(|_| "second connection is closed".to_owned())
+        .map_err(|_| "the bulk connection is closed".to_owned())
 }
 
 async fn handle_request(
@@ -315,7 +315,7 @@ mod tests {
     /// A request handler that counts its start and then waits for a permit.
     async fn blocking_handler((started, release): (Arc<AtomicUsize>, Arc<Semaphore>)) {
         started.fetch_add(1, Ordering::Relaxed);
-        release.acquire().await.expect("it is open").forget();
+        release.acquire().await.expect("the semaphore is open").forget();
     }
 
     #[tokio::test]
@@ -343,12 +343,12 @@ mod tests {
         let deadline = Duration::from_secs(30);
         tokio::time::timeout(deadline, wait_for_started(CONCURRENT_REQUESTS_MAX))
             .await
-            .expect("as many at once");
+            .expect("requests start up to the concurrency limit");
         assert_eq!(started.load(Ordering::Relaxed), CONCURRENT_REQUESTS_MAX);
         release.add_permits(REQUEST_COUNT);
         tokio::time::timeout(deadline, wait_for_started(REQUEST_COUNT))
             .await
-            .expect("all in the end");
+            .expect("all requests start eventually");
         assert!(rejected.try_recv().is_err());
     }
 }

@@ -32,7 +32,7 @@ impl ContentSource for ContentFetcher {
             .channel
             .borrow()
             .clone()
-            .ok_or_else(|| "no manager answers".to_owned())?;
+            .ok_or_else(|| "no manager is reachable".to_owned())?;
         let status_message = |status: tonic::Status| status.message().to_owned();
         let request = FetchContentRequest {
             version_id: version.to_string(),

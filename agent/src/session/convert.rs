@@ -236,7 +236,7 @@ fn generic_resources(facts: &NodeInfo) -> Option<GenericResources> {
     match facts.resource_sources.read() {
         Ok(inventory) => Some(inventory.resources),
         Err(error) => {
-            tracing::error!(%error, "what this host lends to tasks is not known");
+            tracing::error!(%error, "cannot read this host's generic resources");
             None
         }
     }

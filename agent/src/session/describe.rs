@@ -42,8 +42,8 @@ pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<No
     while !sender.is_closed() {
         match timeout(Duration::from_millis(ENGINE_TIMEOUT_MS), context.engine.info()).await {
             Ok(Ok(current)) => info = current,
-            Ok(Err(error)) => tracing::warn!(%error, "engine does not describe itself"),
-            Err(_) => tracing::warn!("engine does not describe itself within {ENGINE_TIMEOUT_MS} ms"),
+            Ok(Err(error)) => tracing::warn!(%error, "failed to get Docker Engine info"),
+            Err(_) => tracing::warn!("Docker Engine info request timed out after {ENGINE_TIMEOUT_MS} ms"),
         }
         let mut current = convert::description(&context.facts, context.machine, info.clone());
         let waits = is_manager_waiting(&context.manager_socket);

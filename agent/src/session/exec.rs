@@ -31,11 +31,11 @@ pub(super) async fn run(
     let command = command.map_err(|error| error.to_string())?;
     let container = find_container(context, task).await?;
     if container.state != ContainerState::Running {
-        return Err(format!("the container of task {task} does not run now"));
+        return Err(format!("the container of task {task} is not running"));
     }
     tracing::info!(
         operator = params.operator, %task, command = ?command.argv, user = command.user,
-        privileged = command.privileged, "runs a command beside a task"
+        privileged = command.privileged, "running a command in a task's container"
     );
     let responder = Responder { out, request };
     run_command(&context.engine, &container.id, &command, responder, input).await
@@ -70,7 +70,8 @@ async fn run_command(
         never = forward_input(engine.as_ref(), &execution.id, execution.input, input) => match never {},
     }
     let code = attached.wait().await.map_err(|error| error.to_string())?;
-    let exit_code = u32::try_from(code).map_err(|_| format!("the engine says that it ended with {code}"))?;
+    let exit_code = u32::try_from(code)
+        .map_err(|_| format!("the Docker Engine reported an invalid exit code: {code}"))?;
     let end = wire::CommandEnd { request, exit_code };
     send(responder.out, Up::CommandEnd(end)).await
 }
@@ -119,7 +120,7 @@ async fn forward_input(
                     Err(error) => Err(error.to_string()),
                 };
                 if let Err(error) = resized {
-                    tracing::debug!(error, "a terminal keeps its size");
+                    tracing::debug!(error, "failed to resize the terminal");
                 }
             }
             (BulkInput::Chunk(_) | BulkInput::End, None) => {}

@@ -84,11 +84,11 @@ pub(super) fn start(
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         match runtime {
             Ok(runtime) => runtime.block_on(run(credentials, expected_peer, progress, targets, failed_tx)),
-            Err(error) => tracing::error!(%error, "no runtime for heartbeats"),
+            Err(error) => tracing::error!(%error, "failed to start the heartbeat runtime"),
         }
     });
     if let Err(error) = started {
-        tracing::error!(%error, "no thread for heartbeats");
+        tracing::error!(%error, "failed to start the heartbeat thread");
     }
     tokio::spawn(async move {
         while let Some(reason) = failed.recv().await {
@@ -170,7 +170,7 @@ async fn send_heartbeats(
         });
         match sent.await {
             Ok(Ok(response)) if !response.known => {
-                return format!("{} does not know the session any more", beat.address);
+                return format!("manager {} no longer recognizes the session", beat.address);
             }
             Ok(Ok(response)) => {
                 errors = 0;

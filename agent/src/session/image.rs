@@ -31,7 +31,7 @@ pub(super) async fn load(
     tracing::info!(
         operator = params.operator,
         image = params.image,
-        "an image is sent"
+        "receiving an image"
     );
     let (sender, archive) = mpsc::channel(CHUNKS_MAX);
     let loading = engine.load_images(ReceiverStream::new(archive).boxed());
@@ -44,7 +44,10 @@ pub(super) async fn load(
     if engine.image_present(&params.image).await.map_err(error_message)? {
         Ok(())
     } else {
-        Err(format!("what was sent holds no image {}", params.image))
+        Err(format!(
+            "the uploaded archive does not contain image {}",
+            params.image
+        ))
     }
 }
 
@@ -61,7 +64,7 @@ async fn forward_chunks(
             Some(BulkInput::Resize(_)) => continue,
             None => Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                "the rest did not come",
+                "the image upload was interrupted",
             )),
         };
         let last = chunk.is_err();
@@ -127,10 +130,16 @@ mod tests {
             .unwrap();
         assert!(engine.image_present("new:1").await.unwrap());
         let truncated = upload(&engine, "cut:1", vec![chunk("cut:1")]).await.unwrap_err();
-        assert!(truncated.contains("the rest did not come"), "{truncated}");
+        assert!(
+            truncated.contains("the image upload was interrupted"),
+            "{truncated}"
+        );
         assert!(!engine.image_present("cut:1").await.unwrap());
         let other = upload(&engine, "web:1", vec![chunk("api:1"), BulkInput::End]).await;
-        assert_eq!(other.unwrap_err(), "what was sent holds no image web:1");
+        assert_eq!(
+            other.unwrap_err(),
+            "the uploaded archive does not contain image web:1"
+        );
         // An image that is already present needs no upload.
         upload(&engine, "old:1", Vec::new()).await.unwrap();
     }

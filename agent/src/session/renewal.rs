@@ -77,7 +77,7 @@ pub(super) async fn renew_with(context: &SessionContext, address: &str) -> bool 
             true
         }
         Err(error) => {
-            tracing::warn!(address, error, "certificate could not be renewed");
+            tracing::warn!(address, error, "failed to renew the certificate");
             false
         }
     }

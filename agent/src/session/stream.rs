@@ -75,7 +75,7 @@ impl<'a> SessionStream<'a> {
             .await
             .is_err()
         {
-            return DisconnectReason::Lost("session could not begin".to_owned());
+            return DisconnectReason::Lost("failed to start the session".to_owned());
         }
         let mut client = client(self.channel.clone());
         let opened = client.session(ReceiverStream::new(up_stream));
@@ -86,7 +86,7 @@ impl<'a> SessionStream<'a> {
         });
         match first.await {
             Err(_) => DisconnectReason::Lost(format!(
-                "{}: no word within {WELCOME_TIMEOUT_MS} ms",
+                "{}: no response within {WELCOME_TIMEOUT_MS} ms",
                 self.address
             )),
             Ok(Err(status)) => DisconnectReason::Rejected(Box::new(status)),
@@ -95,7 +95,9 @@ impl<'a> SessionStream<'a> {
                     Some(reason) => reason,
                     None => self.serve(up, down).await,
                 },
-                None => DisconnectReason::Lost(format!("{}: session ended without a word", self.address)),
+                None => {
+                    DisconnectReason::Lost(format!("{}: session closed without a response", self.address))
+                }
             },
         }
     }
@@ -134,13 +136,13 @@ impl<'a> SessionStream<'a> {
                             return reason;
                         }
                     }
-                    Ok(Some(_)) => return DisconnectReason::Lost(format!("{} said something unknown", self.address)),
+                    Ok(Some(_)) => return DisconnectReason::Lost(format!("{} sent an unknown message", self.address)),
                     Ok(None) => return DisconnectReason::Lost(format!("{} ended the session", self.address)),
                     Err(status) => return DisconnectReason::Rejected(Box::new(status)),
                 },
                 permit = up.reserve(), if has_pending => {
                     let Ok(permit) = permit else {
-                        return DisconnectReason::Lost(format!("{} hears no more", self.address));
+                        return DisconnectReason::Lost(format!("{} stopped accepting messages", self.address));
                     };
                     if let Some(description) = pending_description.take() {
                         permit.send(wire::SessionUp { message: Some(Up::Description(description)) });
@@ -177,10 +179,8 @@ impl<'a> SessionStream<'a> {
             Down::Assignments(set) => match convert::update(set) {
                 Ok(update) => self.context.agent.send(ManagerCommand::Update(Box::new(update))),
                 Err(error) => {
-                    let error_message = format!(
-                        "{} sent a set this agent does not understand: {error}",
-                        self.address
-                    );
+                    let error_message =
+                        format!("{} sent an invalid assignment update: {error}", self.address);
                     return Some(DisconnectReason::Lost(error_message));
                 }
             },
@@ -188,7 +188,7 @@ impl<'a> SessionStream<'a> {
                 for verdict in verdicts.verdicts {
                     let Ok(task) = verdict.task_id.parse() else {
                         return Some(DisconnectReason::Lost(format!(
-                            "verdict on {:?}, which is no task",
+                            "invalid task id {:?} in a verdict from the manager",
                             verdict.task_id
                         )));
                     };
@@ -222,7 +222,7 @@ impl<'a> SessionStream<'a> {
         self.epoch = welcome.epoch;
         self.context.agent.send(ManagerCommand::Session(welcome.epoch));
         self.context.contents.set_channel(Some(self.channel.clone()));
-        tracing::info!(address = self.address, epoch = welcome.epoch, "session begins");
+        tracing::info!(address = self.address, epoch = welcome.epoch, "session started");
         for warning in &welcome.warnings {
             tracing::warn!("{warning}");
         }
@@ -245,7 +245,7 @@ async fn promote_local_manager(socket: std::path::PathBuf, promote: wire::Promot
     let joined = async {
         let mut manager = DaemonClient::connect(DaemonKind::Manager, &socket)
             .await
-            .map_err(|error| format!("no shoal-manager waits here: {error}"))?;
+            .map_err(|error| format!("cannot connect to shoal-manager on this host: {error}"))?;
         let mut last_error = "no manager to join through".to_owned();
         for address in promote.managers {
             let options = JoinOptions {

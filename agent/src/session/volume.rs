@@ -47,7 +47,7 @@ pub(super) async fn backup(
     tracing::info!(
         operator = params.operator,
         volume = params.name,
-        "backup of a volume"
+        "volume backup started"
     );
     send(out, Up::Open(wire::PipeOpen { request })).await?;
     let live = if params.live {
@@ -88,7 +88,7 @@ pub(super) async fn restore(
     tracing::info!(
         operator = params.operator,
         volume = params.name,
-        "restore of a volume"
+        "volume restore started"
     );
     send(out, Up::Open(wire::PipeOpen { request })).await?;
     let replace = if params.replace {

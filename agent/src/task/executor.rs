@@ -209,7 +209,7 @@ impl Executor {
             }),
             Err(EngineError::Unreachable(message)) => self.send(ExecutorEvent::EngineUnreachable(message)),
             Err(error) => {
-                tracing::error!(container, %task, %error, "container could not be inspected");
+                tracing::error!(container, %task, %error, "failed to inspect container");
                 self.send(ExecutorEvent::InspectFailed { container, task });
             }
         }
@@ -280,7 +280,7 @@ impl Executor {
             && !self.network_reconciler.wait_for_encryption().await
         {
             return Err(JobOutcome::Deferred(
-                "waits until this node seals encrypted networks".to_owned(),
+                "waiting for network encryption to be ready on this node".to_owned(),
             ));
         }
         let _permit = self.permits.acquire().await;
@@ -330,8 +330,8 @@ impl Executor {
         {
             None => Ok(()),
             Some(name) => Err(JobOutcome::Deferred(format!(
-                "volume {name} is gone from this node: run `shoal volume restore {name} FILE`, or start empty with \
-                 `docker volume create {name}` on the node"
+                "volume {name} no longer exists on this node: run `shoal volume restore {name} FILE`, or \
+                 start empty with `docker volume create {name}` on the node"
             ))),
         }
     }
@@ -351,7 +351,8 @@ impl Executor {
                 && requested > max_mtu
             {
                 return Err(EngineError::Rejected(format!(
-                    "network {} has an MTU of {requested}: at most {max_mtu} fit through the tunnel between nodes",
+                    "network {} has an MTU of {requested}, above the maximum of {max_mtu} for the tunnel \
+                 between nodes",
                     network.name
                 )));
             }

@@ -57,7 +57,7 @@ enum ResourceAttachment {
 #[derive(Debug, thiserror::Error)]
 pub enum ResourceSourceError {
     /// The resources file cannot be read.
-    #[error("{path} cannot be read")]
+    #[error("cannot read {path}")]
     Unreadable {
         /// The resources file.
         path: PathBuf,
@@ -75,7 +75,7 @@ pub enum ResourceSourceError {
         reason: String,
     },
     /// A resource that was allocated to the task no longer exists on this host.
-    #[error("this host has no {kind} {name} any more: see {path}")]
+    #[error("{kind} {name} no longer exists on this host: see {path}")]
     Missing {
         /// The resource's kind.
         kind: String,
@@ -190,8 +190,8 @@ impl ResourceInventory {
             let driver = attachments.iter().find_map(ResourceAttachment::driver);
             if let (ResourceAmount::Count(_), Some(driver)) = (&amount, driver) {
                 return Err(format!(
-                    "a driver is told which of them a task has: driver={driver} goes with names, such as \
-                     {kind}={name}-1,{name}-2 driver={driver}",
+                    "driver={driver} requires named resources instead of a count, such as \
+                 {kind}={name}-1,{name}-2 driver={driver}",
                     name = kind.to_ascii_uppercase()
                 ));
             }
@@ -211,7 +211,7 @@ impl ResourceInventory {
         }
         // With more kinds, the managers would reject the entire node description.
         if self.resources.len() > KINDS_MAX {
-            return Err(format!("more than {KINDS_MAX} kinds are not taken"));
+            return Err(format!("too many resource kinds: the limit is {KINDS_MAX}"));
         }
         Ok(())
     }
@@ -244,7 +244,7 @@ fn parse_attachment(field: &str) -> Result<ResourceAttachment, String> {
         && parts.next().is_none();
     if !is_valid {
         return Err(format!(
-            "{field:?} is not what a task gets: expected /dev/PATH[:PATH[:rwm]] or driver=NAME"
+            "invalid device or driver {field:?}: expected /dev/PATH[:PATH[:rwm]] or driver=NAME"
         ));
     }
     Ok(ResourceAttachment::Device(Device {

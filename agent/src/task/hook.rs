@@ -52,7 +52,7 @@ pub(crate) async fn pre_stop(
     let all = async {
         for hook in hooks {
             if let Err(error) = run(engine, container, hook).await {
-                tracing::warn!(container, %error, "pre_stop");
+                tracing::warn!(container, %error, "pre_stop hook failed");
             }
         }
     };
@@ -63,7 +63,7 @@ pub(crate) async fn pre_stop(
         tracing::warn!(
             container,
             grace_ms,
-            "pre_stop hooks took all the time the container has to stop"
+            "pre_stop hooks exceeded the stop grace period"
         );
     }
     let used_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -79,13 +79,9 @@ async fn run(engine: &Arc<dyn Engine>, container: &str, hook: &Hook) -> EngineRe
     }
     // Report only the program, because the arguments may contain a password.
     let program = hook.argv.first().map_or("", String::as_str);
-    let output = if output.is_empty() {
-        "it said nothing"
-    } else {
-        &output
-    };
+    let output = if output.is_empty() { "no output" } else { &output };
     Err(EngineError::Rejected(format!(
-        "{program} ended with {code}: {output}"
+        "{program} exited with code {code}: {output}"
     )))
 }
 

@@ -72,14 +72,14 @@ impl TaskRecord {
         };
         match &seen.health {
             None | Some(Health::Healthy) if hooks_pending => {
-                self.advance(TaskState::Starting, "runs its post_start hooks", env.now);
+                self.advance(TaskState::Starting, "running post_start hooks", env.now);
             }
             None | Some(Health::Healthy) => {
                 let warning = self.warning.clone();
                 self.advance(TaskState::Running, &warning, env.now);
             }
             Some(Health::Starting) if self.status.state < TaskState::Running => {
-                self.advance(TaskState::Starting, "waits for its health check", env.now);
+                self.advance(TaskState::Starting, "waiting for the health check", env.now);
             }
             Some(Health::Starting) => {}
             Some(Health::Unhealthy(output)) if self.stop_cause.is_none() => {
@@ -103,7 +103,7 @@ impl TaskRecord {
                 (TaskState::Failed, Termination::exit(exit_code, message))
             }
             Some(StopCause::Interrupted) => {
-                let detail = "its agent stopped while its post_start hooks ran";
+                let detail = "the agent stopped while the post_start hooks were running";
                 (TaskState::Failed, external(Reason::Other(detail.to_owned())))
             }
             None => {

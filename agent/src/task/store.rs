@@ -31,7 +31,7 @@ pub enum StoreError {
         source: io::Error,
     },
     /// The file was written in a newer format than this version supports.
-    #[error("{path} has format {found}, this program knows up to {FORMAT}: upgrade it")]
+    #[error("{path} has format {found}, but this agent only supports up to {FORMAT}: upgrade the agent")]
     UnsupportedFormat {
         /// The state file.
         path: PathBuf,
@@ -134,7 +134,7 @@ impl StateStore {
 
     fn quarantine(&self, error: &rmp_serde::decode::Error) -> Result<PersistedState, StoreError> {
         let moved_to = self.path.with_added_extension("damaged");
-        tracing::error!(path = %self.path.display(), %error, aside = %moved_to.display(), "state is damaged and put aside");
+        tracing::error!(path = %self.path.display(), %error, aside = %moved_to.display(), "state file is corrupt; moving it aside");
         fs::rename(&self.path, &moved_to).map_err(|error| self.io_error(error))?;
         Ok(PersistedState::default())
     }
@@ -155,7 +155,7 @@ impl StateStore {
         };
         let bytes = (level::FIRST..=FORMAT)
             .find_map(encode)
-            .expect("the current level holds every record");
+            .expect("the current level can encode every record");
         atomic_file::replace(&self.path, &bytes).map_err(|error| self.io_error(error))
     }
 

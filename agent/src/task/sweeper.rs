@@ -70,7 +70,7 @@ impl Sweeper {
         if self.wanted.as_ref() != Some(tasks) {
             match self.files.sweep(tasks) {
                 Ok(_) => self.wanted = Some(tasks.clone()),
-                Err(error) => tracing::error!(%error, "files of ended tasks could not be removed"),
+                Err(error) => tracing::error!(%error, "failed to remove files of terminated tasks"),
             }
         }
         let period_ms = NETWORK_PERIOD_MS.min(self.grace_ms.max(200));
@@ -98,7 +98,7 @@ impl Sweeper {
                     // Engine is unresponsive. The next scan retries.
                     Ok(()) | Err(EngineError::Conflict(_) | EngineError::Unreachable(_)) => {}
                     Err(EngineError::Rejected(message)) if message.contains("active endpoints") => {}
-                    Err(error) => tracing::warn!(name, %error, "unused network could not be removed"),
+                    Err(error) => tracing::warn!(name, %error, "failed to remove unused network"),
                 }
             }
         });
@@ -138,7 +138,10 @@ mod tests {
         assert!(expired(&unused, 0).is_empty());
         assert!(expired(&unused, 29).is_empty());
         assert_eq!(expired(&unused, 30), ["front"]);
-        assert!(expired(&BTreeSet::new(), 31).is_empty(), "a task uses it");
+        assert!(
+            expired(&BTreeSet::new(), 31).is_empty(),
+            "a task uses the network"
+        );
         assert!(expired(&unused, 32).is_empty());
         assert_eq!(expired(&unused, 62), ["front"]);
     }

@@ -81,7 +81,7 @@ fn exit_message(seen: &ObservedContainer, code: i64) -> String {
 
 fn memory_limit_message(seen: &ObservedContainer) -> String {
     match seen.memory_limit_bytes {
-        0 => "the node has no more".to_owned(),
+        0 => "node memory exhausted".to_owned(),
         limit if limit % MIB == 0 => format!("its limit is {} MiB", limit / MIB),
         limit => format!("its limit is {limit} bytes"),
     }

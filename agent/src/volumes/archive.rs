@@ -46,7 +46,7 @@ pub(super) fn starts_with_data_dir(first: &[u8]) -> bool {
 impl BackupEncoder {
     /// Starts the backup of a volume with these labels.
     pub(super) fn new(labels: &BTreeMap<String, String>) -> Self {
-        let text = serde_json::to_string(labels).expect("texts can be written");
+        let text = serde_json::to_string(labels).expect("a string map serializes to JSON");
         // The fast level is twice as fast as the default, and its output is about 10% larger.
         let encoder = GzBuilder::new()
             .comment(text)
@@ -59,7 +59,9 @@ impl BackupEncoder {
 
     /// Compresses `bytes`. Returns the output chunks once enough output has accumulated.
     pub(super) fn add(&mut self, bytes: &[u8]) -> Vec<Bytes> {
-        self.encoder.write_all(bytes).expect("memory takes every byte");
+        self.encoder
+            .write_all(bytes)
+            .expect("writing to a Vec cannot fail");
         if self.encoder.get_ref().len() < CHUNK_BYTES_MIN {
             return Vec::new();
         }
@@ -70,7 +72,7 @@ impl BackupEncoder {
     /// Finishes the backup. Returns the remaining chunks and the checksum trailer.
     pub(super) fn finish(mut self) -> Vec<Bytes> {
         let encoder = std::mem::replace(&mut self.encoder, GzEncoder::new(Vec::new(), Compression::none()));
-        let rest = encoder.finish().expect("memory takes every byte");
+        let rest = encoder.finish().expect("writing to a Vec cannot fail");
         let mut chunks = self.emit_chunks(rest);
         chunks.push(Bytes::copy_from_slice(&self.checksum.finish()));
         chunks

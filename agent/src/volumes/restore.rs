@@ -68,7 +68,7 @@ pub async fn restore(
     if let Err(error) = removed {
         // A failed cleanup does not change the result of the restore. The next agent start removes the
         // staging volume.
-        tracing::warn!(volume = staged.name, %error, "what a restore has no use for is left");
+        tracing::warn!(volume = staged.name, %error, "failed to remove staging volume after restore");
     }
     result
 }

@@ -114,7 +114,11 @@ async fn restores_a_backup_under_another_name() {
     engine.ensure_volume(&plan).await.unwrap();
     engine.with(|core| core.put_files("db", &files()));
     let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
-    assert_eq!(unpacked(&file), files(), "any tar reads it, the end included");
+    assert_eq!(
+        unpacked(&file),
+        files(),
+        "the backup is a standard tar archive, even with its trailer"
+    );
     restore_from(&engine, "copy", ReplacePolicy::Forbidden, &file)
         .await
         .unwrap();
@@ -128,9 +132,9 @@ async fn restores_a_backup_under_another_name() {
         .into_iter()
         .map(|(volume, _)| volume.plan.name)
         .collect();
-    assert_eq!(names, ["copy", "db"], "nothing is left beside them");
+    assert_eq!(names, ["copy", "db"], "no staging volume remains");
     let labelled = engine.volumes(cluster()).await.unwrap();
-    assert_eq!(labelled[0].plan.labels["kind"], "data", "labels come along");
+    assert_eq!(labelled[0].plan.labels["kind"], "data", "labels are restored");
 }
 
 #[tokio::test]
@@ -162,7 +166,7 @@ async fn hooks_run_in_the_task_and_the_after_hook_always_runs() {
     run(&engine, 1).await;
     assert_eq!(backup_with(hooks("exit 0")).await, Ok(2));
     let error = backup_with(hooks("exit 3")).await.unwrap_err();
-    assert_eq!(error.to_string(), "`exit 3` ended with 3: out\nerr");
+    assert_eq!(error.to_string(), "`exit 3` exited with code 3: out\nerr");
     let calls = engine.with(|core| core.calls.clone());
     let ran = calls.iter().filter(|call| *call == "exec sh -c exit 0").count();
     assert_eq!(ran, 3, "{calls:?}");
@@ -193,7 +197,10 @@ async fn disconnect_terminates_the_before_hook_and_runs_the_after_hook() {
         drop(receiver);
     };
     let (saved, ()) = tokio::join!(saving, disconnecting);
-    assert_eq!(saved.expect("it ends"), Err(VolumeError::Interrupted));
+    assert_eq!(
+        saved.expect("the backup ends before the timeout"),
+        Err(VolumeError::Interrupted)
+    );
     // The hang-up is sent to the Engine from a background task.
     while engine.with(|core| !core.calls.contains(&"hang up x0".to_owned())) {
         tokio::task::yield_now().await;
@@ -242,7 +249,9 @@ async fn volume_in_use_allows_only_a_live_backup() {
     engine.stop(&container, 0).await.unwrap();
     remove(&engine, cluster(), "db").await.unwrap();
     assert!(engine.with(|core| core.files("db").is_none() && core.containers().is_empty()));
-    remove(&engine, cluster(), "db").await.expect("gone is gone");
+    remove(&engine, cluster(), "db")
+        .await
+        .expect("removing a missing volume succeeds");
 }
 
 #[tokio::test]
@@ -281,7 +290,7 @@ async fn replacing_data_requires_the_flag_and_a_valid_backup() {
         engine.with(|core| core.files("db").unwrap().to_vec()),
         b"precious"
     );
-    assert_eq!(names(&engine).await, ["db"], "nothing is left beside it");
+    assert_eq!(names(&engine).await, ["db"], "no staging volume remains");
     restore_from(&engine, "db", ReplacePolicy::Allowed, &file)
         .await
         .unwrap();

@@ -75,8 +75,8 @@ impl Bed {
 
     pub(crate) fn send_command(&self, command: &str) {
         let mut stdin = self.launcher_stdin.lock().expect("lock");
-        writeln!(stdin, "{command}").expect("launcher listens");
-        stdin.flush().expect("launcher listens");
+        writeln!(stdin, "{command}").expect("the launcher is running");
+        stdin.flush().expect("the launcher is running");
     }
 
     pub(crate) fn docker(&self, args: &[&str]) -> String {
@@ -108,7 +108,7 @@ impl Bed {
             let log = std::fs::read_to_string(self.dir.join("dockerd.log")).unwrap_or_default();
             assert!(
                 Instant::now() < deadline,
-                "dockerd does not come up (these tests need root): {log}"
+                "dockerd did not start (these tests need root): {log}"
             );
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -209,7 +209,10 @@ impl Bed {
             if condition(&seen) {
                 return seen;
             }
-            assert!(Instant::now() < deadline, "never: {seen:?}");
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for the container: {seen:?}"
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }

@@ -46,7 +46,9 @@ impl RunningContainer {
                 tokio::time::sleep(std::time::Duration::from_millis(20)).await;
             }
         };
-        let code = tokio::time::timeout(TIMEOUT, reading).await.expect("it ends");
+        let code = tokio::time::timeout(TIMEOUT, reading)
+            .await
+            .expect("the command exits before the timeout");
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
         (text(out), text(err), code)
     }
@@ -96,8 +98,8 @@ fn streams_a_megabyte_of_binary_data_and_forwards_eof() {
         let sent: Vec<u8> = (0..1_000_000_u32).map(|n| (n % 251) as u8).collect();
         let (mut input, bytes) = (execution.input.take().expect("input"), sent.clone());
         let writing = tokio::spawn(async move {
-            input.write_all(&bytes).await.expect("it reads");
-            input.shutdown().await.expect("it ends");
+            input.write_all(&bytes).await.expect("the input is written");
+            input.shutdown().await.expect("the input is closed");
             input
         });
         let mut received = Vec::new();
@@ -106,8 +108,10 @@ fn streams_a_megabyte_of_binary_data_and_forwards_eof() {
                 received.extend_from_slice(&frame.expect("output").bytes);
             }
         };
-        tokio::time::timeout(TIMEOUT, reading).await.expect("it ends");
-        assert!(received == sent, "{} bytes came back", received.len());
+        tokio::time::timeout(TIMEOUT, reading)
+            .await
+            .expect("the output ends before the timeout");
+        assert!(received == sent, "received {} bytes", received.len());
         drop(writing.await);
     });
 }
@@ -138,7 +142,9 @@ fn terminal_is_resized_and_passes_raw_bytes() {
                 received.extend_from_slice(&frame.bytes);
             }
         };
-        tokio::time::timeout(TIMEOUT, ready).await.expect("its size");
+        tokio::time::timeout(TIMEOUT, ready)
+            .await
+            .expect("the terminal gets its initial size");
         assert!(received.starts_with(b"\x01"), "{received:?}");
         container
             .bed
@@ -147,7 +153,7 @@ fn terminal_is_resized_and_passes_raw_bytes() {
             .await
             .expect("resize");
         let mut input = execution.input.take().expect("input");
-        input.write_all(b"typed\n").await.expect("it reads");
+        input.write_all(b"typed\n").await.expect("the input is written");
         let (out, _, code) = container.wait(execution).await;
         assert!(
             out.contains("11 22") && out.ends_with("typed\n") && code == 0,
@@ -170,7 +176,12 @@ fn detached_command_keeps_running_and_an_unverified_pid_is_not_signalled() {
             .hang_up(&detached.id)
             .await
             .expect_err("refused");
-        assert!(error.to_string().ends_with("is left alone"), "{error}");
+        assert!(
+            error
+                .to_string()
+                .contains("unable to verify that it belongs to container"),
+            "{error}"
+        );
         assert_eq!(container.bed.engine.exit_code(&detached.id).await, Ok(None));
     });
 }

@@ -120,11 +120,11 @@ fn reports_the_last_output_of_a_failed_health_check() {
     };
     assert_fails(
         &["CMD-SHELL", "echo broken; exit 3"],
-        "unhealthy container: check ended with 3: broken",
+        "unhealthy container: check exited with code 3: broken",
     );
     assert_fails(
         &["CMD", "false"],
-        "unhealthy container: check ended with 1 and said nothing",
+        "unhealthy container: check exited with code 1 and no output",
     );
     assert_fails(
         &["CMD-SHELL", "sleep 5"],
@@ -233,7 +233,9 @@ fn old_engine(listener: &UnixListener) {
             "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{version}",
             version.len()
         );
-        stream.write_all(response.as_bytes()).expect("an answer");
+        stream
+            .write_all(response.as_bytes())
+            .expect("the response is written");
     }
 }
 

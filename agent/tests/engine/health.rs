@@ -23,14 +23,14 @@ fn rejects_options_that_an_older_engine_lacks() {
     );
     let created = block_on(shared().engine.create(&container_plan.expect("plan")));
     if minor < 44 {
-        let error = created.expect_err("this engine does not know it");
+        let error = created.expect_err("this Engine does not support start_interval");
         assert!(
             matches!(&error, EngineError::UnsupportedFeature { .. })
                 && error.to_string().contains("start_interval"),
             "{error}"
         );
     } else {
-        created.expect("this engine knows it");
+        created.expect("this Engine supports start_interval");
     }
 }
 
@@ -100,7 +100,9 @@ fn image_check_applies_unless_overridden_or_disabled() {
     let own = settled_health(image, "exec sleep 60", None);
     assert_eq!(
         own,
-        Some(Health::Unhealthy("check ended with 1: from the image".to_owned()))
+        Some(Health::Unhealthy(
+            "check exited with code 1: from the image".to_owned()
+        ))
     );
     let none = HealthCheck {
         test: strings(&["NONE"]),

@@ -216,7 +216,7 @@ fn a_privileged_container_has_all_the_host_has() {
     } else {
         // A host that lacks a capability cannot grant all of them. The Engine's error proves that privileged
         // mode was requested.
-        let error = started.expect_err("more than the host has");
+        let error = started.expect_err("the host lacks some capabilities");
         assert!(error.to_string().contains("caps"), "{error}");
     }
     block_on(bed.engine.remove(&id)).expect("remove");
@@ -372,7 +372,7 @@ fn log_size_is_limited_by_default() {
     }));
     assert!(
         output.len() < 100_000 && output.trim().ends_with("last"),
-        "{} bytes are left",
+        "{} bytes of logs remain",
         output.len()
     );
 }
@@ -515,7 +515,7 @@ fn annotations_are_there_or_the_engine_is_too_old() {
         Err(error) => assert!(
             error
                 .to_string()
-                .contains("cannot do annotations: needs API 1.43"),
+                .contains("annotations requires Docker Engine API 1.43"),
             "{error}"
         ),
     }
@@ -581,11 +581,11 @@ fn container_gets_only_its_allocated_gpu() {
     let declarations = "gpu=GPU-1 /dev/null:/dev/first\ngpu=GPU-2 /dev/zero:/dev/second\n";
     std::fs::write(&file, declarations).expect("written");
     let mut task = shell("[ -c /dev/second ] && [ ! -e /dev/first ] && echo $DOCKER_RESOURCE_GPU");
-    task.generic_resources = generic::parse("gpu=GPU-2").expect("a card");
+    task.generic_resources = generic::parse("gpu=GPU-2").expect("a valid GPU resource");
     let container_plan = plan(&task, &Networks::new(), &facts()).expect("plan");
     let container_plan = ResourceSources::with_file(file)
         .attach(&task, container_plan)
-        .expect("it is there");
+        .expect("the GPU is declared");
     let (seen, output) = bed.run_plan(&container_plan);
     assert_eq!(output.trim(), "GPU-2", "exit {:?} {}", seen.exit_code, seen.error);
 }
@@ -625,9 +625,12 @@ fn every_container_spec_field_has_a_test() {
     let keys: Vec<&String> = spec.as_object().expect("an object").keys().collect();
     let rows: Vec<&str> = FIELD_TESTS.iter().map(|(key, _)| *key).collect();
     let missing: Vec<_> = keys.iter().filter(|key| !rows.contains(&key.as_str())).collect();
-    assert!(missing.is_empty(), "keys that no test looks at: {missing:?}");
+    assert!(missing.is_empty(), "fields without a test: {missing:?}");
     for (key, location) in FIELD_TESTS {
-        assert!(keys.iter().any(|known| known == key), "{key} is no key any more");
+        assert!(
+            keys.iter().any(|known| known == key),
+            "field {key} no longer exists"
+        );
         let (file, test) = location.split_once(": ").expect("file and test");
         let exists = sources
             .iter()

@@ -60,7 +60,11 @@ fn hooks_run_after_the_start_and_before_the_stop() {
     });
     node.assign(&[&failing]);
     let ended = node.wait_for_state(failing.task, TaskState::Failed);
-    assert!(ended.message.ends_with("ended with 3: no"), "{}", ended.message);
+    assert!(
+        ended.message.ends_with("exited with code 3: no"),
+        "{}",
+        ended.message
+    );
 }
 
 #[test]
@@ -140,7 +144,7 @@ fn secrets_and_configs_are_seen_and_removed_with_the_task() {
     task.contents.insert(version(2), Digest::of(b"conf=1\n"));
     let container = node.run(&task);
     let expected = "s3cret 55:66 440\n1001:1002 400\nconf=1\nread-only";
-    node.wait("all is seen", || {
+    node.wait("the script's complete output", || {
         node.bed.docker(&["logs", &container]).contains("read-only")
     });
     assert_eq!(node.bed.docker(&["logs", &container]), expected);
@@ -186,7 +190,7 @@ fn an_engine_with_live_restore_restarts_unnoticed() {
     let container = node.run(&task);
     let before = node.pid(&container);
     bed.send_command("stop");
-    node.wait("silence is noticed", || {
+    node.wait("the Engine is reported unreachable", || {
         !node.handle().progress.borrow().engine_reachable
     });
     assert_eq!(
@@ -194,7 +198,7 @@ fn an_engine_with_live_restore_restarts_unnoticed() {
         TaskState::Running
     );
     bed.send_command("start");
-    node.wait("the engine answers", || {
+    node.wait("the Engine is reachable", || {
         node.handle().progress.borrow().engine_reachable
     });
     node.wait_for_state(task.task, TaskState::Running);
@@ -243,7 +247,7 @@ fn hung_engine_fails_no_task() {
     node.assign(&[&task]);
     node.wait_for_state(task.task, TaskState::Running);
     bed.send_command("hang");
-    node.wait("silence is noticed", || {
+    node.wait("the Engine is reported unreachable", || {
         !node.handle().progress.borrow().engine_reachable
     });
     assert_eq!(
@@ -251,7 +255,7 @@ fn hung_engine_fails_no_task() {
         TaskState::Running
     );
     bed.send_command("go");
-    node.wait("the engine answers", || {
+    node.wait("the Engine is reachable", || {
         node.handle().progress.borrow().engine_reachable
     });
     node.wait_for_state(task.task, TaskState::Running);
@@ -281,7 +285,9 @@ fn node_removal_deletes_only_cluster_resources() {
     let container = node.run(&task);
     assert!(bed.docker(&["network", "ls"]).contains("leaving"));
     node.handle().send(ManagerCommand::RemoveAll);
-    node.wait("everything is gone", || node.handle().progress.borrow().cleared);
+    node.wait("all cluster resources are removed", || {
+        node.handle().progress.borrow().cleared
+    });
     assert!(!bed.docker(&["ps", "-aq", "--no-trunc"]).contains(&container));
     assert!(!bed.docker(&["network", "ls"]).contains("leaving"));
     assert!(

@@ -57,7 +57,7 @@ fn bind_mount_can_be_read_only_or_create_its_source() {
         t.container.mounts = vec![bind("/nowhere/at/all".as_ref(), "/x", false, false)]
     });
     let container_plan = plan(&missing, &Networks::new(), &facts()).expect("plan");
-    let error = block_on(bed.engine.create(&container_plan)).expect_err("a missing source is refused");
+    let error = block_on(bed.engine.create(&container_plan)).expect_err("a missing source is rejected");
     assert!(error.to_string().contains("/nowhere/at/all"), "{error}");
 }
 
@@ -108,7 +108,7 @@ fn volumes_keep_data_copy_the_images_and_may_be_anonymous() {
     assert_eq!(
         shared().docker(&["volume", "ls", "-q"]),
         before,
-        "an anonymous volume goes with its container"
+        "an anonymous volume is removed with its container"
     );
 }
 
@@ -147,7 +147,7 @@ fn a_bind_mounts_propagation_is_applied() {
     assert!(
         error
             .to_string()
-            .contains("\"sideways\" of a bind mount: one of private"),
+            .contains("bind mount propagation \"sideways\": expected one of private"),
         "{error}"
     );
 }
@@ -235,7 +235,7 @@ fn image_mount_requires_api_1_48() {
         },
     };
     let script = "touch /v/x 2>/dev/null || ls /v/busybox";
-    assert_mount_requires_api(48, mount, (script, "/v/busybox"), "a mount of an image");
+    assert_mount_requires_api(48, mount, (script, "/v/busybox"), "an image mount");
 }
 
 /// Asserts that the script prints `expected` on Engine API 1.`since` or newer, and that an older Engine rejects
@@ -250,7 +250,8 @@ fn assert_mount_requires_api(since: u32, mount: Mount, (script, expected): (&str
         return;
     }
     let container_plan = plan(&task, &Networks::new(), &facts()).expect("plan");
-    let error = block_on(bed.engine.create(&container_plan)).expect_err("this engine does not know it");
+    let error =
+        block_on(bed.engine.create(&container_plan)).expect_err("this Engine does not support the mount");
     assert!(
         matches!(&error, EngineError::UnsupportedFeature { .. }) && error.to_string().contains(name),
         "{error}"

@@ -73,7 +73,7 @@ fn a_task_has_the_address_it_was_given_on_each_of_its_networks() {
         assert!(output.contains("hello"), "{output} {seen:?}");
         assert!(
             output.contains(&format!("default via 10.{octet}.8.16")),
-            "the way out is the node's own gateway: {output}"
+            "the default route uses the node's gateway: {output}"
         );
     }
     let addresses = block_on(bed.engine.inspect(&id))
@@ -94,7 +94,8 @@ fn a_task_has_the_address_it_was_given_on_each_of_its_networks() {
     assert!(busy.to_string().contains("active endpoints"), "{busy}");
     block_on(bed.engine.remove(&id)).expect("remove");
     for name in ["front", "back", "front"] {
-        block_on(bed.engine.remove_network(name)).expect("removed, also when it is gone");
+        block_on(bed.engine.remove_network(name))
+            .expect("removal succeeds even if the network is already gone");
     }
 }
 
@@ -125,7 +126,7 @@ fn options_of_an_interface_reach_the_engine() {
             block_on(bed.engine.remove(&id)).expect("remove");
         }
         Err(error) => {
-            let expected = "interface_name of a network: needs API 1.49";
+            let expected = "interface_name of a network requires Docker Engine API 1.49";
             assert!(error.to_string().contains(expected), "{error}");
         }
     }
@@ -152,7 +153,10 @@ fn a_task_has_ipv6_on_networks_that_have_it_and_nowhere_else() {
     assert!(output.contains(&format!("inet6 {address}/116")), "{output}");
     let gateway = prefix.address([10, 95, 8, 16].into());
     assert!(output.contains(&format!("default via {gateway}")), "{output}");
-    assert!(!output.contains("tentative"), "it can be used at once: {output}");
+    assert!(
+        !output.contains("tentative"),
+        "the address is usable immediately: {output}"
+    );
     let (_, output) = bed.run_plan(&plan_for(&ipv4_only, 7));
     assert!(!output.contains("inet6"), "{output}");
     block_on(bed.engine.ensure_network(&plan_for(&dual_stack, 8).networks[0]))
@@ -171,9 +175,10 @@ fn a_task_has_ipv6_on_networks_that_have_it_and_nowhere_else() {
             "{{.EnableIPv6}} {{len .IPAM.Config}}",
         ])
     };
-    block_on(bed.engine.ensure_network(&without)).expect("made again");
+    block_on(bed.engine.ensure_network(&without)).expect("the network is recreated");
     assert_eq!(families().trim(), "false 1");
-    block_on(bed.engine.ensure_network(&plan_for(&dual_stack, 8).networks[0])).expect("made again");
+    block_on(bed.engine.ensure_network(&plan_for(&dual_stack, 8).networks[0]))
+        .expect("the network is recreated");
     assert_eq!(families().trim(), "true 2");
     block_on(bed.engine.remove_network("six")).expect("removed");
 }
@@ -197,13 +202,15 @@ fn recreates_a_network_with_a_changed_block_unless_it_is_in_use() {
     let part = moved.blocks.get_mut(&facts().node).expect("given");
     part.subnet = "10.93.8.32/28".parse().expect("a block");
     let second = wanted(&moved);
-    block_on(bed.engine.ensure_network(&second.networks[0])).expect("made again");
+    block_on(bed.engine.ensure_network(&second.networks[0])).expect("the network is recreated");
     assert!(bridge().contains("10.93.8.32/28"), "{}", bridge());
     let container = block_on(bed.engine.create(&second)).expect("create");
     block_on(bed.engine.start(&container)).expect("start");
-    let error = block_on(bed.engine.ensure_network(&first.networks[0])).expect_err("it is used");
+    let error = block_on(bed.engine.ensure_network(&first.networks[0])).expect_err("the network is in use");
     assert!(
-        error.to_string().contains("moved still has containers"),
+        error
+            .to_string()
+            .contains("cannot replace the old network moved until its containers"),
         "{error}"
     );
     block_on(bed.engine.remove(&container)).expect("remove");
@@ -220,7 +227,7 @@ fn reuses_the_subnet_of_a_deleted_network_before_the_sweep() {
         container_plan.networks[0].clone()
     };
     block_on(bed.engine.ensure_network(&part("before"))).expect("made");
-    block_on(bed.engine.ensure_network(&part("after"))).expect("made in its place");
+    block_on(bed.engine.ensure_network(&part("after"))).expect("the new network replaces the old one");
     let names = bed.docker(&["network", "ls", "--format", "{{.Name}}"]);
     let exists = |name: &str| names.lines().any(|line| line == name);
     assert!(exists("after") && !exists("before"), "{names}");
@@ -234,7 +241,8 @@ fn does_not_adopt_a_foreign_network() {
     let wanted = network(94, "theirs");
     let assigned = task_on("true", std::slice::from_ref(&wanted), 7);
     let container_plan = plan(&assigned, &[wanted].into(), &facts()).expect("plan");
-    let error = block_on(bed.engine.ensure_network(&container_plan.networks[0])).expect_err("not ours");
+    let error = block_on(bed.engine.ensure_network(&container_plan.networks[0]))
+        .expect_err("the network does not belong to the cluster");
     assert!(matches!(error, EngineError::Conflict(_)), "{error}");
     bed.docker(&["network", "rm", "theirs"]);
 }
@@ -244,7 +252,7 @@ fn does_not_treat_a_name_as_an_id_prefix() {
     let bed = shared();
     let id = bed.docker(&["network", "create", "bystander"]);
     let name = &id[..4];
-    block_on(bed.engine.remove_network(name)).expect("there is none to remove");
+    block_on(bed.engine.remove_network(name)).expect("removing a missing network succeeds");
     let wanted = network(89, name);
     let assigned = task_on("true", std::slice::from_ref(&wanted), 7);
     let container_plan = plan(&assigned, &[wanted].into(), &facts()).expect("plan");

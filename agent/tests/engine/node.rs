@@ -154,7 +154,10 @@ impl<'a> TestNode<'a> {
             if let Some(status) = status.clone().filter(|status| status.state == state) {
                 return status;
             }
-            assert!(Instant::now() < deadline, "never {state}: {status:?}");
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for task state {state}: {status:?}"
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -166,7 +169,10 @@ impl<'a> TestNode<'a> {
             if let Some(status) = status.clone().filter(|status| status.state.is_terminal()) {
                 return status;
             }
-            assert!(Instant::now() < deadline, "never ended: {status:?}");
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for a terminal state: {status:?}"
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -174,7 +180,7 @@ impl<'a> TestNode<'a> {
     pub(crate) fn wait(&self, description: &str, condition: impl Fn() -> bool) {
         let deadline = Instant::now() + TIMEOUT;
         while !condition() {
-            assert!(Instant::now() < deadline, "never: {description}");
+            assert!(Instant::now() < deadline, "timed out waiting for: {description}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }

@@ -43,7 +43,7 @@ fn push(bed: &Bed) {
     let login = ["--config", &config, "login", "-u", USER, "-p", PASSWORD, REGISTRY];
     let deadline = Instant::now() + TIMEOUT;
     while let Err(message) = bed.try_docker(&login) {
-        assert!(Instant::now() < deadline, "registry does not come up: {message}");
+        assert!(Instant::now() < deadline, "the registry did not start: {message}");
         std::thread::sleep(Duration::from_millis(50));
     }
     let name = image("1");
@@ -84,7 +84,7 @@ fn assert_pull_fails(node: &mut TestNode<'_>, task: &AssignedTask, message: &str
     node.assign(&[task]);
     let ended = node.wait_for_terminal(task.task);
     assert_eq!((ended.state, ended.fault), (TaskState::Rejected, Fault::Own));
-    let expected = format!("pull of {}: ", task.template.container.image);
+    let expected = format!("failed to pull {}: ", task.template.container.image);
     assert!(
         ended.message.starts_with(&expected) && ended.message.contains(message),
         "{message:?}: {}",
@@ -114,7 +114,8 @@ fn a_registry_with_passwords_gives_access_only_with_valid_credentials() {
     )
     .expect("resolve");
     assert!(seen.digest.starts_with("sha256:"), "{seen:?}");
-    let error = block_on(node.bed.engine.resolve(&image("1"), None)).expect_err("nobody in particular");
+    let error =
+        block_on(node.bed.engine.resolve(&image("1"), None)).expect_err("an anonymous request is rejected");
     assert!(error.to_string().contains("no basic auth credentials"), "{error}");
     // The image is now present, so the registry is contacted only if the pull policy is `Always`.
     node.run(&task("1", None));

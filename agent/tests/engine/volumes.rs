@@ -42,7 +42,10 @@ async fn take_backup(volume: &str, live: LiveBackup) -> Result<Vec<Bytes>, Volum
 async fn restore_from(volume: &str, replace: ReplacePolicy, chunks: &[Bytes]) -> Result<(), VolumeError> {
     let (sender, receiver) = mpsc::channel(1_000);
     for chunk in chunks {
-        sender.send(chunk.clone()).await.expect("there is room");
+        sender
+            .send(chunk.clone())
+            .await
+            .expect("the channel has capacity");
     }
     drop(sender);
     restore(&*shared().engine, facts().cluster, (volume, replace), receiver).await
@@ -88,18 +91,26 @@ fn restore_is_exact_and_atomic() {
             .await
             .unwrap_err();
         assert!(matches!(error, VolumeError::Corrupt(_)), "{error}");
-        assert_eq!(run_in_volume("vol-db", "ls /v"), newer, "nothing has changed");
+        assert_eq!(
+            run_in_volume("vol-db", "ls /v"),
+            newer,
+            "a failed restore leaves the volume unchanged"
+        );
         restore_from("vol-db", ReplacePolicy::Allowed, &saved)
             .await
             .expect("restore");
         assert_eq!(run_in_volume("vol-db", DESCRIBE_FILES), before);
         assert_eq!(names(), "vol-copy\nvol-db");
         let left = shared().docker(&["ps", "-aq", "-f", "label=io.shoal.carrier"]);
-        assert_eq!(left, "", "nothing holds them");
+        assert_eq!(left, "", "no helper container remains");
 
         let missing = take_backup("vol-none", LiveBackup::Allowed).await.unwrap_err();
         assert_eq!(missing, VolumeError::Missing("vol-none".to_owned()));
-        assert_eq!(names(), "vol-copy\nvol-db", "none was made");
+        assert_eq!(
+            names(),
+            "vol-copy\nvol-db",
+            "the backup did not create the missing volume"
+        );
     });
 }
 
@@ -124,12 +135,12 @@ fn volume_in_use_blocks_removal_and_non_live_backup() {
             .unwrap_err()
             .to_string();
         assert!(
-            error.contains("not the cluster's") && error.contains("--live"),
+            error.contains("which the cluster does not manage") && error.contains("--live"),
             "{error}"
         );
         take_backup("used", LiveBackup::Allowed)
             .await
-            .expect("as it was said");
+            .expect("a live backup is allowed");
         let error = remove(&*bed.engine, cluster, "used").await.unwrap_err();
         assert!(matches!(error, VolumeError::InUse { .. }), "{error}");
         run_in_volume("beside", "echo 1 > /v/file");
@@ -138,15 +149,15 @@ fn volume_in_use_blocks_removal_and_non_live_backup() {
         assert_eq!(
             run_in_volume("beside", "cat /v/file"),
             "1",
-            "both have changed back"
+            "the volume swap was reverted"
         );
         let all = list(&*bed.engine, cluster, SizeMode::Measure)
             .await
-            .expect("look");
+            .expect("list volumes");
         let (used, size) = all
             .iter()
             .find(|(volume, _)| volume.plan.name == "used")
-            .expect("there");
+            .expect("the volume is listed");
         assert_eq!(
             (used.users.len(), used.users[0].owner, *size),
             (1, ContainerOwner::Foreign, Some(0))
@@ -172,5 +183,5 @@ fn sweep_removes_a_leftover_helper_container() {
     assert_ne!(helpers(), "");
     block_on(sweep(&*bed.engine, cluster));
     assert_eq!(helpers(), "");
-    block_on(remove(&*bed.engine, cluster, "swept")).expect("free");
+    block_on(remove(&*bed.engine, cluster, "swept")).expect("the volume is no longer in use");
 }

@@ -55,7 +55,7 @@ pub(crate) fn container(port: &str, address: Ipv4Addr) -> NetNamespace {
 fn query_over_tcp(name: &str) -> Vec<u8> {
     let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
-        query.push(u8::try_from(label.len()).expect("a label"));
+        query.push(u8::try_from(label.len()).expect("the label length fits in a byte"));
         query.extend(label.bytes());
     }
     query.extend([0, 0, 1, 0, 1]);
@@ -63,12 +63,12 @@ fn query_over_tcp(name: &str) -> Vec<u8> {
     let mut stream = TcpStream::connect((GATEWAY, 53)).expect("a connection");
     stream
         .set_read_timeout(Some(Duration::from_secs(10)))
-        .expect("a socket");
+        .expect("set the read timeout");
     stream.write_all(&[&length[..], &query].concat()).expect("sent");
     let mut length = [0; 2];
-    stream.read_exact(&mut length).expect("an answer");
+    stream.read_exact(&mut length).expect("read the response length");
     let mut response = vec![0; u16::from_be_bytes(length).into()];
-    stream.read_exact(&mut response).expect("all of it");
+    stream.read_exact(&mut response).expect("read the response");
     response
 }
 
@@ -78,8 +78,8 @@ fn redirects_gateway_port_53_only_for_containers() {
         host();
         // Simulate a host resolver that binds port 53 exclusively, so the agent cannot share the port with
         // any socket option.
-        let _datagrams = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53)).expect("port 53 by UDP");
-        let host_resolver = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 53)).expect("port 53 by TCP");
+        let _datagrams = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53)).expect("bind UDP port 53");
+        let host_resolver = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 53)).expect("bind TCP port 53");
         let view = cluster();
         let container = Arc::new(container("task1", TASK));
         let kernel = LinuxKernel::open().expect("netlink");
@@ -89,7 +89,7 @@ fn redirects_gateway_port_53_only_for_containers() {
         let client = Arc::clone(&container);
         let queries = spawn_blocking(move || {
             let lookup = |name: &str| client.try_run(&format!("busybox nslookup -type=a {name} {GATEWAY}"));
-            wait_until("an answer", || lookup("web").is_ok());
+            wait_until("a DNS response", || lookup("web").is_ok());
             for (name, address) in [("web", VIRTUAL_IP), ("WWW.", VIRTUAL_IP), ("tasks.web", TASK)] {
                 let output = lookup(name).unwrap_or_else(|stderr| panic!("{name}: {stderr}"));
                 assert!(
@@ -100,12 +100,14 @@ fn redirects_gateway_port_53_only_for_containers() {
             let response = client.within(async || query_over_tcp("tasks.web"));
             assert!(response.ends_with(&TASK.octets()), "{response:?}");
         });
-        queries.await.expect("it asks");
+        queries.await.expect("the DNS queries succeed");
         assert_eq!(*dns.problems().borrow(), [].into());
         // The host's own connections to port 53 are not redirected. This one is the first that the host
         // resolver accepts, so no container query reached it.
         let own = TcpStream::connect((GATEWAY, 53)).expect("the host's resolver");
-        let (_, caller) = host_resolver.accept().expect("it is called");
+        let (_, caller) = host_resolver
+            .accept()
+            .expect("the host's resolver receives the connection");
         assert_eq!(caller, own.local_addr().expect("bound"));
         assert!(TcpStream::connect((GATEWAY, PORT)).is_ok());
     });
@@ -116,14 +118,17 @@ fn standalone_container_resolves_services_via_the_host_resolver_address() {
     in_new_namespace(async || {
         host();
         let mut view = cluster();
-        let network = view.networks.get_mut(&network()).expect("the sample's");
+        let network = view
+            .networks
+            .get_mut(&network())
+            .expect("the fixture's network exists");
         network.external_access = ExternalAccess::Allowed;
         let (manual, task) = (
             container("hand", [10, 128, 128, 20].into()),
             container("task1", TASK),
         );
         let kernel = LinuxKernel::open().expect("netlink");
-        let mut observed = kernel.inspect(Some(HOST)).await.expect("it looks");
+        let mut observed = kernel.inspect(Some(HOST)).await.expect("inspect the kernel");
         observed.local.resolver = Some([198, 51, 100, 53].into());
         let ops = diff(&desired(&view, &observed.local), &observed);
         let failed = apply_all(&kernel, &ops).await;
@@ -134,15 +139,15 @@ fn standalone_container_resolves_services_via_the_host_resolver_address() {
             let lookup = |container: &NetNamespace, server: &str| {
                 container.try_run(&format!("timeout 3 busybox nslookup -type=a web {server}"))
             };
-            wait_until("an answer", || lookup(&manual, "198.51.100.53").is_ok());
-            let output = lookup(&manual, "198.51.100.53").expect("an answer");
+            wait_until("a DNS response", || lookup(&manual, "198.51.100.53").is_ok());
+            let output = lookup(&manual, "198.51.100.53").expect("a DNS response");
             assert!(output.contains(&format!("Address: {VIRTUAL_IP}")), "{output}");
             // Queries are not redirected if they go to another resolver, or if they are a task's fallback to
             // the host's resolver. Neither server exists here, so both lookups fail.
             assert!(lookup(&manual, "198.51.100.54").is_err());
             assert!(lookup(&task, "198.51.100.53").is_err());
         });
-        queries.await.expect("it asks");
+        queries.await.expect("the DNS queries succeed");
     });
 }
 
@@ -152,9 +157,13 @@ fn listener_binds_before_the_bridge_exists_and_survives_its_recreation() {
         let dns = DnsServer::start(DnsServerConfig::default());
         let view = cluster();
         dns.set_view(Arc::new(view.clone()));
-        spawn_blocking(|| wait_until("a door", || run("ss -Hlnut").contains("10.128.128.16:4753")))
-            .await
-            .expect("it looks");
+        spawn_blocking(|| {
+            wait_until("the DNS listener", || {
+                run("ss -Hlnut").contains("10.128.128.16:4753")
+            })
+        })
+        .await
+        .expect("the DNS listener is bound");
         host();
         let container = Arc::new(container("task1", TASK));
         let kernel = LinuxKernel::open().expect("netlink");
@@ -162,9 +171,9 @@ fn listener_binds_before_the_bridge_exists_and_survives_its_recreation() {
         let lookup =
             |container: &NetNamespace| container.try_run(&format!("busybox nslookup -type=a web {GATEWAY}"));
         let client = Arc::clone(&container);
-        spawn_blocking(move || wait_until("an answer", || lookup(&client).is_ok()))
+        spawn_blocking(move || wait_until("a DNS response", || lookup(&client).is_ok()))
             .await
-            .expect("it asks");
+            .expect("the DNS query succeeds");
         // The Engine may recreate the bridge.
         let bridge = naming::bridge(network());
         run(&format!(
@@ -173,8 +182,12 @@ fn listener_binds_before_the_bridge_exists_and_survives_its_recreation() {
         ));
         container.run("ip neigh flush all");
         reconcile(&kernel, &view).await;
-        spawn_blocking(move || wait_until("an answer again", || lookup(&container).is_ok()))
-            .await
-            .expect("it asks");
+        spawn_blocking(move || {
+            wait_until("a DNS response on the recreated bridge", || {
+                lookup(&container).is_ok()
+            })
+        })
+        .await
+        .expect("the DNS query succeeds");
     });
 }

@@ -121,7 +121,7 @@ fn virtual_ip_balances_over_ipv6() {
         }
         for from in ["task1", "task2"] {
             let responders = sample_backends(&bed.containers[from], &virtual_ip).0;
-            assert_eq!(responders, both_tasks(), "its own service too: {from}");
+            assert_eq!(responders, both_tasks(), "{from} reaches its own service");
         }
         for node in &bed.nodes {
             assert_eq!(sample_backends(node, &virtual_ip).0, both_tasks(), "from a node");
@@ -155,8 +155,11 @@ fn published_port_works_over_ipv6_and_preserves_the_client_address() {
             for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
                 assert_eq!(sample_backends(node, at).0, both_tasks(), "from a node: {at}");
             }
-            let stderr = http_get(node, "[::1]:8001").expect_err("there is no way back to it");
-            assert!(stderr.contains("refused"), "callers try 127.0.0.1 next: {stderr}");
+            let stderr = http_get(node, "[::1]:8001").expect_err("published ports are not reachable on ::1");
+            assert!(
+                stderr.contains("refused"),
+                "the connection must be refused, so that clients fall back to 127.0.0.1: {stderr}"
+            );
         }
         let outsider = &bed.containers["stranger"];
         assert_eq!(
@@ -181,7 +184,7 @@ fn isolated_view(at: usize, ready: &[&str]) -> View {
     let mut view = dual_stack_view(at, ready);
     let here = view.node;
     view.networks.remove(&network(2));
-    let own = view.networks.get_mut(&network(1)).expect("it is there");
+    let own = view.networks.get_mut(&network(1)).expect("the network exists");
     (own.isolation, own.attachable) = (Isolation::Isolated, false);
     own.blocks.retain(|node, _| *node == here);
     for service in view.services.values_mut() {
@@ -199,14 +202,15 @@ fn published_port_of_isolated_tasks_works_over_ipv6() {
             assert_eq!(seen, (both_tasks(), bracketed_set(&["fd99::99"])), "{at}");
         }
         for (from, to) in [("caller1", 101), ("caller1", 102), ("task1", 102)] {
-            let stderr = http_get(&bed.containers[from], &at(address(1, to))).expect_err("they are apart");
+            let stderr =
+                http_get(&bed.containers[from], &at(address(1, to))).expect_err("the tasks are isolated");
             assert!(!stderr.contains("refused"), "{from} to {to}: {stderr}");
         }
         let from = &bed.containers["caller1"];
         assert_eq!(
             sample_backends(from, "[fd99::12]:8001").0,
             both_tasks(),
-            "by the port"
+            "through the published port"
         );
         bed.settle_as(&["task2"], isolated_view);
         for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
@@ -232,7 +236,7 @@ fn service_without_ready_tasks_refuses_ipv6_connections() {
             (&bed.client, "[fd99::12]:8003".to_owned()),
         ];
         for (from, at) in calls {
-            let stderr = http_get(from, &at).expect_err("nobody is there");
+            let stderr = http_get(from, &at).expect_err("the service has no ready task");
             assert!(stderr.contains("refused"), "{at}: {stderr}");
         }
     });
@@ -245,7 +249,7 @@ fn task_ipv6_addresses_are_unreachable_from_outside_their_network() {
         bed.client.run("ip -6 route add fd12:3456:789a::/48 via fd99::11");
         for from in [&bed.containers["stranger"], &bed.client] {
             for host in [101, 102, 2] {
-                let stderr = http_get(from, &at(address(1, host))).expect_err("it is apart");
+                let stderr = http_get(from, &at(address(1, host))).expect_err("the network is isolated");
                 assert!(!stderr.contains("refused"), "{host}: {stderr}");
             }
         }
@@ -267,16 +271,19 @@ fn egress_is_masqueraded_and_blocked_on_internal_networks() {
         assert_eq!(seen, bracketed_set(&["fd99::11"]));
         bed.settle_as(&["task1", "task2"], |at, ready| {
             let mut view = dual_stack_view(at, ready);
-            let internal = view.networks.get_mut(&network(2)).expect("it is there");
+            let internal = view.networks.get_mut(&network(2)).expect("the network exists");
             internal.external_access = ExternalAccess::Blocked;
             view
         });
         let outsider = &bed.containers["stranger"];
         outsider.run("ip -6 neigh flush dev eth0");
-        assert!(http_get(outsider, "[fd99::99]").is_err(), "there is no way out");
+        assert!(
+            http_get(outsider, "[fd99::99]").is_err(),
+            "an internal network has no egress"
+        );
         // Neighbour discovery still works: the connection is refused by the node instead of timing out.
         let gateway = at(block(2, 0).first());
-        let stderr = http_get(outsider, &gateway).expect_err("nobody listens");
+        let stderr = http_get(outsider, &gateway).expect_err("the gateway has no listener");
         assert!(stderr.contains("refused"), "{stderr}");
     });
 }
@@ -323,7 +330,7 @@ fn repairs_ipv6_drift_in_one_pass() {
             run(&fault);
             assert!(
                 !reconcile(&kernel, &service_view).await.is_empty(),
-                "not noticed: {fault}"
+                "drift not detected: {fault}"
             );
             assert_foreign_objects_exist();
         }
@@ -357,7 +364,7 @@ fn leaving_removes_all_ipv6_state() {
         add_service(&mut service_view, 1, 6);
         reconcile(&kernel, &with_ipv6(service_view)).await;
         assert_ne!(run(dump), before);
-        let observed = kernel.inspect(Some(HOST)).await.expect("it looks");
+        let observed = kernel.inspect(Some(HOST)).await.expect("inspect the kernel");
         let ops = diff(&DesiredNetworkState::default(), &observed);
         let failed = apply_all(&kernel, &ops).await;
         assert!(failed.is_empty(), "{failed:?}");
@@ -406,7 +413,7 @@ fn recreated_container_is_reachable() {
     ));
     bed.settle_as(&["task1", "task2"], dual_stack_view);
     for from in ["caller1", "caller2"] {
-        wait_until("it is found again", || {
+        wait_until("the recreated container is reachable", || {
             http_get(&bed.containers[from], &to).is_ok()
         });
     }

@@ -82,7 +82,10 @@ pub(crate) fn allow_cluster_traffic(host: &NetNamespace, view: &View, expected_c
         let mut state = reconciler.status();
         let status = state.wait_for(|state| !state.installed.is_empty());
         let status = tokio::time::timeout(Duration::from_secs(20), status).await;
-        let status = status.expect("in time").expect("it runs").clone();
+        let status = status
+            .expect("the rules are installed before the timeout")
+            .expect("the reconciler is running")
+            .clone();
         assert!(
             status.installed.iter().any(|line| line.contains(expected_chain)),
             "{status:?}"
@@ -157,10 +160,10 @@ struct Clients {
 
 impl Clients {
     fn new() -> Self {
-        let probes = UdpSocket::bind((HOST, PROBE_PORT)).expect("the port");
+        let probes = UdpSocket::bind((HOST, PROBE_PORT)).expect("bind the probe port");
         probes
             .set_read_timeout(Some(Duration::from_millis(300)))
-            .expect("a socket");
+            .expect("set the read timeout");
         Self {
             peer: neighbour("peer0", PEER),
             outsider: neighbour("strange0", OUTSIDER),
@@ -211,18 +214,22 @@ fn run_scenario(firewall: Firewall) {
         let blocked = spawn_blocking(move || {
             assert!(
                 !clients.probe(&clients.peer) && !clients.resolves(),
-                "the firewall works"
+                "the firewall blocks traffic without the allow rules"
             );
             clients
         });
-        let clients = blocked.await.expect("it calls");
+        let clients = blocked.await.expect("the client checks pass");
         reconciler.set_view(&view);
         let mut state = reconciler.status();
         let status = tokio::time::timeout(
             Duration::from_secs(20),
             state.wait_for(|state| !state.installed.is_empty()),
         );
-        let status = status.await.expect("in time").expect("it runs").clone();
+        let status = status
+            .await
+            .expect("the rules are installed before the timeout")
+            .expect("the reconciler is running")
+            .clone();
         assert_eq!(
             (status.installed.len(), status.problems.len()),
             (2, 0),
@@ -230,22 +237,31 @@ fn run_scenario(firewall: Firewall) {
         );
         let load = firewall.load.clone();
         let calls = spawn_blocking(move || {
-            wait_until("a probe and a name", || {
+            wait_until("probes and DNS queries pass the firewall", || {
                 clients.probe(&clients.peer) && clients.resolves()
             });
-            assert!(!clients.probe(&clients.outsider), "it was opened to all");
+            assert!(
+                !clients.probe(&clients.outsider),
+                "the probe port is open to hosts outside the cluster"
+            );
             let ssh = format!("timeout 2 busybox nc {HOST} 4604 </dev/null");
-            assert!(clients.peer.try_run(&ssh).is_err(), "more was opened");
+            assert!(
+                clients.peer.try_run(&ssh).is_err(),
+                "an unrelated port was opened"
+            );
             run(&load);
-            wait_until("the same after a reload", || {
+            wait_until("probes and DNS queries pass the firewall after a reload", || {
                 clients.probe(&clients.peer) && clients.resolves()
             });
         });
-        calls.await.expect("it calls");
+        calls.await.expect("the client checks pass");
         reconciler.clear();
         let cleared = tokio::time::timeout(Duration::from_secs(20), state.wait_for(|state| state.cleared));
-        cleared.await.expect("in time").expect("it runs");
-        assert_eq!(rules(&firewall), before, "nothing of ours stays");
+        cleared
+            .await
+            .expect("the rules are removed before the timeout")
+            .expect("the reconciler is running");
+        assert_eq!(rules(&firewall), before, "all managed rules are removed");
     });
 }
 
@@ -279,7 +295,10 @@ fn a_host_without_a_firewall_stays_as_it_is() {
         reconciler.clear();
         let mut state = reconciler.status();
         let cleared = tokio::time::timeout(Duration::from_secs(20), state.wait_for(|state| state.cleared));
-        cleared.await.expect("in time").expect("it runs");
+        cleared
+            .await
+            .expect("the cleanup finishes before the timeout")
+            .expect("the reconciler is running");
         assert_eq!((run(old), run(nft)), before);
     });
 }
@@ -299,7 +318,7 @@ fn reports_a_blocking_rule_with_the_command_that_removes_it() {
             run(fault);
             let blocking = find_blocking_rules(&allow_rules, &peers).await;
             assert!(blocking.len() == 1 && blocking[0].contains("UDP port 4788"), "{blocking:?}");
-            let line = blocking[0].split('`').nth(1).expect("a line to run");
+            let line = blocking[0].split('`').nth(1).expect("the message contains a command");
             run(line);
             assert_eq!(find_blocking_rules(&allow_rules, &peers).await, none, "after `{line}`");
         }

@@ -36,7 +36,7 @@ pub(crate) fn service(n: u16) -> ServiceId {
 }
 
 pub(crate) fn subnet(first: impl Into<Ipv4Addr>, prefix: u8) -> Subnet {
-    Subnet::containing(first.into(), prefix).expect("a length")
+    Subnet::containing(first.into(), prefix).expect("a valid prefix length")
 }
 
 /// Returns a view of three nodes that share one network.
@@ -155,7 +155,7 @@ pub(crate) fn assert_foreign_objects_exist() {
         "table ip others",
         "veth1@",
     ] {
-        assert!(observed.contains(object), "{object} is gone: {observed}");
+        assert!(observed.contains(object), "{object} was removed: {observed}");
     }
 }
 
@@ -167,12 +167,12 @@ pub(crate) async fn reconcile(kernel: &LinuxKernel, view: &View) -> Vec<NetworkO
 
 /// Like `reconcile`, for the host with the address `host`.
 pub(crate) async fn reconcile_host(kernel: &LinuxKernel, view: &View, host: Ipv4Addr) -> Vec<NetworkOp> {
-    let observed = kernel.inspect(Some(host)).await.expect("it looks");
+    let observed = kernel.inspect(Some(host)).await.expect("inspect the kernel");
     let ops = diff(&desired(view, &observed.local), &observed);
     let failed = apply_all(kernel, &ops).await;
     assert!(failed.is_empty(), "{failed:?}");
-    let observed = kernel.inspect(Some(host)).await.expect("it looks");
+    let observed = kernel.inspect(Some(host)).await.expect("inspect the kernel");
     let remaining = diff(&desired(view, &observed.local), &observed);
-    assert_eq!(remaining, Vec::new(), "a second round has nothing to do");
+    assert_eq!(remaining, Vec::new(), "a second pass changes nothing");
     ops
 }

@@ -40,7 +40,7 @@ fn a_node_behind_one_to_one_nat_joins_the_overlay() {
     for (index, namespace) in bed.nodes.iter().enumerate() {
         let mut view = cluster(index, &READY);
         view.peers.get_mut(&node(2)).expect("a peer").host = public;
-        let host = view.local_peer().expect("a member").host;
+        let host = view.local_peer().expect("the local node is in the view").host;
         namespace.within(async || reconcile_host(&LinuxKernel::open().expect("netlink"), &view, host).await);
     }
     http_get(&bed.containers["caller1"], "10.128.16.102").expect("to the node behind NAT");
@@ -97,7 +97,9 @@ fn an_upgrade_replaces_the_old_marks_and_keeps_connections_open() {
     );
     // The server writes first, so no packet from the client can have marked the connection again.
     server.write_all(b"push").expect("sent");
-    client.set_read_timeout(Some(TIMEOUT)).expect("a socket");
+    client
+        .set_read_timeout(Some(TIMEOUT))
+        .expect("set the read timeout");
     client.read_exact(&mut [0; 4]).expect("the connection survives");
 }
 
@@ -121,7 +123,10 @@ fn a_leftover_bridge_is_deleted_when_its_subnet_is_reused_or_the_node_leaves() {
         reconciler.set_target(NetworkTarget::Clear);
         let mut status = reconciler.status();
         let cleared = tokio::time::timeout(TIMEOUT, status.wait_for(|status| status.cleared));
-        cleared.await.expect("in time").expect("the reconciler runs");
+        cleared
+            .await
+            .expect("the cleanup finishes before the timeout")
+            .expect("the reconciler runs");
         let links = run("ip -br link");
         assert_eq!(
             links.matches("shl").count(),

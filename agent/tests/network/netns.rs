@@ -48,7 +48,8 @@ impl NetNamespace {
     pub(crate) fn within<T: Send>(&self, body: impl AsyncFnOnce() -> T + Send) -> T {
         let namespace = File::open(self.file()).expect("the namespace");
         let thread = || {
-            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).expect("root may");
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
+                .expect("enter the network namespace (requires root)");
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
@@ -124,7 +125,7 @@ pub(crate) fn run(command: &str) -> String {
 }
 
 fn capture_output(command: &mut Command) -> Result<String, String> {
-    let out = command.output().expect("it runs");
+    let out = command.output().expect("the command starts");
     if !out.status.success() {
         return Err(String::from_utf8_lossy(&out.stderr).into_owned());
     }
@@ -136,7 +137,7 @@ fn capture_output(command: &mut Command) -> Result<String, String> {
 pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "never: {description}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -219,7 +219,10 @@ pub(crate) fn sample_backends(from: &NetNamespace, at: &str) -> (BTreeSet<String
     ));
     assert_eq!(responses.lines().count(), 24, "{at}: {responses}");
     for response in responses.lines() {
-        let (task, caller) = response.trim().split_once(' ').expect("two words");
+        let (task, caller) = response
+            .trim()
+            .split_once(' ')
+            .expect("a task name and a client address");
         responders.insert(task.to_owned());
         client_addresses.insert(caller.to_owned());
     }
@@ -254,7 +257,7 @@ fn virtual_ip_balances_across_all_tasks() {
             assert_eq!(
                 sample_backends(&bed.containers[from], "10.128.16.2").0,
                 both_tasks(),
-                "its own service too: {from}"
+                "{from} reaches its own service"
             );
         }
         for node in &bed.nodes {
@@ -270,7 +273,7 @@ fn virtual_ip_balances_across_all_tasks() {
         );
         assert!(
             http_get(&bed.containers["caller1"], "10.128.16.102").is_ok(),
-            "one elsewhere"
+            "a task on another node"
         );
     });
 }
@@ -313,7 +316,7 @@ fn conntrack_entry_expires_soon_after_close() {
         sample_backends(&bed.nodes[1], "127.0.0.1:8001");
         for node in &bed.nodes {
             // The kernel's default `TIME_WAIT` timeout is two minutes.
-            wait_until("the last connection to be forgotten", || {
+            wait_until("the last conntrack entry to expire", || {
                 !node.run("cat /proc/net/nf_conntrack").contains("TIME_WAIT")
             });
         }
@@ -333,7 +336,7 @@ fn service_without_ready_tasks_refuses_connections() {
             (&bed.client, "10.99.0.12:8003"),
         ];
         for (from, at) in calls {
-            let stderr = http_get(from, at).expect_err("nobody is there");
+            let stderr = http_get(from, at).expect_err("the service has no ready task");
             assert!(stderr.contains("refused"), "{at}: {stderr}");
         }
     });
@@ -346,7 +349,7 @@ fn task_addresses_are_unreachable_from_outside_their_network() {
         bed.client.run("ip route add 10.128.0.0/9 via 10.99.0.11");
         for from in [&bed.containers["stranger"], &bed.client] {
             for at in ["10.128.16.101", "10.128.16.102", "10.128.16.2"] {
-                let stderr = http_get(from, at).expect_err("it is apart");
+                let stderr = http_get(from, at).expect_err("the network is isolated");
                 assert!(!stderr.contains("refused"), "{at}: {stderr}");
             }
         }
@@ -361,7 +364,7 @@ fn host_firewalls_pass_only_cluster_traffic() {
         bed.nodes.iter().for_each(install_firewall);
         assert!(
             http_get(&bed.client, "10.99.0.11:8001").is_err(),
-            "the firewall works"
+            "the firewall blocks traffic without the allow rules"
         );
         for (at, node) in bed.nodes.iter().enumerate() {
             allow_cluster_traffic(node, &cluster(at, &["task1", "task2"]), "DOCKER-USER");
@@ -385,7 +388,10 @@ fn host_firewalls_pass_only_cluster_traffic() {
         );
         bed.client.run("ip route add 10.128.0.0/9 via 10.99.0.11");
         for from in [outsider, &bed.client] {
-            assert!(http_get(from, "10.128.16.101").is_err(), "by address");
+            assert!(
+                http_get(from, "10.128.16.101").is_err(),
+                "a task address is unreachable from outside its network"
+            );
         }
     });
 }

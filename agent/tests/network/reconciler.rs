@@ -48,7 +48,7 @@ pub(crate) async fn apply_view(reconciler: &NetworkReconciler, view: &View, inde
 async fn wait_for_repair(kernel: &LinuxKernel, view: &View, fault: &str) -> Duration {
     let start = Instant::now();
     loop {
-        let observed = kernel.inspect(Some(HOST)).await.expect("it looks");
+        let observed = kernel.inspect(Some(HOST)).await.expect("inspect the kernel");
         let remaining = diff(&desired(view, &observed.local), &observed);
         if remaining.is_empty() {
             return start.elapsed();
@@ -84,7 +84,7 @@ fn repairs_drift_automatically() {
         ] {
             run(fault);
             let elapsed = wait_for_repair(&kernel, &service_view, fault).await;
-            println!("{fault}: back after {} ms", elapsed.as_millis());
+            println!("{fault}: repaired after {} ms", elapsed.as_millis());
             assert_foreign_objects_exist();
         }
     });
@@ -102,10 +102,13 @@ fn isolates_a_new_bridge_port_promptly() {
             run(&format!("ip link set veth{n} master {bridge} up"));
             let start = Instant::now();
             while !run(&format!("bridge -d link show dev veth{n}")).contains("isolated on") {
-                assert!(start.elapsed() < Duration::from_secs(20), "veth{n} is open");
+                assert!(
+                    start.elapsed() < Duration::from_secs(20),
+                    "veth{n} is not isolated"
+                );
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            println!("veth{n}: set after at most {} ms", start.elapsed().as_millis());
+            println!("veth{n}: isolated within {} ms", start.elapsed().as_millis());
         }
     });
 }
@@ -126,23 +129,38 @@ fn deletes_conntrack_entries_of_a_removed_task() {
                 std::net::UdpSocket::bind((std::net::Ipv4Addr::from(address), 5_353)).expect("a socket");
             let _sent = socket
                 .send_to(b"x", task.local_addr().expect("bound"))
-                .expect("it is sent");
+                .expect("send a datagram");
         }
         let gone = StaleFlows {
             removed: [std::net::Ipv4Addr::from(addresses[0]).into()].into(),
             ..StaleFlows::default()
         };
-        assert_eq!(kernel.delete_connections(&gone).await.expect("it is done"), 1);
         assert_eq!(
-            kernel.delete_connections(&gone).await.expect("it is done"),
+            kernel
+                .delete_connections(&gone)
+                .await
+                .expect("delete conntrack entries"),
+            1
+        );
+        assert_eq!(
+            kernel
+                .delete_connections(&gone)
+                .await
+                .expect("delete conntrack entries"),
             0,
-            "it has ended"
+            "the entry is already deleted"
         );
         let aside = StaleFlows {
             draining: [std::net::Ipv4Addr::from(addresses[1]).into()].into(),
             ..StaleFlows::default()
         };
-        assert_eq!(kernel.delete_connections(&aside).await.expect("it is done"), 1);
+        assert_eq!(
+            kernel
+                .delete_connections(&aside)
+                .await
+                .expect("delete conntrack entries"),
+            1
+        );
     });
 }
 
@@ -164,31 +182,52 @@ fn skips_conntrack_entries_of_closed_connections() {
                 .into(),
             ..DnatFlows::default()
         };
-        let closed = std::net::TcpStream::connect(to).expect("it is accepted");
-        let (server, _) = listener.accept().expect("it came");
-        let open = std::net::TcpStream::connect(to).expect("it is accepted");
-        assert_eq!(kernel.count_connections(&flows).await.expect("it is done"), 2);
+        let closed = std::net::TcpStream::connect(to).expect("connect to the listener");
+        let (server, _) = listener.accept().expect("accept the connection");
+        let open = std::net::TcpStream::connect(to).expect("connect to the listener");
+        assert_eq!(
+            kernel
+                .count_connections(&flows)
+                .await
+                .expect("count conntrack entries"),
+            2
+        );
         drop(closed);
         drop(server);
         let one_closed = async {
-            while kernel.count_connections(&flows).await.expect("it is done") > 1 {
+            while kernel
+                .count_connections(&flows)
+                .await
+                .expect("count conntrack entries")
+                > 1
+            {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
         let in_time = tokio::time::timeout(Duration::from_secs(20), one_closed).await;
-        in_time.expect("the kernel knows of the end");
+        in_time.expect("conntrack records the closed connection");
         let mut gone = StaleFlows::default();
         gone.removed.extend(&flows.tasks);
         assert_eq!(
-            kernel.delete_connections(&gone).await.expect("it is done"),
+            kernel
+                .delete_connections(&gone)
+                .await
+                .expect("delete conntrack entries"),
             1,
-            "its port may be in use again, with the same name, before the word to end it arrives"
+            "a closed connection is skipped: a new one may reuse its tuple before the delete request \
+             arrives"
         );
         // Repeat with many addresses in one request.
         let more = (1..=8).map(|host| std::net::Ipv4Addr::new(10, 128, 9, host));
         gone.removed.extend(more.map(std::net::IpAddr::from));
-        let again = std::net::TcpStream::connect(to).expect("it is accepted");
-        assert_eq!(kernel.delete_connections(&gone).await.expect("it is done"), 1);
+        let again = std::net::TcpStream::connect(to).expect("connect to the listener");
+        assert_eq!(
+            kernel
+                .delete_connections(&gone)
+                .await
+                .expect("delete conntrack entries"),
+            1
+        );
         drop((open, again));
     });
 }

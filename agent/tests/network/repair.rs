@@ -47,7 +47,7 @@ fn repairs_drift_in_one_pass() {
             run(fault);
             assert!(
                 !reconcile(&kernel, &service_view).await.is_empty(),
-                "not noticed: {fault}"
+                "drift not detected: {fault}"
             );
             assert_foreign_objects_exist();
         }
@@ -66,7 +66,10 @@ fn removing_a_missing_tunnel_succeeds() {
         let op = NetworkOp::RemoveDevice(TunnelKind::Plain);
         // The first attempt uses the cached interface index, and the second uses the name.
         for _ in 0..2 {
-            kernel.apply(&op).await.expect("it is gone");
+            kernel
+                .apply(&op)
+                .await
+                .expect("removing a missing device succeeds");
         }
         assert_foreign_objects_exist();
     });
@@ -101,7 +104,7 @@ fn leaving_removes_all_kernel_state() {
         let mut service_view = view();
         add_service(&mut service_view, 1, 6);
         reconcile(&kernel, &service_view).await;
-        let observed = kernel.inspect(Some(HOST)).await.expect("it looks");
+        let observed = kernel.inspect(Some(HOST)).await.expect("inspect the kernel");
         let ops = diff(&DesiredNetworkState::default(), &observed);
         let failed = apply_all(&kernel, &ops).await;
         assert!(failed.is_empty(), "{failed:?}");

@@ -28,7 +28,7 @@ fn applies_thousands_of_endpoints_quickly() {
             add_service(&mut service_view, services + 1, 1);
             let incremental = time_apply(&reconciler, &service_view, 2).await;
             println!(
-                "{} endpoints from nothing: {} ms; one more: {} ms",
+                "initial apply of {} endpoints: {} ms; adding one endpoint: {} ms",
                 service_view.endpoints.len(),
                 initial.as_millis(),
                 incremental.as_millis()

@@ -32,7 +32,7 @@ pub(crate) fn encrypted_view(at: usize) -> View {
     let mut view = cluster(at, &READY);
     view.networks
         .get_mut(&network(1))
-        .expect("it is there")
+        .expect("the network exists")
         .encryption = TrafficEncryption::Encrypted;
     for (at, id) in view.peers.clone().keys().enumerate() {
         view.peers[id].key = Some(key(at).public());
@@ -42,7 +42,7 @@ pub(crate) fn encrypted_view(at: usize) -> View {
 
 pub(crate) fn wireguard_config(at: usize) -> WireguardConfig {
     let view = encrypted_view(at);
-    let this = view.local_peer().expect("a number").clone();
+    let this = view.local_peer().expect("the local node is in the view").clone();
     let tunnel_address = |peer: &shoal_agent::network::view::Peer| {
         let address = peer.number.wireguard_address_in(view.overlay.subnet);
         address.expect("the block is large enough")
@@ -81,7 +81,7 @@ pub(crate) fn wireguard_paths(bed: &Bed, at: usize) -> UserspaceProcess {
 pub(crate) fn start_wireguard(bed: &Bed, at: usize) -> ChildGuard {
     let socket = socket(bed, at);
     let running = bed.nodes[at].start(&format!("{AGENT_BINARY} tunnel shlwg {}", socket.display()));
-    wait_until("the program listens", || socket.exists());
+    wait_until("userspace WireGuard is listening", || socket.exists());
     running
 }
 
@@ -116,7 +116,7 @@ pub(crate) fn settle_as(
                 .sync_wireguard(Some(wireguard_config), Some(wireguard_config))
                 .await,
             state,
-            "it stays"
+            "a second sync changes nothing"
         );
         state.backend
     })
@@ -136,7 +136,7 @@ impl Capture {
             file.display()
         ));
         // tcpdump writes the file header once it is capturing.
-        wait_until("somebody listens on the wire", || {
+        wait_until("tcpdump is capturing", || {
             std::fs::metadata(&file).is_ok_and(|file| file.len() > 0)
         });
         Self { file, running }
@@ -186,7 +186,7 @@ fn traffic_is_encrypted_on_the_wire() {
     assert_connectivity(&bed);
     assert!(
         contains_text(&wire.finish(), "cgi-bin/who"),
-        "the capture shows nothing"
+        "the capture does not contain the unencrypted traffic"
     );
 
     let _processes = [start_wireguard(&bed, 0), start_wireguard(&bed, 1)];
@@ -198,9 +198,9 @@ fn traffic_is_encrypted_on_the_wire() {
     let wire = wire.finish();
     assert!(
         !contains_text(&wire, "cgi-bin/who") && !contains_text(&wire, "task2"),
-        "read on the wire"
+        "the capture contains plaintext"
     );
-    assert!(wire.len() > 20_000, "nothing was on the wire");
+    assert!(wire.len() > 20_000, "too little traffic was captured");
 
     // Tasks on both nodes see an external client's address, regardless of the node that it connects to.
     for at in ["10.99.0.11:8001", "10.99.0.12:8001"] {
@@ -211,7 +211,7 @@ fn traffic_is_encrypted_on_the_wire() {
     assert_eq!(
         sample_backends(outsider, "10.99.0.11:8001").0,
         both_tasks(),
-        "from an open network"
+        "from an unencrypted network"
     );
 }
 
@@ -236,14 +236,17 @@ fn no_plaintext_is_sent_while_wireguard_is_down_and_a_restart_recovers() {
     }
     assert!(
         http_get(caller, "10.128.16.102").is_err(),
-        "it is reached without a seal"
+        "the task is reachable without encryption"
     );
     for at in ["127.0.0.1:8001", "10.128.16.2"] {
         for _ in 0..4 {
             http_get(node, at).ok();
         }
     }
-    assert!(!contains_text(&wire.finish(), "cgi-bin/who"), "sent in the clear");
+    assert!(
+        !contains_text(&wire.finish(), "cgi-bin/who"),
+        "traffic was sent in plaintext"
+    );
     std::fs::remove_file(socket(&bed, 0)).ok();
     processes.push(start_wireguard(&bed, 0));
     settle(&bed, 0);
@@ -271,7 +274,7 @@ fn drops_plaintext_for_an_encrypted_network() {
     });
     assert!(
         http_get(&bed.containers["caller2"], "10.128.16.101").is_err(),
-        "it came in the clear"
+        "plaintext traffic was accepted"
     );
     // The VXLAN port of the encrypted tunnel also drops packets that do not arrive through WireGuard.
     let rules = bed.nodes[0].run("nft list chain ip shoal refuse");
@@ -300,7 +303,7 @@ fn removed_peer_is_cut_off() {
     });
     assert!(
         http_get(&bed.containers["caller2"], "10.128.16.101").is_err(),
-        "it still gets in"
+        "the removed peer can still connect"
     );
 }
 
@@ -319,7 +322,7 @@ fn disabling_encryption_removes_the_device_and_the_process() {
         let kernel = LinuxKernel::open_with(wireguard_paths).expect("netlink");
         assert_eq!(kernel.sync_wireguard(None, None).await.problem, None);
         reconcile_host(&kernel, &view, host).await;
-        let observed = kernel.inspect(Some(host)).await.expect("it looks");
+        let observed = kernel.inspect(Some(host)).await.expect("inspect the kernel");
         assert!(
             observed.local.wireguard.is_none() && observed.tunnel(TunnelKind::Encrypted).device.is_none()
         );
@@ -330,7 +333,9 @@ fn disabling_encryption_removes_the_device_and_the_process() {
                 .is_none()
         );
     });
-    wait_until("the program ends with its device", || !is_listening(&path));
+    wait_until("userspace WireGuard exits after its device is deleted", || {
+        !is_listening(&path)
+    });
 }
 
 fn is_listening(socket: &Path) -> bool {

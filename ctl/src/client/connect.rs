@@ -110,14 +110,15 @@ impl ConnectTarget {
             let folder = contexts.folder(&name)?;
             if !folder.path().exists() {
                 return Err(anyhow!(
-                    "there is no context {name}: `shoal context ls` lists them"
+                    "context {name} not found: list contexts with `shoal context ls`"
                 ));
             }
             return Ok(Self::Context { name, folder, only });
         }
         if let Some(address) = only {
             return Err(anyhow!(
-                "to reach {address} a certificate is needed: `shoal context create NAME --manager {address} --token TOKEN` gets one"
+                "a certificate is required to connect to {address}: get one with `shoal context create \
+                 NAME --manager {address} --token TOKEN`"
             ));
         }
         Self::local()
@@ -131,8 +132,8 @@ impl ConnectTarget {
         }
         Err(ExitError::with(
             Exit::NoManager,
-            "no cluster is known here: `shoal context create NAME --manager ADDR --token TOKEN` makes it known; on a manager's \
-             host its daemon must run (`systemctl status shoal-manager`)",
+            "no cluster is configured: run `shoal context create NAME --manager ADDR --token TOKEN`; on a \
+             manager's host, check that the daemon is running (`systemctl status shoal-manager`)",
         ))
     }
 
@@ -201,7 +202,7 @@ impl ConnectTarget {
             return;
         }
         if let Err(error) = folder.write_membership(&Membership { managers, ..stored }) {
-            anstream::eprintln!("warning: the new list of managers was not kept in context {name}: {error}");
+            anstream::eprintln!("warning: failed to save the new manager list in context {name}: {error}");
         }
     }
 }
@@ -215,7 +216,10 @@ async fn connect_socket(path: &std::path::Path) -> anyhow::Result<ManagerConnect
         }),
         Err(error) => {
             let hint = "is the manager running, and are you root?";
-            let text = format!("no manager answers on {}: {error}; {hint}", path.display());
+            let text = format!(
+                "cannot connect to the manager at {}: {error}; {hint}",
+                path.display()
+            );
             Err(ExitError::with(Exit::NoManager, text))
         }
     }
@@ -224,7 +228,7 @@ async fn connect_socket(path: &std::path::Path) -> anyhow::Result<ManagerConnect
 #[cfg(not(unix))]
 async fn connect_socket(path: &std::path::Path) -> anyhow::Result<ManagerConnection> {
     let text = format!(
-        "{} is a socket on a manager's host: use a context here",
+        "cannot connect to {}: sockets only work on a manager's host; use a context instead",
         path.display()
     );
     Err(ExitError::with(Exit::NoManager, text))
@@ -265,7 +269,7 @@ struct StoredContext {
 impl StoredContext {
     fn load(name: &str, folder: &IdentityDir) -> anyhow::Result<Self> {
         let damaged =
-            || format!("context {name} is damaged: `shoal context rm {name}`, then create it again");
+            || format!("context {name} is corrupt: run `shoal context rm {name}`, then create it again");
         let membership = folder.membership(None).with_context(damaged)?;
         let credentials = folder.credentials(Role::Operator).with_context(damaged)?;
         let (Some(membership), Some(credentials)) = (membership, credentials) else {
@@ -302,7 +306,10 @@ impl StoredContext {
                 Ok(ManagerConnection { channel, address })
             }
             Err(AllAttemptsFailed(reasons)) => {
-                let text = format!("no manager of context {name} answers: {}", reasons.join("; "));
+                let text = format!(
+                    "cannot connect to any manager of context {name}: {}",
+                    reasons.join("; ")
+                );
                 Err(ExitError::with(Exit::NoManager, text))
             }
         }
@@ -314,9 +321,9 @@ fn check_not_expired(name: &str, credentials: &Credentials, now: Timestamp) -> a
     match now.ms_since(credentials.certificate().not_after()) {
         0 => Ok(()),
         ago_ms => Err(anyhow!(
-            "the certificate of context {name} expired {} ago, because it was not used for so long (or this clock is \
-             wrong): `shoal context rm {name}`, then create it again with a token that `shoal cluster join-token operator` \
-             prints on a manager",
+            "the certificate of context {name} expired {} ago (the context was unused for too long, or the \
+             local clock is wrong): run `shoal context rm {name}`, then create it again with a token from \
+             `shoal cluster join-token operator` on a manager",
             format_age(ago_ms)
         )),
     }
@@ -345,7 +352,8 @@ async fn try_to_renew(
     let renewed = tokio::time::timeout(RENEW_TIMEOUT, renew(channel.clone(), current)).await;
     let Ok(renewed) = renewed else {
         anstream::eprintln!(
-            "warning: the certificate was not renewed: {connected_address} did not answer within {RENEW_TIMEOUT:?}"
+            "warning: failed to renew the certificate: {connected_address} did not respond within \
+             {RENEW_TIMEOUT:?}"
         );
         return;
     };
@@ -353,10 +361,10 @@ async fn try_to_renew(
         Ok(joined) => {
             let managers = merge_managers(&joined.managers.join(","), Some(connected_address));
             if let Err(error) = folder.write_identity(&joined.credentials, None, &managers) {
-                anstream::eprintln!("warning: the renewed certificate was not kept: {error}");
+                anstream::eprintln!("warning: failed to save the renewed certificate: {error}");
             }
         }
-        Err(error) => anstream::eprintln!("warning: the certificate was not renewed: {error}"),
+        Err(error) => anstream::eprintln!("warning: failed to renew the certificate: {error}"),
     }
 }
 

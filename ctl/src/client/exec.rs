@@ -95,7 +95,7 @@ fn decode_response(down: wire::ExecDown) -> anyhow::Result<ExecResponse> {
         // Keep the low eight bits, as a shell does.
         Some(exec_down::Message::ExitCode(code)) => Ok(ExecResponse::Exited((code & 0xff) as u8)),
         None => {
-            let message = "the manager says something that this program does not know: it may be newer";
+            let message = "unknown message from the manager; it may be newer than this client";
             Err(ExitError::with(Exit::Failure, message))
         }
     }

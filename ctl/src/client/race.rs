@@ -42,10 +42,12 @@ where
             });
         }
         match timeout(attempt_delay, attempts.join_next()).await {
-            Ok(Some(joined)) => match joined.expect("a try is not cancelled and does not panic") {
-                Ok(outcome) => return Ok(outcome),
-                Err(reason) => errors.push(reason),
-            },
+            Ok(Some(joined)) => {
+                match joined.expect("a connection attempt is not cancelled and does not panic") {
+                    Ok(outcome) => return Ok(outcome),
+                    Err(reason) => errors.push(reason),
+                }
+            }
             Ok(None) => return Err(AllAttemptsFailed(errors)),
             Err(_elapsed) => {}
         }

@@ -107,9 +107,8 @@ fn print_age(metadata: &MetadataMap, freshness: Freshness) {
         .and_then(|age| age.to_str().ok()?.parse::<u64>().ok());
     if let Some(age_ms) = age_ms.filter(|age_ms| *age_ms > 0 || freshness == Freshness::Stale) {
         let age_s = age_ms as f64 / 1e3;
-        PRINTED.call_once(|| {
-            anstream::eprintln!("stale: the manager that answers may have missed the last {age_s:.1} s")
-        });
+        PRINTED
+            .call_once(|| anstream::eprintln!("stale: the response may be up to {age_s:.1} s out of date"));
     }
 }
 

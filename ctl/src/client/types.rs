@@ -346,7 +346,7 @@ where
 fn decode_error(reason: &str) -> anyhow::Error {
     ExitError::with(
         Exit::Failure,
-        format!("the manager's answer is not understood: {reason}; is this shoal older than the cluster?"),
+        format!("cannot decode the manager's response: {reason}; this client may be older than the cluster"),
     )
 }
 

@@ -148,10 +148,10 @@ async fn inspect(session: &Session, format: &InspectFormatArgs) -> anyhow::Resul
 
 async fn purge(session: &Session, confirm: ConfirmArgs) -> anyhow::Result<Exit> {
     confirm
-        .confirm("Containers that only the lost managers knew of are removed on all nodes")
+        .confirm("This removes containers unknown to the current managers from all nodes")
         .await?;
     session.cluster().await?.purge().await?;
-    write_stdout("They are being removed; on a node that is away, when it is back.\n");
+    write_stdout("Removing unknown containers. Unreachable nodes remove theirs when they reconnect.\n");
     Ok(Exit::Success)
 }
 
@@ -178,7 +178,7 @@ async fn join_token(session: &Session, args: JoinTokenArgs) -> anyhow::Result<Ex
     };
     if args.rotate {
         write_stdout(&format!(
-            "The {role} token was replaced; the old one admits nobody any more.\n\n"
+            "The {role} token was rotated; the old token is no longer valid.\n\n"
         ));
     }
     let machine = if matches!(args.role, TokenRole::Operator) {
@@ -187,11 +187,13 @@ async fn join_token(session: &Session, args: JoinTokenArgs) -> anyhow::Result<Ex
         "host"
     };
     let limit = match kind {
-        TokenKind::OneUse { lifetime_ms } => format!(" within {}, once", format_duration(lifetime_ms)),
+        TokenKind::OneUse { lifetime_ms } => {
+            format!(" (single use, valid for {})", format_duration(lifetime_ms))
+        }
         TokenKind::Current | TokenKind::Rotated => String::new(),
     };
     write_stdout(&format!(
-        "To add a {machine}, run there{limit}:\n\n    {join_command}\n"
+        "To add a {machine}, run this command on it{limit}:\n\n    {join_command}\n"
     ));
     Ok(Exit::Success)
 }
@@ -207,7 +209,10 @@ impl JoinTokenArgs {
         }
         let lifetime_ms = parse_duration_ms(&self.valid)?;
         if !ONE_USE_TOKEN_MS.contains(&lifetime_ms) {
-            let message = format!("--valid {}: a one-use token is good for 1s to 720h", self.valid);
+            let message = format!(
+                "invalid --valid {}: the lifetime of a one-use token must be between 1s and 720h",
+                self.valid
+            );
             return Err(ExitError::with(Exit::Usage, message));
         }
         Ok(TokenKind::OneUse { lifetime_ms })

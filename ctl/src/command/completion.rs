@@ -11,20 +11,20 @@ use crate::exit::Exit;
 use crate::render::output::write_stdout;
 
 /// Help text shown after the options.
-pub const HELP: &str = "Where the script goes, for yourself (make the folder first):
-  bash  shoal completion bash > ~/.local/share/bash-completion/completions/shoal
-  zsh   shoal completion zsh > ~/.zfunc/_shoal    # with `fpath+=~/.zfunc` before `compinit` in ~/.zshrc
-  fish  shoal completion fish > ~/.config/fish/completions/shoal.fish
-
-For everybody on a host (install.sh does that):
-  bash  /usr/local/share/bash-completion/completions/shoal    # read by the package bash-completion
-  zsh   /usr/local/share/zsh/site-functions/_shoal
-  fish  /etc/fish/completions/shoal.fish
-
-For this shell alone: source <(shoal completion bash)
-
-Names of services, nodes, stacks and the like come from the cluster that the line is for; without an answer within a
-second there are none.";
+pub const HELP: &str = "To install for the current user (create the directory first):\n  bash  shoal completion bash > \
+     ~/.local/share/bash-completion/completions/shoal\n  zsh   shoal completion zsh > ~/.zfunc/_shoal    # \
+     with `fpath+=~/.zfunc` before `compinit` in ~/.zshrc\n  fish  shoal completion fish > \
+     ~/.config/fish/completions/shoal.fish\n\
+     \n\
+     To install for all users (install.sh does \
+     this):\n  bash  /usr/local/share/bash-completion/completions/shoal    # read by the bash-completion \
+     package\n  zsh   /usr/local/share/zsh/site-functions/_shoal\n  fish  /etc/fish/completions/shoal.fish\n\
+     \n\
+     For the current shell only: source <(shoal completion bash)\n\
+     \n\
+     Names of services, nodes, stacks and other objects are fetched from the cluster that the command \
+     targets. If it does not\n\
+     respond within a second, no names are completed.";
 
 /// Arguments of `completion`.
 #[derive(Debug, Args)]

@@ -86,7 +86,7 @@ impl ContentCreateArgs {
         }
         if bytes.len() > bytes_max {
             bail!(
-                "{} is larger than the {} KiB that {} may have",
+                "{} exceeds the size limit of {} KiB for {}",
                 self.file,
                 bytes_max / 1024,
                 self.name

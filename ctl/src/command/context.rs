@@ -61,7 +61,7 @@ impl ContextCommand {
             Self::Use { name } => contexts.set_current(&name)?,
             Self::Show => {
                 let name = contexts.current();
-                let name = name.context("no context is chosen: `shoal context use NAME` chooses one")?;
+                let name = name.context("no current context: select one with `shoal context use NAME`")?;
                 write_stdout(&format!("{name}\n"));
             }
             Self::Rm { names } => {
@@ -81,7 +81,7 @@ async fn create(contexts: &ContextStore, args: ContextCreateArgs) -> anyhow::Res
     let folder = contexts.folder(&args.name)?;
     if folder.path().exists() {
         bail!(
-            "context {} exists already: `shoal context rm {}` forgets it",
+            "context {} already exists: remove it with `shoal context rm {}`",
             args.name,
             args.name
         );

@@ -24,10 +24,12 @@ use crate::session::Session;
 use shoal_proto::suggest::did_you_mean;
 
 /// Help text shown after the options.
-pub const HELP: &str = "Filters: type (node, service, task, stack, secret, config, network, volume, cluster), name, service, node,\n\
-                        event (failed, down, running, updated, scaled, …)\n\nExamples:\n  shoal events --since 2h --until 0s   # what \
-                        happened tonight\n  shoal events -f event=failed -f event=down\n  shoal events --after 4711 --format json  \
-                        # go on behind the last line";
+pub const HELP: &str = "Filters: type (node, service, task, stack, secret, config, network, volume, cluster), name, service, \
+     node,\n\
+     event (failed, down, running, updated, scaled, …)\n\
+     \n\
+     Examples:\n  shoal events --since 2h --until 0s   # events of the last two hours\n  shoal events -f \
+     event=failed -f event=down\n  shoal events --after 4711 --format json  # resume after this index";
 
 /// The valid filter keys.
 const FILTER_KEYS: [&str; 5] = ["type", "name", "service", "node", "event"];
@@ -261,7 +263,11 @@ impl EventPrinter {
     }
 
     fn report_missed(&self, index: u64) {
-        warn(&["events were missed: the manager does not keep them any more; it goes on with the oldest that it has".to_owned()]);
+        warn(&[
+            "events were missed: the manager no longer retains them; continuing from the oldest retained \
+             event"
+                .to_owned(),
+        ]);
         if matches!(self.format, ListFormat::Json) {
             write_stdout(&format!(
                 "{}\n",
@@ -303,7 +309,7 @@ fn parse_filters(filters: &[String]) -> anyhow::Result<BTreeMap<String, Vec<Stri
         if !FILTER_KEYS.contains(&key) {
             let suggestion = did_you_mean(key, FILTER_KEYS.into_iter());
             let message = format!(
-                "unknown filter {key:?}: known here are {}{suggestion}",
+                "unknown filter {key:?}: valid filters are {}{suggestion}",
                 FILTER_KEYS.join(", ")
             );
             return Err(ExitError::with(Exit::Usage, message));

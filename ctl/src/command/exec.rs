@@ -18,7 +18,13 @@ use crate::session::Session;
 use crate::terminal::{self, RawModeGuard, TerminalSignals};
 
 /// Help text shown after the options.
-pub const HELP: &str = "Examples:\n  shoal exec web nginx -t               # beside the first task of a service that runs\n  shoal exec -it web.2 sh               # a shell beside its second task\n  shoal exec -i db psql -U app < fix.sql\n  shoal exec db pg_dump app > app.sql\n\nThe exit code is the command's own; 125 where it could not be run, 126 and 127 as Docker's. The command ends with its\nconnection, unless it was detached.";
+pub const HELP: &str = "Examples:\n  shoal exec web nginx -t               # in the service's first running task\n  shoal \
+     exec -it web.2 sh               # a shell in its second task\n  shoal exec -i db psql -U app < \
+     fix.sql\n  shoal exec db pg_dump app > app.sql\n\
+     \n\
+     Exits with the command's exit code, 125 if it could not be run, or 126 and 127 as in Docker. Unless \
+     detached, the command\n\
+     is terminated when the connection closes.";
 
 /// Arguments of `exec`.
 #[derive(Debug, Args)]
@@ -90,7 +96,7 @@ pub(crate) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<Exi
 
 fn command(args: &ExecArgs) -> anyhow::Result<CommandSpec> {
     if args.tty && args.interactive && !std::io::stdin().is_terminal() {
-        anyhow::bail!("-t and -i need a terminal on standard input: leave -t out in scripts and pipes");
+        anyhow::bail!("-t with -i requires a terminal on standard input: omit -t in scripts and pipes");
     }
     let mut env = Vec::new();
     for file in &args.env_file {
@@ -169,12 +175,12 @@ async fn copy_output(
             ExecResponse::Stderr(bytes) => write(&mut err, &bytes).await,
             ExecResponse::Exited(code) => return Ok(Exit::Command(code)),
         };
-        let reader = output::pipe_state(written).context("its output cannot be written")?;
+        let reader = output::pipe_state(written).context("cannot write the command's output")?;
         if reader == output::PipeState::Closed {
             return Ok(Exit::Success);
         }
     }
-    anyhow::bail!("the manager ended the call before the command had ended")
+    anyhow::bail!("the manager closed the stream before the command exited")
 }
 
 async fn write(writer: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> std::io::Result<()> {
@@ -229,7 +235,7 @@ mod tests {
         let error = run_with_error(ErrorKind::StorageFull).await.unwrap_err();
         assert_eq!(
             format!("{error:#}"),
-            "its output cannot be written: no storage space"
+            "cannot write the command's output: no storage space"
         );
     }
 }

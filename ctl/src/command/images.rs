@@ -101,17 +101,19 @@ impl<'a> ImageResolver<'a> {
         let is_first = !self.cache.contains_key(&image);
         let (mut resolved, failure) = self.look_up(&image).await?;
         if resolved.0.is_none() {
-            let warning = if let Some(current) =
-                current.filter(|current| current.container.image_digest.is_some())
-            {
-                resolved = resolved_image_of(current);
-                format!("{image} keeps the digest that it runs, because the registry gave none: {failure}")
-            } else {
-                if current.is_none() && NOT_FOUND_ERRORS.iter().any(|pattern| failure.contains(pattern)) {
-                    self.require_on_a_node(service, &failure).await?;
-                }
-                format!("{image} has no digest, so nodes may run different contents of it: {failure}")
-            };
+            let warning =
+                if let Some(current) = current.filter(|current| current.container.image_digest.is_some()) {
+                    resolved = resolved_image_of(current);
+                    format!("cannot resolve {image} in the registry; keeping the current digest: {failure}")
+                } else {
+                    if current.is_none() && NOT_FOUND_ERRORS.iter().any(|pattern| failure.contains(pattern)) {
+                        self.require_on_a_node(service, &failure).await?;
+                    }
+                    format!(
+                        "cannot resolve {image} to a digest, so nodes may run different versions of it: \
+                 {failure}"
+                    )
+                };
             if is_first {
                 warn(&[warning]);
             }
@@ -148,7 +150,8 @@ impl<'a> ImageResolver<'a> {
                 let ((_, built_for), failure) = self.look_up(&format!("{image}@{digest}")).await?;
                 if !failure.is_empty() {
                     warn(&[format!(
-                        "nobody knows what {image} was built for, so any node may get it: {failure}"
+                        "cannot determine the platforms of {image}, so it may be scheduled on any node: \
+                 {failure}"
                     )]);
                 }
                 platforms = built_for;
@@ -194,8 +197,8 @@ impl<'a> ImageResolver<'a> {
         Err(ExitError::with(
             Exit::Failure,
             format!(
-                "the registry has no image {image} ({failure}), and neither has any node that may run {name}: push it, or correct \
-             the tag; nothing has changed"
+                "image {image} not found in the registry ({failure}) or on any node that can run {name}: \
+                 push it, or correct the tag; no changes made"
             ),
         ))
     }
@@ -283,7 +286,8 @@ pub(super) async fn warn_about_anonymous_volumes(
             };
             for path in declared[&image].iter().filter(|path| !is_mounted(path)) {
                 warn(&[format!(
-                    "{} keeps {path} in an anonymous volume, which every new task starts afresh: mount a named volume there to keep the data",
+                    "{} stores {path} in an anonymous volume, which is recreated for every new task: mount \
+                 a named volume there to keep the data",
                     service.name
                 )]);
             }

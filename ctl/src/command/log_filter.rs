@@ -68,7 +68,10 @@ pub(super) fn parse_time(text: &str) -> Result<TimeArg, String> {
     let time_ns = seconds.or_else(|| with_zone().or_else(without_zone).map(Timestamp::as_nanosecond));
     let time_ns = time_ns.and_then(|ns| u64::try_from(ns).ok());
     time_ns.map(TimeArg::At).ok_or_else(|| {
-        format!("{text:?} is no time: write how long ago (90s, 10m, 24h), or when (2026-12-01T10:30:00Z, 2026-12-01)")
+        format!(
+            "invalid time {text:?}: expected a relative time (90s, 10m, 24h) or a timestamp \
+             (2026-12-01T10:30:00Z, 2026-12-01)"
+        )
     })
 }
 
@@ -124,13 +127,13 @@ mod tests {
             parse_time("86400.5"),
             Ok(TimeArg::At(86_400 * second + second / 2))
         );
-        let day = parse_time("2026-12-01").expect("a day");
+        let day = parse_time("2026-12-01").expect("a valid date");
         assert_eq!(parse_time("2026-12-01T00:00"), Ok(day));
         assert_eq!(TimeArg::Ago(Duration::from_secs(2)).to_unix_ns(5_000), 3 * second);
         assert_eq!(TimeArg::Ago(Duration::from_secs(9)).to_unix_ns(5_000), 0);
         for invalid in ["yesterday", "2026-13-01", "-5m", "", "1e400"] {
             let message = parse_time(invalid).unwrap_err();
-            assert!(message.contains("is no time: write how long ago"), "{message}");
+            assert!(message.contains(": expected a relative time"), "{message}");
         }
     }
 
@@ -152,14 +155,14 @@ mod tests {
         };
         assert!(
             choice("--grep GET").matches(&bytes, None),
-            "what is no text is searched, too"
+            "lines with invalid UTF-8 are searched too"
         );
     }
 
     #[test]
     fn rejects_an_invalid_pattern() {
         let refused = Line::try_parse_from(["logs", "--grep", "(open"]);
-        let message = refused.err().expect("it is wrong").to_string();
+        let message = refused.err().expect("the pattern is invalid").to_string();
         assert!(
             message.contains("--grep") && message.contains("unclosed group"),
             "{message}"

@@ -32,8 +32,10 @@ pub enum NetworkCommand {
     Inspect(InspectArgs),
     /// Check connectivity between all nodes and report problems
     #[command(
-        after_help = "Every agent asks all others the whole time, on the way that tasks use. A cell shows the median time to \
-                      the answer, and the packets lost of a hundred where any were.\n\nExits with 1 when something is wrong."
+        after_help = "Every agent continuously probes all others over the network path that tasks use. Each cell \
+             shows the median round-trip time and any packet loss in percent.\n\
+             \n\
+             Exits with code 1 if a problem is found."
     )]
     Doctor(DoctorArgs),
     /// Remove one or more unused networks

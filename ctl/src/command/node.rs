@@ -148,8 +148,8 @@ async fn dry_run_drain(session: &Session, args: &NodeUpdateArgs) -> anyhow::Resu
     let labels = !args.label_add.is_empty() || !args.label_rm.is_empty();
     let has_other_flags = args.role.is_some() || reserves || labels;
     if has_other_flags || !matches!(args.availability, Some(AvailabilityArg::Drain)) {
-        let message =
-            "--dry-run goes with --availability drain and nothing else: it says where tasks would go";
+        let message = "--dry-run requires --availability drain and cannot be combined with other changes: it shows \
+             where tasks would move";
         return Err(ExitError::with(Exit::Usage, message));
     }
     let drained = std::slice::from_ref(&args.node);
@@ -194,7 +194,8 @@ async fn update(session: &Session, args: NodeUpdateArgs) -> anyhow::Result<Exit>
     if update == NodeUpdate::default() {
         return Err(ExitError::with(
             Exit::Usage,
-            "nothing to change: give --availability, --role, --label-add, --label-rm, --reserve-cpu or --reserve-memory",
+            "nothing to change: specify --availability, --role, --label-add, --label-rm, --reserve-cpu or \
+             --reserve-memory",
         ));
     }
     let mut cluster = session.cluster().await?;

@@ -48,7 +48,7 @@ impl OutputFile {
             ));
         }
         let message = format!(
-            "{} is not a regular file: name a new file, or one that may be replaced",
+            "{} is not a regular file: specify a new file, or one that can be overwritten",
             path.display()
         );
         Err(ExitError::with(Exit::Usage, message))

@@ -15,7 +15,11 @@ use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 
 /// Help text shown after the options.
-pub const HELP: &str = "Each task runs on until its successor does, at most 20 move at once, and `min_available` holds. These stay where they are: tasks that write to volumes or folders of their host, images that --ship sent, and services that are being updated.\n\nExamples:\n  shoal rebalance --dry-run\n  shoal rebalance";
+pub const HELP: &str = "Each task keeps running until its replacement is running. At most 20 tasks move at once, and \
+     `min_available` is respected. Tasks are not moved if they write to volumes or directories on their \
+     host, use an image uploaded with --ship, or belong to a service that is being updated.\n\
+     \n\
+     Examples:\n  shoal rebalance --dry-run\n  shoal rebalance";
 
 /// Arguments of `rebalance`.
 #[derive(Debug, Args)]
@@ -43,7 +47,9 @@ async fn rebalance(session: &Session, args: RebalanceArgs) -> anyhow::Result<Exi
         Format::Table => write_stdout(&text(&moves, args.dry_run)),
     };
     if more {
-        warn(&["there may be more to move: ask again when this is done".to_owned()]);
+        warn(&[
+            "more tasks may need to move: run the command again when this rebalance completes".to_owned(),
+        ]);
     }
     if args.dry_run {
         return Ok(Exit::Success);
@@ -70,7 +76,8 @@ async fn verify_moves(cluster: &mut ClusterClient, moves: &[TaskOutcome]) -> any
         return Ok(Exit::Success);
     }
     let message = format!(
-        "{} could not move and runs on where it was: `shoal events --since 1h` says why",
+        "failed to move {} (still running on the original node): see `shoal events --since 1h` for the \
+         reason",
         unmoved.join(", ")
     );
     Err(ExitError::with(Exit::RolloutFailed, message))
@@ -93,7 +100,7 @@ fn unmoved<'m>(tasks: &[TaskRow], moves: &'m [TaskOutcome]) -> Vec<&'m str> {
 fn text(moves: &[TaskOutcome], dry_run: bool) -> String {
     let verb = if dry_run { "would move" } else { "to move" };
     match moves.len() {
-        0 => "No task would be better off elsewhere.\n".to_owned(),
+        0 => "No tasks need to move.\n".to_owned(),
         1 => format!("{}1 task {verb}.\n", table(moves)),
         many => format!("{}{many} tasks {verb}.\n", table(moves)),
     }
@@ -120,6 +127,6 @@ mod tests {
         );
         assert!(output.ends_with("\n1 task would move.\n"), "{output}");
         assert!(text(&[task_move.clone(), task_move], false).ends_with("\n2 tasks to move.\n"));
-        assert_eq!(text(&[], false), "No task would be better off elsewhere.\n");
+        assert_eq!(text(&[], false), "No tasks need to move.\n");
     }
 }

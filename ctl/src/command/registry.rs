@@ -70,7 +70,7 @@ impl RegistryCommand {
 
 async fn login(session: &Session, args: LoginArgs) -> anyhow::Result<Exit> {
     if !args.password_stdin && std::io::stdin().is_terminal() {
-        bail!("a password typed here would show: give it on standard input with --password-stdin");
+        bail!("a password typed here would be visible: pass it on standard input with --password-stdin");
     }
     let mut password = String::new();
     std::io::stdin()

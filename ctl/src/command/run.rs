@@ -28,7 +28,12 @@ use crate::session::Session;
 use crate::wait::progress::note;
 
 /// Help text shown after the options.
-pub const HELP: &str = "Examples:\n  shoal run alpine:3.20 uname -a\n  shoal run --network shop_db -e PGHOST=db postgres:16 psql -c 'reindex database shop'\n  shoal run --service shop_web ./manage.py migrate\n\nThe exit code is the command's own; 125 where it could not be run. What it prints is read from its task's log, which is\nbounded: for a dump, or other large or binary output, use `shoal exec`.";
+pub const HELP: &str = "Examples:\n  shoal run alpine:3.20 uname -a\n  shoal run --network shop_db -e PGHOST=db postgres:16 \
+     psql -c 'reindex database shop'\n  shoal run --service shop_web ./manage.py migrate\n\
+     \n\
+     Exits with the command's exit code, or 125 if it could not be run. Output is read from the task's \
+     log, which has a size\n\
+     limit: for a dump, or other large or binary output, use `shoal exec`.";
 
 /// The only mode that `run` accepts: a job with one completion.
 const SINGLE_TASK_JOB: SchedulingMode = SchedulingMode::ReplicatedJob {
@@ -75,7 +80,8 @@ async fn run_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
         .unwrap_or_else(|| format!("run-{}", &request_id()[15..]));
     flags::apply(&mut spec, args.flags.matches(), FlagScope::Create).map_err(usage_error)?;
     if spec.settings.mode != SINGLE_TASK_JOB {
-        let message = "run is for one task: `shoal service create --mode replicated-job` makes jobs of more";
+        let message =
+            "`shoal run` runs a single task: for more, use `shoal service create --mode replicated-job`";
         return Err(ExitError::with(Exit::Usage, message));
     }
     let credential = prepare_image(&mut cluster, &mut spec, &args.image, None).await?;
@@ -98,7 +104,7 @@ async fn run_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
     match cluster.remove_service(&created.id).await {
         Err(error) if exit::from_error(&error) != Exit::Failure => {
             let hint = format!(
-                "job {} is left: `shoal service rm {}` removes it",
+                "failed to remove job {} (remove it with `shoal service rm {}`)",
                 spec.name, spec.name
             );
             warn(&[format!("{hint}: {error:#}")]);
@@ -114,7 +120,7 @@ fn job_from_image(args: Vec<String>) -> anyhow::Result<ServiceSpec> {
     let mut args = args.into_iter();
     let image = args
         .next()
-        .ok_or_else(|| ExitError::with(Exit::Usage, "name an image, or a service with --service"))?;
+        .ok_or_else(|| ExitError::with(Exit::Usage, "an image or --service is required"))?;
     image::validate(&image).map_err(|reason| ExitError::with(Exit::Usage, reason))?;
     let mut template = TaskTemplate::default();
     template.container.image = image;
@@ -185,12 +191,12 @@ async fn follow(cluster: &mut ClusterClient, id: &str) -> anyhow::Result<Exit> {
                 .map(ToString::to_string)
                 .unwrap_or_default();
             if !pending_reason.is_empty() && pending_reason != last_pending_reason {
-                anstream::eprintln!("waits for a place: {pending_reason}");
+                anstream::eprintln!("waiting to be scheduled: {pending_reason}");
                 last_pending_reason = pending_reason;
             }
         }
         if state.is_none_or(|state| state != JobState::Running) {
-            let newest = newest.context("the job is over, and no task of it is known any more")?;
+            let newest = newest.context("the job has finished, but none of its tasks were found")?;
             return outcome(newest);
         }
         changes.next(cluster).await;
@@ -233,7 +239,7 @@ impl LogCursor {
                 Ok(line) => line,
             };
             self.next_ns = line.time_ns + 1;
-            print(line).context("its output cannot be written")?;
+            print(line).context("cannot write the job's output")?;
         }
         Ok(())
     }
@@ -316,6 +322,6 @@ mod tests {
         // Stands in for the time that creating the job takes.
         tokio::task::yield_now().await;
         let received = tokio::time::timeout(Duration::from_secs(30), interruption.recv()).await;
-        received.expect("it came before it was waited for");
+        received.expect("a signal sent before recv is still delivered");
     }
 }

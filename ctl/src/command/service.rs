@@ -121,7 +121,7 @@ async fn scale(session: &Session, args: ScaleArgs) -> anyhow::Result<Exit> {
         let usage_error = || {
             ExitError::with(
                 Exit::Usage,
-                format!("{text:?} is not a scale: write SERVICE=REPLICAS, such as web=5"),
+                format!("invalid scale {text:?}: expected SERVICE=REPLICAS, such as web=5"),
             )
         };
         scales.push(parsed.ok_or_else(usage_error)?);

@@ -12,7 +12,11 @@ use crate::session::Session;
 use crate::values::format_duration;
 
 /// Help text shown after the options.
-pub const HELP: &str = "Examples:\n  shoal simulate --kill h3                 # may h3 be lost?\n  shoal simulate --drain h2 --drain h3     # where would everything go?\n  shoal simulate --kill h1 --drain h2 --format json\n\nEnds with 1 where a task would be left without a place.";
+pub const HELP: &str = "Examples:\n  shoal simulate --kill h3                 # can the cluster tolerate losing h3?\n  shoal \
+     simulate --drain h2 --drain h3     # where would the tasks move?\n  shoal simulate --kill h1 --drain \
+     h2 --format json\n\
+     \n\
+     Exits with code 1 if a task could not be rescheduled.";
 
 /// Arguments of `simulate`.
 #[derive(Debug, Args)]
@@ -29,7 +33,7 @@ pub struct SimulateArgs {
 
 pub(crate) async fn run(session: &Session, args: SimulateArgs) -> anyhow::Result<Exit> {
     if args.kill.is_empty() && args.drain.is_empty() {
-        let message = "nothing to simulate: name nodes with --kill NODE or --drain NODE";
+        let message = "nothing to simulate: specify --kill NODE or --drain NODE";
         return Err(ExitError::with(Exit::Usage, message));
     }
     let simulation = session.cluster().await?.simulate(&args.kill, &args.drain).await?;
@@ -59,7 +63,7 @@ fn text(simulation: &Simulation) -> String {
 pub(super) fn table(outcomes: &[TaskOutcome]) -> String {
     let has_reasons = outcomes.iter().any(|outcome| !outcome.reason.is_empty());
     let columns = if has_reasons { 4 } else { 3 };
-    let mut table = Table::new(&["TASK", "FROM", "TO", "WHY"][..columns]);
+    let mut table = Table::new(&["TASK", "FROM", "TO", "REASON"][..columns]);
     for outcome in outcomes {
         let cells = [
             &outcome.name,
@@ -93,14 +97,17 @@ fn summary(simulation: &Simulation) -> String {
     let moved = format!("{moves} {} would move", plural(moves as u64));
     let time = match simulation.duration_ms {
         0 => String::new(),
-        ms => format!(", within {} beside pulls and starts", format_duration(ms)),
+        ms => format!(
+            " within {}, excluding image pulls and container starts",
+            format_duration(ms)
+        ),
     };
     let rest = match simulation.unschedulable {
-        0 => "; every one has a place".to_owned(),
-        count => format!("; {count} {} would be WITHOUT A PLACE", plural(count)),
+        0 => "; all tasks can be scheduled".to_owned(),
+        count => format!("; {count} {} would be UNSCHEDULABLE", plural(count)),
     };
     if simulation.tasks.is_empty() {
-        return "No task would be touched.\n".to_owned();
+        return "No tasks would be affected.\n".to_owned();
     }
     format!("{moved}{time}{rest}.\n")
 }
@@ -154,19 +161,21 @@ mod tests {
             duration_ms: 2_000,
             ..Simulation::default()
         };
-        let expected = "TASK    FROM   TO        WHY\n\
-                        web.1   h1     h2\n\
-                        web.2   h1     (waits)   no suitable node\n\n\
-                        1 task would move, within 2s beside pulls and starts; 1 task would be WITHOUT A PLACE.\n";
+        let expected = "TASK    FROM   TO        REASON\n\
+             web.1   h1     h2\n\
+             web.2   h1     (waits)   no suitable node\n\
+             \n\
+             1 task would move within 2s, excluding image pulls and container starts; 1 task would be \
+             UNSCHEDULABLE.\n";
         assert_eq!(text(&simulation), expected);
         assert_eq!(to_json(&simulation)["Tasks"][1]["End"], "waits");
         simulation.tasks.pop();
         (simulation.unschedulable, simulation.duration_ms) = (0, 0);
         assert!(
-            text(&simulation).ends_with("1 task would move; every one has a place.\n"),
+            text(&simulation).ends_with("1 task would move; all tasks can be scheduled.\n"),
             "{}",
             text(&simulation)
         );
-        assert_eq!(text(&Simulation::default()), "No task would be touched.\n");
+        assert_eq!(text(&Simulation::default()), "No tasks would be affected.\n");
     }
 }

@@ -88,7 +88,8 @@ pub enum StackCommand {
     Start(restart::StackStopArgs),
     /// Pull a stack's images on every node that could run it, ahead of a deploy
     #[command(
-        after_help = "Examples:\n  shoal stack pull -c compose.yaml shop   # what the file would run\n  shoal stack pull shop                   # what runs, for nodes that came since"
+        after_help = "Examples:\n  shoal stack pull -c compose.yaml shop   # the images in the file\n  shoal stack \
+             pull shop                   # the deployed images, for nodes that joined since"
     )]
     Pull(Box<WithTimeout<pull::StackPullArgs>>),
     /// Remove one or more stacks with their services, networks, secrets and configs; keeps volumes
@@ -157,7 +158,7 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
     };
     print_list(
         &args.print,
-        &["NAME", "SERVICES", "OUTCOME", "HEALTH"],
+        &["NAME", "SERVICES", "STATUS", "HEALTH"],
         rows.iter().map(item).collect(),
     )?;
     Ok(Exit::Success)

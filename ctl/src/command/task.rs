@@ -231,7 +231,10 @@ fn error_text(row: &TaskRow) -> String {
 fn unacked_message(nodes: &[String]) -> String {
     match nodes {
         [] => String::new(),
-        [node] => format!("node {node} was not waited for"),
-        several => format!("nodes {} were not waited for", several.join(", ")),
+        [node] => format!("timed out waiting for node {node} to stop routing to the task"),
+        several => format!(
+            "timed out waiting for nodes {} to stop routing to the task",
+            several.join(", ")
+        ),
     }
 }

@@ -39,7 +39,7 @@ pub(super) async fn with_timeout<T>(
     let result = tokio::time::timeout(Duration::from_millis(limit_ms), operation).await;
     result.unwrap_or_else(|_elapsed| {
         let message = format!(
-            "not done after {}; a change that the cluster has accepted goes on",
+            "timed out after {}; any change that the cluster has accepted continues in the background",
             format_duration(limit_ms)
         );
         Err(ExitError::with(Exit::TimedOut, message))

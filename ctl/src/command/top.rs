@@ -21,7 +21,11 @@ use crate::session::Session;
 use crate::values::format_bytes;
 
 /// Text that `--help` prints after the options.
-pub const HELP: &str = "Examples:\n  shoal top                 # all tasks, live, until Ctrl-C\n  shoal top web db          # those of two services\n  shoal top h2              # those on a node\n  shoal top --no-stream --format json | jq -r 'select(.CPUPercent > 80).Name'\n\nA hundred percent of CPU is one core.";
+pub const HELP: &str = "Examples:\n  shoal top                 # all tasks, live, until Ctrl-C\n  shoal top web db          # \
+     tasks of two services\n  shoal top h2              # tasks on a node\n  shoal top --no-stream \
+     --format json | jq -r 'select(.CPUPercent > 80).Name'\n\
+     \n\
+     100% CPU is one core.";
 
 /// Interval between the first two samples.
 const FIRST_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -266,7 +270,7 @@ mod tests {
         );
         let line = TestCli::parse_from(["top", "--format", "{{.Name}} {{.Processes}}", "web"]);
         let ListFormat::Rows(template) = line.args.format else {
-            panic!("it is a template");
+            panic!("expected a template format");
         };
         assert_eq!(template.render(&data).unwrap(), "web.2 2");
     }

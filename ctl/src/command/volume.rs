@@ -41,9 +41,11 @@ pub enum VolumeCommand {
     Rm(WithTimeout<VolumeRmArgs>),
     /// Back up a volume to a local file
     #[command(
-        after_help = "The file is a tar archive packed with gzip, which any tar reads, and ends with its checksum. It has its name \
-                      only when it is whole.\n\nExamples:\n  shoal volume backup -o data.tar.gz shop_data\n  \
-                      shoal volume backup --before 'pg_dump -U shop -f /data/dump.sql' -o db.tar.gz shop_db"
+        after_help = "The backup is a standard gzipped tar archive that ends with its checksum. The file gets its \
+             final name only when it is complete.\n\
+             \n\
+             Examples:\n  shoal volume backup -o data.tar.gz shop_data\n  shoal volume backup --before \
+             'pg_dump -U shop -f /data/dump.sql' -o db.tar.gz shop_db"
     )]
     Backup(WithTimeout<BackupArgs>),
     /// Restore a volume atomically from a backup file
@@ -120,7 +122,7 @@ async fn list(session: &Session, args: VolumeLsArgs) -> anyhow::Result<Exit> {
 /// Prints a warning for each node that did not report its volumes.
 pub(super) fn warn_unresponsive_nodes(listing: &VolumeList) {
     let missing =
-        |(node, reason): &(String, String)| format!("the volumes of node {node} are not known: {reason}");
+        |(node, reason): &(String, String)| format!("cannot list the volumes on node {node}: {reason}");
     warn(&listing.unresponsive.iter().map(missing).collect::<Vec<_>>());
 }
 
@@ -198,7 +200,7 @@ async fn inspect_volumes(session: &Session, args: &VolumeInspectArgs) -> anyhow:
 fn find_by_name<'a>(listing: &'a VolumeList, name: &str) -> anyhow::Result<Vec<&'a VolumeRow>> {
     let rows: Vec<&VolumeRow> = listing.rows.iter().filter(|row| row.name == name).collect();
     if rows.is_empty() {
-        let message = format!("no volume {name:?} is known: `shoal volume ls` lists them");
+        let message = format!("volume {name:?} not found; list volumes with `shoal volume ls`");
         return Err(ExitError::with(Exit::Failure, message));
     }
     Ok(rows)
@@ -225,7 +227,7 @@ async fn remove(session: &Session, args: VolumeRmArgs) -> anyhow::Result<Exit> {
         );
     }
     let consequence = format!(
-        "the data of these volumes will be gone for good: {}",
+        "the data in these volumes will be permanently deleted: {}",
         targets.join(", ")
     );
     args.confirm.confirm(&consequence).await?;
@@ -284,7 +286,7 @@ mod tests {
         assert_eq!(
             note(&remote),
             "",
-            "the cluster keeps no account of what lies on no node"
+            "the cluster does not track volumes of remote drivers"
         );
     }
 }

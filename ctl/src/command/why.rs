@@ -14,7 +14,10 @@ use crate::render::{escape, inspect};
 use crate::session::Session;
 
 /// Text that `--help` prints after the options.
-pub const HELP: &str = "Examples:\n  shoal why web            # a service: each slot that is not as wanted, and why\n  shoal why web.2          # a task: what every node says to it, and what would help\n  shoal why --kind node h3 # a node: why it is down or takes nothing, and what waits for it\n  shoal why web.2 --format json";
+pub const HELP: &str = "Examples:\n  shoal why web            # a service: each slot that is not in its desired state, and \
+     why\n  shoal why web.2          # a task: the scheduling result for each node, and suggested \
+     fixes\n  shoal why --kind node h3 # a node: why it is down or accepts no tasks, and the tasks waiting \
+     for it\n  shoal why web.2 --format json";
 
 /// Arguments of `why`.
 #[derive(Debug, Args)]
@@ -73,13 +76,13 @@ fn render_text(explanation: &Explanation) -> String {
     }
     if explanation.omitted_nodes > 0 {
         out.push_str(&format!(
-            "and {} more nodes that are no nearer\n",
+            "and {} more nodes that fit no better\n",
             explanation.omitted_nodes
         ));
     }
     out.push_str(&render_fixes(&explanation.fixes));
     if !explanation.causes.is_empty() {
-        out.push_str("\nHow it came to this:\n");
+        out.push_str("\nHistory:\n");
     }
     for CausalLink {
         at: index,
@@ -92,7 +95,7 @@ fn render_text(explanation: &Explanation) -> String {
 }
 
 fn issues_table(all: &[Issue]) -> String {
-    let mut table = Table::new(&["TASK", "NODE", "STATE", "WHY"]);
+    let mut table = Table::new(&["TASK", "NODE", "STATE", "REASON"]);
     for one in all {
         table.row(vec![
             one.name.clone(),
@@ -107,11 +110,11 @@ fn issues_table(all: &[Issue]) -> String {
 /// Renders the per-node scheduling results. Each obstacle gets its own row, so that a second one is not
 /// overlooked.
 fn node_results_table(all: &[NodeFilterResult]) -> String {
-    let mut table = Table::new(&["NODE", "VERDICT"]);
+    let mut table = Table::new(&["NODE", "RESULT"]);
     for one in all {
         let mut name = one.name.clone();
         if one.obstacles.is_empty() {
-            table.row(vec![name.clone(), "could take it".to_owned()]);
+            table.row(vec![name.clone(), "eligible".to_owned()]);
         }
         for obstacle in &one.obstacles {
             table.row(vec![std::mem::take(&mut name), obstacle.clone()]);
@@ -123,8 +126,8 @@ fn node_results_table(all: &[NodeFilterResult]) -> String {
 fn render_fixes(all: &[Fix]) -> String {
     let heading = match all {
         [] => return String::new(),
-        [_] => "\nWhat would help:\n",
-        _ => "\nWhat would help, the nearest first; one of them is enough:\n",
+        [_] => "\nSuggested fix:\n",
+        _ => "\nSuggested fixes, closest fit first (any one is enough):\n",
     };
     let mut out = heading.to_owned();
     for (index, fix) in all.iter().enumerate() {
@@ -212,16 +215,16 @@ mod tests {
     #[test]
     fn pending_task_shows_obstacles_fixes_and_causes() {
         let shown = render_text(&explanation());
-        let expected = "task web.2: waits for a place\n\n\
-                        NODE   VERDICT\n\
-                        h1     paused\n\
-                        \x20      platform is not linux/arm64\n\
-                        h2     could take it\n\n\
-                        What would help:\n  \
-                        1. make node h1 active\n       \
-                        shoal node update --availability active h1\n\n\
-                        How it came to this:\n  \
-                        1970-01-01T00:00:01Z  revision 1\n";
+        let expected = "task web.2: waits for a place\n\
+             \n\
+             NODE   RESULT\n\
+             h1     paused\n\
+             \x20      platform is not linux/arm64\n\
+             h2     eligible\n\
+             \n\
+             Suggested fix:\n  1. make node h1 active\n       shoal node update --availability active h1\n\
+             \n\
+             History:\n  1970-01-01T00:00:01Z  revision 1\n";
         assert_eq!(shown, expected);
         assert_eq!(to_json(&explanation())["Verdicts"][0]["Obstacles"][0], "paused");
         assert_eq!(to_json(&explanation())["Causes"][0]["At"], "1970-01-01T00:00:01Z");

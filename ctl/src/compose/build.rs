@@ -134,7 +134,7 @@ pub fn build_order<'b>(
             Some(base) if done.contains(base.as_str()) => {}
             Some(base) if path.iter().any(|(one, _)| *one == base.as_str()) => {
                 return Err(format!(
-                    "the images of {name} and {base} are built upon each other"
+                    "circular build dependency between the images of {name} and {base}"
                 ));
             }
             Some(base) => path.push((base.as_str(), base_services(base))),

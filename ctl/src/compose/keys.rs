@@ -29,22 +29,21 @@ pub enum KeySupport {
 use KeySupport::{DependsOnValue, NoEffect, Rejected, Supported, Warning};
 
 const WINDOWS_ONLY: &str = "is ignored: it works on Windows only";
-const NAMESPACE_MODES: &str = "host and private are honoured; those of another service or container are refused, for it may be on \
-                           another node";
-const NOT_ON_CGROUP2: &str =
-    "passed on; an Engine on a kernel with version 2 of control groups has no such setting and leaves it out";
-const REAL_TIME: &str = "kernels with version 2 of control groups cannot do it; use \
-                         deploy.resources.limits.cpus and deploy.resources.reservations.cpus";
+const NAMESPACE_MODES: &str = "host and private are supported; the namespace of another service or container is rejected, because it \
+     may be on another node";
+const NOT_ON_CGROUP2: &str = "passed to the Engine, which ignores it on hosts with cgroup v2";
+const REAL_TIME: &str = "real-time scheduling is not supported with cgroup v2; use deploy.resources.limits.cpus and \
+     deploy.resources.reservations.cpus";
 const MAC_IGNORED: &str = "is ignored, as in Swarm: each task gets its own address";
 const FIXED_ADDRESS: &str =
-    "is ignored, as in Swarm: the cluster gives out addresses, so use the service's name";
-const PRE_START_UNSUPPORTED: &str = "make it a step of the image's entrypoint, or a service of its own that this one waits for: depends_on \
-                    with condition service_completed_successfully";
+    "is ignored, as in Swarm: the cluster assigns addresses, so use the service's name";
+const PRE_START_UNSUPPORTED: &str = "is not supported; run the step in the image's entrypoint, or as a separate service listed in \
+     depends_on with condition service_completed_successfully";
 const SECRET_DRIVERS_UNSUPPORTED: &str =
-    "drivers outside the cluster are not supported; use file:, environment: or external: true";
-const DEPRECATED_EXTERNAL_NAME: &str = "is the old spelling; write name: beside external: true";
-const MOUNTS: &str = "volumes and absolute paths of the nodes are honoured; a file or directory of this machine is shipped \
-                      read-only, as configs";
+    "external secret drivers are not supported; use file:, environment: or external: true";
+const DEPRECATED_EXTERNAL_NAME: &str = "is deprecated; use name: with external: true";
+const MOUNTS: &str = "volumes and absolute host paths are supported; a local file or directory is shipped read-only, as \
+     configs";
 
 /// Returns every key pattern with its level of support. In a pattern, `*` matches a user-defined name and
 /// `[]` matches a list item.
@@ -66,21 +65,27 @@ pub fn all() -> impl Iterator<Item = (&'static str, KeySupport)> {
 const KEYS: &[(&str, KeySupport)] = &[
     (
         "version",
-        NoEffect("files follow the current Specification, whatever version they name"),
+        NoEffect("files are parsed by the current Compose Specification, regardless of their version"),
     ),
     ("name", Supported),
     (
         "include",
-        DependsOnValue("files of this machine are taken in, addresses of others refused"),
+        DependsOnValue("local files are supported; remote URLs are rejected"),
     ),
     ("include[].path", Supported),
     ("include[].project_directory", Supported),
     ("include[].env_file", Supported),
     (
         "jobs",
-        Rejected("write each as a service with deploy.mode: replicated-job, which runs to its end"),
+        Rejected(
+            "is not supported; define each job as a service with deploy.mode: replicated-job, which runs \
+             to completion",
+        ),
     ),
-    ("models", Rejected("models are not run by Shoal; write a service")),
+    (
+        "models",
+        Rejected("models are not supported; define a service instead"),
+    ),
     ("x-shoal", Supported),
     ("x-shoal.on_failure", Supported),
     ("services", Supported),
@@ -88,13 +93,14 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.annotations", Supported),
     (
         "services.*.attach",
-        NoEffect("only says whose output `compose up` shows"),
+        NoEffect("only selects the output that `compose up` shows"),
     ),
     ("services.*.blkio_config", Supported),
     (
         "services.*.build",
         DependsOnValue(
-            "built with --build; without it ignored with a warning beside image:, refused without one",
+            "built with --build; otherwise ignored with a warning if image: is set, and rejected if it is \
+             not",
         ),
     ),
     ("services.*.cap_add", Supported),
@@ -117,18 +123,20 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.cpu_percent", Warning(WINDOWS_ONLY)),
     (
         "services.*.cpu_period",
-        DependsOnValue("the time of which cpu_quota is a share; without one warned about"),
+        DependsOnValue(
+            "the period that cpu_quota applies to; ignored with a warning if cpu_quota is not set",
+        ),
     ),
     (
         "services.*.cpu_quota",
-        Warning("counts as deploy.resources.limits.cpus"),
+        Warning("is treated as deploy.resources.limits.cpus"),
     ),
     ("services.*.cpu_rt_period", Rejected(REAL_TIME)),
     ("services.*.cpu_rt_runtime", Rejected(REAL_TIME)),
     ("services.*.cpu_shares", Supported),
     (
         "services.*.cpus",
-        Warning("counts as deploy.resources.limits.cpus"),
+        Warning("is treated as deploy.resources.limits.cpus"),
     ),
     ("services.*.cpuset", Supported),
     ("services.*.credential_spec", Warning(WINDOWS_ONLY)),
@@ -137,7 +145,8 @@ const KEYS: &[(&str, KeySupport)] = &[
     (
         "services.*.depends_on.*.condition",
         DependsOnValue(
-            "honoured when the stack is deployed; what has a health check has started when that holds",
+            "applied when the stack is deployed; a service with a health check counts as started once the \
+             check passes",
         ),
     ),
     ("services.*.depends_on.*.required", Supported),
@@ -147,7 +156,7 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.deploy.labels", Supported),
     (
         "services.*.deploy.max_concurrent",
-        DependsOnValue("honoured for mode replicated-job, refused for others"),
+        DependsOnValue("supported with mode replicated-job, rejected with other modes"),
     ),
     ("services.*.deploy.mode", Supported),
     ("services.*.deploy.placement", Supported),
@@ -239,7 +248,7 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.deploy.x-shoal.min_available", Supported),
     (
         "services.*.develop",
-        Warning("is for work on one machine and has no effect on a cluster"),
+        Warning("is for local development and has no effect on a cluster"),
     ),
     ("services.*.device_cgroup_rules", Supported),
     ("services.*.devices", Supported),
@@ -267,7 +276,7 @@ const KEYS: &[(&str, KeySupport)] = &[
     ),
     (
         "services.*.extends",
-        DependsOnValue("services of files of this machine are taken in, addresses of others refused"),
+        DependsOnValue("services in local files are supported; remote URLs are rejected"),
     ),
     ("services.*.extends.file", Supported),
     ("services.*.extends.service", Supported),
@@ -297,7 +306,8 @@ const KEYS: &[(&str, KeySupport)] = &[
     (
         "services.*.ipc",
         DependsOnValue(
-            "none, private, shareable and host are honoured; those of another service or container are refused",
+            "none, private, shareable and host are supported; the namespace of another service or \
+             container is rejected",
         ),
     ),
     ("services.*.isolation", Warning(WINDOWS_ONLY)),
@@ -306,7 +316,8 @@ const KEYS: &[(&str, KeySupport)] = &[
     (
         "services.*.links",
         DependsOnValue(
-            "a plain name needs no link and is warned about; another name becomes an alias on the networks of both",
+            "a plain name needs no link and causes a warning; an alias is added on the networks that both \
+             services share",
         ),
     ),
     ("services.*.logging", Supported),
@@ -315,22 +326,23 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.mac_address", Warning(MAC_IGNORED)),
     (
         "services.*.mem_limit",
-        Warning("counts as deploy.resources.limits.memory"),
+        Warning("is treated as deploy.resources.limits.memory"),
     ),
     (
         "services.*.mem_reservation",
-        Warning("counts as deploy.resources.reservations.memory"),
+        Warning("is treated as deploy.resources.reservations.memory"),
     ),
     ("services.*.mem_swappiness", DependsOnValue(NOT_ON_CGROUP2)),
     ("services.*.memswap_limit", Supported),
     (
         "services.*.models",
-        Rejected("models are not run by Shoal; write a service"),
+        Rejected("models are not supported; define a service instead"),
     ),
     (
         "services.*.network_mode",
         DependsOnValue(
-            "host and none are honoured, that of another service or container is refused, others are ignored",
+            "host and none are supported; the network of another service or container is rejected; other \
+             values are ignored",
         ),
     ),
     ("services.*.networks", Supported),
@@ -339,7 +351,7 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.networks.*.driver_opts", Supported),
     (
         "services.*.networks.*.gw_priority",
-        Warning("the way out is chosen by the cluster"),
+        Warning("is ignored: the cluster selects the default gateway"),
     ),
     ("services.*.networks.*.interface_name", Supported),
     ("services.*.networks.*.ipv4_address", Warning(FIXED_ADDRESS)),
@@ -356,14 +368,11 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.pid", DependsOnValue(NAMESPACE_MODES)),
     (
         "services.*.pids_limit",
-        Warning("counts as deploy.resources.limits.pids"),
+        Warning("is treated as deploy.resources.limits.pids"),
     ),
     ("services.*.platform", Supported),
     ("services.*.ports", Supported),
-    (
-        "services.*.ports[].app_protocol",
-        NoEffect("a note for readers of the file"),
-    ),
+    ("services.*.ports[].app_protocol", NoEffect("informational only")),
     ("services.*.ports[].host_ip", Supported),
     ("services.*.ports[].mode", Supported),
     ("services.*.ports[].name", Supported),
@@ -389,12 +398,13 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.profiles", Supported),
     (
         "services.*.provider",
-        Rejected("services are containers; take it out"),
+        Rejected("providers are not supported, because services must be containers; remove this key"),
     ),
     (
         "services.*.pull_policy",
         DependsOnValue(
-            "always, missing, never and, with --build, build are honoured; those that name an age count as always",
+            "always, missing, never and build (with --build) are supported; time-based policies are \
+             treated as always",
         ),
     ),
     (
@@ -426,7 +436,10 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.ulimits.*.soft", Supported),
     (
         "services.*.use_api_socket",
-        Rejected("mount /var/run/docker.sock yourself, knowing that it gives away the node"),
+        Rejected(
+            "is not supported; mount /var/run/docker.sock explicitly, which gives the container full \
+             control of the node",
+        ),
     ),
     ("services.*.user", Supported),
     ("services.*.userns_mode", DependsOnValue(NAMESPACE_MODES)),
@@ -443,12 +456,13 @@ const KEYS: &[(&str, KeySupport)] = &[
     (
         "services.*.volumes[].bind.selinux",
         Warning(
-            "labels are not changed; where SELinux enforces, give the path on the nodes the type container_file_t",
+            "SELinux labels are not changed; on nodes that enforce SELinux, label the path with the type \
+             container_file_t",
         ),
     ),
     (
         "services.*.volumes[].consistency",
-        NoEffect("only known to Docker Desktop"),
+        NoEffect("applies only to Docker Desktop"),
     ),
     ("services.*.volumes[].image", Supported),
     ("services.*.volumes[].image.subpath", Supported),
@@ -465,7 +479,10 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.volumes[].volume.subpath", Supported),
     (
         "services.*.volumes_from",
-        Rejected("containers come and go on any node; share a named volume instead"),
+        Rejected(
+            "is not supported, because containers can be replaced and run on any node; share a named \
+             volume instead",
+        ),
     ),
     ("services.*.working_dir", Supported),
     ("networks", Supported),
@@ -481,7 +498,7 @@ const KEYS: &[(&str, KeySupport)] = &[
     ("secrets.*", Supported),
     (
         "secrets.*.content",
-        Rejected("a secret's value does not belong into the file; use file: or environment:"),
+        Rejected("inline secret values are not allowed; use file: or environment:"),
     ),
     ("secrets.*.driver", Rejected(SECRET_DRIVERS_UNSUPPORTED)),
     ("secrets.*.driver_opts", Rejected(SECRET_DRIVERS_UNSUPPORTED)),

@@ -331,7 +331,7 @@ fn merge_project(options: &LoadOptions, inputs: &ProjectInputs, run: &mut LoadSt
     };
     if inputs.files.is_empty() {
         let message = format!(
-            "no file was named and none of {} is there; use -c FILE",
+            "no Compose file found (looked for {}); specify one with -c FILE",
             default_files::DEFAULT_NAMES.join(", ")
         );
         run.findings.push(Finding::error("", message));
@@ -358,7 +358,7 @@ fn reject_v1_format(tree: &Node) -> Option<Finding> {
         .iter()
         .find(|entry| !entry.key.starts_with("x-") && is_service(&entry.value))?;
     let message = format!(
-        "{} is a service at the top level, as in the first layout; indent all services under services:",
+        "{} is a top-level service, as in the version 1 file format; indent all services under services:",
         entry.key
     );
     Some(Finding::error(&entry.key, message).at(entry.span))

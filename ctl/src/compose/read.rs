@@ -138,7 +138,7 @@ fn on_failure(reader: &mut ModelReader<'_>, root: &Section<'_, '_>) -> Option<St
     let action = reader.parse_key(&extension, "on_failure", |text| match text {
         "pause" => Ok(StackFailureAction::Pause),
         "rollback" => Ok(StackFailureAction::Rollback),
-        _ => Err(format!("{text:?} is not possible; expected pause or rollback")),
+        _ => Err(format!("invalid value {text:?}; expected pause or rollback")),
     });
     action.map(|at| at.value)
 }
@@ -335,7 +335,7 @@ impl ModelReader<'_> {
     pub fn spanned_number<T: FromStr>(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<Spanned<T>> {
         self.parse_key(parent, key, |text| {
             text.parse()
-                .map_err(|_| format!("{text:?} is not a whole number from zero on"))
+                .map_err(|_| format!("{text:?} is not a non-negative integer"))
         })
     }
 

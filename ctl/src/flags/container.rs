@@ -31,7 +31,7 @@ static PROCESS: &[Flag] = &[
         "args",
         Update,
         "httpd -f",
-        "Arguments of the command, split as a shell splits them",
+        "Command arguments, split using shell rules",
         Set(|s, v| {
             container(s).command = Some(shell_words(v)?);
             Ok(())
@@ -66,7 +66,7 @@ static PROCESS: &[Flag] = &[
         "user",
         Both,
         "1000:1000",
-        "User, and group after a colon",
+        "User to run as, USER[:GROUP]",
         Set(|s, v| text(&mut container(s).user, v)),
     )
     .short('u'),
@@ -74,21 +74,21 @@ static PROCESS: &[Flag] = &[
         "group",
         Create,
         "audio",
-        "Add a further group",
+        "Add a supplementary group",
         Set(|s, v| push_unique(&mut container(s).groups, v)),
     ),
     Flag::new(
         "group-rm",
         Update,
         "audio",
-        "Remove a further group",
+        "Remove a supplementary group",
         Set(|s, v| remove(&mut container(s).groups, "group", v)),
     ),
     Flag::new(
         "group-add",
         Update,
         "audio",
-        "Add a further group",
+        "Add a supplementary group",
         Set(|s, v| push_unique(&mut container(s).groups, v)),
     ),
     Flag::new(
@@ -124,7 +124,7 @@ static PROCESS: &[Flag] = &[
         "stop-grace-period",
         Both,
         "30s",
-        "Time to stop before it is killed (10s)",
+        "Time to wait before killing a stopping container (default 10s)",
         Set(|s, v| {
             container(s).stop_grace_ms = Some(values::parse_duration_ms(v)?);
             Ok(())
@@ -136,7 +136,7 @@ static PROCESS: &[Flag] = &[
         "500",
         "Adjust the host's out-of-memory score (-1000 to 1000)",
         Set(|s, v| {
-            container(s).oom_score_adj = Some(v.parse().context("write a number from -1000 to 1000")?);
+            container(s).oom_score_adj = Some(v.parse().context("expected a number from -1000 to 1000")?);
             Ok(())
         }),
     ),
@@ -145,14 +145,16 @@ static PROCESS: &[Flag] = &[
         Both,
         "default",
         "Isolation technology",
-        Unsupported("isolation is for Windows containers, which Shoal does not run: leave it out"),
+        Unsupported("isolation applies only to Windows containers, which are not supported: remove the flag"),
     ),
     Flag::new(
         "credential-spec",
         Both,
         "file://x",
         "Windows credential spec",
-        Unsupported("credential specs are for Windows containers, which Shoal does not run: leave it out"),
+        Unsupported(
+            "credential specs apply only to Windows containers, which are not supported: remove the flag",
+        ),
     ),
     Flag::new(
         "force",
@@ -188,7 +190,7 @@ static ENVIRONMENT: &[Flag] = &[
         "env",
         Create,
         "COLOR=blue",
-        "Set an environment variable; a name alone takes the caller's value",
+        "Set an environment variable; a name alone takes its value from the local environment",
         Set(env_add),
     )
     .short('e'),
@@ -203,14 +205,14 @@ static ENVIRONMENT: &[Flag] = &[
         "container-label",
         Create,
         "tier=front",
-        "Label of the containers",
+        "Set a container label",
         Set(container_label_add),
     ),
     Flag::new(
         "container-label-rm",
         Update,
         "tier",
-        "Remove a label of the containers",
+        "Remove a container label",
         Set(|s, v| {
             container(s)
                 .labels
@@ -223,7 +225,7 @@ static ENVIRONMENT: &[Flag] = &[
         "container-label-add",
         Update,
         "tier=front",
-        "Label of the containers",
+        "Set a container label",
         Set(container_label_add),
     ),
 ];
@@ -253,14 +255,14 @@ static PRIVILEGES: &[Flag] = &[
         "sysctl",
         Create,
         "net.core.somaxconn=1024",
-        "Kernel setting of the container",
+        "Set a kernel parameter (sysctl) in the container",
         Set(sysctl_add),
     ),
     Flag::new(
         "sysctl-rm",
         Update,
         "net.core.somaxconn",
-        "Remove a kernel setting",
+        "Remove a kernel parameter (sysctl)",
         Set(|s, v| {
             container(s)
                 .sysctls
@@ -273,28 +275,28 @@ static PRIVILEGES: &[Flag] = &[
         "sysctl-add",
         Update,
         "net.core.somaxconn=1024",
-        "Kernel setting of the container",
+        "Set a kernel parameter (sysctl) in the container",
         Set(sysctl_add),
     ),
     Flag::new(
         "ulimit",
         Create,
         "nofile=1024:2048",
-        "Limit per process",
+        "Set a ulimit",
         Set(ulimit_add),
     ),
     Flag::new(
         "ulimit-rm",
         Update,
         "nofile",
-        "Remove a limit per process",
+        "Remove a ulimit",
         Set(|s, v| remove_from(&mut container(s).ulimits, &format!("ulimit {v}"), |u| u.name == v)),
     ),
     Flag::new(
         "ulimit-add",
         Update,
         "nofile=1024:2048",
-        "Limit per process",
+        "Set a ulimit",
         Set(ulimit_add),
     ),
 ];
@@ -341,7 +343,7 @@ fn env_file(spec: &mut ServiceSpec, path: &str) -> anyhow::Result<()> {
 pub(crate) fn set_env(list: &mut Vec<String>, entry: &str) -> anyhow::Result<()> {
     let key = key_of(entry).to_owned();
     if key.is_empty() {
-        bail!("a name must stand before the =");
+        bail!("a variable name is required before the =");
     }
     let entry = if entry.contains('=') {
         Some(entry.to_owned())
@@ -390,7 +392,7 @@ fn ulimit_add(spec: &mut ServiceSpec, entry: &str) -> anyhow::Result<()> {
             Ok(-1)
         } else {
             n.parse::<i64>()
-                .context("write name=soft:hard, such as nofile=1024:2048")
+                .context("expected name=soft:hard, such as nofile=1024:2048")
         }
     };
     let ulimit = Ulimit {
@@ -422,7 +424,7 @@ pub(super) fn shell_words(text: &str) -> anyhow::Result<Vec<String>> {
         }
     }
     if quote.is_some() {
-        bail!("{text:?} has an open quote");
+        bail!("{text:?} has an unclosed quote");
     }
     words.extend(word);
     Ok(words)

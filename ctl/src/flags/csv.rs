@@ -15,7 +15,7 @@ impl CsvFields {
         for field in split(text)? {
             let (key, value) = field.split_once('=').unwrap_or((&field, ""));
             if key.is_empty() {
-                bail!("{text:?} has an empty field: write key=value,key=value");
+                bail!("{text:?} has an empty field: expected key=value,key=value");
             }
             remaining.push((key.trim().to_ascii_lowercase(), value.to_owned()));
         }
@@ -50,7 +50,10 @@ impl CsvFields {
         match self.take(names)?.as_deref() {
             None | Some("false" | "0") => Ok(false),
             Some("" | "true" | "1") => Ok(true),
-            Some(other) => Err(anyhow!("{} is {other:?}: write true or false", names[0])),
+            Some(other) => Err(anyhow!(
+                "invalid {} value {other:?}: expected true or false",
+                names[0]
+            )),
         }
     }
 
@@ -58,7 +61,7 @@ impl CsvFields {
     pub(crate) fn finish(self, known: &str) -> anyhow::Result<()> {
         match self.remaining.first() {
             None => Ok(()),
-            Some((key, _)) => Err(anyhow!("{key:?} is not a field here: known are {known}")),
+            Some((key, _)) => Err(anyhow!("unknown field {key:?}: valid fields are {known}")),
         }
     }
 }
@@ -77,7 +80,7 @@ fn split(text: &str) -> anyhow::Result<Vec<String>> {
         }
     }
     if quoted {
-        bail!("{text:?} has an open quote");
+        bail!("{text:?} has an unclosed quote");
     }
     Ok(fields)
 }

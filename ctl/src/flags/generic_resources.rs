@@ -9,7 +9,7 @@ use super::FlagAction::Set;
 use super::FlagScope::{Both, Create, Update};
 use super::csv::CsvFields;
 
-const HELP: &str = "Things of the node that each task gets for itself: KIND=COUNT, all, or names";
+const HELP: &str = "Generic resources to reserve for each task: KIND=COUNT, all, or names";
 const GPU: &str = "gpu";
 
 pub(super) static FLAGS: &[&[Flag]] = &[GENERIC_RESOURCES];
@@ -20,7 +20,7 @@ static GENERIC_RESOURCES: &[Flag] = &[
         "generic-resource-rm",
         Update,
         "gpu",
-        "Ask for none of a kind any more",
+        "Remove a generic resource request",
         Set(remove),
     ),
     Flag::new("generic-resource-add", Update, "gpu=1", HELP, Set(add)),
@@ -28,7 +28,7 @@ static GENERIC_RESOURCES: &[Flag] = &[
         "gpus",
         Both,
         "2",
-        "GPUs that each task gets for itself: how many, all, or device=NAME (0: none)",
+        "GPUs to reserve for each task: a count, all, or device=NAME (0 for none)",
         Set(gpus),
     ),
 ];
@@ -50,7 +50,7 @@ fn remove(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let removed = spec.template.generic.remove(&kind);
     removed
         .map(drop)
-        .ok_or_else(|| anyhow!("the service asks for no {kind}"))
+        .ok_or_else(|| anyhow!("the service does not request {kind}"))
 }
 
 /// Applies `--gpus` in the syntax of `docker run`: `all`, `2`, `device=GPU-1`, `"device=0,1"` or
@@ -81,7 +81,7 @@ fn gpus(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let capabilities = fields.take(&["capabilities"])?.unwrap_or_default();
     fields.finish("count, device, driver and capabilities")?;
     let quantity = match (count, devices) {
-        (Some(_), Some(_)) => bail!("count and device exclude each other"),
+        (Some(_), Some(_)) => bail!("count and device are mutually exclusive"),
         (Some(count), None) => generic::parse_request(&format!("{GPU}={count}"))?.1,
         (None, Some(names)) => Quantity::Specific(names.split(',').map(str::to_owned).collect()),
         (None, None) => Quantity::All,

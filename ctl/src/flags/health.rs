@@ -17,7 +17,7 @@ static HEALTH: &[Flag] = &[
         "health-cmd",
         Both,
         "wget -q localhost",
-        "Command that tells whether the container is healthy",
+        "Command to run to check the container's health",
         Set(|s, v| {
             health(s)?.test = vec!["CMD-SHELL".to_owned(), v.to_owned()];
             Ok(())
@@ -41,7 +41,7 @@ static HEALTH: &[Flag] = &[
         "health-start-period",
         Both,
         "20s",
-        "Time at the start in which failures do not count",
+        "Startup period during which failed checks do not count",
         Set(|s, v| duration(&mut health(s)?.start_period_ms, v)),
     ),
     Flag::new(
@@ -55,9 +55,9 @@ static HEALTH: &[Flag] = &[
         "health-retries",
         Both,
         "3",
-        "Failures in a row that make it unhealthy",
+        "Consecutive failures needed to report unhealthy",
         Set(|s, v| {
-            health(s)?.retries = v.parse().context("write a number")?;
+            health(s)?.retries = v.parse().context("expected a number")?;
             Ok(())
         }),
     ),
@@ -65,7 +65,7 @@ static HEALTH: &[Flag] = &[
         "no-healthcheck",
         Both,
         "true",
-        "Switch the image's health check off",
+        "Disable the image's health check",
         Toggle(|s, v| {
             container(s).health = (v == Switch::True).then(|| HealthCheck {
                 test: vec!["NONE".to_owned()],
@@ -80,7 +80,7 @@ static LOG: &[Flag] = &[
         "log-driver",
         Both,
         "json-file",
-        "Where the output goes",
+        "Log driver for the containers",
         Set(|s, v| {
             s.template.log_driver.get_or_insert_with(LogDriver::default).name = v.to_owned();
             Ok(())
@@ -93,7 +93,7 @@ static LOG: &[Flag] = &[
         "Option of the log driver",
         Set(|s, v| {
             let Some(driver) = s.template.log_driver.as_mut() else {
-                bail!("an option needs its driver: add --log-driver");
+                bail!("log options require a log driver: add --log-driver");
             };
             let (key, value) = parse_key_value(v)?;
             driver.options.insert(key, value);

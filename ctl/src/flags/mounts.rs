@@ -14,9 +14,9 @@ use crate::values;
 const DEFAULT_FILE_MODE: u32 = 0o444;
 
 const MOUNT_EXAMPLE: &str = "type=volume,source=data,target=/data";
-const MOUNT_HELP: &str = "Mount a volume, a path of the host, memory or an image";
-const SECRET_HELP: &str = "Give the tasks a secret as a file";
-const CONFIG_HELP: &str = "Give the tasks a config as a file";
+const MOUNT_HELP: &str = "Mount a volume, host path, tmpfs or image";
+const SECRET_HELP: &str = "Mount a secret as a file";
+const CONFIG_HELP: &str = "Mount a config as a file";
 
 pub(super) static FLAGS: &[&[Flag]] = &[FILES];
 
@@ -45,7 +45,7 @@ static FILES: &[Flag] = &[
         "secret-rm",
         Update,
         "key",
-        "Take a secret away",
+        "Remove a secret",
         Set(|s, v| {
             remove_from(&mut s.template.container.secrets, &format!("secret {v}"), |u| {
                 u.name == v
@@ -70,7 +70,7 @@ static FILES: &[Flag] = &[
         "config-rm",
         Update,
         "conf",
-        "Take a config away",
+        "Remove a config",
         Set(|s, v| {
             remove_from(&mut s.template.container.configs, &format!("config {v}"), |u| {
                 u.name == v
@@ -91,21 +91,21 @@ fn mount_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let kind = fields.take(&["type"])?.unwrap_or_else(|| "volume".to_owned());
     let destination = fields
         .take(&["target", "destination", "dst"])?
-        .ok_or_else(|| anyhow!("target= is missing: where the container sees it"))?;
+        .ok_or_else(|| anyhow!("target= is required: the path in the container"))?;
     let read_only = fields.take_flag(&["readonly", "ro"])?;
     let source = fields.take(&["source", "src"])?.unwrap_or_default();
     let kind = match kind.as_str() {
         "bind" => bind(&mut fields, source)?,
         "volume" => volume(&mut fields, source)?,
         "tmpfs" if source.is_empty() => tmpfs(&mut fields)?,
-        "tmpfs" => bail!("a tmpfs has no source: leave source={source} out"),
+        "tmpfs" => bail!("a tmpfs mount has no source: remove source={source}"),
         "image" => image(&mut fields, source)?,
-        other => bail!("type={other} is not a kind of mount: use bind, volume, tmpfs or image"),
+        other => bail!("invalid mount type {other}: use bind, volume, tmpfs or image"),
     };
     fields.finish("type, source, target, readonly, bind-propagation, bind-create-src, bind-recursive, volume-driver, volume-opt, volume-label, volume-nocopy, volume-subpath, tmpfs-size, tmpfs-mode, image-subpath")?;
     let mounts = &mut spec.template.container.mounts;
     if mounts.iter().any(|m| m.destination == destination) {
-        bail!("two mounts at {destination}: give each target once");
+        bail!("duplicate mount target {destination}: each target must be unique");
     }
     mounts.push(Mount {
         destination,
@@ -117,7 +117,7 @@ fn mount_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
 
 fn bind(fields: &mut CsvFields, source: String) -> anyhow::Result<MountKind> {
     if !source.starts_with('/') {
-        bail!("source={source} is not an absolute path of the host");
+        bail!("source={source} is not an absolute host path");
     }
     let propagation = fields.take(&["bind-propagation"])?.unwrap_or_default();
     Ok(MountKind::Bind {
@@ -167,7 +167,7 @@ fn tmpfs(fields: &mut CsvFields) -> anyhow::Result<MountKind> {
 
 fn mode(text: &str) -> anyhow::Result<u32> {
     let bits = u32::from_str_radix(text.trim_start_matches("0o"), 8)
-        .context("write the mode in octal, such as 0444")?;
+        .context("expected an octal mode, such as 0444")?;
     if bits > 0o7777 {
         Err(anyhow!("mode {text} is larger than 7777"))
     } else {
@@ -192,7 +192,7 @@ fn parse_file_reference(
     let mut fields = CsvFields::parse(text)?;
     let name = fields
         .take(&["source", "src"])?
-        .ok_or_else(|| anyhow!("source= is missing: the name"))?;
+        .ok_or_else(|| anyhow!("source= is required: the name of the secret or config"))?;
     let file = FileTarget {
         path: fields.take(&["target"])?.unwrap_or_else(|| default_path(&name)),
         uid: fields.take(&["uid"])?.unwrap_or_default(),
@@ -209,7 +209,10 @@ fn secret_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let (name, file) = parse_file_reference(text, str::to_owned)?;
     let list = &mut spec.template.container.secrets;
     if list.iter().any(|u| u.file.path == file.path) {
-        bail!("two secrets at {}: give each target once", file.path);
+        bail!(
+            "duplicate secret target {}: each target must be unique",
+            file.path
+        );
     }
     list.push(SecretUse {
         name,
@@ -224,7 +227,10 @@ fn config_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let (name, file) = parse_file_reference(text, |name| format!("/{name}"))?;
     let list = &mut spec.template.container.configs;
     if list.iter().any(|u| u.file.path == file.path) {
-        bail!("two configs at {}: give each target once", file.path);
+        bail!(
+            "duplicate config target {}: each target must be unique",
+            file.path
+        );
     }
     list.push(ConfigUse {
         name,

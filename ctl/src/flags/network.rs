@@ -14,9 +14,10 @@ use super::csv::CsvFields;
 use super::{Flag, parse_key_value, remove_from};
 use crate::compose::short_syntax;
 
-const NETWORK_HELP: &str = "Put the tasks on a network";
-const PUBLISH_HELP: &str = "Publish a port: [[ADDRESS:]PUBLISHED:]PORT[/PROTOCOL], or published=,target=,protocol=,mode=ingress|host,\
-     host_ip=,prefer=local (a node that has ready tasks itself sends to no others)";
+const NETWORK_HELP: &str = "Attach the tasks to a network";
+const PUBLISH_HELP: &str = "Publish a port: [[ADDRESS:]PUBLISHED:]PORT[/PROTOCOL], or \
+     published=,target=,protocol=,mode=ingress|host,host_ip=,prefer=local (a node with ready tasks routes \
+     only to its own)";
 
 pub(super) static FLAGS: &[&[Flag]] = &[NETWORKING, DNS];
 
@@ -32,7 +33,7 @@ static NETWORKING: &[Flag] = &[
         "network-rm",
         Update,
         "back",
-        "Take the tasks off a network",
+        "Detach the tasks from a network",
         Set(|s, v| {
             remove_from(&mut s.template.networks, &format!("network {v}"), |n| {
                 n.network == network_target(v)
@@ -51,7 +52,7 @@ static NETWORKING: &[Flag] = &[
         "publish-rm",
         Update,
         "80",
-        "Take back the publication of this container port",
+        "Stop publishing this container port",
         Set(publish_rm),
     ),
     Flag::new("publish-add", Update, "8080:80", PUBLISH_HELP, Set(publish_add)),
@@ -59,7 +60,7 @@ static NETWORKING: &[Flag] = &[
         "endpoint-mode",
         Both,
         "dnsrr",
-        "How the name resolves: vip or dnsrr",
+        "Endpoint mode: vip or dnsrr",
         Set(|s, v| {
             s.settings.endpoint = match v {
                 "vip" => EndpointMode::Vip,
@@ -80,7 +81,7 @@ static NETWORKING: &[Flag] = &[
         "host-rm",
         Update,
         "db:10.0.0.9",
-        "Remove a line of the hosts file",
+        "Remove a line from the hosts file",
         Set(|s, v| {
             let line = host_line(v)?;
             remove_from(&mut s.template.container.hosts, &format!("host {v}"), |h| {
@@ -98,22 +99,16 @@ static NETWORKING: &[Flag] = &[
 ];
 
 static DNS: &[Flag] = &[
-    Flag::new(
-        "dns",
-        Create,
-        "10.0.0.2",
-        "Ask this resolver",
-        Set(nameserver_add),
-    ),
+    Flag::new("dns", Create, "10.0.0.2", "Add a DNS server", Set(nameserver_add)),
     Flag::new(
         "dns-rm",
         Update,
         "10.0.0.2",
-        "Do not ask this resolver",
+        "Remove a DNS server",
         Set(|s, v| {
             remove_from(
                 &mut s.template.container.dns.nameservers,
-                &format!("resolver {v}"),
+                &format!("DNS server {v}"),
                 |n| n == v,
             )
         }),
@@ -122,21 +117,21 @@ static DNS: &[Flag] = &[
         "dns-add",
         Update,
         "10.0.0.2",
-        "Ask this resolver",
+        "Add a DNS server",
         Set(nameserver_add),
     ),
     Flag::new(
         "dns-search",
         Create,
         "example.org",
-        "Search this domain",
+        "Add a DNS search domain",
         Set(search_domain_add),
     ),
     Flag::new(
         "dns-search-rm",
         Update,
         "example.org",
-        "Do not search this domain",
+        "Remove a DNS search domain",
         Set(|s, v| {
             remove_from(
                 &mut s.template.container.dns.search,
@@ -149,21 +144,21 @@ static DNS: &[Flag] = &[
         "dns-search-add",
         Update,
         "example.org",
-        "Search this domain",
+        "Add a DNS search domain",
         Set(search_domain_add),
     ),
     Flag::new(
         "dns-option",
         Create,
         "ndots:2",
-        "Option of the resolver",
+        "Add a DNS resolver option",
         Set(resolver_option_add),
     ),
     Flag::new(
         "dns-option-rm",
         Update,
         "ndots:2",
-        "Remove an option of the resolver",
+        "Remove a DNS resolver option",
         Set(|s, v| {
             remove_from(
                 &mut s.template.container.dns.options,
@@ -176,7 +171,7 @@ static DNS: &[Flag] = &[
         "dns-option-add",
         Update,
         "ndots:2",
-        "Option of the resolver",
+        "Add a DNS resolver option",
         Set(resolver_option_add),
     ),
 ];
@@ -213,7 +208,7 @@ fn network_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         let mut fields = CsvFields::parse(text)?;
         let name = fields
             .take(&["name"])?
-            .ok_or_else(|| anyhow!("name= is missing: the network's name"))?;
+            .ok_or_else(|| anyhow!("name= is required: the network's name"))?;
         let aliases = fields.take_all(&["alias"]);
         for option in fields.take_all(&["driver-opt"]) {
             driver_options.extend([parse_key_value(&option)?]);
@@ -225,7 +220,7 @@ fn network_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     };
     let network = network_target(&name);
     if spec.template.networks.iter().any(|n| n.network == network) {
-        bail!("the service is on network {name} already");
+        bail!("the service is already attached to network {name}");
     }
     spec.template.networks.push(TaskNetwork {
         network,
@@ -239,7 +234,7 @@ fn network_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
 fn host_line(text: &str) -> anyhow::Result<String> {
     let (name, address) = text
         .split_once(':')
-        .ok_or_else(|| anyhow!("write NAME:IP, such as db:10.0.0.9"))?;
+        .ok_or_else(|| anyhow!("expected NAME:IP, such as db:10.0.0.9"))?;
     let address: IpAddr = address
         .parse()
         .with_context(|| format!("{address:?} is not an IP address"))?;
@@ -267,7 +262,7 @@ fn parse_port_range(text: &str) -> anyhow::Result<(u16, u16)> {
         n.parse::<u16>()
             .ok()
             .filter(|n| *n > 0)
-            .ok_or_else(|| anyhow!("{n:?} is not a port: write a number from 1 to 65535"))
+            .ok_or_else(|| anyhow!("{n:?} is not a port: expected a number from 1 to 65535"))
     };
     let (first, last) = (number(first)?, number(last)?);
     if last < first {
@@ -284,7 +279,7 @@ fn publish_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         let mut fields = CsvFields::parse(text)?;
         let target = fields
             .take(&["target"])?
-            .ok_or_else(|| anyhow!("target= is missing: the container's port"))?;
+            .ok_or_else(|| anyhow!("target= is required: the container's port"))?;
         let published = fields.take(&["published"])?.unwrap_or_default();
         let protocol = protocol(&fields.take(&["protocol"])?.unwrap_or_default())?;
         let mode = fields.take(&["mode"])?.unwrap_or_else(|| "ingress".to_owned());
@@ -292,8 +287,10 @@ fn publish_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         let prefer = match fields.take(&["prefer"])?.as_deref() {
             None => None,
             Some("local") if mode == "ingress" => Some(RoutingPreference::Local),
-            Some("local") => bail!("prefer=local is for mode=ingress: other ports are their node's alone"),
-            Some(other) => bail!("prefer={other} is not a preference: use local, or leave it out"),
+            Some("local") => {
+                bail!("prefer=local requires mode=ingress: host-mode ports are always local to their node")
+            }
+            Some(other) => bail!("invalid routing preference prefer={other}: use local, or omit it"),
         };
         fields.finish("target, published, protocol, mode, host_ip, prefer")?;
         let options = PublishOptions {
@@ -366,7 +363,7 @@ fn publish(
                 published_port,
                 host_ip,
             }),
-            other => bail!("mode={other} is not a way to publish: use ingress or host"),
+            other => bail!("invalid publish mode {other}: use ingress or host"),
         }
     }
     Ok(())

@@ -8,7 +8,7 @@ use super::FlagScope::{Both, Create, Update};
 use super::{Flag, remove_from};
 use crate::values;
 
-const CONSTRAINT_HELP: &str = "Run only where this holds";
+const CONSTRAINT_HELP: &str = "Add a placement constraint";
 const PREF_HELP: &str = "Spread over the values of a label";
 
 pub(super) static FLAGS: &[&[Flag]] = &[PLACEMENT];
@@ -52,7 +52,7 @@ static PLACEMENT: &[Flag] = &[
         "placement-pref-rm",
         Update,
         "spread=node.labels.zone",
-        "Do not spread over a label",
+        "Remove a placement preference",
         Set(|s, v| {
             let label = parse_spread(v)?;
             remove_from(
@@ -73,13 +73,13 @@ static PLACEMENT: &[Flag] = &[
         "replicas-max-per-node",
         Both,
         "2",
-        "Tasks one node may hold (0: no bound)",
+        "Maximum number of tasks per node (0 for unlimited)",
         Set(|s, v| {
             if !matches!(
                 s.settings.mode,
                 SchedulingMode::Replicated { .. } | SchedulingMode::ReplicatedJob { .. }
             ) {
-                bail!("it goes with replicated services only: a global one has one task per node");
+                bail!("applies only to replicated services: a global service has one task per node");
             }
             set_number(&mut s.template.placement.max_replicas_per_node, v)
         }),
@@ -88,42 +88,42 @@ static PLACEMENT: &[Flag] = &[
         "max-skew",
         Both,
         "1",
-        "Tasks by which two values of the first label to spread over may differ (0: no bound)",
+        "Maximum difference in task count between values of the first spread label (0 for unlimited)",
         Set(|s, v| set_number(&mut s.template.placement.max_skew, v)),
     ),
     Flag::new(
         "limit-cpu",
         Both,
         "0.5",
-        "Processors the task may use",
+        "CPU limit per task",
         Set(|s, v| set_cpus(&mut s.template.resources.limits.nano_cpus, v)),
     ),
     Flag::new(
         "limit-memory",
         Both,
         "64m",
-        "Memory the task may use",
+        "Memory limit per task",
         Set(|s, v| set_memory(&mut s.template.resources.limits.memory_bytes, v)),
     ),
     Flag::new(
         "limit-pids",
         Both,
         "100",
-        "Processes the task may have (0: no bound)",
+        "Process limit per task (0 for unlimited)",
         Set(|s, v| set_number(&mut s.template.resources.limits.pids, v)),
     ),
     Flag::new(
         "reserve-cpu",
         Both,
         "0.25",
-        "Processors the node must have free",
+        "CPUs to reserve per task",
         Set(|s, v| set_cpus(&mut s.template.resources.reservations.nano_cpus, v)),
     ),
     Flag::new(
         "reserve-memory",
         Both,
         "32m",
-        "Memory the node must have free",
+        "Memory to reserve per task",
         Set(|s, v| set_memory(&mut s.template.resources.reservations.memory_bytes, v)),
     ),
     Flag::new(
@@ -131,14 +131,14 @@ static PLACEMENT: &[Flag] = &[
         Both,
         "1g",
         "Swap",
-        Unsupported("swap is not set per task: use --limit-memory"),
+        Unsupported("swap cannot be set per task: use --limit-memory"),
     ),
     Flag::new(
         "memory-swappiness",
         Both,
         "0",
         "Swappiness",
-        Unsupported("swappiness is not set per task: use --limit-memory"),
+        Unsupported("swappiness cannot be set per task: use --limit-memory"),
     ),
 ];
 
@@ -150,7 +150,7 @@ fn strip_whitespace(text: &str) -> String {
 /// validates the key.
 fn constraint_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     if !text.contains("==") && !text.contains("!=") {
-        bail!("write KEY==VALUE or KEY!=VALUE, such as node.role==worker");
+        bail!("expected KEY==VALUE or KEY!=VALUE, such as node.role==worker");
     }
     let list = &mut spec.template.placement.constraints;
     if !list.iter().any(|c| strip_whitespace(c) == strip_whitespace(text)) {
@@ -162,7 +162,7 @@ fn constraint_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
 fn parse_spread(text: &str) -> anyhow::Result<String> {
     let label = text
         .strip_prefix("spread=")
-        .ok_or_else(|| anyhow!("write spread=KEY, such as spread=node.labels.zone"))?;
+        .ok_or_else(|| anyhow!("expected spread=KEY, such as spread=node.labels.zone"))?;
     Ok(label.trim().to_owned())
 }
 
@@ -172,7 +172,7 @@ fn pref_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
 }
 
 fn set_number(field: &mut u64, text: &str) -> anyhow::Result<()> {
-    *field = text.parse().context("write a whole number")?;
+    *field = text.parse().context("expected a whole number")?;
     Ok(())
 }
 

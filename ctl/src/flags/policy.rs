@@ -18,21 +18,21 @@ static SCALE: &[Flag] = &[
         "mode",
         Create,
         "global",
-        "replicated, global, replicated-job or global-job (replicated)",
+        "Service mode: replicated, global, replicated-job or global-job (default replicated)",
         Set(mode),
     ),
     Flag::new(
         "replicas",
         Both,
         "3",
-        "Number of tasks, or of a job's completions (1)",
+        "Number of tasks, or of completions for a job (default 1)",
         Set(replicas),
     ),
     Flag::new(
         "drain",
         Both,
         "3s",
-        "How long a task that is to stop has to end its connections (2s)",
+        "Time for a task to finish its open connections before it is stopped (default 2s)",
         Set(|s, v| {
             let mut drain_ms = 0;
             set_duration(&mut drain_ms, v)?;
@@ -44,21 +44,21 @@ static SCALE: &[Flag] = &[
         "min-available",
         Both,
         "2",
-        "Tasks that go on running while others are updated or moved (0)",
+        "Minimum number of tasks to keep running during updates and moves (default 0)",
         Set(|s, v| number(&mut s.settings.min_available, v)),
     ),
     Flag::new(
         "max-concurrent",
         Both,
         "2",
-        "Tasks of a replicated job at once (all)",
+        "Maximum number of concurrent tasks of a replicated job (default all)",
         Set(max_concurrent),
     ),
     Flag::new(
         "label",
         Create,
         "team=blue",
-        "Label of the service",
+        "Set a service label",
         Set(label_add),
     )
     .short('l'),
@@ -66,7 +66,7 @@ static SCALE: &[Flag] = &[
         "label-rm",
         Update,
         "team",
-        "Remove a label of the service",
+        "Remove a service label",
         Set(|s, v| {
             s.settings
                 .labels
@@ -79,7 +79,7 @@ static SCALE: &[Flag] = &[
         "label-add",
         Update,
         "team=blue",
-        "Label of the service",
+        "Set a service label",
         Set(label_add),
     ),
 ];
@@ -90,7 +90,7 @@ static DEPENDS: &[Flag] = &[
         "depends-on-rm",
         Update,
         "db",
-        "No longer wait for a service",
+        "Remove a dependency on a service",
         Set(|s, v| {
             remove_from(
                 &mut s.settings.depends_on,
@@ -115,7 +115,7 @@ static RESTART: &[Flag] = &[
         "restart-condition",
         Both,
         "on-failure",
-        "Replace a task that ended: none, on-failure or any (any)",
+        "When to restart a task that exits: none, on-failure or any (default any)",
         Set(|s, v| {
             s.settings.restart.condition = match v {
                 "none" => RestartCondition::None,
@@ -130,21 +130,21 @@ static RESTART: &[Flag] = &[
         "restart-delay",
         Both,
         "1s",
-        "Wait before a task is replaced (5s)",
+        "Delay before a task is restarted (default 5s)",
         Set(|s, v| set_duration(&mut s.settings.restart.delay_ms, v)),
     ),
     Flag::new(
         "restart-max-attempts",
         Both,
         "3",
-        "Replacements before giving up (0: no bound)",
+        "Maximum number of restarts before giving up (0 for unlimited)",
         Set(|s, v| number(&mut s.settings.restart.max_attempts, v)),
     ),
     Flag::new(
         "restart-window",
         Both,
         "60s",
-        "Window in which replacements count (0: for ever)",
+        "Window in which restart attempts are counted (0 for unlimited)",
         Set(|s, v| set_duration(&mut s.settings.restart.window_ms, v)),
     ),
 ];
@@ -154,28 +154,28 @@ static UPDATE: &[Flag] = &[
         "update-parallelism",
         Both,
         "2",
-        "Slots updated at once (0: all; 1)",
+        "Maximum number of tasks updated at once (0 for all; default 1)",
         Set(|s, v| number(&mut s.settings.update.parallelism, v)),
     ),
     Flag::new(
         "update-delay",
         Both,
         "1s",
-        "Wait between two batches (0s)",
+        "Delay between update batches (default 0s)",
         Set(|s, v| set_duration(&mut s.settings.update.delay_ms, v)),
     ),
     Flag::new(
         "update-monitor",
         Both,
         "3s",
-        "How long a new task is watched (5s)",
+        "Time to monitor each new task for failure (default 5s)",
         Set(|s, v| set_duration(&mut s.settings.update.monitor_ms, v)),
     ),
     Flag::new(
         "update-failure-action",
         Both,
         "rollback",
-        "When too many tasks fail: pause, continue or rollback (pause)",
+        "Action when too many tasks fail: pause, continue or rollback (default pause)",
         Set(|s, v| {
             s.settings.update.failure_action = parse_failure_action(v)?;
             Ok(())
@@ -185,28 +185,28 @@ static UPDATE: &[Flag] = &[
         "update-max-failure-ratio",
         Both,
         "0.25",
-        "Share of failed tasks that is accepted (0)",
+        "Fraction of tasks that may fail during an update (default 0)",
         Set(|s, v| set_failure_ratio(&mut s.settings.update, v)),
     ),
     Flag::new(
         "update-order",
         Both,
         "start-first",
-        "stop-first or start-first (stop-first)",
+        "Update order: stop-first or start-first (default stop-first)",
         Set(|s, v| set_order(&mut s.settings.update, v)),
     ),
     Flag::new(
         "update-progress-deadline",
         Both,
         "20m",
-        "How long a new task may take until it runs (10m; 0: for ever)",
+        "Maximum time for a new task to start running (0 for unlimited; default 10m)",
         Set(|s, v| set_duration(&mut s.settings.update.progress_deadline_ms, v)),
     ),
     Flag::new(
         "update-pause-after",
         Both,
         "first-batch",
-        "Wait for --resume after the first-batch, each-batch or never (never)",
+        "When to pause until --resume: first-batch, each-batch or never (default never)",
         Set(|s, v| {
             s.settings.update.pause_after = v.parse().map_err(anyhow::Error::msg)?;
             Ok(())
@@ -219,32 +219,32 @@ static ROLLBACK: &[Flag] = &[
         "rollback-parallelism",
         Both,
         "2",
-        "Slots rolled back at once (0: all; 1)",
+        "Maximum number of tasks rolled back at once (0 for all; default 1)",
         Set(|s, v| number(&mut s.settings.rollback.parallelism, v)),
     ),
     Flag::new(
         "rollback-delay",
         Both,
         "1s",
-        "Wait between two batches (0s)",
+        "Delay between rollback batches (default 0s)",
         Set(|s, v| set_duration(&mut s.settings.rollback.delay_ms, v)),
     ),
     Flag::new(
         "rollback-monitor",
         Both,
         "3s",
-        "How long a new task is watched (5s)",
+        "Time to monitor each new task for failure (default 5s)",
         Set(|s, v| set_duration(&mut s.settings.rollback.monitor_ms, v)),
     ),
     Flag::new(
         "rollback-failure-action",
         Both,
         "continue",
-        "When too many tasks fail: pause or continue (pause)",
+        "Action when too many tasks fail: pause or continue (default pause)",
         Set(|s, v| {
             s.settings.rollback.failure_action = match parse_failure_action(v)? {
                 FailureAction::Rollback => {
-                    bail!("a rollback cannot be rolled back by itself: use pause or continue")
+                    bail!("a rollback cannot be rolled back automatically: use pause or continue")
                 }
                 other => other,
             };
@@ -255,21 +255,21 @@ static ROLLBACK: &[Flag] = &[
         "rollback-max-failure-ratio",
         Both,
         "0.25",
-        "Share of failed tasks that is accepted (0)",
+        "Fraction of tasks that may fail during a rollback (default 0)",
         Set(|s, v| set_failure_ratio(&mut s.settings.rollback, v)),
     ),
     Flag::new(
         "rollback-order",
         Both,
         "start-first",
-        "stop-first or start-first (stop-first)",
+        "Rollback order: stop-first or start-first (default stop-first)",
         Set(|s, v| set_order(&mut s.settings.rollback, v)),
     ),
     Flag::new(
         "rollback-progress-deadline",
         Both,
         "20m",
-        "How long a new task may take until it runs (10m; 0: for ever)",
+        "Maximum time for a new task to start running (0 for unlimited; default 10m)",
         Set(|s, v| set_duration(&mut s.settings.rollback.progress_deadline_ms, v)),
     ),
 ];
@@ -289,7 +289,7 @@ fn mode(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
 }
 
 fn replicas(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
-    let wanted: u64 = text.parse().context("write a whole number")?;
+    let wanted: u64 = text.parse().context("expected a whole number")?;
     match &mut spec.settings.mode {
         SchedulingMode::Replicated { replicas: number }
         | SchedulingMode::ReplicatedJob {
@@ -297,7 +297,10 @@ fn replicas(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
             ..
         } => *number = wanted,
         SchedulingMode::Global | SchedulingMode::GlobalJob => {
-            bail!("replicas go with replicated services and jobs only: a global one has one task per node")
+            bail!(
+                "replicas apply only to replicated services and jobs: a global service has one task per \
+                 node"
+            )
         }
     }
     Ok(())
@@ -306,9 +309,9 @@ fn replicas(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
 fn max_concurrent(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     match &mut spec.settings.mode {
         SchedulingMode::ReplicatedJob { max_concurrent, .. } => {
-            *max_concurrent = text.parse().context("write a whole number")?
+            *max_concurrent = text.parse().context("expected a whole number")?
         }
-        _ => bail!("it goes with replicated jobs only"),
+        _ => bail!("applies only to replicated jobs"),
     }
     Ok(())
 }
@@ -336,7 +339,7 @@ fn label_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
 }
 
 fn number(field: &mut u64, text: &str) -> anyhow::Result<()> {
-    *field = text.parse().context("write a whole number")?;
+    *field = text.parse().context("expected a whole number")?;
     Ok(())
 }
 
@@ -355,9 +358,9 @@ fn parse_failure_action(text: &str) -> anyhow::Result<FailureAction> {
 }
 
 fn set_failure_ratio(policy: &mut UpdatePolicy, text: &str) -> anyhow::Result<()> {
-    let share: f64 = text.parse().context("write a number from 0 to 1")?;
+    let share: f64 = text.parse().context("expected a number from 0 to 1")?;
     if !(0.0..=1.0).contains(&share) {
-        bail!("{text} is not a share: write a number from 0 to 1");
+        bail!("ratio {text} is out of range: expected a number from 0 to 1");
     }
     policy.max_failure_ratio_ppm = (share * 1e6).round() as u32;
     Ok(())

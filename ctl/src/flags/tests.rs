@@ -80,7 +80,7 @@ fn every_add_flag_of_update_is_undone_by_its_rm_flag() {
         super::apply_one(&mut spec, add, add.example).unwrap();
         assert_ne!(spec, empty(), "--{} changed nothing", add.name);
         super::apply_one(&mut spec, rm, rm.example).unwrap();
-        assert_eq!(spec, empty(), "--{rm_name} left something");
+        assert_eq!(spec, empty(), "--{rm_name} did not restore the empty spec");
     }
 }
 
@@ -141,7 +141,7 @@ fn gpus_flag_accepts_docker_run_syntax() {
     for (invalid, expected) in [
         ("some=2", "some"),
         ("-2", "expected a count"),
-        ("count=1,device=0", "exclude each other"),
+        ("count=1,device=0", "are mutually exclusive"),
     ] {
         let error = format!(
             "{:#}",
@@ -264,7 +264,7 @@ fn parses_driver_opt_and_bind_recursive() {
     let options = &template.networks[0].driver_options;
     assert_eq!(options["com.docker.network.endpoint.ifname"], "back0");
     let MountKind::Bind { recursion, .. } = &template.container.mounts[0].kind else {
-        panic!("a bind mount was asked for");
+        panic!("expected a bind mount");
     };
     assert_eq!(*recursion, BindRecursion::Disabled);
     let invalid = "--mount=type=bind,source=/srv,target=/srv,bind-recursive=no";

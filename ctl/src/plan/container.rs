@@ -125,11 +125,11 @@ fn hooks(fields: &mut SpecFields, phase: &str, hooks: &[Hook]) {
         let mut text = format_args_json(command);
         for (label, value) in [("user", user), ("in", directory)] {
             if !value.is_empty() {
-                write!(text, ", {label} {value}").expect("a string takes any text");
+                write!(text, ", {label} {value}").expect("writing to a String cannot fail");
             }
         }
         for variable in env {
-            write!(text, ", {variable}").expect("a string takes any text");
+            write!(text, ", {variable}").expect("writing to a String cannot fail");
         }
         text.push_str(if *privileged { ", privileged" } else { "" });
         fields.scalar(&format!("{phase}.{}", index + 1), text);
@@ -198,7 +198,7 @@ fn content(
 ) {
     let FileTarget { path, uid, gid, mode } = file;
     let version = match version.map(|version| version.to_string()) {
-        None => "its newest version".to_owned(),
+        None => "latest version".to_owned(),
         Some(id) => match names.versions.get(&id) {
             Some(number) => format!("version {number}"),
             None => format!("version {id}"),
@@ -207,7 +207,7 @@ fn content(
     let mut text = format!("{version} at {path}, mode {mode:o}");
     for (label, owner) in [("uid", uid), ("gid", gid)] {
         if !owner.is_empty() && owner != "0" {
-            write!(text, ", {label} {owner}").expect("a string takes any text");
+            write!(text, ", {label} {owner}").expect("writing to a String cannot fail");
         }
     }
     fields.entry(&format!("{kind}.{name}"), path, text);
@@ -223,11 +223,11 @@ fn mount(mount: &Mount) -> String {
         } => {
             let recursion_note = match recursion {
                 BindRecursion::Enabled => "",
-                BindRecursion::Disabled => ", without mounts below",
-                BindRecursion::Writable => ", mounts below writable",
-                BindRecursion::ReadOnly => ", mounts below read-only",
+                BindRecursion::Disabled => ", without submounts",
+                BindRecursion::Writable => ", submounts writable",
+                BindRecursion::ReadOnly => ", submounts read-only",
             };
-            let create_note = if *create { ", made when missing" } else { "" };
+            let create_note = if *create { ", created if missing" } else { "" };
             let separator = if propagation.is_empty() { "" } else { ", " };
             format!(
                 "bind {source}:{}{separator}{propagation}{create_note}{recursion_note}",
@@ -245,12 +245,12 @@ fn mount(mount: &Mount) -> String {
             let mut text = format!("volume {name}:{}", mount.destination);
             for (label, value) in [("driver", driver), ("subpath", subpath)] {
                 if !value.is_empty() {
-                    write!(text, ", {label} {value}").expect("a string takes any text");
+                    write!(text, ", {label} {value}").expect("writing to a String cannot fail");
                 }
             }
             for (label, map) in [("option", driver_options), ("label", labels)] {
                 for (key, value) in map {
-                    write!(text, ", {label} {key}={value}").expect("a string takes any text");
+                    write!(text, ", {label} {key}={value}").expect("writing to a String cannot fail");
                 }
             }
             text + if *no_copy { ", nocopy" } else { "" }
@@ -265,13 +265,13 @@ fn mount(mount: &Mount) -> String {
         } => {
             let mut text = format!("tmpfs {}", mount.destination);
             if *size_bytes != 0 {
-                write!(text, ", size {}", format_size(*size_bytes)).expect("a string takes any text");
+                write!(text, ", size {}", format_size(*size_bytes)).expect("writing to a String cannot fail");
             }
             if *mode != 0 {
-                write!(text, ", mode {mode:o}").expect("a string takes any text");
+                write!(text, ", mode {mode:o}").expect("writing to a String cannot fail");
             }
             if !options.is_empty() {
-                write!(text, ", {options}").expect("a string takes any text");
+                write!(text, ", {options}").expect("writing to a String cannot fail");
             }
             text
         }
@@ -283,7 +283,7 @@ fn mount(mount: &Mount) -> String {
 }
 
 fn format_args_json(args: impl AsRef<[String]>) -> String {
-    serde_json::to_string(args.as_ref()).expect("texts always print")
+    serde_json::to_string(args.as_ref()).expect("a list of strings serializes to JSON")
 }
 
 /// Formats a size in the largest unit that divides it exactly.

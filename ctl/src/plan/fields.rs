@@ -265,7 +265,7 @@ impl SpecFields {
         );
         self.number("deploy.placement.max_replicas_per_node", *max_replicas_per_node);
         self.number("deploy.placement.x-shoal.max_skew", *max_skew);
-        let origin = if *platforms_asked { "" } else { " (the image's)" };
+        let origin = if *platforms_asked { "" } else { " (from the image)" };
         self.list(
             "platform",
             platforms
@@ -304,10 +304,10 @@ fn format_resource_request(request: &ResourceRequest) -> String {
     } = request;
     let mut text = quantity.to_string();
     if !driver.is_empty() {
-        text.push_str(&format!(" by {driver}"));
+        text.push_str(&format!(" with driver {driver}"));
     }
     if !capabilities.is_empty() {
-        text.push_str(&format!(" for {}", capabilities.join(", ")));
+        text.push_str(&format!(" with capabilities {}", capabilities.join(", ")));
     }
     for (name, value) in options {
         text.push_str(&format!(" {name}={value}"));
@@ -351,5 +351,5 @@ fn host_port(port: &HostPort) -> String {
         number => number.to_string(),
     };
     let ip = host_ip.map(|ip| format!("{ip}:")).unwrap_or_default();
-    format!("{ip}{published}:{container_port}/{protocol} of the node")
+    format!("{ip}{published}:{container_port}/{protocol} (host mode)")
 }

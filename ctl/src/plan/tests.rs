@@ -191,9 +191,7 @@ fn placement_change_replaces_only_misplaced_tasks() {
 fn notes_a_resumed_update_without_field_changes() {
     let mut same = change("updated", Some(web()), Some(web()));
     same.replaces_tasks = true;
-    let expected = "~ service shop_web: rolled\n    \
-                  note: its paused update goes on\n\
-                  1 rolled\n";
+    let expected = "~ service shop_web: rolled\n    note: resumes the paused update\n1 rolled\n";
     let actual = from_deployment(&deployed(vec![same], SpecNames::default()));
     assert_eq!(render::plan::text(&actual), expected);
 }
@@ -275,18 +273,17 @@ fn notes_kept_and_reverted_changes_with_their_author() {
     };
     drifted.drift = Some((cause, Timestamp::from_ms(1)));
     let text = render::plan::text(&from_deployment(&deployed(vec![drifted], SpecNames::default())));
-    assert!(text.contains("note: ann changed its content "), "{text}");
-    assert!(text.contains("note: eve changed labels "), "{text}");
+    assert!(text.contains("note: reverting a change made by ann "), "{text}");
     assert!(
-        text.contains(" ago: that is set to what the file says\n"),
+        text.contains("note: resetting labels to the file's value (changed by eve "),
         "{text}"
     );
+    assert!(text.contains(" ago)\n"), "{text}");
+    assert!(text.contains(" ago (service update shop_web)\n"), "{text}");
     assert!(
-        text.contains(" ago (service update shop_web): that is set back\n"),
-        "{text}"
-    );
-    assert!(
-        text.contains("note: replicas stays as bob set it: the file has not changed there\n"),
+        text.contains(
+            "note: keeping the current replicas (scaled by bob); the file's value has not changed\n"
+        ),
         "{text}"
     );
 }
@@ -315,8 +312,8 @@ fn notes_predicted_placement_and_pending_tasks() {
     scaled.pending_reasons = vec!["memory missing on 2 nodes".to_owned()];
     let text = render::plan::text(&from_deployment(&deployed(vec![scaled], SpecNames::default())));
     for note in [
-        "note: its tasks would be on h1 (2), h2\n",
-        "note: DOES NOT FIT, tasks would wait: memory missing on 2 nodes\n",
+        "note: tasks would be placed on h1 (2), h2\n",
+        "note: DOES NOT FIT, tasks would stay pending: memory missing on 2 nodes\n",
     ] {
         assert!(text.contains(note), "{text}");
     }

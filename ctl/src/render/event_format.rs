@@ -80,7 +80,7 @@ pub fn events_for_change(before: Option<&WatchedObject>, after: Option<&WatchedO
                 ("cluster", "rules"),
                 None,
                 "updated",
-                "its rules changed".to_owned(),
+                "settings changed".to_owned(),
             )]
         }
         // No event: a task's termination, or the removal of a service or stack, was reported before its
@@ -188,7 +188,7 @@ fn task_events(before: Option<&TaskRow>, row: &TaskRow) -> Vec<EventRow> {
         add(
             task.meta.created_at,
             "replaced",
-            format!("gets a new task{node_suffix}: {reason_text}"),
+            format!("replaced by a new task{node_suffix}: {reason_text}"),
         );
     }
     let pending = task.plan.pending.as_deref();
@@ -197,7 +197,7 @@ fn task_events(before: Option<&TaskRow>, row: &TaskRow) -> Vec<EventRow> {
         && !state.is_terminal()
     {
         let reason_text = pending.map(ToString::to_string).unwrap_or_default();
-        add(task.meta.updated_at, "waits", format!("waits: {reason_text}"));
+        add(task.meta.updated_at, "waits", format!("pending: {reason_text}"));
     }
     let is_notable = state.is_terminal() || state == TaskState::Running;
     if is_notable && was != Some(state) {
@@ -247,16 +247,16 @@ fn node_events(before: &Node, after: &Node) -> Vec<EventRow> {
         let message = match after.status.state {
             NodeState::Ready => "is ready".to_owned(),
             NodeState::Down if is_shutting_down(after) => format!("is down: {HOST_SHUTDOWN}"),
-            NodeState::Down => "is down: its agent has not been heard".to_owned(),
-            NodeState::EngineDown => "is down: its Engine does not answer".to_owned(),
-            NodeState::Unknown => "is not known yet".to_owned(),
+            NodeState::Down => "is down: no heartbeat from its agent".to_owned(),
+            NodeState::EngineDown => "is down: Docker Engine is not responding".to_owned(),
+            NodeState::Unknown => "state is not known yet".to_owned(),
         };
         add(after.status.since, &after.status.state.to_string(), message);
     }
     if before.plan.availability != after.plan.availability {
         let message = match after.plan.availability {
-            Availability::Active => "takes tasks again",
-            Availability::Pause => "takes no new tasks",
+            Availability::Active => "accepts tasks again",
+            Availability::Pause => "accepts no new tasks",
             Availability::Drain => "is drained",
         };
         add(
@@ -269,7 +269,7 @@ fn node_events(before: &Node, after: &Node) -> Vec<EventRow> {
         add(
             changed,
             &after.plan.role.to_string(),
-            format!("is a {} now", after.plan.role),
+            format!("is now a {}", after.plan.role),
         );
     }
     events
@@ -300,7 +300,7 @@ fn service_events(before: &Service, after: &Service) -> Vec<EventRow> {
         add(
             "updated",
             format!(
-                "to run revision {}{}",
+                "updating to revision {}{}",
                 after.last_revision_number,
                 author_suffix(&after.meta)
             ),
@@ -369,7 +369,7 @@ fn content_events(kind: ContentKind, before: &ContentRow, after: &ContentRow) ->
     let Some(number) = newest(after).filter(|_| newest(before) != newest(after)) else {
         return Vec::new();
     };
-    let message = format!("has version {number}{}", author_suffix(&after.meta));
+    let message = format!("updated to version {number}{}", author_suffix(&after.meta));
     vec![new_event(
         (kind_name, &after.name),
         Some(after.meta.updated_at),

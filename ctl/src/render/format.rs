@@ -82,7 +82,7 @@ fn template(text: &str) -> Result<FormatTemplate, String> {
     if !text.contains("{{") {
         let suggestion = did_you_mean(text, ["json", "table"].into_iter());
         return Err(format!(
-            "neither table, nor json, nor a template such as '{{{{.Name}}}}'{suggestion}"
+            "expected table, json, or a template such as '{{{{.Name}}}}'{suggestion}"
         ));
     }
     FormatTemplate::parse(text)
@@ -165,7 +165,7 @@ mod tests {
     fn table_template_derives_headers_from_fields() {
         let Ok(ListFormat::Columns(template)) = parse_list_format("table {{.ID}}\\t{{upper .CurrentState}}")
         else {
-            panic!("it is a table");
+            panic!("expected a table format");
         };
         assert_eq!(
             columns(&template, &items()).unwrap(),

@@ -29,7 +29,7 @@ use crate::content_template::TEMPLATE_DRIVER;
 /// Formats objects as a pretty-printed JSON array, as Docker does.
 #[must_use]
 pub fn print(objects: Vec<Value>) -> String {
-    let text = serde_json::to_string_pretty(&Value::Array(objects)).expect("JSON values always print");
+    let text = serde_json::to_string_pretty(&Value::Array(objects)).expect("a JSON value serializes");
     format!("{text}\n")
 }
 

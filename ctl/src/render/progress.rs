@@ -203,11 +203,11 @@ mod tests {
         );
         assert!(
             should_print(snapshot(1, TaskState::Starting)),
-            "a slot more is news"
+            "one more running slot is printed"
         );
         assert!(
             should_print(snapshot(0, TaskState::Starting)),
-            "and so is one less"
+            "one fewer running slot is printed"
         );
     }
 
@@ -217,7 +217,7 @@ mod tests {
         let mut should_print = |ends: u64, left: u64| {
             let mut progress = snapshot(0, TaskState::Ready);
             let slot = &mut progress.slots[0];
-            slot.note = format!("crash loop: {ends} ends in 40 s, next start in {left} s");
+            slot.note = format!("crash loop: {ends} exits in 40 s, next start in {left} s");
             slot.is_live = true;
             printed.record(&progress, &progress.summary())
         };

@@ -24,7 +24,7 @@ impl Table {
         debug_assert_eq!(
             cells.len(),
             self.rows[0].len(),
-            "a row has as many cells as the head"
+            "a row has as many cells as the header"
         );
         self.rows
             .push(cells.iter().map(|cell| super::escape::line(cell)).collect());

@@ -65,12 +65,12 @@ impl FormatTemplate {
                 TemplateError::MissingKey { key } => anyhow!("{}", missing_field_message(&key, data)),
                 TemplateError::UndefinedFunction(name) => {
                     let suggestion = did_you_mean(&name, FUNCTIONS.iter().map(|(name, _)| *name));
-                    anyhow!("there is no function {name}{suggestion}")
+                    anyhow!("unknown function {name}{suggestion}")
                 }
                 TemplateError::Exec(message) => {
-                    anyhow!("the template {:?} cannot be filled in: {message}", self.text)
+                    anyhow!("cannot render template {:?}: {message}", self.text)
                 }
-                error => anyhow!("the template {:?} cannot be filled in: {error}", self.text),
+                error => anyhow!("cannot render template {:?}: {error}", self.text),
             })
     }
 }
@@ -101,10 +101,7 @@ fn missing_field_message(key: &str, data: &Json) -> String {
             .collect(),
         _ => Vec::new(),
     };
-    format!(
-        "there is no field .{key}{suggestion} (fields are {})",
-        top.join(", ")
-    )
+    format!("unknown field .{key}{suggestion} (fields are {})", top.join(", "))
 }
 
 /// Collects the field names at every depth.
@@ -127,21 +124,21 @@ type TemplateFunction = fn(&[Value]) -> Result<Value, TemplateError>;
 const FUNCTIONS: [(&str, TemplateFunction); 8] = [
     ("json", |arguments| match arguments {
         [value] => Ok(text(as_json(value).to_string())),
-        _ => exec_error("json wants one value"),
+        _ => exec_error("json takes one argument"),
     }),
     ("join", |arguments| match arguments {
         [Value::List(parts), Value::String(separator)] => {
             let parts: Vec<String> = parts.iter().map(ToString::to_string).collect();
             Ok(text(parts.join(separator)))
         }
-        _ => exec_error("join wants a list and a separator: {{join .List \", \"}}"),
+        _ => exec_error("join takes a list and a separator: {{join .List \", \"}}"),
     }),
     ("split", |arguments| match arguments {
         [Value::String(whole), Value::String(separator)] => {
             let parts: Vec<Value> = whole.split(&**separator).map(Value::from).collect();
             Ok(Value::from(parts))
         }
-        _ => exec_error("split wants a text and a separator: {{split .Image \":\"}}"),
+        _ => exec_error("split takes a string and a separator: {{split .Image \":\"}}"),
     }),
     ("lower", |arguments| {
         map_string(arguments, "lower", str::to_lowercase)
@@ -163,7 +160,7 @@ const FUNCTIONS: [(&str, TemplateFunction); 8] = [
             };
             Ok(text(format!("{}{inner}{}", spaces(before), spaces(after))))
         }
-        _ => exec_error("pad wants a text and two numbers: {{pad .Name 1 1}}"),
+        _ => exec_error("pad takes a string and two numbers: {{pad .Name 1 1}}"),
     }),
     ("truncate", |arguments| match arguments {
         [Value::String(whole), max_chars] => {
@@ -173,7 +170,7 @@ const FUNCTIONS: [(&str, TemplateFunction); 8] = [
                 .unwrap_or(usize::MAX);
             Ok(text(whole.chars().take(max_chars).collect()))
         }
-        _ => exec_error("truncate wants a text and a number: {{truncate .ID 8}}"),
+        _ => exec_error("truncate takes a string and a number: {{truncate .ID 8}}"),
     }),
 ];
 
@@ -192,7 +189,7 @@ fn map_string(
 ) -> Result<Value, TemplateError> {
     match arguments {
         [value] => Ok(text(change(&value.to_string()))),
-        _ => exec_error(&format!("{name} wants one text")),
+        _ => exec_error(&format!("{name} takes one string")),
     }
 }
 
@@ -302,7 +299,7 @@ mod tests {
     fn errors_suggest_a_correction() {
         let error_for = |text| render(text).unwrap_err().to_string();
         let expected =
-            "there is no field .Nmae; did you mean Name? (fields are ID, Image, Name, Ports, Replicas, Spec)";
+            "unknown field .Nmae; did you mean Name? (fields are ID, Image, Name, Ports, Replicas, Spec)";
         assert_eq!(error_for("{{.Nmae}}"), expected);
         assert!(error_for("{{.Spec.Label}}").contains("did you mean Labels?"));
         assert!(
@@ -311,6 +308,6 @@ mod tests {
             error_for("{{jsno .}}")
         );
         assert!(error_for("{{.Name").starts_with("line 1, column "));
-        assert!(error_for("{{split .Ports}}").contains("split wants a text and a separator"));
+        assert!(error_for("{{split .Ports}}").contains("split takes a string and a separator"));
     }
 }

@@ -102,7 +102,7 @@ impl WaitArgs {
 /// Builds the final `outcome` object of the JSON output.
 pub(super) fn outcome_json(result: &anyhow::Result<Exit>, is_detached: bool) -> Value {
     let (exit, message) = match result {
-        Ok(exit) if is_detached => (*exit, "accepted, and not waited for".to_owned()),
+        Ok(exit) if is_detached => (*exit, "accepted; not waiting for completion".to_owned()),
         Ok(exit) => (*exit, String::new()),
         Err(error) => (exit::from_error(error), format!("{error:#}")),
     };

@@ -165,7 +165,8 @@ fn decision(row: &ServiceRow) -> Option<String> {
             if matches!(reason, Reason::TooManyFailures { .. }) =>
         {
             format!(
-                "{name}: the update is paused; `shoal service rollback {name}` undoes it, and `shoal service update --continue {name}` goes on"
+                "{name}: the update is paused; undo it with `shoal service rollback {name}`, or continue \
+                 it with `shoal service update --continue {name}`"
             )
         }
         _ => return None,
@@ -299,7 +300,7 @@ pub fn for_drain(id: &str, node: &str, all: &[TaskRow]) -> Progress {
         });
         let mut line = slot_status(row);
         if let Some(next) = successor.map(slot_status) {
-            (line.note, line.is_live) = (format!("its successor is {}", next.describe()), false);
+            (line.note, line.is_live) = (format!("its replacement is {}", next.describe()), false);
         }
         line
     });
@@ -399,7 +400,7 @@ fn state(
     let service = &row.service;
     if !service.waits_for.is_empty() {
         let names: Vec<&str> = service.waits_for.iter().map(|on| on.service.as_str()).collect();
-        return ProgressState::Blocked(format!("waits for {}", names.join(", ")));
+        return ProgressState::Blocked(format!("is waiting for {}", names.join(", ")));
     }
     let mut rolled_back = None;
     if let Some(rollout) = &service.rollout {

@@ -95,7 +95,7 @@ pub(super) async fn finish(
         report(cluster, waiting, failures).await;
         if let Some((progress, failure)) = waiting.failed_services().next() {
             let log = format!(
-                ", or `shoal service logs {}` for the failed task's whole log",
+                ", or `shoal service logs {}` for the failed task's full log",
                 failure.task
             );
             let log = if failure.has_log { log.as_str() } else { "" };
@@ -104,9 +104,9 @@ pub(super) async fn finish(
                 .print(&format!("next: `shoal why {}`{log}", progress.service));
         }
     }
-    let hint = waiting
-        .ps_command()
-        .map_or(String::new(), |command| format!("; `{command}` shows it"));
+    let hint = waiting.ps_command().map_or(String::new(), |command| {
+        format!("; check progress with `{command}`")
+    });
     let (exit, message) = match end {
         WaitOutcome::Done => return Ok(Exit::Success),
         WaitOutcome::Crashing(reason) => {
@@ -116,18 +116,21 @@ pub(super) async fn finish(
         WaitOutcome::Failed(reason) => (Exit::RolloutFailed, reason),
         WaitOutcome::Deleted(subject) => (
             Exit::Failure,
-            format!("{subject} was removed by somebody else meanwhile"),
+            format!("{subject} was removed by another client while waiting"),
         ),
         WaitOutcome::TimedOut => {
             let waited = format_duration(waiting.timeout.as_millis() as u64);
             (
                 Exit::TimedOut,
-                format!("no progress for {waited}, it goes on in the cluster{hint}"),
+                format!(
+                    "timed out after no progress for {waited}; the operation continues in the \
+                 background{hint}"
+                ),
             )
         }
         WaitOutcome::Interrupted => (
             Exit::Interrupted,
-            format!("interrupted, it goes on in the cluster{hint}"),
+            format!("interrupted; the operation continues in the background{hint}"),
         ),
     };
     Err(ExitError::with(exit, escape::line(&message)))

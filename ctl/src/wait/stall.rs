@@ -108,9 +108,9 @@ mod tests {
     fn crash_loop_counters_are_not_progress() {
         let mut detector = StallDetector::default();
         let mut record_note = |note: &str| detector.record(&snapshot(0, TaskState::Assigned, note, 1));
-        assert!(record_note("crash loop: 3 ends in 20 s, next start in 10 s"));
-        assert!(!record_note("crash loop: 3 ends in 20 s, next start in 8 s"));
-        assert!(!record_note("crash loop: 4 ends in 40 s, next start in 20 s"));
+        assert!(record_note("crash loop: 3 exits in 20 s, next start in 10 s"));
+        assert!(!record_note("crash loop: 3 exits in 20 s, next start in 8 s"));
+        assert!(!record_note("crash loop: 4 exits in 40 s, next start in 20 s"));
     }
 
     #[test]

@@ -48,7 +48,7 @@ fn reports_failed_tasks_only_for_failed_services() {
     assert_eq!(
         failed_tasks,
         ["s0.1"],
-        "what failed before a service converged says nothing"
+        "earlier task failures of a converged service are not reported"
     );
 }
 
@@ -90,7 +90,7 @@ fn json_outcome_covers_success_failure_and_detach() {
     let rejected = || Err(ExitError::with(Exit::Failure, "no"));
     assert_eq!(result(Ok(Exit::Success), false), (json!(0), json!("")));
     assert_eq!(result(rejected(), true), (json!(1), json!("no")));
-    let accepted = json!("accepted, and not waited for");
+    let accepted = json!("accepted; not waiting for completion");
     assert_eq!(result(Ok(Exit::Success), true), (json!(0), accepted));
 }
 

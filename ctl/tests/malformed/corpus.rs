@@ -12,7 +12,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ("services:\n  web:\n  \timage: x\n", "tab"),
     (
         "services:\n  web:\n    image:x\n    tty: true\n",
-        "write a blank after",
+        "add a space after",
     ),
     ("services: {web: {image: x}\n", "not valid YAML"),
     ("services: {web: {image: x}}}\n", "not valid YAML"),
@@ -28,7 +28,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
         "not valid YAML",
     ),
     ("services:\n  web: *nope\n", "not valid YAML"),
-    ("a: &a\n  b: *a\n", "inside the value it repeats"),
+    ("a: &a\n  b: *a\n", "inside the value it refers to"),
     ("services: {web: {image: x, image: y}}\n", "given twice"),
     (
         "services:\n  web: {image: x}\nservices:\n  db: {image: x}\n",
@@ -63,9 +63,9 @@ pub(crate) const FILES: &[(&str, &str)] = &[
         "services: {web: {image: '${A:-${B:?inner}}'}}\n",
         "B is missing: inner",
     ),
-    ("services: {web: {image: '$A'}}\n", "the image is empty"),
+    ("services: {web: {image: '$A'}}\n", "the image name is empty"),
     // Top-level structure.
-    ("web: {image: x}\n", "in the first layout"),
+    ("web: {image: x}\n", "in the version 1 file format"),
     ("services: web\n", "mapping"),
     ("services: [web]\n", "mapping"),
     ("services: {web: }\n", "the service has no body"),
@@ -89,7 +89,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ("include: {a: b}\n", "expected the path"),
     ("include: [[x]]\n", "expected the path"),
     // Services.
-    ("services: {'we b': {image: x}}\n", "cannot name a service"),
+    ("services: {'we b': {image: x}}\n", "invalid service name"),
     ("services: {web: {image: X}}\n", "lowercase"),
     ("services: {web: {image: 'x:'}}\n", "not a tag"),
     ("services: {web: {image: 'x@sha256:12'}}\n", "64 hexadecimal"),
@@ -116,7 +116,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ),
     (
         "services: {web: {image: x, environment: ['=x']}}\n",
-        "cannot be the name of a variable",
+        "invalid variable name",
     ),
     ("services: {web: {image: x, env_file: none.env}}\n", "cannot read"),
     (
@@ -131,7 +131,10 @@ pub(crate) const FILES: &[(&str, &str)] = &[
         "services: {web: {image: x, env_file: [{required: false}]}}\n",
         "expected path:",
     ),
-    ("services: {web: {image: x, labels: [[a]]}}\n", "expected a text"),
+    (
+        "services: {web: {image: x, labels: [[a]]}}\n",
+        "expected a string",
+    ),
     ("services: {web: {image: x, tty: maybe}}\n", "not true or false"),
     ("services: {web: {image: x, user: {a: b}}}\n", "a single value"),
     (
@@ -149,7 +152,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ("services: {web: {image: x, shm_size: much}}\n", "is not a size"),
     (
         "services: {web: {image: x, platform: windows/amd64}}\n",
-        "not a platform",
+        "unsupported platform",
     ),
     (
         "services: {web: {image: x, pull_policy: sometimes}}\n",
@@ -157,7 +160,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ),
     (
         "services: {web: {image: x, healthcheck: {test: [curl]}}}\n",
-        "begins with NONE, CMD",
+        "must begin with NONE, CMD",
     ),
     (
         "services: {web: {image: x, healthcheck: {test: a, interval: soon}}}\n",
@@ -174,7 +177,10 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ),
     ("services: {web: {image: x, dns: nowhere}}\n", "not an address"),
     ("services: {web: {image: x, extends: web}}\n", "extends itself"),
-    ("services: {web: {image: x, extends: db}}\n", "no service db"),
+    (
+        "services: {web: {image: x, extends: db}}\n",
+        "service db not found",
+    ),
     (
         "services: {web: {image: x, extends: {file: none.yaml, service: a}}}\n",
         "cannot read",
@@ -187,7 +193,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ),
     (
         "services: {web: {image: x, ports: ['1-3:1-2']}}\n",
-        "cannot lead to one of 2",
+        "cannot map a range of 3 ports to a range of 2",
     ),
     (
         "services: {web: {image: x, ports: ['80:80/icmp']}}\n",
@@ -215,7 +221,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ),
     (
         "services: {web: {image: x, volumes: ['.:/x']}}\n",
-        "holds the whole project",
+        "contains the whole project",
     ),
     (
         "services: {web: {image: x, volumes: ['/a:b']}}\n",
@@ -227,7 +233,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ),
     (
         "services: {web: {image: x, volumes: [{type: bind, target: /x}]}}\n",
-        "needs source:",
+        "requires source:",
     ),
     (
         "services: {web: {image: x, tmpfs: ['/x:size=much']}}\n",
@@ -269,7 +275,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ),
     (
         "services: {web: {image: x}}\nsecrets: {a: {content: x}}\n",
-        "does not belong into the file",
+        "inline secret values are not allowed",
     ),
     (
         "services: {web: {image: x}}\nconfigs: {a: {content: x, environment: Y}}\n",
@@ -279,11 +285,11 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ("services: {web: {image: x, deploy: []}}\n", "mapping"),
     (
         "services: {web: {image: x, deploy: {replicas: -1}}}\n",
-        "whole number",
+        "non-negative integer",
     ),
     (
         "services: {web: {image: x, deploy: {replicas: three}}}\n",
-        "whole number",
+        "non-negative integer",
     ),
     (
         "services: {web: {image: x, deploy: {mode: everywhere}}}\n",
@@ -307,7 +313,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ),
     (
         "services: {web: {image: x, deploy: {placement: {constraints: ['node.rolle == x']}}}}\n",
-        "no node ever has",
+        "unknown key \"node.rolle\"",
     ),
     (
         "services: {web: {image: x, deploy: {update_config: {order: both}}}}\n",

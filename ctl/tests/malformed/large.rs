@@ -3,12 +3,12 @@
 /// Returns the name, content and expected error substring of each file.
 pub(crate) fn files() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     let texts = [
-        ("alias-bomb", alias_bomb(), "once aliases are written out"),
-        ("merge-bomb", merge_bomb(), "once aliases are written out"),
+        ("alias-bomb", alias_bomb(), "after expanding aliases"),
+        ("merge-bomb", merge_bomb(), "after expanding aliases"),
         (
             "anchors",
             repeat_lines(100_000, |n| format!("x-{n}: &a{n} x\n")),
-            "once aliases are written out",
+            "after expanding aliases",
         ),
         (
             "keys",
@@ -49,7 +49,11 @@ pub(crate) fn files() -> Vec<(&'static str, Vec<u8>, &'static str)> {
             "nested more than",
         ),
         ("doubling-variables", doubling_variables(), "services.a.image"),
-        ("extends", extending(40_000), "values in all files together"),
+        (
+            "extends",
+            extending(40_000),
+            "the combined limit of 400000 values",
+        ),
         (
             "quote",
             format!("services: \"{}", "\\x".repeat(200_000)),

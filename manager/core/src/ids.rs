@@ -112,7 +112,11 @@ mod tests {
         for now in [7, 8].map(Timestamp::from_ms) {
             let generated: Vec<_> = (0..100).map(|_| ids.task(now)).collect();
             assert!(generated.is_sorted_by(|one, next| one < next));
-            assert_eq!(&generated[0].text()[9..13], "0000", "each moment is counted anew");
+            assert_eq!(
+                &generated[0].text()[9..13],
+                "0000",
+                "the counter restarts every millisecond"
+            );
         }
     }
 }

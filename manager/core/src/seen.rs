@@ -82,7 +82,7 @@ pub struct TaskProgress {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SeenError {
     /// The session was replaced by a newer one, or is unknown to this leader.
-    #[error("session {session} of node {node} is not the one that is open here: open another")]
+    #[error("session {session} of node {node} is stale or unknown: open a new session")]
     Stale {
         /// The session's node.
         node: NodeId,

@@ -112,7 +112,8 @@ pub fn simulate(state: &State, events: &BTreeSet<SimulatedEvent>, now: Timestamp
     }
     if !cluster.run() {
         outcome.warnings.push(format!(
-            "it was not over after {STEPS_MAX} steps or {} minutes of the cluster's time: what is told is how far it came",
+            "the simulation did not finish within {STEPS_MAX} steps or {} minutes of cluster time; the \
+             results are partial",
             HORIZON_MS / 60_000
         ));
     }
@@ -144,8 +145,8 @@ fn warnings(state: &State, events: &BTreeSet<SimulatedEvent>) -> Vec<String> {
     let left = managers.len() - killed;
     if killed > 0 && left < managers.len() / 2 + 1 {
         warnings.push(format!(
-            "{killed} of {} managers would be lost, and the {left} that are left have no quorum: what runs goes on, and \
-             nothing of what follows is decided before enough of them are back",
+            "{killed} of {} managers would be lost, leaving {left} without quorum: running tasks continue, \
+             but none of the changes below happen until quorum is restored",
             managers.len()
         ));
     }
@@ -162,10 +163,10 @@ fn no_op_warning(node: &Node, event: &SimulatedEvent) -> Option<String> {
     let (name, state) = (node.name(), node.status.state);
     match event {
         SimulatedEvent::Kill(_) if state != NodeState::Ready => {
-            Some(format!("node {name} is {state} already"))
+            Some(format!("node {name} is already {state}"))
         }
         SimulatedEvent::Drain(_) if node.plan.availability == Availability::Drain => {
-            Some(format!("node {name} is drained already"))
+            Some(format!("node {name} is already drained"))
         }
         SimulatedEvent::Kill(_) | SimulatedEvent::Drain(_) => None,
     }

@@ -103,7 +103,7 @@ impl<'a> StatusEvaluator<'a> {
                 HealthState::Unknown.with_reason("its agent has not connected yet", since)
             }
             (_, Some(path), _) => HealthState::Degraded.with_reason(
-                format!("the disk of {path} is full, so it gets no new tasks"),
+                format!("the disk containing {path} is full, so the node accepts no new tasks"),
                 since,
             ),
             (_, _, Some(problem)) => {

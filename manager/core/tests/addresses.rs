@@ -36,7 +36,7 @@ fn service(world: &mut World, name: &str, replicas: u64, networks: &[&str]) -> S
     let spec = spec(name, replicas, networks);
     world
         .operator(|request| revise::create(request, spec, None))
-        .expect("a service that is taken")
+        .expect("a valid service")
 }
 
 fn nodes(world: &mut World, count: usize) {
@@ -83,12 +83,12 @@ fn failing_slot_uses_every_address_before_reusing_one() {
     // Bounded restart attempts disable the growing backoff.
     spec.settings.restart.max_attempts = 100;
     let web = world.operator(|request| revise::create(request, spec, None));
-    let web = web.expect("a service that is taken");
+    let web = web.expect("a valid service");
     let mut seen = BTreeSet::new();
     for round in 0..30 {
         world.advance(10_000);
         let running = world.running(web);
-        let task = running.first().expect("it runs again");
+        let task = running.first().expect("the task was restarted");
         assert!(seen.insert(task.plan.addresses[0].1), "round {round}: {seen:?}");
         fail(&mut world, task);
     }
@@ -113,7 +113,11 @@ fn tasks_on_a_full_network_wait_until_quarantine_ends() {
     world.advance(30_000);
     let before = world.running(api).len();
     world.advance(QUARANTINE_MS);
-    assert_eq!(world.running(api).len(), 20, "{before} before");
+    assert_eq!(
+        world.running(api).len(),
+        20,
+        "{before} tasks were running before the quarantine ended"
+    );
 }
 
 #[derive(Debug, Clone)]

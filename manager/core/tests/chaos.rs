@@ -372,7 +372,7 @@ fn check_content(world: &World, service: &Service, task: &Task) {
     let constraints = constraint::parse_all(&wanted.placement.constraints).expect("valid constraints");
     assert!(
         constraints.iter().all(|constraint| constraint.matches(node)),
-        "{name} runs where it may not\n{log}"
+        "a task of {name} violates its constraints\n{log}"
     );
 }
 
@@ -389,7 +389,7 @@ fn check_healed(world: &mut World) {
         };
         let running = world.running(service.id);
         let log = world.log_text();
-        assert_eq!(running.len(), wanted, "{name} runs\n{log}");
+        assert_eq!(running.len(), wanted, "running tasks of {name}\n{log}");
         for task in &running {
             check_content(world, &service, task);
         }

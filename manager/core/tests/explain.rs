@@ -291,7 +291,7 @@ fn recover_node(
 ) {
     let mut status = state.node(id).expect("the node").status.clone();
     status.state = NodeState::Ready;
-    edit(status.description.as_mut().expect("its agent spoke"));
+    edit(status.description.as_mut().expect("the node has a description"));
     write(state, now, |group| {
         group.change(Change::NodeStatus {
             node: id,
@@ -363,7 +363,7 @@ fn check_fixes(world: &World) -> Result<(), TestCaseError> {
         let id = task.id;
         prop_assert!(
             !can_be_placed(&world.state, world.now, id),
-            "a task waits that has a place"
+            "a pending task could be scheduled"
         );
         let explanation = ctx.explain_task(id).expect("the task");
         prop_assert!(

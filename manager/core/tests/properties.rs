@@ -192,7 +192,7 @@ proptest! {
         world.settle();
         let waiting: Vec<Task> = world.state.tasks().filter(|t| t.plan.node.is_none()).map(|t| Task::clone(t)).collect();
         for task in &waiting {
-            prop_assert!(matches!(task.plan.pending.as_deref(), Some(Reason::NoSuitableNode(_))), "{task:?} does not say why");
+            prop_assert!(matches!(task.plan.pending.as_deref(), Some(Reason::NoSuitableNode(_))), "{task:?} has no pending reason");
         }
         check_settled(&world)?;
         let total_replicas: u64 = services.iter().map(|params| params.replicas).sum();
@@ -314,7 +314,7 @@ proptest! {
         for failover_step in (0..steps).step_by(1 + steps / 12) {
             let mut world = start_update(&rollout, behavior);
             run_steps(&mut world, Some(failover_step));
-            prop_assert_eq!(outcome(&world), expected, "cut at step {}\n{}", failover_step, world.log_text());
+            prop_assert_eq!(outcome(&world), expected, "failover at step {}\n{}", failover_step, world.log_text());
         }
     }
 }

@@ -17,7 +17,7 @@ const OUTPUT_INDENT: &str = "    ";
 
 fn scripts() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let entries = std::fs::read_dir(&folder).expect("the folder of scripts");
+    let entries = std::fs::read_dir(&folder).expect("the scripts directory");
     let mut found: Vec<PathBuf> = entries.map(|entry| entry.expect("an entry").path()).collect();
     found.retain(|path| path.extension().is_some_and(|extension| extension == "script"));
     found.sort();
@@ -58,7 +58,7 @@ fn scripts_match_their_golden_output() {
             .to_string_lossy()
             .into_owned();
         let Ok(actual) = std::panic::catch_unwind(|| run_script(&text)) else {
-            failures.push(format!("{name} cannot be played to its end: see above"));
+            failures.push(format!("{name} panicked: see above"));
             continue;
         };
         if actual == text {
@@ -67,7 +67,7 @@ fn scripts_match_their_golden_output() {
         if bless {
             #[expect(
                 clippy::disallowed_methods,
-                reason = "the test writes its own expectations when told to"
+                reason = "the test rewrites its expected output when SHOAL_BLESS is set"
             )]
             std::fs::write(path, &actual).expect("a writable script");
             continue;
@@ -90,7 +90,7 @@ fn difference(path: &Path, text: &str, actual: &str) -> String {
     let from = first.unwrap_or_else(|| text.lines().count().min(actual.lines().count()));
     let some = |all: &str| all.lines().skip(from).take(12).collect::<Vec<_>>().join("\n");
     format!(
-        "{name}, line {}:\nwritten:\n{}\ndecided:\n{}",
+        "{name}, line {}:\nexpected:\n{}\nactual:\n{}",
         from + 1,
         some(text),
         some(actual)
@@ -139,7 +139,7 @@ fn failover_at_any_step_gives_the_same_outcome() {
             if !(has_same_outcome(FailoverTimeouts::Restart)
                 || (is_timed && has_same_outcome(FailoverTimeouts::Keep)))
             {
-                failures.push(format!("{}, cut before look {pass}", path.display()));
+                failures.push(format!("{}, failover before pass {pass}", path.display()));
             }
         }
     }

@@ -67,8 +67,7 @@ async fn read_content(mut chunks: Streaming<wire::BlobChunk>) -> Result<Vec<u8>,
     let mut bytes = Vec::new();
     while let Some(chunk) = chunks.message().await? {
         if bytes.len() + chunk.bytes.len() > BLOB_BYTES_MAX {
-            let text =
-                format!("the content is larger than {BLOB_BYTES_MAX} bytes, the most that a config may have");
+            let text = format!("the content exceeds the config size limit of {BLOB_BYTES_MAX} bytes");
             return Err(Status::resource_exhausted(text));
         }
         bytes.extend_from_slice(&chunk.bytes);

@@ -103,7 +103,7 @@ impl CaService {
             .await
             .map_err(|error| error::from_propose_error(&error))?;
         let reply: ApplyReply = rmp_serde::from_slice(&reply)
-            .map_err(|error| Status::internal(format!("the log's answer cannot be read: {error}")))?;
+            .map_err(|error| Status::internal(format!("cannot decode the Raft response: {error}")))?;
         for result in &reply.results {
             if let Err(conflict) = result {
                 return Err(error::from_rejection(conflict));

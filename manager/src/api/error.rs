@@ -44,8 +44,9 @@ pub(crate) fn from_conflict(state: &State, conflict: &Conflict) -> Status {
             describe_object(state, by)
         )),
         Conflict::NameTaken { name, holder, .. } => {
-            let text =
-                format!("name {name:?} is used already by {holder}: choose another, or remove that first");
+            let text = format!(
+                "name {name:?} is already in use by {holder}: choose another name, or remove that first"
+            );
             Status::already_exists(text)
         }
         other => from_rejection(other),

@@ -27,7 +27,7 @@ pub(super) async fn exec(
 ) -> Result<Response<ResponseStream<wire::ExecDown>>, Status> {
     let operator = match Caller::from_request(&request)?.actor() {
         Actor::Operator(name) => name,
-        other => return Err(Status::permission_denied(format!("{other:?} is no operator"))),
+        other => return Err(Status::permission_denied(format!("{other:?} is not an operator"))),
     };
     let mut requests = request.into_inner();
     let start = start(&mut requests).await?;
@@ -41,7 +41,7 @@ pub(super) async fn exec(
     let node = connected_node(api, &view.state, &task)?;
     tracing::info!(
         operator, task = %task.id, node = &*node.name(), command = ?command.argv, user = command.user,
-        privileged = command.privileged, "runs a command beside a task"
+        privileged = command.privileged, "running a command in a task's container"
     );
     let run = wire::RunInTask {
         task_id: task.id.to_string(),
@@ -64,11 +64,16 @@ pub(super) async fn exec(
 
 async fn start(requests: &mut Streaming<wire::ExecUp>) -> Result<wire::ExecStart, Status> {
     let first = tokio::time::timeout(START_TIMEOUT, requests.message()).await;
-    let first = first
-        .map_err(|_| Status::deadline_exceeded(format!("nothing to run within {START_TIMEOUT:?}")))??;
+    let first = first.map_err(|_| {
+        Status::deadline_exceeded(format!(
+            "timed out after {START_TIMEOUT:?} waiting for the command to run"
+        ))
+    })??;
     match first.and_then(|up| up.message) {
         Some(exec_up::Message::Start(start)) => Ok(start),
-        _ => Err(Status::invalid_argument("the first message says what to run")),
+        _ => Err(Status::invalid_argument(
+            "the first message must specify the command to run",
+        )),
     }
 }
 
@@ -86,9 +91,11 @@ impl PipeProtocol for ExecProtocol {
                 let size = TerminalSize::try_from(size)?;
                 Ok(bulk_down::Message::Resize(size.into()))
             }
-            Some(exec_up::Message::Start(_)) => Err(Status::invalid_argument("a call runs one command")),
+            Some(exec_up::Message::Start(_)) => {
+                Err(Status::invalid_argument("only one command is allowed per call"))
+            }
             None => Err(Status::invalid_argument(
-                "this manager does not know what was said: it may be older",
+                "unknown message: this manager may be older than the client",
             )),
         }
     }
@@ -116,14 +123,14 @@ fn resolve_task(state: &State, reference: &str) -> Result<Arc<Task>, Status> {
                 live.min_by_key(|task| (!is_running(task), task.plan.slot, std::cmp::Reverse(task.id)));
             first.cloned().ok_or_else(|| {
                 Status::failed_precondition(format!(
-                    "no task of service {} runs: `shoal why {}` says why",
+                    "service {} has no running task: run `shoal why {}` for details",
                     service.name, service.name
                 ))
             })
         }
         ServiceOrTask::Task(task) if is_live(&task) => Ok(task),
         ServiceOrTask::Task(task) => Err(Status::failed_precondition(format!(
-            "task {reference} does not run, it is {}: `shoal why {reference}` says more",
+            "task {reference} is not running (state: {}): run `shoal why {reference}` for details",
             task.status.state
         ))),
     }
@@ -141,12 +148,13 @@ fn is_running(task: &Task) -> bool {
 
 fn connected_node(api: &Api, state: &State, task: &Task) -> Result<Arc<Node>, Status> {
     let node = task.plan.node.and_then(|id| state.node(id)).cloned();
-    let node = node.ok_or_else(|| Status::failed_precondition(format!("task {} is on no node", task.id)))?;
+    let node = node
+        .ok_or_else(|| Status::failed_precondition(format!("task {} is not assigned to a node", task.id)))?;
     if api.inner.sessions.is_open(node.id) {
         return Ok(node);
     }
     Err(Status::unavailable(format!(
-        "node {}, which has task {}, is out of touch: `shoal why {}` says since when",
+        "node {}, which has task {}, is unreachable: run `shoal why {}` for details",
         node.name(),
         task.id,
         node.name()

@@ -20,7 +20,7 @@ impl Filters {
     /// Parses `key=value` strings. Rejects any key that is not in `keys`.
     pub(crate) fn parse(filters: &[String], keys: &[&'static str]) -> Result<Self, Status> {
         if filters.len() > FILTERS_MAX {
-            let text = format!("{} filters: at most {FILTERS_MAX} are taken", filters.len());
+            let text = format!("too many filters ({}): the limit is {FILTERS_MAX}", filters.len());
             return Err(Status::invalid_argument(text));
         }
         let mut by_key = BTreeMap::<&'static str, Vec<String>>::new();
@@ -33,7 +33,7 @@ impl Filters {
             let Some(known) = keys.iter().find(|known| **known == key) else {
                 let suggestion = did_you_mean(key, keys.iter().copied());
                 let text = format!(
-                    "unknown filter {key:?}: known here are {}{suggestion}",
+                    "unknown filter {key:?}: expected one of {}{suggestion}",
                     keys.join(", ")
                 );
                 return Err(Status::invalid_argument(text));
@@ -122,7 +122,7 @@ mod tests {
     fn unknown_key_error_lists_the_valid_keys() {
         let error = Filters::parse(&["colour=red".to_owned()], &["id", "name"]).unwrap_err();
         assert!(
-            error.message().contains("known here are id, name"),
+            error.message().contains("expected one of id, name"),
             "{}",
             error.message()
         );

@@ -145,9 +145,9 @@ impl Forwarder {
                 .leader
                 .clone()
                 .filter(|leader| leader.raft_id != self.0.raft.id())),
-            Ok(Err(_)) => Err(Status::unavailable("this manager shuts down")),
+            Ok(Err(_)) => Err(Status::unavailable("this manager is shutting down")),
             Err(_) => Err(Status::unavailable(format!(
-                "no manager leads: {}",
+                "the cluster has no leader: {}",
                 self.0.raft.no_quorum_error()
             ))),
         }
@@ -164,7 +164,9 @@ impl Forwarder {
         let addresses = self.0.raft.members().addresses();
         match http::HeaderValue::from_str(&addresses.join(",")) {
             Ok(value) => drop(response.headers_mut().insert(MANAGERS_METADATA, value)),
-            Err(error) => tracing::warn!(%error, ?addresses, "the managers' addresses cannot be told"),
+            Err(error) => {
+                tracing::warn!(%error, ?addresses, "failed to encode the manager addresses as a header")
+            }
         }
     }
 
@@ -204,7 +206,8 @@ impl Forwarder {
         mut request: http::Request<Body>,
     ) -> Result<http::Response<Body>, Status> {
         let caller = request.extensions().get::<Caller>().cloned();
-        let caller = caller.ok_or_else(|| Status::internal("the call did not pass the call table"))?;
+        let caller = caller
+            .ok_or_else(|| Status::internal("the request did not pass through the authorization layer"))?;
         if caller.forwarded_by.is_some() {
             return Err(Status::unavailable(format!(
                 "the leader has changed to {leader}: try again"
@@ -212,7 +215,7 @@ impl Forwarder {
         }
         let forwarded = caller.to_forwarded();
         let value = http::HeaderValue::from_bytes(forwarded.as_encoded_bytes())
-            .map_err(|_| Status::internal("the caller cannot be written as a header"))?;
+            .map_err(|_| Status::internal("failed to encode the caller as a header"))?;
         request.headers_mut().insert(FORWARDED_FOR, value);
         *request.version_mut() = http::Version::HTTP_2;
         let mut leadership = self.0.raft.leadership();
@@ -231,7 +234,7 @@ impl Forwarder {
         tokio::select! {
             response = exchange => response,
             _ = leader_changed => Err(Status::unavailable(format!(
-                "another manager leads now, and {leader} has not answered: try again"
+                "the leader changed before {leader} responded: try again"
             ))),
         }
     }
@@ -239,7 +242,7 @@ impl Forwarder {
 
 fn leader_unreachable(leader: &RaftMember, error: &tonic::transport::Error) -> Status {
     let cause = std::error::Error::source(error).map_or_else(|| error.to_string(), ToString::to_string);
-    Status::unavailable(format!("the leader, {leader}, is not reached: {cause}"))
+    Status::unavailable(format!("cannot reach the leader {leader}: {cause}"))
 }
 
 async fn track_lag(
@@ -369,7 +372,9 @@ async fn route(
             let (head, body) = request.into_parts();
             let frame = axum::body::to_bytes(axum::body::Body::new(body), READ_BYTES_MAX).await;
             let frame = frame.map_err(|_| {
-                Status::invalid_argument(format!("a read of more than {READ_BYTES_MAX} bytes"))
+                Status::invalid_argument(format!(
+                    "the read request exceeds the limit of {READ_BYTES_MAX} bytes"
+                ))
             })?;
             let stale = allows_stale(rule, &frame);
             let request = http::Request::from_parts(head, Body::new(axum::body::Body::from(frame)));

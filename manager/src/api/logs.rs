@@ -43,7 +43,7 @@ pub(super) async fn read(
     api: &Api,
     request: Request<wire::ReadServiceLogsRequest>,
 ) -> Result<Response<ResponseStream<wire::LogLine>>, Status> {
-    let permit = super::try_acquire(&api.inner.log_readers, "calls for output", READERS_MAX)?;
+    let permit = super::try_acquire(&api.inner.log_readers, "log and pull requests", READERS_MAX)?;
     let request = request.into_inner();
     let options = request.options.unwrap_or_default();
     let selection = LogSelection::from_request(&api.inner.machine.state(), request)?;
@@ -81,7 +81,10 @@ impl LogSelection {
             refs.push(request.r#ref);
         }
         if refs.len() > REFS_MAX {
-            let text = format!("{} things are named: at most {REFS_MAX} are taken", refs.len());
+            let text = format!(
+                "too many services or tasks ({}): the limit is {REFS_MAX}",
+                refs.len()
+            );
             return Err(Status::invalid_argument(text));
         }
         let mut selection = Self::default();
@@ -170,7 +173,7 @@ impl ServiceLogReader {
         let ended = tokio::select! {
             ended = self.stream_lines() => ended,
             () = out.closed() => return,
-            () = stop.cancelled() => Err(Status::unavailable("this manager stops: ask another")),
+            () = stop.cancelled() => Err(Status::unavailable("this manager is shutting down: try another manager")),
         };
         if let Err(status) = ended {
             // The send fails only if the client has disconnected.
@@ -184,7 +187,7 @@ impl ServiceLogReader {
         self.poll_tasks(self.options.tail).await;
         if self.streams.is_empty() && !self.options.follow && !self.selection.tasks.is_empty() {
             let notice =
-                "nothing was written yet: what was named has no container; `shoal why TASK` says why";
+                "no logs yet: the selected tasks have no container; run `shoal why TASK` for details";
             self.send_notice(notice.to_owned()).await;
         }
         loop {
@@ -238,7 +241,8 @@ impl ServiceLogReader {
         }
         if skipped > 0 {
             let text = format!(
-                "the output of {skipped} older tasks is left out: {TASKS_MAX} are read at once; name a task to read it"
+                "the output of {skipped} older tasks is omitted: at most {TASKS_MAX} tasks are read at \
+                 once; specify a task to read its output"
             );
             self.send_notice(text).await;
         }
@@ -300,7 +304,7 @@ impl ServiceLogReader {
         let how = if part.tasks.values().all(Option::is_none) {
             "is missing"
         } else {
-            "ends early"
+            "is incomplete"
         };
         let mut text = format!("the output of {tasks} on node {name} {how}: {}", status.message());
         if self.options.follow {
@@ -315,7 +319,7 @@ impl ServiceLogReader {
             if !self.lost_nodes.insert(part.node) {
                 return;
             }
-            text.push_str("; it goes on when the node answers");
+            text.push_str("; it resumes when the node responds");
         }
         self.send_notice(text).await;
     }
@@ -327,7 +331,7 @@ impl ServiceLogReader {
         if is_leader || (self.selection.services.is_empty() && !self.streams.is_empty()) {
             return Ok(());
         }
-        Err(Status::unavailable("another manager leads now: ask again"))
+        Err(Status::unavailable("the leader has changed: try again"))
     }
 
     /// Returns whether no more output can arrive. Never true if a service is selected, because it can start
@@ -361,7 +365,7 @@ async fn next_item(pipe: Option<Pipe>, part: u64) -> Option<((u64, LogItem), Opt
         Ok(Some(bulk_up::Message::Log(line))) => {
             return Some(((line.time_ns, LogItem::Line(part, line)), Some(pipe)));
         }
-        Ok(Some(_)) => Err(Status::internal("its agent answers something else")),
+        Ok(Some(_)) => Err(Status::internal("its agent sent an unexpected response")),
         Ok(None) => Ok(()),
         Err(status) => Err(status),
     };

@@ -184,7 +184,7 @@ fn services(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) 
         ),
         (
             "shoal_service_restarts_total",
-            "Tasks of the current revision that ended by themselves.",
+            "Tasks of the current revision that exited on their own.",
             |sample| sample.restarts,
         ),
     ];

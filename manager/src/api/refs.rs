@@ -36,7 +36,7 @@ fn find<T, I: AsRef<str>>(
 ) -> Result<Arc<T>, Status> {
     if reference.is_empty() {
         return Err(Status::invalid_argument(format!(
-            "no {kind} named: give a name, an id, or a part of the id"
+            "no {kind} specified: give a name, an id, or a part of the id"
         )));
     }
     let folded = fold_name(reference);
@@ -56,7 +56,7 @@ fn find<T, I: AsRef<str>>(
             other => format!("{other} ls"),
         };
         Status::not_found(format!(
-            "no {kind} {reference:?} is known: `shoal {list}` lists them{suggestion}"
+            "{kind} {reference:?} not found: list them with `shoal {list}`{suggestion}"
         ))
     })
 }
@@ -92,7 +92,7 @@ fn unique_match<T, I: AsRef<str>>(
 
 macro_rules! finders {
     ($($function:ident($all:ident) -> $object:ident, $kind:literal, $name:expr;)*) => {$(
-        #[doc = concat!("The ", $kind, " that is meant.")]
+        #[doc = concat!("Resolves a reference to a ", $kind, " by name, id or partial id.")]
         pub(crate) fn $function(state: &State, wanted: &str) -> Result<Arc<$object>, Status> {
             let name: fn(&$object) -> Option<Cow<'_, str>> = $name;
             let all = state.$all().map(|object| Candidate { id: object.id.text(), name: name(object), object });
@@ -204,12 +204,12 @@ mod tests {
     fn not_found_error_names_the_reference() {
         assert_eq!(
             resolve("nothing", ALL).unwrap_err(),
-            "no service \"nothing\" is known: `shoal service ls` lists them"
+            "service \"nothing\" not found: list them with `shoal service ls`"
         );
         assert!(
             resolve("wbe", ALL)
                 .unwrap_err()
-                .ends_with("lists them; did you mean web?")
+                .ends_with("list them with `shoal service ls`; did you mean web?")
         );
         assert!(resolve("", ALL).unwrap_err().contains("give a name"));
     }

@@ -147,7 +147,12 @@ impl FakeAgent {
     pub(super) async fn next_matching<T>(&mut self, mut select: impl FnMut(Message) -> Option<T>) -> T {
         let next = async {
             loop {
-                let down = self.down.message().await.unwrap().expect("the session goes on");
+                let down = self
+                    .down
+                    .message()
+                    .await
+                    .unwrap()
+                    .expect("the session is still open");
                 if let Some(value) = down.message.and_then(&mut select) {
                     return value;
                 }
@@ -313,7 +318,7 @@ async fn create_is_idempotent_and_rejects_duplicate_names() {
         error
             .unwrap_err()
             .message()
-            .contains("every writing call carries one")
+            .contains("is required for every write request")
     );
     fixture.manager.stop().await;
 }
@@ -364,7 +369,7 @@ async fn check_dry_run_validation(control: &mut ControlClient<Channel>) {
     assert_eq!(
         listed.into_inner().services,
         [],
-        "what was removed counts no more"
+        "a removed service is not listed"
     );
 }
 
@@ -409,7 +414,7 @@ async fn rejects_invalid_input_with_a_code_and_a_hint() {
     assert_eq!(error.code(), Code::NotFound);
     assert_eq!(
         error.message(),
-        "no node \"nobody\" is known: `shoal node ls` lists them"
+        "node \"nobody\" not found: list them with `shoal node ls`"
     );
     fixture.manager.stop().await;
 }
@@ -424,7 +429,7 @@ async fn check_ingress_network_is_protected(control: &mut ControlClient<Channel>
     };
     let error = control.create_network(named("Ingress")).await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument);
-    assert!(error.message().contains("is the cluster's own"), "{error}");
+    assert!(error.message().contains("is reserved"), "{error}");
     let remove = wire::RemoveRequest {
         request_id: create_request(95, web_spec()).request_id,
         r#ref: "ingress".to_owned(),
@@ -432,7 +437,7 @@ async fn check_ingress_network_is_protected(control: &mut ControlClient<Channel>
     let error = control.remove_network(remove).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
     assert!(
-        error.message().contains("stays as long as the cluster does"),
+        error.message().contains("is built in and cannot be removed"),
         "{error}"
     );
 }

@@ -64,7 +64,8 @@ pub(super) async fn watch(
     if !reached {
         let applied_index = *applied.borrow();
         return Err(Status::unavailable(format!(
-            "this manager is at index {applied_index} and does not reach {from}: try another"
+            "this manager is at index {applied_index} and did not catch up to {from} in time: try another \
+             manager"
         )));
     }
     let permit = super::try_acquire(&api.inner.watchers, "watches", WATCHERS_MAX)?;
@@ -117,7 +118,7 @@ fn kinds(names: &[String]) -> Result<BTreeSet<ObjectKind>, InvalidField> {
             let all: Vec<String> = KINDS.iter().map(ObjectKind::to_string).collect();
             InvalidField::new(
                 "kinds",
-                format!("{name:?} is not a kind: expected {}", all.join(", ")),
+                format!("invalid kind {name:?}: expected {}", all.join(", ")),
             )
         })
     };
@@ -128,7 +129,7 @@ fn services(ids: &[String]) -> Result<BTreeSet<ServiceId>, InvalidField> {
     if ids.len() > SERVICES_MAX {
         return Err(InvalidField::new(
             "service_ids",
-            format!("{} services: at most {SERVICES_MAX}", ids.len()),
+            format!("too many services ({}): the limit is {SERVICES_MAX}", ids.len()),
         ));
     }
     ids.iter()
@@ -181,7 +182,7 @@ impl Watcher {
                 () = self.out.closed() => Err(WatchClosed),
                 () = stop.cancelled() => {
                     // Make a client that is still connected switch to another manager.
-                    let _gone = self.out.send(Err(Status::unavailable("this manager shuts down: watch another"))).await;
+                    let _gone = self.out.send(Err(Status::unavailable("this manager is shutting down: try another manager"))).await;
                     Err(WatchClosed)
                 }
             };

@@ -43,7 +43,7 @@ impl WriteContext {
     /// update web`.
     pub(crate) fn new(caller: &Caller, request_id: &str, action: String) -> Result<Self, Status> {
         let request = request_id.parse().map_err(|error| match request_id {
-            "" => InvalidField::new("request_id", "is missing: every writing call carries one"),
+            "" => InvalidField::new("request_id", "is required for every write request"),
             _ => InvalidField::new("request_id", format!("{error}")),
         })?;
         Ok(Self {
@@ -179,7 +179,7 @@ impl Api {
                 _ => return self.outcome(reply.index, &reply.results),
             }
         }
-        let conflict = last_conflict.expect("a write is planned again eight times only for conflicts");
+        let conflict = last_conflict.expect("only conflicts exhaust the write attempts");
         Err(error::from_conflict(&self.inner.machine.state(), &conflict))
     }
 
@@ -207,8 +207,9 @@ impl Api {
             .propose(entry)
             .await
             .map_err(|error| error::from_propose_error(&error))?;
-        rmp_serde::from_slice(&reply)
-            .map_err(|error| Status::internal(format!("the machine's answer cannot be read: {error}")))
+        rmp_serde::from_slice(&reply).map_err(|error| {
+            Status::internal(format!("failed to decode the state machine's response: {error}"))
+        })
     }
 
     fn outcome(&self, index: u64, results: &[GroupResult]) -> Result<WriteOutcome, Status> {
@@ -253,7 +254,7 @@ impl WriteOutcome {
     pub(crate) fn to_created(&self, kind: ObjectKind) -> Result<wire::Created, Status> {
         let written = self
             .first(kind)
-            .ok_or_else(|| Status::internal("the creation wrote nothing"))?;
+            .ok_or_else(|| Status::internal("the write result contains no created object"))?;
         Ok(wire::Created {
             id: id_of(&written.key),
             index: self.index,

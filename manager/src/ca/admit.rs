@@ -83,10 +83,10 @@ pub struct Admission {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdmissionError {
     /// The state has no cluster object yet.
-    #[error("this manager holds no cluster yet")]
+    #[error("this manager has no cluster state yet")]
     NoCluster,
     /// The request needs a join token and has none.
-    #[error("a join token is needed: print one with `shoal cluster join-token worker` on a manager")]
+    #[error("a join token is required: print one with `shoal cluster join-token worker` on a manager")]
     TokenRequired,
     /// The join token is invalid.
     #[error(transparent)]
@@ -98,7 +98,7 @@ pub enum AdmissionError {
     #[error("node {0} is not a member any more: join again with --reset")]
     NodeRemoved(NodeId),
     /// The caller's key was replaced or revoked while the request was in flight.
-    #[error("the key that asks for this renewal is not that of node {0} any more")]
+    #[error("the key used for this renewal is no longer the key of node {0}")]
     StaleKey(NodeId),
     /// The requester's clock is too far behind the cluster's.
     #[error("this host's clock is {behind_s} s behind the cluster's: set it, then join again")]
@@ -116,8 +116,8 @@ pub enum AdmissionError {
     },
     /// The reconnecting node was removed, or has a different recorded key.
     #[error(
-        "node {0} was removed, or the cluster knows it by another key: run `shoal-agent leave --force`, which removes its \
-         containers, and join again"
+        "node {0} was removed, or is registered with a different key: run `shoal-agent leave --force`, \
+         which removes its containers, and join again"
     )]
     NotReconnectable(NodeId),
     /// The host still has a manager of the lost cluster, which would redirect the agent back to that cluster.
@@ -133,7 +133,7 @@ pub enum AdmissionError {
     )]
     ClonedHost(String),
     /// A size or count limit is exceeded.
-    #[error("{what}: at most {max}")]
+    #[error("too many {what}: the limit is {max}")]
     LimitExceeded {
         /// The quantity that is limited.
         what: &'static str,
@@ -184,7 +184,7 @@ pub fn admit(
                 }
                 group.put(node);
             }
-            Subject::new(grant.role, &id.text()).expect("a node's id is an id")
+            Subject::new(grant.role, &id.text()).expect("a node id is a valid subject id")
         }
     };
     Ok(Admission {
@@ -308,7 +308,7 @@ fn resolve_node(
     }
     if state.nodes().count() >= NODES_MAX {
         return Err(AdmissionError::LimitExceeded {
-            what: "nodes in a cluster",
+            what: "nodes in the cluster",
             max: NODES_MAX,
         });
     }
@@ -423,13 +423,13 @@ fn consume_token(group: &mut Group, cluster: &Arc<Cluster>, grant: &TokenGrant, 
 fn check_sizes(request: &AdmissionRequest) -> Result<(), AdmissionError> {
     if request.hostname.len() > HOSTNAME_MAX {
         return Err(AdmissionError::LimitExceeded {
-            what: "bytes of a hostname",
+            what: "bytes in the hostname",
             max: HOSTNAME_MAX,
         });
     }
     if request.labels.len() > LABELS_MAX {
         return Err(AdmissionError::LimitExceeded {
-            what: "node labels given at join",
+            what: "node labels in the join request",
             max: LABELS_MAX,
         });
     }
@@ -439,7 +439,7 @@ fn check_sizes(request: &AdmissionRequest) -> Result<(), AdmissionError> {
         .any(|(key, value)| key.len().max(value.len()) > LABEL_LEN_MAX)
     {
         return Err(AdmissionError::LimitExceeded {
-            what: "bytes of a label's key or value",
+            what: "bytes in a label key or value",
             max: LABEL_LEN_MAX,
         });
     }
@@ -464,7 +464,8 @@ fn check_clock(remote: Timestamp, now: Timestamp) -> Result<Vec<String>, Admissi
     }
     let seconds = ms / 1_000;
     Ok(vec![format!(
-        "this host's clock is {seconds} s {direction} the cluster's: logs and certificates go by it"
+        "this host's clock is {seconds} s {direction} the cluster's, which affects log timestamps and \
+         certificate validity"
     )])
 }
 

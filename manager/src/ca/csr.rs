@@ -15,7 +15,7 @@ const POINT_LEN: usize = 65;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CsrError {
     /// The CSR exceeds the size limit.
-    #[error("the certificate request has {0} bytes, at most {CSR_MAX_BYTES} are read")]
+    #[error("the certificate request is too large ({0} bytes): the limit is {CSR_MAX_BYTES} bytes")]
     TooLong(usize),
     /// The CSR is not DER-encoded PKCS#10.
     #[error("the certificate request is not PKCS#10 in DER")]

@@ -88,8 +88,8 @@ pub fn advance(state: &State) -> Option<Cluster> {
 pub fn progress(state: &State) -> Option<String> {
     let cluster = state.cluster()?;
     let (step, goal) = match cluster.rotation.as_ref()? {
-        RootRotation::Announced(_) => (1, "believe the new root"),
-        RootRotation::Retiring { .. } => (2, "have certificates of the new root"),
+        RootRotation::Announced(_) => (1, "trust the new root"),
+        RootRotation::Retiring { .. } => (2, "have certificates signed by the new root"),
     };
     let mut names: Vec<_> = pending_nodes(state, cluster).map(Node::name).collect();
     let all = state.nodes().count();

@@ -35,18 +35,21 @@ pub struct TokenGrant {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The token is for another cluster's root CA.
-    #[error("the join token is of another cluster: print this one's with `shoal cluster join-token {0}`")]
+    #[error(
+        "the join token belongs to another cluster: print this cluster's token with `shoal cluster \
+         join-token {0}`"
+    )]
     OtherCluster(Role),
     /// The secret is wrong, or the token has been rotated.
     #[error(
-        "the join token is not valid: it was rotated, or never was this cluster's; print the current one with \
+        "invalid join token: it was rotated, or was not issued by this cluster; print the current one with \
          `shoal cluster join-token {0}`"
     )]
     Invalid(Role),
     /// The one-use token has already been used with a different key.
     #[error(
-        "the join token was for one use and was used {ago_s} s ago: make another with `shoal cluster join-token {role} \
-         --one-use`"
+        "the one-use join token was already used {ago_s} s ago: create another with `shoal cluster \
+         join-token {role} --one-use`"
     )]
     Used {
         /// The token's role.
@@ -68,7 +71,9 @@ pub enum TokenError {
 
 /// The limit on outstanding one-use tokens is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{OPEN_TOKENS_MAX} one-use tokens are open already: wait until some have been used or have expired")]
+#[error(
+    "the limit of {OPEN_TOKENS_MAX} unused one-use tokens is reached: wait until some are used or expire"
+)]
 pub struct TooManyTokens;
 
 /// Returns the role's reusable token, which stays valid until it is rotated.

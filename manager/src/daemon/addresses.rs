@@ -40,7 +40,9 @@ pub enum AddressError {
     #[error("the addresses of this host cannot be read")]
     Kernel(#[from] io::Error),
     /// The `--advertise` value is neither an IP address nor an interface of this host.
-    #[error("--advertise {given}: neither an address nor an interface of this host; it has {found}")]
+    #[error(
+        "invalid --advertise {given}: not an IP address or an interface of this host; the host has {found}"
+    )]
     Unknown {
         /// The `--advertise` value.
         given: String,
@@ -48,10 +50,10 @@ pub enum AddressError {
         found: String,
     },
     /// Several addresses qualify. Holds the formatted list.
-    #[error("this host has several addresses, say which one the others should use with --advertise: {0}")]
+    #[error("this host has several addresses; choose one with --advertise: {0}")]
     Ambiguous(String),
     /// No address qualifies.
-    #[error("this host has no address that others could use: give one with --advertise")]
+    #[error("this host has no address that other nodes can use: specify one with --advertise")]
     None,
 }
 

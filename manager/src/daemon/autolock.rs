@@ -55,7 +55,7 @@ pub(crate) async fn run(
         loop {
             let lock = desired();
             if let Err(error) = apply_lock(&identity_store, &live, &next_key, &raft, &lock).await {
-                tracing::error!(%error, "the disk is not locked as the cluster wants it, trying again");
+                tracing::error!(%error, "failed to apply the cluster's autolock setting; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
             } else if applied.wait_for(|_| desired() != lock).await.is_err() {
                 return;

@@ -75,7 +75,7 @@ fn observe_raft(raft: &RaftHandle) {
     }
     set_gauge(
         "shoal_raft_leads",
-        "Whether this manager leads.",
+        "Whether this manager is the leader.",
         u64::from(raft.leadership().borrow().is_ready_leader()),
     );
     set_gauge(

@@ -202,7 +202,7 @@ pub async fn run_renewal(
                     tracing::info!("certificate renewed");
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "the certificate was not renewed, trying again");
+                    tracing::warn!(%error, "certificate renewal failed; retrying");
                     wait = if is_urgent { RETRY_DELAY_MIN } else { retry };
                     retry = (retry * 2).min(RETRY_DELAY_MAX);
                 }

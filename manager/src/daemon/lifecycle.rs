@@ -143,7 +143,11 @@ async fn init_cluster(
     let membership = daemon
         .identity_store
         .membership(&new_cluster.credentials, vec![advertise.to_owned()]);
-    daemon.publish_state(DaemonPhase::Joining, membership.clone(), "founding a cluster");
+    daemon.publish_state(
+        DaemonPhase::Joining,
+        membership.clone(),
+        "initializing the cluster",
+    );
     let manager = daemon.start(new_cluster.copy_credentials()?, None).await?;
     if let Err(error) = finish_init(daemon, &manager, new_cluster, advertise).await {
         manager.stop().await;
@@ -175,7 +179,11 @@ async fn resume(
         credentials,
         membership,
     } = member;
-    daemon.publish_state(DaemonPhase::Joining, membership.clone(), "coming back");
+    daemon.publish_state(
+        DaemonPhase::Joining,
+        membership.clone(),
+        "resuming cluster membership",
+    );
     let manager = daemon.start(credentials, unlock).await?;
     if manager.raft.is_initialized() {
         return Ok((manager, None));
@@ -213,7 +221,7 @@ async fn run_member(
             () = daemon.stop.cancelled() => return Ok(MembershipEnd::Stopped),
             eviction = &mut eviction => return Ok(handle_eviction(&eviction)),
             command = commands.recv() => {
-                let command = command.expect("the service that takes orders lives as long as the daemon");
+                let command = command.expect("the command service outlives the command loop");
                 if let Some(ended) = handle_command(daemon, manager, command).await {
                     return Ok(ended);
                 }
@@ -231,9 +239,7 @@ fn handle_eviction(eviction: &Eviction) -> MembershipEnd {
             MembershipEnd::Removed
         }
         Eviction::Demoted => {
-            tracing::warn!(
-                "this node is a manager no more; its state is wiped, and it waits for the next order"
-            );
+            tracing::warn!("this node was demoted; deleting its manager state and waiting for a command");
             MembershipEnd::Left(tokio::sync::oneshot::channel().0)
         }
     }
@@ -268,7 +274,7 @@ async fn join_group(daemon: &Daemon, manager: &Manager, joining: Option<JoinStat
         };
         tracing::warn!(
             reason = status.message(),
-            "not in the group of managers yet, trying again"
+            "failed to join the Raft group; retrying"
         );
         daemon.publish_state(DaemonPhase::Joining, membership.clone(), status.message());
         let should_fail = is_permanent(&status) || Instant::now() > deadline;
@@ -309,7 +315,7 @@ async fn publish_running(daemon: &Daemon, manager: &Manager) -> Membership {
     let has_leader = leadership.wait_for(|now| now.leader.is_some()).await.is_ok();
     let membership = store_addresses(daemon, manager);
     if has_leader {
-        tracing::info!(cluster = %membership.cluster, node = &*manager.identity.subject.id(), "takes part as a manager");
+        tracing::info!(cluster = %membership.cluster, node = &*manager.identity.subject.id(), "running as a manager");
         daemon.publish_state(DaemonPhase::Running, membership.clone(), "");
     }
     membership
@@ -323,7 +329,7 @@ fn store_addresses(daemon: &Daemon, manager: &Manager) -> Membership {
     if !membership.managers.is_empty()
         && let Err(error) = daemon.identity_store.dir.write_membership(&membership)
     {
-        tracing::warn!(%error, "the addresses of the managers could not be written");
+        tracing::warn!(%error, "failed to save the manager addresses");
     }
     membership
 }
@@ -409,8 +415,8 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
             respond(
                 responder,
                 Err(Status::failed_precondition(format!(
-                    "this host is a manager of cluster {}, and the token is of {other}: leave the one first \
-                 (`shoal-manager leave`), or give it up with --reset",
+                    "this host is a manager of cluster {}, but the token is for {other}: leave the current \
+                 cluster first (`shoal-manager leave`), or discard the membership with --reset",
                     membership.cluster
                 ))),
             );
@@ -439,7 +445,10 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
             None
         }
         DaemonCommand::Reconnect(_, responder) => {
-            reject(responder, "only an agent reconnects: run `shoal-agent reconnect`");
+            reject(
+                responder,
+                "only an agent can reconnect: run `shoal-agent reconnect`",
+            );
             None
         }
         DaemonCommand::Leave(LeaveMode::Forced, responder) => Some(MembershipEnd::Left(responder)),
@@ -467,6 +476,6 @@ async fn request_recovery(daemon: &Daemon, manager: &Manager, command: RecoverMo
 async fn describe_cluster(command: &JoinCommand) -> String {
     match dial_pinned(&command.address, command.token.root(), None).await {
         Ok(pinned) => format!("cluster {}", pinned.cluster),
-        Err(_) => format!("the cluster with the authority {}", command.token.root()),
+        Err(_) => format!("the cluster with root CA {}", command.token.root()),
     }
 }

@@ -39,7 +39,7 @@ pub(crate) async fn request_join(
     advertise: &str,
 ) -> Result<(), Status> {
     let own_key = || manager.live_credentials.load().certificate().key();
-    let mut last_error = Status::unavailable("no manager is known");
+    let mut last_error = Status::unavailable("no known manager address");
     for address in membership.managers.iter().filter(|address| *address != advertise) {
         let (expect, presented_key) = (ExpectedPeer::manager(membership.cluster), own_key());
         last_error = match dial(address, expect, &manager.live_credentials).await {
@@ -47,7 +47,7 @@ pub(crate) async fn request_join(
             Ok(channel) => match join_raft(channel, advertise, manager.raft.id()).await {
                 Ok(_) => return Ok(()),
                 Err(_) if presented_key != own_key() => {
-                    Status::unavailable("this manager changed its key meanwhile")
+                    Status::unavailable("this manager's key changed during the request")
                 }
                 Err(status) => status,
             },
@@ -96,7 +96,7 @@ pub(crate) async fn check_membership(daemon: &Daemon, manager: &Manager) -> Opti
         Err(status) => {
             tracing::debug!(
                 reason = status.message(),
-                "the other managers were asked for this one's place"
+                "membership check with the other managers failed"
             );
             None
         }
@@ -123,7 +123,7 @@ pub(crate) async fn leave(manager: &Manager) -> Result<(), Status> {
             return Err(Status::new(
                 status.code(),
                 format!(
-                    "{}; `shoal-manager leave --force` leaves all the same",
+                    "{}; to leave anyway, run `shoal-manager leave --force`",
                     status.message()
                 ),
             ));
@@ -135,7 +135,7 @@ pub(crate) async fn leave(manager: &Manager) -> Result<(), Status> {
 async fn request_leave(manager: &Manager) -> Result<(), Status> {
     let live: &LiveCredentials = &manager.live_credentials;
     let leader = manager.raft.leadership().borrow().leader.clone();
-    let leader = leader.ok_or_else(|| Status::unavailable("no manager leads at the moment"))?;
+    let leader = leader.ok_or_else(|| Status::unavailable("the cluster currently has no leader"))?;
     let channel = dial(
         &leader.address,
         ExpectedPeer::manager(live.load().cluster()),

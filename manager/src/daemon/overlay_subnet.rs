@@ -69,7 +69,7 @@ mod tests {
         assert_eq!(
             chosen(&all).0,
             "10.255.0.0/16",
-            "whoever has nothing free is told"
+            "falls back to the default if no subnet is free"
         );
     }
 }

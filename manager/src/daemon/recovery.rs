@@ -36,10 +36,12 @@ pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<RecoveryPla
     let voters = raft.members().voters;
     let survivor = voters.iter().find(|voter| voter.raft_id == raft.id());
     let survivor = survivor.filter(|_| state.cluster().is_some()).cloned();
-    let survivor = survivor.ok_or("this manager has not finished joining: recover on one that has")?;
+    let survivor =
+        survivor.ok_or("this manager has not finished joining: run the recovery on a manager that has")?;
     let last_index = raft.metrics().last_index.unwrap_or_default();
     let mut lines = vec![format!(
-        "this manager would go on alone with what it has, up to entry {last_index}, and demote:"
+        "this manager would continue as the only manager, with its log up to entry {last_index}, and \
+         demote:"
     )];
     let mut reachable = 1;
     let others = voters.iter().filter(|voter| **voter != survivor);
@@ -49,28 +51,30 @@ pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<RecoveryPla
         let node = other.node.parse().ok().and_then(|id| state.node(id));
         let name = node.map_or(other.node.as_str().into(), |node| node.name());
         let status = if responded {
-            "answers: ask there, too, and recover where the entry is highest"
+            "is reachable: check there too, and recover on the manager with the highest entry"
         } else if state
             .cluster()
             .is_some_and(|cluster| cluster.autolock.key.is_some())
         {
-            "does not answer, and may only wait for `shoal-manager unlock`"
+            "is unreachable, and may just be waiting for `shoal-manager unlock`"
         } else {
-            "does not answer"
+            "is unreachable"
         };
         lines.push(format!("  {name} at {}, which {status}", other.address));
     }
     if reachable > voters.len() / 2 {
         return Err(format!(
-            "{reachable} of {} managers are in touch, which is a majority: there is nothing to recover; `shoal node rm \
-             --force` gives up one that is lost",
+            "nothing to recover: {reachable} of {} managers are reachable, which is a quorum; remove a \
+             lost manager with `shoal node rm --force`",
             voters.len()
         ));
     }
     lines.push(
-        "What only they knew is lost. If they are merely cut off, there would be two clusters.".to_owned(),
+        "Changes stored only on those managers will be lost. If they are only partitioned, recovery \
+         creates two separate clusters."
+            .to_owned(),
     );
-    lines.push("If they are gone for good: shoal-manager recover --force".to_owned());
+    lines.push("If they are permanently lost, run: shoal-manager recover --force".to_owned());
     Ok(RecoveryPlan {
         survivor,
         description: lines.join("\n"),

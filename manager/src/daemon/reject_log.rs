@@ -90,9 +90,7 @@ pub(crate) fn reject_logger() -> RejectCallback {
         match decision {
             LogDecision::Write { suppressed: 0 } => tracing::warn!("{rejected}"),
             LogDecision::Write { suppressed } => {
-                tracing::warn!(
-                    "{rejected} ({suppressed} more were turned away before, and are not written here)"
-                );
+                tracing::warn!("{rejected} ({suppressed} earlier rejections were not logged)");
             }
             LogDecision::Suppress => {}
         }

@@ -64,7 +64,10 @@ impl TestDaemon {
         loop {
             match dial_local(&self.args.socket.socket).await {
                 Ok(channel) => return LocalClient::new(channel),
-                Err(error) => assert!(tokio::time::Instant::now() < deadline, "no daemon: {error}"),
+                Err(error) => assert!(
+                    tokio::time::Instant::now() < deadline,
+                    "cannot connect to the daemon: {error}"
+                ),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -113,7 +116,10 @@ impl TestDaemon {
             let now = self.client().await.status(wire::LocalStatusRequest {}).await;
             match now.map(tonic::Response::into_inner) {
                 Ok(now) if now.state == state && predicate(&now) => return now,
-                other => assert!(tokio::time::Instant::now() < deadline, "never {state}: {other:?}"),
+                other => assert!(
+                    tokio::time::Instant::now() < deadline,
+                    "timed out waiting for state {state}: {other:?}"
+                ),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -237,7 +243,11 @@ async fn init_validates_custom_address_pools() {
         .iter()
         .map(|network| network.subnet.as_str())
         .collect();
-    assert_eq!(subnets, ["172.25.0.0/16"], "past the overlay");
+    assert_eq!(
+        subnets,
+        ["172.25.0.0/16"],
+        "the allocator skips the overlay subnet"
+    );
     daemon.stop().await;
 }
 
@@ -293,7 +303,10 @@ async fn rejected_join_leaves_the_daemon_waiting() {
         ..Default::default()
     };
     let unreachable = daemon.client().await.join(dead_address).await.unwrap_err();
-    assert!(unreachable.message().contains("not reached"), "{unreachable}");
+    assert!(
+        unreachable.message().contains("cannot connect to"),
+        "{unreachable}"
+    );
     let truncated = wire::JoinRequest {
         address: "x".to_owned(),
         token: "SHOAL-1-x".to_owned(),

@@ -60,7 +60,7 @@ pub async fn run(
             Err(error) => {
                 // Log a persistent error only once.
                 if error != last_error {
-                    tracing::warn!(error, "the keeper tries again");
+                    tracing::warn!(error, "housekeeping failed; retrying");
                     last_error = error;
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -175,7 +175,7 @@ async fn demote(
     match removed {
         Ok(()) | Err(MembershipError::Unknown(_)) => {}
         // Leadership was transferred, or the removal would lose quorum. The next pass retries.
-        Err(error) => return Err(format!("node {} is not demoted: {error}", node.id)),
+        Err(error) => return Err(format!("cannot demote node {}: {error}", node.id)),
     }
     let mut group = Group::new();
     group.put(demoted(node));

@@ -24,7 +24,7 @@ impl Dial for NoPeers {
     async fn channel(&self, manager: &RaftMember) -> Result<tonic::transport::Channel, DialError> {
         Err(DialError {
             manager: manager.clone(),
-            reason: "there is nobody else".to_owned(),
+            reason: "no peers in this test".to_owned(),
         })
     }
 }
@@ -89,15 +89,12 @@ async fn runs_one_step_at_a_time_until_converged() {
         .networks()
         .filter(|network| network.meta.version != 1)
         .count();
-    assert_eq!(
-        conflicts, 0,
-        "one step in flight: none decides on what it has not seen"
-    );
+    assert_eq!(conflicts, 0, "with one step in flight, no step uses stale state");
     stop.cancel();
     running.await.unwrap();
     assert!(
         handle.with_seen(|_, now| now).is_none(),
-        "without leadership nothing is heard"
+        "the observed state is dropped with the leadership"
     );
     raft.shutdown().await;
 }
@@ -110,12 +107,15 @@ async fn resyncs_after_a_step_panics() {
     let created = AtomicU64::new(0);
     let runner = StepRunner::new(TEST_TIMEOUT, move || {
         match created.fetch_add(1, Ordering::SeqCst) {
-            0 => Box::new(|_, _, _| panic!("a mistake in what it remembers")),
+            0 => Box::new(|_, _, _| panic!("simulated reconciler bug")),
             _ => ten_networks(Arc::default()),
         }
     });
     let running = tokio::spawn(run(handle, raft.clone(), runner, stop.clone()));
-    eventually("all is decided", || machine.state().networks().count() == 10).await;
+    eventually("all ten networks exist", || {
+        machine.state().networks().count() == 10
+    })
+    .await;
     stop.cancel();
     running.await.unwrap();
     raft.shutdown().await;
@@ -142,7 +142,7 @@ async fn transfers_leadership_when_a_step_hangs() {
             .running()
             .any(|n| n != stuck && group.leadership(n).is_ready_leader())
     };
-    eventually("another manager leads", another_leads).await;
+    eventually("another manager is the leader", another_leads).await;
     drop(end);
     running.await.unwrap();
     group.stop().await;
@@ -187,7 +187,10 @@ async fn raft_commits_while_the_runtime_of_the_api_is_blocked() {
         .await
         .unwrap();
     raft.initialize("n", "127.0.0.1:1").await.unwrap();
-    eventually("it leads", || raft.current_leadership().is_ready_leader()).await;
+    eventually("the manager is the leader", || {
+        raft.current_leadership().is_ready_leader()
+    })
+    .await;
     // Block the test's only thread without yielding, so that only Raft's own runtime can make progress.
     let (mut proposal, started) = (
         std::pin::pin!(raft.propose(Vec::new())),
@@ -197,7 +200,7 @@ async fn raft_commits_while_the_runtime_of_the_api_is_blocked() {
         .map(Result::unwrap)
         .is_none()
     {
-        assert!(started.elapsed() < TEST_TIMEOUT, "nothing was committed");
+        assert!(started.elapsed() < TEST_TIMEOUT, "the proposal was not committed");
         std::thread::sleep(Duration::from_millis(10));
     }
     raft.shutdown().await;

@@ -79,7 +79,7 @@ impl StepRunner {
                 self.reconcile = Some(reconcile);
                 return Ok(step);
             }
-            tracing::error!(deadline = ?self.deadline, "a step does not end: another manager is asked to lead; restart this one");
+            tracing::error!(deadline = ?self.deadline, "reconcile step is stuck; transferring leadership. Restart this manager");
             raft.step_down().await;
         }
     }

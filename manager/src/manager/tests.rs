@@ -43,7 +43,7 @@ async fn distinguishes_invalid_rotated_used_and_expired_tokens() {
     let wrong = JoinToken::new(good.root(), Role::Worker, [9; 20]);
     let text = error_message(fixture.join(&wrong, Role::Worker).await.unwrap_err());
     assert!(
-        text.contains("not valid") && text.contains("shoal cluster join-token worker"),
+        text.contains("invalid join token") && text.contains("shoal cluster join-token worker"),
         "{text}"
     );
     fixture.change_cluster(|cluster| cluster.tokens.worker += 1).await;
@@ -56,7 +56,9 @@ async fn distinguishes_invalid_rotated_used_and_expired_tokens() {
         .change_cluster(|cluster| cluster.one_use_tokens.extend([record, late_record]))
         .await;
     fixture.join(&once, Role::Worker).await.unwrap();
-    assert!(error_message(fixture.join(&once, Role::Worker).await.unwrap_err()).contains("was used "));
+    assert!(
+        error_message(fixture.join(&once, Role::Worker).await.unwrap_err()).contains("was already used ")
+    );
     assert!(error_message(fixture.join(&late, Role::Worker).await.unwrap_err()).contains("expired"));
     fixture.manager.stop().await;
 }
@@ -128,7 +130,7 @@ async fn an_expired_certificate_with_another_key_is_not_renewed() {
         .await
         .unwrap_err();
     assert!(
-        !is_expired(&status) && status.message().contains("not the recorded one"),
+        !is_expired(&status) && status.message().contains("does not match the recorded key"),
         "{status:?}"
     );
     fixture.manager.stop().await;
@@ -203,7 +205,7 @@ async fn rejoin_with_a_new_log_replaces_the_old_raft_member() {
     };
     tokio::time::timeout(std::time::Duration::from_secs(60), out)
         .await
-        .expect("it is taken out");
+        .expect("the demoted manager is removed from the voters");
     for fixture in [third, second, first] {
         fixture.manager.stop().await;
     }
@@ -324,7 +326,10 @@ async fn cluster_restarts_with_expired_certificates() {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
     for fixture in &back {
         while fixture.manager.live_credentials.load().certificate().not_after() < system_now() {
-            assert!(tokio::time::Instant::now() < deadline, "not renewed");
+            assert!(
+                tokio::time::Instant::now() < deadline,
+                "the certificate was not renewed"
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -338,12 +343,15 @@ async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
     let first = TestManager::init().await;
     let second = first.add_manager("second").await;
     let with_quorum = recovery::plan(&second.manager.raft, &second.manager.machine.state()).await;
-    assert!(with_quorum.is_err(), "there is a majority");
+    assert!(
+        with_quorum.is_err(),
+        "recovery must be rejected while there is a quorum"
+    );
     let (lost, old) = (
         clone_credentials(&first.manager.live_credentials.load()),
         expired(&first.authority(), &second.manager.live_credentials.load()),
     );
-    eventually("the second knows its place", || {
+    eventually("the second manager has both manager addresses", || {
         second.manager.manager_addresses().len() == 2
     })
     .await;
@@ -368,7 +376,7 @@ async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
         (2, 1)
     );
     assert_eq!(recovery::pending_request(&dir).unwrap(), None);
-    eventually("a renewal", || {
+    eventually("the certificate is renewed", || {
         second.manager.live_credentials.load().certificate().not_after() > system_now()
     })
     .await;
@@ -456,8 +464,8 @@ async fn demotion_revokes_the_key_of_a_manager_that_never_joined_raft() {
         .unwrap();
     let id = unjoined.identity().node().unwrap();
     let plan = || fixture.manager.machine.state().node(id).unwrap().plan.clone();
-    eventually("its number, which changes its node", || plan().overlay.is_some()).await;
+    eventually("the node has an overlay number", || plan().overlay.is_some()).await;
     fixture.demote(id).await;
-    eventually("its key is gone", || plan().keys.manager.is_none()).await;
+    eventually("the manager key is revoked", || plan().keys.manager.is_none()).await;
     fixture.manager.stop().await;
 }

@@ -27,7 +27,7 @@ pub(super) async fn step_down_when_unreachable(raft: RaftHandle) {
             raft.current_leadership().is_leader() && raft.voter_counts().0 > 1 && !has_inbound;
         checks = if is_unreachable { checks + 1 } else { 0 };
         if checks >= UNREACHABLE_CHECKS {
-            tracing::warn!("no other manager can connect to this one, so it hands the leadership over");
+            tracing::warn!("no other manager can connect to this one; transferring leadership");
             raft.step_down().await;
             checks = 0;
         }

@@ -67,11 +67,15 @@ pub enum SealError {
     },
     /// The key file is locked, and the unlock key is missing or wrong.
     #[error(
-        "that is not the unlock key of this manager; if it was away while the key was rotated, it needs the one before"
+        "wrong unlock key for this manager; if it was offline when the key was rotated, use the previous \
+         key"
     )]
     Locked,
     /// The data was written by a newer version of Shoal.
-    #[error("sealed in format {found}, this program knows formats up to {supported}; run the newer version")]
+    #[error(
+        "encrypted data has format {found}, but this version supports formats up to {supported}; run the \
+         newer version"
+    )]
     NewerFormat {
         /// The format version on disk.
         found: u8,
@@ -79,7 +83,7 @@ pub enum SealError {
         supported: u8,
     },
     /// The record was modified, truncated or sealed with another key.
-    #[error("the seal does not hold: changed on disk, or sealed under another key")]
+    #[error("decryption failed: the data was modified on disk or encrypted with another key")]
     AuthenticationFailed,
 }
 
@@ -193,7 +197,7 @@ impl Sealer {
             body.truncate(len);
             Some(body)
         };
-        let mut session_keys = self.session_keys.lock().expect("no holder of this lock panics");
+        let mut session_keys = self.session_keys.lock().expect("lock is not poisoned");
         if let Some(key) = session_keys.get(&session) {
             return open(key).ok_or(SealError::AuthenticationFailed);
         }
@@ -214,7 +218,7 @@ fn derive(root: &Prk, session: &[u8; SESSION_LEN]) -> LessSafeKey {
     let mut key = Zeroizing::new([0u8; KEY_LEN]);
     root.expand(&[session], AesKey)
         .and_then(|okm| okm.fill(&mut key[..]))
-        .expect("one key is within what the derivation can give");
+        .expect("one key is within the HKDF output limit");
     LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key[..]).expect("the key has the cipher's length"))
 }
 

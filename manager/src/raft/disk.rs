@@ -85,11 +85,11 @@ impl DiskMonitor {
     /// Checks the free space for an upcoming write of `need_bytes`, and releases or restores the reserve
     /// accordingly.
     pub(crate) fn check(&self, need_bytes: u64) {
-        let _guard = self.reserve_lock.lock().expect("no holder of this lock panics");
+        let _guard = self.reserve_lock.lock().expect("lock is not poisoned");
         let free = match (self.probe)(&self.dir) {
             Ok(free) => free,
             Err(error) => {
-                tracing::warn!(path = %self.dir.display(), %error, "cannot ask the disk for its room");
+                tracing::warn!(path = %self.dir.display(), %error, "cannot read free disk space");
                 return;
             }
         };
@@ -100,7 +100,7 @@ impl DiskMonitor {
             return;
         }
         if free >= self.required_free_bytes() + need_bytes && self.restore_reserve() {
-            tracing::info!(path = %self.dir.display(), free, "there is room again, writes are taken");
+            tracing::info!(path = %self.dir.display(), free, "disk space is available again; accepting writes");
             self.full.send_replace(None);
             return;
         }
@@ -109,7 +109,7 @@ impl DiskMonitor {
 
     /// Releases the reserve after a write failed for lack of space, regardless of the last check.
     pub(crate) fn handle_no_space(&self) {
-        let _guard = self.reserve_lock.lock().expect("no holder of this lock panics");
+        let _guard = self.reserve_lock.lock().expect("lock is not poisoned");
         let free = (self.probe)(&self.dir).unwrap_or(0);
         self.release_reserve(free);
     }
@@ -132,11 +132,11 @@ impl DiskMonitor {
         if let Err(error) = fs::remove_file(self.reserve_path())
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::error!(path = %self.reserve_path().display(), %error, "cannot give up the reserve");
+            tracing::error!(path = %self.reserve_path().display(), %error, "cannot release the disk reserve");
         }
         let full = self.shortage(free.saturating_add(released_bytes));
         tracing::error!(path = %full.path.display(), missing_bytes = full.missing_bytes,
-            "the disk is full: the reserve is given up, writes are refused");
+            "the disk is full; released the reserve and rejecting writes");
         self.full.send_replace(Some(full));
     }
 
@@ -144,7 +144,7 @@ impl DiskMonitor {
         match create_reserve(&self.reserve_path(), self.limits.reserve_bytes) {
             Ok(()) => true,
             Err(error) => {
-                tracing::warn!(path = %self.reserve_path().display(), %error, "cannot take the reserve back");
+                tracing::warn!(path = %self.reserve_path().display(), %error, "cannot restore the disk reserve");
                 let _ = fs::remove_file(self.reserve_path());
                 false
             }

@@ -28,7 +28,10 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// The file was written by a newer version of Shoal.
-    #[error("{path} has format {found}, this program knows formats up to {supported}; run the newer version")]
+    #[error(
+        "{path} has format {found}, but this version supports formats up to {supported}; run the newer \
+         version"
+    )]
     NewerFormat {
         /// The log or snapshot file.
         path: PathBuf,
@@ -38,7 +41,7 @@ pub enum OpenError {
         supported: u32,
     },
     /// The file is corrupt or missing.
-    #[error("{path} is damaged: {reason}; it was left as it is. {DAMAGED_LOG_REMEDY}")]
+    #[error("{path} is damaged: {reason}; it was left unchanged. {DAMAGED_LOG_REMEDY}")]
     Damaged {
         /// The damaged file.
         path: PathBuf,
@@ -47,8 +50,8 @@ pub enum OpenError {
     },
     /// The log has lost acknowledged writes at its end.
     #[error(
-        "the raft log {path} was shortened: it ends at write {found}, but write {acknowledged} was acknowledged; \
-         it was left as it is. {DAMAGED_LOG_REMEDY}"
+        "the raft log {path} is truncated: it ends at write {found}, but write {acknowledged} was \
+         acknowledged; it was left unchanged. {DAMAGED_LOG_REMEDY}"
     )]
     Truncated {
         /// The log file.
@@ -62,14 +65,14 @@ pub enum OpenError {
     #[error(transparent)]
     Seal(#[from] SealError),
     /// The configuration is invalid, or openraft failed to start.
-    #[error("raft does not start: {0}")]
+    #[error("failed to start raft: {0}")]
     Start(String),
 }
 
 /// The remedy for a log that cannot be opened.
-pub(crate) const DAMAGED_LOG_REMEDY: &str = "ways out: if other managers hold the cluster, run `shoal node demote` for this node there, move \
-                            the contents of this directory away, start this manager again and `shoal node promote` it; or restore \
-                            a cluster backup with `shoal-manager restore`";
+pub(crate) const DAMAGED_LOG_REMEDY: &str = "To recover: if the cluster has other working managers, run `shoal node demote` for this node on one \
+     of them, move the contents of this directory elsewhere, restart this manager and `shoal node promote` \
+     it; or restore a cluster backup with `shoal-manager restore`";
 
 /// An error from proposing an entry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -94,7 +97,7 @@ pub enum ProposeError {
     },
     /// The leader accepted the entry, but it may or may not be committed. Retry with the same request id to
     /// get the result.
-    #[error("the outcome is unknown: {reason}; the same request may be repeated")]
+    #[error("the outcome is unknown: {reason}; the same request can be retried")]
     OutcomeUnknown {
         /// The event that ended the wait, such as a timeout or a leader change.
         reason: String,
@@ -110,7 +113,8 @@ pub enum ProposeError {
         missing_bytes: u64,
     },
     /// Too few managers have disk space to form a quorum. The entry was not written.
-    #[error("the disks of {} of {voters} managers are full, {needed} with room are needed: make room on {}",
+    #[error("the disks of {} of {voters} managers are full, and quorum needs {needed} with free space; free \
+         disk space on {}",
         full.len(), join_names(full))]
     DisksFull {
         /// The managers with a full disk.
@@ -158,9 +162,7 @@ pub enum ReadError {
         slow: Option<SlowPeer>,
     },
     /// The leadership could not be confirmed because of full disks.
-    #[error(
-        "the leader cannot be confirmed: {reason}; every manager still reads what it has itself (--stale)"
-    )]
+    #[error("cannot confirm the leader: {reason}; use --stale to read a manager's local state")]
     DiskFull {
         /// A message that names the managers with a full disk.
         reason: String,
@@ -207,7 +209,7 @@ pub enum MembershipError {
     #[error("cannot add the manager: {}; use a closer host", latency::describe(.0.as_ref()))]
     TooSlow(Option<SlowPeer>),
     /// The change failed or timed out. It may still be committed.
-    #[error("the change of managers did not come through: {0}")]
+    #[error("manager membership change failed: {0}")]
     Failed(String),
 }
 
@@ -227,7 +229,8 @@ fn join_names(managers: &[RaftMember]) -> String {
 }
 
 fn leader_hint(leader: &Option<RaftMember>) -> String {
-    leader
-        .as_ref()
-        .map_or_else(|| ", and none is known".into(), |l| format!(", {l} is"))
+    leader.as_ref().map_or_else(
+        || ", and no leader is known".into(),
+        |l| format!("; the leader is {l}"),
+    )
 }

@@ -38,11 +38,11 @@ pub(crate) struct FileHealth(Arc<Mutex<Option<IoFailure>>>);
 
 impl FileHealth {
     pub(crate) fn last_failure(&self) -> Option<IoFailure> {
-        *self.0.lock().expect("no holder of this lock panics")
+        *self.0.lock().expect("lock is not poisoned")
     }
 
     fn record(&self, failure: IoFailure) {
-        let mut last = self.0.lock().expect("no holder of this lock panics");
+        let mut last = self.0.lock().expect("lock is not poisoned");
         if *last != Some(IoFailure::Sync) {
             *last = Some(failure);
         }
@@ -88,7 +88,7 @@ impl LogFile {
     fn check_writable(&self) -> io::Result<()> {
         match self.health.last_failure() {
             Some(IoFailure::Sync) => Err(io::Error::other(
-                "an earlier sync of this file failed, it takes no more writes",
+                "cannot write to this file: an earlier sync failed",
             )),
             _ => Ok(()),
         }
@@ -179,9 +179,7 @@ pub(crate) fn is_no_space(error: &io::Error) -> bool {
 
 /// Syncs the parent directory, which makes the creation, renaming or removal of `path` durable.
 pub(crate) fn sync_parent_dir(path: &Path) -> io::Result<()> {
-    let dir = path
-        .parent()
-        .expect("a file of the data directory has a directory");
+    let dir = path.parent().expect("a file in the data directory has a parent");
     File::open(dir)?.sync_all()
 }
 

@@ -333,7 +333,7 @@ impl RaftHandle {
         self.inner.stop.cancel();
         self.inner.proposals.close();
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::warn!(%error, "raft did not end cleanly");
+            tracing::warn!(%error, "raft did not shut down cleanly");
         }
         self.inner.log.close().await;
         self.inner.tasks.close();
@@ -471,7 +471,7 @@ impl RaftHandle {
 
     fn stopped_error(&self) -> ProposeError {
         ProposeError::Stopped {
-            reason: "this manager shuts down".into(),
+            reason: "this manager is shutting down".into(),
         }
     }
 }

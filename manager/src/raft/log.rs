@@ -92,7 +92,7 @@ struct LogShared {
 
 impl LogShared {
     fn view(&self) -> MutexGuard<'_, LogView> {
-        self.view.lock().expect("no holder of this lock panics")
+        self.view.lock().expect("lock is not poisoned")
     }
 
     // Marks the log for a rewrite at the next start. After a failed sync, the page cache may differ from the
@@ -133,7 +133,7 @@ impl Log {
         if !existed && fs::metadata(&mark_path).is_ok_and(|m| m.len() > 0) {
             return Err(OpenError::Damaged {
                 path,
-                reason: "it is missing, though it was written to".into(),
+                reason: "the file is missing, but earlier writes to it were recorded".into(),
             });
         }
         if suspect_path(&config.dir).exists() && existed {
@@ -287,10 +287,7 @@ fn check_no_lost_writes(
     match summary.committed {
         Some(committed) if Some(committed) > end => Err(OpenError::Damaged {
             path: path.to_path_buf(),
-            reason: format!(
-                "entry {} was committed, and the log ends before it",
-                committed.index
-            ),
+            reason: format!("the log ends before committed entry {}", committed.index),
         }),
         _ => Ok(()),
     }
@@ -330,7 +327,7 @@ fn rewrite_log(dir: &Path, sealer: &Arc<Sealer>) -> Result<(), OpenError> {
     fs::remove_file(&mark)
         .and_then(|()| sync_parent_dir(&mark))
         .map_err(|e| io_error(&mark, e))?;
-    tracing::warn!(path = %path.display(), "the log was written anew, after a sync of it had failed");
+    tracing::warn!(path = %path.display(), "rewrote the raft log after a failed sync");
     Ok(())
 }
 

@@ -250,7 +250,7 @@ impl RaftHandle {
         for next in others {
             match self.transfer_leader(next.raft_id).await {
                 Ok(()) => return Some(next),
-                Err(error) => tracing::warn!(to = %next, %error, "the leadership was not handed over"),
+                Err(error) => tracing::warn!(to = %next, %error, "failed to transfer leadership"),
             }
         }
         None
@@ -273,7 +273,11 @@ impl RaftHandle {
             let changing = self.inner.raft.change_membership(change.clone(), false);
             let changed = match timeout(CHANGE_TIMEOUT, changing).await {
                 Ok(changed) => changed.map(drop),
-                Err(_) => return Err(MembershipError::Failed(format!("not within {CHANGE_TIMEOUT:?}"))),
+                Err(_) => {
+                    return Err(MembershipError::Failed(format!(
+                        "timed out after {CHANGE_TIMEOUT:?}"
+                    )));
+                }
             };
             match retry_reason(changed)? {
                 None => return Ok(()),
@@ -293,10 +297,10 @@ impl RaftHandle {
             }
             if Instant::now() >= deadline {
                 let numbers = (
-                    matched.map_or("nothing".into(), |m| format!("entry {m}")),
+                    matched.map_or("no entry".into(), |m| format!("entry {m}")),
                     goal.unwrap_or_default(),
                 );
-                return Err(format!("it has {} of {}", numbers.0, numbers.1));
+                return Err(format!("last replicated: {} of {}", numbers.0, numbers.1));
             }
             sleep(CATCH_UP_POLL_INTERVAL).await;
         }
@@ -329,20 +333,21 @@ fn validate_addition(members: &RaftMembers, new: &RaftMember) -> Result<(), Memb
     for known in members.voters.iter().chain(&members.learners) {
         if known.raft_id == new.raft_id && known != new {
             return Err(MembershipError::Conflict(format!(
-                "manager number {} is {known} already, it cannot be {new} too",
+                "cannot add {new}: raft id {} already belongs to {known}",
                 new.raft_id
             )));
         }
         if known.node == new.node && known.raft_id != new.raft_id {
             return Err(MembershipError::Conflict(format!(
-                "node {} is manager number {} already; remove that one first, its log is not this one's",
+                "node {} is already a manager with raft id {} and a different log; remove that manager \
+                 first",
                 new.node, known.raft_id
             )));
         }
     }
     if members.voters.len() >= MAX_MANAGERS {
         return Err(MembershipError::Conflict(format!(
-            "there are {MAX_MANAGERS} managers, which is the limit"
+            "the cluster has reached the limit of {MAX_MANAGERS} managers"
         )));
     }
     Ok(())
@@ -352,9 +357,7 @@ fn validate_removal(leaving: &RaftMember, voters: &[(&RaftMember, bool)]) -> Res
     let reject = |message: String| Err(MembershipError::WouldLoseQuorum(message));
     let all = voters.len();
     if all == 1 {
-        return reject(format!(
-            "{leaving} is the only manager; the cluster cannot be without one"
-        ));
+        return reject(format!("cannot remove {leaving}: it is the only manager"));
     }
     let counts_for_quorum =
         |(manager, reachable): &&(&RaftMember, bool)| *reachable && manager.raft_id != leaving.raft_id;
@@ -367,8 +370,8 @@ fn validate_removal(leaving: &RaftMember, voters: &[(&RaftMember, bool)]) -> Res
             .map(|(m, _)| m.to_string())
             .collect();
         return reject(format!(
-            "without {leaving} there would be {} managers, of which {needed} are needed and {remaining} are reachable; \
-             bring back or remove first: {}",
+            "removing {leaving} would lose quorum ({remaining} of {} remaining managers reachable, \
+             {needed} needed); restore or remove {} first",
             all - 1,
             unreachable.join(", ")
         ));
@@ -399,7 +402,7 @@ mod tests {
         assert!(leave(1, &[true]).unwrap_err().contains("only manager"));
         let message = leave(2, &[true, true, false]).unwrap_err();
         assert!(
-            message.contains("2 managers, of which 2 are needed and 1 are reachable"),
+            message.contains("would lose quorum (1 of 2 remaining managers reachable, 2 needed)"),
             "{message}"
         );
         assert!(message.contains("n3 at h3:1"), "{message}");
@@ -432,7 +435,7 @@ mod tests {
         };
         let message = validate_addition(&members, &same_node).unwrap_err().to_string();
         assert!(
-            message.contains("node n2 is manager number 2 already"),
+            message.contains("node n2 is already a manager with raft id 2"),
             "{message}"
         );
     }

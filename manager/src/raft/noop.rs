@@ -27,7 +27,7 @@ pub(crate) async fn run(handle: RaftHandle) {
         sleep(POLL_INTERVAL).await;
         let stalled_at = handle.stalled_commit_index();
         if stalled_at.is_some() && stalled_at == previous_stall {
-            tracing::debug!(committed = ?stalled_at, "the log stands still: an entry of nothing is written");
+            tracing::debug!(committed = ?stalled_at, "commit index stalled; writing a no-op entry");
             let write = handle.inner.raft.client_write(RaftCommand(Arc::from([])));
             // The result is not needed. The proposer of the stalled entry gets its own.
             drop(timeout(WRITE_TIMEOUT, write).await);

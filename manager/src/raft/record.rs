@@ -16,7 +16,7 @@ const MEMBERSHIP: u8 = 2;
 
 /// An error from decoding a record that was decrypted successfully.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the record reads wrong: {0}")]
+#[error("invalid record: {0}")]
 pub(crate) struct RecordError(pub(crate) &'static str);
 
 pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
@@ -66,7 +66,7 @@ pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, RecordError> {
     let vote = match input.u8()? {
         0 => Vote::new(term, voted_for),
         1 => Vote::new_committed(term, voted_for),
-        _ => return Err(RecordError("a vote is committed or not")),
+        _ => return Err(RecordError("invalid committed flag in a vote")),
     };
     input.end()?;
     Ok(vote)
@@ -146,7 +146,7 @@ impl<'a> RecordReader<'a> {
         let (head, tail) = self
             .0
             .split_at_checked(len)
-            .ok_or(RecordError("it ends too early"))?;
+            .ok_or(RecordError("unexpected end of data"))?;
         self.0 = tail;
         Ok(head)
     }
@@ -165,14 +165,14 @@ impl<'a> RecordReader<'a> {
         let count = self.u64()?;
         // Each item takes at least one byte, so a larger count is invalid.
         if count > self.0.len() as u64 {
-            return Err(RecordError("it counts more than it holds"));
+            return Err(RecordError("a count exceeds the remaining data"));
         }
         Ok(count as usize)
     }
 
     fn text(&mut self) -> Result<String, RecordError> {
         let len = self.count()?;
-        String::from_utf8(self.take(len)?.to_vec()).map_err(|_| RecordError("a name is not text"))
+        String::from_utf8(self.take(len)?.to_vec()).map_err(|_| RecordError("a name is not valid UTF-8"))
     }
 
     fn rest(&mut self) -> &'a [u8] {
@@ -187,7 +187,7 @@ impl<'a> RecordReader<'a> {
         match self.u8()? {
             0 => Ok(None),
             1 => self.log_id().map(Some),
-            _ => Err(RecordError("a position is there or not")),
+            _ => Err(RecordError("invalid presence flag for a log id")),
         }
     }
 
@@ -216,14 +216,14 @@ impl<'a> RecordReader<'a> {
         if configs.is_empty() && managers.is_empty() {
             return Ok(Membership::default());
         }
-        Membership::new(configs, managers).map_err(|_| RecordError("the membership contradicts itself"))
+        Membership::new(configs, managers).map_err(|_| RecordError("inconsistent membership"))
     }
 
     fn end(&self) -> Result<(), RecordError> {
         if self.0.is_empty() {
             Ok(())
         } else {
-            Err(RecordError("it goes on after its end"))
+            Err(RecordError("unexpected trailing data"))
         }
     }
 }

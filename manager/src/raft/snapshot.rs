@@ -134,7 +134,7 @@ impl SnapshotStore {
 
     /// Renames a finished file to `.snap` and deletes all but the newest two snapshots.
     pub(crate) fn commit(&self, stored: &SnapshotFile) -> io::Result<SnapshotFile> {
-        let _guard = self.files_lock.lock().expect("no holder of this lock panics");
+        let _guard = self.files_lock.lock().expect("lock is not poisoned");
         if stored.session != self.sealer.session() {
             // The key was rotated while the file was written, and the old key may already be deleted.
             self.reseal_file(stored)?;
@@ -156,7 +156,7 @@ impl SnapshotStore {
 
     /// Reseals the kept snapshots with the current key. Skips a damaged snapshot unless it is the newest.
     pub(crate) fn reseal(&self) -> io::Result<()> {
-        let _guard = self.files_lock.lock().expect("no holder of this lock panics");
+        let _guard = self.files_lock.lock().expect("lock is not poisoned");
         let paths = self.list()?;
         for path in &paths {
             match self.validate(path) {
@@ -256,7 +256,7 @@ impl SnapshotStore {
         let mut head = [0u8; 12];
         input.read_exact(&mut head).map_err(|e| damaged(e.to_string()))?;
         if &head[..8] != MAGIC {
-            return Err(damaged("it does not start like a snapshot".into()));
+            return Err(damaged("invalid snapshot header".into()));
         }
         let found = u32::from_le_bytes(head[8..].try_into().expect("four bytes"));
         if found > FORMAT {
@@ -327,7 +327,7 @@ impl SnapshotWriter {
     /// Deletes the partial file.
     pub(crate) fn abandon(self) {
         if let Err(error) = fs::remove_file(&self.stored.path) {
-            tracing::warn!(path = %self.stored.path.display(), %error, "an unfinished snapshot stays behind");
+            tracing::warn!(path = %self.stored.path.display(), %error, "failed to remove an incomplete snapshot");
         }
     }
 
@@ -425,7 +425,7 @@ impl SnapshotReader {
         if len > MAX_SEALED_BYTES.max(MAX_HEADER_BYTES) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "a piece claims to be larger than pieces are",
+                "chunk length exceeds the limit",
             ));
         }
         let mut sealed = vec![0u8; len];

@@ -159,7 +159,7 @@ async fn elect_if_sole_voter(handle: &RaftHandle) {
     if voters == [handle.inner.me]
         && let Err(error) = handle.inner.raft.trigger().elect(false).await
     {
-        tracing::warn!(%error, "the only manager could not stand for election at once");
+        tracing::warn!(%error, "failed to trigger an immediate election on the only manager");
     }
 }
 
@@ -237,7 +237,7 @@ async fn compact_by_size(raft: Raft, mut applied: watch::Receiver<ApplyProgress>
     {
         let upto = applied.borrow().last.map_or(0, |l| l.index);
         if let Err(error) = compact(&raft, upto).await {
-            tracing::warn!(%error, "the log is not cut by its size any more");
+            tracing::warn!(%error, "size-based log compaction stopped");
             return;
         }
     }
@@ -271,7 +271,7 @@ async fn poll_disk(disk: Arc<DiskMonitor>) {
         tokio::time::sleep(DISK_CHECK_INTERVAL).await;
         let monitor = disk.clone();
         if let Err(error) = tokio::task::spawn_blocking(move || monitor.check(0)).await {
-            tracing::error!(%error, "nobody looks at the disk any more");
+            tracing::error!(%error, "disk space monitoring stopped");
             return;
         }
     }

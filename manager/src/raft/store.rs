@@ -114,11 +114,11 @@ impl RaftSnapshotBuilder<Types> for MachineSnapshotBuilder {
         let encoder = self
             .encoder
             .get_mut()
-            .expect("no holder of this lock panics")
+            .expect("lock is not poisoned")
             .take()
-            .ok_or_else(|| io::Error::other("a builder builds once"))?;
+            .ok_or_else(|| io::Error::other("the snapshot builder was already used"))?;
         let (snapshots, disk, meta) = (self.snapshots.clone(), self.disk.clone(), self.meta.clone());
-        let newest = self.newest.lock().expect("no holder of this lock panics").clone();
+        let newest = self.newest.lock().expect("lock is not poisoned").clone();
         let expected_bytes = newest.map_or(0, |newest| newest.size_bytes);
         let stored = tokio::task::spawn_blocking(move || {
             let write = || snapshots.commit(&snapshots.write_with(&meta, &encoder)?);
@@ -145,7 +145,7 @@ impl RaftSnapshotBuilder<Types> for MachineSnapshotBuilder {
 /// Records `stored` unless a later snapshot is known. A build runs in the background and can finish after the leader's
 /// snapshot was installed and the log up to it was purged.
 fn set_newest(newest: &Mutex<Option<SnapshotFile>>, stored: &SnapshotFile) {
-    let mut newest = newest.lock().expect("no holder of this lock panics");
+    let mut newest = newest.lock().expect("lock is not poisoned");
     if newest
         .as_ref()
         .is_none_or(|known| known.meta.last_log_id <= stored.meta.last_log_id)
@@ -217,7 +217,7 @@ impl RaftStateMachine<Types> for MachineStore {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<StoredSnapshot>> {
-        let newest = self.newest.lock().expect("no holder of this lock panics").clone();
+        let newest = self.newest.lock().expect("lock is not poisoned").clone();
         Ok(newest.map(|stored| StoredSnapshot {
             meta: stored.meta.clone(),
             snapshot: stored,

@@ -134,7 +134,7 @@ impl Network {
             Err(_) => {
                 self.links.record_timeout(self.target.raft_id, class);
                 Err(unreachable(format!(
-                    "manager {} did not answer within {time_limit:?}",
+                    "manager {} did not respond within {time_limit:?}",
                     self.target
                 )))
             }
@@ -185,7 +185,7 @@ impl Network {
                 true
             }
             Err(error) => {
-                tracing::debug!(to = %self.target, %error, "a manager was not greeted");
+                tracing::debug!(to = %self.target, %error, "greeting to manager failed");
                 false
             }
         }
@@ -244,8 +244,8 @@ impl Network {
         let reader = tokio::task::spawn_blocking(move || snapshots.read(&stored)).await;
         let reader = match reader {
             Ok(Ok(reader)) => reader,
-            Ok(Err(e)) => return Err(unreachable(format!("the snapshot to send does not read: {e}"))),
-            Err(e) => return Err(unreachable(format!("the snapshot to send was not read: {e}"))),
+            Ok(Err(e)) => return Err(unreachable(format!("cannot read the snapshot to send: {e}"))),
+            Err(e) => return Err(unreachable(format!("failed to read the snapshot to send: {e}"))),
         };
         let (chunks, outgoing) = mpsc::channel(READ_AHEAD_CHUNKS);
         tokio::spawn(send_chunks(head, reader, chunks));
@@ -300,7 +300,7 @@ impl InFlight {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, InFlightState> {
-        self.0.lock().expect("no holder of this lock panics")
+        self.0.lock().expect("lock is not poisoned")
     }
 }
 
@@ -336,7 +336,7 @@ impl AppendResponseStream<'_> {
                     .links
                     .record_timeout(self.network.target.raft_id, self.network.class);
                 let message = format!(
-                    "manager {} took no entries within {APPEND_TIMEOUT:?}",
+                    "manager {} acknowledged no entries within {APPEND_TIMEOUT:?}",
                     self.network.target
                 );
                 return Some(Err(unreachable(message)));
@@ -366,7 +366,7 @@ impl RaftNetworkV2<Types> for Network {
         let mut results = RaftNetworkV2::stream_append(self, once, option).await?;
         match results.next().await {
             Some(result) => result.map(AppendEntriesResponse::from),
-            None => Err(unreachable("the stream ended before its answer".into())),
+            None => Err(unreachable("the stream ended without a response".into())),
         }
     }
 
@@ -459,7 +459,7 @@ impl RaftNetworkV2<Types> for Network {
         if refused.is_empty() {
             return Ok(Ok(()));
         }
-        tracing::warn!(to = %self.target, refused, "the leadership was not taken over");
+        tracing::warn!(to = %self.target, refused, "leadership transfer rejected");
         Ok(Err(openraft::raft::TransferLeaderError::LogNotFlushed {
             expected: request.last_log_id().copied(),
             actual: None,
@@ -486,7 +486,7 @@ async fn send_chunks(
             Ok(Ok(())) => {}
             Ok(Err(_)) => return,
             Err(_) => {
-                tracing::warn!("a snapshot stalled on its way to another manager");
+                tracing::warn!("snapshot transfer to another manager stalled");
                 return;
             }
         }
@@ -500,7 +500,7 @@ async fn send_chunks(
                 chunk.map(Part::Data)
             }
             Ok((_, Err(error))) => {
-                tracing::error!(%error, "the snapshot to send does not read");
+                tracing::error!(%error, "cannot read the snapshot to send");
                 return;
             }
             Err(_) => return,

@@ -123,7 +123,7 @@ impl TestManager {
             .unwrap();
         // Wait for the leader's first write. It updates the cluster object and would conflict with a test
         // that does the same.
-        crate::raft::tests::bed::eventually("the first node is numbered", || {
+        crate::raft::tests::bed::eventually("the first node has an overlay number", || {
             fixture.cluster().last_overlay > 0
         })
         .await;

@@ -68,8 +68,8 @@ pub enum TokenError {
     StandardInput(#[source] io::Error),
     /// No token was given.
     #[error(
-        "a join token is needed (--token, --token-file, SHOAL_TOKEN, or `--token -` for standard input): print one \
-         on a manager with `shoal cluster join-token {}`", .0.role()
+        "a join token is required (--token, --token-file, SHOAL_TOKEN, or `--token -` for standard input): \
+         print one on a manager with `shoal cluster join-token {}`", .0.role()
     )]
     Missing(DaemonKind),
 }

@@ -211,7 +211,7 @@ pub enum MembershipChange {
 pub fn respond<T>(responder: Responder<T>, result: Result<T, Status>) {
     // The client may have disconnected. The command has taken effect regardless.
     if responder.send(result).is_err() {
-        tracing::debug!("nobody waits for the answer any more");
+        tracing::debug!("client disconnected before the response");
     }
 }
 

@@ -40,7 +40,7 @@ pub enum IdentityStoreError {
     Join(#[from] JoinError),
     /// The host's manager is locked or stopped, so it cannot authenticate the host.
     #[error(
-        "this host's manager is locked or does not run: start it, run `shoal-manager unlock`, and join again"
+        "this host's manager is locked or not running: start it, run `shoal-manager unlock`, and join again"
     )]
     Locked,
 }

@@ -29,7 +29,8 @@ pub struct DaemonClient(LocalClient<Channel>);
 pub enum DaemonCallError {
     /// No daemon is listening on the socket.
     #[error(
-        "no {program} runs here ({} does not answer): start it with `systemctl start {program}`, or `{program} run`",
+        "{program} is not running (cannot connect to {}): start it with `systemctl start {program}` or \
+         `{program} run`",
         .path.display(), program = .kind.program()
     )]
     Unreachable {

@@ -198,7 +198,7 @@ mod tests {
         // Waiting for the timeout on every item would take 1,000 seconds.
         tokio::time::timeout(TEST_TIMEOUT, received)
             .await
-            .expect("all of them");
+            .expect("all items arrive before the timeout");
     }
 
     #[tokio::test]
@@ -222,14 +222,14 @@ mod tests {
         };
         tokio::time::timeout(TEST_TIMEOUT, received)
             .await
-            .expect("not 20 ms for each");
+            .expect("items are not delayed individually");
     }
 
     #[tokio::test]
     async fn emits_live_items_while_other_streams_are_idle() {
         let (late, later) = tokio::sync::oneshot::channel();
         let waits = async move {
-            later.await.expect("it is said");
+            later.await.expect("the late item is sent");
             (7, 7)
         };
         let mut merge = Merge::new(Some(Duration::from_millis(1)));
@@ -237,8 +237,8 @@ mod tests {
         merge.add(stream::once(waits).boxed());
         merge.add(stream::pending().boxed());
         assert_eq!(merge.next().await, Some(1));
-        late.send(()).expect("it is waited for");
+        late.send(()).expect("the receiver is still waiting");
         let next = tokio::time::timeout(TEST_TIMEOUT, merge.next()).await;
-        assert_eq!(next.expect("nobody else is waited for"), Some(7));
+        assert_eq!(next.expect("idle streams do not delay the item"), Some(7));
     }
 }

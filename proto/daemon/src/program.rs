@@ -59,7 +59,7 @@ pub fn stopped_by_signal(message: &'static str) -> CancellationToken {
 
 async fn stop_on_signal(stop: CancellationToken, message: &'static str) {
     use tokio::signal::unix::{SignalKind, signal};
-    let mut terminate = signal(SignalKind::terminate()).expect("SIGTERM can be waited for");
+    let mut terminate = signal(SignalKind::terminate()).expect("the SIGTERM handler can be installed");
     tokio::select! {
         _ = terminate.recv() => {}
         _ = tokio::signal::ctrl_c() => {}
@@ -72,7 +72,7 @@ async fn stop_on_signal(stop: CancellationToken, message: &'static str) {
 pub fn notify_ready() {
     // Not fatal, because the daemon also runs without systemd.
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::debug!(%error, "systemd was not told");
+        tracing::debug!(%error, "failed to notify systemd");
     }
 }
 
@@ -82,7 +82,7 @@ pub fn exit_code(kind: DaemonKind, result: Result<Exit, impl FatalError>) -> Exi
         Ok(Exit::Stopped) => ExitCode::SUCCESS,
         Ok(Exit::Removed) => ExitCode::from(EXIT_REMOVED),
         Err(error) => {
-            tracing::error!(%error, "{} cannot go on", kind.program());
+            tracing::error!(%error, "{} stopped with a fatal error", kind.program());
             if error.needs_operator() {
                 ExitCode::from(EXIT_NEEDS_OPERATOR)
             } else {

@@ -19,7 +19,7 @@ pub fn host_subnets(resolvers: &[Ipv4Addr]) -> Vec<Subnet> {
     match std::fs::read_to_string(ROUTE_TABLE_PATH) {
         Ok(text) => parse(&text, resolvers),
         Err(error) => {
-            tracing::warn!(%error, "{ROUTE_TABLE_PATH} cannot be read: networks are not kept apart from this host's routes");
+            tracing::warn!(%error, "cannot read {ROUTE_TABLE_PATH}; cluster networks may overlap this host's routes");
             Vec::new()
         }
     }

@@ -55,7 +55,7 @@ impl Default for AcceptLimits {
 #[derive(Debug, thiserror::Error)]
 pub enum RejectedConnection {
     /// Either side rejected the other's certificate, or the client does not use TLS.
-    #[error("no connection with {peer}: {cause}")]
+    #[error("connection from {peer} failed: {cause}")]
     Handshake {
         /// The client's address.
         peer: SocketAddr,
@@ -63,7 +63,7 @@ pub enum RejectedConnection {
         cause: String,
     },
     /// The handshake timed out.
-    #[error("no connection with {peer}: its handshake took more than {} s", .limit.as_secs())]
+    #[error("connection from {peer} failed: handshake timed out after {} s", .limit.as_secs())]
     Timeout {
         /// The client's address.
         peer: SocketAddr,
@@ -71,7 +71,9 @@ pub enum RejectedConnection {
         limit: Duration,
     },
     /// The client's IP address has too many open connections.
-    #[error("no connection with {peer}: that address has {limit} open, which is the limit")]
+    #[error(
+        "connection from {peer} rejected: that address has reached the limit of {limit} open connections"
+    )]
     TooMany {
         /// The client's address.
         peer: SocketAddr,
@@ -79,7 +81,7 @@ pub enum RejectedConnection {
         limit: usize,
     },
     /// The `accept` call failed, usually for lack of file descriptors.
-    #[error("connections cannot be accepted: {0}")]
+    #[error("cannot accept connections: {0}")]
     System(#[from] io::Error),
 }
 
@@ -204,16 +206,18 @@ fn is_hang_up(error: &io::Error) -> bool {
 /// Describes a handshake failure, preferring the error from the certificate verifier.
 fn cause(error: &io::Error) -> String {
     if let Some(rejection) = find_verify_error(error) {
-        return format!("its certificate is refused: {rejection}");
+        return format!("client certificate rejected: {rejection}");
     }
     match error
         .get_ref()
         .and_then(|inner| inner.downcast_ref::<rustls::Error>())
     {
         Some(rustls::Error::AlertReceived(alert)) => {
-            format!("it refuses this manager's certificate, or the clocks differ (TLS alert {alert:?})")
+            format!(
+                "the client rejected this manager's certificate, or the clocks differ (TLS alert {alert:?})"
+            )
         }
-        Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS".to_owned(),
+        Some(rustls::Error::InvalidMessage(_)) => "the client is not using TLS".to_owned(),
         Some(other) => other.to_string(),
 
         None => error.to_string(),

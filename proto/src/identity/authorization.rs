@@ -101,7 +101,7 @@ impl<S> AuthorizedService<S> {
         let peer = request
             .extensions()
             .get::<ConnectionPeer>()
-            .ok_or_else(|| Status::internal("the connection does not say who is at its other end"))?;
+            .ok_or_else(|| Status::internal("the connection has no peer information"))?;
         let direct = Caller::from_peer(peer);
         let caller = match request.headers().get(FORWARDED_FOR) {
             None => direct,
@@ -146,7 +146,7 @@ impl<S> AuthorizedService<S> {
         }
         match parse(header, via.cluster, via) {
             Some(caller) => Ok(caller),
-            None => deny("its caller cannot be read"),
+            None => deny("cannot parse the forwarded caller"),
         }
     }
 }
@@ -157,7 +157,7 @@ pub const DENIED_METADATA: &str = "shoal-denied";
 
 fn deny(method: &str, caller: &Caller, denied: AccessDenied) -> Status {
     let caller_name = match &caller.principal {
-        Principal::Anonymous => "nobody".to_owned(),
+        Principal::Anonymous => "an anonymous caller".to_owned(),
         Principal::Local { .. } => "a local process".to_owned(),
         Principal::Member(identity) => identity.subject.to_string(),
     };

@@ -175,23 +175,24 @@ pub enum AccessDenied {
     #[error("the call is not in the call table")]
     Unlisted,
     /// The method requires a certificate, and the caller has none.
-    #[error("the call needs a certificate of this cluster: join with a token first")]
+    #[error("the call requires a certificate from this cluster: join with a token first")]
     Anonymous,
     /// The caller's role may not call the method.
-    #[error("the call is not for this role")]
+    #[error("the call is not allowed for this role")]
     Role,
     /// The caller's certificate has expired.
-    #[error("the certificate has expired; until it is renewed, renewing is all it can do")]
+    #[error("the certificate has expired and can only be used for renewal")]
     Expired,
     /// The certificate's holder is not in this manager's state.
-    #[error("this manager does not know the certificate's holder yet; try again, or another manager")]
+    #[error("the certificate's holder is not yet known to this manager; retry, or use another manager")]
     Unknown,
     /// The certificate's holder was removed from the cluster.
-    #[error("the membership of the certificate's holder has ended; join again with a token")]
+    #[error("the certificate's holder is no longer a cluster member; join again with a token")]
     Removed,
     /// The certificate's key is not the one on record, because the role was revoked or the key was replaced.
     #[error(
-        "the certificate's key is not the recorded one: the role was taken away, or the key was replaced"
+        "the certificate's key does not match the recorded key: the role was revoked, or the key was \
+         replaced"
     )]
     Superseded,
 }

@@ -137,7 +137,7 @@ impl Caller {
         request
             .extensions()
             .get::<Self>()
-            .ok_or_else(|| Status::internal("the call did not pass the call table: nobody is let through"))
+            .ok_or_else(|| Status::internal("call rejected: it was not authorized against the call table"))
     }
 
     /// Returns the identity in the caller's certificate, if it has one.
@@ -175,7 +175,7 @@ impl Caller {
             return Ok(());
         }
         Err(Status::permission_denied(format!(
-            "node {caller} may speak only of itself, not of node {node}"
+            "node {caller} cannot act on behalf of node {node}"
         )))
     }
 

@@ -24,7 +24,7 @@ pub enum MalformedCertificate {
     #[error("the certificate's subject must hold exactly one {0}")]
     Subject(&'static str),
     /// The subject's cluster, id or role is invalid.
-    #[error("the certificate's subject {part} is {value:?}")]
+    #[error("the certificate's subject has an invalid {part}: {value:?}")]
     Value {
         /// The name of the invalid part.
         part: &'static str,

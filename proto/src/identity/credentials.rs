@@ -27,7 +27,7 @@ const ALPN: &[u8] = b"h2";
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
     /// The certificate does not chain to a trusted root.
-    #[error("the certificate is not of this certificate authority")]
+    #[error("the certificate was not issued by this certificate authority")]
     Chain(#[from] VerifyError),
     /// The private key does not match the certificate.
     #[error("the private key does not belong to the certificate of {0}")]

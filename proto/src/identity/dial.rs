@@ -41,7 +41,7 @@ pub enum DialError {
         source: VerifyError,
     },
     /// The connection failed or the server closed it.
-    #[error("{address} is not reached: {cause}")]
+    #[error("cannot connect to {address}: {cause}")]
     Unreachable {
         /// The server's address (host:port) or socket path.
         address: String,

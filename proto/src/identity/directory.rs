@@ -55,7 +55,10 @@ pub enum IdentityDirError {
         source: serde_json::Error,
     },
     /// A newer release wrote the file.
-    #[error("{path} has format {found}, this program knows up to {IDENTITY_FORMAT}: upgrade it")]
+    #[error(
+        "{path} has format {found}, but this version supports formats up to {IDENTITY_FORMAT}: upgrade \
+         Shoal"
+    )]
     Newer {
         /// The affected file.
         path: PathBuf,
@@ -401,7 +404,7 @@ impl IdentityDir {
     }
 
     fn write_json<T: Serialize>(&self, file: &str, value: &T) -> Result<(), IdentityDirError> {
-        let text = serde_json::to_string_pretty(value).expect("plain records are json");
+        let text = serde_json::to_string_pretty(value).expect("identity records serialize to JSON");
         self.write(&self.path.join(file), text.as_bytes())
     }
 

@@ -21,7 +21,8 @@ use crate::{level, wire};
 pub enum JoinError {
     /// The token is for a different role.
     #[error(
-        "this is the {found} token, the {needed} token is needed: `shoal cluster join-token {needed}` prints it"
+        "this is the {found} token, but the {needed} token is required: print it with `shoal cluster \
+         join-token {needed}`"
     )]
     WrongToken {
         /// The token's role.
@@ -39,13 +40,13 @@ pub enum JoinError {
     #[error(transparent)]
     Key(#[from] KeyError),
     /// The response contains a malformed certificate.
-    #[error("the manager's answer: {0}")]
+    #[error("invalid response from the manager: {0}")]
     Malformed(#[from] MalformedCertificate),
     /// The returned certificate does not match the key or the roots.
-    #[error("the manager's answer: {0}")]
+    #[error("invalid response from the manager: {0}")]
     Mismatch(#[from] CredentialsError),
     /// The returned certificate is for another role or cluster.
-    #[error("the manager's answer is a certificate of {0}, which was not asked for")]
+    #[error("the manager returned a certificate for an unexpected identity: {0}")]
     UnexpectedIdentity(super::subject::Identity),
     /// An agent tried to reconnect to a different cluster.
     #[error(

@@ -45,7 +45,9 @@ impl Ca for Echo {
         request: Request<wire::IssueCertificateRequest>,
     ) -> Result<Response<wire::IssueCertificateResponse>, Status> {
         self.tokens.lock().unwrap().push(request.into_inner().token);
-        Err(Status::resource_exhausted("the echo issues nothing"))
+        Err(Status::resource_exhausted(
+            "the echo server does not issue certificates",
+        ))
     }
 
     async fn renew_certificate(
@@ -72,7 +74,7 @@ impl Ca for Echo {
         &self,
         _request: Request<wire::LeaveRaftRequest>,
     ) -> Result<Response<wire::LeaveRaftResponse>, Status> {
-        Err(Status::unimplemented("the echo has no group"))
+        Err(Status::unimplemented("the echo server has no Raft group"))
     }
 }
 
@@ -121,7 +123,7 @@ async fn caller_name(channel: Channel) -> Result<String, Status> {
 fn rejected(result: Result<Channel, DialError>) -> VerifyError {
     match result {
         Err(DialError::Untrusted { source, .. }) => source,
-        other => panic!("expected a refusal, found {other:?}"),
+        other => panic!("expected a verification error, found {other:?}"),
     }
 }
 
@@ -431,7 +433,7 @@ async fn stalled_handshakes_do_not_block_other_clients() {
         }
         assert!(
             tokio::time::Instant::now() < deadline,
-            "silent connections still hold the door"
+            "stalled handshakes still block other clients"
         );
     }
 }

@@ -26,13 +26,13 @@ pub enum InvalidToken {
     )]
     Format,
     /// The input is a Docker Swarm token.
-    #[error("this is a docker swarm token; ask the cluster for one with `shoal cluster join-token`")]
+    #[error("this is a docker swarm token; get a Shoal token with `shoal cluster join-token`")]
     SwarmToken,
     /// The token uses the format of a newer Shoal release.
-    #[error("the join token has a newer format than this program knows (1): upgrade this host first")]
+    #[error("the join token has a newer format than this version supports (1): upgrade this host first")]
     NewerFormat,
     /// The named part of the token is malformed.
-    #[error("the join token's {0} is damaged: was it copied whole?")]
+    #[error("the join token's {0} is malformed: check that the whole token was copied")]
     MalformedPart(&'static str),
 }
 

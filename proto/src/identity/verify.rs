@@ -34,18 +34,18 @@ pub enum VerifyError {
     Malformed(#[from] MalformedCertificate),
     /// The certificate was signed by an untrusted CA.
     #[error(
-        "the certificate of {0} was not signed by this cluster's certificate authority: it is of another cluster; or, \
-         if the root was rotated, whoever was left out has to join again"
+        "the certificate of {0} was not signed by this cluster's certificate authority: it belongs to \
+         another cluster, or a host missed a root rotation and must join again"
     )]
     UntrustedCa(String),
     /// The manager's CA does not match the digest in the join token.
     #[error(
-        "the manager's certificate authority does not match the join token (expected {0}): either the token is of \
-         another cluster, or somebody stands between; the token was not sent"
+        "the manager's certificate authority does not match the join token (expected {0}): the token is \
+         for another cluster, or the connection is being intercepted; the token was not sent"
     )]
     CaMismatch(Digest),
     /// The certificate was signed by a trusted CA, but for another cluster.
-    #[error("the certificate is of cluster {found}, expected cluster {expected}")]
+    #[error("the certificate is for cluster {found}, expected cluster {expected}")]
     WrongCluster {
         /// The expected cluster.
         expected: ClusterId,
@@ -53,7 +53,7 @@ pub enum VerifyError {
         found: ClusterId,
     },
     /// The server has an unexpected role.
-    #[error("the certificate is of a {found}, expected a {expected}")]
+    #[error("the certificate has role {found}, expected {expected}")]
     WrongRole {
         /// The expected role.
         expected: Role,
@@ -62,7 +62,8 @@ pub enum VerifyError {
     },
     /// The server is an unexpected node.
     #[error(
-        "node {found} answers, expected node {expected}: check the address, or whether two hosts share it"
+        "connected to node {found}, expected node {expected}: check the address, and that no two hosts \
+         share it"
     )]
     WrongNode {
         /// The expected node.
@@ -71,7 +72,7 @@ pub enum VerifyError {
         found: String,
     },
     /// The certificate becomes valid in this many seconds, so the local clock is behind.
-    #[error("the certificate is valid in {0} s only: this host's clock is behind, check it")]
+    #[error("the certificate is not valid for another {0} s: check this host's clock, which is behind")]
     NotYetValid(u64),
     /// The certificate has expired.
     #[error("the certificate of {identity} expired {ago_s} s ago: renew it, or check this host's clock")]
@@ -171,7 +172,7 @@ macro_rules! tls13_only {
             _cert: &CertificateDer<'_>,
             _dss: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            Err(Error::General("tls 1.2 is never spoken here".to_owned()))
+            Err(Error::General("TLS 1.2 is not supported".to_owned()))
         }
 
         fn verify_tls13_signature(

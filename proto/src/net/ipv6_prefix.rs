@@ -26,7 +26,7 @@ pub struct Ipv6Prefix([u8; 12]);
 
 /// A string that is not an IPv6 /96 prefix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not an IPv6 prefix of a cluster: expected one such as fd12:3456:789a::/96")]
+#[error("{0:?} is not a valid cluster IPv6 prefix: expected one such as fd12:3456:789a::/96")]
 pub struct InvalidPrefix(String);
 
 impl Ipv6Prefix {
@@ -120,20 +120,23 @@ mod tests {
 
     #[test]
     fn maps_between_ipv4_and_ipv6() {
-        let prefix: Ipv6Prefix = "fd12:3456:789a::/96".parse().expect("a prefix");
-        let address: Ipv6Addr = "fd12:3456:789a::a01:2".parse().expect("an address");
+        let prefix: Ipv6Prefix = "fd12:3456:789a::/96".parse().expect("valid prefix");
+        let address: Ipv6Addr = "fd12:3456:789a::a01:2".parse().expect("valid address");
         assert_eq!(prefix.address(Ipv4Addr::new(10, 1, 0, 2)), address);
         assert_eq!(prefix.embedded_ipv4(address), Some(Ipv4Addr::new(10, 1, 0, 2)));
         assert_eq!(prefix.embedded_ipv4(Ipv6Addr::LOCALHOST), None);
-        let subnet: Subnet = "10.1.0.0/24".parse().expect("a subnet");
-        let first: Ipv6Addr = "fd12:3456:789a::a01:0".parse().expect("an address");
+        let subnet: Subnet = "10.1.0.0/24".parse().expect("valid subnet");
+        let first: Ipv6Addr = "fd12:3456:789a::a01:0".parse().expect("valid address");
         assert_eq!(prefix.range(subnet), (first, 120));
     }
 
     #[test]
     fn parse_error_quotes_the_input() {
         for text in ["", "fd12::/64", "fd12::1/96", "10.1.0.0/24", "fd12::"] {
-            let error = text.parse::<Ipv6Prefix>().expect_err("no prefix").to_string();
+            let error = text
+                .parse::<Ipv6Prefix>()
+                .expect_err("invalid prefix")
+                .to_string();
             assert!(error.contains(text), "{error}");
         }
     }

@@ -44,7 +44,7 @@ pub struct OverlayNumber(u16);
 
 /// An overlay number that is out of range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{0} is not a number of the overlay: 1 to {OVERLAY_NUMBER_MAX}")]
+#[error("invalid overlay number {0}: expected 1 to {OVERLAY_NUMBER_MAX}")]
 pub struct InvalidOverlayNumber(pub u32);
 
 impl OverlayNumber {

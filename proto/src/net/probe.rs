@@ -155,7 +155,7 @@ mod tests {
         assert_eq!(
             reach(9, 0, 0).problem(),
             None,
-            "a firewall may close what only probes use"
+            "a firewall may block the probe port without affecting tasks"
         );
         assert_eq!(reach(9, 9, 9).problem(), Some(ConnectivityProblem::Host));
         assert_eq!(reach(0, 9, 9).problem(), Some(ConnectivityProblem::Tunnel));

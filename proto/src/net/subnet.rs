@@ -21,10 +21,10 @@ pub enum InvalidSubnet {
     #[error("{0:?} is not an IPv4 subnet: expected one such as 10.1.0.0/24")]
     Syntax(String),
     /// The prefix length exceeds 32.
-    #[error("/{0} is not the length of an IPv4 prefix: 0 to 32")]
+    #[error("invalid IPv4 prefix length /{0}: expected 0 to 32")]
     Prefix(u8),
     /// The address has host bits set.
-    #[error("{given} is inside of subnet {subnet_of_address}: write {subnet_of_address}")]
+    #[error("{given} has host bits set: use {subnet_of_address}")]
     HostBitsSet {
         /// The input.
         given: String,
@@ -199,12 +199,9 @@ mod tests {
             assert!(error.contains("expected one such as 10.1.0.0/24"), "{error}");
         }
         let error = "10.1.0.9/24".parse::<Subnet>().unwrap_err().to_string();
-        assert_eq!(
-            error,
-            "10.1.0.9/24 is inside of subnet 10.1.0.0/24: write 10.1.0.0/24"
-        );
+        assert_eq!(error, "10.1.0.9/24 has host bits set: use 10.1.0.0/24");
         let error = "10.1.0.0/33".parse::<Subnet>().unwrap_err().to_string();
-        assert_eq!(error, "/33 is not the length of an IPv4 prefix: 0 to 32");
+        assert_eq!(error, "invalid IPv4 prefix length /33: expected 0 to 32");
     }
 
     #[test]

@@ -14,7 +14,8 @@ pub struct WireGuardKey([u8; 32]);
 /// A string that is not a WireGuard public key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} is no public key of a tunnel: expected 32 bytes in base64, such as those of `wg pubkey`, not all zero"
+    "{0:?} is not a WireGuard public key: expected 32 bytes in base64, not all zero, as printed by `wg \
+     pubkey`"
 )]
 pub struct InvalidWireGuardKey(String);
 

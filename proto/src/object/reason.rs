@@ -207,7 +207,7 @@ impl fmt::Display for Obstacle {
             Self::NotReady => write!(f, "not ready"),
             Self::Paused => write!(f, "paused"),
             Self::Drained => write!(f, "drained"),
-            Self::Constraint(text) => write!(f, "constraint {text} does not hold"),
+            Self::Constraint(text) => write!(f, "constraint {text} not satisfied"),
             Self::Platform(text) => write!(f, "platform is not {text}"),
             Self::Cpu { missing_nano_cpus } => {
                 write!(f, "{:.2} CPUs missing", *missing_nano_cpus as f64 / 1e9)
@@ -229,7 +229,10 @@ impl fmt::Display for Obstacle {
             Self::VolumeMoving(volume) => write!(f, "volume {volume} is being moved"),
             Self::GenericResources { kind, missing } => write!(f, "{missing} {kind} missing"),
             Self::Skew { value, skew, limit } => {
-                write!(f, "{value:?} would be {skew} tasks ahead, max_skew is {limit}")
+                write!(
+                    f,
+                    "{value:?} would have a skew of {skew} tasks, max_skew is {limit}"
+                )
             }
             Self::NamedResource {
                 kind,
@@ -240,7 +243,7 @@ impl fmt::Display for Obstacle {
                 kind,
                 name,
                 holder: None,
-            } => write!(f, "{kind} {name} is not there"),
+            } => write!(f, "{kind} {name} not found"),
         }
     }
 }
@@ -272,7 +275,7 @@ impl fmt::Display for Reason {
             }
             Self::NoSuitableNode(obstacles) => no_suitable_node(f, obstacles),
             Self::RestartDelay { delay_ms } => {
-                write!(f, "waits {:.1} s before the restart", *delay_ms as f64 / 1e3)
+                write!(f, "waiting {:.1} s before restarting", *delay_ms as f64 / 1e3)
             }
             Self::AttemptsExhausted {
                 attempts,
@@ -280,7 +283,7 @@ impl fmt::Display for Reason {
             } => {
                 write!(f, "not restarted: {attempts} of {max_attempts} attempts made")
             }
-            Self::RestartNotRequired => write!(f, "not restarted: the restart condition does not ask for it"),
+            Self::RestartNotRequired => write!(f, "not restarted: the restart condition does not require it"),
             // The agent's message already includes the exit code where it is relevant.
             Self::TaskEnded { message, .. } if !message.is_empty() => write!(f, "{message}"),
             Self::TaskEnded {
@@ -291,11 +294,13 @@ impl fmt::Display for Reason {
             Self::NodeDown(node) => write!(f, "node {node} is down"),
             Self::NodeRemoved(node) => write!(f, "node {node} was removed"),
             Self::NodeDrained(node) => write!(f, "node {node} is drained"),
-            Self::Rebalanced(node) => write!(f, "moves to node {node}, for an even load"),
-            Self::NodeUnsuitable(node, obstacle) => write!(f, "node {node} no longer fits: {obstacle}"),
+            Self::Rebalanced(node) => write!(f, "moving to node {node} to rebalance load"),
+            Self::NodeUnsuitable(node, obstacle) => {
+                write!(f, "node {node} is no longer suitable: {obstacle}")
+            }
             Self::HostRebooted => write!(f, "host was rebooted"),
             Self::EngineRestarted => write!(f, "engine restarted without live-restore"),
-            Self::ContainerGone => write!(f, "container was removed by hand"),
+            Self::ContainerGone => write!(f, "container was removed manually"),
             Self::Updated => write!(f, "replaced by a newer revision"),
             Self::ScaledDown => write!(f, "service was scaled down"),
             Self::ServiceRemoved => write!(f, "service was removed"),
@@ -312,12 +317,12 @@ impl fmt::Display for Reason {
                 size,
             } => write!(
                 f,
-                "network {network} has no {part} left, {used} of {size} are used: put services on another network, or \
-                 make it anew with a larger --subnet"
+                "network {network} has no {part} left, {used} of {size} are used: move services to another \
+                 network, or recreate it with a larger --subnet"
             ),
             Self::MinAvailable { running, required } => write!(
                 f,
-                "min_available is {required}, and without it {running} of its service would run"
+                "min_available is {required}, and stopping this task would leave {running} running"
             ),
             Self::WaitsFor {
                 service,
@@ -329,9 +334,9 @@ impl fmt::Display for Reason {
                     Condition::Healthy => "to be healthy",
                     Condition::Completed => "to complete",
                 };
-                write!(f, "waits for {service} {goal}")?;
+                write!(f, "waiting for {service} {goal}")?;
                 obstacle.as_ref().map_or(Ok(()), |cause| {
-                    write!(f, ", which will not happen by itself: {cause}")
+                    write!(f, ", which requires intervention: {cause}")
                 })
             }
         }

@@ -275,7 +275,7 @@ mod tests {
         let bytes = size_of::<Task>();
         assert!(
             bytes + 16 <= 448,
-            "a task takes {bytes} bytes: put what few tasks have in a box"
+            "a task takes {bytes} bytes: box the rarely used fields"
         );
     }
 }

@@ -101,7 +101,7 @@ impl FromStr for PauseAfter {
             .into_iter()
             .find(|candidate| candidate.as_str() == text);
         known
-            .ok_or_else(|| format!("{text:?} is no time to pause; expected first-batch, each-batch or never"))
+            .ok_or_else(|| format!("invalid pause point {text:?}; expected first-batch, each-batch or never"))
     }
 }
 

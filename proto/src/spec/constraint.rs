@@ -38,7 +38,7 @@ pub enum Constraint {
 
 /// A spread preference is not a node label or Engine label.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is nothing to spread over; expected node.labels.NAME or engine.labels.NAME")]
+#[error("invalid spread label {0:?}; expected node.labels.NAME or engine.labels.NAME")]
 pub struct SpreadError(pub String);
 
 /// Parses one constraint, such as `node.labels.zone == a` or `node.role == worker && !(node.labels.disk ==

@@ -134,21 +134,23 @@ impl EngineOptions {
     #[must_use]
     pub fn conflict(&self, hostname: Option<&str>, memory_bytes: u64) -> Option<(&'static str, String)> {
         if self.uts == NamespaceMode::Host && hostname.is_some() {
-            let message = "the host's hostname cannot be changed: keep uts: host or hostname:";
+            let message = "cannot change the hostname in the host's UTS namespace: remove either uts: host or \
+                 hostname:";
             return Some(("uts", message.to_owned()));
         }
         if self.oom_kill_disable && memory_bytes == 0 {
-            let message =
-                "without a limit of memory it could use up its node: set deploy.resources.limits.memory";
+            let message = "requires a memory limit, or the task could exhaust its node's memory: set \
+                 deploy.resources.limits.memory";
             return Some(("oom_kill_disable", message.to_owned()));
         }
         let swap = self
             .memory_swap_bytes
             .and_then(|bytes| u64::try_from(bytes).ok())?;
         let message = match memory_bytes {
-            0 => "counts memory and swap together: set deploy.resources.limits.memory, too".to_owned(),
+            0 => "limits memory plus swap, so it requires a memory limit: set deploy.resources.limits.memory"
+                .to_owned(),
             memory if swap < memory => {
-                format!("counts memory and swap together: {swap} is less than the limit of memory, {memory}")
+                format!("limits memory plus swap, so {swap} cannot be less than the memory limit of {memory}")
             }
             _ => return None,
         };
@@ -196,7 +198,8 @@ pub fn validate_device_rule(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
     Err(format!(
-        "{text:?} is not a rule for devices; expected type, numbers and rights, such as c 13:* rmw"
+        "{text:?} is not a device cgroup rule; expected type, major:minor and permissions, such as c 13:* \
+         rmw"
     ))
 }
 
@@ -241,7 +244,8 @@ pub fn runtime(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
     Err(format!(
-        "{text:?} is not the name of a runtime; expected one that the nodes' Engines know, such as runc"
+        "{text:?} is not a valid runtime name; expected a runtime configured in the nodes' Engines, such \
+         as runc"
     ))
 }
 

@@ -66,14 +66,18 @@ pub enum Quantity {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GenericResourceError {
     /// The text has no `KIND=` prefix.
-    #[error("{0:?} names no kind: write KIND=COUNT or KIND=NAME, such as ssd=4 or gpu=GPU-1,GPU-2")]
+    #[error("{0:?} has no resource kind: write KIND=COUNT or KIND=NAME, such as ssd=4 or gpu=GPU-1,GPU-2")]
     NoKind(String),
     /// The kind is empty, too long or has an invalid character.
-    #[error("{0:?} is not a kind: expected 1 to {NAME_LEN_MAX} letters, digits, - _ . and /, such as gpu")]
+    #[error(
+        "{0:?} is not a valid resource kind: expected 1 to {NAME_LEN_MAX} letters, digits, - _ . and /, \
+         such as gpu"
+    )]
     Kind(String),
     /// A name is empty, too long or has an invalid character.
     #[error(
-        "{name:?} is not a name of a {kind}: expected 1 to {NAME_LEN_MAX} characters without spaces and commas"
+        "{name:?} is not a valid {kind} name: expected 1 to {NAME_LEN_MAX} characters without spaces and \
+         commas"
     )]
     Name {
         /// The resource kind.
@@ -90,13 +94,13 @@ pub enum GenericResourceError {
         count: String,
     },
     /// A list of names contains a number.
-    #[error("{kind} has a number beside other values: write one count, or names that are no numbers")]
+    #[error("{kind} mixes a number with other values: use a single count, or non-numeric names")]
     Mixed {
         /// The resource kind.
         kind: String,
     },
     /// A name occurs twice.
-    #[error("{kind} {name} is named twice")]
+    #[error("{kind} {name} is listed twice")]
     Duplicate {
         /// The resource kind.
         kind: String,
@@ -104,7 +108,7 @@ pub enum GenericResourceError {
         name: String,
     },
     /// There are too many kinds, or too many names of one kind.
-    #[error("{what}: {found} are too many, at most {limit} are taken")]
+    #[error("{what}: {found} entries exceed the limit of {limit}")]
     TooMany {
         /// The list that is too long.
         what: String,
@@ -329,10 +333,10 @@ mod tests {
         let specific = Quantity::Specific(vec!["0".to_owned(), "GPU-3".to_owned()]);
         assert_eq!(parse_request("gpu=0, GPU-3").unwrap().1, specific);
         for (text, expected) in [
-            ("gpu", "names no kind"),
+            ("gpu", "has no resource kind"),
             ("gpu=0", "expected a count from 1"),
-            ("gpu=", "is not a name"),
-            ("gpu=a,a", "named twice"),
+            ("gpu=", "is not a valid gpu name"),
+            ("gpu=a,a", "listed twice"),
         ] {
             let error = parse_request(text).unwrap_err().to_string();
             assert!(error.contains(expected), "{text:?}: {error}");
@@ -342,18 +346,18 @@ mod tests {
     #[test]
     fn rejects_invalid_inventories() {
         for (text, expected) in [
-            ("", "names no kind"),
-            ("gpu", "names no kind"),
-            ("=4", "is not a kind"),
-            ("big disk=4", "is not a kind"),
-            ("gpu=", "is not a name of a gpu"),
-            ("gpu=a b", "is not a name of a gpu"),
-            ("gpu=GPU-1,,GPU-2", "is not a name of a gpu"),
+            ("", "has no resource kind"),
+            ("gpu", "has no resource kind"),
+            ("=4", "is not a valid resource kind"),
+            ("big disk=4", "is not a valid resource kind"),
+            ("gpu=", "is not a valid gpu name"),
+            ("gpu=a b", "is not a valid gpu name"),
+            ("gpu=GPU-1,,GPU-2", "is not a valid gpu name"),
             ("ssd=0", "expected a count from 1"),
             ("ssd=-1", "expected a count from 1"),
-            ("ssd=1,ssd=x", "write one count, or names"),
-            ("ssd=1,ssd=2", "write one count, or names"),
-            ("gpu=a,gpu=b,gpu=a", "gpu a is named twice"),
+            ("ssd=1,ssd=x", "use a single count, or non-numeric names"),
+            ("ssd=1,ssd=2", "use a single count, or non-numeric names"),
+            ("gpu=a,gpu=b,gpu=a", "gpu a is listed twice"),
         ] {
             let error = parse(text).unwrap_err().to_string();
             assert!(error.contains(expected), "{text:?}: {error}");

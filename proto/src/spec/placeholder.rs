@@ -45,7 +45,12 @@ pub struct UnknownPlaceholder {
 
 impl UnknownPlaceholder {
     fn new(name: &str) -> Self {
-        let all = || format!("; there are {} and {LABELS}.NAME", PLACEHOLDERS.join(", "));
+        let all = || {
+            format!(
+                "; valid placeholders are {} and {LABELS}.NAME",
+                PLACEHOLDERS.join(", ")
+            )
+        };
         let near = did_you_mean(name, PLACEHOLDERS.into_iter());
         Self {
             name: name.to_owned(),

@@ -49,16 +49,16 @@ pub enum SpecError {
     #[error(transparent)]
     Placeholder(#[from] UnknownPlaceholder),
     /// The image is empty.
-    #[error("service {0:?} names no image")]
+    #[error("service {0:?} has no image")]
     NoImage(String),
     /// A job has an update or rollback policy, but jobs have no rolling updates.
     #[error(
-        "service {0:?} is a job and has rules of an update or a rollback: leave them out, a change of a job stops its \
-         tasks and runs all of it anew"
+        "service {0:?} is a job and cannot have update or rollback settings: remove them. Changing a job \
+         stops its tasks and reruns the whole job"
     )]
     JobWithUpdatePolicy(String),
     /// The update changes the kind of mode, such as from replicated to global.
-    #[error("the mode of service {0:?} cannot change: remove the service and create it anew")]
+    #[error("the mode of service {0:?} cannot change: remove the service and create it again")]
     ModeChange(String),
     /// The update changes the name, which is immutable.
     #[error("service {current:?} cannot be renamed to {requested:?}: create another service")]
@@ -69,7 +69,7 @@ pub enum SpecError {
         requested: String,
     },
     /// A value exceeds its maximum.
-    #[error("{field_name} is {found}: at most {limit}")]
+    #[error("{field_name} is {found}: the maximum is {limit}")]
     AboveMaximum {
         /// The name of the value.
         field_name: &'static str,
@@ -81,8 +81,8 @@ pub enum SpecError {
     /// With a restart window, `max_attempts` must be below the number of timestamps that a slot stores. A
     /// higher limit would never be reached.
     #[error(
-        "max_attempts is {0} with a window, and a slot remembers {SLOT_ATTEMPTS_MAX} ends with their time: choose \
-         fewer attempts than that, or leave the window out"
+        "max_attempts is {0}, but with a restart window it must be below {SLOT_ATTEMPTS_MAX}, the number \
+         of attempts that a slot records: lower it, or remove the window"
     )]
     AttemptsBeyondWindow(u64),
     /// The failure action of the rollback policy is `rollback`.
@@ -104,7 +104,7 @@ pub enum SpecError {
     #[error("max_skew is only for replicated services")]
     SkewInGlobalMode,
     /// A reservation exceeds its limit.
-    #[error("{field_name} reserves {reserved} and is limited to {limit}: a reservation is at most the limit")]
+    #[error("{field_name}: the reservation of {reserved} exceeds the limit of {limit}")]
     ReservationAboveLimit {
         /// The resource and its unit.
         field_name: &'static str,
@@ -127,7 +127,7 @@ pub enum SpecError {
         found: u64,
     },
     /// A published port has container port zero.
-    #[error("a published port names no container port: 1 to 65535")]
+    #[error("a published port has no container port: expected 1 to 65535")]
     NoContainerPort,
     /// The same node port is published twice.
     #[error("port {0} is published twice by the same service")]

@@ -189,7 +189,8 @@ fn decode<M: Name + Default>(bytes: &[u8]) -> Result<M, Status> {
     match schema.is_request.then(|| schema.find(bytes, &unknown)).flatten() {
         None => Ok(message),
         Some((path, ())) => Err(Status::invalid_argument(format!(
-            "{} has the field {path}, which Shoal {} does not know: upgrade the managers, or use a client of their version",
+            "{} has the field {path}, which Shoal {} does not support: upgrade the managers, or use a \
+             client of the same version",
             M::NAME,
             level::VERSION
         ))),

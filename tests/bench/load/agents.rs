@@ -94,7 +94,7 @@ async fn start(
     let (member, _) = home.join(join_request, advertise.clone()).await?;
     let node_info = NodeInfo {
         cluster: member.membership.cluster,
-        node: member.membership.node.context("the certificate names no node")?,
+        node: member.membership.node.context("the certificate has no node id")?,
         epoch: 0,
         boot: hostname.clone(),
         hostname,

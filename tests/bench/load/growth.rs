@@ -24,7 +24,7 @@ pub(crate) async fn measure_pending(replicas: u64) -> Result<()> {
     println!("service ps: {seconds:.1} s, {peak:.0} MiB");
     println!("scale to 0: {:.1} s", scale(&mut client, 0).await?);
     println!(
-        "the leader had at most {:.0} MiB",
+        "leader's peak memory: {:.0} MiB",
         managers.processes[0].peak_mib()
     );
     Ok(())
@@ -51,13 +51,13 @@ pub(crate) async fn measure_configs() -> Result<()> {
     tokio::time::sleep(Duration::from_secs(3)).await;
     let leader = managers.processes.remove(0);
     println!(
-        "{CONFIG_MIB} MiB of configs: the leader has {:.0} MiB, and had at most {:.0} MiB",
+        "{CONFIG_MIB} MiB of configs: the leader uses {:.0} MiB (peak {:.0} MiB)",
         leader.resident_mib(),
         leader.peak_mib()
     );
     drop(leader);
     let restarted = host.start_manager()?;
     host.wait("shoal --stale config inspect config-0")?;
-    println!("its restart took at most {:.0} MiB", restarted.peak_mib());
+    println!("peak memory during its restart: {:.0} MiB", restarted.peak_mib());
     Ok(())
 }

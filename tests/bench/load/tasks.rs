@@ -47,7 +47,7 @@ pub(crate) async fn measure(arguments: &TasksArguments) -> Result<()> {
     settle(&mut client, have_joined).await?;
     wait_until_idle(&agents).await;
     println!(
-        "{} agents: the leader has {:.0} MiB",
+        "{} agents: the leader uses {:.0} MiB",
         arguments.agents,
         managers.processes[0].resident_mib()
     );
@@ -77,7 +77,7 @@ pub(crate) async fn measure(arguments: &TasksArguments) -> Result<()> {
     tokio::time::sleep(Duration::from_secs(3)).await;
     let leader = &managers.processes[0];
     println!(
-        "the leader has {:.0} MiB, and had at most {:.0} MiB",
+        "the leader uses {:.0} MiB (peak {:.0} MiB)",
         leader.resident_mib(),
         leader.peak_mib()
     );
@@ -151,8 +151,8 @@ async fn fail_over(managers: &mut Managers) -> Result<()> {
     let mut client = managers.client(1).await?;
     let log = std::fs::read_to_string(managers.hosts[0].directory.join("log"))?;
     ensure!(
-        !log.contains("leads no more"),
-        "the first manager has lost the leadership under load"
+        !log.contains("lost leadership"),
+        "the first manager lost leadership under load"
     );
     let before = task_ids(&mut client).await?;
     let epochs = ready_nodes(&mut client).await?;

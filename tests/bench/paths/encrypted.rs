@@ -28,8 +28,8 @@ pub(super) fn paths(bed: &Bed) -> Result<Vec<PathSpec>> {
     let remote = address(bed, 2, "sealed-far", NETWORK)?;
     let implementation = bed
         .host(1)
-        .sh("ip -d link show shlwg | grep -q wireguard && echo kernel || echo program")?;
-    eprintln!("encrypted networks are sealed by the {implementation}");
+        .sh("ip -d link show shlwg | grep -q wireguard && echo kernel || echo userspace")?;
+    eprintln!("encrypted networks use {implementation} WireGuard");
     Ok(vec![
         ("encrypted, task address", client.clone(), remote, SERVER_PORTS),
         (

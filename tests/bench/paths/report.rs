@@ -10,7 +10,7 @@ use crate::table::median;
 const COMPARISONS: [(&str, &str, &str); 11] = [
     ("virtual IP, remote", "task address, remote", "0.95"),
     ("mesh, local task", "Engine's publishing", "1.0"),
-    ("mesh, local task", "Engine's publishing, packets as ours", "1.0"),
+    ("mesh, local task", "Engine's publishing, same MTU", "1.0"),
     ("mesh, remote task", "task address, remote", "0.95"),
     ("mesh, remote task", "haproxy, remote task", ""),
     ("mesh, local task", "haproxy, local task", ""),
@@ -32,7 +32,7 @@ type Metric = (&'static str, fn(&PathSample) -> f64);
 
 const METRICS: [Metric; 5] = [
     ("Gbit/s", |sample| sample.gbit),
-    ("kept req/s", |sample| sample.requests_per_s),
+    ("reuse req/s", |sample| sample.requests_per_s),
     ("p50 us", |sample| sample.p50_us),
     ("p99 us", |sample| sample.p99_us),
     ("fresh req/s", |sample| sample.connections_per_s),
@@ -68,9 +68,10 @@ impl Report {
         let mut out = head("median");
         for (name, samples) in &self.paths {
             let cell = |metric| self.median(name, metric).map_or("-".to_owned(), format_number);
-            write!(out, "\n{}  n={}", row(name, &cell), samples.len()).expect("a string takes any text");
+            write!(out, "\n{}  n={}", row(name, &cell), samples.len())
+                .expect("writing to a String cannot fail");
         }
-        write!(out, "\n\n{}", head("ratio of medians")).expect("a string takes any text");
+        write!(out, "\n\n{}", head("ratio of medians")).expect("writing to a String cannot fail");
         let measured = |path: &str| self.paths.iter().any(|(name, _)| *name == path);
         let both = COMPARISONS
             .iter()
@@ -86,11 +87,11 @@ impl Report {
                 format!("  goal {goal}")
             };
             write!(out, "\n{}{goal}", row(&format!("{path} / {other}"), &ratio))
-                .expect("a string takes any text");
+                .expect("writing to a String cannot fail");
         }
         if let Some(ms) = median(&self.reachable_ms) {
             write!(out, "\n\nfrom healthy to reachable on all nodes: {ms:.0} ms")
-                .expect("a string takes any text");
+                .expect("writing to a String cannot fail");
         }
         out + "\n"
     }

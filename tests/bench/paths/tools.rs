@@ -90,7 +90,7 @@ pub(crate) fn measure(
 }
 
 fn gbit(text: &str) -> Result<f64> {
-    let report: Value = serde_json::from_str(text).context("iperf3's report")?;
+    let report: Value = serde_json::from_str(text).context("cannot parse iperf3's report")?;
     let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
     Ok(bits.with_context(|| format!("iperf3 received nothing: {text}"))? / 1e9)
 }
@@ -98,27 +98,27 @@ fn gbit(text: &str) -> Result<f64> {
 fn token_after<'a>(text: &'a str, label: &str) -> Result<&'a str> {
     let (_, rest) = text
         .split_once(label)
-        .with_context(|| format!("wrk says no {label}: {text}"))?;
+        .with_context(|| format!("wrk output has no {label}: {text}"))?;
     rest.split_whitespace()
         .next()
-        .with_context(|| format!("nothing after {label}"))
+        .with_context(|| format!("no value after {label}"))
 }
 
 fn number_after(text: &str, label: &str) -> Result<f64> {
     token_after(text, label)?
         .parse()
-        .with_context(|| format!("{label} is no number"))
+        .with_context(|| format!("{label} is not a number"))
 }
 
 fn micros(text: &str, label: &str) -> Result<f64> {
     let (_, table) = text
         .split_once("Latency Distribution")
-        .with_context(|| format!("wrk says no latencies: {text}"))?;
+        .with_context(|| format!("wrk output has no latency distribution: {text}"))?;
     let token = token_after(table, label)?;
     let units = [("us", 1.0), ("ms", 1e3), ("s", 1e6)];
     let unit = units
         .iter()
         .find_map(|(unit, factor)| Some((token.strip_suffix(unit)?, factor)));
-    let (number, factor) = unit.with_context(|| format!("{token} is no time"))?;
+    let (number, factor) = unit.with_context(|| format!("{token} is not a duration"))?;
     Ok(number.parse::<f64>()? * factor)
 }

@@ -149,7 +149,7 @@ impl<'a> Topology<'a> {
             ("mesh, local task", Origin::External, entry(), LOCAL_PORTS),
             ("Engine's publishing", Origin::External, entry(), ENGINE_PORTS),
             (
-                "Engine's publishing, packets as ours",
+                "Engine's publishing, same MTU",
                 Origin::External,
                 entry(),
                 ENGINE_SAME_MTU_PORTS,
@@ -245,7 +245,7 @@ impl Topology<'_> {
             last_ns = last_ns.max(String::from_utf8_lossy(&out.stdout).trim().parse()?);
         }
         let healthy = hosts.iter().find_map(|host| healthy_at_ns(host).ok());
-        let healthy = healthy.context("no Engine tells when its task became healthy")?;
+        let healthy = healthy.context("no Engine reports when the task became healthy")?;
         first.sh(&format!("shoal service scale {REACHABILITY_SERVICE}=0"))?;
         Ok(last_ns.saturating_sub(healthy) as f64 / 1e6)
     }
@@ -257,7 +257,10 @@ fn healthy_at_ns(host: &Host) -> Result<u64> {
     let text = host.sh(&format!(
         "docker inspect --format '{checks}' $(docker ps -q --filter label=com.docker.swarm.service.name={REACHABILITY_SERVICE})"
     ))?;
-    let first = text.split_whitespace().next().context("no good check")?;
+    let first = text
+        .split_whitespace()
+        .next()
+        .context("no successful health check")?;
     Ok(first.parse()?)
 }
 
@@ -268,7 +271,7 @@ fn inspect(bed: &Bed, host: usize, service: &str) -> Result<Value> {
         let text = bed.host(host).sh(&format!("docker inspect $({list})"));
         text.map_err(|error| error.to_string())
     })?;
-    let json: Value = serde_json::from_str(&text).context("the Engine's answer")?;
+    let json: Value = serde_json::from_str(&text).context("cannot parse the output of `docker inspect`")?;
     Ok(json[0].clone())
 }
 
@@ -286,7 +289,8 @@ pub(super) fn address(bed: &Bed, host: usize, service: &str, network: &str) -> R
 
 pub(super) fn virtual_ip(bed: &Bed, service: &str) -> Result<String> {
     let text = bed.host(1).sh(&format!("shoal service inspect {service}"))?;
-    let json: Value = serde_json::from_str(&text).context("the service")?;
+    let json: Value =
+        serde_json::from_str(&text).context("cannot parse the output of `shoal service inspect`")?;
     let address = json[0]["Endpoint"]["VirtualIPs"][0]["Addr"].as_str();
     Ok(address
         .with_context(|| format!("{service} has no virtual IP: {text}"))?

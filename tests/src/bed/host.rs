@@ -121,7 +121,7 @@ impl Host {
 
     fn require_pid(&self) -> Result<u32> {
         self.pid()
-            .ok_or_else(|| BedError::Other(format!("{} has no power; boot it first", self.name())))
+            .ok_or_else(|| BedError::Other(format!("{} is powered off; boot it first", self.name())))
     }
 
     /// Powers the host on, and waits until systemd has started all enabled units.
@@ -156,7 +156,7 @@ impl Host {
             &format!("{} to shut down", self.name()),
             BOOT_TIMEOUT,
             || match self.pid() {
-                Some(pid) if pid == previous => Err("systemd still runs".to_owned()),
+                Some(pid) if pid == previous => Err("systemd is still running".to_owned()),
                 _ => Ok(()),
             },
         )?;
@@ -202,7 +202,7 @@ impl Host {
     pub fn engine_api_minor(&self) -> Result<u32> {
         let api = self.sh("docker version --format '{{.Server.APIVersion}}'")?;
         let minor = api.trim_start_matches("1.").parse();
-        minor.map_err(|_| BedError::Other(format!("{api:?} is no version of the Engine's API")))
+        minor.map_err(|_| BedError::Other(format!("invalid Engine API version {api:?}")))
     }
 
     /// Returns the `docker run` prefix that attaches a standalone container to a cluster network. As in the
@@ -245,7 +245,7 @@ impl Host {
                 match File::open(&power) {
                     Ok(lock) => lock
                         .try_lock()
-                        .map_err(|_| "the boot script still runs".to_owned()),
+                        .map_err(|_| "the boot script is still running".to_owned()),
                     Err(_never_booted) => Ok(()),
                 }
             },
@@ -407,7 +407,7 @@ impl Host {
         let number = line
             .and_then(|rest| rest.split_whitespace().next())
             .and_then(|n| n.parse().ok());
-        number.ok_or_else(|| BedError::Other(format!("{unit} does not run on {}", self.name())))
+        number.ok_or_else(|| BedError::Other(format!("{unit} is not running on {}", self.name())))
     }
 
     /// Returns a unit's journal for all boots, including systemd's messages about the unit.

@@ -22,7 +22,7 @@ pub enum BedError {
         source: std::io::Error,
     },
     /// A command exited with a non-zero code.
-    #[error("`{}` ended with {:?}\n{}{}", .0.command, .0.code, .0.stdout, .0.stderr)]
+    #[error("`{}` exited with code {:?}\n{}{}", .0.command, .0.code, .0.stdout, .0.stderr)]
     Failed(Box<Output>),
     /// Waiting for a condition timed out.
     #[error("waited {timeout:?} for {description}; last seen: {last_error}")]

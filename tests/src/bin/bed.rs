@@ -121,7 +121,7 @@ fn up(name: &str, count: usize, with: With) -> anyhow::Result<()> {
             let out = package::install(host, "")?;
             if !out.success() {
                 bail!(
-                    "{}: install.sh ended with {:?}\n{}",
+                    "{}: install.sh exited with code {:?}\n{}",
                     host.name(),
                     out.code,
                     out.text()

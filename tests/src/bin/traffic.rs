@@ -24,15 +24,15 @@ const KEEP_MS: u64 = 500;
 /// Maximum number of failures that `load` prints in full. The rest are only counted.
 const MAX_PRINTED_FAILURES: usize = 20;
 
-const USAGE: &str = "usage: traffic serve [--udp PORT]... [--tcp PORT]... [--delay MS]
-       traffic ask (--udp ADDR | --tcp ADDR) [--ipv6 yes] [--count N] [--pause MS] [--wait MS] [--until FILE] [--fresh yes]
-                   [--from PORT]
-       traffic load --tcp ADDR [--ipv6 yes] --until FILE [--clients N] [--rate PER_SECOND] [--keep MS] [--wait MS]
-serve: answers `NAME version VERSION from CLIENT QUESTION`, after the delay
-ask:   one question after the other from one socket, or from a fresh one each; a line for each answer or `lost N: why`;
-       datagrams may come from a port of choice
-load:  half of the clients with a connection for each question, half keep one for a while; nothing is tried again;
-       prints `asked N failed M`";
+const USAGE: &str = "usage: traffic serve [--udp PORT]... [--tcp PORT]... [--delay MS]\n       traffic ask (--udp ADDR | \
+     --tcp ADDR) [--ipv6 yes] [--count N] [--pause MS] [--wait MS] [--until FILE] [--fresh \
+     yes]\n                   [--from PORT]\n       traffic load --tcp ADDR [--ipv6 yes] --until FILE \
+     [--clients N] [--rate PER_SECOND] [--keep MS] [--wait MS]\n\
+     serve: responds with `NAME version VERSION from CLIENT REQUEST` after the delay\n\
+     ask:   sends requests in sequence from one socket, or each from a new one; prints each response or \
+     `lost N: ERROR`;\n       --from sets the UDP source port\n\
+     load:  half of the clients connect for each request, half reuse a connection for --keep; requests are \
+     not retried;\n       prints `asked N failed M`";
 
 fn main() -> ExitCode {
     let text: Vec<String> = std::env::args().skip(1).collect();
@@ -134,7 +134,7 @@ fn serve_udp(socket: &UdpSocket) {
         let text = String::from_utf8_lossy(&buffer[..length]);
         let response = format!("{identity} from {} {text}", client.ip().to_canonical());
         if let Err(error) = socket.send_to(response.as_bytes(), client) {
-            eprintln!("traffic: answer to {client}: {error}");
+            eprintln!("traffic: cannot respond to {client}: {error}");
         }
     }
 }
@@ -166,7 +166,7 @@ fn run_client(flags: &Options) -> Result<ExitCode, String> {
     let until = all(flags, "until").last().map(Path::new);
     let family = Family::of(flags);
     let from = number(flags, "from", 0)?;
-    let from = u16::try_from(from).map_err(|_| format!("--from {from}: no port"))?;
+    let from = u16::try_from(from).map_err(|_| format!("--from {from}: not a port"))?;
     let open = || match (all(flags, "udp"), all(flags, "tcp")) {
         ([address], []) => Client::udp(family.resolve(address)?, from, wait),
         ([], [address]) => Client::tcp(family.resolve(address)?, wait),
@@ -363,7 +363,7 @@ impl Load {
             if let Err(error) = self.request(&mut connection, sequence) {
                 let took = started.elapsed();
                 let failure = format!(
-                    "asked at {started_ms} {}, failed after {took:?}: {error}",
+                    "request at {started_ms} {}, failed after {took:?}: {error}",
                     describe_connection(connection)
                 );
                 self.failed.lock().map(|mut failed| failed.push(failure)).ok();
@@ -407,10 +407,10 @@ impl Connection {
 
 fn describe_connection(connection: Option<Connection>) -> String {
     let Some(connection) = connection else {
-        return "for a connection".to_owned();
+        return "while connecting".to_owned();
     };
     format!(
-        "from port {}, opened at {} in {:?}, {:?} old at the failure, {} answers, the last: {}",
+        "from port {}, opened at {} in {:?}, {:?} old at the failure, {} responses, the last: {}",
         connection.port,
         connection.opened_at_ms,
         connection.connect_time,

@@ -40,7 +40,7 @@ pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> Engin
                 tracing::warn!(
                     container = plan.name,
                     detail,
-                    "the engine made it otherwise than asked for"
+                    "Docker Engine created the container with a warning"
                 );
             }
             created.id
@@ -188,7 +188,7 @@ pub(super) async fn read_file(
         }
         if archive.len() > FILE_BYTES_MAX {
             return Err(EngineError::Rejected(format!(
-                "{path} of the container is larger than {FILE_BYTES_MAX} bytes"
+                "{path} in the container is larger than {FILE_BYTES_MAX} bytes"
             )));
         }
     }

@@ -164,8 +164,8 @@ fn health(health: EngineHealth) -> Option<Health> {
                 .take(HEALTH_OUTPUT_MAX)
                 .collect();
             Some(Health::Unhealthy(match code.filter(|code| *code >= 0) {
-                Some(code) if output.is_empty() => format!("check ended with {code} and said nothing"),
-                Some(code) => format!("check ended with {code}: {output}"),
+                Some(code) if output.is_empty() => format!("check exited with code {code} and no output"),
+                Some(code) => format!("check exited with code {code}: {output}"),
                 // The Engine reports a negative code for a check that did not exit by itself.
                 None => format!("check failed: {output}"),
             }))

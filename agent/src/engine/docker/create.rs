@@ -205,7 +205,7 @@ fn spec_mount(mount: &Mount, api: (u32, u32)) -> EngineResult<EngineMount> {
             });
         }
         MountKind::Image { image, subpath } => {
-            require_api(api, (1, 48), "a mount of an image")?;
+            require_api(api, (1, 48), "an image mount")?;
             out.typ = Some(MountType::IMAGE);
             out.source = Some(image.clone());
             out.image_options = (!subpath.is_empty()).then(|| MountImageOptions {
@@ -234,11 +234,14 @@ fn bind_options(
     if propagation.is_empty() {
         return Ok((recursion != BindRecursion::Enabled).then_some(options));
     }
-    let parsed = propagation.parse::<MountBindOptionsPropagationEnum>().map_err(|_| {
-        EngineError::Rejected(format!(
-            "propagation {propagation:?} of a bind mount: one of private, rprivate, shared, rshared, slave, rslave"
-        ))
-    })?;
+    let parsed = propagation
+        .parse::<MountBindOptionsPropagationEnum>()
+        .map_err(|_| {
+            EngineError::Rejected(format!(
+                "invalid bind mount propagation {propagation:?}: expected one of private, rprivate, shared, \
+             rshared, slave, rslave"
+            ))
+        })?;
     Ok(Some(MountBindOptions {
         propagation: Some(parsed),
         ..options

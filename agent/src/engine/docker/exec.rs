@@ -185,8 +185,9 @@ struct FrameReader {
 impl FrameReader {
     async fn next(mut self) -> EngineResult<Option<(ExecOutput, Self)>> {
         let chunk = self.read_chunk().await;
-        let chunk = chunk
-            .map_err(|error| EngineError::Unreachable(format!("a command's output broke off: {error}")))?;
+        let chunk = chunk.map_err(|error| {
+            EngineError::Unreachable(format!("failed to read the command's output: {error}"))
+        })?;
         Ok(chunk.map(|chunk| (chunk, self)))
     }
 
@@ -275,8 +276,9 @@ async fn send_signal(engine: &DockerEngine, id: &str, signal: Signal) -> EngineR
     };
     let cgroups = tokio::fs::read_to_string(format!("/proc/{}/cgroup", pid.as_raw_nonzero())).await;
     if !cgroups.is_ok_and(|cgroups| cgroups.contains(&container)) {
-        let message =
-            format!("process {pid:?} is not seen to be one of container {container}, and is left alone");
+        let message = format!(
+            "cannot signal process {pid:?}: unable to verify that it belongs to container {container}"
+        );
         return Err(EngineError::Rejected(message));
     }
     // The runtime makes each command a session leader, so its pid is also its group id. The process may have

@@ -51,7 +51,9 @@ pub(super) async fn pull(
     loop {
         let next = tokio::time::timeout(stall, stream.next()).await;
         let next = next.map_err(|_| {
-            EngineError::Rejected(format!("pull of {reference}: no progress for {PULL_STALL_S} s"))
+            EngineError::Rejected(format!(
+                "failed to pull {reference}: no progress for {PULL_STALL_S} s"
+            ))
         })?;
         let Some(item) = next else {
             return Ok(());
@@ -95,7 +97,7 @@ fn pull_error(reference: &str, message: &str) -> String {
         .split_once("failed to resolve reference \"")
         .and_then(|(_, quoted)| quoted.split_once("\": "));
     format!(
-        "pull of {reference}: {}",
+        "failed to pull {reference}: {}",
         cause.map_or(message, |(_, cause)| cause)
     )
 }
@@ -126,7 +128,7 @@ pub(super) async fn resolve(
     let digest = manifest
         .descriptor
         .digest
-        .ok_or_else(|| EngineError::Rejected(format!("registry names no digest for {reference}")))?;
+        .ok_or_else(|| EngineError::Rejected(format!("the registry returned no digest for {reference}")))?;
     let platforms = manifest.platforms.into_iter().map(|platform| Platform {
         os: platform.os.unwrap_or_default(),
         arch: platform.architecture.unwrap_or_default(),
@@ -156,7 +158,7 @@ mod tests {
         for message in [containerd, "403 Forbidden"] {
             assert_eq!(
                 pull_error("r.example/app:1", message),
-                "pull of r.example/app:1: 403 Forbidden"
+                "failed to pull r.example/app:1: 403 Forbidden"
             );
         }
     }

@@ -73,7 +73,8 @@ async fn ensure_once(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<
         }
         if !same_label(plan, &labels, LABEL_CLUSTER) {
             return Err(EngineError::Conflict(format!(
-                "network {} exists on this node and is not the cluster's: rename or remove it",
+                "network {} already exists on this node and does not belong to the cluster; rename or \
+                 remove it",
                 plan.name
             )));
         }
@@ -151,7 +152,8 @@ async fn remove_leftover(engine: &DockerEngine, name: &str, id: &str) -> EngineR
     match remove_by_id(engine, id).await {
         Err(EngineError::Rejected(message) | EngineError::Conflict(message)) => {
             Err(EngineError::Conflict(format!(
-                "an earlier network {name} still has containers on this node, which have to go first: {message}"
+                "cannot replace the old network {name} until its containers on this node are removed: \
+                 {message}"
             )))
         }
         other => other,

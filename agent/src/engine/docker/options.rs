@@ -111,7 +111,7 @@ mod tests {
         assert_eq!(
             defaults,
             HostConfig::default(),
-            "what is not asked for is the Engine's to choose"
+            "unset options keep the Engine's defaults"
         );
     }
 }

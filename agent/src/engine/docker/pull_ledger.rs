@@ -108,8 +108,8 @@ async fn remove(engine: &DockerEngine, reference: &str, pulled: &PulledImage) ->
         .remove_image(reference, None::<RemoveImageOptions>, None)
         .await;
     match &removed {
-        Ok(_) => tracing::info!(image = reference, "deleted an image that no revision names"),
-        Err(error) => tracing::debug!(image = reference, %error, "an unused image was not deleted"),
+        Ok(_) => tracing::info!(image = reference, "deleted an image that no revision references"),
+        Err(error) => tracing::debug!(image = reference, %error, "failed to delete an unused image"),
     }
     Ok(removed.is_ok())
 }

@@ -14,7 +14,7 @@ pub(super) async fn fetch(engine: &DockerEngine, container: &str) -> EngineResul
         Some(Ok(stats)) => Ok(usage(&stats)),
         Some(Err(error)) => Err(engine.convert_error(error)),
         None => Err(EngineError::NotFound(format!(
-            "container {container} has no figures"
+            "no stats available for container {container}"
         ))),
     }
 }

@@ -132,7 +132,7 @@ impl Drop for HelperContainer {
 
 async fn remove_helper(engine: &DockerEngine, id: &str) {
     if let Err(error) = container::remove(engine, id).await {
-        tracing::warn!(id, %error, "the container that held a volume could not be removed");
+        tracing::warn!(id, %error, "failed to remove the volume helper container");
     }
 }
 
@@ -244,7 +244,7 @@ pub(super) async fn fill(
 pub(super) async fn is_empty(engine: &DockerEngine, name: &str) -> EngineResult<bool> {
     let folder = folder(engine, name).await?;
     let mut entries = std::fs::read_dir(&folder)
-        .map_err(|error| EngineError::Rejected(format!("{folder} cannot be read: {error}")))?;
+        .map_err(|error| EngineError::Rejected(format!("cannot read {folder}: {error}")))?;
     Ok(entries.next().is_none())
 }
 
@@ -265,9 +265,8 @@ pub(super) async fn exchange(
     let folders = (folder(engine, one).await?, folder(engine, other).await?);
     let exchange = || {
         let (one, other) = &folders;
-        exchange_dirs(Path::new(one), Path::new(other)).map_err(|error| {
-            EngineError::Rejected(format!("{one} and {other} cannot change places: {error}"))
-        })
+        exchange_dirs(Path::new(one), Path::new(other))
+            .map_err(|error| EngineError::Rejected(format!("cannot swap {one} and {other}: {error}")))
     };
     // Block container starts until it is certain that no container started with the old files.
     let _no_start = engine.start_lock.write().await;
@@ -278,7 +277,10 @@ pub(super) async fn exchange(
             let Some(user) = user.and_then(ObservedVolume::active_user) else {
                 return Ok(());
             };
-            EngineError::Conflict(format!("container {} began to use it meanwhile", user.name))
+            EngineError::Conflict(format!(
+                "container {} started using the volume during the operation",
+                user.name
+            ))
         }
         Err(error) => error,
     };

@@ -89,7 +89,10 @@ impl FakeCore {
         self.check_failure(FakeCall::Other)?;
         let mut users = self.volume_users(one).into_iter();
         if let Some(user) = users.find(|user| user.state != ContainerState::Exited) {
-            let message = format!("container {} began to use it meanwhile", user.name);
+            let message = format!(
+                "container {} started using the volume during the operation",
+                user.name
+            );
             return Err(EngineError::Conflict(message));
         }
         let first = self.read_volume(one)?;

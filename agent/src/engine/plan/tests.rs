@@ -31,7 +31,7 @@ fn sets_name_and_labels_and_expands_placeholders() {
     assert_eq!(planned.labels["io.shoal.cluster"], facts().cluster.to_string());
     assert!(
         planned.log.options.contains_key("max-size"),
-        "logs are bounded unless asked otherwise"
+        "log size is limited by default"
     );
 }
 
@@ -57,7 +57,7 @@ fn networks_use_the_node_block_and_the_task_address() {
     Arc::make_mut(&mut task.template).networks = vec![used];
     assert!(
         plan(&task, &BTreeMap::new(), &facts()).is_err(),
-        "an unknown network is named"
+        "a reference to an unknown network is an error"
     );
     let spec = NetworkSpec {
         name: "stack_net".to_owned(),
@@ -97,8 +97,11 @@ fn networks_use_the_node_block_and_the_task_address() {
         .spec
         .driver_options
         .insert(super::OPTION_MTU.to_owned(), "big".to_owned());
-    let error = plan(&task, &BTreeMap::from([(id, network)]), &facts()).expect_err("no number");
-    assert!(error.to_string().contains("mtu=big is not a number"), "{error}");
+    let error = plan(&task, &BTreeMap::from([(id, network)]), &facts()).expect_err("the MTU is not a number");
+    assert!(
+        error.to_string().contains("mtu=big: expected a number"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -139,7 +142,7 @@ fn a_task_has_an_ipv6_address_where_the_network_and_the_node_have_ipv6() {
     assert_eq!(
         ipv6_settings(Ipv6State::Enabled, 1_279),
         (None, None),
-        "its packets are too small"
+        "the MTU is below the IPv6 minimum"
     );
     for without in [Ipv6State::Disabled, Ipv6State::Unsupported] {
         assert_eq!(ipv6_settings(without, 1_500), (None, None));

@@ -75,7 +75,7 @@ fn remove_from_store(name: &str) {
 /// Logs a failed notification at debug level only, because the agent may run without a service manager.
 fn log_failure(result: io::Result<()>) {
     if let Err(error) = result {
-        tracing::debug!(%error, "sockets of names do not outlive this program");
+        tracing::debug!(%error, "systemd fd store request failed; DNS sockets will not survive an agent restart");
     }
 }
 

@@ -39,14 +39,14 @@ const DEMOTION_S: u64 = 30;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ForwardError {
     /// The per-container or the total limit on in-flight queries is reached.
-    #[error("too many questions about outside names are under way")]
+    #[error("too many forwarded DNS queries in flight")]
     Busy,
     #[error("cannot read the host's resolvers: {0}")]
     ResolvConf(#[source] io::Error),
-    #[error("neither the task nor the host names a resolver that is not this agent")]
+    #[error("neither the task nor the host has an upstream resolver other than this agent")]
     NoResolver,
     /// None of these resolvers responded in time.
-    #[error("no answer from {}", join_addresses(.0))]
+    #[error("no response from {}", join_addresses(.0))]
     NoResponse(Vec<SocketAddr>),
 }
 

@@ -152,7 +152,7 @@ impl DnsHandler {
     pub(super) fn record_rejected_connection(&self) {
         count(FAILURES_METRIC, "why", "connections");
         if let Some(suppressed) = self.log_limiter.allow(Instant::now()) {
-            tracing::warn!(suppressed, "too many connections ask for names: one was closed");
+            tracing::warn!(suppressed, "DNS connection limit reached; rejected a connection");
         }
     }
 
@@ -166,7 +166,7 @@ impl DnsHandler {
         count(FAILURES_METRIC, "why", reason);
         if let Some(suppressed) = self.log_limiter.allow(Instant::now()) {
             let name = &query.question.name;
-            tracing::warn!(%name, suppressed, "an outside name was not answered: {error}");
+            tracing::warn!(%name, suppressed, "failed to forward DNS query: {error}");
         }
     }
 }

@@ -35,7 +35,7 @@ const CONNECTIONS_PER_CLIENT_MAX: usize = 32;
 #[derive(Debug, thiserror::Error)]
 pub enum DnsListenError {
     /// Another process holds the port.
-    #[error("port {port} of {gateway} ({protocol}) is held by {holder}: names are not answered there")]
+    #[error("cannot serve DNS on {gateway}: port {port} ({protocol}) is in use by {holder}")]
     PortInUse {
         /// The gateway address.
         gateway: Ipv4Addr,
@@ -147,7 +147,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, handler: Arc<DnsHandler>) {
             Ok((length, SocketAddr::V4(client))) => (length, client),
             Ok((_, SocketAddr::V6(_))) => continue,
             Err(error) => {
-                tracing::debug!(%error, "cannot take a question by UDP");
+                tracing::debug!(%error, "failed to receive a DNS query over UDP");
                 sleep(Duration::from_millis(ERROR_BACKOFF_MS)).await;
                 continue;
             }
@@ -166,7 +166,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, handler: Arc<DnsHandler>) {
 
 async fn send(socket: &UdpSocket, reply: &[u8], client: SocketAddrV4) {
     if let Err(error) = socket.send_to(reply, client).await {
-        tracing::debug!(%client, %error, "cannot send an answer");
+        tracing::debug!(%client, %error, "failed to send a DNS response");
     }
 }
 
@@ -177,7 +177,7 @@ async fn serve_tcp(listener: TcpListener, handler: Arc<DnsHandler>, connection_l
             Ok((stream, SocketAddr::V4(client))) => (stream, client),
             Ok((_, SocketAddr::V6(_))) => continue,
             Err(error) => {
-                tracing::debug!(%error, "cannot take a question by TCP");
+                tracing::debug!(%error, "failed to accept a DNS connection over TCP");
                 sleep(Duration::from_millis(ERROR_BACKOFF_MS)).await;
                 continue;
             }

@@ -232,7 +232,7 @@ fn address_data(address: IpAddr) -> RData {
 fn encode(message: &Message) -> Vec<u8> {
     message
         .to_vec()
-        .expect("a message of one question and a bounded answer can be written")
+        .expect("a DNS message with one question and a bounded answer is encodable")
 }
 
 /// Returns whether `reply` is a response with the id and question of `query`. Both are in wire format, and

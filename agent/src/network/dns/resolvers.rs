@@ -127,7 +127,7 @@ pub fn engine_resolver(resolv_conf: &Path) -> Ipv4Addr {
 fn read_file(path: &Path) -> io::Result<String> {
     match fs::metadata(path) {
         Ok(meta) if meta.len() > FILE_MAX => Err(io::Error::other(format!(
-            "{} has {} bytes: a list of resolvers has at most {FILE_MAX}",
+            "resolver file {} is too large: {} bytes, the limit is {FILE_MAX}",
             path.display(),
             meta.len()
         ))),

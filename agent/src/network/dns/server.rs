@@ -150,7 +150,7 @@ impl ListenerSet {
                 names: Arc::new(names),
                 gateways,
             }),
-            Err(error) => tracing::error!(%error, "names stay as they were"),
+            Err(error) => tracing::error!(%error, "failed to rebuild DNS records; keeping the previous ones"),
         }
     }
 

@@ -47,7 +47,7 @@ pub(super) fn add_network(view: &mut View, n: u8, name: &str) {
 }
 
 fn block(first: Ipv4Addr, prefix: u8) -> Subnet {
-    Subnet::new(first, prefix).expect("it begins there")
+    Subnet::new(first, prefix).expect("the address is the first of its subnet")
 }
 
 pub(super) fn gateway(n: u8) -> Ipv4Addr {
@@ -76,7 +76,7 @@ pub(super) fn add_service(view: &mut View, s: u8, name: &str, on: &[(u8, &[&str]
 
 /// Switches service `s` to DNS round-robin mode.
 pub(super) fn use_round_robin(view: &mut View, s: u8) {
-    let changed = view.services.get_mut(&service(s)).expect("it was added");
+    let changed = view.services.get_mut(&service(s)).expect("the service exists");
     changed.mode = EndpointMode::DnsRoundRobin;
     changed.addresses.clear();
 }
@@ -105,7 +105,7 @@ pub(super) fn add_task(view: &mut View, t: u16, s: u8, slot: Option<u64>) {
 }
 
 pub(super) fn set_not_ready(view: &mut View, t: u16) {
-    let changed = view.endpoints.get_mut(&task(t)).expect("it was added");
+    let changed = view.endpoints.get_mut(&task(t)).expect("the endpoint exists");
     changed.state = EndpointState::NotReady;
 }
 

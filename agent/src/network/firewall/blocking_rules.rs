@@ -98,7 +98,8 @@ impl<'a> TableRules<'a> {
 pub(super) fn message(rule: &str, packet: &NodePacket) -> String {
     let NodePacket { from, to, port, .. } = packet;
     format!(
-        "a rule of this host drops what {from} sends to UDP port {port} of {to}: `nft delete rule {rule}` takes it away"
+        "a firewall rule on this host drops packets from {from} to UDP port {port} of {to}; remove it with \
+         `nft delete rule {rule}`"
     )
 }
 

@@ -32,10 +32,10 @@ pub(super) enum FirewallCommandError {
         stderr_line: String,
     },
     /// The program timed out.
-    #[error("{program} took longer than {TIMEOUT_MS} ms")]
+    #[error("{program} timed out after {TIMEOUT_MS} ms")]
     Timeout { program: String },
     /// The output of `nft -j` is not valid JSON.
-    #[error("what nft says is no JSON: {0}")]
+    #[error("nft returned invalid JSON: {0}")]
     InvalidJson(#[from] serde_json::Error),
 }
 
@@ -165,7 +165,7 @@ async fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, F
         .kill_on_drop(true)
         .spawn()
         .map_err(spawn_error)?;
-    let mut stdin = child.stdin.take().expect("it is piped");
+    let mut stdin = child.stdin.take().expect("stdin is piped");
     let communicate = async {
         // Ignore write errors: a program that exits early reports the cause on stderr.
         let _written = stdin.write_all(input.as_bytes()).await;

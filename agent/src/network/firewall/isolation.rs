@@ -93,7 +93,7 @@ mod tests {
             .iter()
             .find(|line| line.starts_with("add chain"))
             .expect("a chain");
-        let name = chain.split(' ').nth(4).expect("its name");
+        let name = chain.split(' ').nth(4).expect("the chain name");
         assert!(
             created
                 .iter()

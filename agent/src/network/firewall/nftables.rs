@@ -92,8 +92,8 @@ impl ForeignBaseChain {
         let name = self.qualified_name();
         (is_unmanaged_hook && self.drops).then(|| {
             format!(
-                "chain {name} drops what it does not know at {}: tunnel, probes and containers may be cut off; let \
-                 them through with `nft insert rule {name} accept` or a narrower rule",
+                "chain {name} has a drop policy on the {} hook, which may block tunnel, probe and \
+                 container traffic; allow it with `nft insert rule {name} accept` or a narrower rule",
                 self.hook
             )
         })

@@ -140,7 +140,7 @@ fn publish(status_tx: &watch::Sender<FirewallStatus>, status: FirewallStatus) {
             .iter()
             .filter(|new| !current.installed.contains(new))
         {
-            tracing::info!("rules of ours in the host's firewall: {installed}");
+            tracing::info!("installed host firewall rules: {installed}");
         }
         let differs = *current != status;
         *current = status;

@@ -105,7 +105,8 @@ async fn repair_isolation(listed: &Value, allow_rules: Option<&AllowRules>, brid
         return;
     }
     if let Err(error) = exec::nft(&lines).await {
-        tracing::debug!(%error, "new ports of bridges are not fenced in while the agent is away");
+        tracing::debug!(%error, "failed to update bridge isolation rules; new bridge ports will not be isolated while the \
+             agent is down");
     }
 }
 

@@ -174,7 +174,7 @@ impl Kernel for FakeKernel {
         let mut state = self.state();
         let name = format!("{op:?}");
         let refused = lock(&self.failing_ops).iter().any(|step| name.starts_with(step));
-        require(!refused, "leave to do this")?;
+        require(!refused, "permission for this operation")?;
         if matches!(op, NetworkOp::CreateDevice(..)) && lock(&self.lacking).contains(&KernelFeature::Vxlan) {
             return Err(KernelError::MissingFeature(KernelFeature::Vxlan));
         }
@@ -200,7 +200,7 @@ fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError
     let end = |tunnel_kind: &TunnelKind| state.tunnel(*tunnel_kind);
     let exists = |tunnel_kind: &TunnelKind| end(tunnel_kind).device.is_some();
     match op {
-        NetworkOp::CreateDevice(tunnel_kind, _) => require(!exists(tunnel_kind), "room for the device"),
+        NetworkOp::CreateDevice(tunnel_kind, _) => require(!exists(tunnel_kind), "free slot for the device"),
         NetworkOp::RemoveDevice(tunnel_kind)
         | NetworkOp::SetMtu(tunnel_kind, _)
         | NetworkOp::SetDeviceUp(tunnel_kind) => require(exists(tunnel_kind), "the device"),
@@ -209,7 +209,7 @@ fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError
         }
         NetworkOp::AddForwarding(tunnel_kind, link, _) => require(
             exists(tunnel_kind) && !end(tunnel_kind).forwarding.contains_key(link),
-            "room for the entry",
+            "free slot for the entry",
         ),
         NetworkOp::AddRoute(route) => {
             let through = end(&route.tunnel_kind);
@@ -218,14 +218,14 @@ fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError
             let mut routes = state.routes.iter();
             let taken =
                 routes.any(|other| (other.table, other.destination) == (route.table, route.destination));
-            require(!taken, "room for the route")
+            require(!taken, "free slot for the route")
         }
         NetworkOp::AddRule(rule) => {
             let packets =
                 |rule: &RoutingRule| (rule.family, rule.preference, rule.input_device.clone(), rule.mark);
             let mut rules = state.rules.iter();
             let taken = rules.any(|other| packets(other) == packets(rule));
-            require(!taken, "room for the rule")
+            require(!taken, "free slot for the rule")
         }
         NetworkOp::RemoveRoute(route) => require(state.routes.contains(route), "the route"),
         NetworkOp::RemoveRule(rule) => require(state.rules.contains(rule), "the rule"),
@@ -253,7 +253,7 @@ fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError
         NetworkOp::RemoveLinkLocal(bridge) => require(state.link_local.contains(bridge), "the address"),
         NetworkOp::AddProxy(proxy) => require(
             state.local.bridges.contains_key(&proxy.bridge) && !state.proxies.contains(proxy),
-            "the bridge, and room for the proxy",
+            "the bridge or a free slot for the proxy",
         ),
         NetworkOp::RemoveProxy(proxy) => require(state.proxies.contains(proxy), "the proxy"),
         NetworkOp::Ruleset(family, changes) => {
@@ -280,24 +280,23 @@ fn check_change(table: Option<&ObservedRuleset>, change: &NftChange) -> Result<(
     };
     match change {
         NftChange::AddTable | NftChange::RemoveTable => Ok(()),
-        NftChange::AddCtTimeout(name) => require(!table.ct_timeouts.contains(name), "room for the memory"),
-        NftChange::AddSet(name, _) => require(!table.sets.contains_key(name), "room for the set"),
+        NftChange::AddCtTimeout(name) => {
+            require(!table.ct_timeouts.contains(name), "free slot for the ct timeout")
+        }
+        NftChange::AddSet(name, _) => require(!table.sets.contains_key(name), "free slot for the set"),
         NftChange::RemoveSet(name) => require(table.sets.contains_key(name), "the set"),
-        NftChange::AddChain(name, _) => require(!table.chains.contains_key(name), "room for the chain"),
+        NftChange::AddChain(name, _) => require(!table.chains.contains_key(name), "free slot for the chain"),
         NftChange::ReplaceRules(name, _) => require(table.chains.contains_key(name), "the chain"),
         NftChange::RemoveChain(name) => {
             require(table.chains.contains_key(name), "the chain")?;
             let verdict = Some(format!("goto {name}"));
             let mut elements = table.sets.values().flat_map(|(_, elements)| elements.values());
-            require(
-                !elements.any(|value| *value == verdict),
-                "a chain that nothing leads to",
-            )
+            require(!elements.any(|value| *value == verdict), "an unreferenced chain")
         }
         NftChange::AddElement(set, key, value) => {
             require(
                 table.sets.contains_key(set) && !element(set, key),
-                "room for the element",
+                "free slot for the element",
             )?;
             let chain = value.as_deref().and_then(|value| value.strip_prefix("goto "));
             require(

@@ -26,7 +26,7 @@ impl LinuxKernel {
         let mut tunnel = LinkMessage::default();
         tunnel.attributes = vec![LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Vxlan)])];
         let (tunnel, flags) = (Message::NewLink(tunnel), NLM_F_CREATE | NLM_F_EXCL);
-        if is_unsupported_result(self.change(tunnel, flags, "a tunnel without a number").await) {
+        if is_unsupported_result(self.change(tunnel, flags, "probe for VXLAN support").await) {
             missing.insert(KernelFeature::Vxlan);
         }
         // Deleting a rule at an unused priority is harmless.
@@ -37,7 +37,7 @@ impl LinuxKernel {
             mark: None,
             action: RoutingAction::Nop,
         }));
-        if is_unsupported_result(self.change(rule, 0, "removal of a rule that is not there").await) {
+        if is_unsupported_result(self.change(rule, 0, "probe for policy routing support").await) {
             missing.insert(KernelFeature::PolicyRouting);
         }
         let has_kernel_wireguard = tokio::task::spawn_blocking(|| WireguardNetlink::open().is_ok());

@@ -76,7 +76,11 @@ mod tests {
         assert_eq!(attribute(&attributes, 1), Some(&b"abc"[..]));
         assert_eq!(attribute(&attributes, 2), Some(&b"defg"[..]));
         assert_eq!(attribute(&attributes, 3), None);
-        assert_eq!(attribute(&attributes[..14], 2), None, "cut off");
+        assert_eq!(
+            attribute(&attributes[..14], 2),
+            None,
+            "the attribute is truncated"
+        );
         let mut one = vec![20, 0, 0, 0, 9, 0];
         one.resize(20, 5);
         let two = [one.clone(), one].concat();

@@ -47,8 +47,8 @@ pub(super) async fn probe_conntrack_timeout(nft_pids: &NftPids) -> Result<Conntr
     let stderr = String::from_utf8_lossy(&out.stderr);
     tracing::warn!(
         words = stderr.trim(),
-        "this kernel remembers connections for as long as it likes: a client that uses a port again while a task is \
-         stopped may lose a connection"
+        "this kernel does not support custom conntrack timeouts; a client that reuses a port while a task \
+         is stopping may lose a connection"
     );
     Ok(ConntrackTimeout::Fixed)
 }
@@ -143,7 +143,7 @@ async fn run(args: &[&str], input: &str, nft_pids: &NftPids) -> Result<Output, K
         .spawn()
         .map_err(KernelError::NftMissing)?;
     child.id().into_iter().for_each(|process| nft_pids.add(process));
-    let mut stdin = child.stdin.take().expect("it is piped");
+    let mut stdin = child.stdin.take().expect("stdin is piped");
     let exchange = async {
         // If `nft` exits early, its error output is more useful than the failed write.
         let written = stdin.write_all(input.as_bytes()).await;
@@ -176,7 +176,7 @@ fn objects(text: &[u8]) -> Result<Vec<Value>, KernelError> {
     let mut listed: Value = serde_json::from_slice(text).map_err(parse_error)?;
     match listed["nftables"].take() {
         Value::Array(objects) => Ok(objects),
-        _ => Err(parse_error("no list of objects")),
+        _ => Err(parse_error("expected an array of objects")),
     }
 }
 
@@ -215,7 +215,7 @@ pub(super) fn parse_table(objects: &[Value]) -> Result<ObservedRuleset, KernelEr
 
 fn text(value: &Value) -> Result<String, KernelError> {
     let text = value.as_str().map(ToOwned::to_owned);
-    text.ok_or_else(|| parse_error(format!("{value} is no name")))
+    text.ok_or_else(|| parse_error(format!("expected a name, found {value}")))
 }
 
 fn base(chain: &Value) -> Option<String> {
@@ -255,7 +255,7 @@ fn element(element: &Value) -> Result<(String, Option<String>), KernelError> {
 
 /// Formats a JSON key or value in the syntax that the agent writes.
 fn element_text(value: &Value) -> Result<String, KernelError> {
-    let unknown = || parse_error(format!("{value} is no element of ours"));
+    let unknown = || parse_error(format!("unexpected set element {value}"));
     match value {
         Value::String(text) => return Ok(text.clone()),
         Value::Number(number) => return Ok(number.to_string()),

@@ -45,13 +45,13 @@ impl Default for UserspaceProcess {
 /// Failure to start, configure or stop the process.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum UserspaceProcessError {
-    #[error("the program that seals cannot be started")]
+    #[error("cannot start userspace WireGuard")]
     Start(#[source] io::Error),
     /// A request on the control socket failed.
     #[error(transparent)]
     Uapi(#[from] UapiError),
     /// The process did not exit, so it still holds the port or the device.
-    #[error("the program that seals is hung and cannot be ended")]
+    #[error("the userspace WireGuard process is hung and cannot be killed")]
     Hung,
 }
 
@@ -71,7 +71,8 @@ impl UserspaceProcess {
         let listens = async {
             while apply_and_get(&self.socket, None).await.is_err() {
                 if let Ok(Some(status)) = child.try_wait() {
-                    let message = format!("it ended with {status}; its last words are in the agent's log");
+                    let message =
+                        format!("the process exited ({status}); see the agent's log for its output");
                     return Err(UserspaceProcessError::Start(io::Error::other(message)));
                 }
                 sleep(POLL_INTERVAL).await;

@@ -25,7 +25,7 @@ use crate::network::wireguard::{
 };
 
 /// Impact of running without WireGuard, for error messages.
-const IMPACT: &str = "what encrypted networks send stays on this node";
+const IMPACT: &str = "traffic on encrypted networks cannot leave this node";
 
 /// Failure to set up WireGuard.
 #[derive(Debug, thiserror::Error)]
@@ -34,15 +34,13 @@ enum WireguardError {
     #[error(transparent)]
     Kernel(#[from] KernelError),
     /// A request to kernel WireGuard failed.
-    #[error("the kernel's wireguard")]
+    #[error("kernel WireGuard request failed")]
     Netlink(#[source] io::Error),
     /// The userspace process cannot be started, configured or stopped.
     #[error(transparent)]
     Userspace(#[from] UserspaceProcessError),
     /// Another process holds the UDP port.
-    #[error(
-        "UDP port {port}, on which sealed packets come, is taken by {owner}: stop it, or let it use another port"
-    )]
+    #[error("WireGuard's UDP port {port} is in use by {owner}; stop that process or move it to another port")]
     PortInUse {
         port: u16,
         /// Description of that process.
@@ -94,7 +92,7 @@ impl LinuxKernel {
         let Some(device) = self.wireguard_link().await? else {
             return Ok(());
         };
-        let what = "removal of the wireguard device";
+        let what = "delete the WireGuard device";
         Ok(self.remove_link(device.index, what).await?)
     }
 
@@ -194,7 +192,7 @@ impl LinuxKernel {
         ];
         let flags = NLM_F_CREATE | NLM_F_EXCL;
         let result = self
-            .change(Message::NewLink(message), flags, "a wireguard device")
+            .change(Message::NewLink(message), flags, "create the WireGuard device")
             .await;
         match result.map_err(|error| or_missing_feature(error, KernelFeature::Wireguard)) {
             Ok(()) => {}
@@ -219,25 +217,25 @@ impl LinuxKernel {
         let mtu = wireguard_mtu(self.underlay_mtu(config.host).await?);
         if device.mtu != mtu {
             let message = Message::SetLink(links::set_mtu(device.index, mtu));
-            self.change(message, 0, "the wireguard device's largest packet")
+            self.change(message, 0, "set the MTU of the WireGuard device")
                 .await?;
         }
         let addresses = self.addresses_of(device.index).await?;
         for other in addresses.iter().filter(|other| **other != config.address) {
             let message = Message::DelAddress(messages::address(device.index, *other));
-            self.change(message, 0, "removal of the wireguard device's address")
+            self.change(message, 0, "delete an address of the WireGuard device")
                 .await?;
         }
         if !addresses.contains(&config.address) {
             drift.get_or_insert("address of");
             let message = Message::NewAddress(messages::address(device.index, config.address));
             let flags = NLM_F_CREATE | NLM_F_EXCL;
-            self.change(message, flags, "the wireguard device's address")
+            self.change(message, flags, "add an address to the WireGuard device")
                 .await?;
         }
         if !device.up {
             let message = Message::SetLink(links::set_up(device.index));
-            self.change(message, 0, "the wireguard device").await?;
+            self.change(message, 0, "bring up the WireGuard device").await?;
         }
         Ok(())
     }

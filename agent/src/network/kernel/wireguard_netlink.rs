@@ -214,7 +214,8 @@ mod tests {
     #[test]
     fn configuration_round_trips() {
         let config = config(&[1, 2]);
-        let initial = change(&config, &SeenDevice::default(), None).expect("all of it");
+        let initial =
+            change(&config, &SeenDevice::default(), None).expect("a new device needs the full configuration");
         let mut attributes = batches(&initial).concat();
         // The kernel derives the public key from the private key and reports it.
         attributes.push(WireguardAttribute::PublicKey(*config.key.public().as_bytes()));
@@ -252,7 +253,7 @@ mod tests {
             ..WireguardChange::default()
         };
         let [WireguardAttribute::Peers(peers)] = &batches(&change).concat()[..] else {
-            panic!("peers alone");
+            panic!("expected only a peers attribute");
         };
         let flag = WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe);
         assert!(peers[0].0.contains(&flag));

@@ -120,7 +120,11 @@ fn assign_indexes(pool: &Pool, observed: &Elements) -> Elements {
         }
     }
     for index in 0..count {
-        let next = || unassigned.pop_first().expect("as many members as seats");
+        let next = || {
+            unassigned
+                .pop_first()
+                .expect("there is one member for each index")
+        };
         assigned.entry(index).or_insert_with(next);
     }
     assigned

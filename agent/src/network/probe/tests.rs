@@ -34,7 +34,7 @@ async fn wait_for(
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    panic!("waited for {description}: {:?}", probes.reaches());
+    panic!("timed out waiting for {description}: {:?}", probes.reaches());
 }
 
 #[tokio::test]
@@ -56,7 +56,7 @@ async fn detects_a_broken_tunnel() {
                 continue;
             };
             let reply = ProbePacket::Reply(number).encode(length);
-            host.send_to(&reply, from).await.expect("it goes out");
+            host.send_to(&reply, from).await.expect("the reply is sent");
         }
     });
     let peers = ProbeTargets {
@@ -99,12 +99,15 @@ async fn replies_only_to_peers() {
     let request = ProbePacket::Request(5).encode(SMALL_LEN);
     let mut buffer = [0; 200];
     let mut answered = async || {
-        client.send_to(&request, address).await.expect("it goes out");
+        client
+            .send_to(&request, address)
+            .await
+            .expect("the request is sent");
         tokio::time::timeout(Duration::from_millis(200), client.recv_from(&mut buffer))
             .await
             .is_ok()
     };
-    assert!(!answered().await, "a stranger was answered");
+    assert!(!answered().await, "a host that is not a peer got a reply");
     probes.set_peers(ProbeTargets {
         others: [(id(7), peer(7))].into(),
         tunnel_mtu: 0,
@@ -113,7 +116,7 @@ async fn replies_only_to_peers() {
     for _ in 0..50 {
         replied = replied || answered().await;
     }
-    assert!(replied, "a peer is answered");
+    assert!(replied, "a peer gets a reply");
     run.abort();
 }
 
@@ -155,6 +158,6 @@ fn many_peers_take_turns() {
     assert_eq!(
         u64::try_from(probed.len()).expect("small"),
         many,
-        "each of them once"
+        "each peer is probed once"
     );
 }

@@ -67,7 +67,10 @@ impl ReconcilerScenario {
     async fn wait_for(&self, predicate: impl FnMut(&ReconcileStatus) -> bool) -> ReconcileStatus {
         let mut status = self.reconciler.status();
         let waited = tokio::time::timeout(Duration::from_secs(60), status.wait_for(predicate)).await;
-        waited.expect("in time").expect("the keeper lives").clone()
+        waited
+            .expect("the status matches before the timeout")
+            .expect("the reconciler is running")
+            .clone()
     }
 
     /// Waits until the kernel matches the view.
@@ -82,7 +85,7 @@ impl ReconcilerScenario {
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        panic!("never: {:?}", pending_ops());
+        panic!("timed out waiting for the repair: {:?}", pending_ops());
     }
 
     #[track_caller]
@@ -110,7 +113,7 @@ async fn applies_a_new_view_without_a_full_read() {
     scenario.settle(&with_tasks(3)).await;
     assert_eq!(scenario.kernel.full_reads(), full_reads);
     let status = scenario.wait_for(|_| true).await;
-    assert_eq!(status.repairs, Vec::new(), "nobody took anything away");
+    assert_eq!(status.repairs, Vec::new(), "there was no drift to repair");
 }
 
 #[tokio::test]
@@ -211,7 +214,10 @@ async fn reports_a_missing_feature_without_follow_up_errors() {
     scenario.set_view(&with_tasks(4));
     let status = scenario.wait_for(|status| !status.problems.is_empty()).await;
     assert_eq!(status.problems, [KernelFeature::Vxlan.to_string()]);
-    assert!(!scenario.kernel.state().rulesets.is_empty(), "the rest is done");
+    assert!(
+        !scenario.kernel.state().rulesets.is_empty(),
+        "the remaining state is applied"
+    );
 }
 
 #[tokio::test]
@@ -220,7 +226,7 @@ async fn task_stays_routable_until_its_rules_are_removed() {
     scenario.settle(&with_tasks(2)).await;
     assert!(
         scenario.wait_for(|_| true).await.routable.contains(&task(2)),
-        "it is on this node"
+        "the task is on this node"
     );
     scenario.kernel.fail_ops(&["Ruleset"]);
     scenario.set_view(&narrowed(&with_tasks(2), |_| false));

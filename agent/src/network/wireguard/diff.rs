@@ -121,7 +121,8 @@ pub(in crate::network) mod tests {
     #[test]
     fn configures_a_new_device_and_skips_a_correct_one() {
         let config = config(&[1, 2]);
-        let all = change(&config, &SeenDevice::default(), None).expect("all of it");
+        let all =
+            change(&config, &SeenDevice::default(), None).expect("a new device needs the full configuration");
         assert_eq!((all.port, all.put.len(), all.removed.len()), (Some(4_787), 2, 0));
         assert!(all.key.is_some());
         assert_eq!(change(&config, &seen(&config), None), None);
@@ -129,7 +130,7 @@ pub(in crate::network) mod tests {
 
     #[test]
     fn removes_only_the_departed_peer() {
-        let change = change(&config(&[1]), &seen(&config(&[1, 2])), None).expect("one goes");
+        let change = change(&config(&[1]), &seen(&config(&[1, 2])), None).expect("one peer is removed");
         let only = WireguardChange {
             removed: vec![key(2)],
             ..WireguardChange::default()
@@ -141,17 +142,17 @@ pub(in crate::network) mod tests {
     fn keeps_a_roamed_endpoint_until_the_view_changes() {
         let before = config(&[1]);
         let mut roamed = seen(&before);
-        let peer = roamed.peers.get_mut(&key(1)).expect("it is there");
+        let peer = roamed.peers.get_mut(&key(1)).expect("the peer exists");
         peer.endpoint = Some("198.51.100.7:99".parse().expect("an address"));
         assert_eq!(change(&before, &roamed, Some(&before)), None);
         assert!(
             change(&before, &roamed, None).is_some(),
-            "nobody knows what was said"
+            "without the previous configuration, the endpoint is reset"
         );
         let mut moved = before.clone();
-        let peer = moved.peers.get_mut(&key(1)).expect("it is there");
+        let peer = moved.peers.get_mut(&key(1)).expect("the peer exists");
         peer.endpoint = SocketAddrV4::new([192, 0, 2, 77].into(), 4_787);
-        let update = change(&moved, &roamed, Some(&before)).expect("it moved");
+        let update = change(&moved, &roamed, Some(&before)).expect("the endpoint changed");
         assert!(update.put.contains_key(&key(1)));
     }
 
@@ -159,7 +160,7 @@ pub(in crate::network) mod tests {
     fn resets_a_peer_with_wider_allowed_ips() {
         let config = config(&[1]);
         let mut wide = seen(&config);
-        let peer = wide.peers.get_mut(&key(1)).expect("it is there");
+        let peer = wide.peers.get_mut(&key(1)).expect("the peer exists");
         peer.allowed = vec![([0, 0, 0, 0].into(), 0)];
         assert!(change(&config, &wide, Some(&config)).is_some());
     }

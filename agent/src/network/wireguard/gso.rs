@@ -46,7 +46,8 @@ impl UdpTransportFactory for GsoSocketFactory {
         let enlarged = set_socket_recv_buffer_size_force(&socket, self.buffer_size)
             .and_then(|()| set_socket_send_buffer_size_force(&socket, self.buffer_size));
         if let Err(error) = enlarged {
-            tracing::warn!(%error, "encrypted networks lose packets in bursts: their buffers are the host's default");
+            tracing::warn!(%error, "cannot enlarge the WireGuard socket buffers; encrypted networks may drop packets during \
+                 bursts");
         }
         let gso_enabled = Arc::new(AtomicBool::new(true));
         Ok((GsoSender { socket, gso_enabled }, receiver))

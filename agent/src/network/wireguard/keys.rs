@@ -29,7 +29,7 @@ pub struct PrivateKey([u8; 32]);
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     /// A file operation failed.
-    #[error("the key file {path}")]
+    #[error("cannot access key file {path}")]
     Io {
         /// Path of the key file.
         path: PathBuf,
@@ -38,7 +38,7 @@ pub enum KeyError {
         source: io::Error,
     },
     /// The file is corrupt or has an unknown format version.
-    #[error("{path} is no key file of this version: remove it, and a new key is made")]
+    #[error("key file {path} is corrupt or has an unsupported version; delete it to generate a new key")]
     Corrupt {
         /// Path of the key file.
         path: PathBuf,
@@ -77,7 +77,7 @@ impl PrivateKey {
     #[must_use]
     pub fn public(&self) -> WireGuardKey {
         let public = PublicKey::from(&StaticSecret::from(self.0));
-        WireGuardKey::from_bytes(public.to_bytes()).expect("the product with the base point is not zero")
+        WireGuardKey::from_bytes(public.to_bytes()).expect("a derived public key is never zero")
     }
 }
 
@@ -169,7 +169,7 @@ impl Keyring {
     }
 
     fn last(&self) -> &PrivateKey {
-        let (key, _) = self.keys.last().expect("a ring has a key from its making");
+        let (key, _) = self.keys.last().expect("a keyring always has at least one key");
         key
     }
 
@@ -255,18 +255,22 @@ mod tests {
         let first = ring.newest();
         let later = BEGIN + ROTATION_AGE_MS;
         ring.rotate(None, later).unwrap();
-        assert_eq!(ring.newest(), first, "nobody knows the first one yet");
+        assert_eq!(
+            ring.newest(),
+            first,
+            "the cluster does not have the first key yet"
+        );
         ring.rotate(Some(first), later).unwrap();
         let second = ring.newest();
         assert_ne!(second, first);
         assert_eq!(ring.active(Some(first)).public(), first);
         ring.rotate(Some(first), later).unwrap();
-        assert_eq!(ring.newest(), second, "one at a time");
+        assert_eq!(ring.newest(), second, "only one rotation runs at a time");
         ring.rotate(Some(second), later).unwrap();
         assert_eq!(
             ring.active(Some(first)).public(),
             second,
-            "the first is forgotten"
+            "the first key is deleted"
         );
     }
 

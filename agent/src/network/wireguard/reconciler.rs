@@ -191,7 +191,7 @@ impl WireguardLoop {
     fn config(&mut self, view: &View) -> Result<WireguardConfig, String> {
         let this = view
             .local_peer()
-            .ok_or("encrypted networks: this node has no number yet")?;
+            .ok_or("encrypted networks: this node has not been assigned a node number yet")?;
         let subnet = view.overlay.subnet;
         let address = this.number.wireguard_address_in(subnet).ok_or_else(|| {
             format!("encrypted networks: overlay subnet {subnet} is too small, it must be a /{ENCRYPTED_PREFIX_MAX} or larger")
@@ -240,10 +240,13 @@ impl WireguardLoop {
                 tracing::warn!("{problem}");
             }
             if now.key.is_some() && now.key != previous.key {
-                tracing::info!("encrypted networks: this node seals with a new key");
+                tracing::info!("encrypted networks: using a new WireGuard key");
             }
             if let Some(backend) = now.backend.filter(|_| now.backend != previous.backend) {
-                tracing::info!("encrypted networks: sealed by the {}", backend.name());
+                tracing::info!(
+                    "encrypted networks: WireGuard backend selected: {}",
+                    backend.name()
+                );
             }
             let changed = *previous != now;
             *previous = now;

@@ -23,17 +23,17 @@ const RESPONSE_BYTES_MAX: u64 = 8 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum UapiError {
     /// The socket has no listener, or the connection closed early.
-    #[error("the program that seals does not answer")]
+    #[error("userspace WireGuard is unreachable")]
     Io(#[from] std::io::Error),
     /// The request timed out.
-    #[error("the program that seals did not answer within {TIMEOUT_MS} ms")]
+    #[error("userspace WireGuard did not respond within {TIMEOUT_MS} ms")]
     Timeout,
     /// The process rejected the request with this errno.
-    #[error("the program that seals refused: error {0}")]
+    #[error("userspace WireGuard rejected the request: errno {0}")]
     Rejected(String),
     /// The response is malformed. Holds the name of the offending field but not its value, which may be a
     /// private key.
-    #[error("the program that seals answered what is no answer: {0:?}")]
+    #[error("invalid response from userspace WireGuard: {0:?}")]
     Malformed(String),
 }
 
@@ -146,7 +146,8 @@ mod tests {
     #[test]
     fn set_request_lists_each_key_once_and_ends_with_a_blank_line() {
         let desired = config(&[1, 2]);
-        let mut update = change(&desired, &SeenDevice::default(), None).expect("all of it");
+        let mut update = change(&desired, &SeenDevice::default(), None)
+            .expect("a new device needs the full configuration");
         update.removed = vec![key(3)];
         let text = encode_set(&update);
         assert!(text.starts_with("set=1\nprivate_key=") && text.ends_with("allowed_ip=10.255.128.2/32\n\n"));
@@ -169,7 +170,10 @@ mod tests {
              last_handshake_time_sec=5\nrx_bytes=1\nprotocol_version=1\nerrno=0\n\n",
             "01".repeat(32)
         );
-        assert_eq!(parse_response(&response).expect("an answer"), seen(&desired));
+        assert_eq!(
+            parse_response(&response).expect("a valid response"),
+            seen(&desired)
+        );
     }
 
     #[test]

@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, thiserror::Error)]
 pub enum UserspaceError {
     /// The TUN device cannot be created.
-    #[error("device {name} cannot be made: a program needs root, /dev/net/tun and the kernel's `tun` for it")]
+    #[error("cannot create device {name} (requires root, /dev/net/tun and the `tun` kernel module)")]
     Device {
         /// Name of the device.
         name: String,
@@ -41,7 +41,7 @@ pub enum UserspaceError {
         source: gotatun::device::Error,
     },
     /// The control socket cannot be created.
-    #[error("the socket {path}")]
+    #[error("cannot create control socket {path}")]
     Socket {
         /// Path of the socket.
         path: PathBuf,
@@ -70,8 +70,8 @@ pub async fn run(name: &str, path: &Path) -> Result<(), UserspaceError> {
         source,
     })?;
     tokio::select! {
-        () = tunnel.wait() => tracing::info!(name, "the device cannot be used any more"),
-        () = wait_for_deletion(name) => tracing::info!(name, "the device is gone"),
+        () = tunnel.wait() => tracing::info!(name, "TUN device failed; exiting"),
+        () = wait_for_deletion(name) => tracing::info!(name, "TUN device was deleted; exiting"),
         () = serve_uapi(&listener, &client) => {}
     }
     tunnel.stop().await;
@@ -87,7 +87,7 @@ fn create_tun(name: &str) -> Result<TunDevice, gotatun::device::Error> {
     let created = tun::create_as_async(&config).map_err(tun_async_device::Error::OpenTun)?;
     let setting = format!("/sys/class/net/{name}/gro_flush_timeout");
     if let Err(error) = std::fs::write(&setting, GRO_FLUSH_TIMEOUT_NS.to_string()) {
-        tracing::warn!(%error, setting, "encrypted networks are slower than they could be");
+        tracing::warn!(%error, setting, "cannot set the GRO flush timeout; encrypted networks will be slower");
     }
     Ok(TunDevice::from_tun_device(created)?)
 }
@@ -129,7 +129,7 @@ async fn serve_uapi(listener: &UnixListener, client: &UapiClient) {
             // A dedicated thread serves the connection until it closes.
             Ok(stream) => client.clone().wrap_read_write(stream),
             Err(error) => {
-                tracing::warn!(%error, "nobody could be heard");
+                tracing::warn!(%error, "failed to accept a control connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }

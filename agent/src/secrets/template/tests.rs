@@ -55,9 +55,9 @@ fn render_error(text: &str) -> String {
 fn all_documented_functions_exist() {
     for name in TEMPLATE_FUNCTIONS {
         let message = render_error(&format!("{{{{{name}}}}}"));
-        assert!(!message.contains("no function"), "{message}");
+        assert!(!message.contains("unknown function"), "{message}");
     }
-    assert!(render_error("{{other}}").contains("no function"));
+    assert!(render_error("{{other}}").contains("unknown function"));
 }
 
 #[test]
@@ -88,16 +88,17 @@ fn a_config_that_includes_a_secret_is_stored_as_a_secret() {
 
 #[test]
 fn errors_give_the_position_and_leak_no_secret() {
-    let expected = "template of config shop_site, line 2, column 12: no secret of the task is called \"kee\": there is key";
+    let expected = "template of config shop_site, line 2, column 12: the task has no secret named \"kee\"; available: \
+         key";
     assert_eq!(render_error("\"kee\"\na={{secret \"kee\"}}"), expected);
-    let expected = "template of config shop_site, line 1, column 7: no variable of the task is called \"X\": \
-                  there is EMPTY, USER";
+    let expected = "template of config shop_site, line 1, column 7: the task has no environment variable named \"X\"; \
+         available: EMPTY, USER";
     assert_eq!(render_error("{{env \"X\"}}"), expected);
     assert!(
         render_error("\n\n{{.Node.Nmae}}")
-            .starts_with("template of config shop_site, line 3, column 8: there is no .Nmae")
+            .starts_with("template of config shop_site, line 3, column 8: unknown field .Nmae")
     );
-    let expected = "template of config shop_site, line 2, column 3: there is no function evn";
+    let expected = "template of config shop_site, line 2, column 3: unknown function evn";
     assert_eq!(render_error("\n{{evn \"X\"}}"), expected);
     assert!(render_error("a\n{{env").starts_with("template of config shop_site, line 2, column "));
 }
@@ -105,6 +106,6 @@ fn errors_give_the_position_and_leak_no_secret() {
 #[test]
 fn output_size_and_iterations_are_limited() {
     let large = "{{range 99999}}0123456789012345678901234567890{{end}}";
-    assert!(render_error(large).contains("larger than 1024000 bytes"));
+    assert!(render_error(large).contains("exceeds the limit of 1024000 bytes"));
     assert!(render_file(FileKind::Config, "{{range 9999999}}{{end}}").is_err());
 }

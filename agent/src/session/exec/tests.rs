@@ -53,7 +53,7 @@ fn start_exec(args: &[&str], tie: AttachMode) -> ExecFixture {
 impl ExecFixture {
     async fn next(&mut self) -> Option<Up> {
         let next = tokio::time::timeout(Duration::from_secs(30), self.responses.recv()).await;
-        next.expect("an answer").and_then(|up| up.message)
+        next.expect("a response").and_then(|up| up.message)
     }
 
     /// Waits until the fake Engine has recorded the call `expected`.
@@ -68,7 +68,7 @@ impl ExecFixture {
             }
         };
         let result = tokio::time::timeout(Duration::from_secs(30), poll).await;
-        result.unwrap_or_else(|_| panic!("no {expected}"));
+        result.unwrap_or_else(|_| panic!("timed out waiting for the call {expected}"));
     }
 }
 
@@ -83,9 +83,12 @@ async fn streams_a_megabyte_through_small_buffers() {
             input
                 .send(BulkInput::Chunk(chunk.to_vec()))
                 .await
-                .expect("it is read");
+                .expect("the input channel is open");
         }
-        input.send(BulkInput::End).await.expect("it is read");
+        input
+            .send(BulkInput::End)
+            .await
+            .expect("the input channel is open");
     });
     let mut received = Vec::new();
     let end = loop {
@@ -95,7 +98,7 @@ async fn streams_a_megabyte_through_small_buffers() {
         }
     };
     assert!(matches!(end, Up::CommandEnd(end) if end.exit_code == 0));
-    assert!(received == sent, "{} bytes came back", received.len());
+    assert!(received == sent, "received {} bytes", received.len());
 }
 
 #[tokio::test]
@@ -104,7 +107,7 @@ async fn separates_stdout_and_stderr_and_sends_the_exit_code_last() {
     assert!(matches!(exec.next().await, Some(Up::Open(_))));
     for (stderr, bytes) in [(false, b"out\n"), (true, b"err\n")] {
         let Some(Up::Piece(chunk)) = exec.next().await else {
-            panic!("no piece");
+            panic!("expected an output chunk");
         };
         assert_eq!((chunk.stderr, chunk.bytes.as_slice()), (stderr, bytes.as_slice()));
     }

@@ -162,5 +162,9 @@ async fn unresponsive_engine_fails_the_request() {
     let (out, _responses) = mpsc::channel(64);
     let result = read(&engine, cluster(), &out, 7, wire::ReadLogs::default()).await;
     let unresponsive = EngineError::Unreachable(String::new()).to_string();
-    assert!(result.expect_err("nobody answers").starts_with(&unresponsive));
+    assert!(
+        result
+            .expect_err("the Engine is unreachable")
+            .starts_with(&unresponsive)
+    );
 }

@@ -102,17 +102,21 @@ async fn receives_a_view_of_twenty_thousand_endpoints() {
     let serving = Server::builder().add_service(server);
     tokio::spawn(serving.serve_with_incoming(TcpListenerStream::new(listener)));
     let channel = Channel::from_shared(format!("http://{address}")).expect("an address");
-    let channel = channel.connect().await.expect("it listens");
+    let channel = channel.connect().await.expect("the server is listening");
     let requests = futures::stream::iter([wire::SessionUp::default()]);
     let mut down = client(channel)
         .session(requests)
         .await
         .expect("a session")
         .into_inner();
-    let first = down.message().await.expect("it is taken").expect("a message");
+    let first = down
+        .message()
+        .await
+        .expect("the client accepts the large message")
+        .expect("a message");
     let Some(Message::Assignments(set)) = first.message else {
-        panic!("not what was said");
+        panic!("expected an assignments message");
     };
-    let decoded = ViewChange::try_from(set.view.expect("a view")).expect("it is valid");
+    let decoded = ViewChange::try_from(set.view.expect("a view")).expect("the view is valid");
     assert_eq!(decoded, view);
 }

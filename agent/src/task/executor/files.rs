@@ -61,16 +61,19 @@ impl Executor {
     ) -> Result<Vec<u8>, JobOutcome> {
         let rejected = |message: String| JobOutcome::Failed(EngineError::Rejected(message));
         let Some(version) = version else {
-            return Err(rejected(format!("assignment names no version of {name}")));
+            return Err(rejected(format!("assignment has no version for {name}")));
         };
         let Some(digest) = assigned.contents.get(&version) else {
-            return Err(rejected(format!("assignment names no digest for {name}")));
+            return Err(rejected(format!("assignment has no digest for {name}")));
         };
         let fetched = self.content.fetch(version).await;
-        let bytes = fetched
-            .map_err(|message| JobOutcome::Deferred(format!("waits for the content of {name}: {message}")))?;
+        let bytes = fetched.map_err(|message| {
+            JobOutcome::Deferred(format!("waiting for the content of {name}: {message}"))
+        })?;
         if Digest::of(&bytes) != *digest {
-            return Err(JobOutcome::Deferred(format!("content of {name} arrived damaged")));
+            return Err(JobOutcome::Deferred(format!(
+                "content of {name} does not match its digest"
+            )));
         }
         Ok(bytes)
     }
@@ -116,7 +119,7 @@ impl Executor {
             .unwrap_or_default();
         lookup_id(&String::from_utf8_lossy(&names), owner).ok_or_else(|| {
             EngineError::Rejected(format!(
-                "owner {owner:?} of {file_name} is not in {database} of the image"
+                "owner {owner:?} of {file_name} not found in the image's {database}"
             ))
         })
     }

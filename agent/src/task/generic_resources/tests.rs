@@ -62,11 +62,14 @@ fn fails_for_a_resource_that_is_no_longer_declared() {
     let dir = tempfile::tempdir().unwrap();
     let sources = sources(dir.path(), "gpu=GPU-1");
     let error = container_plan(&sources, &task_with_resources("gpu=GPU-2")).unwrap_err();
-    assert!(error.contains("no gpu GPU-2 any more"), "{error}");
+    assert!(
+        error.contains("gpu GPU-2 no longer exists on this host"),
+        "{error}"
+    );
     fs::remove_file(&sources.file).unwrap();
     assert!(
         sources.read().unwrap().resources.is_empty(),
-        "no file is no error"
+        "a missing file is not an error"
     );
 }
 
@@ -123,14 +126,17 @@ fn parse_errors_name_the_line() {
     let dir = tempfile::tempdir().unwrap();
     let many: String = (0..=100).map(|number| format!("kind{number}=1\n")).collect();
     for (text, expected) in [
-        (many.as_str(), "resources:101: more than 100 kinds"),
-        ("licence=1\nbig", "resources:2: \"big\" names no kind"),
+        (
+            many.as_str(),
+            "resources:101: too many resource kinds: the limit is 100",
+        ),
+        ("licence=1\nbig", "resources:2: \"big\" has no resource kind"),
         ("gpu=a nvidia0", "expected /dev/PATH"),
         ("gpu=a /dev/x:y", "expected /dev/PATH"),
         ("gpu=a /dev/x:/dev/x:all", "expected /dev/PATH"),
-        ("gpu=a\ngpu=a", "resources:2: gpu a is named twice"),
+        ("gpu=a\ngpu=a", "resources:2: gpu a is listed twice"),
         ("gpu=2 driver=nvidia", "gpu=GPU-1,GPU-2 driver=nvidia"),
-        ("gpu=a\ngpu=4", "write one count, or names"),
+        ("gpu=a\ngpu=4", "use a single count, or non-numeric names"),
     ] {
         let error = sources(dir.path(), text).read().unwrap_err().to_string();
         assert!(error.contains(expected), "{text:?}: {error}");

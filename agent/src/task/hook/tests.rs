@@ -48,8 +48,8 @@ async fn post_start_hooks_run_in_order_until_one_fails() {
         &hooks(&["exit 0", "exit 3", "exit 0"]),
     )
     .await;
-    let message = result.expect_err("it fails").to_string();
-    assert_eq!(message, "exit ended with 3: out\nerr");
+    let message = result.expect_err("the second hook fails").to_string();
+    assert_eq!(message, "exit exited with code 3: out\nerr");
     let calls = task.engine.with(|core| core.calls.clone());
     let ran: Vec<_> = calls.iter().filter(|call| call.starts_with("exec")).collect();
     assert_eq!(ran, ["exec exit 0", "exec exit 3"]);

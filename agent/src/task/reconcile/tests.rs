@@ -47,7 +47,7 @@ fn applies_keep_and_remove_decisions_to_unknown_tasks() {
     assert_eq!(left, vec![task_id(1)]);
     assert!(
         !bench.local.assignments.removed.contains(&task_id(2)),
-        "the word is forgotten once it is done"
+        "the remove command is dropped once it is applied"
     );
 }
 
@@ -64,10 +64,18 @@ fn removes_a_leftover_after_a_complete_set_and_a_grace_period() {
     bench.settle();
     bench.now += 2 * LEFTOVER_GRACE_MS;
     bench.settle();
-    assert_eq!(bench.engine.containers().len(), 1, "no complete set came yet");
+    assert_eq!(
+        bench.engine.containers().len(),
+        1,
+        "no complete set has arrived yet"
+    );
     bench.local.has_complete_set = true;
     assert!(bench.settle().wake_at.is_some());
-    assert_eq!(bench.engine.containers().len(), 1, "the grace runs");
+    assert_eq!(
+        bench.engine.containers().len(),
+        1,
+        "the grace period has not expired"
+    );
     bench.now += 2 * LEFTOVER_GRACE_MS;
     bench.settle();
     assert!(bench.engine.containers().is_empty());

@@ -82,14 +82,17 @@ fn assert_cluster_traffic_passes(name: &str, firewall: &Ipv6Firewall) {
         let neighbour = at(address(1, 102));
         assert!(
             http_get(&bed.containers["caller1"], &neighbour).is_err(),
-            "the firewall works"
+            "the firewall blocks traffic without the allow rules"
         );
         for (index, node) in bed.nodes.iter().enumerate() {
             allow_cluster_traffic(node, &dual_stack_view(index, &READY), firewall.expected_chain);
         }
         flush_neighbours(&bed);
         let response = http_get(&bed.containers["caller1"], &neighbour);
-        assert!(response.is_ok(), "by address in its own network: {response:?}");
+        assert!(
+            response.is_ok(),
+            "a task is reachable by address on the same network: {response:?}"
+        );
         let virtual_ip = at(address(1, 2));
         for from in ["caller1", "caller2", "task1", "task2"] {
             assert_eq!(
@@ -106,11 +109,14 @@ fn assert_cluster_traffic_passes(name: &str, firewall: &Ipv6Firewall) {
         assert_eq!(
             sample_backends(outsider, "[fd99::11]:8001").0,
             both_tasks(),
-            "by the port"
+            "through the published port"
         );
         bed.client.run("ip -6 route add fd12:3456:789a::/48 via fd99::11");
         for from in [outsider, &bed.client] {
-            assert!(http_get(from, &at(address(1, 101))).is_err(), "by address");
+            assert!(
+                http_get(from, &at(address(1, 101))).is_err(),
+                "a task address is unreachable from outside its network"
+            );
         }
         bed.nodes[0].within(async || {
             let reconciler =
@@ -119,9 +125,16 @@ fn assert_cluster_traffic_passes(name: &str, firewall: &Ipv6Firewall) {
             let mut state = reconciler.status();
             let cleared =
                 tokio::time::timeout(Duration::from_secs(20), state.wait_for(|state| state.cleared));
-            cleared.await.expect("in time").expect("it runs");
+            cleared
+                .await
+                .expect("the rules are removed before the timeout")
+                .expect("the reconciler is running");
         });
-        assert_eq!(rules(&bed.nodes[0], firewall), before, "nothing of ours stays");
+        assert_eq!(
+            rules(&bed.nodes[0], firewall),
+            before,
+            "all managed rules are removed"
+        );
     });
 }
 

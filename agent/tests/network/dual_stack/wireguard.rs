@@ -41,7 +41,7 @@ fn settle(bed: &Bed, at: usize) {
 fn unencrypted(mut view: View) -> View {
     view.networks
         .get_mut(&network(1))
-        .expect("it is there")
+        .expect("the network exists")
         .encryption = TrafficEncryption::Plaintext;
     view
 }
@@ -65,7 +65,7 @@ fn ipv6_traffic_is_encrypted_on_the_wire() {
     assert_connectivity(&bed);
     assert!(
         contains_text(&wire.finish(), PLAINTEXT),
-        "the capture shows nothing"
+        "the capture does not contain the unencrypted traffic"
     );
 
     let _processes = start_encryption(&bed);
@@ -74,9 +74,9 @@ fn ipv6_traffic_is_encrypted_on_the_wire() {
     let wire = wire.finish();
     assert!(
         !contains_text(&wire, PLAINTEXT) && !contains_text(&wire, "task2"),
-        "read on the wire"
+        "the capture contains plaintext"
     );
-    assert!(wire.len() > 20_000, "nothing was on the wire");
+    assert!(wire.len() > 20_000, "too little traffic was captured");
 
     // Tasks on both nodes see an external client's address, regardless of the node that it connects to.
     for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
@@ -88,7 +88,7 @@ fn ipv6_traffic_is_encrypted_on_the_wire() {
     }
     let outsider = &bed.containers["stranger"];
     let seen = sample_backends(outsider, "[fd99::11]:8001").0;
-    assert_eq!(seen, both_tasks(), "from an open network");
+    assert_eq!(seen, both_tasks(), "from an unencrypted network");
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn no_ipv6_plaintext_is_sent_while_wireguard_is_down() {
         }
     }
     let reached = http_get(caller, &at(address(1, 102)));
-    assert!(reached.is_err(), "it is reached without a seal");
+    assert!(reached.is_err(), "the task is reachable without encryption");
     for _ in 0..4 {
         // The request enters at the second node, so a reply from the first node's task would have to cross
         // the wire.
@@ -122,7 +122,10 @@ fn no_ipv6_plaintext_is_sent_while_wireguard_is_down() {
     }
     let wire = wire.finish();
     let task_address = ipv6_bytes(102);
-    assert!(!contains_bytes(&wire, &task_address), "sent in the clear");
+    assert!(
+        !contains_bytes(&wire, &task_address),
+        "traffic was sent in plaintext"
+    );
     std::fs::remove_file(socket(&bed, 0)).ok();
     let _process = start_wireguard(&bed, 0);
     settle(&bed, 0);
@@ -154,10 +157,10 @@ fn drops_plaintext_ipv6_for_an_encrypted_network() {
     });
     let wire = Capture::start(&bed, "forged");
     let result = http_get(&bed.containers["caller2"], &at(address(1, 101)));
-    assert!(result.is_err(), "it came in the clear");
+    assert!(result.is_err(), "plaintext traffic was accepted");
     assert!(
         contains_bytes(&wire.finish(), &ipv6_bytes(101)),
-        "nothing was sent"
+        "no plaintext packet was sent"
     );
 }
 
@@ -175,12 +178,12 @@ fn no_ipv6_plaintext_is_sent_if_the_tunnel_mtu_is_too_small() {
     let wire = Capture::start(&bed, "small");
     for from in [&bed.containers["caller1"], node] {
         let reached = http_get(from, &at(address(1, 102)));
-        assert!(reached.is_err(), "it is reached without a seal");
+        assert!(reached.is_err(), "the task is reachable without encryption");
     }
     assert!(
         !contains_bytes(&wire.finish(), &ipv6_bytes(102)),
-        "sent in the clear"
+        "traffic was sent in plaintext"
     );
     let reached = http_get(&bed.containers["caller1"], "10.128.16.102");
-    assert!(reached.is_ok(), "IPv4 is as it was: {reached:?}");
+    assert!(reached.is_ok(), "IPv4 is unaffected: {reached:?}");
 }

@@ -48,7 +48,7 @@ fn enables_gro_for_decrypted_packets() {
     let socket = socket(&bed, 0).display().to_string();
     let node = &bed.nodes[0];
     let _program = node.start(&with_sysfs(&format!("exec {AGENT_BINARY} tunnel shlwg {socket}")));
-    wait_until("the program listens", || {
+    wait_until("userspace WireGuard is listening", || {
         std::fs::exists(&socket).unwrap_or(false)
     });
     let settings = node.run(&with_sysfs(
@@ -68,7 +68,7 @@ fn traffic_survives_key_rotation() {
         for index in [0, 1] {
             settle_with(&bed, index, &rotated_config(index, rotations));
         }
-        wait_until("all is reached with the new keys", || {
+        wait_until("the remote task is reachable with the new keys", || {
             http_get(&bed.containers["caller1"], "10.128.16.102").is_ok()
         });
     }
@@ -102,7 +102,7 @@ fn a_repair_of_the_wireguard_device_is_reported() {
                 .repaired
         })
     };
-    assert_eq!(repaired(None), None, "the first setup is no repair");
+    assert_eq!(repaired(None), None, "the initial setup is not a repair");
     assert_eq!(repaired(Some(wireguard_config(0))), None);
     for (damage, object) in [
         ("ip address flush dev shlwg", "address of shlwg"),
@@ -133,8 +133,8 @@ fn reports_a_port_conflict_and_recovers() {
     let bed = Bed::new("taken", Bridging::Plain);
     let _guard = WireguardGuard(&bed);
     settle(&bed, 1);
-    let conflicting_socket =
-        bed.nodes[0].within(async || UdpSocket::bind(("0.0.0.0", WIREGUARD_PORT)).expect("it is free"));
+    let conflicting_socket = bed.nodes[0]
+        .within(async || UdpSocket::bind(("0.0.0.0", WIREGUARD_PORT)).expect("the WireGuard port is free"));
     let problem = bed.nodes[0].within(async || {
         let kernel = LinuxKernel::open_with(wireguard_paths(&bed, 0)).expect("netlink");
         kernel
@@ -142,9 +142,9 @@ fn reports_a_port_conflict_and_recovers() {
             .await
             .problem
     });
-    let problem = problem.expect("it cannot seal");
+    let problem = problem.expect("the port conflict is reported");
     assert!(
-        problem.starts_with("encrypted networks: UDP port 4787, on which sealed packets come, is taken by"),
+        problem.starts_with("encrypted networks: WireGuard's UDP port 4787 is in use by"),
         "{problem}"
     );
     drop(conflicting_socket);
@@ -164,12 +164,15 @@ fn survives_a_closed_log_pipe() {
         .stderr(Stdio::piped())
         .spawn()
         .expect("nsenter runs");
-    wait_until("it listens", || socket(&bed, 0).exists());
+    wait_until("userspace WireGuard is listening", || socket(&bed, 0).exists());
     drop(program.stderr.take());
     settle(&bed, 0);
     settle(&bed, 1);
     assert_connectivity(&bed);
-    assert!(matches!(program.try_wait(), Ok(None)), "it ended");
+    assert!(
+        matches!(program.try_wait(), Ok(None)),
+        "userspace WireGuard exited"
+    );
     program.kill().ok();
     program.wait().ok();
 }

@@ -46,7 +46,7 @@ fn falls_back_to_the_local_socket_without_a_home_directory() {
     let no_home = || Err(anyhow::anyhow!("no home directory is set"));
     match ConnectTarget::find_with_fallback(no_home(), None, None) {
         Ok(target) => assert!(matches!(target, ConnectTarget::Socket(_))),
-        Err(none) => assert!(none.to_string().starts_with("no cluster is known here"), "{none}"),
+        Err(none) => assert!(none.to_string().starts_with("no cluster is configured"), "{none}"),
     }
     for (host, context) in [(Some("h1:4600"), None), (None, Some("prod"))] {
         let error = ConnectTarget::find_with_fallback(no_home(), host, context).unwrap_err();
@@ -100,28 +100,28 @@ impl Ca for FakeCaServer {
         &self,
         _request: Request<wire::GetRootCaRequest>,
     ) -> Result<Response<wire::GetRootCaResponse>, Status> {
-        Err(Status::unimplemented("not asked for"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 
     async fn issue_certificate(
         &self,
         _request: Request<wire::IssueCertificateRequest>,
     ) -> Result<Response<wire::IssueCertificateResponse>, Status> {
-        Err(Status::unimplemented("not asked for"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 
     async fn join_raft(
         &self,
         _request: Request<wire::JoinRaftRequest>,
     ) -> Result<Response<wire::JoinRaftResponse>, Status> {
-        Err(Status::unimplemented("not asked for"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 
     async fn leave_raft(
         &self,
         _request: Request<wire::LeaveRaftRequest>,
     ) -> Result<Response<wire::LeaveRaftResponse>, Status> {
-        Err(Status::unimplemented("not asked for"))
+        Err(Status::unimplemented("not used by these tests"))
     }
 }
 
@@ -208,7 +208,7 @@ async fn renews_a_certificate_past_half_its_lifetime() {
     assert_eq!(
         after.key(),
         before.key(),
-        "the key is what the holder is known by"
+        "renewal keeps the key, which identifies the holder"
     );
     // The certificate file was replaced, and no temporary file is left behind.
     assert_eq!(workstation.files(), files);

@@ -76,7 +76,7 @@ pub(super) async fn backup(session: &Session, args: ClusterBackupArgs) -> anyhow
     if path == Path::new("-") && io::stdout().is_terminal() {
         return Err(ExitError::with(
             Exit::Usage,
-            "a backup is binary: redirect standard output, or name a file",
+            "cannot write a binary backup to a terminal: redirect standard output, or specify a file",
         ));
     }
     let output = OutputFile::create(&path)?;
@@ -108,7 +108,7 @@ fn encryption(args: &ClusterBackupArgs) -> anyhow::Result<Encryption> {
     let passphrase = match &args.passphrase_file {
         Some(path) => Passphrase::from_file(path)?,
         None => {
-            let no_terminal = "no terminal to ask for a passphrase; pass --passphrase-file or --recipient";
+            let no_terminal = "no terminal to prompt for a passphrase; pass --passphrase-file or --recipient";
             let typed = prompt("Passphrase").context(no_terminal)?;
             ensure!(
                 prompt("Repeat the passphrase")? == typed,

@@ -46,7 +46,8 @@ pub struct UnlockKeyArgs {
 pub(super) async fn ca(session: &Session, args: CaArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     if args.rotate && cluster.ca().await?.rotation.is_none() {
-        let consequence = "A new root ends all join tokens, and the contexts of all other workstations";
+        let consequence =
+            "Rotating the root CA invalidates all join tokens and the contexts of all other workstations";
         args.confirm.confirm(consequence).await?;
         cluster.rotate_ca().await?;
     }
@@ -55,7 +56,7 @@ pub(super) async fn ca(session: &Session, args: CaArgs) -> anyhow::Result<Exit> 
     }
     let status = cluster.ca().await?;
     if let Some(progress) = status.rotation {
-        anstream::eprintln!("the root is being rotated, {progress}");
+        anstream::eprintln!("root CA rotation in progress: {progress}");
     }
     write_stdout(&status.roots);
     Ok(Exit::Success)
@@ -68,10 +69,11 @@ async fn wait_for_rotation(cluster: &mut ClusterClient, timeout: Duration) -> an
             anstream::eprintln!("{progress}");
             (last_progress, since) = (progress, Instant::now());
         } else if since.elapsed() > timeout {
-            let remedy = "it goes on when they are back, or removed with `shoal node rm --force`";
+            let remedy = "it continues when the remaining nodes reconnect or are removed with `shoal node rm \
+                 --force`";
             return Err(ExitError::with(
                 Exit::TimedOut,
-                format!("the rotation stands at {progress}: {remedy}"),
+                format!("timed out waiting for the root CA rotation ({progress}); {remedy}"),
             ));
         }
         sleep(POLL_INTERVAL).await;
@@ -87,7 +89,7 @@ pub(super) async fn unlock_key(session: &Session, args: UnlockKeyArgs) -> anyhow
     };
     let (key, warnings) = session.cluster().await?.autolock(change).await?;
     let Some(key) = key else {
-        bail!("there is no unlock key: `shoal cluster update --autolock` makes one");
+        bail!("no unlock key is set: create one with `shoal cluster update --autolock`");
     };
     write_stdout(&if args.quiet {
         format!("{key}\n")
@@ -95,7 +97,7 @@ pub(super) async fn unlock_key(session: &Session, args: UnlockKeyArgs) -> anyhow
         unlock_key_notice(&key)
     });
     if args.rotate && !args.quiet {
-        write_stdout("Keep the key before, too, until each manager has been unlocked with this one.\n");
+        write_stdout("Keep the previous key until every manager has been unlocked with the new one.\n");
     }
     crate::command::warn(&warnings);
     Ok(Exit::Success)
@@ -114,7 +116,10 @@ pub(super) async fn set_autolock(cluster: &mut ClusterClient, change: AutolockCh
 
 fn unlock_key_notice(key: &str) -> String {
     format!(
-        "A manager that starts waits for `shoal-manager unlock` and this key:\n\n    {key}\n\nKeep it away from these \
-         hosts. Once all managers have stopped, nothing else brings the cluster back.\n"
+        "To unlock a manager after it starts, run `shoal-manager unlock` and provide this key:\n\
+         \n    {key}\n\
+         \n\
+         Do not store the key on the managers' hosts. Without it, the cluster cannot be restarted once all \
+         managers have stopped.\n"
     )
 }

@@ -6,19 +6,19 @@ use crate::client::simulate::SpareCapacity;
 
 pub(super) fn format_line(spare: &SpareCapacity) -> String {
     let scope = if spare.checked < spare.nodes {
-        format!(" of the {} fullest (of {})", spare.checked, spare.nodes)
+        format!(" among the {} fullest (of {})", spare.checked, spare.nodes)
     } else {
         String::new()
     };
     match &spare.loss {
-        None if spare.nodes == 0 => "no task would have to move, whichever node is lost".to_owned(),
-        None => format!("any one node{scope} may be lost, and every task has a place"),
+        None if spare.nodes == 0 => "no task needs rescheduling if any one node fails".to_owned(),
+        None => format!("all tasks can be rescheduled if any one node{scope} fails"),
         Some(loss) if loss.is_pinned => format!(
-            "any one node{scope} may be lost, but {} would wait for its data on node {}",
+            "enough capacity if any one node{scope} fails, but {} would wait for its data on node {}",
             loss.task, loss.node_name
         ),
         Some(loss) => format!(
-            "NOT ENOUGH: without node {}, {} has no place: {} (`shoal simulate --kill {}` says the rest)",
+            "NOT ENOUGH: if node {} fails, {} cannot be rescheduled: {} (see `shoal simulate --kill {}`)",
             loss.node_name, loss.task, loss.reason, loss.node_name
         ),
     }
@@ -48,10 +48,10 @@ mod tests {
         };
         assert_eq!(
             format_line(&spare),
-            "any one node may be lost, and every task has a place"
+            "all tasks can be rescheduled if any one node fails"
         );
         spare.checked = 2;
-        let some = "any one node of the 2 fullest (of 3) may be lost, and every task has a place";
+        let some = "all tasks can be rescheduled if any one node among the 2 fullest (of 3) fails";
         assert_eq!(format_line(&spare), some);
         spare.loss = Some(NodeLoss {
             node_name: "h3".to_owned(),
@@ -59,13 +59,13 @@ mod tests {
             reason: "no suitable node".to_owned(),
             ..NodeLoss::default()
         });
-        let lost = "NOT ENOUGH: without node h3, web.2 has no place: no suitable node (`shoal simulate --kill h3` says \
-                    the rest)";
+        let lost = "NOT ENOUGH: if node h3 fails, web.2 cannot be rescheduled: no suitable node (see `shoal \
+             simulate --kill h3`)";
         assert_eq!(format_line(&spare), lost);
         assert_eq!(to_json(&spare)["Loss"]["Task"], "web.2");
         assert_eq!(
             format_line(&SpareCapacity::default()),
-            "no task would have to move, whichever node is lost"
+            "no task needs rescheduling if any one node fails"
         );
     }
 }

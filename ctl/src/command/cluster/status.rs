@@ -75,7 +75,7 @@ fn summary(status: &ClusterStatus) -> String {
     let suffix = if status.quorum_lost { " (last known)" } else { "" };
     let fault_tolerance = match status.tolerated_manager_failures {
         _ if status.quorum_lost => "no quorum".to_owned(),
-        count => format!("{count} more may be lost"),
+        count => format!("failures tolerated: {count}"),
     };
     // Spare capacity is only meaningful if the cluster has no other problems.
     let spare = status.spare.as_ref().filter(|_| status.problems.is_empty());
@@ -104,12 +104,12 @@ fn summary(status: &ClusterStatus) -> String {
                 .then(|| "managers need the unlock key to start".to_owned()),
         ),
         (
-            "Root:",
+            "Root CA:",
             status
                 .ca
                 .rotation
                 .as_ref()
-                .map(|progress| format!("being rotated, {progress}")),
+                .map(|progress| format!("rotating, {progress}")),
         ),
         ("Level:", Some(status.level.to_string())),
     ];
@@ -141,7 +141,9 @@ fn managers(managers: &[ManagerRow]) -> String {
 
 fn pause_report(paused: &PausedRestore) -> String {
     let heading = format!(
-        "\nScheduling is paused after the restore of a backup from {}. `shoal cluster resume` starts it.\n",
+        "\n\
+         Scheduling is paused after the restore of a backup from {}. Run `shoal cluster resume` to resume \
+         it.\n",
         inspect::time(paused.backup_at)
     );
     if paused.differences.is_empty() {

@@ -119,7 +119,7 @@ pub(super) async fn run(session: &Session, args: ClusterUpdateArgs) -> anyhow::R
         cluster.update_spec(&spec, status.version).await?;
         write_stdout(&format!("{}\n", format_settings(&spec).trim_end()));
     } else if lock.is_none() {
-        bail!("nothing to change: name a rule, such as --task-history-limit 10");
+        bail!("nothing to change: specify a setting, such as --task-history-limit 10");
     }
     if let Some(change) = lock {
         super::keys::set_autolock(&mut cluster, change).await?;
@@ -136,7 +136,7 @@ fn apply(spec: &mut ClusterSpec, args: ClusterUpdateArgs) -> anyhow::Result<bool
     if let Some(name) = args.log_driver {
         ensure!(
             !name.is_empty(),
-            "--log-driver is empty: name one, such as json-file or {ENGINE_DEFAULT}"
+            "--log-driver is empty: specify a driver, such as json-file or {ENGINE_DEFAULT}"
         );
         let options = args
             .log_opt
@@ -178,8 +178,8 @@ fn apply(spec: &mut ClusterSpec, args: ClusterUpdateArgs) -> anyhow::Result<bool
 /// Formats the settings as human-readable text.
 pub(super) fn format_settings(spec: &ClusterSpec) -> String {
     let evictions = match spec.evictions_per_minute {
-        0 => "no bound, but 60 a minute while more than a third of the nodes are lost".to_owned(),
-        n => format!("at most {n} a minute"),
+        0 => "unlimited, or 60 per minute while more than a third of the nodes are lost".to_owned(),
+        n => format!("at most {n} per minute"),
     };
     let mut log = match spec.log_driver.name.as_str() {
         "" => ENGINE_DEFAULT.to_owned(),
@@ -190,7 +190,7 @@ pub(super) fn format_settings(spec: &ClusterSpec) -> String {
     }
     let privileged = match spec.privileged {
         PrivilegedPolicy::Allow => "allowed",
-        PrivilegedPolicy::Refuse => "refused when services are made or changed",
+        PrivilegedPolicy::Refuse => "rejected when a service is created or updated",
     };
     let images = format!(
         "tags are resolved {}; unused images are {}",
@@ -214,25 +214,25 @@ pub(super) fn format_settings(spec: &ClusterSpec) -> String {
         ("Engine grace:", format_duration(spec.engine_grace_ms)),
         (
             "Acknowledgement:",
-            format!("waited for {}", format_duration(spec.ack_timeout_ms)),
+            format!("times out after {}", format_duration(spec.ack_timeout_ms)),
         ),
         ("Evictions:", evictions),
         (
             "History:",
             format!(
-                "{} ended tasks a slot, {} revisions a service, {} versions a secret or config",
+                "{} terminated tasks per slot, {} revisions per service, {} versions per secret or config",
                 spec.task_history_limit, spec.revision_history_limit, spec.content_history_limit
             ),
         ),
         ("Privileged:", privileged.to_owned()),
         (
             "Certificates:",
-            format!("good for {}", format_duration(spec.certificate_lifetime_ms)),
+            format!("valid for {}", format_duration(spec.certificate_lifetime_ms)),
         ),
         (
             "Addresses:",
             format!(
-                "a /{} of {} a network",
+                "one /{} from {} per network",
                 spec.address_pool_prefix,
                 pools.join(", ")
             ),
@@ -341,7 +341,7 @@ mod tests {
             assert_ne!(
                 format_settings(&expected),
                 format_settings(&before),
-                "{flags} shows"
+                "{flags} changes the printed settings"
             );
         }
     }

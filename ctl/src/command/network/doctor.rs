@@ -42,7 +42,7 @@ fn text(diagnosis: &NetworkDiagnosis) -> String {
         let cells = diagnosis.nodes.iter().map(|to| cell(from, to.id));
         matrix.row(std::iter::once(from.name.clone()).chain(cells).collect());
     }
-    let mut nodes = Table::new(&["NODE", "TUNNEL MTU", "SEALED BY", "APPLIED"]);
+    let mut nodes = Table::new(&["NODE", "TUNNEL MTU", "ENCRYPTION", "APPLIED"]);
     for node in &diagnosis.nodes {
         let mtu = match node.tunnel_mtu {
             0 => "-".to_owned(),
@@ -57,8 +57,11 @@ fn text(diagnosis: &NetworkDiagnosis) -> String {
     }
     let notes: String = diagnosis.nodes.iter().flat_map(node_notes).collect();
     let findings: String = match diagnosis.findings.as_slice() {
-        [] => "Nothing is wrong.\n".to_owned(),
-        list => list.iter().map(|message| format!("WRONG: {message}\n")).collect(),
+        [] => "No problems found.\n".to_owned(),
+        list => list
+            .iter()
+            .map(|message| format!("PROBLEM: {message}\n"))
+            .collect(),
     };
     format!("{}\n{}{notes}\n{findings}", matrix.render(), nodes.render())
 }
@@ -69,11 +72,11 @@ fn node_notes(node: &NodeNetworkStatus) -> Vec<String> {
     let rules = node
         .firewall_rules
         .iter()
-        .map(|rule| format!("{name} keeps: {rule}\n"));
+        .map(|rule| format!("{name} maintains firewall rule: {rule}\n"));
     let missing = node
         .missing_features
         .iter()
-        .map(|message| format!("{name} can do less: {message}\n"));
+        .map(|message| format!("{name} has limited functionality: {message}\n"));
     let repair = node.repairs.iter().map(|repair| {
         let Repair {
             object: what,
@@ -81,11 +84,11 @@ fn node_notes(node: &NodeNetworkStatus) -> Vec<String> {
             ago_ms,
         } = repair;
         let times = if *times > 1 {
-            format!(", {times} times in all")
+            format!(", {times} times in total")
         } else {
             String::new()
         };
-        format!("{name} put back {} ago{times}: {what}\n", format_age(*ago_ms))
+        format!("{name} repaired {} ago{times}: {what}\n", format_age(*ago_ms))
     });
     rules.chain(missing).chain(repair).collect()
 }
@@ -114,9 +117,9 @@ fn cell(from: &NodeNetworkStatus, to: NodeId) -> String {
 fn format_probe_stats(stats: &ProbeStats) -> String {
     let time = match stats.median_us {
         _ if stats.sent == 0 => return "?".to_owned(),
-        _ if stats.consecutive_losses == stats.sent => return "no answer".to_owned(),
+        _ if stats.consecutive_losses == stats.sent => return "no response".to_owned(),
         Some(us) => format!("{}.{:02} ms", us / 1_000, us % 1_000 / 10),
-        None => "no answer".to_owned(),
+        None => "no response".to_owned(),
     };
     match stats.loss_percent() {
         0 => time,
@@ -206,11 +209,11 @@ mod tests {
         };
         let output = text(&diagnosis);
         assert!(
-            output.contains("1.23 ms, 10 % lost") && output.contains("no answer"),
+            output.contains("1.23 ms, 10 % lost") && output.contains("no response"),
             "{output}"
         );
         assert!(
-            !output.contains("of 9") && output.ends_with("Nothing is wrong.\n"),
+            !output.contains("of 9") && output.ends_with("No problems found.\n"),
             "{output}"
         );
         let row = |name: &str, by: &str| output.contains(&format!("{name}     1450         {by}"));
@@ -228,13 +231,13 @@ mod tests {
         };
         diagnosis.nodes[1].repairs = vec![repair(1, 61_000), repair(4, 2_000)];
         let output = text(&diagnosis);
-        let notes = "h1 keeps: DOCKER-USER: accept\n\
-                    h1 can do less: no IPv6\n\
-                    h2 put back 1 minute ago: route 10.1.0.2/32\n\
-                    h2 put back 2 seconds ago, 4 times in all: route 10.1.0.2/32\n";
+        let notes = "h1 maintains firewall rule: DOCKER-USER: accept\n\
+             h1 has limited functionality: no IPv6\n\
+             h2 repaired 1 minute ago: route 10.1.0.2/32\n\
+             h2 repaired 2 seconds ago, 4 times in total: route 10.1.0.2/32\n";
         assert!(output.contains(notes), "{output}");
         assert_eq!(to_json(&diagnosis)["Nodes"][1]["PutBack"][1]["Times"], 4);
-        assert!(output.ends_with("\nWRONG: h1 <-> h2: why\n"), "{output}");
+        assert!(output.ends_with("\nPROBLEM: h1 <-> h2: why\n"), "{output}");
         assert_eq!(to_json(&diagnosis)["Nodes"][1]["Reaches"][0]["Hostname"], "h1");
     }
 }

@@ -30,7 +30,7 @@ pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Ex
     let mut items: Vec<ListItem> = rows.iter().map(item).collect();
     // Most clusters have no generic resources, so hide the column when it is empty.
     if rows.iter().any(|row| !generic_resources(row).is_empty()) {
-        headers.push("LENDS");
+        headers.push("RESOURCES");
     } else {
         for item in &mut items {
             item.cells.pop();

@@ -11,13 +11,11 @@ use crate::exit::{self, Exit, ExitError};
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 
-pub(super) const HELP: &str = "\
-A node that holds a service's volume is refused: move the volume first, or give it up with --force.
-
-Examples:
-  shoal node rm h3
-  shoal node rm --force h3    # the host is dead and will not come back
-  shoal node rm --cancel h3";
+pub(super) const HELP: &str = "A node that holds a service's volume cannot be removed: move the volume first, or abandon it with \
+     --force.\n\
+     \n\
+     Examples:\n  shoal node rm h3\n  shoal node rm --force h3    # the host is dead and will not come \
+     back\n  shoal node rm --cancel h3";
 
 /// Delay before progress is shown, and poll interval while waiting for the node to disappear.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -156,7 +156,7 @@ fn options(args: &LogFlags, now_ms: u64) -> anyhow::Result<LogOptions> {
         number => Some(
             number
                 .parse()
-                .with_context(|| format!("--tail {number}: write a number or all"))?,
+                .with_context(|| format!("invalid --tail {number}: expected a number or all"))?,
         ),
     };
     let ns = |moment: Option<TimeArg>| moment.map_or(0, |moment| moment.to_unix_ns(now_ms));
@@ -288,7 +288,7 @@ impl<'a> LogPrinter<'a> {
             }
             (false, false) => Ok(write_stdout(&String::from_utf8_lossy(bytes))),
         };
-        written.context("the lines cannot be written")
+        written.context("cannot write the logs")
     }
 }
 

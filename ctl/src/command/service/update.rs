@@ -222,7 +222,7 @@ async fn update_and_wait(session: &Session, args: ServiceUpdateArgs) -> anyhow::
     let action = args.word.action();
     if (args.rollback || action.is_some()) && flags::any_present(&args.flags.0, FlagScope::Update) {
         let message =
-            "--rollback, --pause, --resume, --continue and --abort change nothing else: give them alone";
+            "--rollback, --pause, --resume, --continue and --abort cannot be combined with other changes";
         return Err(ExitError::with(Exit::Usage, message));
     }
     if args.rollback {
@@ -232,7 +232,7 @@ async fn update_and_wait(session: &Session, args: ServiceUpdateArgs) -> anyhow::
         return control_rollout(session, args, action).await;
     }
     if !flags::any_present(&args.flags.0, FlagScope::Update) {
-        let message = "nothing to change: give at least one flag; `shoal service update --help` lists them";
+        let message = "nothing to change: specify at least one flag; see `shoal service update --help`";
         return Err(ExitError::with(Exit::Usage, message));
     }
     let mut cluster = session.cluster().await?;

@@ -88,7 +88,7 @@ impl DockerCli {
             let image = service.template.container.image.clone();
             if mode == BuildMode::Skip {
                 anstream::eprintln!(
-                    "note: {}: {image} is not built for a plan; it is shown as it is",
+                    "note: {}: {image} is not built for a plan; using the image as it is",
                     service.name
                 );
                 continue;
@@ -105,8 +105,8 @@ impl DockerCli {
                 service.template.container.pull = PullPolicy::Never;
             } else if built.digest.is_none() {
                 anstream::eprintln!(
-                    "warning: {}: {image} was built here and not pushed: only a node that runs on this machine's Engine \
-                     has it, other nodes cannot get it; add --push or --ship",
+                    "warning: {}: {image} was built locally and not pushed, so only a node that uses this \
+                 machine's Engine can run it; add --push or --ship",
                     service.name
                 );
                 let labels = &mut service.template.container.labels;
@@ -132,7 +132,7 @@ impl DockerCli {
         let digest = match mode {
             BuildMode::Push => {
                 let pushed = self.push(image).await;
-                Some(pushed.with_context(|| format!("{image} for {service} is not pushed"))?)
+                Some(pushed.with_context(|| format!("failed to push {image} for {service}"))?)
             }
             BuildMode::Skip | BuildMode::Local | BuildMode::Ship => None,
         };
@@ -153,7 +153,7 @@ impl DockerCli {
         let image = build.image.as_deref().unwrap_or(service);
         anstream::eprintln!("building {image} for {service}");
         let built = self.run_build(image, build).await;
-        built.with_context(|| format!("{image} for {service} is not built"))
+        built.with_context(|| format!("failed to build {image} for {service}"))
     }
 
     async fn run_build(&self, image: &str, build: &ImageBuild) -> anyhow::Result<()> {
@@ -189,7 +189,7 @@ impl DockerCli {
             digest = parse_digest(&line).or(digest);
         }
         check_status(child.wait().await?, "push")?;
-        digest.context("`docker push` named no digest")
+        digest.context("`docker push` printed no digest")
     }
 
     async fn tag(&self, image: &str, name: &str) -> anyhow::Result<()> {
@@ -213,7 +213,7 @@ impl DockerCli {
         let text = String::from_utf8_lossy(&output.stdout);
         let mut fields = text.split_whitespace().map(str::to_owned);
         let (Some(id), Some(os), Some(arch)) = (fields.next(), fields.next(), fields.next()) else {
-            anyhow::bail!("`docker image inspect` does not say what {image} is: {text:?}");
+            anyhow::bail!("unexpected output from `docker image inspect` for {image}: {text:?}");
         };
         Ok((id, Platform { os, arch }))
     }
@@ -228,8 +228,8 @@ impl DockerCli {
         command.spawn().map_err(|error| {
             let program = self.program.to_string_lossy();
             let message = format!(
-                "cannot run {program}: {error}; install Docker's command line here, or build elsewhere and name the image \
-                 in image:"
+                "cannot run {program}: {error}; install the Docker CLI, or build the image elsewhere and \
+                 set image:"
             );
             ExitError::with(Exit::Failure, message)
         })
@@ -250,8 +250,7 @@ fn validate_push_targets(
         return Ok(());
     }
     let message = format!(
-        "build: of {} has no registry to push to; name it with the image beside build:, such as image: \
-         registry.example/web",
+        "no registry to push to for {}: set image: next to build:, such as image: registry.example/web",
         names.join(", ")
     );
     Err(ExitError::with(Exit::Usage, message))

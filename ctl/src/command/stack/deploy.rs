@@ -126,8 +126,8 @@ pub(super) async fn prepare(
         return Err(ExitError::with(Exit::Usage, message));
     }
     if options.select.is_partial() && options.prune {
-        let message =
-            "--only leaves the other services as they are, and --prune removes them: give one of the two";
+        let message = "--only cannot be combined with --prune: --only leaves the other services unchanged, but \
+             --prune removes them";
         return Err(ExitError::with(Exit::Usage, message));
     }
     let mut converted = compose::convert(&loaded.model, &loaded.stack);
@@ -180,8 +180,8 @@ async fn warn_about_duplicate_stack(cluster: &mut ClusterClient, loaded: &Loaded
         && !services(cluster, default_name).await?.is_empty()
     {
         warn(&[format!(
-            "COMPOSE_PROJECT_NAME makes this a new stack {stack_name}, beside {default_name}, which is there: to change that one, \
-             name it at the end of the line"
+            "COMPOSE_PROJECT_NAME creates a new stack {stack_name}, although stack {default_name} already \
+             exists: to update the existing stack, pass its name as the last argument"
         )]);
     }
     Ok(())
@@ -293,8 +293,8 @@ async fn dry_run(
         }
         Format::Table if planned.revision > number => {
             write_stdout(&format!(
-                "nothing is done yet; with --if-revision {number} it is done only if nothing else was deployed to the \
-                 stack meanwhile\n"
+                "dry run: no changes made. To apply this plan only if the stack has not been deployed \
+                 since, add --if-revision {number}\n"
             ));
         }
         Format::Table => {}
@@ -353,7 +353,8 @@ fn goals(deployed: &DeployResult, before: &[ServiceRow], after: &[ServiceRow]) -
         if let Some(paused) = still_paused_rollout(old, new) {
             let (name, flag) = (&change.name, unpause_flag(paused));
             warn(&[format!(
-                "the update of {name} stays paused: `shoal service update {flag} {name}` lets it go on"
+                "the update of {name} is still paused: continue it with `shoal service update {flag} \
+                 {name}`"
             )]);
             return None;
         }

@@ -60,7 +60,7 @@ pub(super) async fn run(session: &Session, args: StackDiffArgs) -> anyhow::Resul
 
 async fn diff_files(session: &Session, args: &StackDiffArgs) -> anyhow::Result<Vec<PlannedChange>> {
     if args.from.is_some() {
-        let message = "-c compares a file with what runs: give revisions or a file, not both";
+        let message = "-c compares a file with the running stack: specify revisions or a file, not both";
         return Err(ExitError::with(Exit::Usage, message));
     }
     let options = PrepareOptions {
@@ -91,7 +91,8 @@ async fn diff_files(session: &Session, args: &StackDiffArgs) -> anyhow::Result<V
 
 async fn diff_revisions(session: &Session, args: &StackDiffArgs) -> anyhow::Result<Vec<PlannedChange>> {
     let Some(stack) = &args.stack else {
-        let message = "which stack? Write `shoal stack diff STACK` for its revisions, or -c FILE for a file";
+        let message = "a stack or file is required: use `shoal stack diff STACK` to compare revisions, or -c FILE to \
+             compare a file";
         return Err(ExitError::with(Exit::Usage, message));
     };
     args.files.reject_file_flags()?;
@@ -110,7 +111,7 @@ fn previous_revision(stack: &shoal_proto::object::stack::Stack) -> anyhow::Resul
     let before = stack.revisions.iter().rev().nth(1);
     before.map(|revision| revision.number).ok_or_else(|| {
         let message = format!(
-            "stack {} has one revision alone: there is none to compare it with",
+            "stack {} has only one revision: nothing to compare it with",
             stack.name
         );
         ExitError::with(Exit::Failure, message)

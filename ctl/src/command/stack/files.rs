@@ -121,7 +121,9 @@ impl ComposeFileArgs {
     fn options(&self, stack: Option<String>) -> anyhow::Result<LoadOptions> {
         let files = self.files.iter();
         if files.clone().filter(|file| file.as_os_str() == "-").count() > 1 {
-            return Err(usage_error("standard input can be read once: give -c - one time"));
+            return Err(usage_error(
+                "standard input can only be read once: do not repeat -c -",
+            ));
         }
         let files = files.map(|path| input(path)).collect::<anyhow::Result<_>>()?;
         Ok(LoadOptions {
@@ -155,7 +157,7 @@ impl ComposeFileArgs {
 
 /// Returns the usage error for a flag that requires `-c`.
 pub(super) fn requires_file_error(option: &str) -> anyhow::Error {
-    usage_error(&format!("{option} is about a file: name one with -c"))
+    usage_error(&format!("{option} requires a Compose file: specify one with -c"))
 }
 
 fn usage_error(message: &str) -> anyhow::Error {

@@ -62,9 +62,10 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
     let stack = session.cluster().await?.stack(&args.stack).await?;
     let latest = stack.revisions.last().map_or(0, |latest| latest.number);
     let item = |revision: &StackRevision| {
-        let action = revision
-            .restores
-            .map_or_else(|| "deployed".to_owned(), |restored| format!("back to {restored}"));
+        let action = revision.restores.map_or_else(
+            || "deployed".to_owned(),
+            |restored| format!("rollback to {restored}"),
+        );
         let is_current = revision.number == latest;
         ListItem {
             id: revision.number.to_string(),
@@ -95,7 +96,7 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
         }
     };
     let headers = [
-        "REVISION", "CREATED", "BY", "SERVICES", "HOW", "STATE", "OUTCOME", "FAILURE",
+        "REVISION", "CREATED", "BY", "SERVICES", "ACTION", "CURRENT", "STATUS", "FAILURE",
     ];
     print_list(
         &args.print,

@@ -146,7 +146,7 @@ fn downgrade_failure(observed: anyhow::Result<Exit>) -> anyhow::Result<Exit> {
     match observed {
         Err(error) if matches!(exit::from_error(&error), Exit::RolloutFailed | Exit::RolledBack) => {
             warn(&[format!(
-                "not caused by this deployment, which has converged: {error:#}"
+                "this deployment converged, but there is an unrelated failure: {error:#}"
             )]);
             Ok(Exit::Success)
         }
@@ -160,7 +160,8 @@ fn overtaken(stack: &Stack, number: u64, equivalent: &[&StackRevision]) -> Optio
     let last = equivalent.first().map_or(number, |newest| newest.number);
     let newest = stack.revisions.last().filter(|newest| newest.number > last)?;
     let message = format!(
-        "revision {number} of stack {name} was overtaken by revision {} ({}): `shoal stack history {name}` tells more",
+        "revision {number} of stack {name} was superseded by revision {} (deployed by {}); see `shoal \
+         stack history {name}`",
         newest.number,
         newest.deployed_by,
         name = stack.name,
@@ -189,7 +190,7 @@ async fn wait_for_rollback(
     .await?;
     let to = newest.restores.unwrap_or(newest.number);
     let message = format!(
-        "stack {} went back to revision {to}: {}",
+        "stack {} was rolled back to revision {to}: {}",
         stack.name,
         failure_message(outcome)
     );
@@ -291,7 +292,7 @@ mod tests {
         assert_eq!((error_at(&first, 2), error_at(&first, 3)), (None, None));
         let by_eve = error_at(&first, 4).unwrap();
         assert!(
-            by_eve.starts_with("revision 2 of stack shop was overtaken by revision 4 (eve): "),
+            by_eve.starts_with("revision 2 of stack shop was superseded by revision 4 (deployed by eve); "),
             "{by_eve}"
         );
         // A deploy that is repeated during its update changes no service, so all of its services are

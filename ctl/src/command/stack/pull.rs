@@ -53,8 +53,8 @@ pub(super) async fn run(session: &Session, args: StackPullArgs) -> anyhow::Resul
         } = prepare(session, &options).await?;
         (cluster, stack, Some(converted.spec), credentials)
     } else {
-        let message =
-            "which stack? Write `shoal stack pull STACK` for what runs, or -c FILE for what a file would run";
+        let message = "a stack name or file is required; use `shoal stack pull STACK` for a deployed stack's images, \
+             or -c FILE for a file's images";
         let stack = args.stack.ok_or_else(|| ExitError::with(Exit::Usage, message))?;
         args.files.reject_file_flags()?;
         args.select.reject_flags()?;
@@ -81,14 +81,15 @@ pub(super) async fn run(session: &Session, args: StackPullArgs) -> anyhow::Resul
     }
     if done < total {
         let message = format!(
-            "the manager went away after {done} of {total}: ask again, what is there is not pulled twice"
+            "lost the connection to the manager after {done} of {total} pulls; run the command again \
+             (existing images are not downloaded again)"
         );
         return Err(ExitError::with(Exit::NoManager, message));
     }
     if failed > 0 {
         return Err(ExitError::with(
             Exit::Failure,
-            format!("{failed} of {total} could not be pulled"),
+            format!("{failed} of {total} image pulls failed"),
         ));
     }
     Ok(Exit::Success)

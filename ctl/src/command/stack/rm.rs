@@ -55,7 +55,7 @@ async fn remove(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
         let found = find(&mut cluster, stack).await?;
         match &found.id {
             Some(id) => warn(&cluster.remove_stack(id).await?.warnings),
-            None => anstream::eprintln!("stack {} was removed before, and is not gone yet", found.name),
+            None => anstream::eprintln!("stack {} is already being removed", found.name),
         }
         args.wait.print_accepted(&format!("{}\n", found.name));
         ids.extend(found.services);
@@ -71,7 +71,7 @@ async fn remove(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
     tokio::select! {
         gone = wait_until_gone(&mut cluster, &names) => gone?,
         _ = tokio::signal::ctrl_c() => {
-            return Err(ExitError::with(Exit::Interrupted, "interrupted, the removal goes on in the cluster"));
+            return Err(ExitError::with(Exit::Interrupted, "interrupted; the removal continues in the background"));
         }
     }
     if args.volumes {
@@ -149,7 +149,8 @@ async fn wait_until_gone(cluster: &mut ClusterClient, stacks: &[String]) -> anyh
         let tasks = cluster.tasks(stack_filter(stack)).await?;
         match tasks.iter().find(|row| row.unknown_since.is_some()) {
             Some(row) => warn(&[format!(
-                "the networks, secrets and configs of stack {stack} stay until node {} returns or is removed",
+                "the networks, secrets and configs of stack {stack} are kept until node {} reconnects or \
+                 is removed",
                 row.node
             )]),
             None => awaited.push(stack.clone()),
@@ -168,7 +169,7 @@ async fn wait_until_gone(cluster: &mut ClusterClient, stacks: &[String]) -> anyh
         }
         if changed_at.elapsed() > IN_USE_TIMEOUT {
             let message = format!(
-                "still in use by others, and kept until they are gone: {}",
+                "these objects are still in use outside the stack and are kept until they are unused: {}",
                 last.join(", ")
             );
             return Err(ExitError::with(Exit::RolloutFailed, message));

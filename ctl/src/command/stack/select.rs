@@ -64,7 +64,7 @@ impl SelectArgs {
             {
                 let names: Vec<&str> = changes.iter().map(|change| change.name.as_str()).collect();
                 let message = format!(
-                    "neither revision has a service {requested:?}: there are {}",
+                    "service {requested:?} not found in either revision; available services: {}",
                     names.join(", ")
                 );
                 return Err(ExitError::with(Exit::Usage, message));
@@ -105,7 +105,7 @@ fn find(spec: &StackSpec, requested: &str) -> anyhow::Result<usize> {
         let names = spec.services.iter().map(|service| service.name.as_str());
         let names: Vec<&str> = names.collect();
         let message = format!(
-            "the file has no service {requested:?}: it has {}",
+            "service {requested:?} not found in the file; available services: {}",
             names.join(", ")
         );
         ExitError::with(Exit::Usage, message)
@@ -117,7 +117,7 @@ fn set_replicas(spec: &mut StackSpec, text: &str) -> anyhow::Result<()> {
         .split_once('=')
         .and_then(|(service, number)| Some((service, number.parse::<u64>().ok()?)));
     let Some((service, replicas)) = parsed else {
-        let message = format!("{text:?} is not a scale: write SERVICE=N, such as web=5");
+        let message = format!("invalid scale {text:?}; expected SERVICE=N, such as web=5");
         return Err(ExitError::with(Exit::Usage, message));
     };
     let index = find(spec, service)?;
@@ -282,11 +282,11 @@ configs: { conf: { content: x } }
         assert_eq!(compare(&[], &[]).unwrap().len(), 2);
         assert_eq!(
             compare(&["api"], &[]).unwrap_err(),
-            "neither revision has a service \"api\": there are shop_db, shop_web"
+            "service \"api\" not found in either revision; available services: shop_db, shop_web"
         );
         assert_eq!(
             compare(&[], &["web=2"]).unwrap_err(),
-            "--scale is about a file: name one with -c"
+            "--scale requires a Compose file: specify one with -c"
         );
     }
 
@@ -308,12 +308,12 @@ configs: { conf: { content: x } }
             (
                 &["wbe"][..],
                 &[][..],
-                "the file has no service \"wbe\": it has shop_db, shop_web",
+                "service \"wbe\" not found in the file; available services: shop_db, shop_web",
             ),
             (
                 &[],
                 &["web"],
-                "\"web\" is not a scale: write SERVICE=N, such as web=5",
+                "invalid scale \"web\"; expected SERVICE=N, such as web=5",
             ),
             (
                 &[],

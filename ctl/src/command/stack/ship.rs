@@ -42,7 +42,8 @@ pub(super) async fn ship(
         }
         for node in not_ready.iter().filter(|node| sent.insert((node.id, image))) {
             warn(&[format!(
-                "node {} does not answer and is not sent {image}: deploy again when it is back, or its tasks fail there",
+                "node {} is not ready, so image {image} was not sent to it; deploy again when the node is \
+                 ready, or tasks will fail on it",
                 node.name()
             )]);
         }
@@ -85,7 +86,7 @@ async fn send(
     let saved = saving.try_wait().ok().flatten();
     match (sent, saved.filter(|status| !status.success())) {
         (Err(_), Some(status)) => anyhow::bail!("`docker save {image}` failed with {status}"),
-        (sent, _) => sent.with_context(|| format!("node {name} does not have {image}")),
+        (sent, _) => sent.with_context(|| format!("failed to send image {image} to node {name}")),
     }
 }
 
@@ -99,7 +100,8 @@ fn no_eligible_node_message(image: &str, placement: &Placement) -> String {
     requirements.extend(placement.constraints.iter().cloned());
     requirements.retain(|item| !item.is_empty());
     format!(
-        "no node that answers could run {image} ({}): build for another with platform: in the file, or see `shoal node ls`",
+        "no ready node can run image {image} ({}); set platform: in the file to build for another \
+         platform, or see `shoal node ls`",
         requirements.join(", ")
     )
 }
@@ -134,7 +136,7 @@ mod tests {
             status: NodeStatus::default(),
         };
         let mut placement = Placement::default();
-        assert!(!is_eligible(&placement, &node), "nothing is known of it yet");
+        assert!(!is_eligible(&placement, &node), "the node has no description yet");
         node.status.description = Some(NodeDescription {
             os: "linux".to_owned(),
             arch: "x86_64".to_owned(),

@@ -48,7 +48,7 @@ impl StackVolumes {
         let names = describe(&self.owned);
         (!names.is_empty()).then(|| {
             format!(
-                "the data of these volumes will be gone for good: {}",
+                "the data in these volumes will be permanently deleted: {}",
                 names.join(", ")
             )
         })
@@ -70,7 +70,7 @@ impl StackVolumes {
             .collect();
         if !kept.is_empty() {
             let names = describe(&kept).join(", ");
-            anstream::eprintln!("kept with its data: {names} (`shoal volume rm` removes it)");
+            anstream::eprintln!("volumes kept with their data: {names} (remove with `shoal volume rm`)");
         }
     }
 
@@ -93,7 +93,7 @@ impl StackVolumes {
         }
         Err(ExitError::with(
             Exit::RolloutFailed,
-            format!("data is left: {}", failed.join("; ")),
+            format!("failed to remove some volumes: {}", failed.join("; ")),
         ))
     }
 }

@@ -75,14 +75,14 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
     let bytes = tokio::select! {
         bytes = write_verified(chunks, output) => bytes?,
         _ = tokio::signal::ctrl_c() => {
-            return Err(ExitError::with(Exit::Interrupted, "interrupted, nothing was kept"));
+            return Err(ExitError::with(Exit::Interrupted, "interrupted; no backup was saved"));
         }
     };
     if is_file {
         write_stdout(&format!("{}\n", args.output.display()));
     }
     anstream::eprintln!(
-        "volume {}: {}, whole and checked",
+        "backed up volume {}: {}, checksum verified",
         request.name,
         format_bytes(bytes)
     );
@@ -98,14 +98,14 @@ where
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
         check.update(&chunk);
-        output.write_all(&chunk).context("the backup cannot be written")?;
+        output.write_all(&chunk).context("cannot write the backup")?;
         progress.inc(chunk.len() as u64);
     }
     check
         .finish()
-        .map_err(|broken| anyhow::anyhow!("what arrived is no whole backup: {broken}"))?;
+        .map_err(|broken| anyhow::anyhow!("the received backup is invalid: {broken}"))?;
     let bytes = progress.position();
-    output.commit().context("the backup cannot be written")?;
+    output.commit().context("cannot write the backup")?;
     progress.finish_and_clear();
     Ok(bytes)
 }
@@ -113,7 +113,7 @@ where
 /// Creates a spinner with a byte count. It is drawn only on a terminal.
 fn progress() -> ProgressBar {
     let style = ProgressStyle::with_template("{binary_bytes} {binary_bytes_per_sec}");
-    ProgressBar::new_spinner().with_style(style.expect("the template is right"))
+    ProgressBar::new_spinner().with_style(style.expect("progress template is valid"))
 }
 
 pub(super) async fn restore(session: &Session, args: RestoreArgs) -> anyhow::Result<Exit> {
@@ -121,7 +121,7 @@ pub(super) async fn restore(session: &Session, args: RestoreArgs) -> anyhow::Res
     let mut file = File::open(&args.file).with_context(read_error)?;
     // Verify the checksum before contacting the cluster.
     if let Err(broken) = check(&mut file).with_context(read_error)? {
-        let message = format!("{} is no backup: {broken}", args.file.display());
+        let message = format!("{} is not a valid backup: {broken}", args.file.display());
         return Err(ExitError::with(Exit::Usage, message));
     }
     let length = file.stream_position().with_context(read_error)?;
@@ -150,11 +150,11 @@ pub(super) async fn restore(session: &Session, args: RestoreArgs) -> anyhow::Res
 /// is unchanged if bytes were still unsent.
 fn interrupted_message(volume: &str, is_incomplete: bool) -> String {
     if is_incomplete {
-        return "interrupted, the volume is as it was".to_owned();
+        return "interrupted; the volume is unchanged".to_owned();
     }
     format!(
-        "interrupted when all had been sent: the volume is as it was, or replaced; `shoal volume inspect {volume}` shows what \
-         it holds"
+        "interrupted after the upload finished; the volume is either unchanged or fully restored. Check \
+         with `shoal volume inspect {volume}`"
     )
 }
 
@@ -177,7 +177,7 @@ fn chunks(file: File, progress: ProgressBar) -> impl Stream<Item = Vec<u8>> + Se
         let bytes = match file.read(&mut chunk) {
             Ok(bytes) => bytes,
             Err(error) => {
-                warn(&[format!("the file cannot be read to its end: {error}")]);
+                warn(&[format!("failed to read the whole backup file: {error}")]);
                 0
             }
         };
@@ -217,7 +217,7 @@ mod tests {
             assert_eq!(
                 std::fs::read_dir(dir.path()).unwrap().count(),
                 1,
-                "no half file is left"
+                "no partial file remains"
             );
         }
         let bytes = write_verified(iter(chunks(&complete)), OutputFile::create(&name).unwrap())
@@ -239,7 +239,10 @@ mod tests {
         write_verified(iter(chunks(&complete)), OutputFile::create(null).unwrap())
             .await
             .unwrap();
-        assert!(!std::fs::metadata(null).unwrap().is_file(), "it is what it was");
+        assert!(
+            !std::fs::metadata(null).unwrap().is_file(),
+            "/dev/null was not replaced"
+        );
 
         let dir = tempfile::tempdir().unwrap();
         let (name, link) = (dir.path().join("db.tar.gz"), dir.path().join("newest"));
@@ -251,7 +254,9 @@ mod tests {
         assert_eq!(std::fs::read(&name).unwrap(), complete);
         assert!(std::fs::symlink_metadata(&link).unwrap().is_symlink());
 
-        let error = OutputFile::create(dir.path()).err().expect("a folder is no file");
+        let error = OutputFile::create(dir.path())
+            .err()
+            .expect("a directory is rejected");
         assert!(error.to_string().contains("is not a regular file"), "{error}");
     }
 
@@ -267,9 +272,9 @@ mod tests {
         while chunks.next().await.is_some() {
             messages.push(interrupted_message("db", progress.position() < 100_000));
         }
-        assert_eq!(messages[0], "interrupted, the volume is as it was");
+        assert_eq!(messages[0], "interrupted; the volume is unchanged");
         assert!(
-            messages[1].contains("or replaced") && messages.len() == 2,
+            messages[1].contains("or fully restored") && messages.len() == 2,
             "{messages:?}"
         );
     }

@@ -98,7 +98,7 @@ async fn wait_for_move(
 fn progress_line(volume: &Volume, node: &str) -> anyhow::Result<String> {
     let name = &volume.name;
     let Some(Relocation { state, to, .. }) = &volume.relocation else {
-        return Ok(format!("{name}: is on {node}"));
+        return Ok(format!("{name}: now on {node}"));
     };
     match state {
         RelocationState::Copying => Ok(format!("{name}: stopping its tasks and copying it from {node}")),

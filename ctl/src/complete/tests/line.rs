@@ -188,6 +188,6 @@ fn every_argument_has_candidates_or_is_free_form() {
     assert_eq!(
         known.len(),
         FREE_FORM_ARGS.len(),
-        "of {FREE_FORM_ARGS:?} there are only {known:?}"
+        "FREE_FORM_ARGS lists {FREE_FORM_ARGS:?}, but only {known:?} exist"
     );
 }

@@ -36,7 +36,7 @@ fn an_image_is_built_for_the_platform_of_its_service() {
     let messages = load_with_builds(other).unwrap_err();
     assert_eq!(messages.len(), 1, "{messages:?}");
     assert!(
-        messages[0].contains("services.web.platform: the service runs on linux/arm64 alone"),
+        messages[0].contains("services.web.platform: the service requires platform linux/arm64,"),
         "{messages:?}"
     );
 }
@@ -51,12 +51,12 @@ services:
     let messages = load_with_builds(cycle).unwrap_err();
     assert_eq!(
         messages,
-        ["services: the images of st_b and st_a are built upon each other"]
+        ["services: circular build dependency between the images of st_b and st_a"]
     );
     let missing = "services: {a: {build: {additional_contexts: {x: 'service:b'}}}}";
     let messages = load_with_builds(missing).unwrap_err();
     assert!(
-        messages[0].contains("there is no service b with an image"),
+        messages[0].contains("service b does not exist or has no image"),
         "{messages:?}"
     );
 }

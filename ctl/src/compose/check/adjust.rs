@@ -24,7 +24,7 @@ pub(super) fn apply(model: &mut ComposeModel, findings: &mut Findings) {
             .and_then(|service| service.depends_on.remove(&other));
         if let Some(dependency) = dependency {
             let message =
-                format!("{name} and {other} would wait for each other, so this dependency is ignored");
+                format!("{name} and {other} form a dependency cycle, so this dependency is ignored");
             findings.push(
                 Finding::warning(format!("services.{name}.depends_on.{other}"), message).at(dependency.span),
             );
@@ -75,7 +75,7 @@ fn clamp_limits(service: &mut Service) -> Vec<(&'static str, String)> {
         restart.max_attempts = attempts_max;
         adjusted.push((
             "restart_policy.max_attempts",
-            format!("counts as {attempts_max}, the most within a window"),
+            format!("is reduced to {attempts_max}, the maximum when a window is set"),
         ));
     }
     adjusted

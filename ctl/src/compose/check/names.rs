@@ -13,7 +13,8 @@ const CONTENT_NAME_MAX: usize = 64;
 /// The error for an invalid stack name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} cannot name a stack: expected letters, digits, _ and -, beginning and ending with a letter or digit"
+    "invalid stack name {0:?}: expected letters, digits, _ and -, beginning and ending with a letter or \
+     digit"
 )]
 pub struct InvalidStackName(String);
 
@@ -44,7 +45,7 @@ pub(super) fn check(model: &ComposeModel, stack: &str, findings: &mut Findings) 
         let full_name = format!("{stack}_{name}");
         let key = format!("services.{name}");
         if !is_dns_name(name) {
-            let message = format!("{name:?} cannot name a service; expected letters, digits, _ and -");
+            let message = format!("invalid service name {name:?}; expected letters, digits, _ and -");
             findings.push(Finding::error(&key, message).at(service.span));
         } else if full_name.len() > SERVICE_NAME_MAX {
             let message = format!(
@@ -71,7 +72,7 @@ fn check_content_name(full_name: &str, key: &str, span: SourceSpan, findings: &m
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if full_name.len() > CONTENT_NAME_MAX || full_name.is_empty() || !full_name.chars().all(allowed) {
         let message = format!(
-            "{full_name:?} cannot be its name; expected up to {CONTENT_NAME_MAX} letters, digits, - _ and ."
+            "invalid name {full_name:?}; expected up to {CONTENT_NAME_MAX} letters, digits, - _ and ."
         );
         findings.push(Finding::error(key, message).at(span));
     }
@@ -82,7 +83,8 @@ fn check_image(name: &str, service: &crate::compose::model::Service, findings: &
     let Some(image) = &service.image else {
         let finding = match service.build {
             Some(span) => {
-                let message = "the cluster builds no images; name one in image: that is in a registry, or deploy with --build --push, or --build --ship where there is no registry";
+                let message = "the cluster does not build images; set image: to an image in a registry, or deploy \
+                 with --build --push (or --build --ship if there is no registry)";
                 Finding::error(format!("services.{name}.build"), message).at(span)
             }
             None => Finding::error(format!("services.{name}"), "image: is missing").at(service.span),

@@ -46,8 +46,9 @@ pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
                 continue;
             }
             let message = format!(
-                "{path} has to be there on every node that may run {name}, which is looked at when it is deployed; \
-                 name the nodes that have it in deploy.placement.constraints, or let it be made with create_host_path: true"
+                "{path} must exist on every node that may run {name}, which is checked at deploy time; \
+                 select the nodes that have it with deploy.placement.constraints, or create it with \
+                 create_host_path: true"
             );
             findings.push(Finding::warning(format!("services.{name}.volumes"), message).at(mount.span));
         }

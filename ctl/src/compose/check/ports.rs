@@ -57,7 +57,7 @@ fn reject_dnsrr_ingress(name: &str, service: &Service, findings: &mut Findings) 
         .iter()
         .filter(|port| port.value.mode == PortMode::Ingress)
     {
-        let message = "a dnsrr service has no address for every node to answer on; use mode: host";
+        let message = "a dnsrr service has no virtual IP, so it cannot publish ingress ports; use mode: host";
         let finding = Finding::error(format!("services.{name}.ports"), message).at(port.span);
         findings.push(finding.with_related(dnsrr.span, "dnsrr is set here"));
     }
@@ -74,16 +74,16 @@ pub(super) fn drop_unreachable(model: &mut ComposeModel, findings: &mut Findings
         let Some((mode, span)) = mode else { continue };
         let message = match mode {
             NetworkMode::Host => {
-                "is ignored: the tasks use their node's network, and listen there on their own ports"
+                "is ignored: the tasks use the host network and listen directly on their own ports"
             }
-            NetworkMode::None => "is ignored: the tasks are on no network",
+            NetworkMode::None => "is ignored: the tasks have no network",
         };
         for port in service
             .ports
             .extract_if(.., |port| port.value.mode == PortMode::Ingress)
         {
             let finding = Finding::warning(format!("services.{name}.ports"), message).at(port.span);
-            findings.push(finding.with_related(span, "its network is named here"));
+            findings.push(finding.with_related(span, "network is set here"));
         }
     }
 }

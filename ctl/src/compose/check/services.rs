@@ -65,7 +65,7 @@ fn undeclared_message<'a>(
     let known: Vec<&str> = known.map(String::as_str).collect();
     let hint = match nearest(name, known.iter().copied()) {
         Some(near) => format!("did you mean {near}?"),
-        None => format!("declare it under {kind}:, or pass the file that does with another -c"),
+        None => format!("declare it under {kind}:, or add the file that declares it with another -c"),
     };
     format!("{name:?} is not declared under {kind}:; {hint}")
 }
@@ -156,11 +156,11 @@ fn check_targets(name: &str, service: &Service, findings: &mut Findings) {
             target
         };
         if let Some(first) = seen.get(&target) {
-            let message = format!("{target} is already taken in this container");
+            let message = format!("duplicate mount target {target}");
             findings.push(
                 Finding::error(format!("services.{name}.{kind}"), message)
                     .at(span)
-                    .with_related(*first, "taken here"),
+                    .with_related(*first, "first used here"),
             );
         } else {
             seen.insert(target, span);
@@ -178,10 +178,7 @@ fn mode(name: &str, service: &Service, findings: &mut Findings) {
         .as_ref()
         .filter(|replicas| replicas.value > REPLICAS_MAX)
     {
-        let message = format!(
-            "{} replicas are more than the limit of {REPLICAS_MAX}",
-            replicas.value
-        );
+        let message = format!("{} replicas exceed the limit of {REPLICAS_MAX}", replicas.value);
         findings.push(error("replicas", message, replicas.span));
     }
     let kind = deploy.mode.as_ref().map(|mode| mode.value).unwrap_or_default();
@@ -190,7 +187,7 @@ fn mode(name: &str, service: &Service, findings: &mut Findings) {
         .as_ref()
         .filter(|_| kind != ServiceMode::ReplicatedJob)
     {
-        let message = "goes with mode: replicated-job only; take it away, or set that mode";
+        let message = "requires mode: replicated-job; remove it or set that mode";
         findings.push(error("max_concurrent", message.to_owned(), max.span));
     }
     let Some(mode) = &deploy.mode else { return };
@@ -202,7 +199,7 @@ fn mode(name: &str, service: &Service, findings: &mut Findings) {
         ServiceMode::Global | ServiceMode::GlobalJob => {
             if let Some(replicas) = &deploy.replicas {
                 let message =
-                    "a global service runs once on every node; take replicas away, or set mode: replicated";
+                    "a global service runs once on every node; remove replicas or set mode: replicated";
                 let finding = error("replicas", message.to_owned(), replicas.span);
                 findings.push(finding.with_related(mode.span, "set to global here"));
             }
@@ -219,7 +216,8 @@ fn check_job(name: &str, service: &Service, findings: &mut Findings) {
     for (key, rules) in rules {
         if let Some(rules) = rules {
             let message = format!(
-                "a change of a job stops its tasks and runs all of it anew, there is nothing to roll; take {key} away"
+                "jobs do not support rolling updates: a change stops all tasks and reruns the job; remove \
+                 {key}"
             );
             let key = format!("services.{name}.deploy.{key}");
             findings.push(Finding::error(key, message).at(rules.span));
@@ -277,7 +275,7 @@ fn check_durations(name: &str, service: &Service, findings: &mut Findings) {
     {
         let finding = Finding::error(
             format!("services.{name}.{key}"),
-            format!("{key} is longer than 365 days, the limit"),
+            format!("{key} exceeds the limit of 365 days"),
         );
         findings.push(finding.at(service.span));
     }
@@ -295,7 +293,7 @@ fn warn_unused(model: &ComposeModel, findings: &mut Findings) {
         if let Some(span) = network.span.filter(|_| !used && model.inactive.is_empty()) {
             let finding = Finding::warning(
                 format!("networks.{name}"),
-                "no service is on it, so it is not made",
+                "is not used by any service, so it is not created",
             );
             findings.push(finding.at(span));
         }
@@ -308,7 +306,7 @@ fn warn_unused(model: &ComposeModel, findings: &mut Findings) {
         if model.inactive.is_empty() && !mounts(name) {
             let finding = Finding::warning(
                 format!("volumes.{name}"),
-                "no service mounts it, so it is not made",
+                "is not mounted by any service, so it is not created",
             );
             findings.push(finding.at(volume.span));
         }
@@ -336,7 +334,7 @@ fn check_resources(name: &str, service: &Service, findings: &mut Findings) {
     let limits = &deploy.limits;
     if limits.memory_bytes > 0 && limits.memory_bytes < 6 << 20 {
         let message = format!(
-            "a memory limit of {} bytes is below the Engine's least of 6m",
+            "a memory limit of {} bytes is below the Engine's minimum of 6m",
             limits.memory_bytes
         );
         findings.push(error("limits.memory", message));
@@ -350,8 +348,10 @@ fn check_dependencies(model: &ComposeModel, name: &str, service: &Service, findi
             (Some(target), _)
                 if dependency.value.condition == DependencyCondition::Healthy && target.health.is_none() =>
             {
-                let message =
-                    format!("{other} has no healthcheck: here; only its image's can make it healthy");
+                let message = format!(
+                    "{other} has no healthcheck: in this file; it can become healthy only if its image \
+                 defines one"
+                );
                 Finding::warning(key, message)
             }
             (Some(target), _) if dependency.value.condition == DependencyCondition::Completed => {
@@ -359,7 +359,8 @@ fn check_dependencies(model: &ComposeModel, name: &str, service: &Service, findi
                 if policy.is_none_or(|policy| policy.condition != RestartCondition::Any) {
                     continue;
                 }
-                let message = format!("{other} is started again whenever it ends; set restart: \"no\" there");
+                let message =
+                    format!("{other} is restarted whenever it exits; set restart: \"no\" on that service");
                 Finding::warning(key, message)
             }
             (Some(_), _) => continue,
@@ -370,9 +371,10 @@ fn check_dependencies(model: &ComposeModel, name: &str, service: &Service, findi
                 );
                 Finding::error(key, message)
             }
-            (None, _) if dependency.value.requirement == Requirement::Optional => {
-                Finding::warning(key, format!("{other} is not there and not waited for"))
-            }
+            (None, _) if dependency.value.requirement == Requirement::Optional => Finding::warning(
+                key,
+                format!("optional dependency {other} is not an active service, so it is ignored"),
+            ),
             // Only warn: Swarm ignores `depends_on`, so Swarm files may refer to services of other stacks.
             (None, _) => {
                 let is_shown = findings.count(Severity::Warning) < MAX_FINDINGS;
@@ -382,7 +384,7 @@ fn check_dependencies(model: &ComposeModel, name: &str, service: &Service, findi
                 );
                 Finding::warning(
                     key,
-                    format!("{other} is not a service of this stack, so it is not waited for{near}"),
+                    format!("{other} is not a service of this stack, so the dependency is ignored{near}"),
                 )
             }
         };

@@ -26,7 +26,7 @@ fn unsupported_keys_report_their_reason() {
         };
         let (mut sources, mut findings) = (Sources::default(), Findings::default());
         let file = sources.add("compose.yaml", file_with(pattern));
-        let tree = parse(&sources, file, &mut findings).expect("it is a mapping");
+        let tree = parse(&sources, file, &mut findings).expect("the file is a YAML mapping");
         check_keys(&tree, &mut findings);
         let reported: Vec<_> = findings
             .sorted()
@@ -42,7 +42,7 @@ fn unsupported_keys_report_their_reason() {
 fn table_has_no_duplicates_or_missing_parents() {
     let mut seen = std::collections::HashSet::new();
     for (pattern, _) in keys::all() {
-        assert!(seen.insert(pattern), "{pattern} is given twice");
+        assert!(seen.insert(pattern), "duplicate pattern {pattern}");
         let parent = pattern
             .rsplit_once('.')
             .map(|(parent, _)| parent.trim_end_matches("[]"));

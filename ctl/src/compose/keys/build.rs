@@ -5,7 +5,7 @@ use super::KeySupport;
 use super::KeySupport::{DependsOnValue, Supported};
 
 const NO_DOCKER_BUILD_OPTION: KeySupport =
-    DependsOnValue("passed over without --build, refused with it: `docker build` has no such option");
+    DependsOnValue("ignored without --build, rejected with it: `docker build` has no such option");
 
 pub(super) const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.build.additional_contexts", Supported),
@@ -16,7 +16,7 @@ pub(super) const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.build.dockerfile", Supported),
     (
         "services.*.build.dockerfile_inline",
-        DependsOnValue("honoured, but not beside dockerfile:"),
+        DependsOnValue("supported, but cannot be combined with dockerfile:"),
     ),
     ("services.*.build.entitlements", Supported),
     ("services.*.build.extra_hosts", Supported),
@@ -32,7 +32,7 @@ pub(super) const KEYS: &[(&str, KeySupport)] = &[
     ("services.*.build.sbom", Supported),
     (
         "services.*.build.secrets",
-        DependsOnValue("those with file: or environment: are given to the build, others refused"),
+        DependsOnValue("secrets with file: or environment: are passed to the build; others are rejected"),
     ),
     ("services.*.build.shm_size", Supported),
     ("services.*.build.ssh", Supported),

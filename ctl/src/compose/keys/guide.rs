@@ -6,20 +6,27 @@ use super::{KeySupport, all};
 #[must_use]
 pub fn markdown() -> String {
     let mut out = String::from(
-        "# Compose keys\n\n\
-         Made from the table in the code, so it is what `shoal stack check` says. Any key that is not here is an error with\n\
-         a suggestion, except those that begin with `x-`, which may stand anywhere. `*` stands for a name of yours, `[]` for\n\
-         an item of a list. Several files are merged by the Compose Specification's rules, with `!reset` and `!override`;\n\
-         variables are put in from the environment and from `.env` beside the first file.\n\n\
-         | key | what happens |\n| --- | --- |\n",
+        "# Compose keys\n\
+         \n\
+         This page is generated from the key table that `shoal stack check` uses. An unlisted key is an \
+         error, reported with\n\
+         a suggestion. Keys that begin with `x-` are allowed anywhere. `*` stands for a user-defined name \
+         and `[]` for\n\
+         a list item. Multiple files are merged according to the Compose Specification, including `!reset` \
+         and `!override`.\n\
+         Variables are interpolated from the environment and from the `.env` file in the first file's \
+         directory.\n\
+         \n\
+         | key | support |\n\
+         | --- | --- |\n",
     );
     for (pattern, support) in all() {
         let description = match support {
-            KeySupport::Supported => "honoured".to_owned(),
+            KeySupport::Supported => "supported".to_owned(),
             KeySupport::NoEffect(reason) => format!("accepted without effect: {reason}"),
-            KeySupport::Warning(reason) => format!("warned about: {reason}"),
-            KeySupport::Rejected(reason) => format!("refused: {reason}"),
-            KeySupport::DependsOnValue(rule) => format!("by value: {rule}"),
+            KeySupport::Warning(reason) => format!("warning: {reason}"),
+            KeySupport::Rejected(reason) => format!("rejected: {reason}"),
+            KeySupport::DependsOnValue(rule) => format!("depends on the value: {rule}"),
         };
         out.push_str(&format!("| `{pattern}` | {description} |\n"));
     }

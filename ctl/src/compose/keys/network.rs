@@ -10,46 +10,50 @@ pub(super) const KEYS: &[(&str, KeySupport)] = &[
     (
         "networks.*.driver_opts",
         DependsOnValue(
-            "encrypted and com.docker.network.driver.mtu are honoured; others are passed on with driver: bridge, without \
-             effect and warned about with overlay",
+            "encrypted and com.docker.network.driver.mtu are supported; other options are passed through \
+             with driver: bridge, and ignored with a warning with overlay",
         ),
     ),
     (
         "networks.*.enable_ipv4",
-        DependsOnValue("true is what is, false warned about: IPv6 addresses lie beside IPv4 ones"),
+        DependsOnValue(
+            "true is the default; false is ignored with a warning, because IPv6 addresses are assigned in \
+             addition to IPv4 addresses",
+        ),
     ),
     ("networks.*.enable_ipv6", Supported),
     ("networks.*.encrypted", Supported),
     ("networks.*.external", Supported),
     (
         "networks.*.external.name",
-        Warning("is the old spelling; write name: beside external: true"),
+        Warning("is deprecated; use name: with external: true"),
     ),
     ("networks.*.internal", Supported),
     ("networks.*.ipam", Supported),
     ("networks.*.ipam.config", Supported),
     (
         "networks.*.ipam.config[].aux_addresses",
-        Warning("addresses are given out by the cluster"),
+        Warning("is ignored: the cluster assigns addresses"),
     ),
     ("networks.*.ipam.config[].gateway", Supported),
     (
         "networks.*.ipam.config[].ip_range",
-        Warning("addresses are taken from the whole subnet"),
+        Warning("is ignored: addresses are assigned from the whole subnet"),
     ),
     (
         "networks.*.ipam.config[].subnet",
         DependsOnValue(
-            "an IPv4 one is honoured, an IPv6 one ignored with a warning: those are from the cluster's own fd…/96",
+            "an IPv4 subnet is supported; an IPv6 subnet is ignored with a warning, because IPv6 addresses \
+             come from the cluster's own fd…/96",
         ),
     ),
     (
         "networks.*.ipam.driver",
-        DependsOnValue("default is honoured, others refused"),
+        DependsOnValue("default is supported; other drivers are rejected"),
     ),
     (
         "networks.*.ipam.options",
-        Warning("is ignored: addresses are given out by the cluster"),
+        Warning("is ignored: the cluster assigns addresses"),
     ),
     ("networks.*.labels", Supported),
     ("networks.*.name", Supported),

@@ -38,7 +38,8 @@ pub(super) fn files(folder: &FilePath, variables: &Variables, findings: &mut Fin
         return Vec::new();
     };
     for other in OVERRIDE_NAMES.iter().filter(|name| exists(name)) {
-        let message = format!("{other} is not used unless it is named: -c {default_name} -c {other}");
+        let message =
+            format!("{other} is not loaded automatically; to use it, pass -c {default_name} -c {other}");
         findings.push(Finding::warning("", message));
     }
     vec![folder.join(default_name)]

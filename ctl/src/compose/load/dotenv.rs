@@ -10,8 +10,8 @@ use crate::compose::finding::{Finding, Findings};
 use crate::compose::source::{FileId, SourceSpan, Sources};
 
 /// Error message for a value with a malformed variable reference.
-const STRAY_DOLLAR_MESSAGE: &str =
-    "the value has a $ that begins no variable; put a value with a $ of its own in single quotes";
+const STRAY_DOLLAR_MESSAGE: &str = "the value contains a $ that does not start a valid variable; for a literal $, put the value in single \
+     quotes";
 
 /// One entry of an environment file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +44,8 @@ pub fn parse(sources: &Sources, file: FileId, lookup: Lookup<'_>, findings: &mut
             Ok(variable) => {
                 bytes += variable.value.as_ref().map_or(0, String::len);
                 if bytes > MAX_TOTAL_BYTES {
-                    let message = format!("the values of this file have more than {MAX_TOTAL_BYTES} bytes");
+                    let message =
+                        format!("the values in this file exceed the limit of {MAX_TOTAL_BYTES} bytes");
                     findings.push(Finding::error("", message).at(variable.span));
                     break;
                 }
@@ -80,7 +81,7 @@ pub fn parse_raw(sources: &Sources, file: FileId, findings: &mut Findings) -> Ve
             width: name.chars().count().max(1),
         };
         if name.is_empty() || name.contains(char::is_whitespace) {
-            let message = "expected NAME=value, without blanks in the name";
+            let message = "expected NAME=value, without whitespace in the name";
             findings.push(Finding::error("", message).at(span));
             continue;
         }
@@ -163,7 +164,7 @@ impl DotenvParser {
             InterpolationError::Malformed(_) => Finding::error("", STRAY_DOLLAR_MESSAGE).at(span),
         })?;
         for unset in &expanded.unset {
-            let message = format!("variable {unset} is not set and counts as empty");
+            let message = format!("variable {unset} is not set; defaulting to an empty string");
             findings.push(Finding::warning("", message).at(span));
         }
         Ok(EnvEntry {

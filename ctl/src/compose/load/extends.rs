@@ -156,7 +156,9 @@ impl ExtendsResolver<'_, '_> {
                 return Err(format!("{} extends itself{}", base.1, via_suffix(id, &base)));
             }
             if chain.len() >= MAX_CHAIN {
-                return Err(format!("more than {MAX_CHAIN} services extend one another"));
+                return Err(format!(
+                    "the extends chain exceeds the limit of {MAX_CHAIN} services"
+                ));
             }
             Ok(base)
         });
@@ -204,7 +206,7 @@ impl ExtendsResolver<'_, '_> {
         let near = shoal_proto::suggest::nearest(service, names.map(String::as_str));
         let near = near.map_or_else(String::new, |near| format!("; did you mean {near}?"));
         let file_name = text("file").unwrap_or("this file");
-        Err(format!("there is no service {service} in {file_name}{near}"))
+        Err(format!("service {service} not found in {file_name}{near}"))
     }
 
     /// Loads `file`, relative to the file with index `from`, unless it is cached. Returns its index.
@@ -240,7 +242,7 @@ fn via_suffix(id: &ServiceRef, base: &ServiceRef) -> String {
     if id == base {
         String::new()
     } else {
-        format!(", by way of {}", id.1)
+        format!(" via {}", id.1)
     }
 }
 

@@ -55,7 +55,7 @@ pub(super) fn expand(run: &mut LoadState<'_>, project: &Project, tree: &mut Node
 }
 
 fn item(node: &Node) -> Result<IncludeItem, String> {
-    let expected = || "expected the path of a Compose file, or path: and more".to_owned();
+    let expected = || "expected the path of a Compose file, or a mapping with path:".to_owned();
     let texts = |node: &Node| -> Option<Vec<String>> {
         let single = std::slice::from_ref(node);
         let items = node.as_list().unwrap_or(single).iter();
@@ -92,7 +92,7 @@ fn item(node: &Node) -> Result<IncludeItem, String> {
 /// Loads an item's files as one tree, and rebases its relative paths onto the including project's directory.
 fn load_item(run: &mut LoadState<'_>, project: &Project, item: &IncludeItem) -> Result<Option<Node>, String> {
     if project.include_stack.len() > MAX_DEPTH {
-        return Err(format!("files include files more than {MAX_DEPTH} deep"));
+        return Err(format!("includes are nested more than {MAX_DEPTH} levels deep"));
     }
     let mut files = Vec::new();
     for path in &item.paths {
@@ -108,7 +108,7 @@ fn load_item(run: &mut LoadState<'_>, project: &Project, item: &IncludeItem) -> 
         .as_ref()
         .map_or(first_file_dir, |dir| project.dir.join(dir));
     if !dir.as_os_str().is_empty() && !dir.is_dir() {
-        return Err(format!("{} is not a folder of this machine", dir.display()));
+        return Err(format!("{} is not a local directory", dir.display()));
     }
     let env_files: Vec<PathBuf> = match item.env_files.as_slice() {
         [] => Some(dir.join(".env"))
@@ -165,9 +165,7 @@ fn check_includable(
         .canonicalize()
         .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
     if project.include_stack.contains(&canonical) {
-        return Err(format!(
-            "{display_path} includes itself, perhaps by way of others"
-        ));
+        return Err(format!("{display_path} includes itself, directly or indirectly"));
     }
     let root = match project.root_dir.as_os_str().is_empty() {
         true => PathBuf::from("."),
@@ -178,7 +176,7 @@ fn check_includable(
         return Ok(());
     }
     Err(format!(
-        "{display_path} lies outside the project's folder; allow that with --include-outside"
+        "{display_path} is outside the project directory; pass --include-outside to allow it"
     ))
 }
 
@@ -190,7 +188,7 @@ pub(super) fn require_local(path: &str) -> Result<(), String> {
     let remote = path.contains("://") || path.starts_with("git@") || path.starts_with("oci:");
     if remote {
         return Err(format!(
-            "{path} is not on this machine, and nothing is fetched; download it and name its path"
+            "cannot load {path}: remote files are not supported; download it and use its local path"
         ));
     }
     Ok(())
@@ -203,8 +201,7 @@ fn import(run: &mut LoadState<'_>, map: &mut Map, included: Node, item: &Node) {
     };
     for section in included.entries {
         if section.key == "x-shoal" && !section.value.is_null() {
-            let message =
-                "in an included file it counts for nothing: say it in the file that includes this one";
+            let message = "is ignored in an included file; set it in the including file";
             let finding = Finding::warning(section.key.as_str(), message).at(section.span);
             run.findings
                 .push(finding.with_related(item.span, "included here"));
@@ -227,8 +224,8 @@ fn import(run: &mut LoadState<'_>, map: &mut Map, included: Node, item: &Node) {
         };
         for (name, span, other) in merge_sections(own, included_section) {
             let message = format!(
-                "{name} is defined differently in an included file; rename one, or change the included one in a further \
-                 file given with -c"
+                "{name} is defined differently in an included file; rename one, or override the included \
+                 definition in another file passed with -c"
             );
             let finding = Finding::error(format!("{}.{name}", section.key), message).at(span);
             let finding = finding.with_related(other, "defined here as well");

@@ -140,7 +140,8 @@ fn scalar(node: &mut Node, path: KeyPath<'_>, context: &mut InterpolationContext
             context.bytes += expanded.text.len();
             if context.bytes > MAX_TOTAL_BYTES {
                 let message = format!(
-                    "with their variables the values of this file have more than {MAX_TOTAL_BYTES} bytes"
+                    "the values in this file exceed the limit of {MAX_TOTAL_BYTES} bytes after \
+                 interpolation"
                 );
                 let finding = Finding::error(path.to_string(), message).at(node.span);
                 return context.findings.push_and_suppress(finding);
@@ -149,7 +150,7 @@ fn scalar(node: &mut Node, path: KeyPath<'_>, context: &mut InterpolationContext
                 let finding = match context.unset {
                     UnsetPolicy::Warn => Finding::warning(
                         path.to_string(),
-                        format!("variable {name} is not set and counts as empty"),
+                        format!("variable {name} is not set; defaulting to an empty string"),
                     ),
                     UnsetPolicy::Error => {
                         Finding::error(path.to_string(), format!("variable {name} is not set"))
@@ -211,7 +212,7 @@ impl Expander<'_, '_> {
             }
             if out.len() > MAX_TEXT_BYTES {
                 return Err(InterpolationError::Malformed(format!(
-                    "the text grows beyond {MAX_TEXT_BYTES} bytes"
+                    "the interpolated value exceeds the limit of {MAX_TEXT_BYTES} bytes"
                 )));
             }
         }

@@ -161,7 +161,7 @@ fn list_to_map(node: &mut Node, shape: LongForm, path: KeyPath<'_>, findings: &m
     let mut index_by_key: HashMap<&str, usize> = HashMap::new();
     for (index, item) in items.iter().enumerate() {
         let Some(scalar) = item.as_scalar() else {
-            let message = format!("expected a text, found {}", item.type_name());
+            let message = format!("expected a string, found {}", item.type_name());
             findings.push(Finding::error(path.item(index).to_string(), message).at(item.span));
             continue;
         };
@@ -187,9 +187,9 @@ fn list_to_map(node: &mut Node, shape: LongForm, path: KeyPath<'_>, findings: &m
                 let entry = &mut entries[*position];
                 let finding = Finding::warning(
                     path.item(index).to_string(),
-                    format!("{key} is given twice; this one counts"),
+                    format!("{key} is set twice; this value is used"),
                 );
-                findings.push(finding.at(item.span).with_related(entry.span, "first given here"));
+                findings.push(finding.at(item.span).with_related(entry.span, "first set here"));
                 entry.value = value;
             }
         }

@@ -97,7 +97,9 @@ impl<'a> LoadState<'a> {
     pub(super) fn count_file(&mut self) -> Result<(), String> {
         self.files += 1;
         if self.files > MAX_FILES {
-            return Err(format!("more than {MAX_FILES} files are named by other files"));
+            return Err(format!(
+                "the number of referenced files exceeds the limit of {MAX_FILES}"
+            ));
         }
         Ok(())
     }
@@ -143,7 +145,7 @@ impl<'a> LoadState<'a> {
             } else {
                 format!("{MAX_BYTES} bytes")
             };
-            let message = format!("more than {excess} in all files together");
+            let message = format!("the files exceed the combined limit of {excess}");
             self.findings.push(Finding::error("", message).at(tree.span));
         }
         fits

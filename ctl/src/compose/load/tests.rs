@@ -70,7 +70,7 @@ fn assert_loads_or_fails_cleanly(files: &[&str]) {
     } else {
         assert!(
             report.findings.count(crate::compose::Severity::Error) > 0,
-            "refused without a reason"
+            "the load failed without reporting an error"
         );
     }
     for finding in report.findings.sorted() {
@@ -245,11 +245,11 @@ fn limits_the_interpolated_size() {
         });
         let report = result.unwrap_err();
         let findings = report.findings.sorted();
-        assert!(
-            findings
-                .iter()
-                .any(|finding| finding.message.contains("have more than"))
-        );
+        assert!(findings.iter().any(|finding| {
+            finding
+                .message
+                .contains("the values in this file exceed the limit of")
+        }));
     }
 }
 

@@ -58,7 +58,7 @@ pub(super) fn read(
             reader.error(
                 entry.span,
                 section.path.key(key),
-                "`docker build` has no such option; take it out",
+                "`docker build` has no such option; remove it",
             );
         }
     }
@@ -73,7 +73,7 @@ pub(super) fn read(
     options.extend(secrets);
     match (reader.text(section, "dockerfile"), &dockerfile) {
         (Some(_), Some(_)) => {
-            let message = "dockerfile: and dockerfile_inline: exclude each other";
+            let message = "dockerfile: and dockerfile_inline: are mutually exclusive";
             reader.error(entry.span, section.path, message);
         }
         (Some(file), None) if is_remote(&context) => options.extend(["--file".to_owned(), file]),
@@ -130,7 +130,7 @@ fn platforms(
         return (vec![name.value], vec![service_platform]);
     }
     let message = format!(
-        "the service runs on {0} alone, for which the image is not built; add {0} to build.platforms",
+        "the service requires platform {0}, but the image is not built for it; add {0} to build.platforms",
         name.value
     );
     reader.error(name.span, service.path.key("platform"), message);
@@ -255,7 +255,7 @@ fn contexts(
             reader.error(
                 value.span,
                 path,
-                format!("there is no service {service} with an image"),
+                format!("service {service} does not exist or has no image"),
             );
         }
     }
@@ -297,7 +297,7 @@ fn secrets(
             out.push(format!("--secret=id={id},env={}", name.text));
         } else {
             let message = format!(
-                "{} is no secret with file: or environment: under secrets:, which alone can be given to a build",
+                "cannot pass secret {} to the build; declare it under secrets: with file: or environment:",
                 source.text
             );
             reader.error(item.span, path, message);

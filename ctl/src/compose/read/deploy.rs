@@ -215,7 +215,7 @@ fn scale(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, deploy: &mut D
             reader.findings.push(
                 finding
                     .at(scale.span)
-                    .with_related(replicas.span, "the other number"),
+                    .with_related(replicas.span, "deploy.replicas is set here"),
             );
         }
         Some(_) => {}
@@ -258,7 +258,7 @@ fn quota(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> u64 {
         Ok(-1 | 0) => Ok(0),
         Ok(us) if us >= 1_000 => Ok(us.unsigned_abs()),
         _ => Err(format!(
-            "{text:?} is not a quota; expected microseconds from 1000 on, or -1 for none"
+            "{text:?} is not a quota; expected at least 1000 microseconds, or -1 for no limit"
         )),
     });
     if let (Some(period), None) = (&period, service.map.entry("cpu_quota")) {

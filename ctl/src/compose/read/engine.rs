@@ -7,7 +7,8 @@ use super::{ModelReader, Section};
 use crate::compose::model::Service;
 
 /// Error text for `service:` and `container:` namespace modes, which cannot work across nodes.
-const SHARED_NAMESPACE_ERROR: &str = "shares something of another container, which may be on another node";
+const SHARED_NAMESPACE_ERROR: &str =
+    "shares the namespace of another container, which may be on another node";
 
 pub(super) fn read(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>) -> EngineOptions {
     let cgroup = namespace_mode(reader, service_section, "cgroup");
@@ -95,7 +96,7 @@ fn namespace_mode(
         _ if refers_to_another_container(text) => Err(format!(
             "{text:?} {SHARED_NAMESPACE_ERROR}; expected host or private"
         )),
-        _ => Err(format!("{text:?} is not possible; expected host or private")),
+        _ => Err(format!("invalid value {text:?}; expected host or private")),
     };
     reader
         .parse_key(service_section, key, read)
@@ -114,7 +115,7 @@ fn ipc(text: &str) -> Result<IpcMode, String> {
         _ if refers_to_another_container(text) => {
             Err(format!("{text:?} {SHARED_NAMESPACE_ERROR}; {EXPECTED}"))
         }
-        _ => Err(format!("{text:?} is not possible; {EXPECTED}")),
+        _ => Err(format!("invalid value {text:?}; {EXPECTED}")),
     }
 }
 
@@ -132,7 +133,7 @@ fn swap(text: &str) -> Result<i64, String> {
         return Ok(-1);
     }
     let bytes = crate::values::parse_bytes(text).map_err(|error| error.to_string())?;
-    i64::try_from(bytes).map_err(|_| format!("{text:?} is more than any machine has"))
+    i64::try_from(bytes).map_err(|_| format!("{text:?} is too large"))
 }
 
 fn device_rules(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>) -> Vec<String> {
@@ -154,7 +155,7 @@ fn block_io(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>) -> 
     let bytes = |text: &str| crate::values::parse_bytes(text).map_err(|error| error.to_string());
     let count = |text: &str| {
         let number = text.parse::<u64>();
-        number.map_err(|_| format!("{text:?} is not a number of reads or writes a second"))
+        number.map_err(|_| format!("{text:?} is not a number of operations per second"))
     };
     BlockIo {
         weight: reader
@@ -188,8 +189,9 @@ fn rates(
         let device = reader.text(&section, "path").unwrap_or_default();
         let rate = reader.parse_key(&section, amount, &read);
         if !device.starts_with('/') {
-            let message =
-                format!("{device:?} is not a device of the nodes; expected path: and one such as /dev/sda");
+            let message = format!(
+                "invalid device path {device:?}; expected path: with an absolute path such as /dev/sda"
+            );
             reader.error(item.span, path, message);
         } else if let Some(rate) = rate {
             out.push(DeviceRate {
@@ -197,7 +199,7 @@ fn rates(
                 rate: rate.value,
             });
         } else if section.get(amount).is_none_or(|(node, _)| node.is_null()) {
-            reader.error(item.span, path, format!("expected {amount}: beside path:"));
+            reader.error(item.span, path, format!("{amount}: is required with path:"));
         }
     }
     out

@@ -92,17 +92,13 @@ fn variable(
     path: KeyPath<'_>,
 ) -> Option<Option<String>> {
     if name.is_empty() || name.contains('=') || name.contains('\0') {
-        reader.error(
-            node.span,
-            path,
-            format!("{name:?} cannot be the name of a variable"),
-        );
+        reader.error(node.span, path, format!("invalid variable name {name:?}"));
         return None;
     }
     if let Some(scalar) = node.as_scalar() {
         if is_ambiguous_yaml(scalar) {
             let message = format!(
-                "{} is passed on as written; quote it, since YAML reads something else",
+                "{} is passed as written, but YAML parses it as a number or date; quote it",
                 scalar.text
             );
             reader.warning(node.span, path, message);
@@ -165,7 +161,9 @@ fn files(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, key: &str) -> 
         let lines = lines(reader, &file, list.item(index));
         reader.env_files.entries_used += lines.len();
         if reader.env_files.entries_used > MAX_VALUES {
-            let message = format!("more than {MAX_VALUES} variables from files in all services together");
+            let message = format!(
+                "the variables loaded from files exceed the limit of {MAX_VALUES} across all services"
+            );
             reader.error(file.span, list.item(index), message);
             break;
         }
@@ -198,7 +196,7 @@ fn file(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<
     let required = reader.flag(&section, "required").unwrap_or(true);
     let format = reader.parse_key(&section, "format", |text| match text {
         "raw" => Ok(()),
-        _ => Err(format!("{text:?} is not a format; the only one to name is raw")),
+        _ => Err(format!("invalid format {text:?}; expected raw")),
     });
     Some(EnvFileRef {
         path: file.value,

@@ -80,7 +80,7 @@ fn quantity(text: &str) -> Result<Quantity, String> {
             .ok()
             .filter(|count| *count > 0)
             .map(Quantity::Count)
-            .ok_or_else(|| format!("{text:?} is not how many; expected a number from 1 on, or all")),
+            .ok_or_else(|| format!("invalid count {text:?}; expected a positive integer or all")),
     }
 }
 
@@ -100,7 +100,7 @@ fn read_device(
     let driver = reader.text(&section, "driver").unwrap_or_default();
     let quantity = match count {
         Some(count) if !names.is_empty() => {
-            let message = "count and device_ids exclude each other; keep one of them";
+            let message = "count and device_ids are mutually exclusive; keep one of them";
             return reader.error(count.span, path, message);
         }
         Some(count) => count.value,
@@ -108,7 +108,7 @@ fn read_device(
         None => Quantity::Specific(names),
     };
     let Some(kind) = kind_of(&capabilities) else {
-        let message = "capabilities must name one kind of things that nodes lend, such as [gpu]";
+        let message = "capabilities must name one kind of generic resource, such as [gpu]";
         return reader.error(item.span, path, message);
     };
     let others = capabilities
@@ -164,7 +164,7 @@ fn read_discrete_resource(
         (None, _) => reader.error(item.span, path, "expected kind:, such as gpu"),
         // `parse_key` reports an invalid value, but not a missing one.
         (_, None) if spec.get("value").is_none() => {
-            reader.error(item.span, path, "expected value:, how many");
+            reader.error(item.span, path, "expected value: with a count");
         }
         (_, None) => {}
     }
@@ -181,7 +181,7 @@ fn add_request(
     let checked = generic::kind(&kind).and_then(|kind| request.quantity.validate(&kind).map(|()| kind));
     match checked {
         Ok(kind) if requests.contains_key(&kind) => {
-            let message = format!("{kind} is asked for twice; keep one entry");
+            let message = format!("{kind} is requested twice; keep one entry");
             reader.error(node.span, path, message);
         }
         Ok(kind) => drop(requests.insert(kind, request)),

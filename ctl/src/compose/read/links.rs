@@ -34,11 +34,12 @@ pub(super) fn apply(reader: &mut ModelReader<'_>, root: &Section<'_, '_>, model:
                 None => reader.warning(
                     link.span,
                     path,
-                    "services on one network find each other without links",
+                    "links are not needed: services on the same network can reach each other by name",
                 ),
                 Some((name, alias)) => match add_alias(model, &entry.key, name, alias) {
                     Ok(networks) => {
-                        let message = format!("{name} is called {alias} by every service of {networks}");
+                        let message =
+                            format!("the alias {alias} for {name} is visible to every service on {networks}");
                         reader.warning(link.span, path, message);
                     }
                     Err(message) => {
@@ -92,12 +93,12 @@ fn add_alias(model: &mut ComposeModel, from: &str, name: &str, alias: &str) -> R
         return Ok("no network".to_owned());
     };
     let Some(linked) = model.services.get_mut(name) else {
-        return Err(format!("there is no service {name} that is deployed"));
+        return Err(format!("{name} is not an active service"));
     };
     let span = linked.span;
     let shared: Vec<String> = source_networks.intersection(&networks(linked)).cloned().collect();
     if shared.is_empty() {
-        return Err(format!("{from} and {name} are on no network together"));
+        return Err(format!("{from} and {name} do not share a network"));
     }
     for network in &shared {
         let attachment = linked.networks.entry(network.clone()).or_insert_with(|| Spanned {

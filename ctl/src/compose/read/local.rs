@@ -44,16 +44,17 @@ pub(super) fn read(
     let warning = match &shipped {
         Ok(MountSource::File(file)) => {
             let kind = if file.owner.is_some() {
-                "a secret (nobody but its owner may read it here)"
+                "a secret (only its owner can read the file)"
             } else {
                 "a config"
             };
             format!(
-                "{source} is on this machine, so it is taken along as {kind}, read-only; a change of it makes new tasks"
+                "{source} is a local file, so it is shipped read-only as {kind}; changing it replaces the \
+                 tasks"
             )
         }
         Ok(_) => format!(
-            "{source} is on this machine, so its files are shipped read-only; add :ro to confirm that. {}",
+            "{source} is a local directory, so its files are shipped read-only; add :ro to confirm. {}",
             volume_advice(source, target)
         ),
         Err(reason) => {
@@ -88,7 +89,8 @@ fn read_directory(
     let root = canonical_path(&reader.resolve_path(source));
     if !read_only && canonical_path(&reader.resolve_path(".")).starts_with(&root) {
         return Err(
-            "holds the whole project and is mounted writable, but nodes get only a read-only copy".to_owned(),
+            "contains the whole project and is mounted writable, but nodes get only a read-only copy"
+                .to_owned(),
         );
     }
     let (mut files, mut bytes) = (BTreeMap::new(), 0);
@@ -98,7 +100,7 @@ fn read_directory(
         bytes += file.bytes.len();
         if bytes > DIRECTORY_BYTES_MAX {
             return Err(format!(
-                "has more than the {DIRECTORY_BYTES_MAX} bytes that are shipped"
+                "exceeds the limit of {DIRECTORY_BYTES_MAX} bytes for a shipped directory"
             ));
         }
         files.insert(relative, file);
@@ -125,12 +127,14 @@ fn list_files(root: &FilePath) -> Result<Vec<String>, String> {
             entries += 1;
             if entries > DIRECTORY_ENTRIES_MAX {
                 return Err(format!(
-                    "has more than the {DIRECTORY_ENTRIES_MAX} files and directories that are shipped"
+                    "exceeds the limit of {DIRECTORY_ENTRIES_MAX} entries for a shipped directory"
                 ));
             }
             match canonical_path(&root.join(&relative)) {
                 canonical if !canonical.starts_with(root) => {
-                    return Err(format!("cannot be shipped: the symlink {relative} leaves it"));
+                    return Err(format!(
+                        "cannot be shipped: the symlink {relative} points outside the directory"
+                    ));
                 }
                 canonical if canonical.is_dir() => directories.push(relative + "/"),
                 _ => files.push(relative),
@@ -146,8 +150,8 @@ fn read_file(reader: &mut ModelReader<'_>, source: &str) -> Result<LocalFile, St
     let read = reader.files.read(&full, CONFIG_BYTES_MAX);
     let bytes = read.map_err(|error| match error {
         FileReadError::Directory => "is a directory".to_owned(),
-        FileReadError::NotRegular => "is no file and no directory".to_owned(),
-        FileReadError::TooLarge(limit) => format!("has more than the {limit} bytes that are taken along"),
+        FileReadError::NotRegular => "is not a regular file or directory".to_owned(),
+        FileReadError::TooLarge(limit) => format!("exceeds the limit of {limit} bytes for a shipped file"),
         FileReadError::Io(error) => failed(error),
     })?;
     let metadata = std::fs::metadata(&full).map_err(failed)?;
@@ -159,7 +163,8 @@ fn read_file(reader: &mut ModelReader<'_>, source: &str) -> Result<LocalFile, St
         });
     if owner.is_some() && bytes.len() > SECRET_BYTES_MAX {
         return Err(format!(
-            "may be read by its owner alone, and has more than the {SECRET_BYTES_MAX} bytes of a secret"
+            "is treated as a secret because only its owner can read it, and exceeds the limit of \
+             {SECRET_BYTES_MAX} bytes for secrets"
         ));
     }
     Ok(LocalFile {
@@ -260,9 +265,9 @@ mod tests {
             ("'./db:/data'", "is empty and mounted writable"),
             ("'./db:/data'", "`- db:/data`"),
             ("'./missing:/data'", "`- missing:/data`"),
-            ("'.:/src'", "holds the whole project"),
-            ("'./out:/x:ro'", "the symlink x leaves it"),
-            ("'./many:/x:ro'", "more than the 200 files"),
+            ("'.:/src'", "contains the whole project"),
+            ("'./out:/x:ro'", "the symlink x points outside the directory"),
+            ("'./many:/x:ro'", "exceeds the limit of 200 entries"),
         ] {
             let error = convert_with_mounts(dir.path(), mount).unwrap_err();
             assert!(error.contains(expected), "{error}");

@@ -10,8 +10,8 @@ use crate::compose::yaml::tree::Node;
 
 /// Warning for the `:z` and `:Z` options. The Engine cannot relabel a bind mount that must not create its
 /// source.
-const SELINUX_RELABEL_WARNING: &str = "labels of SELinux are not changed; where it enforces, give the path on the nodes the type \
-                            container_file_t";
+const SELINUX_RELABEL_WARNING: &str = "SELinux labels are not changed; on nodes that enforce SELinux, label the path with the type \
+     container_file_t";
 
 const PROPAGATIONS: &[&str] = &["private", "rprivate", "shared", "rshared", "slave", "rslave"];
 
@@ -76,7 +76,7 @@ fn from_short(
             other => reader.warning(
                 item.span,
                 path,
-                format!("{other:?} is not an option of a mount, and is ignored"),
+                format!("unknown mount option {other:?} is ignored"),
             ),
         }
     }
@@ -135,7 +135,7 @@ fn from_long(reader: &mut ModelReader<'_>, item: &Node, section: &Section<'_, '_
             reader.error(
                 item.span,
                 path,
-                format!("options under {block}: do not fit a mount of type {kind}"),
+                format!("options under {block}: are not valid for a mount of type {kind}"),
             );
         }
     }
@@ -173,7 +173,7 @@ fn bind(
         reader.error(
             item.span,
             section.path,
-            "a bind mount needs source: and an absolute path of the node",
+            "a bind mount requires source: with an absolute path on the node",
         );
         return None;
     };
@@ -184,7 +184,7 @@ fn bind(
             match PROPAGATIONS.contains(&text) {
                 true => Ok(text.to_owned()),
                 false => Err(format!(
-                    "{text:?} is not a propagation; expected one of {}",
+                    "invalid propagation mode {text:?}; expected one of {}",
                     PROPAGATIONS.join(", ")
                 )),
             }
@@ -234,7 +234,7 @@ fn image(
         reader.error(
             item.span,
             section.path,
-            "a mount of an image needs source: and the image's name",
+            "an image mount requires source: with the image name",
         );
         return None;
     };
@@ -256,7 +256,7 @@ fn tmpfs_source(
     source: Option<String>,
 ) -> Option<MountSource> {
     if source.is_some() {
-        reader.error(item.span, section.path, "a tmpfs mount has no source");
+        reader.error(item.span, section.path, "a tmpfs mount cannot have a source");
         return None;
     }
     let Some(options) = reader.section(section, "tmpfs") else {
@@ -311,7 +311,7 @@ fn tmpfs(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option
                 .map(|_| others.push(option))
                 .map_err(|_| format!("{name}= takes a number, not {value:?}")),
             other => Err(format!(
-                "{other:?} is not an option of a tmpfs; expected size=, mode=, uid=, gid=, exec or ro"
+                "unknown tmpfs option {other:?}; expected size=, mode=, uid=, gid=, exec or ro"
             )),
         };
         if let Err(message) = result {

@@ -52,7 +52,7 @@ pub(super) fn read(
     let driver = reader.parse_key(&section, "driver", |text| match text {
         "overlay" | "bridge" | "default" | "" => Ok(text.to_owned()),
         "host" | "none" => Err(format!(
-            "{text} is no network of its own; write network_mode: {text} in the service"
+            "cannot create a network with driver {text}; set network_mode: {text} on the service instead"
         )),
         _ => Err(format!("{text:?} is not a driver; expected overlay or bridge")),
     });
@@ -90,7 +90,8 @@ fn warn_overlay_options(reader: &mut ModelReader<'_>, section: &Section<'_, '_>,
             _ => reader.warning(
                 entry.span,
                 path,
-                "options of an overlay have no effect; with driver: bridge they are passed on to the node's bridge",
+                "this option has no effect on an overlay network; with driver: bridge it is passed to the \
+                 node's bridge",
             ),
         }
     }
@@ -107,7 +108,7 @@ fn encrypted(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &
     };
     let option = network.driver_options.get(ENCRYPTED_OPTION);
     if option.is_some_and(|option| is_truthy(option) != enabled) {
-        let message = "says the opposite of driver_opts.encrypted: leave one of the two out";
+        let message = "conflicts with driver_opts.encrypted; remove one of them";
         reader.error(span, section.path.key("encrypted"), message);
     } else if enabled {
         let options = &mut network.driver_options;
@@ -138,7 +139,7 @@ fn ipam(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &mut N
     };
     reader.parse_key(&ipam, "driver", |text| match text {
         "default" | "" => Ok(()),
-        _ => Err(format!("{text:?} is not an address driver; expected default")),
+        _ => Err(format!("unsupported IPAM driver {text:?}; expected default")),
     });
     let items = reader.items(&ipam, "config");
     let list = ipam.path.key("config");

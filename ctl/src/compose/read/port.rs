@@ -34,7 +34,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> V
             Ok(ports) => {
                 if ports.len() > 1 && !raw.parts.target.contains('-') {
                     let message = format!(
-                        "all {} ports of the range lead to {}",
+                        "all {} ports in the range map to target port {}",
                         ports.len(),
                         raw.parts.target
                     );
@@ -101,7 +101,7 @@ fn prefer(reader: &mut ModelReader<'_>, port: &Section<'_, '_>, mode: PortMode) 
     let prefer = reader.parse_key(&extension, "prefer", |text| match (text, mode) {
         ("local", PortMode::Ingress) => Ok(RoutingPreference::Local),
         ("local", PortMode::Host) => {
-            Err("is for mode: ingress; other ports are their node's alone".to_owned())
+            Err("requires mode: ingress; a host-mode port is served only by its own node".to_owned())
         }
         _ => Err(format!("{text:?} is not a preference; expected local")),
     });
@@ -132,7 +132,7 @@ fn expand(raw: &RawPort) -> Result<Vec<Port>, String> {
         (targets, count) if targets.len() == count => targets.to_vec(),
         (targets, count) => {
             return Err(format!(
-                "a range of {count} ports cannot lead to one of {}",
+                "cannot map a range of {count} ports to a range of {}",
                 targets.len()
             ));
         }
@@ -176,8 +176,9 @@ fn range_too_large(range_text: &str, port: &ShortPort) -> String {
         return format!("the range {range_text} has more than {MAX_PORTS} ports");
     }
     format!(
-        "means one free port of {range_text} by the Specification, but here all ports of a range lead to {target}, at most \
-         {MAX_PORTS}; write {target} alone to have a free one chosen, or name one, such as {}:{target}",
+        "the Compose Specification publishes one free port in {range_text}, but Shoal maps every port in a \
+         range to {target}, up to a limit of {MAX_PORTS} ports; write only {target} to have a free port \
+         assigned, or specify one, such as {}:{target}",
         range_text.split('-').next().unwrap_or_default()
     )
 }

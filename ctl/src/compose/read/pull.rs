@@ -14,11 +14,11 @@ pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> PullPol
         reader.warning(
             policy.span,
             s.path.key("pull_policy"),
-            "counts as missing, since images are built only with --build",
+            "treated as missing, because images are built only with --build",
         );
     }
     if let Some(policy) = policy.filter(|policy| is_age_based(&policy.value)) {
-        let message = "counts as always, since nobody looks at how old the image of a node is";
+        let message = "treated as always, because the age of a node's image is not checked";
         reader.warning(policy.span, s.path.key("pull_policy"), message);
         return PullPolicy::Always;
     }

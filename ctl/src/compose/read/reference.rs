@@ -50,7 +50,7 @@ fn read_reference(
         .filter(|source| !source.is_empty())
     else {
         let hint = if target.is_some() && index > 0 {
-            "; did you mean to join it with the item before?"
+            "; did you mean to merge this item with the previous one?"
         } else {
             ""
         };

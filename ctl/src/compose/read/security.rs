@@ -42,7 +42,7 @@ fn normalize(reader: &ModelReader<'_>, option: &str) -> Result<String, String> {
         "no-new-privileges" | "writable-cgroups" => (matches!(value, "true" | "false"), "true or false"),
         "seccomp" => (!value.is_empty(), "unconfined, builtin or the path of a profile"),
         "apparmor" => (!value.is_empty(), "unconfined or the name of a profile"),
-        "label" => (is_label(value), "disable, or one such as type:container_t"),
+        "label" => (is_label(value), "disable, or a label such as type:container_t"),
         "systempaths" => (value == "unconfined", "unconfined"),
         "credentialspec" => return Err("works on Windows only, and Shoal's nodes run Linux".to_owned()),
         _ => {
@@ -58,7 +58,7 @@ fn normalize(reader: &ModelReader<'_>, option: &str) -> Result<String, String> {
     if is_valid {
         Ok(format!("{name}={value}"))
     } else {
-        Err(format!("{value:?} does not fit {name}=; expected {expected}"))
+        Err(format!("invalid value {value:?} for {name}; expected {expected}"))
     }
 }
 
@@ -75,7 +75,7 @@ fn profile(reader: &ModelReader<'_>, path: &str) -> Result<String, String> {
         .map_err(|error| format!("{error}; expected unconfined, builtin or the path of a profile"))?;
     match serde_json::from_str::<serde_json::Value>(&text) {
         Ok(profile) if profile.is_object() => Ok(format!("{OPTION}{profile}")),
-        Ok(_) => Err(format!("{path} is no seccomp profile: it holds no JSON object")),
-        Err(error) => Err(format!("{path} is no seccomp profile: {error}")),
+        Ok(_) => Err(format!("invalid seccomp profile {path}: expected a JSON object")),
+        Err(error) => Err(format!("invalid seccomp profile {path}: {error}")),
     }
 }

@@ -136,7 +136,9 @@ fn parse_signal(text: &str) -> Result<String, String> {
     if number || (is_valid && name.starts_with(|c: char| c.is_ascii_uppercase())) {
         return Ok(text.to_owned());
     }
-    Err(format!("{text:?} is not a signal; expected one such as SIGTERM"))
+    Err(format!(
+        "{text:?} is not a signal; expected a name such as SIGTERM"
+    ))
 }
 
 fn parse_oom_score(text: &str) -> Result<i64, String> {
@@ -157,7 +159,7 @@ pub(super) fn parse_platform(text: &str) -> Result<Platform, String> {
     let arch = parts.next().unwrap_or_default().to_owned();
     if os != "linux" {
         return Err(format!(
-            "{text:?} is not a platform of Shoal's nodes; expected one such as linux/amd64"
+            "unsupported platform {text:?}; expected a Linux platform such as linux/amd64"
         ));
     }
     Ok(Platform { os, arch })
@@ -181,7 +183,7 @@ fn health(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<HealthChe
                     reader.error(
                         node.span,
                         path,
-                        "a list begins with NONE, CMD or CMD-SHELL; a text needs no list",
+                        "the list must begin with NONE, CMD or CMD-SHELL; or give the command as a string",
                     );
                 }
                 Some(normalize_health_test(args))
@@ -204,7 +206,7 @@ fn health(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<HealthChe
         reader.error(
             place,
             section.path.key("disable"),
-            "a disabled check has no test; keep one of them",
+            "a disabled health check cannot have a test; remove disable or test",
         );
     }
     Some(HealthCheck {
@@ -243,7 +245,7 @@ pub(super) fn hosts(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<(S
         for address in reader.spanned_texts_of(&entry.value, section.path.key(&entry.key)) {
             let text = address.value.trim_start_matches('[').trim_end_matches(']');
             if text != "host-gateway" && text.parse::<std::net::IpAddr>().is_err() {
-                let message = format!("{text:?} is not an address; expected one, or host-gateway");
+                let message = format!("{text:?} is not an address; expected an IP address or host-gateway");
                 reader.error(address.span, section.path.key(&entry.key), message);
                 continue;
             }
@@ -352,7 +354,7 @@ fn devices(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<Device> {
             Some(device) if device.host.starts_with('/') => out.push(device),
             Some(device) => {
                 let message = format!(
-                    "{:?} is not a path of the host; devices by other names are not supported yet",
+                    "{:?} is not a host path; named devices are not supported yet",
                     device.host
                 );
                 reader.error(item.span, list.item(index), message);
@@ -385,7 +387,10 @@ fn network_mode(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<Spa
             reader.warning(
                 node.span,
                 path,
-                format!("{mode} is ignored, as in Swarm; the service is on its networks: or the stack's default network"),
+                format!(
+                    "{mode} is ignored, as in Swarm; the service uses the networks under networks:, or the \
+                 stack's default network"
+                ),
             );
             return None;
         }
@@ -393,7 +398,7 @@ fn network_mode(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<Spa
             reader.type_error(
                 node,
                 path,
-                "a network mode of a service; expected host or none, or use networks:",
+                "a supported network mode; expected host or none, or use networks:",
             );
             return None;
         }
@@ -402,7 +407,7 @@ fn network_mode(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<Spa
         reader.warning(
             networks.span,
             s.path.key("networks"),
-            "network_mode: is ignored beside networks:, as in Swarm",
+            "network_mode: is ignored when networks: is set, as in Swarm",
         );
         return None;
     }
@@ -443,7 +448,7 @@ fn attachment(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> Networ
         match (1..=15).contains(&text.len()) && text.chars().all(is_allowed) {
             true => Ok(text.to_owned()),
             false => Err(format!(
-                "{text:?} is not the name of an interface; expected 1 to 15 characters, such as eth5"
+                "invalid interface name {text:?}; expected 1 to 15 characters, such as eth5"
             )),
         }
     });

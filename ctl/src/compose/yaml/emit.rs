@@ -28,7 +28,7 @@ pub fn images(images: &BTreeMap<String, String>) -> String {
     let mut out = String::from("services:\n");
     for (service, image) in images {
         let (service, image) = (quoted_if_needed(service), quoted_if_needed(image));
-        write!(out, "  {service}:\n    image: {image}\n").expect("a string takes any text");
+        write!(out, "  {service}:\n    image: {image}\n").expect("writing to a String cannot fail");
     }
     out
 }
@@ -54,14 +54,15 @@ pub fn to_yaml_with_images(mut tree: Node, images: &BTreeMap<String, String>) ->
 
 fn write_map(map: &Map, indent: usize, out: &mut String) {
     for entry in &map.entries {
-        write!(out, "{:indent$}{}:", "", quoted_if_needed(&entry.key)).expect("a string takes any text");
+        write!(out, "{:indent$}{}:", "", quoted_if_needed(&entry.key))
+            .expect("writing to a String cannot fail");
         write_value(&entry.value, indent, out);
     }
 }
 
 fn write_list(items: &[Node], indent: usize, out: &mut String) {
     for item in items {
-        write!(out, "{:indent$}-", "").expect("a string takes any text");
+        write!(out, "{:indent$}-", "").expect("writing to a String cannot fail");
         match &item.value {
             // The first key of a mapping goes on the same line as the dash.
             Value::Map(map) if !map.entries.is_empty() => {
@@ -134,7 +135,7 @@ fn quoted_if_needed(text: &str) -> String {
             '\t' => out.push_str("\\t"),
             '\r' => out.push_str("\\r"),
             c if c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}') => {
-                write!(out, "\\u{:04X}", u32::from(c)).expect("a string takes any text");
+                write!(out, "\\u{:04X}", u32::from(c)).expect("writing to a String cannot fail");
             }
             c => out.push(c),
         }

@@ -81,7 +81,7 @@ pub fn check_tab_indentation(
                 column: column + 1,
                 width: 1,
             };
-            return Some(Finding::error("", "tab used for indentation; YAML wants blanks").at(span));
+            return Some(Finding::error("", "tab used for indentation; YAML requires spaces").at(span));
         }
     }
     None
@@ -107,7 +107,7 @@ pub fn add_hint(mut finding: Finding, text: &str) -> Finding {
             continue;
         };
         finding.message = format!(
-            "{}; line {}: write a blank after {key:?}",
+            "{}; line {}: add a space after {key:?}",
             finding.message,
             number + 1
         );

@@ -239,7 +239,10 @@ impl TreeBuilder {
     }
 
     fn end(&mut self) -> Result<(), Finding> {
-        let open = self.open.pop().expect("the parser closes only what it opened");
+        let open = self
+            .open
+            .pop()
+            .expect("every end event has a matching start event");
         let value = match open.contents {
             CollectionContents::List(items) => Value::List(items),
             CollectionContents::Map { entries, merged, .. } => {
@@ -256,7 +259,7 @@ impl TreeBuilder {
 
     fn alias(&mut self, id: usize, span: SourceSpan) -> Result<(), Finding> {
         let Some(anchor) = self.anchors.get(&id) else {
-            return Err(Finding::error("", "this alias stands inside the value it repeats").at(span));
+            return Err(Finding::error("", "recursive alias: it is inside the value it refers to").at(span));
         };
         let (nodes, bytes, height) = (anchor.nodes, anchor.node.text_bytes(), anchor.height);
         if self.open.len() + height > MAX_DEPTH {
@@ -277,7 +280,7 @@ impl TreeBuilder {
         } else {
             return Ok(());
         };
-        Err(Finding::error("", format!("more than {excess} once aliases are written out")).at(span))
+        Err(Finding::error("", format!("more than {excess} after expanding aliases")).at(span))
     }
 
     /// Records the anchor of a completed value, if any, and adds the value to its parent collection.
@@ -436,7 +439,7 @@ fn parse_tag(span: SourceSpan, tag: Option<&YamlTag>) -> Result<(MergeTag, Optio
         "override" => Ok((MergeTag::Override, None)),
         "" => Ok((MergeTag::None, Some(QuoteStyle::Text))),
         other => {
-            let message = format!("unknown tag !{other}; Compose knows !reset and !override");
+            let message = format!("unknown tag !{other}; Compose supports !reset and !override");
             Err(Finding::error("", message).at(span))
         }
     }

@@ -113,17 +113,17 @@ fn reports_running_pending_and_terminated_tasks() {
     waiting.task.plan.pending = Some(Box::new(reason));
     assert_eq!(
         event_lines(None, Some(&object(&waiting))),
-        ["task web.2: waits: no node has 4 GiB free"]
+        ["task web.2: pending: no node has 4 GiB free"]
     );
     let assigned = object(&task(TaskState::Assigned));
     assert!(
         event_lines(None, Some(&assigned)).is_empty(),
-        "what is on its way is no news"
+        "an intermediate task state produces no event"
     );
     assert!(event_lines(Some(&running), Some(&running)).is_empty());
     assert!(
         event_lines(Some(&running), None).is_empty(),
-        "the history is cleaned"
+        "pruning the task history produces no event"
     );
 }
 
@@ -133,7 +133,7 @@ fn reports_node_changes_with_their_author() {
     let down = node(NodeState::Down, Availability::Active);
     let events = event_lines(Some(&ready), Some(&down));
     assert!(
-        events[0].ends_with("is down: its agent has not been heard"),
+        events[0].ends_with("is down: no heartbeat from its agent"),
         "{events:?}"
     );
     let drained = node(NodeState::Ready, Availability::Drain);
@@ -157,6 +157,6 @@ fn reports_service_scaling_and_removal() {
     assert!(events[0].starts_with("service web: removed by ann"), "{events:?}");
     assert!(
         event_lines(Some(&object(&five)), None).is_empty(),
-        "it was removed before it is gone"
+        "the removal was already reported"
     );
 }

@@ -231,7 +231,7 @@ fn monitors_the_first_tasks_of_a_new_service() {
     assert_eq!(
         for_service(&row, &[]).state,
         ProgressState::Converged,
-        "none is wanted"
+        "a service with no replicas has nothing to monitor"
     );
 }
 
@@ -320,7 +320,7 @@ fn periodic_task_converges_between_runs() {
     assert_eq!(
         progress(&ended, &next),
         ProgressState::InProgress,
-        "nothing holds it back"
+        "the next task has no restart delay"
     );
     next.task.plan.start_after = Some(Box::new((Timestamp::ZERO, 86_400_000)));
     assert_eq!(progress(&ended, &next), ProgressState::Converged);
@@ -386,11 +386,7 @@ fn job_counts_completions_and_follows_the_job_state() {
         (in_progress.count_text(), in_progress.slots.len()),
         ("1/3 completed".to_owned(), 2)
     );
-    assert_eq!(
-        in_progress.unsettled().count(),
-        1,
-        "what is complete is not waited for"
-    );
+    assert_eq!(in_progress.unsettled().count(), 1, "completed slots are settled");
     assert_eq!(in_progress.state, ProgressState::InProgress);
     assert_eq!(
         progress_in(JobState::Complete, None).state,
@@ -408,6 +404,6 @@ fn reports_a_blocking_dependency() {
     let prepared = task(1, 1, NEW, DesiredState::Ready, TaskState::Ready);
     assert_eq!(
         for_service(&row, &[prepared]).state,
-        ProgressState::Blocked("waits for db".to_owned())
+        ProgressState::Blocked("is waiting for db".to_owned())
     );
 }

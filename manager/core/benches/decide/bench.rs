@@ -116,7 +116,9 @@ impl Bench {
     pub(crate) fn events_since(&self, index: u64) -> Vec<StateEvent> {
         match self.ring.since(index, &WatchFilter::default()) {
             WatchResult::Events { events, .. } => events.into_iter().map(|(_, event)| event).collect(),
-            WatchResult::Resync { newest } => panic!("events since {index} are gone at {newest}"),
+            WatchResult::Resync { newest } => {
+                panic!("events since {index} were discarded; the newest index is {newest}")
+            }
         }
     }
 
@@ -132,7 +134,7 @@ impl Bench {
             now: self.now,
             writer: "bench",
         };
-        let planned = build(&mut request).expect("what is asked for is valid");
+        let planned = build(&mut request).expect("the request is valid");
         self.apply(vec![planned.group]);
         planned.service
     }

@@ -157,7 +157,7 @@ impl LeaderBench {
 
     fn scale_up(&mut self, round: usize) {
         let service = self.bench.state.services().nth(round * 7);
-        let id = service.expect("there are so many").id;
+        let id = service.expect("the cluster has enough services").id;
         self.bench
             .submit(|request| revise::scale(request, id, REPLICAS + 1));
     }
@@ -165,9 +165,9 @@ impl LeaderBench {
     /// Reports a new status message for one task.
     fn report(&mut self, round: usize) {
         let task = self.bench.state.tasks().nth(round);
-        let task = task.expect("there are so many");
+        let task = task.expect("the cluster has enough tasks");
         let status = TaskStatus {
-            message: format!("said {round} times"),
+            message: format!("status report {round}"),
             ..task.status.clone()
         };
         let report = status_group(task, status);
@@ -177,7 +177,12 @@ impl LeaderBench {
     /// Opens a new session for one node, which changes only the node's epoch.
     fn session(&mut self, round: usize) {
         let now = self.bench.now;
-        let node = self.bench.state.nodes().nth(round).expect("there are so many");
+        let node = self
+            .bench
+            .state
+            .nodes()
+            .nth(round)
+            .expect("the cluster has enough nodes");
         let (node, mut status) = (node.id, node.status.clone());
         status.epoch += 1;
         let session = self.bench.ids.session(now);
@@ -203,7 +208,7 @@ fn status_group(task: &Task, status: TaskStatus) -> Group {
 
 /// Returns the resident set size of this process.
 fn resident_bytes() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").expect("Linux tells every process of itself");
+    let status = std::fs::read_to_string("/proc/self/status").expect("/proc/self/status is readable");
     let mut lines = status.lines();
     let resident = lines.find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"));
     let kibibytes: u64 = resident

@@ -66,7 +66,10 @@ fn main() {
     }
     let known = BENCHMARKS.map(|(name, _)| name);
     let unknown = names.iter().find(|name| !known.contains(&name.as_str()));
-    assert!(unknown.is_none(), "{unknown:?} is none of {known:?}");
+    assert!(
+        unknown.is_none(),
+        "unknown benchmark {unknown:?}; expected one of {known:?}"
+    );
     if sizes.is_empty() {
         sizes = vec![1_000, 10_000];
     }
@@ -74,7 +77,7 @@ fn main() {
         return measure(nodes, &names);
     }
     // Run each size in its own process, so that it cannot reuse memory freed by the previous size.
-    let program = std::env::current_exe().expect("a running program has a file");
+    let program = std::env::current_exe().expect("the benchmark's executable path is known");
     for nodes in sizes {
         let status = Command::new(&program)
             .arg(nodes.to_string())
@@ -82,7 +85,7 @@ fn main() {
             .status();
         assert!(
             status.is_ok_and(|status| status.success()),
-            "{nodes} nodes were not measured"
+            "the benchmark failed for {nodes} nodes"
         );
     }
 }

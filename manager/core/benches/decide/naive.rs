@@ -37,7 +37,7 @@ impl NaiveScheduler {
             let description = node.status.description.as_ref();
             let host = Host {
                 node: Arc::clone(node),
-                free: description.expect("every node is known").resources,
+                free: description.expect("every node has a description").resources,
                 tasks: 0,
             };
             (node.id, host)
@@ -87,7 +87,8 @@ impl NaiveScheduler {
 
     fn choose(&self, template: &TaskTemplate) -> Option<NodeId> {
         let (requested, placement) = (template.resources.reservations, &template.placement);
-        let constraints = constraint::parse_all(&placement.constraints).expect("they were checked");
+        let constraints =
+            constraint::parse_all(&placement.constraints).expect("the constraints were validated");
         let is_eligible = |node: &Node| {
             let platform_matches = node.status.description.as_ref().is_some_and(|description| {
                 let mut platforms = placement.platforms.iter();

@@ -71,7 +71,10 @@ pub(crate) fn unschedulable(nodes: usize) -> Vec<Row> {
             .task(*task)
             .is_some_and(|task| task.plan.pending.is_some())
     };
-    assert!(tasks.iter().all(is_pending), "a task that waits does not say why");
+    assert!(
+        tasks.iter().all(is_pending),
+        "an unschedulable task has no pending reason"
+    );
     timings.rows(
         (Metric::Unschedulable, Metric::UnschedulableCommitted),
         tasks.len(),
@@ -130,7 +133,11 @@ fn single_task_services(bench: &mut Bench, templates: Vec<TaskTemplate>) -> Vec<
 fn fill(bench: &mut Bench) {
     let nodes: Vec<_> = bench.state.nodes().cloned().collect();
     for (number, node) in (0_u64..).zip(nodes) {
-        let description = node.status.description.as_ref().expect("every node is known");
+        let description = node
+            .status
+            .description
+            .as_ref()
+            .expect("every node has a description");
         let left = number / 7 % 8;
         let mut template = TaskTemplate::default();
         let reservations = &mut template.resources.reservations;
@@ -149,7 +156,7 @@ fn place_and_compare(bench: &mut Bench, tasks: &[TaskId]) -> Timings {
     });
     assert!(
         naive.compared() >= SAMPLES.min(tasks.len()),
-        "only {} were compared",
+        "only {} placements were compared",
         naive.compared()
     );
     timings
@@ -180,7 +187,7 @@ fn place(bench: &mut Bench, tasks: &[TaskId], mut on_round: impl FnMut(&Bench, &
     });
     assert!(
         violations.is_empty(),
-        "{} properties are broken: {}",
+        "{} invariants are violated: {}",
         violations.len(),
         violations[0]
     );

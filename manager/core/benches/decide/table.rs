@@ -50,19 +50,19 @@ impl Metric {
             Self::Grouped => "1,000 services of 100 tasks, placed",
             Self::Spread => "the same, spread over 8 zones",
             Self::NearlyFull => "one-off tasks, nodes nearly full",
-            Self::Unschedulable => "one-off tasks that fit nowhere",
+            Self::Unschedulable => "one-off tasks, unschedulable",
             Self::OneOffCommitted
             | Self::GroupedCommitted
             | Self::SpreadCommitted
             | Self::NearlyFullCommitted
             | Self::UnschedulableCommitted => "  and committed, with indexes and events",
-            Self::EndToEnd => "1,000 new services: made, placed, committed",
-            Self::NewLeader => "a new leader's first look",
+            Self::EndToEnd => "1,000 services: created, placed, committed",
+            Self::NewLeader => "a new leader's first reconcile pass",
             Self::ScaleUp => "one service scaled up by one, committed",
             Self::NoChange => "a step without a change",
             Self::Report => "a step after one task's report",
             Self::Session => "a step after one node's new session",
-            Self::SessionWithGlobal => "  the same beside 5 global services",
+            Self::SessionWithGlobal => "  the same with 5 global services",
             Self::Resident => "resident memory for each running task",
         }
     }
@@ -136,9 +136,9 @@ impl Row {
         let reaches =
             |target: Option<f64>| target.is_some_and(|target| unit.ratio(self.value, target) >= 1.0);
         let verdict = match baseline.required {
-            _ if reaches(baseline.target) => "aim",
-            _ if reaches(baseline.required) => "must",
-            Some(_) => "short",
+            _ if reaches(baseline.target) => "target",
+            _ if reaches(baseline.required) => "required",
+            Some(_) => "below",
             None => "",
         };
         println!(
@@ -159,7 +159,7 @@ pub(crate) fn print_header(nodes: usize) {
     let title = format!("{} nodes of five sizes", with_separators(nodes as f64));
     println!(
         "\n{title:<44} {:>8} {:>13} {:>11} {:>7} {:>11} {:>13}  reached",
-        "tasks", "Shoal", "SwarmKit", "ratio", "must", "aim"
+        "tasks", "Shoal", "SwarmKit", "ratio", "required", "target"
     );
 }
 

@@ -14,8 +14,8 @@ use crate::state::{Group, State};
 /// The overlay subnet has no free number for a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "overlay subnet {subnet} has no number left for node {node}, all {size} are used: remove nodes, or make the \
-     cluster's overlay subnet larger"
+    "overlay subnet {subnet} has no free address for node {node} (all {size} are in use): remove nodes, or \
+     enlarge the cluster's overlay subnet"
 )]
 pub struct OverlayFull {
     /// The cluster's overlay subnet.
@@ -83,7 +83,8 @@ pub enum OverlayError {
     },
     /// The subnet is too small for an existing node's number.
     #[error(
-        "overlay subnet {subnet} has {size} addresses and node {node} has number {number}: choose a larger one"
+        "overlay subnet {subnet} is too small: it has {size} addresses, but node {node} uses address \
+         number {number}; choose a larger subnet"
     )]
     TooSmall {
         /// The requested overlay subnet.

@@ -70,7 +70,10 @@ impl AddressPools {
             }
         }
         for (id, address) in &addresses {
-            let pool = self.open.get_mut(id).expect("it was opened a moment ago");
+            let pool = self
+                .open
+                .get_mut(id)
+                .expect("the pool was opened by the loop above");
             pool.allocate(node, *address)?;
         }
         Ok(addresses)

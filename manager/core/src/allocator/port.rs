@@ -21,7 +21,7 @@ pub const AUTOMATIC_LAST: u16 = 32_767;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PortError {
     /// Another service already publishes the port.
-    #[error("port {port}/{protocol} is published already by service {name} ({holder}): choose another")]
+    #[error("port {port}/{protocol} is already published by service {name} ({holder}): choose another port")]
     InUse {
         /// The published port.
         port: u16,
@@ -33,7 +33,7 @@ pub enum PortError {
         name: String,
     },
     /// The service lists the port twice.
-    #[error("port {port}/{protocol} is published twice: name it once")]
+    #[error("port {port}/{protocol} is published twice: remove the duplicate")]
     Duplicate {
         /// The published port.
         port: u16,
@@ -42,7 +42,8 @@ pub enum PortError {
     },
     /// One service publishes the port in ingress mode and the other in host mode.
     #[error(
-        "port {port}/{protocol} is published {mode} by service {name}: a node has it once, so choose another number"
+        "port {port}/{protocol} is already published {mode} by service {name}: ingress and host mode \
+         cannot share a port; choose another port"
     )]
     ModeConflict {
         /// The published port.
@@ -56,7 +57,8 @@ pub enum PortError {
     },
     /// The range for automatic allocation has no free port.
     #[error(
-        "no {protocol} port from {AUTOMATIC_FIRST} to {AUTOMATIC_LAST} is free: name one, or remove a service"
+        "no {protocol} port from {AUTOMATIC_FIRST} to {AUTOMATIC_LAST} is free: specify a published port, \
+         or remove a service"
     )]
     Exhausted {
         /// The protocol for which the range is full.

@@ -34,8 +34,8 @@ pub enum SubnetError {
     },
     /// The subnet is IPv6. IPv6 subnets are not configurable.
     #[error(
-        "subnet {subnet} of network {network} is an IPv6 one: IPv6 addresses of a network are from the cluster's own \
-         fd…/96; leave the subnet out and ask for them with --ipv6"
+        "cannot use IPv6 subnet {subnet} for network {network}: IPv6 addresses are allocated from the \
+         cluster's fd…/96 prefix; omit the subnet and pass --ipv6"
     )]
     Ipv6 {
         /// The network's name.
@@ -45,8 +45,8 @@ pub enum SubnetError {
     },
     /// The subnet is too small or too large.
     #[error(
-        "subnet {subnet} of network {network} is out of range: /{SUBNET_PREFIX_MIN} to /{SUBNET_PREFIX_MAX}, half of \
-         it for tasks and half for nodes"
+        "subnet {subnet} of network {network} is out of range: the prefix must be /{SUBNET_PREFIX_MIN} to \
+         /{SUBNET_PREFIX_MAX} (half of the subnet is for tasks, half for nodes)"
     )]
     OutOfRange {
         /// The network's name.
@@ -56,7 +56,8 @@ pub enum SubnetError {
     },
     /// The gateway is not an address of the subnet.
     #[error(
-        "gateway {gateway:?} of network {network} is not an address of its subnet {subnet}: leave it out"
+        "gateway {gateway:?} of network {network} is not an address in its subnet {subnet}: omit the \
+         gateway"
     )]
     GatewayOutsideSubnet {
         /// The network's name.
@@ -67,7 +68,7 @@ pub enum SubnetError {
         subnet: Subnet,
     },
     /// The spec has a gateway but no subnet.
-    #[error("network {network} names gateway {gateway:?} and no subnet: name both or neither")]
+    #[error("network {network} has gateway {gateway:?} but no subnet: specify both or neither")]
     GatewayWithoutSubnet {
         /// The network's name.
         network: String,
@@ -75,7 +76,7 @@ pub enum SubnetError {
         gateway: String,
     },
     /// The subnet overlaps a range that is in use.
-    #[error("subnet {subnet} of network {network} overlaps {taken}: choose another, or leave it out")]
+    #[error("subnet {subnet} of network {network} overlaps {taken}: choose another subnet, or omit it")]
     Overlap {
         /// The network's name.
         network: String,
@@ -86,8 +87,9 @@ pub enum SubnetError {
     },
     /// The address pools have no free subnet.
     #[error(
-        "no /{prefix} is free in the address pools ({pools}) for network {network}: {networks} of {size} are taken \
-         by networks{routes}; give a --subnet, or add a pool with `shoal cluster update --address-pool`"
+        "no /{prefix} is free in the address pools ({pools}) for network {network}: {networks} of {size} \
+         are used by networks{routes}; pass --subnet, or add a pool with `shoal cluster update \
+         --address-pool`"
     )]
     Exhausted {
         /// The network's name.
@@ -288,7 +290,7 @@ fn exhausted(
         size,
         networks,
         routes: example.map_or_else(String::new, |example| {
-            format!(", {others} overlap such as {example}")
+            format!(", {others} overlap other ranges such as {example}")
         }),
     }
 }

@@ -52,7 +52,7 @@ fn pool_warning(state: &State) -> Option<String> {
 fn network_warning(state: &State, network: &Network) -> Option<String> {
     let usage = address::usage(state, network).filter(|usage| usage.is_nearly_full())?;
     Some(format!(
-        "network {} has {} of {} addresses in use ({} %): make further networks, or a larger one",
+        "network {} has {} of {} addresses in use ({} %): create more networks, or a larger one",
         network.spec.name,
         usage.used,
         usage.size,
@@ -70,7 +70,7 @@ fn route_warnings(state: &State, node: &Node) -> Vec<String> {
         .networks()
         .filter_map(|network| Some((format!("network {}", network.spec.name), network.subnet?)));
     let taken: Vec<(String, Subnet)> = networks
-        .chain([("the nodes' overlay".to_owned(), overlay)])
+        .chain([("the cluster's overlay".to_owned(), overlay)])
         .collect();
     let name = &node.name();
     routes
@@ -80,14 +80,14 @@ fn route_warnings(state: &State, node: &Node) -> Vec<String> {
             let overlapping = taken.iter().filter(|(_, subnet)| subnet.overlaps(*route));
             // Agents report their DNS resolvers as /32 routes.
             let route_kind = match route.prefix() {
-                32 => "its resolver at or a route to",
+                32 => "a DNS resolver at, or a route to,",
                 _ => "a route to",
             };
             overlapping.map(move |(owner, subnet)| {
                 format!(
-                    "node {name} has {route_kind} {route}, which overlaps {subnet} of {owner}: what it \
-                     sends there may not arrive; move either: a network is made anew with another --subnet, the overlay \
-                     with `shoal cluster update --overlay-subnet`"
+                    "node {name} has {route_kind} {route}, which overlaps {subnet} of {owner}: traffic to \
+                 that range may be lost; to move the subnet, recreate the network with another --subnet, \
+                 or for the overlay run `shoal cluster update --overlay-subnet`"
                 )
             })
         })
@@ -168,7 +168,7 @@ mod tests {
             )
         );
         assert!(
-            messages[1].contains("10.255.0.0/16 of the nodes' overlay"),
+            messages[1].contains("10.255.0.0/16 of the cluster's overlay"),
             "{messages:?}"
         );
     }

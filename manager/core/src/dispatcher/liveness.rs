@@ -200,7 +200,7 @@ fn evaluate_with_session(node: &Node, session: &SeenNode, spec: &ClusterSpec, no
         return unchanged(node, Some(deadline.min(engine_deadline)));
     }
     let message = format!(
-        "the engine of node {} has not answered for {}",
+        "Docker Engine on node {} has not responded for {}",
         node.name(),
         seconds(spec.engine_grace_ms)
     );
@@ -249,7 +249,11 @@ fn unchanged(node: &Node, wake_at: Option<Timestamp>) -> Liveness {
 }
 
 fn down(node: &Node, timeout_ms: u64) -> Liveness {
-    let message = format!("no heartbeat of node {} for {}", node.name(), seconds(timeout_ms));
+    let message = format!(
+        "no heartbeat from node {} for {}",
+        node.name(),
+        seconds(timeout_ms)
+    );
     Liveness {
         state: NodeState::Down,
         reason: Some(Reason::Other(message)),

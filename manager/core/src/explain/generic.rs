@@ -44,7 +44,7 @@ pub(super) fn describe_obstacle(
             holder: None,
         } => {
             let has = view.generic_resources().and_then(|resources| resources.get(kind));
-            let has = has.map(|has| format!(", but {has}")).unwrap_or_default();
+            let has = has.map(|has| format!(" (it has {has})")).unwrap_or_default();
             Some(format!("has no {kind} {name}{has}"))
         }
         _ => None,

@@ -38,14 +38,14 @@ pub(super) fn summary(ctx: &ExplainContext<'_>, job: &Service) -> Option<String>
     });
     for (number, label) in [
         (running.count(), "running"),
-        (count(JobSlotStage::Exhausted), "given up"),
+        (count(JobSlotStage::Exhausted), "out of retries"),
     ] {
         if number > 0 {
             progress += &format!(", {number} {label}");
         }
     }
     let number = scope.desired.number;
-    Some(format!("{progress}; revision {number} is its iteration"))
+    Some(format!("{progress}; the current run is revision {number}"))
 }
 
 /// Describes the state of the current iteration.
@@ -58,12 +58,12 @@ pub(super) fn iteration_status(ctx: &ExplainContext<'_>, job: &Service) -> Optio
         .map(|reason| format!(": {}", text::reason(ctx.state, reason)));
     let reason = reason.unwrap_or_default();
     Some(match job.state {
-        JobState::Running => format!("the job is under way for {since}"),
+        JobState::Running => format!("the job has been running for {since}"),
         JobState::Complete => {
-            format!("the job is complete for {since}; `service update --force` runs it again")
+            format!("the job completed {since} ago; run it again with `service update --force`")
         }
         JobState::Failed => {
-            format!("the job failed {since} ago{reason}; `service update --force` runs all of it again")
+            format!("the job failed {since} ago{reason}; rerun the whole job with `service update --force`")
         }
     })
 }

@@ -37,7 +37,7 @@ impl<'a> ExplainContext<'a> {
         if omitted > 0 {
             explanation
                 .facts
-                .push(format!("{omitted} more tasks have to do with it"));
+                .push(format!("{omitted} more affected tasks are not shown"));
             explanation.issues.truncate(LISTED_MAX);
         }
         explanation.causes.extend(timeline(node));
@@ -54,13 +54,13 @@ fn summary(ctx: &ExplainContext<'_>, node: &Node) -> String {
         .map(|reason| format!(": {}", text::reason(ctx.state, reason)));
     let reason = reason.unwrap_or_default();
     let availability = match (node.plan.removing_since, node.plan.availability) {
-        (Some(at), _) => format!("it is being removed since {}", text::since(ctx.now, at)),
-        (None, Availability::Active) => "takes tasks".to_owned(),
-        (None, Availability::Pause) => "paused: keeps its tasks and takes no new ones".to_owned(),
+        (Some(at), _) => format!("removal started {} ago", text::since(ctx.now, at)),
+        (None, Availability::Active) => "accepts tasks".to_owned(),
+        (None, Availability::Pause) => "paused: keeps its tasks and accepts no new ones".to_owned(),
         (None, Availability::Drain) => "drained: its tasks move elsewhere".to_owned(),
     };
     if status.description.is_none() {
-        return "has no agent that has ever spoken, and takes no tasks".to_owned();
+        return "its agent has never connected, so it accepts no tasks".to_owned();
     }
     match status.state {
         NodeState::Ready => format!("ready for {since}, {availability}"),
@@ -81,8 +81,8 @@ fn facts(ctx: &ExplainContext<'_>, node: &Node) -> Vec<String> {
         .filter(|task| !task.plan.desired.wants_to_run())
         .count();
     facts.push(match leaving {
-        0 => format!("{} tasks are on it", tasks.len()),
-        leaving => format!("{} tasks are on it, {leaving} of them are to stop", tasks.len()),
+        0 => format!("{} tasks assigned", tasks.len()),
+        leaving => format!("{} tasks assigned, {leaving} of them stopping", tasks.len()),
     });
     if let Some(view) = ctx.nodes.get(node.id) {
         let (free, capacity) = (view.free(None), view.capacity());
@@ -116,7 +116,7 @@ fn stuck_task_issue(ctx: &ExplainContext<'_>, node: &Node, task: &Task) -> Optio
     let should_leave = node.plan.availability == Availability::Drain || node.plan.removing_since.is_some();
     let reason = match &task.plan.pending {
         Some(_) => task::status_line(ctx, task),
-        None if lost => "waits for the node to come back".to_owned(),
+        None if lost => "waiting for the node to return".to_owned(),
         None if should_leave => task::status_line(ctx, task),
         None => return None,
     };
@@ -141,7 +141,7 @@ fn rejected_task_issue<'a>(ctx: &ExplainContext<'a>, id: NodeId, task: &'a Task)
         task: Some(task.id),
         node: None,
         status: task.status.state.to_string(),
-        reason: format!("waits, and cannot come here: {}", result.messages.join("; ")),
+        reason: format!("pending; cannot run on this node: {}", result.messages.join("; ")),
     })
 }
 
@@ -172,7 +172,7 @@ fn timeline(node: &Node) -> Vec<TimelineEntry> {
     if node.meta.version > 1 && !origin.is_empty() {
         all.push(TimelineEntry {
             at: node.meta.updated_at,
-            description: format!("last change of its plan: {origin}"),
+            description: format!("last updated: {origin}"),
         });
     }
     if node.status.state != NodeState::Ready {

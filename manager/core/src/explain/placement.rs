@@ -230,7 +230,7 @@ fn describe_obstacle(
             let (state, since) = (node.status.state, text::since(ctx.now, node.status.since));
             format!("not ready: {state} for {since}")
         }
-        (Obstacle::NoAgent, _) => "no agent: it takes no tasks".to_owned(),
+        (Obstacle::NoAgent, _) => "no agent: the node accepts no tasks".to_owned(),
         (Obstacle::AgentTooOld { level }, _) => {
             let version = node
                 .status
@@ -238,11 +238,12 @@ fn describe_obstacle(
                 .as_ref()
                 .map_or("", |description| &description.agent_version);
             format!(
-                "the service needs level {level}, which agent {version} does not support: upgrade Shoal on this node"
+                "the service requires feature level {level}, which agent {version} does not support: \
+                 upgrade Shoal on this node"
             )
         }
         (Obstacle::MaxReplicas { limit }, _) => {
-            format!("max_replicas_per_node: it holds {limit} of {limit} already")
+            format!("max_replicas_per_node reached ({limit} of {limit})")
         }
         (other, None) => other.to_string(),
     }

@@ -134,8 +134,8 @@ impl NodeEdit {
             .iter()
             .map(|key| format!("remove the label {key} from node {name}"));
         let activate = self.availability.map(|to| match ctx.state.node(self.node) {
-            Some(node) => format!("make node {name} {to} (it is on {})", node.plan.availability),
-            None => format!("make node {name} {to}"),
+            Some(node) => format!("set node {name} to {to} (currently {})", node.plan.availability),
+            None => format!("set node {name} to {to}"),
         });
         activate
             .into_iter()
@@ -220,7 +220,7 @@ impl ServiceEdit {
                 .get(kind)
                 .map(|request| request.quantity.to_string());
             let before = before.unwrap_or_default();
-            all.push(format!("ask for {count} {kind} instead of {before}"));
+            all.push(format!("request {count} {kind} instead of {before}"));
         }
         all.extend(
             self.constraints_rm
@@ -234,7 +234,7 @@ impl ServiceEdit {
         all.extend(self.max_skew.map(|to| format!("raise max_skew to {to}")));
         for platform in &self.platforms_add {
             all.push(format!(
-                "use an image that is there for {}/{}",
+                "use an image that is available for {}/{}",
                 platform.os, platform.arch
             ));
         }
@@ -299,8 +299,8 @@ impl SuggestedNode {
                 .map(|(key, value)| format!("label {key}={value}")),
         );
         match needs.as_slice() {
-            [] => "join one more node".to_owned(),
-            needs => format!("join one more node with {}", needs.join(", ")),
+            [] => "add a node".to_owned(),
+            needs => format!("add a node with {}", needs.join(", ")),
         }
     }
 }
@@ -316,7 +316,7 @@ impl Remedy {
                 let name = ctx.node_name(*id);
                 let state = ctx.state.node(*id).map(|node| node.status.state);
                 let state = state.map(|state| format!(" (it is {state})")).unwrap_or_default();
-                format!("bring node {name} back{state}: its host, its shoal-agent, its Engine")
+                format!("bring node {name} back{state}: check its host, shoal-agent and Docker Engine")
             }
             Self::FreeCapacity { node, missing } => {
                 let short = RESOURCE_KINDS
@@ -334,7 +334,7 @@ impl Remedy {
                 };
                 let taken: Vec<String> = taken
                     .iter()
-                    .map(|(port, id)| format!("host port {port}, which {} has", holder(id)))
+                    .map(|(port, id)| format!("host port {port} (used by {})", holder(id)))
                     .collect();
                 format!("free on node {}: {}", ctx.node_name(*node), taken.join(", "))
             }
@@ -353,7 +353,7 @@ impl Remedy {
             }
             Self::InstallPlugins { node, names } => {
                 format!(
-                    "install on the host of node {}: plugin {}",
+                    "on the host of node {}, install plugin {}",
                     ctx.node_name(*node),
                     names.join(", ")
                 )

@@ -90,7 +90,7 @@ impl fmt::Display for Shortfall {
         let show = |number| self.kind.format(number);
         write!(
             f,
-            "needs {} {}, has {} free of {}: {} too little",
+            "needs {} {}, has {} free of {}: short by {}",
             show(self.needed),
             self.kind,
             show(self.free),
@@ -146,7 +146,7 @@ mod tests {
         };
         assert_eq!(
             short.to_string(),
-            "needs 512 MiB memory, has 128 MiB free of 2 GiB: 384 MiB too little"
+            "needs 512 MiB memory, has 128 MiB free of 2 GiB: short by 384 MiB"
         );
     }
 

@@ -42,7 +42,7 @@ impl<'a> ExplainContext<'a> {
             explanation.facts.insert(
                 0,
                 format!(
-                    "it has been {} for {}: {}",
+                    "{} for {}: {}",
                     health.state,
                     text::since(self.now, health.since),
                     health.reason
@@ -56,19 +56,19 @@ impl<'a> ExplainContext<'a> {
         if omitted > 0 {
             explanation
                 .facts
-                .push(format!("{omitted} more slots are not as wanted"));
+                .push(format!("{omitted} more slots are not in their desired state"));
             explanation.issues.truncate(LISTED_MAX);
         }
         let waiting = self.state.tasks_of_service(id).filter(|task| needs_node(task));
         if let Some(waiting) = waiting.min_by_key(|task| task.id) {
             let name = self.task_name(waiting);
             explanation.facts.push(format!(
-                "the verdicts and fixes are for {name}, the first that waits"
+                "the node results and fixes are for {name}, the first pending task"
             ));
             let summary = explanation.summary.clone();
             explanation.add_placement(self, waiting);
             let first = std::mem::replace(&mut explanation.summary, summary);
-            explanation.facts.push(format!("{name} {first}"));
+            explanation.facts.push(format!("{name}: {first}"));
         }
         let mut lost = self
             .state
@@ -94,7 +94,7 @@ fn summary(ctx: &ExplainContext<'_>, service: &Arc<Service>) -> String {
             .tasks_of_service(service.id)
             .filter(|task| slot::is_unfinished(task))
             .count();
-        return format!("was removed; {open} of its tasks have not ended");
+        return format!("removed; {open} of its tasks have not stopped yet");
     }
     if service.settings.mode.is_job()
         && let Some(job_summary) = job::summary(ctx, service)
@@ -108,10 +108,10 @@ fn summary(ctx: &ExplainContext<'_>, service: &Arc<Service>) -> String {
     let waiting = wanted.iter().filter(|task| needs_node(task)).count();
     let waits = match waiting {
         0 => String::new(),
-        1 => ", 1 waits for a place".to_owned(),
-        many => format!(", {many} wait for a place"),
+        1 => ", 1 pending".to_owned(),
+        many => format!(", {many} pending"),
     };
-    format!("{running} of {desired} tasks run{waits}; revision {number} is wanted")
+    format!("{running} of {desired} tasks running{waits}; desired revision is {number}")
 }
 
 fn rollout(ctx: &ExplainContext<'_>, service: &Service) -> Option<String> {
@@ -119,7 +119,7 @@ fn rollout(ctx: &ExplainContext<'_>, service: &Service) -> Option<String> {
     let number = |id| ctx.state.revision(id).map_or(0, |revision| revision.number);
     let (from, to) = (number(rollout.from), number(rollout.to));
     let state = match rollout.state {
-        RolloutState::Running => "goes on",
+        RolloutState::Running => "is in progress",
         RolloutState::Paused => "is paused",
         RolloutState::Completed => "is complete",
     };
@@ -135,7 +135,7 @@ fn rollout(ctx: &ExplainContext<'_>, service: &Service) -> Option<String> {
     let kind = timeline::direction(rollout.direction);
     let order = rollout.stop_first.as_ref().map(|reason| {
         let reason = text::reason(ctx.state, reason);
-        format!("; old tasks stop first although start-first was asked for: {reason}")
+        format!("; using stop-first although start-first was requested: {reason}")
     });
     let order = order.unwrap_or_default();
     Some(format!(
@@ -166,7 +166,8 @@ fn issues<'a>(ctx: &ExplainContext<'a>, scope: &ServiceContext<'a>) -> Vec<Issue
                     node: None,
                     status: "not made".to_owned(),
                     reason: format!(
-                        "{missing} more tasks are wanted: the leader makes them when it looks next"
+                        "{missing} more tasks are needed; the leader creates them in its next reconcile \
+                 pass"
                     ),
                 });
             }
@@ -196,7 +197,7 @@ fn skipped_node_issue(
         task: None,
         node: Some(node.id),
         status: "none".to_owned(),
-        reason: format!("the node has no task of it: {obstacle}"),
+        reason: format!("the service has no task on this node: {obstacle}"),
     })
 }
 
@@ -220,7 +221,7 @@ pub(super) fn slot_issue(
     if let Some(next) = slot_tasks.next {
         let old = text::short_id(main.id);
         let line = task::status_line(ctx, next);
-        return Some(issue(next, format!("is to replace {old}: {line}")));
+        return Some(issue(next, format!("replacement for {old}: {line}")));
     }
     if main.status.state != TaskState::Running
         || main.plan.pending.is_some()
@@ -236,9 +237,9 @@ pub(super) fn slot_issue(
         let turn = if scope.is_paused() {
             "the rollout is paused"
         } else {
-            "its turn comes"
+            "waiting to be updated"
         };
-        return Some(issue(main, format!("runs revision {number} still: {turn}")));
+        return Some(issue(main, format!("still running revision {number}: {turn}")));
     }
     (!scope.task_node_state(main).is_valid()).then(|| issue(main, task::status_line(ctx, main)))
 }
@@ -255,7 +256,7 @@ fn empty_slot_issue(
     let exhausted = restart::is_exhausted(&scope.service.settings.restart, slot);
     let reason = slot.exhausted.as_ref().filter(|_| exhausted)?;
     let last = slot_tasks.all.last();
-    let ended = last.map(|last| format!("; its last task {}", task::status_line(ctx, last)));
+    let ended = last.map(|last| format!("; last task: {}", task::status_line(ctx, last)));
     Some(Issue {
         name,
         task: last.map(|last| last.id),

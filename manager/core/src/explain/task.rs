@@ -96,7 +96,7 @@ pub(super) fn volume_fixes(ctx: &ExplainContext<'_>, task: &Task) -> Vec<Fix> {
             restore.collect(),
         ),
         fix(
-            format!("or give up the data on node {node}, and start with an empty {list}"),
+            format!("or discard the data on node {node} and start with an empty {list}"),
             start_empty.collect(),
         ),
     ]
@@ -107,15 +107,15 @@ impl Explanation {
     /// suggested fixes.
     pub(super) fn add_placement<'a>(&mut self, ctx: &ExplainContext<'a>, task: &'a Task) {
         let Some(query) = PlacementQuery::of(ctx, task) else {
-            return self.facts.push("its revision is not there any more".to_owned());
+            return self.facts.push("the task's revision no longer exists".to_owned());
         };
         let placed = query.dry_run(ctx);
         if let Some(node) = placed.as_ref().and_then(|task| task.plan.node) {
             let name = ctx.node_name(node);
             self.summary =
-                format!("can be placed now, on node {name}: the leader does so when it looks next");
+                format!("can be scheduled on node {name}; the leader assigns it in its next reconcile pass");
         } else if let Some(reason) = placed.and_then(|task| task.plan.pending) {
-            self.summary = format!("waits for a place: {}", text::reason(ctx.state, &reason));
+            self.summary = format!("pending: {}", text::reason(ctx.state, &reason));
             if !matches!(*reason, Reason::NetworkFull { .. }) {
                 self.fixes = fix::fixes(ctx, &query);
             }
@@ -144,13 +144,13 @@ pub(super) fn status_line(ctx: &ExplainContext<'_>, task: &Task) -> String {
             .as_deref()
             .map(|reason| text::reason(ctx.state, reason));
         return format!(
-            "stops{location}: {}",
-            reason.unwrap_or_else(|| "it was told to".to_owned())
+            "stopping{location}: {}",
+            reason.unwrap_or_else(|| "shutdown requested".to_owned())
         );
     }
     if let Some(since) = lost_since(ctx.state, task) {
         return format!(
-            "is unknown{location}, which has been down for {}",
+            "state unknown{location}, which has been down for {}",
             text::since(ctx.now, since)
         );
     }
@@ -160,8 +160,8 @@ pub(super) fn status_line(ctx: &ExplainContext<'_>, task: &Task) -> String {
             Some(_) if matches!(task.plan.pending.as_deref(), Some(Reason::WaitsFor { .. })) => {
                 format!("{state}{location}: {reason}")
             }
-            None => format!("waits for a place: {reason}"),
-            Some(_) => format!("stays{location} although it should leave: {reason}"),
+            None => format!("pending: {reason}"),
+            Some(_) => format!("still{location}, waiting to be moved: {reason}"),
         };
     }
     if let Some(hold_reason) = hold_reason(ctx, task) {
@@ -172,8 +172,8 @@ pub(super) fn status_line(ctx: &ExplainContext<'_>, task: &Task) -> String {
         message => format!(": {message}"),
     };
     match state {
-        TaskState::New | TaskState::Pending => "waits for the leader to look at it".to_owned(),
-        TaskState::Running => format!("runs{location} for {since}"),
+        TaskState::New | TaskState::Pending => "waiting to be scheduled".to_owned(),
+        TaskState::Running => format!("running{location} for {since}"),
         TaskState::Ready => format!("prepared{location} for {since}{message_suffix}"),
         state => format!("{state}{location} for {since}{message_suffix}"),
     }
@@ -190,14 +190,14 @@ fn hold_reason(ctx: &ExplainContext<'_>, task: &Task) -> Option<String> {
     }
     if let Some(until) = restart::delayed_until(task, ctx.now) {
         let left = text::duration(until.ms_since(ctx.now));
-        return Some(format!("waits {left} more: the restart delay"));
+        return Some(format!("waiting for the restart delay ({left} left)"));
     }
     let (before, _) = task.plan.replaces()?;
     let before = ctx.task(before).filter(|before| is_unfinished(before))?;
     let id = text::short_id(before.id);
     task.plan.node?;
     Some(format!(
-        "{} and waits for the task it replaces, {id}, which is {}",
+        "{}, waiting for the task it replaces ({id}, {})",
         task.status.state, before.status.state
     ))
 }
@@ -211,7 +211,7 @@ pub fn crash_loop(state: &State, task: &Task, now: Timestamp) -> Option<String> 
     let crashes = crash_loop::detect(slot)?;
     let within = slot.attempts.last()?.ms_since(crashes.since);
     Some(format!(
-        "crash loop: {} ends in {}, next start in {}",
+        "crash loop: {} exits in {}, next start in {}",
         crashes.count,
         text::duration(within),
         text::duration(until.ms_since(now))
@@ -243,19 +243,19 @@ fn facts(ctx: &ExplainContext<'_>, task: &Task) -> Vec<String> {
     if let Some(replacement) = replacement {
         let id = text::short_id(replacement.id);
         facts.push(format!(
-            "task {id} takes its place: {}",
+            "replaced by task {id}: {}",
             status_line(ctx, replacement)
         ));
     }
     if task.status.healthy == Some(false) && is_unfinished(task) {
-        facts.push("its health check does not hold".to_owned());
+        facts.push("health check is failing".to_owned());
     }
     if let Some(slot) = ctx.state.slot(task.plan.service, task.plan.slot) {
         if slot.attempts_total > 0 {
             let (total, revision) = (slot.attempts_total, ctx.state.revision(slot.revision));
             let number = revision.map_or(0, |revision| revision.number);
             facts.push(format!(
-                "{total} tasks of revision {number} ended in this slot by their own fault"
+                "{total} tasks of revision {number} exited or failed in this slot without an external cause"
             ));
         }
         if let Some(home) = slot.volume_node {

@@ -75,9 +75,7 @@ fn lists_all_obstacles_of_each_node() {
     let task = pending_task(&mut fixture, web);
     let explanation = explain_task(&fixture, task);
     assert!(
-        explanation
-            .summary
-            .starts_with("waits for a place: no suitable node"),
+        explanation.summary.starts_with("pending: no suitable node"),
         "{}",
         explanation.summary
     );
@@ -85,15 +83,15 @@ fn lists_all_obstacles_of_each_node() {
         messages(&explanation, "n1"),
         [
             "paused",
-            "constraint node.labels.zone==a does not hold",
-            "constraint node.role!=worker does not hold",
-            "needs 2 GiB memory, has 1 GiB free of 8 GiB: 1 GiB too little",
+            "constraint node.labels.zone==a not satisfied",
+            "constraint node.role!=worker not satisfied",
+            "needs 2 GiB memory, has 1 GiB free of 8 GiB: short by 1 GiB",
         ]
     );
     assert_eq!(messages(&explanation, "n2").len(), 3);
     assert_eq!(
         explanation.node_results[0].name, "n2",
-        "the nearer one comes first"
+        "the closest fit comes first"
     );
     assert_eq!(explanation.node_results[1].shortfalls[0].missing, GIB);
 }
@@ -109,7 +107,7 @@ fn prefers_activating_a_paused_node_to_a_drained_one() {
     let explanation = explain_task(&fixture, task);
     assert_eq!(
         explanation.fixes[0].description,
-        "make node n2 active (it is on pause)"
+        "set node n2 to active (currently pause)"
     );
     assert_eq!(
         commands(&explanation),
@@ -198,7 +196,7 @@ fn lowers_reservations_to_fit_the_emptiest_node() {
         explanation.fixes
     );
     let new = explanation.fixes.last().unwrap();
-    assert_eq!(new.description, "join one more node with 5 CPUs, 3 GiB memory");
+    assert_eq!(new.description, "add a node with 5 CPUs, 3 GiB memory");
 }
 
 #[test]
@@ -266,7 +264,8 @@ fn fixes_respect_max_skew() {
     // `max_skew`.
     assert_eq!(
         explanation.fixes[0].description,
-        "service web: remove the constraint node.role==manager, and free on node n3: host port 80, which proxy.1 has"
+        "service web: remove the constraint node.role==manager, and free on node n3: host port 80 (used by \
+         proxy.1)"
     );
 }
 
@@ -287,7 +286,7 @@ fn port_conflict_names_the_holder() {
         messages(&explanation, "n1"),
         ["host port 80 is taken by db.1", "host port 81 is taken by db.1"]
     );
-    let freed = "free on node n1: host port 80, which db.1 has, host port 81, which db.1 has";
+    let freed = "free on node n1: host port 80 (used by db.1), host port 81 (used by db.1)";
     assert_eq!(explanation.fixes[0].description, freed);
 }
 
@@ -319,7 +318,7 @@ fn suggests_raising_max_replicas_per_node() {
     let explanation = explain_task(&fixture, task);
     assert_eq!(
         messages(&explanation, "n1"),
-        ["max_replicas_per_node: it holds 2 of 2 already"]
+        ["max_replicas_per_node reached (2 of 2)"]
     );
     assert_eq!(
         commands(&explanation),
@@ -355,7 +354,7 @@ fn suggests_fixes_that_have_no_command() {
     );
     assert_eq!(
         explanation.fixes[0].description,
-        "service web: use an image that is there for linux/amd64"
+        "service web: use an image that is available for linux/amd64"
     );
     assert!(explanation.fixes[0].commands.is_empty());
     let plain = service(&mut fixture, "plain", |_| {});
@@ -381,7 +380,7 @@ fn schedulable_task_names_its_node() {
     let explanation = explain_task(&fixture, task);
     assert_eq!(
         explanation.summary,
-        "can be placed now, on node n1: the leader does so when it looks next"
+        "can be scheduled on node n1; the leader assigns it in its next reconcile pass"
     );
     assert!(explanation.fixes.is_empty() && explanation.node_results[0].obstacles.is_empty());
 }
@@ -414,7 +413,7 @@ fn volume_restricts_fixes_to_its_node() {
             .any(|fact| fact == "holds the data of volumes db"),
         "{node:?}"
     );
-    assert_eq!(node.issues[0].reason, "waits, and cannot come here: paused");
+    assert_eq!(node.issues[0].reason, "pending; cannot run on this node: paused");
 }
 
 /// Creates a service with a task that was replaced after its node went down.
@@ -452,7 +451,7 @@ fn timeline_shows_revision_node_loss_and_replacement() {
     let (web, task) = lost_and_replaced(&mut fixture);
     let explanation = explain_task(&fixture, task);
     assert!(
-        explanation.summary.starts_with("runs on node n2 for "),
+        explanation.summary.starts_with("running on node n2 for "),
         "{}",
         explanation.summary
     );
@@ -473,16 +472,16 @@ fn timeline_shows_revision_node_loss_and_replacement() {
     assert!(
         chain[..2]
             .iter()
-            .any(|text| text.contains("made for web.1 on n1, revision 1")),
+            .any(|text| text.contains("created for web.1 on n1, revision 1")),
         "{chain:?}"
     );
-    has(2, "node n1 lost, it is down");
-    has(3, "made for web.1 on n2, revision 1, in place of ");
+    has(2, "node n1 lost (down)");
+    has(3, "created for web.1 on n2, revision 1, replacing ");
     has(3, ": node n1 is down");
     let explanation = ExplainContext::new(&fixture.state, fixture.now)
         .explain_service(web)
         .unwrap();
-    assert_eq!(explanation.summary, "1 of 1 tasks run; revision 1 is wanted");
+    assert_eq!(explanation.summary, "1 of 1 tasks running; desired revision is 1");
     assert!(explanation.issues.is_empty(), "{:?}", explanation.issues);
     assert!(
         explanation
@@ -527,7 +526,7 @@ fn service_reports_its_rollout_and_slot_issues() {
         .unwrap();
     assert_eq!(
         explanation.summary,
-        "2 of 3 tasks run, 1 waits for a place; revision 2 is wanted"
+        "2 of 3 tasks running, 1 pending; desired revision is 2"
     );
     assert_eq!(
         explanation.facts[0],
@@ -541,11 +540,11 @@ fn service_reports_its_rollout_and_slot_issues() {
     assert_eq!(
         issues,
         [
-            ("web.1", "runs revision 1 still: the rollout is paused"),
-            ("web.2", "runs revision 1 still: the rollout is paused"),
+            ("web.1", "still running revision 1: the rollout is paused"),
+            ("web.2", "still running revision 1: the rollout is paused"),
             (
                 "web.3",
-                "waits for a place: no suitable node (constraint node.labels.zone==a does not hold on 1 node)"
+                "pending: no suitable node (constraint node.labels.zone==a not satisfied on 1 node)"
             ),
         ]
     );
@@ -570,7 +569,10 @@ fn global_service_explains_skipped_nodes() {
         .unwrap();
     assert_eq!(explanation.issues.len(), 1, "{:?}", explanation.issues);
     assert_eq!(explanation.issues[0].name, "log.n2");
-    assert_eq!(explanation.issues[0].reason, "the node has no task of it: paused");
+    assert_eq!(
+        explanation.issues[0].reason,
+        "the service has no task on this node: paused"
+    );
 }
 
 #[test]
@@ -601,11 +603,11 @@ fn drained_node_reports_the_operator_and_stuck_tasks() {
         explanation.summary
     );
     assert_eq!(explanation.issues[0].name, "web.1");
-    let stays = "stays on node n1 although it should leave: no suitable node (drained on 1 node)";
+    let stays = "still on node n1, waiting to be moved: no suitable node (drained on 1 node)";
     assert_eq!(explanation.issues[0].reason, stays);
     assert_eq!(
         explanation.causes.last().unwrap().description,
-        "last change of its plan: node update n1 by ann"
+        "last updated: node update n1 by ann"
     );
     assert_eq!(
         commands(&explanation),
@@ -677,10 +679,7 @@ fn gpu_shortage_lists_counts_and_holders() {
         .iter()
         .map(|fix| fix.description.as_str())
         .collect();
-    let expected = [
-        "free on node n1: 1 gpu, held by train.1",
-        "join one more node with 1 gpu",
-    ];
+    let expected = ["free on node n1: 1 gpu, held by train.1", "add a node with 1 gpu"];
     assert_eq!(fixes, expected);
     let node = fixture.state.nodes().next().unwrap().id;
     let explanation = ExplainContext::new(&fixture.state, fixture.now)
@@ -698,7 +697,7 @@ fn suggests_fewer_gpus_if_some_are_free() {
     let explanation = explain_task(&fixture, task);
     assert_eq!(
         explanation.fixes[0].description,
-        "service web: ask for 1 gpu instead of 2"
+        "service web: request 1 gpu instead of 2"
     );
     let command = "shoal service update --generic-resource-add gpu=1 web";
     assert_eq!(commands(&explanation), [command]);
@@ -714,7 +713,7 @@ fn named_gpu_reports_its_holder_or_the_alternatives() {
     let explanation = explain_task(&fixture, task);
     assert_eq!(
         messages(&explanation, "n1"),
-        ["gpu a is held by train.1", "has no gpu z, but a,b"]
+        ["gpu a is held by train.1", "has no gpu z (it has a,b)"]
     );
 }
 
@@ -745,11 +744,14 @@ fn job_reports_its_progress() {
         .unwrap();
     assert_eq!(
         explanation.summary,
-        "1 of 3 completions are done, 1 running; revision 1 is its iteration"
+        "1 of 3 completions are done, 1 running; the current run is revision 1"
     );
-    assert!(explanation.issues.is_empty(), "nothing is wrong: {explanation:?}");
     assert!(
-        explanation.facts[0].starts_with("the job is under way"),
+        explanation.issues.is_empty(),
+        "expected no issues: {explanation:?}"
+    );
+    assert!(
+        explanation.facts[0].starts_with("the job has been running"),
         "{explanation:?}"
     );
 }

@@ -93,11 +93,11 @@ fn task_created(ctx: &ExplainContext<'_>, task: &Task) -> TimelineEntry {
         .map(|number| format!(", revision {number}"))
         .unwrap_or_default();
     let description = match task.plan.replaces() {
-        None => format!("task {id} made for {name}{location}{revision_suffix}"),
+        None => format!("task {id} created for {name}{location}{revision_suffix}"),
         Some((old, reason)) => {
             let reason = text::reason(ctx.state, reason);
             let old = text::short_id(old);
-            format!("task {id} made for {name}{location}{revision_suffix}, in place of {old}: {reason}")
+            format!("task {id} created for {name}{location}{revision_suffix}, replacing {old}: {reason}")
         }
     };
     TimelineEntry {
@@ -119,7 +119,7 @@ fn node_lost(ctx: &ExplainContext<'_>, id: shoal_proto::id::NodeId) -> Option<Ti
         TimelineEntry {
             at: status.since,
             description: format!(
-                "node {} lost, it is {}{}",
+                "node {} lost ({}){}",
                 node.name(),
                 status.state,
                 reason.unwrap_or_default()
@@ -166,7 +166,7 @@ fn rollout_entries(ctx: &ExplainContext<'_>, rollout: &Rollout) -> Vec<TimelineE
     let kind = direction(rollout.direction);
     let mut causes = vec![TimelineEntry {
         at: rollout.started_at,
-        description: format!("{kind} from revision {from} to {to} began"),
+        description: format!("{kind} from revision {from} to {to} started"),
     }];
     let ended = match rollout.state {
         RolloutState::Running => None,

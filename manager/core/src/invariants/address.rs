@@ -65,7 +65,7 @@ fn check_subnets(state: &State, violations: &mut Vec<String>) {
             if upper.is_none_or(|upper| !contains(upper, block.subnet)) {
                 let (id, block) = (network.id, block.subnet);
                 violations.push(format!(
-                    "block {block} of node {node} is not of the upper half of network {id}"
+                    "block {block} of node {node} is outside the upper half of network {id}"
                 ));
             }
         }
@@ -103,7 +103,7 @@ fn check_holders(state: &State, allocated: &BTreeSet<(NetworkId, Ipv4Addr)>, vio
                 .is_none_or(|of| is_for_tasks(of, *address));
             if !in_range {
                 violations.push(format!(
-                    "{holder} has {address}, which network {network} does not give"
+                    "{holder} has {address}, which is outside the allocatable range of network {network}"
                 ));
             }
             if let Some(other) = holders.insert((*network, *address), holder.clone()) {
@@ -138,7 +138,7 @@ fn check_quarantine(transition: &Transition<'_>, violations: &mut Vec<String>) {
             let shared = addresses.iter().find(|one| placed.plan.addresses.contains(one));
             if let Some((_, address)) = shared {
                 violations.push(format!(
-                    "task {} has {address}, which task {} gave back a moment ago",
+                    "task {} has {address}, which task {} released and is still quarantined",
                     placed.id, task.id
                 ));
             }

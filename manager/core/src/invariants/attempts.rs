@@ -18,7 +18,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         let ended = count_own_faults(transition, after);
         if counted > ended {
             violations.push(format!(
-                "{counted} attempts are counted in slot {} of service {}, where {ended} tasks ended by their own fault",
+                "{counted} attempts were counted in slot {} of service {}, but only {ended} tasks ended \
+                 without an external cause",
                 after.key, after.service
             ));
         }
@@ -27,7 +28,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         let previous_total = continued.map_or(0, |slot| slot.attempts_total);
         if previous_total > after.attempts_total {
             violations.push(format!(
-                "slot {} of service {} had {previous_total} attempts and forgot some: {} are left",
+                "attempt count of slot {} of service {} decreased from {previous_total} to {}",
                 after.key, after.service, after.attempts_total
             ));
         }
@@ -67,7 +68,7 @@ fn check_delay(transition: &Transition<'_>, task: &Task, violations: &mut Vec<St
     let inherited = older.is_some_and(|older| older.plan.start_after == task.plan.start_after);
     if !counted && !inherited {
         violations.push(format!(
-            "task {} is held back although no task of its slot was at fault",
+            "task {} has a restart delay although no task of its slot was at fault",
             task.id
         ));
     }
@@ -80,7 +81,8 @@ fn check_exhausted(before: &Task, after: &Task, violations: &mut Vec<String>) {
     );
     if exhausted && is_stop_requested(before, after) && !ended_by_own_fault(after) {
         violations.push(format!(
-            "task {} is not replaced for its slot's attempts, and was not at fault",
+            "task {} was not replaced because its slot's attempts are exhausted, although it was not at \
+             fault",
             after.id
         ));
     }

@@ -99,7 +99,7 @@ fn check_reservations(state: &State, (id, requested): (NodeId, Resources), viola
         let total_reserved = amount(&total_reserved);
         if let Some(limit) = limit(node, amount).filter(|limit| total_reserved > *limit) {
             violations.push(format!(
-                "node {id} has {limit} {name} for tasks and promised {total_reserved}"
+                "node {id} has {limit} {name} for tasks, but {total_reserved} are reserved"
             ));
         }
     }
@@ -141,7 +141,7 @@ fn check_ports(state: &State, node: NodeId, violations: &mut Vec<String>) {
             {
                 let number = port.published_port;
                 violations.push(format!(
-                    "port {number} of node {node} is given to {other} and {owner}"
+                    "port {number} of node {node} is allocated to both {other} and {owner}"
                 ));
             }
         }
@@ -174,7 +174,7 @@ fn check_generic_resources(state: &State, node: NodeId, violations: &mut Vec<Str
                     .filter(|other| *other != owner);
                 if let Some(other) = other {
                     violations.push(format!(
-                        "{kind} {name} of node {node} is given to {other} and {owner}"
+                        "{kind} {name} of node {node} is allocated to both {other} and {owner}"
                     ));
                 }
             }
@@ -188,7 +188,9 @@ fn check_generic_resources(state: &State, node: NodeId, violations: &mut Vec<Str
         if let ResourceAmount::Count(limit) = amount
             && allocated > *limit
         {
-            violations.push(format!("node {node} has {limit} {kind} and gave {allocated}"));
+            violations.push(format!(
+                "node {node} has {limit} {kind}, but {allocated} are allocated"
+            ));
         }
     }
 }
@@ -268,11 +270,14 @@ mod tests {
             task.plan.generic_resources = allocated.clone();
             task.plan.inherits_from = Some(first);
         });
-        assert!(fixture.violations().is_empty(), "the pair has it once");
+        assert!(
+            fixture.violations().is_empty(),
+            "a task and its replacement share one GPU"
+        );
         fixture.task_with(web, 2, Some(node), |task| {
             task.plan.generic_resources = generic::parse("gpu=b").unwrap();
         });
-        assert!(fixture.violations().is_empty(), "there are two");
+        assert!(fixture.violations().is_empty(), "the node has two GPUs");
         fixture.task_with(web, 3, Some(node), |task| {
             task.plan.generic_resources = generic::parse("gpu=a").unwrap();
         });

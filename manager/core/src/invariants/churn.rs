@@ -23,7 +23,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             && after.meta.updated_at < since + delay_ms
         {
             violations.push(format!(
-                "task {} was let go before its delay of {delay_ms} ms was over",
+                "task {} was started before its delay of {delay_ms} ms elapsed",
                 after.id
             ));
         }
@@ -58,7 +58,7 @@ fn check_new(transition: &Transition<'_>, task: &Task, violations: &mut Vec<Stri
     if crashes > 2 && policy.max_attempts == 0 && backoff_ms < BACKOFF_MAX_MS && backoff_ms <= policy.delay_ms
     {
         violations.push(format!(
-            "task {} follows {crashes} failures in a row and waits no longer than after one",
+            "task {} has no backoff after {crashes} consecutive failures",
             task.id
         ));
     }

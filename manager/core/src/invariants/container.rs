@@ -26,7 +26,7 @@ pub fn check_containers(
         let inherits = state.task(*task).and_then(|task| task.plan.inherits_from);
         if let Some(older) = inherits.filter(|older| running.contains_key(older)) {
             messages.push(format!(
-                "node {node} runs task {task} beside {older}, whose place it inherits"
+                "node {node} runs both task {task} and task {older}, whose reservation it inherits"
             ));
         }
     }

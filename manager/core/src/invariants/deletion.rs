@@ -16,7 +16,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         };
         if !may_be_deleted(transition, task) {
             let state = task.status.state;
-            violations.push(format!("task {} was forgotten while it was {state}", task.id));
+            violations.push(format!("task {} was deleted while it was {state}", task.id));
         }
     }
 }

@@ -19,12 +19,12 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         };
         if after.plan.node.is_some() && after.plan.node != Some(node) {
             violations.push(format!(
-                "task {} is stopped because of node {node}, where it is not",
+                "task {} was stopped because of node {node}, but is on another node",
                 after.id
             ));
         } else if !is_true {
             violations.push(format!(
-                "task {} is stopped for a reason that does not hold: {reason}",
+                "task {} was stopped with a false reason: {reason}",
                 after.id
             ));
         }

@@ -28,7 +28,7 @@ pub(super) fn check_unschedulable(state: &State, violations: &mut Vec<String>) {
     for task in state.tasks().filter(is_pending) {
         if let Some(node) = state.nodes().find(|node| is_feasible(state, task, node)) {
             violations.push(format!(
-                "task {} waits for a place although node {} could take it",
+                "task {} is pending although it fits on node {}",
                 task.id, node.id
             ));
         }

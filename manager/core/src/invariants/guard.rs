@@ -44,7 +44,7 @@ fn failed_guard<'g>(before: &State, guard: &'g Guard) -> Option<(&'g ObjectKey, 
         Guard::StatusAt { key, version } => (key, *version, status_version),
         Guard::Absent(key) => {
             let exists = before.object(key).is_some();
-            return exists.then(|| (key, "was there already".to_owned()));
+            return exists.then(|| (key, "already existed".to_owned()));
         }
         _ => return None,
     };

@@ -18,23 +18,20 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         };
         let plan = &after.plan;
         if before.node.is_some() && before.node != plan.node {
-            violations.push(format!("task {} was given another node", after.id));
+            violations.push(format!("task {} changed its node", after.id));
         }
         if before.node.is_some() && before.addresses != plan.addresses {
-            violations.push(format!("task {} was given other addresses", after.id));
+            violations.push(format!("task {} changed its addresses", after.id));
         }
         if before.node.is_some() && before.generic_resources != plan.generic_resources {
-            violations.push(format!("task {} was given other things of its node", after.id));
+            violations.push(format!("task {} changed its generic resources", after.id));
         }
         let identity = |plan: &shoal_proto::object::task::TaskPlan| (plan.service, plan.slot, plan.revision);
         if identity(before) != identity(plan) {
-            violations.push(format!(
-                "task {} was given another service, slot or revision",
-                after.id
-            ));
+            violations.push(format!("task {} changed its service, slot or revision", after.id));
         }
         if before.replaces != plan.replaces {
-            violations.push(format!("task {} was said to replace another task", after.id));
+            violations.push(format!("task {} changed its predecessor", after.id));
         }
     }
     for (before, after) in changed_services(transition) {
@@ -52,13 +49,13 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
                 let immutable_fields =
                     |network: &Network| (network.stack, network.subnet, network.spec.clone());
                 if immutable_fields(before) != immutable_fields(after) {
-                    violations.push(format!("network {} was made another one", after.id));
+                    violations.push(format!("network {} changed its stack, subnet or spec", after.id));
                 }
             }
             (Some(Object::Node(before)), Some(Object::Node(after)))
                 if before.plan.overlay.is_some() && before.plan.overlay != after.plan.overlay =>
             {
-                violations.push(format!("node {} was given another number", after.id));
+                violations.push(format!("node {} changed its overlay number", after.id));
             }
             _ => {}
         }

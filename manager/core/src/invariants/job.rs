@@ -22,7 +22,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         let mut others = transition.before.tasks_of_slot(service.id, task.plan.slot);
         if let Some(done) = others.find(|other| is_completion_record(transition.before, other)) {
             violations.push(format!(
-                "task {} is to do again what task {} did",
+                "task {} repeats the work of completed task {}",
                 task.id, done.id
             ));
         }
@@ -64,7 +64,7 @@ pub(super) fn check_converged(state: &State, service: &Service, violations: &mut
         .filter(|job| job.iteration == service.revision)
     else {
         return violations.push(format!(
-            "job {} says nothing of its newest iteration",
+            "job {} has no status for its latest iteration",
             service.name
         ));
     };
@@ -85,7 +85,7 @@ pub(super) fn check_converged(state: &State, service: &Service, violations: &mut
             ));
         }
         (JobState::Failed, _) if job.reason.is_none() => {
-            violations.push(format!("job {} failed and does not say why", service.name));
+            violations.push(format!("job {} failed without a reason", service.name));
         }
         (JobState::Running, _) => {
             let unfinished = state
@@ -96,7 +96,7 @@ pub(super) fn check_converged(state: &State, service: &Service, violations: &mut
                 service.settings.mode == SchedulingMode::GlobalJob && done == 0 && unfinished.is_empty();
             if !no_eligible_node && !unfinished.iter().any(|task| is_running_or_explained(state, task)) {
                 violations.push(format!(
-                    "job {} is not done, and nothing of it runs or says why",
+                    "job {} is unfinished, but no task is running or has a pending reason",
                     service.name
                 ));
             }

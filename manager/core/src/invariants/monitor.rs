@@ -61,7 +61,7 @@ fn check_completed(state: &State, service: &Service, rollout: &Rollout, violatio
         };
         if since + monitor_ms(service, rollout) > ended_at {
             violations.push(format!(
-                "the update of service {} is complete before its task {} was watched long enough",
+                "the update of service {} completed before the monitor period of task {} ended",
                 service.id, task.id
             ));
         }
@@ -87,7 +87,7 @@ fn check_good(state: &State, service: &Service, violations: &mut Vec<String>) {
             .is_some_and(|since| since + monitor_ms <= decided_at);
         if !monitored || !is_equivalent(state, task.plan.revision, service.revision) {
             violations.push(format!(
-                "the content of service {} is called good before task {} has run it for the monitor time",
+                "the revision of service {} was marked good before task {} ran it for the monitor period",
                 service.id, task.id
             ));
         }
@@ -105,7 +105,8 @@ fn check_counted(transition: &Transition<'_>, slot: &Slot, violations: &mut Vec<
     });
     if !early {
         violations.push(format!(
-            "slot {} of service {} counts as failed in the update, and no task of it failed while it was watched",
+            "slot {} of service {} counts as failed in the update, but none of its tasks failed during the \
+             monitor period",
             slot.key, slot.service
         ));
     }
@@ -133,7 +134,7 @@ fn check_not_missed(transition: &Transition<'_>, task: &Task, violations: &mut V
     let counted = slot.and_then(|slot| slot.update_failed_at) >= Some(rollout.started_at);
     if !replaced && !counted && is_created_by(state, rollout, task) && failed_early(transition, task) {
         violations.push(format!(
-            "task {} failed while the update watched it, and that does not count",
+            "task {} failed during the update's monitor period, but the failure was not counted",
             task.id
         ));
     }

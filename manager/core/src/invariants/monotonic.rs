@@ -16,14 +16,14 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             violations.push(format!("task {} went from {old} to {new}", after.id));
         }
         if new < TaskState::Running && after.status.running_since.is_some() {
-            violations.push(format!("task {} is {new} and is said to have run", after.id));
+            violations.push(format!("task {} is {new} but has running_since set", after.id));
         }
         if old < TaskState::Running
             && new == TaskState::Running
             && after.status.running_since != Some(after.status.since)
         {
             violations.push(format!(
-                "task {} is said to have run since another time than it does",
+                "running_since of task {} differs from the time it started running",
                 after.id
             ));
         }

@@ -15,7 +15,7 @@ pub(super) fn check_suitable(transition: &Transition<'_>, violations: &mut Vec<S
         let template = transition.after.template_of(task);
         let (Some(node), Some(template)) = (node, template) else {
             violations.push(format!(
-                "task {} was placed on a node or made of a revision that is not there",
+                "task {} was placed, but its node or revision does not exist",
                 task.id
             ));
             continue;
@@ -25,7 +25,7 @@ pub(super) fn check_suitable(transition: &Transition<'_>, violations: &mut Vec<S
         let copies = copies(transition, task, node.id);
         if limit > 0 && copies > limit {
             violations.push(format!(
-                "task {} is copy {copies} of at most {limit} on node {}",
+                "task {} is replica {copies} of at most {limit} on node {}",
                 task.id, node.id
             ));
         }
@@ -36,7 +36,7 @@ fn check_node(task: &Task, template: &TaskTemplate, node: &Node, violations: &mu
     for text in &template.placement.constraints {
         if !parse(text).is_ok_and(|constraint| constraint.matches(node)) {
             violations.push(format!(
-                "task {} was placed on node {} against {text:?}",
+                "task {} was placed on node {} in violation of {text:?}",
                 task.id, node.id
             ));
         }
@@ -44,7 +44,7 @@ fn check_node(task: &Task, template: &TaskTemplate, node: &Node, violations: &mu
     let platforms = &template.placement.platforms;
     if !platforms.is_empty() && !platforms.iter().any(|platform| matches_platform(platform, node)) {
         violations.push(format!(
-            "task {} was placed on node {} of another platform",
+            "task {} was placed on node {}, whose platform does not match",
             task.id, node.id
         ));
     }

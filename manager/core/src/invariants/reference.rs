@@ -51,7 +51,7 @@ fn check_uses(state: &State, changed: &Object, violations: &mut Vec<String>) {
     let check = |revision: &Arc<Revision>| {
         if state.revision_in_use(revision.id).is_some() && !references_exist(state, &revision.template) {
             violations.push(format!(
-                "revision {} is in use and names what is not there",
+                "revision {} is in use and references a missing object",
                 revision.id
             ));
         }

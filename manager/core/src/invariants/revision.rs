@@ -12,7 +12,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (_, task) in changed_tasks(transition) {
         if !belongs_to(state, task.plan.revision, task.plan.service) && state.task(task.id).is_some() {
             violations.push(format!(
-                "task {} is made of a revision that its service does not have",
+                "task {} uses a revision that does not belong to its service",
                 task.id
             ));
         }
@@ -25,7 +25,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             (Some(Object::Revision(revision)), None) => {
                 if let Some(task) = state.tasks_of_revision(revision.id).next() {
                     violations.push(format!(
-                        "revision {} went while task {} is made of it",
+                        "revision {} was deleted while task {} uses it",
                         revision.id, task.id
                     ));
                 }
@@ -38,7 +38,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
 fn check_service(state: &State, service: &Service, violations: &mut Vec<String>) {
     if !belongs_to(state, service.revision, service.id) {
         violations.push(format!(
-            "service {} wants a revision that it does not have",
+            "the desired revision of service {} does not belong to it",
             service.id
         ));
     }
@@ -48,7 +48,7 @@ fn check_service(state: &State, service: &Service, violations: &mut Vec<String>)
         .filter(|rollout| rollout.state == RolloutState::Running);
     if running.is_some_and(|rollout| rollout.to != service.revision) {
         violations.push(format!(
-            "the rollout of service {} leads to another revision than it wants",
+            "the rollout of service {} does not target its desired revision",
             service.id
         ));
     }
@@ -58,7 +58,10 @@ fn check_service(state: &State, service: &Service, violations: &mut Vec<String>)
         .collect();
     numbers.dedup();
     if numbers.len() != state.revisions_of(service.id).count() {
-        violations.push(format!("two revisions of service {} have one number", service.id));
+        violations.push(format!(
+            "two revisions of service {} have the same number",
+            service.id
+        ));
     }
 }
 

@@ -16,7 +16,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         let (Some(old), Some(new)) = (&before.rollout, &after.rollout) else {
             if before.rollout.is_none() && after.rollout.as_ref().is_some_and(is_rollback) {
                 violations.push(format!(
-                    "the leader began a rollback of service {} by itself",
+                    "the leader started a rollback of service {} without a preceding update",
                     after.id
                 ));
             }
@@ -40,12 +40,12 @@ fn check_rollback(
 ) {
     let id = before.id;
     if is_rollback(old) {
-        violations.push(format!("a rollback of service {id} was turned by the leader"));
+        violations.push(format!("the leader rolled back a rollback of service {id}"));
     }
     if old.state != RolloutState::Running || before.settings.update.failure_action != FailureAction::Rollback
     {
         violations.push(format!(
-            "service {id} was turned back although its rules do not ask for it"
+            "service {id} was rolled back although its update policy does not require it"
         ));
     }
     // Ignore the ingress network, because that attachment depends on the currently published ports.
@@ -64,7 +64,7 @@ fn check_rollback(
         .find(|target| *target != template_for(before.revision));
     if target != Some(template_for(new.to)) {
         violations.push(format!(
-            "service {id} was turned back to another content than its last good one"
+            "service {id} was rolled back to a template other than its last good one"
         ));
     }
 }

@@ -16,7 +16,7 @@ use crate::state::State;
 pub(super) fn check_converged(state: &State, violations: &mut Vec<String>) {
     for service in state.services() {
         if service.removed_at.is_some() {
-            violations.push(format!("service {} was removed and is still there", service.id));
+            violations.push(format!("service {} was removed but still exists", service.id));
             continue;
         }
         if service.settings.mode.is_job() {
@@ -32,19 +32,22 @@ pub(super) fn check_converged(state: &State, violations: &mut Vec<String>) {
             continue;
         }
         if is_rolling {
-            violations.push(format!("the rollout of service {} goes on", service.id));
+            violations.push(format!(
+                "the rollout of service {} is still in progress",
+                service.id
+            ));
         }
         let (actual, desired) = (filled_slots(state, service), desired_slots(state, service));
         if actual != desired {
             violations.push(format!(
-                "service {} has {actual} slots that run or say why not, not {desired}",
+                "service {} has {actual} slots that are running or have a reason not to, expected {desired}",
                 service.name
             ));
         }
     }
     for id in state.services_with_tasks() {
         if state.service(id).is_none() {
-            violations.push(format!("tasks of service {id} are left, which is gone"));
+            violations.push(format!("tasks of deleted service {id} still exist"));
         }
     }
 }
@@ -133,13 +136,13 @@ pub(super) fn check_history_limit(state: &State, violations: &mut Vec<String>) {
             *ended.entry((task.plan.service, task.plan.slot)).or_default() += 1;
         }
         if task.plan.desired == DesiredState::Remove && is_node_ready(state, task) {
-            violations.push(format!("task {} was to be forgotten and is still there", task.id));
+            violations.push(format!("task {} is marked for removal but still exists", task.id));
         }
     }
     for ((service, slot), count) in ended {
         if count > limit {
             violations.push(format!(
-                "slot {slot} of service {service} remembers {count} tasks of at most {limit}"
+                "slot {slot} of service {service} retains {count} tasks, above the history limit of {limit}"
             ));
         }
     }
@@ -166,7 +169,9 @@ pub(super) fn check_one_task_per_slot(state: &State, violations: &mut Vec<String
     }
     for ((service, slot), tasks) in survivors {
         if tasks.len() > 1 {
-            violations.push(format!("slot {slot} of service {service} is left with {tasks:?}"));
+            violations.push(format!(
+                "slot {slot} of service {service} has more than one active task: {tasks:?}"
+            ));
         }
     }
 }
@@ -192,10 +197,7 @@ pub(super) fn check_drained_nodes(state: &State, violations: &mut Vec<String>) {
                 || waits_for_rollout(state, task);
             let stays = task.plan.desired.wants_to_run() && !explained;
             if stays && !task.status.state.is_terminal() {
-                violations.push(format!(
-                    "task {} stays on node {}, which is drained",
-                    task.id, node.id
-                ));
+                violations.push(format!("task {} is still on drained node {}", task.id, node.id));
             }
         }
     }

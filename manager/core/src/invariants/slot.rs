@@ -38,7 +38,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             was_waiting && matches!(after.plan.desired, DesiredState::Running | DesiredState::Complete);
         if let (true, Some(older)) = (promoted, overlapping_predecessor(transition, after)) {
             violations.push(format!(
-                "task {} is let go before task {} has stopped",
+                "task {} was started before task {} stopped",
                 after.id, older.id
             ));
         }

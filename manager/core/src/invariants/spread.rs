@@ -44,7 +44,7 @@ pub(super) fn check_skew(transition: &Transition<'_>, violations: &mut Vec<Strin
             let ahead = least.map_or(0, |least| count(&now, zone).saturating_sub(least));
             if ahead > placement.max_skew {
                 violations.push(format!(
-                    "service {} has {ahead} tasks more in {zone:?} than in another zone, {} are allowed",
+                    "service {} has {ahead} more tasks in {zone:?} than in another zone; the limit is {}",
                     tasks[0].plan.service, placement.max_skew
                 ));
             }
@@ -83,7 +83,7 @@ pub(super) fn check_even(transition: &Transition<'_>, violations: &mut Vec<Strin
             };
             if let Some(other) = before.nodes().find(is_better) {
                 violations.push(format!(
-                    "task {} goes to node {}, where there are more than on node {}",
+                    "task {} was placed on node {}, which has more replicas than node {}",
                     task.id, node.id, other.id
                 ));
             }

@@ -35,7 +35,7 @@ pub(super) fn check_surge(transition: &Transition<'_>, violations: &mut Vec<Stri
         let another_runs = others.any(|other| other.id != task.id && is_running(other));
         if moves && !another_runs && !stops_first(transition.before, task) {
             violations.push(format!(
-                "task {} runs and is given up before another of its slot does",
+                "running task {} was stopped before another task of its slot was running",
                 task.id
             ));
         }
@@ -76,7 +76,7 @@ pub(super) fn check_scale_down(transition: &Transition<'_>, violations: &mut Vec
         };
         if let Some((slot, _)) = idle.find(|(slot, _)| was_idle(*slot)) {
             violations.push(format!(
-                "task {} runs and goes although slot {slot} stays, where nothing does",
+                "running task {} was scaled down although idle slot {slot} was kept",
                 task.id
             ));
         }
@@ -101,7 +101,7 @@ pub(super) fn check_update_order(transition: &Transition<'_>, violations: &mut V
         let idle = slots(after, service).into_iter().find(|(_, tasks)| waits(tasks));
         if let Some((slot, _)) = idle.filter(|_| !failed_in_rollout(before, service, task.plan.slot)) {
             violations.push(format!(
-                "the update replaces task {older}, which runs, before slot {slot}, where nothing does"
+                "the update replaced running task {older} before idle slot {slot}"
             ));
         }
     }

@@ -45,7 +45,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         if let Some(view) = sender.filter(|_| !last) {
             let (task, node) = (before.id, view.node);
             violations.push(format!(
-                "task {task} is told to stop while node {node} sends to it"
+                "task {task} was stopped while node {node} still routes to it"
             ));
         }
         check_drained(transition, before, violations);
@@ -81,7 +81,10 @@ fn check_drained(transition: &Transition<'_>, task: &Task, violations: &mut Vec<
         .acked_at
         .is_some_and(|since| now.ms_since(since) >= drain_ms);
     if healthy && !drained {
-        violations.push(format!("task {} is told to stop before it has drained", task.id));
+        violations.push(format!(
+            "task {} was stopped before its connections drained",
+            task.id
+        ));
     }
 }
 

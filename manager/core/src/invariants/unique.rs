@@ -31,9 +31,9 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         let raft_ids = state
             .nodes()
             .filter_map(|node| Some(node.plan.manager.as_ref()?.raft_id));
-        check_unique("place in Raft", raft_ids, violations);
+        check_unique("Raft id", raft_ids, violations);
         let numbers = state.nodes().filter_map(|node| node.plan.overlay);
-        check_unique("number in the overlay", numbers, violations);
+        check_unique("overlay number", numbers, violations);
     }
 }
 
@@ -57,7 +57,7 @@ fn check_unique<T: Ord + Debug>(kind: &str, all: impl Iterator<Item = T>, violat
     let mut seen = BTreeSet::new();
     for value in all {
         if seen.contains(&value) {
-            violations.push(format!("{kind} {value:?} is given twice"));
+            violations.push(format!("duplicate {kind} {value:?}"));
         }
         seen.insert(value);
     }

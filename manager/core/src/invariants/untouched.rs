@@ -14,11 +14,11 @@ pub fn check_untouched(before: &State, after: &State) -> Vec<Violation> {
     let mut messages = Vec::new();
     for (was, is) in after.tasks_since(before) {
         match (was, is) {
-            (None, Some(is)) => messages.push(format!("task {} was made", is.id)),
-            (Some(was), None) => messages.push(format!("task {} was forgotten", was.id)),
+            (None, Some(is)) => messages.push(format!("task {} was created", is.id)),
+            (Some(was), None) => messages.push(format!("task {} was deleted", was.id)),
             (Some(was), Some(is)) => {
                 if let Some(message) = changed_field(was, is) {
-                    messages.push(format!("{message} of task {} is not what it was", is.id));
+                    messages.push(format!("{message} of task {} changed", is.id));
                 }
             }
             (None, None) => {}
@@ -41,7 +41,7 @@ fn changed_field(was: &Task, is: &Task) -> Option<&'static str> {
     } else if old.state != new.state {
         Some("the state")
     } else if old.running_since != new.running_since {
-        Some("the time since which it runs")
+        Some("the start time")
     } else if old.container != new.container {
         Some("the container")
     } else {
@@ -81,7 +81,11 @@ mod tests {
         });
         let numbers = check_untouched(&earlier, &fixture.state);
         let numbers: Vec<u8> = numbers.iter().map(|violation| violation.number).collect();
-        assert_eq!(numbers, [31, 31], "one that goes, one that was made");
+        assert_eq!(
+            numbers,
+            [31, 31],
+            "one violation for the stopped task, one for its replacement"
+        );
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_tasks(transition) {
         if before.is_some_and(|before| stopped_too_early(transition, before, after)) {
             violations.push(format!(
-                "task {} is told to stop before its start-first replacement runs",
+                "task {} was stopped before its start-first replacement was running",
                 after.id
             ));
         }

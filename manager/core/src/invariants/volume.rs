@@ -20,7 +20,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             let name = local_volume(&mount.kind);
             if let Some(holder) = name.and_then(|name| held_elsewhere(transition, task, (name, node))) {
                 violations.push(format!(
-                    "task {} begins on node {node} without its volume {}, which is on node {holder}",
+                    "task {} was placed on node {node} without its volume {}, which is on node {holder}",
                     task.id,
                     name.unwrap_or_default()
                 ));
@@ -89,7 +89,10 @@ mod tests {
         assert_eq!(fixture.decision_violations(), ["volume"]);
         fixture.pin_slot(db, 1, nodes[0]);
         fixture.task(db, 2, Some(nodes[1]), TaskState::Assigned);
-        assert!(fixture.decision_violations().is_empty(), "each slot has its own");
+        assert!(
+            fixture.decision_violations().is_empty(),
+            "each slot has its own volume"
+        );
     }
 
     #[test]

@@ -100,7 +100,7 @@ fn settle(leader: &mut Leader, fixture: &mut Fixture, seen: &Seen) -> ReconcileS
         }
         fixture.groups(step.groups);
     }
-    panic!("no end");
+    panic!("the leader did not settle");
 }
 
 #[test]

@@ -21,7 +21,7 @@ pub fn create(
 ) -> Result<Network, PlanError> {
     if fold_name(&spec.name) == INGRESS_NAME {
         return Err(ErrorKind::Invalid.error(format!(
-            "network name {INGRESS_NAME} is the cluster's own: choose another"
+            "network name {INGRESS_NAME} is reserved: choose another name"
         )));
     }
     if let (true, Some(cluster)) = (spec.is_encrypted(), state.cluster()) {

@@ -277,7 +277,7 @@ fn stuck_reason(preexisting: &PreexistingProblems<'_, '_>, now: Timestamp) -> Op
     };
     let waiting = state.tasks_of_service(service.id).filter(is_stalled);
     let waiting = waiting.min_by_key(|task| task.id)?;
-    let default_reason = || Reason::Other(format!("a task is {} for too long", waiting.status.state));
+    let default_reason = || Reason::Other(format!("a task has been {} for too long", waiting.status.state));
     Some(
         waiting
             .plan

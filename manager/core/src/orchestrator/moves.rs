@@ -18,7 +18,7 @@ pub const MOVES_MAX: u64 = 20;
 const MOVE_TIMEOUT_MS: u64 = 3 * 60_000;
 
 /// Pending reason of a task that the limit holds back.
-const DEFERRED_MESSAGE: &str = "moves when others have moved";
+const DEFERRED_MESSAGE: &str = "queued behind other task moves";
 
 /// Interval at which a held-back task checks the limit again.
 const RETRY_INTERVAL_MS: u64 = 1_000;

@@ -29,11 +29,11 @@ use crate::scheduler::volumes::{moving, node_bound};
 use crate::state::State;
 
 /// Pending reason of a task that must leave its node but waits for its turn in the update.
-const WAITS_FOR_UPDATE: &str = "moves when the update of its service comes to it";
+const WAITS_FOR_UPDATE: &str = "the service's rolling update will move the task";
 
 /// Pending reason of a task that must leave its node when the restart policy allows no replacement.
 const NO_REPLACEMENT: &str =
-    "no attempt is left for a task in its place; the next update of its service moves it";
+    "no restart attempts left for a replacement; the next service update will move the task";
 
 /// When a new task may start.
 #[derive(Debug, Clone, Copy)]

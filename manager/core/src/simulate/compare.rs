@@ -95,14 +95,14 @@ fn unreplaced_result(
         return match (pending, down) {
             (Some(reason), false) => SlotResult::Stuck(context.reason(reason)),
             (Some(reason), true) => SlotResult::Pending(context.reason(reason)),
-            (None, true) => SlotResult::Pending("waits for its node to come back".to_owned()),
-            (None, false) => SlotResult::Stuck("it is not replaced yet".to_owned()),
+            (None, true) => SlotResult::Pending("waiting for its node to return".to_owned()),
+            (None, false) => SlotResult::Stuck("not replaced yet".to_owned()),
         };
     }
     if let Some(task) = waiting.or(left.first()) {
         let reason = task.plan.pending.as_deref().map(|reason| context.reason(reason));
         return SlotResult::Pending(
-            reason.unwrap_or_else(|| format!("its replacement is {} still", task.status.state)),
+            reason.unwrap_or_else(|| format!("its replacement is still {}", task.status.state)),
         );
     }
     let stop_reason = state

@@ -38,7 +38,7 @@ fn what_if(fixture: &Fixture, events: &[SimulatedEvent]) -> SimulationResult {
     assert_eq!(
         simulate(&fixture.state, &events, fixture.now),
         outcome,
-        "asked again it says the same"
+        "the simulation is deterministic"
     );
     outcome
 }
@@ -90,7 +90,7 @@ fn reports_why_a_task_fits_nowhere() {
         assert_eq!(
             stays,
             matches!(event, SimulatedEvent::Drain(_)),
-            "what is drained runs on: {outcome:?}"
+            "a task on a drained node keeps running: {outcome:?}"
         );
     }
 }
@@ -133,7 +133,7 @@ fn a_global_task_of_a_drained_node_stops_and_one_of_a_lost_node_waits() {
         results(&killed),
         [(
             "log.n1",
-            &SlotResult::Pending("waits for its node to come back".to_owned())
+            &SlotResult::Pending("waiting for its node to return".to_owned())
         )]
     );
 }
@@ -221,7 +221,7 @@ fn warns_about_quorum_loss_and_no_op_events() {
         outcome.warnings[0].starts_with("2 of 3 managers would be lost"),
         "{outcome:?}"
     );
-    assert_eq!(outcome.warnings[1], "node n3 is drained already");
+    assert_eq!(outcome.warnings[1], "node n3 is already drained");
 }
 
 #[test]

@@ -95,7 +95,7 @@ impl State {
     pub fn skip_entry(&mut self, index: u64) {
         assert!(
             index > self.index,
-            "entry {index} comes after entry {}",
+            "entry {index} must come after entry {}",
             self.index
         );
         self.index = index;

@@ -38,10 +38,10 @@ pub enum Conflict {
     #[error("{0} does not exist")]
     Missing(ObjectKey),
     /// The object already exists.
-    #[error("{0} exists already")]
+    #[error("{0} already exists")]
     Exists(ObjectKey),
     /// The name is in use.
-    #[error("name {name:?} is used already by {holder}")]
+    #[error("name {name:?} is already used by {holder}")]
     NameTaken {
         /// The object kind within which the name must be unique.
         kind: ObjectKind,
@@ -51,7 +51,7 @@ pub enum Conflict {
         holder: ObjectKey,
     },
     /// Another service publishes the port.
-    #[error("port {port}/{protocol} is published already by service {holder}")]
+    #[error("port {port}/{protocol} is already published by service {holder}")]
     PortTaken {
         /// The port's protocol.
         protocol: Protocol,
@@ -69,7 +69,7 @@ pub enum Conflict {
         by: Box<ObjectKey>,
     },
     /// The blob is missing or incomplete.
-    #[error("content {0} is not uploaded: upload it first")]
+    #[error("content {0} has not been uploaded: upload it first")]
     BlobMissing(Digest),
     /// A secret or config still refers to the blob.
     #[error("content {digest} is in use by {by}")]
@@ -80,7 +80,7 @@ pub enum Conflict {
         by: ObjectKey,
     },
     /// A chunk does not start at the end of the uploaded data.
-    #[error("content {digest} has {have} bytes here: the next piece begins there, not at {offset}")]
+    #[error("the next chunk of content {digest} must start at offset {have}, not {offset}")]
     BlobGap {
         /// The blob's digest.
         digest: Digest,
@@ -90,10 +90,10 @@ pub enum Conflict {
         offset: u64,
     },
     /// The uploaded data does not match the declared digest or size.
-    #[error("content does not have the digest {0} that it was announced with")]
+    #[error("content does not match its declared digest {0}")]
     BlobDigest(Digest),
     /// A limit is exceeded.
-    #[error("{what} of {found} is over the limit of {limit}")]
+    #[error("{what} ({found}) exceeds the limit of {limit}")]
     Limit {
         /// A description of the limited quantity.
         what: String,
@@ -106,7 +106,7 @@ pub enum Conflict {
     #[error("{0} is changed twice in one proposal")]
     ChangedTwice(String),
     /// Another object holds the address.
-    #[error("address {address} on network {network} is held already by {holder}")]
+    #[error("address {address} on network {network} is already in use by {holder}")]
     AddressTaken {
         /// The network of the address.
         network: NetworkId,

@@ -41,7 +41,7 @@ pub enum DecodeError {
         source: io::Error,
     },
     /// The input is shorter than the header.
-    #[error("{what} has {found} bytes: a header of {HEADER_BYTES} is missing")]
+    #[error("{what} is truncated: {found} bytes is shorter than the {HEADER_BYTES}-byte header")]
     Short {
         /// `snapshot` or `proposal`.
         what: &'static str,
@@ -49,7 +49,7 @@ pub enum DecodeError {
         found: usize,
     },
     /// The input has an unsupported format, such as that of a newer build.
-    #[error("{what} has format {found}, this build reads up to {supported}: install a newer one")]
+    #[error("{what} has format {found}, but this build supports up to {supported}: install a newer version")]
     Format {
         /// `snapshot` or `proposal`.
         what: &'static str,
@@ -59,7 +59,7 @@ pub enum DecodeError {
         supported: u16,
     },
     /// The input was written at a newer level.
-    #[error("{what} has level {found}, this build understands up to {supported}: install a newer one")]
+    #[error("{what} has level {found}, but this build supports up to {supported}: install a newer version")]
     Level {
         /// `snapshot` or `proposal`.
         what: &'static str,
@@ -69,7 +69,9 @@ pub enum DecodeError {
         supported: u32,
     },
     /// The input is corrupt, or contains a field or variant that this build does not know.
-    #[error("{what} of format {format} and level {level} holds what this build does not know")]
+    #[error(
+        "{what} of format {format} and level {level} is corrupt or contains fields unknown to this build"
+    )]
     Unknown {
         /// `snapshot` or `proposal`.
         what: &'static str,
@@ -81,7 +83,7 @@ pub enum DecodeError {
         source: rmp_serde::decode::Error,
     },
     /// The format or level in the body differs from the header.
-    #[error("{what} has format {format} and level {level} in its header and others inside")]
+    #[error("{what} has format {format} and level {level} in its header, but its body does not match")]
     Header {
         /// `snapshot` or `proposal`.
         what: &'static str,
@@ -117,7 +119,7 @@ impl Proposal {
     pub fn to_bytes(&self) -> Result<Vec<u8>, EncodeError> {
         self.check_limits()?;
         let bytes = encode(self.level, self)?;
-        check_limit("bytes of an entry", bytes.len(), ENTRY_BYTES_MAX)?;
+        check_limit("entry size in bytes", bytes.len(), ENTRY_BYTES_MAX)?;
         Ok(bytes)
     }
 

@@ -29,7 +29,7 @@ pub const WATCH_EVENTS_MAX: usize = 20_000;
 
 /// A value exceeds its limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} of {found} is over the limit of {limit}")]
+#[error("{what} ({found}) exceeds the limit of {limit}")]
 pub struct LimitError {
     /// A description of the limited quantity.
     pub what: &'static str,
@@ -76,11 +76,7 @@ impl Proposal {
             )?;
             for change in &group.changes {
                 if let Change::BlobChunk(chunk) = change {
-                    check_limit(
-                        "bytes of a piece of content",
-                        chunk.bytes.0.len(),
-                        BLOB_CHUNK_BYTES_MAX,
-                    )?;
+                    check_limit("chunk size in bytes", chunk.bytes.0.len(), BLOB_CHUNK_BYTES_MAX)?;
                 }
             }
         }

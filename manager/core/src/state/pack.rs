@@ -21,7 +21,7 @@ impl Proposal {
         let (mut batch, mut objects, mut bytes) = (Vec::new(), 0, 0);
         for group in groups {
             let size = encode(super::LEVEL, &group)?.len();
-            check_limit("bytes of a group", size, GROUPS_BYTES_MAX)?;
+            check_limit("group size in bytes", size, GROUPS_BYTES_MAX)?;
             let full = objects + group.changes.len() > TRANSACTION_OBJECTS_MAX
                 || bytes + size > GROUPS_BYTES_MAX
                 || batch.len() == PROPOSAL_GROUPS_MAX;
@@ -87,6 +87,6 @@ mod tests {
         assert_eq!(pack(vec![large(), large(), large()]).len(), 3);
         let huge = vec![group("x".repeat(1 << 20))];
         let error = Proposal::pack(Timestamp::ZERO, &Cause::default(), huge).unwrap_err();
-        assert!(error.to_string().starts_with("bytes of a group"), "{error}");
+        assert!(error.to_string().starts_with("group size in bytes"), "{error}");
     }
 }

@@ -32,7 +32,7 @@ impl StatusEvaluator<'_> {
         }
         match status.state {
             TaskState::Running if status.healthy == Some(false) => {
-                Down.with_reason("its health check fails", status.since)
+                Down.with_reason("its health check is failing", status.since)
             }
             TaskState::Running | TaskState::Complete | TaskState::Shutdown => {
                 Healthy.with_reason("", status.since)

@@ -333,7 +333,7 @@ impl Scenario {
             "resume" => RolloutAction::Resume,
             "continue" => RolloutAction::Continue,
             "abort" => RolloutAction::Abort,
-            _ => panic!("unknown word {action}"),
+            _ => panic!("unknown rollout action {action}"),
         };
         self.world
             .operator(|request| rollout_action::apply_rollout_action(request, id, action));
@@ -363,7 +363,7 @@ impl Scenario {
             ["fail-after", after] => Some(ImageBehavior::FailAfter(duration_ms(after))),
             ["complete-after", after] => Some(ImageBehavior::CompleteAfter(duration_ms(after))),
             ["good"] => None,
-            _ => panic!("unknown habit {rest:?}"),
+            _ => panic!("unknown image behavior {rest:?}"),
         };
         match behavior {
             Some(behavior) => self.world.image_behaviors.insert(image.to_owned(), behavior),
@@ -421,7 +421,7 @@ fn settings(tokens: &[&str]) -> Vec<(String, String)> {
     let pair = |word: &&str| {
         let (key, value) = word
             .split_once('=')
-            .unwrap_or_else(|| panic!("{word:?} is no key=value"));
+            .unwrap_or_else(|| panic!("expected key=value, got {word:?}"));
         (key.to_owned(), value.to_owned())
     };
     tokens.iter().map(pair).collect()
@@ -518,9 +518,9 @@ fn policy(policy: &mut UpdatePolicy, key: &str, value: &str) -> bool {
         "parallelism" => policy.parallelism = value.parse().expect("a number"),
         "delay" => policy.delay_ms = duration_ms(value),
         "deadline" => policy.progress_deadline_ms = duration_ms(value),
-        "pause-after" => policy.pause_after = value.parse().expect("a time to pause"),
+        "pause-after" => policy.pause_after = value.parse().expect("a pause point"),
         "monitor" => policy.monitor_ms = duration_ms(value),
-        "ratio" => policy.max_failure_ratio_ppm = (value.parse::<f64>().expect("a share") * 1e6) as u32,
+        "ratio" => policy.max_failure_ratio_ppm = (value.parse::<f64>().expect("a ratio") * 1e6) as u32,
         "order" if value == "start-first" => policy.order = UpdateOrder::StartFirst,
         "order" => policy.order = UpdateOrder::StopFirst,
         "on-failure" => {
@@ -570,7 +570,7 @@ fn template(template: &mut TaskTemplate, key: &str, value: &str) -> bool {
                 .container
                 .mounts
                 .last_mut()
-                .expect("volume= comes before");
+                .expect("volume= precedes volume-driver=");
             if let MountKind::Volume { driver, .. } = &mut last.kind {
                 value.clone_into(driver);
             }
@@ -623,7 +623,7 @@ fn duration_ms(text: &str) -> u64 {
     let (number, unit) = text.split_at(split);
     let number: u64 = number
         .parse()
-        .unwrap_or_else(|_| panic!("{text:?} is no duration"));
+        .unwrap_or_else(|_| panic!("invalid duration {text:?}"));
     match unit {
         "ms" => number,
         "s" | "" => number * 1_000,

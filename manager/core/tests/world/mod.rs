@@ -3,7 +3,7 @@
 //! The leader's groups are applied directly, without Raft, and time advances only when the test advances it.
 //! All invariants are checked after every applied entry. Tests can inject node failures, leader changes and
 //! write conflicts.
-#![allow(dead_code, reason = "each test program uses its part")]
+#![allow(dead_code, reason = "each test binary uses only part of this module")]
 
 pub(crate) mod agent;
 pub(crate) mod log;
@@ -243,7 +243,7 @@ impl World {
                 return;
             }
         }
-        panic!("no end after {STEPS_MAX} steps:\n{}", self.log_text());
+        panic!("not settled after {STEPS_MAX} steps:\n{}", self.log_text());
     }
 
     /// Advances time by `ms`, and settles the cluster at every wake-up on the way.
@@ -328,7 +328,7 @@ impl World {
 
     pub(crate) fn change_description(&mut self, name: &str, change: impl FnOnce(&mut NodeDescription)) {
         self.change_node_status(name, |status| {
-            change(status.description.as_mut().expect("an agent that spoke"));
+            change(status.description.as_mut().expect("the node has a description"));
         });
     }
 
@@ -399,7 +399,7 @@ fn join<T: std::fmt::Display>(all: &[T]) -> String {
 
 /// Parses a node's generic resources, such as `gpu=a,b,licence=2`. The text may be empty.
 pub(crate) fn parse_generic_resources(text: &str) -> GenericResources {
-    let read = |text| generic::parse(text).expect("things such as gpu=a,b");
+    let read = |text| generic::parse(text).expect("generic resources such as gpu=a,b");
     Some(text)
         .filter(|text| !text.is_empty())
         .map(read)
@@ -408,7 +408,7 @@ pub(crate) fn parse_generic_resources(text: &str) -> GenericResources {
 
 /// Parses a task's request for one generic resource kind, such as `gpu=1`. The text may be empty.
 pub(crate) fn parse_generic_request(text: &str) -> ResourceRequests {
-    let read = |text| generic::parse_request(text).expect("a wish such as gpu=1");
+    let read = |text| generic::parse_request(text).expect("a resource request such as gpu=1");
     let request = Some(text).filter(|text| !text.is_empty()).map(read);
     let request = request.map(|(kind, quantity)| (kind, ResourceRequest::new(quantity)));
     request.into_iter().collect()

@@ -112,7 +112,7 @@ impl CaService {
                 "the certificate of {identity} has expired: wait until that daemon has renewed it, then join again"
             ))),
             _ => Err(Status::permission_denied(format!(
-                "the certificate of {identity} is not valid any more: join again with --reset"
+                "the certificate of {identity} is no longer valid: join again with --reset"
             ))),
         }
     }
@@ -156,7 +156,7 @@ impl CaService {
         self.check_rate_limit(caller)?;
         let identity = *caller
             .identity()
-            .ok_or_else(|| Status::unauthenticated("only a member renews"))?;
+            .ok_or_else(|| Status::unauthenticated("only cluster members can renew a certificate"))?;
         let key = parse_csr(&request.csr)?;
         let cause = Cause {
             actor: caller.actor(),

@@ -62,7 +62,7 @@ impl CaService {
             .wait_for(|view| view.is_ready_leader() || (!view.is_leader() && view.leader.is_some()));
         let view = match tokio::time::timeout(LEADER_TIMEOUT, has_leader).await {
             Ok(Ok(view)) => view.clone(),
-            _ => return Err(Status::unavailable("no manager leads at the moment: try again")),
+            _ => return Err(Status::unavailable("the cluster has no leader: try again")),
         };
         match view.leader {
             Some(leader) if !view.is_ready_leader() => {

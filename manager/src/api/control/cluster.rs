@@ -121,7 +121,7 @@ pub(super) async fn modify_cluster(
 
 pub(super) fn require_cluster(state: &State) -> Result<&Cluster, Status> {
     let cluster = state.cluster().map(AsRef::as_ref);
-    cluster.ok_or_else(|| Status::unavailable("this manager holds no cluster yet"))
+    cluster.ok_or_else(|| Status::unavailable("this manager has no cluster state yet"))
 }
 
 fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec<String> {
@@ -129,7 +129,7 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
     if let Some(full) = api.inner.raft.disk().borrow().as_ref() {
         let (path, missing) = (full.path.display(), full.missing_bytes);
         warnings.push(format!(
-            "the disk is full on the manager that answers: {path} needs {missing} more bytes free"
+            "the disk of the responding manager is full: {path} needs {missing} more bytes free"
         ));
     }
     let newest = api.inner.raft.metrics().last_index.unwrap_or_default();
@@ -143,19 +143,21 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
             warnings.push(format!("manager {name} at {} is not reachable", manager.addr));
         } else if manager.disk_full {
             warnings.push(format!(
-                "the disk of manager {name} at {} is full: it takes no new entries",
+                "the disk of manager {name} at {} is full: it cannot accept new log entries",
                 manager.addr
             ));
         } else if newest.saturating_sub(manager.applied_index) > LAG_ENTRIES_MAX && view.age_ms.is_none() {
             warnings.push(format!(
-                "manager {name} is lagging: it lacks {} entries",
+                "manager {name} is lagging by {} log entries",
                 newest - manager.applied_index
             ));
         }
     }
     if managers.iter().filter(|manager| manager.voter).count() % 2 == 0 {
         warnings.push(
-            "an even number of managers protects no better than one fewer: add one or demote one".to_owned(),
+            "an even number of managers tolerates no more failures than one manager fewer: add or demote a \
+             manager"
+                .to_owned(),
         );
     }
     warnings.extend(warn::warnings(&view.state));
@@ -183,10 +185,11 @@ fn network_warnings(state: &State) -> impl Iterator<Item = String> {
 fn stray_task_warnings(api: &Api, state: &State) -> impl Iterator<Item = String> {
     state.nodes().filter_map(|node| {
         let tasks: Vec<_> = api.inner.sessions.strays(node.id).into_values().collect();
-        let remedy = "deploy again what is missing, then `shoal cluster purge` removes them";
+        let remedy = "redeploy any missing services, then run `shoal cluster purge` to remove these tasks";
         let (name, tasks) = (node.name(), tasks.join(", "));
-        (!tasks.is_empty())
-            .then(|| format!("node {name} has tasks that only the lost managers knew ({tasks}): {remedy}"))
+        (!tasks.is_empty()).then(|| {
+            format!("node {name} has tasks that were known only to the lost managers ({tasks}): {remedy}")
+        })
     })
 }
 
@@ -212,7 +215,7 @@ fn lag_warnings(api: &Api, view: &ReadView) -> Vec<String> {
             let node = view.state.node(id);
             let name = node.map_or_else(|| id.to_string(), |node| node.name().into_owned());
             let since = since.as_secs();
-            format!("node {name} is lagging: it has carried out nothing of what it was told {since} s ago")
+            format!("node {name} is lagging: no progress on assignments sent {since} s ago")
         })
         .collect()
 }
@@ -286,12 +289,14 @@ async fn one_use_token(
     request: &wire::GetJoinTokenRequest,
 ) -> RpcResult<wire::JoinToken> {
     if request.rotate {
-        return Err(InvalidField::new("rotate", "is for the token that is good until it is rotated").into());
+        return Err(InvalidField::new("rotate", "applies only to reusable tokens").into());
     }
     if !ONE_USE_TOKEN_MS.contains(&request.one_use_ms) {
-        return Err(
-            InvalidField::new("one_use_ms", "a one-use token is good for 1 second to 30 days").into(),
-        );
+        return Err(InvalidField::new(
+            "one_use_ms",
+            "a one-use token must be valid for between 1 second and 30 days",
+        )
+        .into());
     }
     let action = format!("cluster join-token --one-use {role}");
     let intent = WriteContext::new(caller, &request.request_id, action)?;

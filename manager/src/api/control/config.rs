@@ -38,7 +38,7 @@ pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcRes
 fn current_bytes(state: &State, versions: &[ContentVersion]) -> Result<Vec<u8>, Status> {
     let current = versions
         .last()
-        .ok_or_else(|| Status::internal("it has no version"))?;
+        .ok_or_else(|| Status::internal("the config has no version"))?;
     let blob = state.blob(&current.digest).filter(|blob| blob.is_complete());
     let blob =
         blob.ok_or_else(|| Status::internal(format!("the bytes of version {} are missing", current.id)))?;

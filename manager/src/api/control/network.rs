@@ -124,8 +124,8 @@ pub(super) async fn check_mtu(api: &Api, new_networks: &[&NetworkSpec]) -> Resul
         let lowest = limit.filter(|(limit, _)| *limit > 0).min();
         if let Some((limit, node)) = lowest.filter(|(limit, _)| mtu > *limit) {
             return Err(Status::invalid_argument(format!(
-                "network {name} asks for packets of {mtu} bytes, and between the nodes {limit} fit, as on {node}: write \
-                 {OPTION_MTU}={limit} or leave it out"
+                "network {name} requests MTU {mtu}, but the maximum between nodes is {limit} (on {node}): \
+                 set {OPTION_MTU}={limit} or omit the option"
             )));
         }
     }
@@ -144,7 +144,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> 
             let network = refs::network(plan.state, &request.r#ref)?;
             if network.id == ingress_network() {
                 return Err(Status::failed_precondition(format!(
-                    "network {INGRESS_NAME} is the cluster's own and stays as long as the cluster does"
+                    "network {INGRESS_NAME} is built in and cannot be removed"
                 )));
             }
             let mut group = Group::new();

@@ -99,7 +99,7 @@ pub(super) fn resolve(api: &Api, state: &State, reference: &str) -> Result<Arc<N
         return refs::node(state, reference);
     }
     let own = state.node(api.inner.node).cloned();
-    own.ok_or_else(|| Status::not_found("this manager's own node is not known"))
+    own.ok_or_else(|| Status::not_found("this manager's own node was not found"))
 }
 
 /// The parsed changes of an `UpdateNode` request.
@@ -140,7 +140,7 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
             if node.plan.removing_since.is_some() && changes.availability.is_none() {
                 let name = node.name();
                 return Err(Status::failed_precondition(format!(
-                    "node {name} is being removed; `shoal node rm --cancel {name}` keeps it"
+                    "node {name} is being removed; to keep it, run `shoal node rm --cancel {name}`"
                 )));
             }
             let mut group = Group::new();
@@ -198,7 +198,8 @@ fn validate_labels(labels: &BTreeMap<String, String>) -> Result<(), InvalidField
         None => Ok(()),
         Some((key, _)) => {
             let reason = format!(
-                "{key:?}: key and value have at most {KEY_BYTES_MAX} bytes, and the key is not empty"
+                "invalid label {key:?}: the key must not be empty, and key and value are each limited to \
+                 {KEY_BYTES_MAX} bytes"
             );
             Err(InvalidField::new("labels_add", reason))
         }
@@ -220,7 +221,7 @@ fn apply_changes(plan: &NodePlan, changes: &NodeChanges) -> Result<NodePlan, Sta
     next.labels.extend(changes.labels_add.clone());
     if next.labels.len() > MAP_ENTRIES_MAX {
         let text = format!(
-            "{} labels: a node has at most {MAP_ENTRIES_MAX}",
+            "too many labels ({}): the limit is {MAP_ENTRIES_MAX} per node",
             next.labels.len()
         );
         return Err(Status::resource_exhausted(text));

@@ -68,8 +68,9 @@ pub(super) async fn logout(api: &Api, request: Request<wire::RemoveRequest>) -> 
     let outcome = api
         .write(&intent, |plan| {
             let stored = plan.state.registry(&host);
-            let stored = stored
-                .ok_or_else(|| Status::not_found(format!("no credentials for registry {host:?} are kept")))?;
+            let stored = stored.ok_or_else(|| {
+                Status::not_found(format!("no credentials are stored for registry {host:?}"))
+            })?;
             let mut group = Group::new();
             group.delete(stored.clone());
             Ok(group)
@@ -96,7 +97,7 @@ fn parse_credential(credential: wire::RegistryCredential) -> Result<Registry, In
         ));
     }
     if credential.username.is_empty() || credential.password.is_empty() {
-        return Err(InvalidField::new("", "username and password are both needed"));
+        return Err(InvalidField::new("", "username and password are both required"));
     }
     Ok(Registry {
         meta: Meta::default(),
@@ -145,13 +146,13 @@ pub(super) async fn resolve_image(
         .nodes()
         .map(|node| node.id)
         .filter(|node| api.inner.sessions.is_open(*node));
-    let mut warning = "no node with an agent is there to ask the registry".to_owned();
+    let mut warning = "no connected node is available to query the registry".to_owned();
     for node in nodes.take(RESOLVE_NODES_MAX) {
         let result = tokio::time::timeout(RESOLVE_TIMEOUT, resolve_on_node(api, node, query.clone())).await;
         match result {
             Ok(Ok(image)) => return Ok(Response::new(image)),
             Ok(Err(error)) => warning = error,
-            Err(_) => warning = format!("node {node} did not answer within {RESOLVE_TIMEOUT:?}"),
+            Err(_) => warning = format!("node {node} did not respond within {RESOLVE_TIMEOUT:?}"),
         }
     }
     Ok(Response::new(wire::ResolvedImage {
@@ -204,7 +205,7 @@ async fn resolve_on_node(
         }
     }
     let resolved = resolved.filter(|image| !image.digest.is_empty());
-    let resolved = resolved.ok_or_else(|| format!("node {node} could not ask the registry"))?;
+    let resolved = resolved.ok_or_else(|| format!("node {node} failed to query the registry"))?;
     Ok(wire::ResolvedImage {
         digest: resolved.digest,
         platforms: resolved.platforms,

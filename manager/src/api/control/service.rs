@@ -267,7 +267,7 @@ pub(super) async fn steer(
     let (caller, request) = split_request(request)?;
     let parsed = wire::Steering::try_from(request.steering);
     let action_kind = parsed.map(RolloutAction::from).map_err(|_unknown| {
-        let reason = format!("{} is no word that this version knows", request.steering);
+        let reason = format!("value {} is not supported by this version", request.steering);
         InvalidField::new("steering", reason)
     })?;
     let action = format!("service update --{action_kind} {}", request.r#ref);
@@ -304,7 +304,10 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> 
 pub(super) async fn scale(api: &Api, request: Request<wire::ScaleServicesRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     if request.scales.is_empty() || request.scales.len() > SCALES_MAX {
-        let reason = format!("{} services: 1 to {SCALES_MAX} at once", request.scales.len());
+        let reason = format!(
+            "expected 1 to {SCALES_MAX} services per request, got {}",
+            request.scales.len()
+        );
         return Err(InvalidField::new("scales", reason).into());
     }
     let named: Vec<String> = request
@@ -330,9 +333,11 @@ fn plan_scaling(plan: &mut PlanContext<'_>, scales: &[wire::Scale], writer: &str
     for entry in scales {
         let service = refs::service(plan.state, &entry.r#ref)?;
         if seen.contains(&service.id) {
-            return Err(
-                InvalidField::new("scales", format!("service {} is named twice", service.name)).into(),
-            );
+            return Err(InvalidField::new(
+                "scales",
+                format!("service {} is specified more than once", service.name),
+            )
+            .into());
         }
         seen.push(service.id);
         let planned =
@@ -389,7 +394,7 @@ fn to_response(outcome: &WriteOutcome, service_id: Option<ServiceId>) -> RpcResu
     let (id, version) = match (wrote, service_id) {
         (Some((id, version)), _) => (id, Some(version)),
         (None, Some(id)) => (id, None),
-        (None, None) => return Err(Status::internal("the write of a service wrote none")),
+        (None, None) => return Err(Status::internal("the write result contains no service")),
     };
     let service = outcome.state.service(id);
     let revision = service.and_then(|service| outcome.state.revision(service.revision));

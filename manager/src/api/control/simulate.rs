@@ -74,13 +74,13 @@ fn events(
     let (kill, drain) = (ids(&request.kill)?, ids(&request.drain)?);
     if kill.is_empty() && drain.is_empty() {
         return Err(Status::invalid_argument(
-            "nothing to simulate: name nodes to kill or to drain",
+            "nothing to simulate: specify nodes to kill or drain",
         ));
     }
     if let Some(both) = kill.intersection(&drain).next() {
         let name = state.node(*both).map(|node| node.name()).unwrap_or_default();
         return Err(Status::invalid_argument(format!(
-            "node {name} is to be killed and to be drained: say one of the two"
+            "cannot both kill and drain node {name}: choose one"
         )));
     }
     let kill = kill.into_iter().map(SimulatedEvent::Kill);

@@ -144,7 +144,8 @@ fn check_revision(state: &State, stack: &str, expected: Option<u64>) -> Result<(
     let newest = newest.map_or(0, |revision| revision.number);
     match expected {
         Some(expected) if expected != newest => Err(Status::out_of_range(format!(
-            "the plan is stale: it was made of revision {expected} of stack {stack}, which is at revision {newest} now"
+            "the plan is stale: it is based on revision {expected} of stack {stack}, but the current \
+             revision is {newest}"
         ))),
         _ => Ok(()),
     }

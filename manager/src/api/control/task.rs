@@ -138,7 +138,8 @@ pub(crate) fn service_or_task(state: &State, reference: &str) -> Result<ServiceO
         Err(no_task) if no_task.code() != Code::NotFound => Err(no_task),
         Err(_) if no_service.code() != Code::NotFound => Err(no_service),
         Err(_) => Err(Status::not_found(format!(
-            "no service and no task {reference:?} is known: `shoal service ls` and `shoal service ps SERVICE` list them{}",
+            "service or task {reference:?} not found: list them with `shoal service ls` and `shoal service \
+             ps SERVICE`{}",
             refs::suggest_service(state, reference)
         ))),
     }

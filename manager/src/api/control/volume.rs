@@ -80,7 +80,7 @@ async fn list_on_node(api: &Api, node: NodeId, query: AgentRequest) -> Result<Ve
         }
     })
     .await?;
-    volumes.ok_or_else(|| "its agent ended the answer before it began".to_owned())
+    volumes.ok_or_else(|| "its agent sent an empty response".to_owned())
 }
 
 /// Sends a request to a node's agent and passes each response to the callback, until the agent ends the
@@ -92,7 +92,7 @@ pub(super) async fn request_with_timeout(
     mut on_response: impl FnMut(AgentResponse),
 ) -> Result<(), String> {
     if !api.inner.sessions.is_open(node) {
-        return Err("its agent has no session with the managers".to_owned());
+        return Err("its agent is not connected to the managers".to_owned());
     }
     let result = async {
         let responses = send_request(api, node, query).await;
@@ -104,10 +104,10 @@ pub(super) async fn request_with_timeout(
                 other => on_response(other),
             }
         }
-        Err("its agent went out of touch".to_owned())
+        Err("its agent disconnected".to_owned())
     };
     let result = tokio::time::timeout(timeout, result).await;
-    result.unwrap_or_else(|_| Err(format!("its agent did not answer within {timeout:?}")))
+    result.unwrap_or_else(|_| Err(format!("its agent did not respond within {timeout:?}")))
 }
 
 fn unresponsive_nodes(state: &State, node_volumes: &NodeVolumes) -> Vec<wire::SilentNode> {
@@ -165,7 +165,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     if row.seen.is_some() {
         remove_on_node(api, node, &row.name).await.map_err(|reason| {
             Status::failed_precondition(format!(
-                "node {} keeps volume {}: {reason}",
+                "node {} failed to remove volume {}: {reason}",
                 row.hostname, row.name
             ))
         })?;
@@ -209,7 +209,7 @@ pub(super) async fn resolve(
         return Ok(row);
     }
     let reason = unresponsive_nodes.iter().find(|node| node.node_id == row.node_id);
-    let reason = reason.map_or("it was not asked", |node| &node.why);
+    let reason = reason.map_or("it was not queried", |node| &node.why);
     let text = format!(
         "volume {} is on node {}, which cannot be reached: {reason}",
         row.name, row.hostname

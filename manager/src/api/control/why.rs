@@ -47,7 +47,7 @@ pub(super) async fn explain(
         .await
         .map_err(|error| Status::internal(error.to_string()))?;
     let mut explanation =
-        explanation.ok_or_else(|| Status::not_found(format!("{:?} is gone", request.r#ref)))?;
+        explanation.ok_or_else(|| Status::not_found(format!("{:?} no longer exists", request.r#ref)))?;
     explanation.facts.extend(unreplicated_facts(api, &view, target));
     Ok(view.respond(message(&view, target, explanation)))
 }
@@ -60,26 +60,26 @@ impl ExplainTarget {
             "service" => return Self::service(state, reference),
             "node" => return Self::node(api, state, reference),
             "" if reference.is_empty() => {
-                let message = "nothing named: give a task such as web.2, a service or a node";
+                let message = "a task (such as web.2), service or node is required";
                 return Err(Status::invalid_argument(message));
             }
             "" => Self::resolve_any_kind(api, state, reference)?,
             other => {
-                let message = format!("kind {other:?} is none: task, service or node");
+                let message = format!("invalid kind {other:?}: expected task, service or node");
                 return Err(Status::invalid_argument(message));
             }
         };
         match resolved.as_slice() {
             [candidate] => Ok(*candidate),
             [] => Err(Status::not_found(format!(
-                "no service, node or task {reference:?} is known: `shoal service ls`, `shoal node ls` and `shoal service ps \
-                 SERVICE` list them{}",
+                "service, node or task {reference:?} not found: list them with `shoal service ls`, `shoal \
+                 node ls` and `shoal service ps SERVICE`{}",
                 refs::suggest_service(state, reference)
             ))),
             several => {
                 let kinds: Vec<&str> = several.iter().map(|candidate| candidate.kind()).collect();
                 Err(Status::invalid_argument(format!(
-                    "{reference:?} is ambiguous: it may mean a {}; say which with --kind",
+                    "{reference:?} is ambiguous: it may mean a {}; select one with --kind",
                     kinds.join(" or a ")
                 )))
             }
@@ -161,7 +161,7 @@ fn unreplicated_facts(api: &Api, view: &ReadView, target: ExplainTarget) -> Vec<
                 .is_none_or(|task| task.status.state.is_terminal());
             let report = progress.get(&id).filter(|_| !ended);
             report
-                .map(|report| format!("its agent says: {report}"))
+                .map(|report| format!("its agent reports: {report}"))
                 .into_iter()
                 .collect()
         }
@@ -173,7 +173,7 @@ fn unreplicated_facts(api: &Api, view: &ReadView, target: ExplainTarget) -> Vec<
             let short = |id: &TaskId| id.text()[13..].to_owned();
             progress
                 .iter()
-                .map(|(id, report)| format!("the agent of task {} says: {report}", short(id)))
+                .map(|(id, report)| format!("the agent of task {} reports: {report}", short(id)))
                 .collect()
         }
         ExplainTarget::Node(id) => {
@@ -183,7 +183,7 @@ fn unreplicated_facts(api: &Api, view: &ReadView, target: ExplainTarget) -> Vec<
                 .filter(|(node, _)| *node == id)
                 .map(|(_, since)| {
                     let since = since.as_secs();
-                    format!("it is lagging: it has carried out nothing of what it was told {since} s ago")
+                    format!("it is lagging: it has not applied the assignments sent {since} s ago")
                 })
                 .collect()
         }

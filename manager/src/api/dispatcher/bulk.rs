@@ -121,7 +121,7 @@ pub(crate) async fn send_request(
     if !opened {
         api.inner.bulk.remove_unopened(node);
         return Err(Status::unavailable(format!(
-            "node {node} did not open its second connection within {OPEN_TIMEOUT:?}"
+            "node {node} did not open its bulk connection within {OPEN_TIMEOUT:?}"
         )));
     }
     let (reader, responses) = mpsc::channel(RESPONSE_BUFFER);
@@ -144,7 +144,7 @@ pub(crate) async fn send_request(
             message: Some(message),
         }))
         .await;
-    sent.map_err(|_| Status::unavailable(format!("the second connection of node {node} has just ended")))?;
+    sent.map_err(|_| Status::unavailable(format!("the bulk connection to node {node} was closed")))?;
     Ok(responses)
 }
 
@@ -155,7 +155,7 @@ pub(crate) async fn query_agent(
     request: AgentRequest,
 ) -> Result<AgentResponse, String> {
     if !api.inner.sessions.is_open(node) {
-        return Err("its agent has no session with the managers".to_owned());
+        return Err("its agent is not connected to the managers".to_owned());
     }
     let result = async {
         let sent = send_request(api, node, request).await;
@@ -168,10 +168,10 @@ pub(crate) async fn query_agent(
                 response => last_response = Some(response),
             }
         }
-        last_response.ok_or_else(|| "its agent ended the answer before it began".to_owned())
+        last_response.ok_or_else(|| "its agent sent an empty response".to_owned())
     };
     let result = tokio::time::timeout(RESPONSE_TIMEOUT, result).await;
-    result.unwrap_or_else(|_| Err(format!("its agent did not answer within {RESPONSE_TIMEOUT:?}")))
+    result.unwrap_or_else(|_| Err(format!("its agent did not respond within {RESPONSE_TIMEOUT:?}")))
 }
 
 /// Returns a watch that turns true once the node's connection is open. Requests a connection from the agent
@@ -218,11 +218,14 @@ pub(super) async fn attach(
     mut inbound: Streaming<wire::BulkUp>,
 ) -> Result<DownStream<wire::BulkDown>, Status> {
     let first = tokio::time::timeout(OPEN_TIMEOUT, inbound.message()).await;
-    let first =
-        first.map_err(|_| Status::deadline_exceeded(format!("no attach within {OPEN_TIMEOUT:?}")))??;
+    let first = first.map_err(|_| {
+        Status::deadline_exceeded(format!(
+            "timed out after {OPEN_TIMEOUT:?} waiting for the attach message"
+        ))
+    })??;
     let Some(bulk_up::Message::Attach(bulk_id)) = first.and_then(|up| up.message) else {
         return Err(Status::invalid_argument(
-            "the first message of a bulk connection is attach",
+            "the first message of a bulk connection must be an attach message",
         ));
     };
     if let Some(pipe) = api.inner.bulk.take_pending_pipe(node, bulk_id) {
@@ -230,7 +233,9 @@ pub(super) async fn attach(
     }
     let (down, outbound) = mpsc::channel(REQUEST_BUFFER);
     if !api.inner.bulk.mark_open(node, bulk_id, down.clone()) {
-        let text = format!("nobody asked node {node} for bulk connection {bulk_id}, or not any more");
+        let text = format!(
+            "bulk connection {bulk_id} from node {node} was not requested, or the request has expired"
+        );
         return Err(Status::failed_precondition(text));
     }
     let (api, stop) = (api.clone(), api.inner.stop.clone());
@@ -352,10 +357,10 @@ impl BulkConnections {
     ) -> Result<(u64, mpsc::Sender<Result<wire::BulkDown, Status>>), Status> {
         let mut state = self.lock();
         let request_id = state.next_id();
-        let gone = || Status::unavailable(format!("the second connection of node {node} has just ended"));
+        let gone = || Status::unavailable(format!("the bulk connection to node {node} was closed"));
         let connection = state.connections.get_mut(&node).ok_or_else(gone)?;
         if connection.readers.len() >= IN_FLIGHT_MAX {
-            let text = format!("node {node} answers {IN_FLIGHT_MAX} questions already, which is the limit");
+            let text = format!("node {node} has reached the limit of {IN_FLIGHT_MAX} concurrent requests");
             return Err(Status::resource_exhausted(text));
         }
         let down = connection.down.clone().ok_or_else(gone)?;

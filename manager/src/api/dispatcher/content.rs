@@ -26,8 +26,11 @@ pub(super) fn fetch(
         .ok_or_else(|| Status::permission_denied(format!("no task on node {node} uses version {version}")))?;
     let blob = state.blob(&digest).filter(|blob| blob.is_complete());
     let bytes = blob.map(|blob| blob.bytes.0.clone());
-    let bytes = bytes
-        .ok_or_else(|| Status::unavailable(format!("the bytes of version {version} are not here yet")))?;
+    let bytes = bytes.ok_or_else(|| {
+        Status::unavailable(format!(
+            "the content of version {version} is not available on this manager yet"
+        ))
+    })?;
     let chunks = bytes.len().div_ceil(CHUNK_BYTES).max(1);
     let stream = futures::stream::iter(0..chunks).map(move |index| {
         let end = bytes.len().min((index + 1) * CHUNK_BYTES);

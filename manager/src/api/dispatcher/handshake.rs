@@ -39,12 +39,15 @@ pub(super) async fn hello(
     inbound: &mut Streaming<wire::SessionUp>,
 ) -> Result<Hello, Status> {
     let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message()).await;
-    let first =
-        first.map_err(|_| Status::deadline_exceeded(format!("no hello within {HELLO_TIMEOUT:?}")))??;
+    let first = first.map_err(|_| {
+        Status::deadline_exceeded(format!(
+            "timed out after {HELLO_TIMEOUT:?} waiting for the hello message"
+        ))
+    })??;
     match first.and_then(|up| up.message) {
         Some(wire::session_up::Message::Hello(hello)) => parse_hello(caller, hello),
         _ => Err(Status::invalid_argument(
-            "the first message of a session is a hello",
+            "the first message of a session must be a hello message",
         )),
     }
 }
@@ -145,8 +148,8 @@ pub(super) fn warnings(state: &State, node: NodeId, hello: &Hello, now: Timestam
         }
         if description.machine == hello.description.machine {
             warnings.push(format!(
-                "nodes {node} ({hostname}) and {} ({}) have the same machine-id: one host is a clone of the other, \
-                 make it a machine-id of its own",
+                "nodes {node} ({hostname}) and {} ({}) have the same machine-id: one host is a clone of \
+                 the other; generate a new machine-id on the clone",
                 other.id, description.hostname
             ));
         }
@@ -166,7 +169,8 @@ fn skew_warning(node: NodeId, hello: &Hello, now: Timestamp) -> Option<String> {
     }
     let seconds = skew_ms / 1_000;
     Some(format!(
-        "the clock of node {node} ({hostname}) is {seconds} s {direction} this manager's: set both by NTP"
+        "the clock of node {node} ({hostname}) is {seconds} s {direction} this manager's: synchronize both \
+         with NTP"
     ))
 }
 

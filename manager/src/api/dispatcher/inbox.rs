@@ -57,10 +57,10 @@ impl Inbox {
                 Ok(None)
             }
             Some(Message::Hello(_)) => Err(Status::invalid_argument(
-                "a session has one hello, at its beginning",
+                "unexpected hello message: the session has already started",
             )),
             None => Err(Status::invalid_argument(
-                "an empty message, or one that only a newer manager knows",
+                "the message is empty or requires a newer manager",
             )),
         }
     }
@@ -133,7 +133,10 @@ impl Inbox {
     fn handle_unknown(&self, list: &wire::UnknownTasks) -> Result<wire::Verdicts, Status> {
         let ids = &list.task_ids;
         if ids.len() > LIST_ENTRIES_MAX {
-            let reason = format!("{} unknown tasks: at most {LIST_ENTRIES_MAX} at once", ids.len());
+            let reason = format!(
+                "too many unknown tasks ({}): the limit is {LIST_ENTRIES_MAX} per message",
+                ids.len()
+            );
             return Err(InvalidField::new("unknown.task_ids", reason).into());
         }
         let parse = |id: &String| {
@@ -187,7 +190,7 @@ impl Inbox {
             leader.with_seen(|seen, _| seen.host_shutdown(self.node, self.session))
         } else {
             if !engine_report.answering {
-                tracing::warn!(node = %self.node, "the engine does not answer: {}", engine_report.message);
+                tracing::warn!(node = %self.node, "engine is not responding: {}", engine_report.message);
             }
             leader.with_seen(|seen, now| seen.set_engine_health(self.node, self.session, engine_state, now))
         };

@@ -90,7 +90,7 @@ impl PendingPipe {
     pub(super) fn open(self, up: Streaming<wire::BulkUp>) -> Result<DownStream<wire::BulkDown>, Status> {
         let (down, outbound) = mpsc::channel(CHUNK_BUFFER);
         let sent = self.opened.send(PipeStreams { down, up });
-        sent.map_err(|_| Status::cancelled("whoever asked for this pipe is gone"))?;
+        sent.map_err(|_| Status::cancelled("the request for this stream was cancelled"))?;
         Ok(Box::pin(ReceiverStream::new(outbound)))
     }
 }
@@ -105,9 +105,9 @@ impl Pipe {
     pub(crate) async fn open(api: &Api, node: NodeId, message: bulk_down::Message) -> Result<Self, Status> {
         let permit = match message {
             bulk_down::Message::Logs(_) => {
-                try_acquire(&api.inner.log_pipes, "pipes for output", LOG_PIPES_MAX)?
+                try_acquire(&api.inner.log_pipes, "log streams from nodes", LOG_PIPES_MAX)?
             }
-            _ => try_acquire(&api.inner.pipes, "pipes to nodes", PIPES_MAX)?,
+            _ => try_acquire(&api.inner.pipes, "streams to nodes", PIPES_MAX)?,
         };
         let streams = connect(api, node).await?;
         let mut pipe = Self {
@@ -121,10 +121,13 @@ impl Pipe {
         pipe.send(message).await?;
         match tokio::time::timeout(START_TIMEOUT, pipe.recv()).await {
             Ok(Ok(Some(bulk_up::Message::Open(_)))) => Ok(pipe),
-            Ok(Ok(_)) => Err(Status::internal(format!("node {node} answers before it begins"))),
+            Ok(Ok(_)) => Err(Status::internal(format!(
+                "node {node} responded before opening the stream"
+            ))),
             Ok(Err(status)) => Err(status),
             Err(_) => Err(Status::deadline_exceeded(format!(
-                "node {node} has not begun within {START_TIMEOUT:?}: its agent may be older than this manager"
+                "node {node} did not start the stream within {START_TIMEOUT:?}: its agent may be older \
+                 than this manager"
             ))),
         }
     }
@@ -148,7 +151,7 @@ impl Pipe {
             Some(Some(bulk_up::Message::End(end))) => Err(Status::failed_precondition(end.error)),
             Some(Some(message)) => Ok(Some(message)),
             Some(None) => Err(Status::internal(format!(
-                "node {} says something that this manager does not know: it may be older than the agent",
+                "node {} sent an unknown message: this manager may be older than the agent",
                 self.node
             ))),
             None => Err(connection_lost(self.node)),
@@ -168,7 +171,7 @@ impl Pipe {
             let result = tokio::select! {
                 result = self.forward::<T>(requests, &out) => result,
                 () = out.closed() => return,
-                () = stop.cancelled() => Err(Status::unavailable("this manager stops: try another")),
+                () = stop.cancelled() => Err(Status::unavailable("this manager is shutting down: try another manager")),
             };
             if let Err(status) = result {
                 // The send fails only if the client has disconnected.
@@ -247,12 +250,12 @@ async fn connect(api: &Api, node: NodeId) -> Result<PipeStreams, Status> {
     match tokio::time::timeout(OPEN_TIMEOUT, streams).await {
         Ok(Ok(streams)) => Ok(streams),
         _ => Err(Status::aborted(format!(
-            "node {node} did not open a connection for it within {OPEN_TIMEOUT:?}"
+            "node {node} did not open a connection for this request within {OPEN_TIMEOUT:?}"
         ))),
     }
 }
 
 /// Returns the error for a lost connection. Avoids `Unavailable`, which means that the cluster has no leader.
 fn connection_lost(node: NodeId) -> Status {
-    Status::aborted(format!("node {node} is lost: its connection has ended"))
+    Status::aborted(format!("lost the connection to node {node}"))
 }

@@ -64,7 +64,7 @@ impl ReportQueue {
         self.0
             .send(report)
             .await
-            .map_err(|_| Status::unavailable("this manager shuts down"))
+            .map_err(|_| Status::unavailable("this manager is shutting down"))
     }
 }
 
@@ -106,7 +106,7 @@ async fn write(batch: &BTreeMap<TaskId, QueuedReport>, raft: &RaftHandle, leader
         let entry = match leader.encode(&mut proposal(batch, leader)) {
             Ok(entry) => entry,
             Err(error) => {
-                tracing::error!(%error, reports = batch.len(), "reports cannot be written");
+                tracing::error!(%error, reports = batch.len(), "failed to encode task reports");
                 return;
             }
         };
@@ -114,14 +114,14 @@ async fn write(batch: &BTreeMap<TaskId, QueuedReport>, raft: &RaftHandle, leader
             Ok(_) => return,
             Err(ProposeError::NotLeader { .. } | ProposeError::Stopped { .. }) => return,
             Err(error) => {
-                tracing::warn!(%error, reports = batch.len(), "reports wait");
+                tracing::warn!(%error, reports = batch.len(), "failed to commit task reports; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
     tracing::error!(
         reports = batch.len(),
-        "reports were given up; the next sessions report in full"
+        "dropped task reports after repeated failures; agents send full reports in their next session"
     );
 }
 

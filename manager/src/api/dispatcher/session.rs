@@ -94,7 +94,7 @@ pub(super) async fn open(
         description: hello.description.clone(),
     };
     let running = AgentSession::new(inbox, out, registration, leads);
-    tracing::info!(%node, %session, epoch, hostname = hello.description.hostname, "session begins");
+    tracing::info!(%node, %session, epoch, hostname = hello.description.hostname, "session started");
     tokio::spawn(running.run(Box::new(hello), warnings, inbound, commands));
     Ok(ReceiverStream::new(down).map_ok(|message| wrap(*message)).boxed())
 }
@@ -251,12 +251,12 @@ impl AgentSession {
                 tracing::info!(%node, %session, "session ended")
             }
             SessionEnd::FinalMessage(message) => {
-                tracing::info!(%node, %session, "session ends: {message:?}");
+                tracing::info!(%node, %session, "session ended: {message:?}");
                 // The send fails only if the agent has already disconnected.
                 let _gone = self.out.send(Ok(message)).await;
             }
             SessionEnd::Failed(status) => {
-                tracing::warn!(%node, %session, "session ends: {}", status.message());
+                tracing::warn!(%node, %session, "session ended: {}", status.message());
                 let _gone = self.out.send(Err(status)).await;
             }
         }
@@ -351,7 +351,7 @@ impl AgentSession {
         match command {
             Some(command) => self.send(command).await,
             None => Err(SessionEnd::Failed(Status::already_exists(format!(
-                "another session of node {} took this one's place",
+                "this session was replaced by another session of node {}",
                 self.inbox.node
             )))),
         }

@@ -66,8 +66,8 @@ impl Sessions {
                 && entry.instance.address.map(|a| a.ip()) == instance.address.map(|a| a.ip());
             if !same && entry.last_seen_at.elapsed() < liveness_timeout && !entry.commands.is_closed() {
                 return Err(Status::already_exists(format!(
-                    "node {node} has a live session from {}; this one comes from {}: two hosts use one identity, \
-                     join one of them anew with --reset",
+                    "node {node} already has a live session from {}, and this one is from {}: two hosts \
+                 use the same identity; rejoin one of them with --reset",
                     format_address(entry.instance.address),
                     format_address(instance.address)
                 )));
@@ -178,11 +178,12 @@ impl Sessions {
         command: wire::session_down::Message,
     ) -> Result<(), Status> {
         let commands = self.lock().get(&node).map(|entry| entry.commands.clone());
-        let commands = commands
-            .ok_or_else(|| Status::failed_precondition(format!("node {node} has no session here")))?;
+        let commands = commands.ok_or_else(|| {
+            Status::failed_precondition(format!("node {node} has no session with this manager"))
+        })?;
         commands.try_send(Box::new(command)).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Status::resource_exhausted(format!(
-                "node {node}: {COMMAND_BUFFER} words wait for its agent already"
+                "node {node}: {COMMAND_BUFFER} commands are already queued for its agent"
             )),
             mpsc::error::TrySendError::Closed(_) => {
                 Status::failed_precondition(format!("the session of node {node} has just ended"))

@@ -144,7 +144,7 @@ async fn rejects_oversized_content() {
     let error = control.create_secret(secret).await.unwrap_err();
     assert_eq!(error.code(), Code::ResourceExhausted);
     assert!(
-        error.message().contains("600000 bytes: at most 512000"),
+        error.message().contains("600000 bytes; the limit is 512000"),
         "{error}"
     );
     let chunks: Vec<_> = (0..11)
@@ -188,7 +188,7 @@ async fn deploys_lists_and_removes_a_stack() {
     let repeated = control.deploy_stack(deploy(1, &spec)).await.unwrap().into_inner();
     assert!(
         repeated.changes.len() == 3 && repeated.changes.iter().all(|change| change.what == "created"),
-        "whoever asks again is told the same: {repeated:?}"
+        "a retry returns the same response: {repeated:?}"
     );
     let again = control.deploy_stack(deploy(2, &spec)).await.unwrap().into_inner();
     assert_eq!(again.revision, 1);
@@ -361,14 +361,14 @@ async fn lists_secret_versions_and_their_users() {
     assert_eq!(
         versions,
         [1, 2, 5],
-        "those that a revision names stay, unused ones go"
+        "referenced versions are kept, unused ones are deleted"
     );
     let user = |user: &wire::ContentUser| (user.version, user.service.clone());
     let users: Vec<_> = listed.users.iter().map(user).collect();
     assert_eq!(users, [5, 2, 1].map(|version| (version, "shop_web".to_owned())));
     assert!(
         listed.users[0].now,
-        "what is wanted is used; older tasks may still be there"
+        "the desired revision uses the version; older tasks may still exist"
     );
 
     let stale = wire::DeployStackRequest {
@@ -383,7 +383,7 @@ async fn lists_secret_versions_and_their_users() {
     let refused = control.deploy_stack(stale).await.unwrap_err();
     assert_eq!(refused.code(), Code::OutOfRange);
     assert!(
-        refused.message().contains("which is at revision 5 now"),
+        refused.message().contains("the current revision is 5"),
         "{refused}"
     );
     fixture.manager.stop().await;
@@ -502,7 +502,7 @@ async fn watch_replays_events_with_previous_values() {
     };
     let previous = tokio::time::timeout(TEST_TIMEOUT, scaled)
         .await
-        .expect("the change is kept");
+        .expect("the watch replays the change");
     assert!(previous.is_some_and(|previous| previous != 7), "{previous:?}");
     fixture.manager.stop().await;
 }

@@ -73,7 +73,7 @@ async fn serve_command(mut agent: FakeAgent, behaviour: ExecBehaviour) -> (FakeA
                 let error = String::new();
                 send(Up::End(wire::BulkEnd { request, error })).await;
             }
-            other => panic!("not asked for: {other:?}"),
+            other => panic!("unexpected message: {other:?}"),
         }
     }
     (agent, received.unwrap())
@@ -119,7 +119,7 @@ async fn run(
 
 async fn next(responses: &mut Streaming<wire::ExecDown>) -> Result<Option<ExecResponse>, Status> {
     let next = tokio::time::timeout(TEST_TIMEOUT, responses.message()).await;
-    Ok(next.expect("an answer")?.map(|down| down.message.unwrap()))
+    Ok(next.expect("a response")?.map(|down| down.message.unwrap()))
 }
 
 #[tokio::test]
@@ -188,7 +188,7 @@ async fn pipe_closes_when_either_side_disconnects() {
     requests.send(wire::ExecUp { message }).await.unwrap();
     let error = next(&mut responses).await.unwrap_err();
     assert_eq!(error.code(), Code::Aborted, "{error}");
-    assert!(error.message().contains("is lost"), "{error}");
+    assert!(error.message().contains("lost the connection to node"), "{error}");
     dying.await.unwrap();
     fixture.manager.stop().await;
 }
@@ -209,7 +209,7 @@ async fn errors_for_invalid_targets_include_a_hint() {
     let error = run(&mut control, "web").await.unwrap_err();
     assert_eq!(
         error.message(),
-        "no task of service web runs: `shoal why web` says why"
+        "service web has no running task: run `shoal why web` for details"
     );
     fixture.manager.stop().await;
 }

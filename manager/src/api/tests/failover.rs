@@ -16,7 +16,10 @@ async fn wait_for_leader(fixtures: &[TestManager]) -> usize {
         if let Some(index) = leader_index {
             return index;
         }
-        assert!(tokio::time::Instant::now() < deadline, "nobody leads");
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "timed out waiting for a leader"
+        );
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
 }
@@ -74,7 +77,7 @@ async fn failover_keeps_tasks_running_and_any_manager_serves_requests() {
     {
         assert!(
             tokio::time::Instant::now() < deadline,
-            "the report never came through"
+            "timed out waiting for the task report"
         );
     }
 

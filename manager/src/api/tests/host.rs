@@ -43,13 +43,17 @@ async fn deploy_warns_about_missing_bind_mount_paths() {
         control.deploy_stack(deploy).await.unwrap().into_inner().warnings
     };
     let some = warnings("/srv/a", false).await;
-    assert!(some[0].contains("/srv/a is not on two, where"), "{some:?}");
+    assert!(some[0].contains("/srv/a does not exist on two, so"), "{some:?}");
     let none = warnings("/srv/b", false).await;
     assert!(
-        none[0].contains("no node that could run it has /srv/b"),
+        none[0].contains("/srv/b does not exist on any eligible node"),
         "{none:?}"
     );
-    assert_eq!(warnings("/srv/b", true).await, [""; 0], "it is made there");
+    assert_eq!(
+        warnings("/srv/b", true).await,
+        [""; 0],
+        "the path is created on the node"
+    );
     agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);
     fixture.manager.stop().await;
 }

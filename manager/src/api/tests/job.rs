@@ -83,7 +83,7 @@ async fn job_respects_max_concurrent_and_completes() {
     assert_eq!(
         start_new_tasks(&mut agent, &mut known, 1).await.len(),
         1,
-        "one more is one more"
+        "scaling up by one starts one more task"
     );
     fixture.manager.stop().await;
 }

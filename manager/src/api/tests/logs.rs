@@ -63,7 +63,7 @@ async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, respond
     let mut down = down.unwrap().into_inner();
     let command = down.message().await.unwrap().unwrap();
     let (request, Some(Down::Logs(read_logs))) = (command.request, command.message) else {
-        panic!("asked for something else");
+        panic!("expected a log request");
     };
     send(Up::Open(wire::PipeOpen { request })).await;
     let (lines, then) = responder(&read_logs);
@@ -202,7 +202,10 @@ async fn reads_several_services_with_one_request_per_node() {
     let lines = read(&mut control, &["web", "api"], wire::LogOptions::default()).await;
     let lines = all(lines).await;
     assert_eq!(lines.len(), 6_000, "{:?}", lines.last());
-    assert!(lines.iter().all(|line| line == "2"), "both tasks in one question");
+    assert!(
+        lines.iter().all(|line| line == "2"),
+        "both tasks are read in one request"
+    );
     fixture.manager.stop().await;
 }
 
@@ -262,7 +265,7 @@ async fn follow_waits_for_the_container() {
     assert_eq!(
         next(&mut task_lines).await,
         None,
-        "one task ends, a service goes on"
+        "a task's log stream ends, unlike a service's"
     );
     fixture.manager.stop().await;
 }
@@ -285,7 +288,7 @@ async fn follow_resumes_after_a_node_reconnects() {
     assert_eq!(next(&mut lines).await.as_deref(), Some("b"));
     let lost = next(&mut lines).await.unwrap();
     assert!(
-        lost.contains("on node one ends early") && lost.ends_with("it goes on when the node answers"),
+        lost.contains("on node one is incomplete") && lost.ends_with("it resumes when the node responds"),
         "{lost}"
     );
     assert_eq!(next(&mut lines).await.as_deref(), Some("from 8"));
@@ -329,7 +332,9 @@ async fn suggests_a_similar_service_name() {
     };
     let error = control.read_service_logs(request).await.unwrap_err();
     assert!(
-        error.message().ends_with("list them; did you mean web?"),
+        error
+            .message()
+            .ends_with("`shoal service ps SERVICE`; did you mean web?"),
         "{error}"
     );
     fixture.manager.stop().await;

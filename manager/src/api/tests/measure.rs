@@ -85,7 +85,7 @@ async fn measures_tasks_and_reports_unreachable_nodes() {
     assert_eq!(response.tasks[0].usage.as_ref().unwrap().cpu_ns, 7);
     assert_eq!(response.missing.len(), 1);
     assert!(
-        response.missing[0].starts_with("the tasks of node two are missing: "),
+        response.missing[0].starts_with("no usage data for the tasks on node two: "),
         "{response:?}"
     );
     // A reference can be a node name or a task's display name, in any letter case.

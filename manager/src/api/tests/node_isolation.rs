@@ -74,7 +74,11 @@ impl TwoAgents {
             .await;
         // Reports are written in order: an accepted report from the other node would show up before the
         // owner's.
-        assert_eq!(self.task().await, before, "a node spoke for another's task");
+        assert_eq!(
+            self.task().await,
+            before,
+            "a node changed the status of another node's task"
+        );
         self.owner.report(&self.task, wire::TaskState::Running).await;
         let running = async {
             loop {
@@ -82,7 +86,7 @@ impl TwoAgents {
                 assert_ne!(
                     state,
                     i32::from(wire::TaskState::Failed),
-                    "another node's word was believed"
+                    "a report from another node was accepted"
                 );
                 if state == i32::from(wire::TaskState::Running) {
                     return;
@@ -100,7 +104,10 @@ impl TwoAgents {
             applied_index: 0,
         };
         let response = self.other.client.heartbeat(request).await.unwrap().into_inner();
-        assert!(!response.known, "a node gave a sign of life for another");
+        assert!(
+            !response.known,
+            "a heartbeat on behalf of another node was accepted"
+        );
     }
 
     async fn check_fetch_content(&mut self) {
@@ -140,7 +147,7 @@ async fn a_node_cannot_act_for_another_node() {
             // its recorded key.
             "/shoal.v1.Ca/RenewCertificate" => {}
             other => {
-                panic!("{other}: say here how one node might call it for another, and that it is refused")
+                panic!("{other}: add a check that one node cannot call this method on behalf of another")
             }
         }
     }

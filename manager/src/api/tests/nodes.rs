@@ -159,7 +159,9 @@ async fn promotion_fails_without_a_manager_daemon_on_the_node() {
         .unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
     assert!(
-        error.message().contains("no shoal-manager waits on node one"),
+        error
+            .message()
+            .contains("no standby shoal-manager is running on node one"),
         "{error}"
     );
     assert!(error.message().contains("systemctl enable --now"), "{error}");
@@ -330,7 +332,7 @@ async fn node_is_down_after_missed_heartbeats_and_ready_after_the_next() {
     while node_state(&mut control, "one").await != down {
         assert!(
             tokio::time::Instant::now() < deadline,
-            "a silent node is never down"
+            "the node was not marked down after missed heartbeats"
         );
     }
     let heartbeat = wire::HeartbeatRequest {
@@ -350,7 +352,7 @@ async fn node_is_down_after_missed_heartbeats_and_ready_after_the_next() {
         );
         assert!(
             tokio::time::Instant::now() < deadline,
-            "a node that is heard is never ready"
+            "the node was not marked ready after a heartbeat"
         );
     }
     fixture.manager.stop().await;
@@ -385,7 +387,7 @@ async fn transient_progress_is_listed_without_a_log_entry() {
         }
         assert!(
             tokio::time::Instant::now() < deadline,
-            "the progress is never shown"
+            "timed out waiting for the task's progress"
         );
     }
     assert_eq!(fixture.manager.machine.state().index(), before);
@@ -413,10 +415,10 @@ async fn repeated_failures_are_shown_as_a_crash_loop() {
                 agent.report(&task.id, wire::TaskState::Failed).await;
             }
         }
-        assert!(failed.len() < 10, "the loop is never told");
+        assert!(failed.len() < 10, "the crash loop was not reported");
     };
     assert!(
-        progress.contains(" ends in ") && progress.contains(", next start in "),
+        progress.contains(" exits in ") && progress.contains(", next start in "),
         "{progress}"
     );
     fixture.manager.stop().await;

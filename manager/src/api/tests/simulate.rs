@@ -55,7 +55,11 @@ async fn simulates_a_node_failure_without_writing() {
         brief: true,
     };
     let status = control.get_cluster_status(brief).await.unwrap();
-    assert_eq!(status.into_inner().spare, None, "nobody asked for it");
+    assert_eq!(
+        status.into_inner().spare,
+        None,
+        "a brief status omits spare capacity"
+    );
 
     let _two = FakeAgent::join(&fixture, "two").await;
     let index = fixture.manager.machine.state().index();
@@ -164,6 +168,9 @@ async fn rejects_invalid_simulations() {
         ..kill(&["one"])
     };
     let twice = control.simulate(twice).await.unwrap_err();
-    assert!(twice.message().contains("say one of the two"), "{twice:?}");
+    assert!(
+        twice.message().contains("cannot both kill and drain node one"),
+        "{twice:?}"
+    );
     fixture.manager.stop().await;
 }

@@ -117,7 +117,7 @@ async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: F
                 send(Up::Open(wire::PipeOpen { request })).await;
                 load_image(&mut down, &disk, args.image).await;
             }
-            other => panic!("not asked here: {other:?}"),
+            other => panic!("unexpected request: {other:?}"),
         }
         send(Up::End(wire::BulkEnd { request, error })).await;
     }
@@ -277,7 +277,7 @@ async fn list_merges_node_and_cluster_volumes_and_names_unreachable_nodes() {
     assert_eq!(
         (known.volumes.len(), known.silent.len()),
         (1, 0),
-        "nobody is asked"
+        "a stale read queries no nodes"
     );
     fixture.manager.stop().await;
 }
@@ -322,7 +322,7 @@ async fn removes_only_unused_and_unambiguous_volumes() {
         "{message}"
     );
     let (_, message) = remove(&mut control, 3, "both", "").await.unwrap_err();
-    assert!(message.contains("one, two; say --node"), "{message}");
+    assert!(message.contains("one, two; select one with --node"), "{message}");
     let (code, message) = remove(&mut control, 4, "stukc", "").await.unwrap_err();
     assert!(
         code == Code::NotFound && message.ends_with("did you mean stuck?"),
@@ -330,7 +330,7 @@ async fn removes_only_unused_and_unambiguous_volumes() {
     );
     let (_, message) = remove(&mut control, 5, "stuck", "").await.unwrap_err();
     assert!(
-        message.contains("node one keeps volume stuck: device busy"),
+        message.contains("node one failed to remove volume stuck: device busy"),
         "{message}"
     );
     remove(&mut control, 6, "both", "two").await.unwrap();
@@ -413,14 +413,21 @@ async fn backup_round_trips_and_a_restored_volume_pins_tasks() {
         [("db", "one", true, true)]
     );
     let known = listing.volumes[0].known.as_ref().unwrap();
-    assert!(known.restored_at_ms.is_some(), "who lost it elsewhere follows it");
+    assert!(
+        known.restored_at_ms.is_some(),
+        "the restore time is recorded, so that tasks from a lost node follow the volume"
+    );
     let rejected = restore(&mut control, 2, "db", false).await.unwrap_err();
     assert_eq!(
         (rejected.code(), rejected.message()),
         (Code::FailedPrecondition, "it is not empty")
     );
     restore(&mut control, 3, "db", true).await.unwrap();
-    assert_eq!(list(&mut control).await.volumes.len(), 1, "known once");
+    assert_eq!(
+        list(&mut control).await.volumes.len(),
+        1,
+        "the volume is listed once"
+    );
 
     let mut chunks = control.backup_volume(backup).await.unwrap().into_inner();
     let mut files = Vec::new();
@@ -438,7 +445,7 @@ async fn backup_round_trips_and_a_restored_volume_pins_tasks() {
     assert_eq!(wait_for_placement(&mut control).await, "one");
     restore(&mut control, 5, "new", false)
         .await
-        .expect_err("on which of the two");
+        .expect_err("the target node is ambiguous");
     agent_tasks.abort();
     fixture.manager.stop().await;
 }
@@ -462,7 +469,7 @@ async fn aborted_restore_leaves_no_volume_record() {
     assert_eq!(
         list(&mut control).await.volumes.len(),
         0,
-        "not before all is there"
+        "no volume is recorded before the restore completes"
     );
     restoring.abort();
     assert_eq!(list(&mut control).await.volumes.len(), 0);

@@ -53,7 +53,7 @@ async fn rejects_an_external_volume_that_no_node_has() {
     };
     let error = deploy(1, "dbb").await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
-    let prefix = "volume dbb is external and no node has it: ";
+    let prefix = "external volume dbb not found on any node: ";
     assert!(error.message().starts_with(prefix), "{}", error.message());
     deploy(2, "db").await.unwrap();
     agent_tasks.abort();

@@ -69,7 +69,7 @@ async fn suggested_fix_places_the_task() {
         .iter()
         .find(|verdict| verdict.hostname == "one")
         .unwrap();
-    assert_eq!(verdict.words, ["constraint node.labels.zone==a does not hold"]);
+    assert_eq!(verdict.words, ["constraint node.labels.zone==a not satisfied"]);
     assert_eq!(
         explanation.fixes[0].commands,
         ["shoal node update --label-add zone=a one"]
@@ -117,7 +117,7 @@ async fn ambiguous_name_requires_a_kind() {
     assert!(
         error
             .message()
-            .contains("a service or a node; say which with --kind"),
+            .contains("a service or a node; select one with --kind"),
         "{error:?}"
     );
     let node = control

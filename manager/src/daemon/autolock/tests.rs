@@ -52,7 +52,7 @@ async fn set_autolock(fixture: &TestManager, lock: Autolock) {
 
 /// Waits until the manager uses a different key than in `old`, and the state records it as the current key.
 async fn wait_for_new_key(fixture: &TestManager, old: &Credentials) {
-    eventually("another key", || {
+    eventually("the manager has a new key", || {
         key(fixture) != old.certificate().key() && recorded_keys(fixture).manager == Some(key(fixture))
     })
     .await;
@@ -91,7 +91,7 @@ async fn each_lock_replaces_the_key_and_the_old_key_is_rejected() {
     }
     let newest = key(&fixture);
     fixture = restart(fixture, lock(2).key.unwrap()).await;
-    eventually("its standing", || {
+    eventually("the manager is a current member", || {
         fixture.manager.membership_state() == MembershipState::Current
     })
     .await;
@@ -141,7 +141,7 @@ async fn recovery_keeps_a_key_that_only_the_lost_managers_recorded() {
     let fixture = TestManager::init().await;
     let (me, unrecorded_key) = (fixture.manager.identity, Digest::of(b"next"));
     let state = || fixture.manager.machine.state();
-    eventually("its number, which changes its node", || {
+    eventually("the node has an overlay number", || {
         state().nodes().all(|node| node.plan.overlay.is_some())
     })
     .await;

@@ -164,16 +164,16 @@ fn read(path: &Path, unlock: Option<&UnlockKey>) -> Result<KeyringContent, SealE
     let mode = file.metadata().map_err(io_error(path))?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         return Err(bad_key(&format!(
-            "mode {mode:04o} lets others read it, it must be 0600"
+            "mode {mode:04o} allows access by other users and must be 0600"
         )));
     }
     let mut bytes = Zeroizing::new(Vec::new());
     file.read_to_end(&mut bytes).map_err(io_error(path))?;
-    let decode = |plain: &[u8]| rmp_serde::from_slice(plain).map_err(|_| bad_key("its keys cannot be read"));
+    let decode = |plain: &[u8]| rmp_serde::from_slice(plain).map_err(|_| bad_key("cannot decode its keys"));
     match bytes.strip_prefix(MAGIC.as_slice()).and_then(<[u8]>::split_first) {
         Some((&FORMAT_RAW_KEY, key)) => {
-            let key =
-                RootKey::try_from(key).map_err(|_| bad_key(&format!("its key has not {KEY_LEN} bytes")))?;
+            let key = RootKey::try_from(key)
+                .map_err(|_| bad_key(&format!("its key is not {KEY_LEN} bytes long")))?;
             Ok(KeyringContent::with_key(key))
         }
         Some((&FORMAT_PLAINTEXT, plain)) => decode(plain),
@@ -185,7 +185,7 @@ fn read(path: &Path, unlock: Option<&UnlockKey>) -> Result<KeyringContent, SealE
             found,
             supported: FORMAT_SEALED,
         }),
-        _ => Err(bad_key("it does not start like a key file")),
+        _ => Err(bad_key("invalid key file header")),
     }
 }
 

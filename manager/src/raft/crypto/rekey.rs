@@ -43,7 +43,7 @@ impl RaftHandle {
         let snapshots = self.inner.service.snapshots.clone();
         tokio::task::spawn_blocking(move || snapshots.reseal()).await??;
         keyring.delete_old_keys().map_err(io::Error::other)?;
-        tracing::info!("the log and the snapshots are sealed with a new key");
+        tracing::info!("re-encrypted the raft log and snapshots with a new key");
         Ok(())
     }
 }

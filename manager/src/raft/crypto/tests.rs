@@ -43,13 +43,13 @@ fn detects_modification_and_truncation() {
         changed[offset] ^= 0x41;
         assert!(
             s.open_record(b"x", &changed).is_err(),
-            "byte {offset} changed unnoticed"
+            "modification of byte {offset} was not detected"
         );
     }
     for len in 0..sealed.len() {
         assert!(
             s.open_record(b"x", &sealed[..len]).is_err(),
-            "cut to {len} bytes unnoticed"
+            "truncation to {len} bytes was not detected"
         );
     }
 }
@@ -88,7 +88,7 @@ fn rejects_a_truncated_key_file() {
         fs::write(&path, &original[..len]).unwrap();
         assert!(
             Keyring::open(dir.path(), None).is_err(),
-            "a key file of {len} bytes was taken"
+            "a key file truncated to {len} bytes was accepted"
         );
     }
 }

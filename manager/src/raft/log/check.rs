@@ -70,7 +70,7 @@ pub(super) fn read_write_count(db: &Database, path: &Path) -> Result<u64, OpenEr
         Ok(u64::from_le_bytes(
             bytes
                 .try_into()
-                .map_err(|_| damage("its write count is no number"))?,
+                .map_err(|_| damage("its write count is invalid"))?,
         ))
     };
     read().map_err(|w: LogCheckError| w.with_path(path))
@@ -81,26 +81,22 @@ fn check_format(db: &Database) -> Result<(), LogCheckError> {
     match u32::from_le_bytes(
         bytes
             .try_into()
-            .map_err(|_| damage("its format number is no number"))?,
+            .map_err(|_| damage("its format number is invalid"))?,
     ) {
         FORMAT => Ok(()),
         newer if newer > FORMAT => Err(LogCheckError::NewerFormat(newer)),
-        other => Err(damage(&format!("there never was a format {other}"))),
+        other => Err(damage(&format!("unknown format {other}"))),
     }
 }
 
 fn read_summary(db: &Database, sealer: &Sealer) -> Result<LogSummary, LogCheckError> {
     let raft_id = read_meta(db, sealer, KEY_RAFT_ID)?.ok_or_else(|| damage("its raft id is missing"))?;
-    let raft_id = u64::from_le_bytes(
-        raft_id
-            .try_into()
-            .map_err(|_| damage("its raft id is no number"))?,
-    );
+    let raft_id = u64::from_le_bytes(raft_id.try_into().map_err(|_| damage("its raft id is invalid"))?);
     let writes = read_plain_meta(db, KEY_WRITES)?.ok_or_else(|| damage("its write count is missing"))?;
     let writes = u64::from_le_bytes(
         writes
             .try_into()
-            .map_err(|_| damage("its write count is no number"))?,
+            .map_err(|_| damage("its write count is invalid"))?,
     );
     let vote = read_meta(db, sealer, KEY_VOTE)?
         .map(|b| decode_vote(&b))
@@ -145,7 +141,7 @@ fn check_entries(
         }
         if last.is_some_and(|l| l.leader_id > entry.log_id.leader_id) {
             return Err(damage(&format!(
-                "entry {index} is of an older term than the one before it"
+                "entry {index} has an older term than the previous entry"
             )));
         }
         last = Some(entry.log_id);

@@ -51,7 +51,7 @@ impl CopyOnWriteFile {
     }
 
     fn state(&self) -> MutexGuard<'_, CopyOnWriteState> {
-        self.state.lock().expect("no holder of this lock panics")
+        self.state.lock().expect("lock is not poisoned")
     }
 
     fn block(&self, state: &CopyOnWriteState, number: u64) -> io::Result<Box<[u8]>> {

@@ -30,7 +30,7 @@ impl HighWaterMark {
             .ok()
             .and_then(|plain| <[u8; 8]>::try_from(plain).ok());
         if count.is_none() && !bytes.is_empty() {
-            tracing::warn!(path = %path.display(), "the log's witness does not read, the log is taken by itself");
+            tracing::warn!(path = %path.display(), "cannot read the raft log's high-water mark; skipping the truncation check");
         }
         Ok((HighWaterMark { file }, count.map(u64::from_le_bytes)))
     }

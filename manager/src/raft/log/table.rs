@@ -192,13 +192,13 @@ impl LogTable {
 
     /// Returns the last I/O failure on the file.
     pub(crate) fn last_failure(&self) -> Option<IoFailure> {
-        let opened = self.opened.read().expect("no holder of this lock panics");
+        let opened = self.opened.read().expect("lock is not poisoned");
         opened.as_ref().and_then(|o| o.health.last_failure())
     }
 
     /// Closes and reopens the file after a write failed on a full disk. Returns the stored write count.
     pub(crate) fn reopen(&self) -> Result<u64, OpenError> {
-        let mut opened = self.opened.write().expect("no holder of this lock panics");
+        let mut opened = self.opened.write().expect("lock is not poisoned");
         drop(opened.take());
         let reopened = open_file(&self.path, self.fault_injector.clone())?;
         let writes = check::read_write_count(&reopened.db, &self.path)?;
@@ -208,16 +208,11 @@ impl LogTable {
 
     /// Closes the file. Later calls fail.
     pub(crate) fn close(&self) {
-        drop(self.opened.write().expect("no holder of this lock panics").take());
+        drop(self.opened.write().expect("lock is not poisoned").take());
     }
 
     fn with_db<T, E: From<TableError>>(&self, f: impl FnOnce(&Database) -> Result<T, E>) -> Result<T, E> {
-        match self
-            .opened
-            .read()
-            .expect("no holder of this lock panics")
-            .as_ref()
-        {
+        match self.opened.read().expect("lock is not poisoned").as_ref() {
             Some(opened) => f(&opened.db),
             None => Err(TableError::Closed.into()),
         }
@@ -337,7 +332,7 @@ fn open_backend(path: &Path, backend: impl StorageBackend) -> Result<Database, O
         Ok(opened) => opened.map_err(|e| open_error(path, e.into())),
         Err(_) => Err(OpenError::Damaged {
             path: path.to_path_buf(),
-            reason: "its pages contradict each other".into(),
+            reason: "its database pages are inconsistent".into(),
         }),
     }
 }

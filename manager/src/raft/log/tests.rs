@@ -205,13 +205,13 @@ async fn assert_intact_or_rejected(dir: &Path, all: &[String]) -> usize {
         let Ok(mut log) = open(copy.path()) else {
             rejected += 1;
             let after = fs::read(log_path(copy.path())).unwrap();
-            assert!(after == changed, "byte {offset}: the refused file was written to");
+            assert!(after == changed, "byte {offset}: the rejected file was modified");
             continue;
         };
         assert_eq!(
             texts(&mut log).await,
             all,
-            "byte {offset} changed the log unnoticed"
+            "corruption of byte {offset} changed the log without an error"
         );
         assert_eq!(
             log.read_vote().await.unwrap(),
@@ -227,7 +227,7 @@ async fn assert_intact_or_rejected(dir: &Path, all: &[String]) -> usize {
 async fn corruption_never_truncates_the_log() {
     let (dir, all) = populated_log().await;
     let rejected = assert_intact_or_rejected(dir.path(), &all).await;
-    assert!(rejected > 50, "only {rejected} changes were noticed");
+    assert!(rejected > 50, "only {rejected} corruptions were detected");
 }
 
 #[tokio::test]
@@ -245,7 +245,7 @@ async fn corruption_after_a_crash_never_rolls_back_the_log() {
     log.close().await;
     let all: Vec<String> = (0..20).map(|n| format!("entry {n}")).collect();
     let rejected = assert_intact_or_rejected(crashed.path(), &all).await;
-    assert!(rejected > 50, "only {rejected} changes were noticed");
+    assert!(rejected > 50, "only {rejected} corruptions were detected");
 }
 
 #[tokio::test]
@@ -257,10 +257,10 @@ async fn rejects_a_truncated_file() {
         fs::write(log_path(copy.path()), &original[..len]).unwrap();
         let error = open(copy.path())
             .err()
-            .unwrap_or_else(|| panic!("cut to {len} and taken"))
+            .unwrap_or_else(|| panic!("a log truncated to {len} bytes was accepted"))
             .to_string();
         assert!(
-            error.contains("ways out") || error.contains("log.redb"),
+            error.contains("To recover") || error.contains("log.redb"),
             "{error}"
         );
     }
@@ -271,7 +271,10 @@ async fn does_not_recreate_a_missing_log() {
     let (dir, _) = populated_log().await;
     fs::remove_file(log_path(dir.path())).unwrap();
     let error = open(dir.path()).err().unwrap().to_string();
-    assert!(error.contains("missing") && error.contains("ways out"), "{error}");
+    assert!(
+        error.contains("missing") && error.contains("To recover"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -523,7 +526,7 @@ impl FaultInjector for FaultyDisk {
     fn before_sync(&self) -> io::Result<()> {
         self.syncs.fetch_add(1, Ordering::SeqCst);
         if self.sync_fails.load(Ordering::SeqCst) {
-            return Err(io::Error::other("the disk says no"));
+            return Err(io::Error::other("simulated sync failure"));
         }
         Ok(())
     }
@@ -558,7 +561,7 @@ async fn failed_sync_stops_writes_and_rewrites_the_log_at_startup() {
     assert!(suspect_path(dir.path()).exists());
 
     let mut log = open(dir.path()).unwrap();
-    assert_ne!(inode(dir.path()), before, "the same file is used again");
+    assert_ne!(inode(dir.path()), before, "the log file was not rewritten");
     assert!(!suspect_path(dir.path()).exists());
     assert_eq!(texts(&mut log).await[0], "kept");
     assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(1, 7)));
@@ -595,7 +598,7 @@ async fn write_on_a_full_disk_uses_the_reserve() {
         index += 1;
     }
     freeing.join().unwrap();
-    assert!(index < 60, "the log never ran out of room");
+    assert!(index < 60, "the log never ran out of disk space");
     append(&mut log, vec![entry(1, index, "after")]).await.unwrap();
     assert_eq!(texts(&mut log).await.len() as u64, index + 1);
     log.close().await;

@@ -60,7 +60,7 @@ impl LogView {
     pub(crate) fn truncate_after(&mut self, last: Option<LogId>) {
         let keep = last.map_or(0, |l| l.index + 1);
         while self.cache.back().is_some_and(|e| e.log_id.index >= keep) {
-            let removed = self.cache.pop_back().expect("it was just seen");
+            let removed = self.cache.pop_back().expect("the cache is not empty");
             self.total_bytes -= entry_size(&removed);
         }
         if self.last > last {

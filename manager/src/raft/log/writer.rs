@@ -244,7 +244,7 @@ impl LogWriter {
             Ok(()) => {
                 self.writes += 1;
                 if let Err(error) = self.high_water_mark.record(&self.shared.sealer, self.writes) {
-                    tracing::warn!(%error, "the log's witness was not written");
+                    tracing::warn!(%error, "failed to write the raft log's high-water mark");
                 }
                 Ok(())
             }
@@ -269,20 +269,20 @@ impl LogWriter {
                 tracing::error!(
                     writes,
                     expected = self.writes,
-                    "the log lost writes when it was opened again"
+                    "the raft log lost writes when it was reopened"
                 );
                 first
             }
             Err(error) => {
-                tracing::error!(%error, "the log did not open again after the disk was full");
+                tracing::error!(%error, "failed to reopen the raft log after the disk was full");
                 first
             }
         }
     }
 
     fn record_fatal_error(&mut self, error: &TableError) -> String {
-        let message = format!("the log takes no more writes: {error}");
-        tracing::error!(%error, "the log takes no more writes");
+        let message = format!("the raft log no longer accepts writes: {error}");
+        tracing::error!(%error, "the raft log no longer accepts writes");
         if self.shared.table.last_failure() == Some(IoFailure::Sync) {
             self.shared.mark_suspect();
         }
@@ -295,7 +295,7 @@ impl LogWriter {
         if self.fatal_error.is_none()
             && let Err(error) = self.high_water_mark.sync()
         {
-            tracing::warn!(%error, "the log's witness was not synced");
+            tracing::warn!(%error, "failed to sync the raft log's high-water mark");
         }
     }
 }

@@ -60,7 +60,11 @@ fn falls_back_from_a_damaged_snapshot() {
     let original = fs::read(&newest.path).unwrap();
     for len in [0, 8, 11, 40, 200, CHUNK_BYTES, original.len() - 1] {
         fs::write(&newest.path, &original[..len]).unwrap();
-        assert_eq!(snapshots.newest().unwrap().unwrap().meta, meta(1), "cut to {len}");
+        assert_eq!(
+            snapshots.newest().unwrap().unwrap().meta,
+            meta(1),
+            "truncated to {len} bytes"
+        );
     }
     for offset in (0..original.len()).step_by(997) {
         let mut changed = original.clone();

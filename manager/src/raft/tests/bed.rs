@@ -41,7 +41,7 @@ impl Machine for Ledger {
     fn apply(&self, index: u64, entry: &[u8]) -> Result<Vec<u8>, MachineError> {
         if entry == b"from the future" {
             return Err(MachineError(
-                "an entry of level 9, this program knows levels up to 1".into(),
+                "the entry has level 9, but this version supports levels up to 1".into(),
             ));
         }
         let mut entries = self.entries.lock().unwrap();
@@ -263,11 +263,11 @@ impl TestManager {
     }
 
     pub(crate) fn raft(&self) -> &RaftHandle {
-        &self.running.as_ref().expect("the host runs").raft
+        &self.running.as_ref().expect("the manager is running").raft
     }
 
     pub(crate) fn ledger(&self) -> &Arc<Ledger> {
-        &self.running.as_ref().expect("the host runs").ledger
+        &self.running.as_ref().expect("the manager is running").ledger
     }
 
     pub(crate) fn manager(&self) -> RaftMember {
@@ -303,7 +303,7 @@ impl TestGroup {
             .initialize(&first.name, &first.address)
             .await
             .unwrap();
-        eventually("the first manager leads", || {
+        eventually("the first manager is the leader", || {
             group.hosts[0].raft().leadership().borrow().is_ready_leader()
         })
         .await;
@@ -369,7 +369,7 @@ impl TestGroup {
         self.hosts[leader].raft().read_barrier().await.unwrap();
         let expected = self.hosts[leader].ledger().texts();
         for n in self.running() {
-            eventually(&format!("host{n} has everything"), || {
+            eventually(&format!("host{n} has applied all entries"), || {
                 self.hosts[n].ledger().count() >= expected.len()
             })
             .await;
@@ -405,7 +405,7 @@ impl TestGroup {
 pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TEST_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "it never happened: {description}");
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

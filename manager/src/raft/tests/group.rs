@@ -49,7 +49,7 @@ async fn replicates_entries_and_redirects_to_the_leader() {
         group.write(&format!("entry {n}")).await;
     }
     assert_eq!(group.converged().await.len(), 50);
-    eventually("all have said their level", || {
+    eventually("all managers have reported their level", || {
         let release = Some((shoal_proto::level::VERSION.to_owned(), 1));
         let knows_all = |raft: &crate::raft::RaftHandle| {
             group
@@ -112,7 +112,7 @@ async fn catches_up_after_a_stream_reset_without_a_new_write() {
         group.hosts[absent].start().await.unwrap();
         let links = &group.hosts[group.leader().await].raft().inner.links;
         let restarted = group.hosts[absent].raft();
-        eventually("it gets entries", || {
+        eventually("the restarted follower receives entries", || {
             restarted.metrics().last_index >= Some(written[0])
         })
         .await;
@@ -120,7 +120,7 @@ async fn catches_up_after_a_stream_reset_without_a_new_write() {
         // restarts its append stream.
         links.disconnect(restarted.id(), ChannelClass::Heartbeat);
         links.record_response(restarted.id(), ChannelClass::Heartbeat);
-        eventually("it has the last entry", || {
+        eventually("the restarted follower has applied the last entry", || {
             restarted.applied_index() >= written.last().copied()
         })
         .await;
@@ -161,7 +161,7 @@ async fn lagging_follower_catches_up_by_snapshot() {
         group.write(&format!("entry {n}")).await;
     }
     let leader = group.leader().await;
-    eventually("the log is cut", || {
+    eventually("the log is compacted", || {
         group.hosts[leader].raft().metrics().purged_index > Some(200)
     })
     .await;
@@ -190,7 +190,7 @@ async fn adds_a_voter_after_log_compaction() {
     for n in 0..200 {
         group.write(&format!("entry {n}")).await;
     }
-    eventually("the log is cut", || {
+    eventually("the log is compacted", || {
         group.hosts[0].raft().metrics().purged_index > Some(100)
     })
     .await;
@@ -261,7 +261,7 @@ async fn damaged_log_fails_startup_and_is_not_modified() {
     std::fs::write(&path, cut).unwrap();
     let error = group.hosts[0].start().await.unwrap_err().to_string();
     assert!(
-        error.contains("log.redb") && error.contains("ways out"),
+        error.contains("log.redb") && error.contains("To recover"),
         "{error}"
     );
     assert_eq!(std::fs::read(&path).unwrap(), cut);
@@ -285,7 +285,7 @@ async fn compacts_the_log_by_size() {
     for _ in 0..200 {
         group.write(&large).await;
     }
-    eventually("the log is cut", || {
+    eventually("the log is compacted", || {
         group.hosts[0].raft().metrics().purged_index > Some(100)
     })
     .await;
@@ -348,7 +348,7 @@ async fn the_leadership_is_transferred_on_request() {
         .unwrap();
     group.write("two").await;
     println!(
-        "first write {:?} after a transfer was asked for",
+        "first write {:?} after the leadership transfer was requested",
         started.elapsed()
     );
     assert_eq!(group.leader().await, next);
@@ -364,13 +364,16 @@ async fn removes_a_manager_only_if_a_quorum_remains() {
     let ids: Vec<u64> = group.hosts.iter().map(|h| h.raft().id()).collect();
     group.hosts[dead].stop().await;
     let raft = group.hosts[leader].raft().clone();
-    eventually("the dead one is missed", || raft.voter_counts().0 == 2).await;
+    eventually("the stopped manager counts as unreachable", || {
+        raft.voter_counts().0 == 2
+    })
+    .await;
     let error = raft.remove_manager(ids[other]).await.unwrap_err();
     assert!(matches!(&error, MembershipError::WouldLoseQuorum(_)), "{error}");
     assert!(
         error
             .to_string()
-            .contains("2 managers, of which 2 are needed and 1 are reachable"),
+            .contains("would lose quorum (1 of 2 remaining managers reachable, 2 needed)"),
         "{error}"
     );
 
@@ -415,7 +418,7 @@ async fn rejects_writes_and_reads_without_a_quorum() {
         group.hosts[(leader + n) % 3].stop().await;
     }
     let raft = group.hosts[leader].raft().clone();
-    eventually("the lease is over", || raft.voter_counts().0 == 1).await;
+    eventually("the leader's lease has expired", || raft.voter_counts().0 == 1).await;
     let error = raft.propose(b"lost?".to_vec()).await.unwrap_err();
     assert_eq!(
         error,
@@ -449,7 +452,7 @@ async fn partitioned_leader_rejoins_without_an_election() {
     let old = group.leader().await;
     group.isolate(old);
     let others: Vec<usize> = (0..3).filter(|n| *n != old).collect();
-    eventually("another leads", || {
+    eventually("another manager is the leader", || {
         others.iter().any(|n| group.leadership(*n).is_ready_leader())
     })
     .await;
@@ -467,7 +470,7 @@ async fn partitioned_leader_rejoins_without_an_election() {
     let term = group.leadership(new).term;
     group.reconnect();
     let raft = group.hosts[old].raft();
-    eventually("it follows", || {
+    eventually("the old leader is a follower", || {
         group
             .leadership(old)
             .leader
@@ -476,7 +479,11 @@ async fn partitioned_leader_rejoins_without_an_election() {
     })
     .await;
     assert_eq!(group.converged().await, ["before", "while it was away"]);
-    assert_eq!(group.leadership(new).term, term, "its return started an election");
+    assert_eq!(
+        group.leadership(new).term,
+        term,
+        "the old leader's return started an election"
+    );
     group.stop().await;
 }
 
@@ -564,7 +571,7 @@ async fn data_directory_contains_no_plaintext() {
         for path in files {
             let bytes = std::fs::read(&path).unwrap();
             let found = bytes.windows(16).any(|w| w == b"the-known-secret");
-            assert!(!found, "{} holds the secret", path.display());
+            assert!(!found, "{} contains the secret in plaintext", path.display());
         }
     }
 }
@@ -651,7 +658,7 @@ async fn leader_with_a_full_disk_steps_down() {
     group.converged().await;
     let full = group.leader().await;
     disks[full].store(1000, Ordering::SeqCst);
-    eventually("another leads", || {
+    eventually("another manager is the leader", || {
         (0..3).any(|n| n != full && group.leadership(n).is_ready_leader())
             && !group.leadership(full).is_leader()
     })
@@ -684,7 +691,7 @@ async fn rejects_writes_when_most_disks_are_full() {
         disks[n].store(1000, Ordering::SeqCst);
     }
     let raft = group.hosts[leader].raft().clone();
-    eventually("the leader knows", || {
+    eventually("the leader has both disk-full reports", || {
         let peers = raft.metrics().peers;
         peers.len() == 2 && peers.values().all(|peer| peer.disk_full == Some(true))
     })
@@ -693,11 +700,14 @@ async fn rejects_writes_when_most_disks_are_full() {
     assert!(matches!(error, ProposeError::DisksFull { .. }), "{error}");
     for n in others {
         let name = group.hosts[n].manager().to_string();
-        assert!(error.to_string().contains(&name), "{error} without {name}");
+        assert!(
+            error.to_string().contains(&name),
+            "{error} does not mention {name}"
+        );
     }
     raft.read_barrier().await.unwrap();
     disks[others[0]].store(AMPLE_BYTES, Ordering::SeqCst);
-    eventually("the leader hears of the room", || {
+    eventually("a follower reports free disk space to the leader", || {
         raft.metrics()
             .peers
             .values()
@@ -725,10 +735,13 @@ async fn last_manager_with_disk_space_leads_and_serves_reads() {
     for n in (0..3).filter(|n| *n != last) {
         disks[n].store(1000, Ordering::SeqCst);
     }
-    eventually("the last one leads", || group.leadership(last).is_ready_leader()).await;
+    eventually("the last manager with disk space is the leader", || {
+        group.leadership(last).is_ready_leader()
+    })
+    .await;
     let raft = group.hosts[last].raft().clone();
     raft.read_barrier().await.unwrap();
-    eventually("it knows of the others", || {
+    eventually("the new leader has both disk-full reports", || {
         let peers = raft.metrics().peers;
         peers.len() == 2 && peers.values().all(|peer| peer.disk_full == Some(true))
     })
@@ -752,7 +765,7 @@ async fn removal_check_detects_a_just_stopped_manager() {
     assert_eq!(raft.voter_counts().0, 3);
     let error = raft.remove_manager(leaving).await.unwrap_err().to_string();
     assert!(
-        error.contains("2 managers, of which 2 are needed and 1 are reachable"),
+        error.contains("would lose quorum (1 of 2 remaining managers reachable, 2 needed)"),
         "{error}"
     );
     group.write("writes go on").await;

@@ -77,14 +77,14 @@ async fn read(endpoints: Endpoints, history: Arc<History>, reader: usize) {
         let texts = ledger.texts();
         assert!(
             texts.len() >= seen,
-            "a read went back from {seen} to {} entries",
+            "a read regressed from {seen} to {} entries",
             texts.len()
         );
         let all: BTreeSet<&String> = texts.iter().collect();
         let missing: Vec<&String> = acknowledged.iter().filter(|a| !all.contains(a)).collect();
         assert!(
             missing.is_empty(),
-            "a read misses what was acknowledged before it: {missing:?}"
+            "a read is missing previously acknowledged writes: {missing:?}"
         );
         history.seen.fetch_max(texts.len(), Ordering::SeqCst);
         history.reads.fetch_add(1, Ordering::SeqCst);
@@ -110,7 +110,10 @@ async fn time_to_first_write(group: &TestGroup, failed: usize, history: &History
             Err(ProposeError::NotLeader { .. } | ProposeError::NoQuorum { .. }) => {}
             Err(e) => panic!("{text}: {e}"),
         }
-        assert!(started.elapsed() < TEST_TIMEOUT, "no write was accepted any more");
+        assert!(
+            started.elapsed() < TEST_TIMEOUT,
+            "no write was accepted after the leader failed"
+        );
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     history.acknowledged.lock().unwrap().push(text);
@@ -137,7 +140,7 @@ async fn history_stays_consistent_across_leader_failures() {
     for round in 0..ROUNDS {
         let leader = group.leader().await;
         let before = history.acknowledged.lock().unwrap().len();
-        eventually("writes go on", || {
+        eventually("another write is acknowledged", || {
             history.acknowledged.lock().unwrap().len() > before
         })
         .await;
@@ -155,7 +158,7 @@ async fn history_stays_consistent_across_leader_failures() {
         }
         assert!(
             clients.iter().all(|c| !c.is_finished()),
-            "a client has found a fault"
+            "a client detected an inconsistency"
         );
     }
     history.finished.store(true, Ordering::SeqCst);
@@ -163,7 +166,7 @@ async fn history_stays_consistent_across_leader_failures() {
         client.await.unwrap();
     }
     check(&group.converged().await, &history);
-    println!("first write after a leader fell (stopped, cut off, in turn): {waits:?}");
+    println!("first write after a leader failure (alternately stopped and partitioned): {waits:?}");
     waits.sort();
     let (median, worst) = (waits[waits.len() / 2], waits[waits.len() - 1]);
     println!("median {median:?}, worst {worst:?}");
@@ -187,7 +190,8 @@ fn check(texts: &[String], history: &History) {
     for (text, count) in counts {
         assert!(
             count == 1 && unknown.contains(text),
-            "{text} is there {count} times, and nobody wrote it so"
+            "unacknowledged write {text} appears {count} times; only a write of unknown outcome may \
+             appear, and only once"
         );
     }
 }

@@ -29,7 +29,7 @@ pub(crate) fn check_envelope(envelope: Option<&wire::RaftEnvelope>, me: u64) -> 
     if envelope.format > FORMAT {
         let (found, from) = (envelope.format, envelope.from);
         return Err(Status::failed_precondition(format!(
-            "manager {from} speaks format {found}, this one knows formats up to {FORMAT}"
+            "manager {from} uses format {found}, but this manager supports formats up to {FORMAT}"
         )));
     }
     if envelope.to != me {

@@ -263,7 +263,7 @@ impl Links {
     }
 
     fn lock(&self) -> MutexGuard<'_, LinksState> {
-        self.state.lock().expect("no holder of this lock panics")
+        self.state.lock().expect("lock is not poisoned")
     }
 }
 

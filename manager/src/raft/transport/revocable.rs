@@ -47,5 +47,5 @@ impl<T> Drop for RevokeGuard<T> {
 }
 
 fn lock<T>(shared: &Mutex<RevocableStream<T>>) -> MutexGuard<'_, RevocableStream<T>> {
-    shared.lock().expect("no holder of this lock panics")
+    shared.lock().expect("lock is not poisoned")
 }

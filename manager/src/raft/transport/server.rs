@@ -104,7 +104,7 @@ impl RaftRpcService {
         }
         if received > head.size_bytes {
             writer.abandon();
-            return Err(Status::invalid_argument("the snapshot is longer than it said"));
+            return Err(Status::invalid_argument("the snapshot exceeds its declared size"));
         }
         tokio::task::spawn_blocking(move || writer.finish())
             .await
@@ -133,8 +133,8 @@ fn truncated_error(error: Option<Status>, received: u64, size: u64) -> Status {
 
 fn storage_error(error: &std::io::Error) -> Status {
     match crate::raft::file::is_no_space(error) {
-        true => Status::resource_exhausted(format!("no room for the snapshot: {error}")),
-        false => Status::internal(format!("the snapshot was not written: {error}")),
+        true => Status::resource_exhausted(format!("not enough disk space for the snapshot: {error}")),
+        false => Status::internal(format!("failed to write the snapshot: {error}")),
     }
 }
 
@@ -157,7 +157,7 @@ impl RaftService for RaftRpcService {
             .map(move |message| match service.validate_append(message) {
                 Ok(request) => Some(request),
                 Err(status) => {
-                    *error_slot.lock().expect("no holder of this lock panics") = Some(status);
+                    *error_slot.lock().expect("lock is not poisoned") = Some(status);
                     None
                 }
             });
@@ -175,9 +175,8 @@ impl RaftService for RaftRpcService {
                 disk_full: disk.full().is_some(),
             })
         });
-        let rejection = futures::stream::once(async move {
-            first_error.lock().expect("no holder of this lock panics").take()
-        });
+        let rejection =
+            futures::stream::once(async move { first_error.lock().expect("lock is not poisoned").take() });
         let responses = responses.chain(rejection.filter_map(|s| std::future::ready(s.map(Err))));
         Ok(Response::new(Box::pin(responses)))
     }
@@ -220,7 +219,7 @@ impl RaftService for RaftRpcService {
             Some(wire::RaftSnapshotChunk {
                 part: Some(wire::raft_snapshot_chunk::Part::Head(head)),
             }) => head,
-            _ => return Err(Status::invalid_argument("a snapshot begins with its head")),
+            _ => return Err(Status::invalid_argument("a snapshot must begin with its header")),
         };
         check_envelope(head.envelope.as_ref(), self.me)?;
         let (vote, meta) = snapshot_head_from_wire(&head)?;

@@ -32,7 +32,7 @@ async fn start_server(
 
 async fn next_rejection(rejections: &mut mpsc::UnboundedReceiver<RejectedConnection>) -> String {
     let received = tokio::time::timeout(Duration::from_secs(10), rejections.recv()).await;
-    let rejected = received.expect("somebody was turned away in silence").unwrap();
+    let rejected = received.expect("the rejection is reported").unwrap();
     assert!(rejected.peer().unwrap().ip().is_loopback());
     rejected.to_string()
 }
@@ -48,7 +48,7 @@ async fn reports_rejections_with_address_and_cause() {
     let from = plain.local_addr().unwrap();
     assert_eq!(
         message,
-        format!("no connection with {from}: it does not speak TLS")
+        format!("connection from {from} failed: the client is not using TLS")
     );
 
     // A client that disconnects is not reported, so the next report is about the next client.
@@ -71,7 +71,7 @@ async fn reports_rejections_with_address_and_cause() {
         .unwrap_err();
     let message = next_rejection(&mut rejections).await;
     assert!(
-        message.contains("it refuses this manager's certificate"),
+        message.contains("the client rejected this manager's certificate"),
         "{message}"
     );
 
@@ -83,7 +83,7 @@ async fn reports_rejections_with_address_and_cause() {
         .await
         .ok();
     let message = next_rejection(&mut rejections).await;
-    assert!(message.contains("is valid in 3600 s only"), "{message}");
+    assert!(message.contains("is not valid for another 3600 s"), "{message}");
 }
 
 #[tokio::test]
@@ -101,9 +101,9 @@ async fn reports_handshake_timeouts_and_connection_limits() {
     }
     let message = next_rejection(&mut rejections).await;
     assert!(
-        message.ends_with("that address has 2 open, which is the limit"),
+        message.ends_with("that address has reached the limit of 2 open connections"),
         "{message}"
     );
     let message = next_rejection(&mut rejections).await;
-    assert!(message.ends_with("its handshake took more than 1 s"), "{message}");
+    assert!(message.ends_with("handshake timed out after 1 s"), "{message}");
 }

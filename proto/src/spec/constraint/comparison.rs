@@ -74,7 +74,7 @@ pub enum ConstraintError {
         key: String,
     },
     /// The key is well-formed but not a node attribute.
-    #[error("constraint {text:?}: no node ever has {key:?}; {hint}")]
+    #[error("constraint {text:?}: unknown key {key:?}; {hint}")]
     UnknownKey {
         /// The comparison as written.
         text: String,
@@ -84,7 +84,7 @@ pub enum ConstraintError {
         hint: String,
     },
     /// Parentheses and negations are nested too deeply.
-    #[error("constraint {0:?}: more than {DEPTH_MAX} brackets and negations within each other")]
+    #[error("constraint {0:?}: parentheses and negations are nested more than {DEPTH_MAX} levels deep")]
     TooDeep(String),
     /// The value is empty or has an invalid character.
     #[error(
@@ -97,7 +97,7 @@ pub enum ConstraintError {
         value: String,
     },
     /// The value for `node.ip` is neither an address nor a CIDR block.
-    #[error("constraint {text:?}: {value:?} is neither an address nor a block such as 10.0.0.0/8")]
+    #[error("constraint {text:?}: {value:?} is not an IP address or a CIDR block such as 10.0.0.0/8")]
     BadAddress {
         /// The comparison as written.
         text: String,

@@ -96,7 +96,7 @@ fn rejects_invalid_syntax_like_swarm() {
         "node.role==boss",
         "node.hostname==a&b",
     ] {
-        assert!(parse(text).is_err(), "{text:?} must be refused");
+        assert!(parse(text).is_err(), "{text:?} must be rejected");
     }
 }
 
@@ -130,9 +130,9 @@ fn supports_boolean_operators_and_parentheses() {
 fn errors_name_the_invalid_operand() {
     let error_message = |text: &str| parse(text).unwrap_err().to_string();
     assert!(error_message("node.role==manager ||").contains("constraint \"\" has no operator"));
-    assert!(error_message("node.role==manager || zone==a").contains("no node ever has \"zone\""));
+    assert!(error_message("node.role==manager || zone==a").contains("unknown key \"zone\""));
     assert!(error_message("(node.role==manager").contains("key \"(node.role\" is not valid"));
-    assert!(error_message(&"!".repeat(100_000)).contains("more than 16 brackets"));
+    assert!(error_message(&"!".repeat(100_000)).contains("nested more than 16 levels deep"));
     // Swarm allows parentheses and bars inside values.
     assert!(!satisfied("node.labels.Zone == (a|b)") && !satisfied("node.labels.Zone == (a||b)"));
 }

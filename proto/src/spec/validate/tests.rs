@@ -22,7 +22,7 @@ fn spec() -> ServiceSpec {
 fn validation_error(change: impl FnOnce(&mut ServiceSpec)) -> String {
     let mut spec = spec();
     change(&mut spec);
-    validate(&spec).expect_err("a mistake").to_string()
+    validate(&spec).expect_err("the spec is invalid").to_string()
 }
 
 fn ingress(published_port: u16) -> IngressPort {
@@ -66,7 +66,7 @@ fn names_are_dns_labels() {
             "{name:?}"
         );
     }
-    assert!(validation_error(|spec| spec.template.container.image.clear()).contains("names no image"));
+    assert!(validation_error(|spec| spec.template.container.image.clear()).contains("has no image"));
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn rejects_job_update_policy_and_excessive_counts() {
         spec.settings.update.parallelism = 2;
     });
     assert!(
-        with_policy.contains("is a job and has rules of an update"),
+        with_policy.contains("is a job and cannot have update or rollback settings"),
         "{with_policy}"
     );
     assert!(
@@ -93,7 +93,7 @@ fn rejects_job_update_policy_and_excessive_counts() {
 fn numbers_out_of_range_name_their_limit() {
     let message =
         validation_error(|spec| spec.settings.mode = SchedulingMode::Replicated { replicas: 100_001 });
-    assert_eq!(message, "replicas is 100001: at most 100000");
+    assert_eq!(message, "replicas is 100001: the maximum is 100000");
     assert!(
         validation_error(|spec| spec.settings.update.max_failure_ratio_ppm = 1_000_001).contains("1000000")
     );
@@ -127,7 +127,7 @@ fn rejects_invalid_placement() {
     let constrained =
         |text: &str| validation_error(|spec| spec.template.placement.constraints.push(text.to_owned()));
     assert!(constrained("node.labels.zone=a").contains("no operator"));
-    assert!(constrained("node.color==red").contains("no node ever has \"node.color\""));
+    assert!(constrained("node.color==red").contains("unknown key \"node.color\""));
     assert!(
         validation_error(|spec| spec.template.placement.max_skew = 1).contains("spread=node.labels.NAME")
     );
@@ -148,7 +148,7 @@ fn a_reservation_is_at_most_the_limit() {
         spec.template.resources.limits.memory_bytes = 64 << 20;
         spec.template.resources.reservations.memory_bytes = 65 << 20;
     });
-    assert!(message.contains("memory in bytes reserves 68157440 and is limited to 67108864"));
+    assert!(message.contains("memory in bytes: the reservation of 68157440 exceeds the limit of 67108864"));
     assert!(
         validation_error(|spec| spec.template.resources.limits.memory_bytes = 1_000).contains("too small")
     );
@@ -293,8 +293,10 @@ fn rejects_conflicting_engine_options() {
             spec.template.resources.limits.memory_bytes = memory_bytes;
         })
     };
-    assert!(swap(0).starts_with("memswap_limit: counts memory and swap together: set "));
-    assert!(swap(128 << 20).contains("67108864 is less than the limit of memory, 134217728"));
+    assert!(
+        swap(0).starts_with("memswap_limit: limits memory plus swap, so it requires a memory limit: set ")
+    );
+    assert!(swap(128 << 20).contains("67108864 cannot be less than the memory limit of 134217728"));
 }
 
 #[test]

@@ -71,7 +71,7 @@ impl TryFrom<wire::Resources> for Resources {
             0..=AMOUNT_MAX => Ok(value),
             _ => Err(InvalidField::new(
                 field,
-                format!("{value} is too much: at most {AMOUNT_MAX}"),
+                format!("{value} exceeds the limit of {AMOUNT_MAX}"),
             )),
         };
         Ok(Self {

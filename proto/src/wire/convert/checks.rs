@@ -68,10 +68,7 @@ pub(super) fn map(
     at_most(values.len(), MAP_ENTRIES_MAX, field)?;
     for (key, value) in &values {
         if key.is_empty() {
-            return Err(InvalidField::new(
-                field,
-                "holds an empty key: every key needs a name",
-            ));
+            return Err(InvalidField::new(field, "contains an empty key"));
         }
         bytes_at_most(key, KEY_BYTES_MAX).in_field(field)?;
         bytes_at_most(value, VALUE_BYTES_MAX)
@@ -98,7 +95,7 @@ fn at_most(entries: usize, limit: usize, field: &str) -> Result<(), InvalidField
     }
     Err(InvalidField::new(
         field,
-        format!("holds {entries} entries: at most {limit} are taken"),
+        format!("has {entries} entries: the limit is {limit}"),
     ))
 }
 
@@ -108,7 +105,7 @@ pub(super) fn bytes_at_most(value: &str, limit: usize) -> Result<(), InvalidFiel
     }
     Err(InvalidField::new(
         "",
-        format!("is {} bytes long: at most {limit} are taken", value.len()),
+        format!("is {} bytes long: the limit is {limit}", value.len()),
     ))
 }
 
@@ -150,7 +147,7 @@ pub(super) fn host_ipv6(
         let count = host.addresses.len();
         return Err(InvalidField::new(
             field,
-            format!("has {count} addresses: at most {ADDRESSES_MAX} are taken"),
+            format!("has {count} addresses: the limit is {ADDRESSES_MAX}"),
         ));
     }
     let addresses = host.addresses.iter().map(|text| {
@@ -179,7 +176,10 @@ pub(super) fn enumeration<W: TryFrom<i32>, D: From<W>>(value: i32, field: &str) 
     known.map(D::from).map_err(|_| {
         InvalidField::new(
             field,
-            format!("{value} is not a value this version knows: both sides must understand it"),
+            format!(
+                "unknown value {value}: it must be supported by both the sender's and the receiver's \
+                 version"
+            ),
         )
     })
 }
@@ -238,7 +238,7 @@ pub(super) fn duration_ms(value: u64, field: &str) -> Result<u64, InvalidField> 
     }
     Err(InvalidField::new(
         field,
-        format!("{value} ms is longer than ten years, the most that is taken"),
+        format!("{value} ms exceeds the limit of ten years"),
     ))
 }
 

@@ -75,11 +75,11 @@ impl Addressing {
         for (index, pool) in pools.iter().enumerate() {
             let field = || format!("address_pools[{index}]");
             if pool.subnet_count(prefix) == 0 {
-                let problem = format!("{pool} holds no /{prefix}, the length of address_pool_prefix");
+                let problem = format!("{pool} is too small for a /{prefix} subnet (address_pool_prefix)");
                 return Err(InvalidField::new(field(), problem));
             }
             if let Some(other) = pools[..index].iter().find(|other| other.overlaps(*pool)) {
-                let problem = format!("{pool} overlaps {other}: name each address once");
+                let problem = format!("{pool} overlaps {other}: address pools must not overlap");
                 return Err(InvalidField::new(field(), problem));
             }
         }

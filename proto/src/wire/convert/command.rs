@@ -29,7 +29,7 @@ impl TryFrom<wire::CommandSpec> for CommandSpec {
             (true, false) => AttachMode::InputAndOutput,
             (false, true) => AttachMode::Detached,
             (true, true) => {
-                let problem = "a detached command has nobody's input: ask for one of the two";
+                let problem = "a detached command cannot read standard input: set either detached or input";
                 return Err(InvalidField::new("detached", problem));
             }
         };
@@ -47,7 +47,7 @@ impl TryFrom<wire::CommandSpec> for CommandSpec {
 
 fn command_args(words: Vec<String>) -> Result<Vec<String>, InvalidField> {
     if words.first().is_none_or(String::is_empty) {
-        return Err(InvalidField::new("words", "names no program: say what to run"));
+        return Err(InvalidField::new("words", "is empty: specify a command to run"));
     }
     strings(words, "words")
 }
@@ -56,7 +56,7 @@ fn env_vars(env: Vec<String>) -> Result<Vec<String>, InvalidField> {
     let unnamed = |entry: &&String| entry.split('=').next().is_none_or(str::is_empty);
     if let Some(entry) = env.iter().find(unnamed) {
         let problem = format!(
-            "holds an entry without a name, of {} bytes: write NAME=value",
+            "contains an entry of {} bytes without a name: write NAME=value",
             entry.len()
         );
         return Err(InvalidField::new("env", problem));
@@ -122,7 +122,7 @@ impl TryFrom<wire::TerminalSize> for TerminalSize {
     fn try_from(size: wire::TerminalSize) -> Result<Self, InvalidField> {
         let to_u16 = |value: u32, field| {
             u16::try_from(value)
-                .map_err(|_| InvalidField::new(field, format!("is {value}: at most {} are taken", u16::MAX)))
+                .map_err(|_| InvalidField::new(field, format!("is {value}: the limit is {}", u16::MAX)))
         };
         Ok(Self {
             rows: to_u16(size.rows, "rows")?,
@@ -175,7 +175,9 @@ mod tests {
             change(&mut sent);
             CommandSpec::try_from(sent).unwrap_err().to_string()
         };
-        assert!(error_for(|sent| sent.words.clear()).starts_with("words: names no program"));
+        assert!(
+            error_for(|sent| sent.words.clear()).starts_with("words: is empty: specify a command to run")
+        );
         assert!(error_for(|sent| sent.detached = true).starts_with("detached: "));
         assert!(error_for(|sent| sent.env.push("=x".to_owned())).ends_with("write NAME=value"));
         let size = error_for(|sent| {
@@ -184,6 +186,6 @@ mod tests {
                 columns: 1,
             })
         });
-        assert_eq!(size, "terminal.rows: is 70000: at most 65535 are taken");
+        assert_eq!(size, "terminal.rows: is 70000: the limit is 65535");
     }
 }

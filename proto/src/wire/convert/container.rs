@@ -161,7 +161,8 @@ impl TryFrom<wire::HealthCheck> for HealthCheck {
         };
         if !known {
             let problem = format!(
-                "{:?} is not a test: expected NONE, CMD with arguments, or CMD-SHELL with one line",
+                "{:?} is not a valid health check test: expected NONE, CMD with arguments, or CMD-SHELL \
+                 with one line",
                 health.test
             );
             return Err(InvalidField::new("test", problem));

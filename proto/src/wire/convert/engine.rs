@@ -45,7 +45,7 @@ impl TryFrom<wire::EngineOptions> for EngineOptions {
         if options.memory_swap_bytes.is_some_and(|bytes| bytes < -1) {
             return Err(InvalidField::new(
                 "memory_swap_bytes",
-                "is less than -1, which means as much as there is",
+                "must be at least -1 (unlimited)",
             ));
         }
         Ok(Self {

@@ -43,7 +43,7 @@ pub(super) fn resources_from_wire(
             _ => {
                 return Err(InvalidField::new(
                     "names",
-                    "are there beside a count: one of them counts",
+                    "cannot be combined with a count: set only one of them",
                 ));
             }
         };
@@ -97,7 +97,7 @@ fn by_kind<W, D>(
     convert: impl Fn(W) -> Result<(String, D), InvalidField>,
 ) -> Result<BTreeMap<String, D>, InvalidField> {
     if list.len() > KINDS_MAX {
-        let problem = format!("holds {} kinds: at most {KINDS_MAX} are taken", list.len());
+        let problem = format!("has {} kinds: the limit is {KINDS_MAX}", list.len());
         return Err(InvalidField::new("", problem));
     }
     let mut out = BTreeMap::new();
@@ -106,7 +106,7 @@ fn by_kind<W, D>(
         if out.contains_key(&kind) {
             return Err(InvalidField::new(
                 format!("[{index}]"),
-                format!("{kind} is named twice"),
+                format!("{kind} is listed twice"),
             ));
         }
         out.insert(kind, value);

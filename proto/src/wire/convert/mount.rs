@@ -121,7 +121,8 @@ fn propagation(value: String) -> Result<String, InvalidField> {
         "" | "private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave" => Ok(value),
         _ => {
             let problem = format!(
-                "{value:?} is not a propagation: expected private, shared, slave, or one of these with r"
+                "{value:?} is not a propagation mode: expected private, shared, slave, rprivate, rshared \
+                 or rslave"
             );
             Err(InvalidField::new("bind.propagation", problem))
         }

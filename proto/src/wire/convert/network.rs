@@ -86,7 +86,7 @@ fn driver(value: String) -> Result<String, InvalidField> {
         "" | "overlay" | "bridge" => Ok(value),
         _ => Err(InvalidField::new(
             "driver",
-            format!("{value:?} is not a driver of the cluster: expected overlay or bridge"),
+            format!("{value:?} is not a supported network driver: expected overlay or bridge"),
         )),
     }
 }

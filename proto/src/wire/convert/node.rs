@@ -185,7 +185,7 @@ impl TryFrom<wire::NodeDescription> for NodeDescription {
     type Error = InvalidField;
     fn try_from(node: wire::NodeDescription) -> Result<Self, InvalidField> {
         if node.hostname.is_empty() {
-            return Err(InvalidField::new("hostname", "is empty: a host has a name"));
+            return Err(InvalidField::new("hostname", "must not be empty"));
         }
         bytes_at_most(&node.hostname, HOSTNAME_MAX).in_field("hostname")?;
         Ok(Self {

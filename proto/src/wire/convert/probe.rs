@@ -52,8 +52,10 @@ impl TryFrom<wire::ProbeAnswers> for ProbeStats {
             median_us,
         } = stats;
         if answered > asked || lost_in_a_row > asked - answered {
-            let problem =
-                format!("{answered} answers and {lost_in_a_row} lost of {asked} asked do not add up");
+            let problem = format!(
+                "inconsistent probe counts: {answered} received and {lost_in_a_row} lost of {asked} \
+                 sent"
+            );
             return Err(InvalidField::new("answered", problem));
         }
         Ok(Self {

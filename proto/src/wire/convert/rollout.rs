@@ -30,7 +30,7 @@ impl TryFrom<wire::UpdatePolicy> for UpdatePolicy {
             .unwrap_or(DEFAULT_PROGRESS_DEADLINE_MS);
         let ppm = policy.max_failure_ratio_ppm;
         if ppm > 1_000_000 {
-            let problem = format!("{ppm} millionths is more than all: 0 to 1000000");
+            let problem = format!("{ppm} millionths is out of range: 0 to 1000000");
             return Err(InvalidField::new("max_failure_ratio_ppm", problem));
         }
         Ok(Self {

@@ -109,7 +109,7 @@ impl TryFrom<wire::Mode> for SchedulingMode {
             0..=REPLICAS_MAX => Ok(count),
             _ => Err(InvalidField::new(
                 field,
-                format!("{count} is too many: at most {REPLICAS_MAX} tasks a service"),
+                format!("{count} exceeds the limit of {REPLICAS_MAX} tasks per service"),
             )),
         };
         Ok(match value.kind {

@@ -66,7 +66,7 @@ where
 {
     let entries = changed.len() + removed.len();
     if entries > VIEW_ENTRIES_MAX {
-        let problem = format!("holds {entries} entries: at most {VIEW_ENTRIES_MAX} are taken");
+        let problem = format!("has {entries} entries: the limit is {VIEW_ENTRIES_MAX}");
         return Err(InvalidField::new(field, problem));
     }
     let changed = changed.into_iter().map(<(K, V)>::try_from);

@@ -101,7 +101,7 @@ fn picks_one_address_by_weight() {
         assert_eq!(
             addresses_in.len(),
             1,
-            "of several a program would choose by its own rules"
+            "given several addresses, a client would ignore the weights"
         );
         seen[both.iter().position(|one| *one == addresses_in[0]).unwrap()] += 1;
     }
@@ -172,7 +172,10 @@ fn tcp_response_fits_with_long_names() {
         let request = request(&query(&name, RecordType::AAAA), DnsTransport::Tcp);
         let bytes = request.reply(Answer::Addresses(ipv6_addresses(5_000)));
         let reply = Message::from_vec(&bytes).unwrap();
-        assert!(!reply.metadata.truncation, "there is no better way to ask");
+        assert!(
+            !reply.metadata.truncation,
+            "a TCP response must not set the truncation flag"
+        );
         let addresses_in = addresses_in(&reply).len();
         assert!(
             addresses_in >= fit && addresses_in <= ADDRESSES_MAX,

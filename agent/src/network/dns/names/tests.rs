@@ -84,7 +84,11 @@ fn resolves_names_on_the_client_networks() {
         (web, ".1", Answer::External),
     ];
     for (client, name, answer) in rows {
-        assert_eq!(resolve(&shop, client, name), answer, "{name:?} asked by {client}");
+        assert_eq!(
+            resolve(&shop, client, name),
+            answer,
+            "query for {name:?} from {client}"
+        );
     }
 }
 
@@ -219,7 +223,7 @@ fn resolves_aaaa_on_dual_stack_networks() {
     ];
     for (client, name, answer) in rows {
         let actual = resolve_type(&shop, client, QueryType::Aaaa, name);
-        assert_eq!(actual, answer, "{name:?} asked by {client}");
+        assert_eq!(actual, answer, "query for {name:?} from {client}");
     }
     use_round_robin(&mut shop, 1);
     assert_eq!(
@@ -234,7 +238,10 @@ fn resolves_aaaa_on_dual_stack_networks() {
 fn no_aaaa_for_tasks_on_ipv4_only_hosts() {
     let (mut shop, prefix) = dual_shop();
     let web = address(1, 1);
-    shop.endpoints.get_mut(&task(2)).expect("it is there").node = node(2);
+    shop.endpoints
+        .get_mut(&task(2))
+        .expect("the endpoint exists")
+        .node = node(2);
     let ipv6_answer = Answer::Addresses(vec![prefix.address(web).into()]);
     assert_eq!(
         resolve_type(&shop, web, QueryType::Aaaa, "tasks.web"),

@@ -304,7 +304,10 @@ async fn reports_a_busy_port_and_binds_it_once_free() {
     let some = timeout(DEADLINE, problems.wait_for(|problems| !problems.is_empty()));
     let message = some.await.unwrap().unwrap()[&gateway(36)].clone();
     assert!(
-        message.contains(&format!("port {} of 127.36.128.0 (udp) is held by", bed.port)),
+        message.contains(&format!(
+            "cannot serve DNS on 127.36.128.0: port {} (udp) is in use by",
+            bed.port
+        )),
         "{message}"
     );
     bed.wait_for("web.", 1).await;

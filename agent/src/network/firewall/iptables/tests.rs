@@ -34,7 +34,11 @@ fn jumps_are_inserted_before_foreign_rules() {
     assert!(lines.contains(&"-I FORWARD 1 -m comment --comment shoal -j SHOAL-FORWARD".to_owned()));
     let count = |text: &str| lines.iter().filter(|line| line.contains(text)).count();
     assert_eq!(count("-s 10.99.0.12/32 -p udp -m multiport --dports"), 1);
-    assert_eq!(count("-s 10.99.0.11/32"), 0, "that is this node");
+    assert_eq!(
+        count("-s 10.99.0.11/32"),
+        0,
+        "the node's own address needs no rule"
+    );
     assert_eq!(count("--dport 4753"), 2);
     let kept = IptablesTable::parse(UFW)
         .plan_filter(Some(&allow_rules()), IPTABLES)
@@ -144,7 +148,7 @@ fn ipv6_rules_exist_only_with_a_dual_stack_network() {
     let ipv4_only = IptablesTable::parse(UFW).plan_filter(Some(&allow_rules()), IP6TABLES);
     assert!(
         ipv4_only.script.is_none() && ipv4_only.installed.is_empty(),
-        "there is no IPv6"
+        "no network has IPv6"
     );
     let mut dual_view = view(3, 1);
     enable_ipv6(&mut dual_view, 1);

@@ -50,7 +50,7 @@ fn an_ipv6_table_gets_rules_only_with_a_dual_stack_network() {
     assert_eq!(
         steps(&ipv6_chain, &allow_rules()),
         (Vec::new(), None),
-        "there is no IPv6"
+        "no network has IPv6"
     );
     let mut dual_view = view(3, 1);
     enable_ipv6(&mut dual_view, 1);
@@ -95,7 +95,7 @@ fn a_chain_gets_rules_if_a_reachable_rule_drops() {
     assert!(!kept(&[]) && !kept(&[&jump, &back, &accept]));
     for drops in [&reject, &map, &named] {
         assert!(kept(&[&jump, &back, drops]), "{drops}");
-        assert!(!kept(&[drops]), "no way leads there: {drops}");
+        assert!(!kept(&[drops]), "the rule is unreachable: {drops}");
     }
 }
 
@@ -161,7 +161,8 @@ fn only_dnat_and_reply_traffic_is_forwarded_from_outside() {
 fn a_drop_policy_at_an_unmanaged_hook_is_reported() {
     let problem = base("prerouting", "drop").problem().expect("a problem");
     assert!(
-        problem.contains("chain inet firewalld filter drops") && problem.contains("nft insert rule"),
+        problem.contains("chain inet firewalld filter has a drop policy")
+            && problem.contains("nft insert rule"),
         "{problem}"
     );
     assert!(base("input", "drop").problem().is_none() && base("output", "accept").problem().is_none());

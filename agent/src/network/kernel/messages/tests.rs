@@ -84,10 +84,18 @@ fn ignores_foreign_rules_and_routes() {
     other
         .attributes
         .retain(|attribute| !matches!(attribute, RuleAttribute::Protocol(_)));
-    assert_eq!(parse_rule(&other), None, "without our protocol number");
+    assert_eq!(
+        parse_rule(&other),
+        None,
+        "a rule without Shoal's protocol number is ignored"
+    );
     let mut other = sample.clone();
     other.preference = 5_210;
-    assert_eq!(parse_rule(&rule(&other)), None, "at another place");
+    assert_eq!(
+        parse_rule(&rule(&other)),
+        None,
+        "a rule with another preference is ignored"
+    );
     let sample = TunnelRoute {
         tunnel_kind: TunnelKind::Encrypted,
         table: 254,
@@ -96,7 +104,11 @@ fn ignores_foreign_rules_and_routes() {
     };
     let mut other = route(3, sample);
     other.header.protocol = RouteProtocol::Static;
-    assert_eq!(parse_route(&devices(), &other), None, "of another protocol");
+    assert_eq!(
+        parse_route(&devices(), &other),
+        None,
+        "a route with another protocol is ignored"
+    );
 }
 
 #[test]

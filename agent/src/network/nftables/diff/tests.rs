@@ -37,7 +37,7 @@ fn refills_a_chain_with_a_missing_rule() {
     observed
         .chains
         .get_mut("guard")
-        .expect("it is there")
+        .expect("the chain exists")
         .fingerprints
         .pop();
     let changes = difference(Some(&wanted), Some(&observed)).concat();

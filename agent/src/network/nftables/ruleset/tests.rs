@@ -38,8 +38,11 @@ fn a_ready_task_is_behind_the_virtual_ip_and_the_port() {
         let chain = verdict(set, key).replace("goto ", "");
         assert!(table.chains.contains_key(&chain), "{chain}");
     }
-    assert_eq!(table.pools.len(), 1, "one for both");
-    assert!(table.sets["selves"].elements.is_empty(), "it runs elsewhere");
+    assert_eq!(table.pools.len(), 1, "the virtual IP and the port share one pool");
+    assert!(
+        table.sets["selves"].elements.is_empty(),
+        "the task runs on another node"
+    );
 }
 
 #[test]
@@ -70,9 +73,13 @@ fn prefer_local_falls_back_to_remote_tasks() {
         let pools = table.pools.values().map(|pool| pool.0.len());
         pools.collect::<Vec<_>>()
     };
-    assert_eq!(pool_sizes(&cluster), [1, 2], "near, all");
+    assert_eq!(
+        pool_sizes(&cluster),
+        [1, 2],
+        "one pool of local tasks, one of all tasks"
+    );
     put_task(&mut cluster, (1, 1, 1, 1), EndpointState::NotReady);
-    assert_eq!(pool_sizes(&cluster), [1], "both ports lead to the other node");
+    assert_eq!(pool_sizes(&cluster), [1], "both ports forward to the other node");
 }
 
 #[test]
@@ -99,7 +106,7 @@ fn isolated_tasks_reach_only_their_gateway() {
     assert_eq!(
         table.sets["own"].elements.len(),
         1,
-        "the network of those that are together"
+        "only the non-isolated network is in the set"
     );
     let gateways = table.sets["gateways"].elements.keys();
     assert!(
@@ -111,12 +118,12 @@ fn isolated_tasks_reach_only_their_gateway() {
     assert_eq!(
         answering,
         ["10.128.32.102"],
-        "the other one is on no network beside it"
+        "the other task is on no second network"
     );
     cluster
         .networks
         .get_mut(&network(2))
-        .expect("it is there")
+        .expect("the network exists")
         .isolation = Isolation::Connected;
     assert!(
         build(&cluster, FamilyAddressing::V4).sets["answering"]
@@ -127,7 +134,7 @@ fn isolated_tasks_reach_only_their_gateway() {
 
 /// Builds the IPv6 table for a view.
 fn ipv6_table(cluster: &View) -> Ruleset {
-    let (addressing, dual) = view::dual_stack(cluster).expect("a dual network");
+    let (addressing, dual) = view::dual_stack(cluster).expect("a dual-stack network");
     build(&dual, addressing)
 }
 
@@ -160,7 +167,7 @@ fn ipv6_pool_omits_tasks_on_ipv4_only_hosts() {
         pools.collect::<Vec<_>>()
     };
     assert_eq!(pool_sizes(&ipv6_table(&cluster)), [2], "port and virtual IP");
-    cluster.peers.get_mut(&node(2)).expect("it is there").ipv6 = None;
+    cluster.peers.get_mut(&node(2)).expect("the peer exists").ipv6 = None;
     assert_eq!(
         (
             pool_sizes(&build(&cluster, FamilyAddressing::V4)),
@@ -178,10 +185,18 @@ fn ipv6_port_needs_a_dual_stack_default_route() {
     publish(&mut cluster, 1, 2, port(8_080));
     enable_ipv6(&mut cluster, 1);
     let claimed = |cluster: &View| ipv6_table(cluster).sets["claimed"].elements.len();
-    assert_eq!(claimed(&cluster), 1, "nobody knows yet where the way out is");
+    assert_eq!(
+        claimed(&cluster),
+        1,
+        "the network of the default route is not known yet"
+    );
     put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
     put_task(&mut cluster, (1, 1, 2, 2), EndpointState::Ready);
-    assert_eq!(claimed(&cluster), 0, "others may listen there");
+    assert_eq!(
+        claimed(&cluster),
+        0,
+        "the IPv6 port stays free for other processes"
+    );
     enable_ipv6(&mut cluster, 2);
     assert_eq!(claimed(&cluster), 1);
 }
@@ -209,7 +224,7 @@ fn a_port_on_an_ipv6_address_is_open_there_only() {
         ipv6_table(&cluster).sets["open"]
             .elements
             .contains_key("tcp . 8080"),
-        "on all of IPv6"
+        "the port is open on all IPv6 addresses"
     );
     assert!(
         build(&cluster, FamilyAddressing::V4).sets["open"]

@@ -27,11 +27,11 @@ fn converged(view: &View) -> (FakeKernel, DesiredNetworkState) {
 /// empty.
 #[track_caller]
 fn reconcile(kernel: &FakeKernel, wanted: &DesiredNetworkState) -> Vec<NetworkOp> {
-    let observed = block_on(kernel.inspect(None)).expect("it looks");
+    let observed = block_on(kernel.inspect(None)).expect("the kernel state is readable");
     let ops = diff(wanted, &observed);
     let failed = block_on(apply_all(kernel, &ops));
     assert!(failed.is_empty(), "{failed:?}");
-    let observed = block_on(kernel.inspect(None)).expect("it looks");
+    let observed = block_on(kernel.inspect(None)).expect("the kernel state is readable");
     assert_eq!(
         diff(wanted, &observed),
         Vec::new(),
@@ -138,7 +138,7 @@ fn accept_ra_is_set_before_forwarding() {
     let position = |wanted: &str| {
         ops.iter()
             .position(|op| matches!(op, NetworkOp::SetSysctl(path, _) if path == wanted))
-            .expect("it is set")
+            .expect("the sysctl is set")
     };
     assert!(position("net/ipv6/conf/zeth/accept_ra") < position("net/ipv6/conf/all/forwarding"));
 }
@@ -173,12 +173,12 @@ fn removing_a_backend_moves_only_one_other() {
     let wanted = desired(&cluster_view, &kernel.state().local.clone());
     let ops = reconcile(&kernel, &wanted);
     let [NetworkOp::Ruleset(_, changes)] = ops.as_slice() else {
-        panic!("the route stays while it is being taken out: {ops:?}");
+        panic!("the route must stay while the task is draining: {ops:?}");
     };
     assert_eq!(
         changes.len(),
         4,
-        "the rule, two seats emptied, one filled: {changes:?}"
+        "expected one rule change, two deleted pool entries and one added: {changes:?}"
     );
 }
 

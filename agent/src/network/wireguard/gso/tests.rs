@@ -14,7 +14,7 @@ fn receiver() -> UdpSocket {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
     socket
         .set_read_timeout(Some(Duration::from_secs(10)))
-        .expect("a limit");
+        .expect("the read timeout is set");
     socket
 }
 
@@ -46,21 +46,21 @@ async fn sender() -> GsoSender {
 
 async fn send(sender: &GsoSender, mut packets: Vec<AddressedPacket>) {
     let sent = sender.send_many_to(&mut Default::default(), &mut packets).await;
-    sent.expect("they leave");
-    assert!(packets.is_empty(), "some stay");
+    sent.expect("the packets are sent");
+    assert!(packets.is_empty(), "some packets were not sent");
 }
 
 /// Receives `count` datagrams and returns the length and first byte of each.
 fn arrivals(receiver: &UdpSocket, count: usize) -> Vec<(usize, u8)> {
     let mut buffer = [0; 65_536];
-    let mut one = || (receiver.recv(&mut buffer).expect("it arrives"), buffer[0]);
+    let mut one = || (receiver.recv(&mut buffer).expect("a packet arrives"), buffer[0]);
     (0..count).map(|_| one()).collect()
 }
 
 #[tokio::test]
 async fn batches_packets_of_equal_length() {
     let to = receiver();
-    setsockopt(&to, sockopt::UdpGroSegment, &true).expect("the kernel joins datagrams");
+    setsockopt(&to, sockopt::UdpGroSegment, &true).expect("the kernel supports UDP GRO");
     send(
         &sender().await,
         packets(&[1_000, 1_000, 1_000, 200], address_of(&to)),
@@ -101,7 +101,7 @@ async fn rejected_batch_does_not_disable_gso() {
     let batch = packets(&[10; 200], address_of(&to));
     assert!(
         !sender.send_batch(&batch).await.expect("no failure"),
-        "it was taken"
+        "the oversized batch was accepted"
     );
     assert!(
         sender.send_batch(&batch[..2]).await.expect("no failure"),

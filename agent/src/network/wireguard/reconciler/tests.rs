@@ -19,7 +19,7 @@ fn view_with(secrecy: TrafficEncryption) -> Arc<View> {
     let mut view = view(2, 1);
     view.networks
         .get_mut(&network(1))
-        .expect("it is there")
+        .expect("the network exists")
         .encryption = secrecy;
     Arc::new(view)
 }
@@ -29,7 +29,10 @@ async fn wait_for(
     predicate: impl FnMut(&WireguardStatus) -> bool,
 ) -> WireguardStatus {
     let waited = tokio::time::timeout(TIMEOUT, status.wait_for(predicate)).await;
-    waited.expect("in time").expect("it runs").clone()
+    waited
+        .expect("the status matches before the timeout")
+        .expect("the reconciler is running")
+        .clone()
 }
 
 #[tokio::test]
@@ -75,5 +78,5 @@ async fn key_survives_failures_until_the_last_network_is_removed() {
     reconciler.set_view(&view_with(TrafficEncryption::Plaintext));
     let ended = wait_for(&mut status, |status| status.cleared).await;
     assert_eq!((ended.key, ended.backend), (None, None));
-    assert!(!path.exists(), "a key that nobody needs lies about");
+    assert!(!path.exists(), "the unused key file was not deleted");
 }

@@ -154,7 +154,7 @@ async fn rejects_a_push_without_a_registry_before_building() {
     let result = docker.build_all(&builds, &mut services, BuildMode::Push).await;
     let message = result.unwrap_err().to_string();
     assert!(
-        message.contains("build: of st_api, st_web has no registry"),
+        message.contains("no registry to push to for st_api, st_web:"),
         "{message}"
     );
     assert!(!folder.path().join("words").exists());
@@ -201,7 +201,7 @@ async fn dry_run_skips_builds_and_errors_name_the_service() {
         .unwrap_err();
     let text = format!("{error:#}");
     assert!(
-        text.contains("registry.example/inline for st_inline is not built"),
+        text.contains("failed to build registry.example/inline for st_inline"),
         "{text}"
     );
     assert!(text.contains("exit status: 3"), "{text}");
@@ -212,7 +212,7 @@ async fn dry_run_skips_builds_and_errors_name_the_service() {
         .build_all(&builds, &mut services, BuildMode::Local)
         .await
         .unwrap_err();
-    assert!(format!("{error:#}").contains("install Docker's command line"));
+    assert!(format!("{error:#}").contains("install the Docker CLI"));
 }
 
 #[test]

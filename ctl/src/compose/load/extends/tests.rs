@@ -39,7 +39,7 @@ fn limits_the_chain_length() {
     assert!(
         findings
             .iter()
-            .all(|finding| finding.message.contains("services extend one another")),
+            .all(|finding| finding.message.contains("the extends chain exceeds the limit")),
         "{findings:?}"
     );
 }
@@ -53,13 +53,11 @@ fn limits_the_expanded_size() {
     }
     let started = Instant::now();
     let report = load_text(&text).unwrap_err();
-    assert!(
-        report
-            .findings
-            .sorted()
-            .iter()
-            .any(|finding| finding.message.contains("values in all files together"))
-    );
+    assert!(report.findings.sorted().iter().any(|finding| {
+        finding
+            .message
+            .contains("the files exceed the combined limit of 400000 values")
+    }));
     // The limit allows for a debug build on a busy machine.
     assert!(started.elapsed() < Duration::from_secs(20));
 }

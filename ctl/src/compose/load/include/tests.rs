@@ -44,7 +44,7 @@ fn limits_the_number_of_included_files() {
     assert!(
         errors
             .iter()
-            .any(|message| message.contains("files are named by other files")),
+            .any(|message| message.contains("the number of referenced files exceeds the limit")),
         "{errors:?}"
     );
 }

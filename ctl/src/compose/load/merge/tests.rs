@@ -234,7 +234,7 @@ fn rejects_mismatched_types() {
 fn warns_about_a_duplicate_name_in_a_list() {
     let (text, findings) = merged(&["services: {web: {environment: [A=1, A=2]}}"]);
     assert_eq!(text, "{services: {web: {environment: {A: 2}}}}");
-    assert_eq!(findings, ["A is given twice; this one counts"]);
+    assert_eq!(findings, ["A is set twice; this value is used"]);
 }
 
 /// Generates files with one service that combines keys with different merge rules.

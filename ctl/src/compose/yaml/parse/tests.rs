@@ -113,7 +113,7 @@ fn parse_rejects_a_second_document() {
 fn rejects_tabs_only_as_indentation() {
     assert_eq!(
         only_error("a:\n\tb: 1\n"),
-        "c.yml:2:1: tab used for indentation; YAML wants blanks"
+        "c.yml:2:1: tab used for indentation; YAML requires spaces"
     );
     assert!(only_error("a:\n  b: 1\n  \tc: 2\n").starts_with("c.yml:3:3: tab"));
     let (tree, messages) = read("a: |\n  all:\n  \techo\nb: \"x\n \ty\"\n# c\n\t# d\nc: 1\n");
@@ -126,14 +126,14 @@ fn rejects_tabs_only_as_indentation() {
 
 #[test]
 fn rejects_recursive_aliases() {
-    assert!(only_error("a: &x [1, *x]\n").starts_with("c.yml:1:11: this alias"));
+    assert!(only_error("a: &x [1, *x]\n").starts_with("c.yml:1:11: recursive alias"));
     assert!(only_error("a: *nope\n").contains("not valid YAML"));
 }
 
 #[test]
 fn suggests_a_missing_space_after_a_colon() {
     let message = only_error("services:\n  web:\n    image:nginx\n    ports: [80]\n");
-    assert!(message.contains("write a blank after \"image:\""), "{message}");
+    assert!(message.contains("add a space after \"image:\""), "{message}");
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn enforces_limits() {
         let refs = vec![format!("*a{}", level - 1); 9].join(", ");
         bomb.push_str(&format!("a{level}: &a{level} [{refs}]\n"));
     }
-    assert!(only_error(&bomb).contains("once aliases are written out"));
+    assert!(only_error(&bomb).contains("after expanding aliases"));
     let chain: String = (1..80)
         .map(|n| format!("a{n}: &a{n} [*a{}]\n", n - 1))
         .collect::<Vec<_>>()
@@ -233,5 +233,5 @@ fn limits_the_bytes_of_expanded_aliases() {
         hundred("*a"),
         hundred("*b")
     );
-    assert!(only_error(&text).contains("bytes once aliases are written out"));
+    assert!(only_error(&text).contains("bytes after expanding aliases"));
 }

@@ -98,7 +98,11 @@ fn full_quarantine_drops_the_oldest_entries() {
     let left: Vec<_> = network.quarantined.iter().map(|entry| entry.address).collect();
     assert_eq!(left, (13..=20).map(ip).collect::<Vec<_>>());
     quarantine(&mut network, ip(21), now + 100, now + 15);
-    assert_eq!(network.quarantined.len(), 6, "those that have rested go");
+    assert_eq!(
+        network.quarantined.len(),
+        6,
+        "expired quarantine entries are dropped"
+    );
 }
 
 #[test]
@@ -141,7 +145,7 @@ fn guard_rejects_a_duplicate_address() {
     assert!(
         conflict
             .to_string()
-            .contains(&format!("held already by service {web}")),
+            .contains(&format!("already in use by service {web}")),
         "{conflict}"
     );
 }

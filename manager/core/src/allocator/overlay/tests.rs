@@ -44,7 +44,7 @@ fn rejects_an_overlapping_or_too_small_subnet() {
     let error = validate_subnet(&fixture.state, "10.2.0.0/24".parse().unwrap())
         .unwrap_err()
         .to_string();
-    assert!(error.contains("has 254 addresses and node"), "{error}");
+    assert!(error.contains("has 254 addresses, but node"), "{error}");
     assert_eq!(
         validate_subnet(&fixture.state, "10.2.0.0/23".parse().unwrap()),
         Ok(())
@@ -67,7 +67,7 @@ fn numbers_wrap_around_until_exhausted() {
         .unwrap_err()
         .to_string();
     assert!(
-        error.contains("10.255.0.0/29 has no number left for node"),
+        error.contains("10.255.0.0/29 has no free address for node"),
         "{error}"
     );
     assert_eq!(size("10.0.0.0/8".parse().unwrap()), 0x7fff);

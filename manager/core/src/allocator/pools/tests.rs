@@ -19,7 +19,7 @@ fn one_step_allocates_distinct_addresses_and_writes_the_network_once() {
         .collect();
     assert_eq!(allocated.len(), 31);
     assert!(pools.allocate(context, &networks, node).is_err());
-    assert_eq!(pools.frees_at(), None, "all are held");
+    assert_eq!(pools.frees_at(), None, "all addresses are in use");
     assert_eq!(pools.groups().len(), 1);
     assert_eq!(pools.changed().collect::<Vec<_>>(), [network]);
 }

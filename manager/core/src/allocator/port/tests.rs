@@ -132,7 +132,8 @@ fn rejects_a_conflict_between_ingress_and_host_mode() {
     let error = validate_host_mode(state, dns, &[], &in_host_mode(8080, None)).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "port 8080/tcp is published on every node by service web: a node has it once, so choose another number"
+        "port 8080/tcp is already published on every node by service web: ingress and host mode cannot \
+         share a port; choose another port"
     );
     let none = TaskTemplate::default();
     let error = validate_host_mode(state, web, &[port(53, 53)], &none).unwrap_err();

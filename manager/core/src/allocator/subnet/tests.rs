@@ -69,11 +69,11 @@ fn allocation_skips_networks_routes_and_the_overlay() {
     }
     let error = chosen(&fixture, "");
     assert!(
-        error.contains("no /26 is free in the address pools (10.1.0.0/24) for network new: 3 of 4 are taken"),
+        error.contains("no /26 is free in the address pools (10.1.0.0/24) for network new: 3 of 4 are used"),
         "{error}"
     );
     assert!(
-        error.contains("1 overlap such as the route to 10.1.0.0/26 on node n1"),
+        error.contains("1 overlap other ranges such as the route to 10.1.0.0/26 on node n1"),
         "{error}"
     );
 }
@@ -106,10 +106,10 @@ fn rejects_an_invalid_subnet_with_a_hint() {
     for (subnet, expected) in [
         (
             "10.1.0.0/27",
-            "10.1.0.0/27 of network new is out of range: /8 to /26",
+            "10.1.0.0/27 of network new is out of range: the prefix must be /8 to /26",
         ),
-        ("10.1.0.7/24", "write 10.1.0.0/24"),
-        ("fd00::/64", "leave the subnet out and ask for them with --ipv6"),
+        ("10.1.0.7/24", "use 10.1.0.0/24"),
+        ("fd00::/64", "omit the subnet and pass --ipv6"),
     ] {
         let error = chosen(&fixture, subnet);
         assert!(error.contains(expected), "{error}");

@@ -215,7 +215,7 @@ fn timeout_uses_the_period_last_sent_to_the_node() {
     assert_eq!(
         check(&mut fixture, &seen, node).0,
         NodeState::Ready,
-        "it cannot know yet"
+        "the node has not received the new period yet"
     );
     seen.heartbeat(node, session, 0, fixture.now).unwrap();
     seen.set_heartbeat_period(node, session, 100).unwrap();

@@ -103,7 +103,7 @@ fn a_view_contains_only_attached_networks() {
     assert_eq!(view.endpoints[&remote].addresses[&net], address(2));
     assert!(
         view_for(&fixture.state, there).endpoints.contains_key(&hidden),
-        "its own node sees it"
+        "a task is in the view of its own node"
     );
 }
 
@@ -183,7 +183,10 @@ fn every_view_has_published_endpoints_on_their_default_route_network() {
         (view.endpoints[&backend].mesh, service.ports.len()),
         (Some(first), 1)
     );
-    assert!(service.aliases.is_empty(), "no name is known here");
+    assert!(
+        service.aliases.is_empty(),
+        "a node outside the service's networks gets no aliases"
+    );
     assert_eq!(view.networks.keys().copied().collect::<Vec<_>>(), [first]);
     let seen: Vec<_> = view.endpoints[&backend].addresses.clone().into_iter().collect();
     assert_eq!(seen, [(first, address(1))]);
@@ -372,7 +375,7 @@ fn new_ipv6_addresses_change_only_that_peer() {
     let before = view_for(&fixture.state, here);
     assert_eq!(
         before.peers[&there].ipv6, None,
-        "its agent did not say that it has any"
+        "the peer's agent reported no IPv6 addresses"
     );
     let own: BTreeSet<Ipv6Addr> = ["2001:db8::7".parse().unwrap()].into();
     status(&mut fixture, there, |node| {

@@ -64,12 +64,12 @@ fn uploaded_size<I: ContentId>(state: &State, digest: Digest) -> Result<u64, Pla
     let blob = state.blob(&digest).filter(|blob| blob.is_complete());
     let blob = blob.ok_or_else(|| {
         ErrorKind::FailedPrecondition.error(format!(
-            "the content {digest} of the {kind} is not uploaded: upload it first"
+            "content {digest} of the {kind} has not been uploaded: upload it first"
         ))
     })?;
     if blob.total_bytes > I::BYTES_MAX as u64 {
         let text = format!(
-            "the {kind} has {} bytes: at most {} are taken",
+            "the {kind} is {} bytes; the limit is {}",
             blob.total_bytes,
             I::BYTES_MAX
         );

@@ -13,16 +13,16 @@ use crate::state::{State, fold_name};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DependencyError {
     /// A required dependency does not exist.
-    #[error("it depends on {0}, which does not exist: create that first, or make the dependency optional")]
+    #[error("dependency {0} does not exist: create it first, or make the dependency optional")]
     Missing(String),
     /// A dependency is listed twice.
-    #[error("it depends on {0} twice: name it once, with one condition")]
+    #[error("duplicate dependency {0}: list it once, with one condition")]
     Duplicate(String),
     /// The list exceeds the maximum length.
-    #[error("it depends on {0} services: at most {DEPENDENCIES_MAX} are possible")]
+    #[error("too many dependencies: {0}; the limit is {DEPENDENCIES_MAX}")]
     TooMany(usize),
     /// The dependencies form a cycle, so none of the services could start.
-    #[error("these wait for each other: {0}: take one of the dependencies away")]
+    #[error("dependency cycle {0}: remove one of the dependencies")]
     Cycle(String),
 }
 

@@ -25,15 +25,15 @@ pub enum ReviseError {
     #[error(transparent)]
     Network(#[from] NetworkFull),
     /// Another service has this name.
-    #[error("a service named {0:?} exists already: update it, or choose another name")]
+    #[error("a service named {0:?} already exists: update it, or choose another name")]
     NameInUse(String),
     /// The service does not exist or is being removed.
     #[error("service {0} does not exist or was removed")]
     NotFound(ServiceId),
     /// The cluster's policy forbids a privileged option in the template.
     #[error(
-        "service {service:?} asks for {key}, which gives away its node, and this cluster refuses that: take it out, or \
-         allow it with `shoal cluster update --privileged allow`"
+        "service {service:?} uses {key}, which grants privileged access to the node and is not allowed in \
+         this cluster: remove it, or allow it with `shoal cluster update --privileged allow`"
     )]
     Privileged {
         /// The service's name.
@@ -42,7 +42,7 @@ pub enum ReviseError {
         key: String,
     },
     /// There is no earlier revision to roll back to.
-    #[error("service {0:?} has no revision before this one to roll back to")]
+    #[error("service {0:?} has no previous revision to roll back to")]
     NoPreviousRevision(String),
     /// The requested revision does not exist.
     #[error("service {name:?} has no revision {number}: see its history")]
@@ -53,7 +53,7 @@ pub enum ReviseError {
         number: u64,
     },
     /// The requested revision has the same template as the current one.
-    #[error("service {name:?} wants the content of revision {number} already")]
+    #[error("service {name:?} already has the same template as revision {number}")]
     SameTemplate {
         /// The service's name.
         name: String,

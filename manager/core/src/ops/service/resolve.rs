@@ -21,7 +21,8 @@ pub enum ResolveError {
     Network(String),
     /// The ingress network was named explicitly. Services are attached to it automatically.
     #[error(
-        "network {INGRESS_NAME} is the cluster's own, services are put on it where they need it: leave it out"
+        "network {INGRESS_NAME} is reserved, and services are attached to it automatically when needed: \
+         remove it from the service's networks"
     )]
     Ingress,
     /// The secret does not exist.

@@ -247,7 +247,7 @@ pub(super) fn plan_rollback(
         service.waits_for.clear();
     }
     let prefix = match cause {
-        ServiceRollbackCause::Requested => "rollback asked for by",
+        ServiceRollbackCause::Requested => "rollback requested by",
         ServiceRollbackCause::Aborted => "update aborted by",
     };
     if cause == ServiceRollbackCause::Aborted {

@@ -18,7 +18,7 @@ use crate::state::Group;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RolloutActionError {
     /// The service has no unfinished rollout.
-    #[error("service {name:?} has no update under way to {action}: see `shoal service inspect {name}`")]
+    #[error("service {name:?} has no update in progress to {action}: see `shoal service inspect {name}`")]
     NotInProgress {
         /// The service's name.
         name: String,
@@ -26,7 +26,7 @@ pub enum RolloutActionError {
         action: RolloutAction,
     },
     /// The rollout is already paused.
-    #[error("the update of service {name:?} is paused already: {reason}")]
+    #[error("the update of service {name:?} is already paused: {reason}")]
     AlreadyPaused {
         /// The service's name.
         name: String,
@@ -34,15 +34,15 @@ pub enum RolloutActionError {
         reason: String,
     },
     /// The rollout is not paused.
-    #[error("the update of service {name:?} is not paused: it goes on by itself")]
+    #[error("the update of service {name:?} is not paused; it is still in progress")]
     NotPaused {
         /// The service's name.
         name: String,
     },
     /// The rollout was paused by failures, so it must be continued or aborted instead of resumed.
     #[error(
-        "the update of service {name:?} was paused because {reason}: --continue goes on and no longer counts these \
-         failures, --abort goes back"
+        "the update of service {name:?} was paused because {reason}; use --continue to ignore these \
+         failures and proceed, or --abort to roll back"
     )]
     PausedByFailures {
         /// The service's name.
@@ -51,7 +51,7 @@ pub enum RolloutActionError {
         reason: String,
     },
     /// The rollout is a rollback, which cannot be aborted.
-    #[error("service {name:?} is being rolled back already: pause that, or update it to what you want")]
+    #[error("service {name:?} is already being rolled back: pause the rollback, or start a new update")]
     AlreadyRollingBack {
         /// The service's name.
         name: String,

@@ -27,7 +27,7 @@ pub fn admission_warnings(state: &State, settings: &ServiceSettings, template: &
     let suitable = nodes.len() - obstacles.len();
     if suitable == 0 && !nodes.is_empty() {
         let reason = Reason::NoSuitableNode(tally(obstacles.into_iter()));
-        return vec![format!("its tasks wait: {reason}")];
+        return vec![format!("tasks will stay pending: {reason}")];
     }
     let port_warning = host_port_warning(settings, template, suitable);
     let warnings = [
@@ -59,7 +59,8 @@ fn host_port_warning(settings: &ServiceSettings, template: &TaskTemplate, nodes:
     let nodes = nodes as u64;
     (nodes != 0 && replicas > nodes).then(|| {
         format!(
-            "{replicas} replicas want port {} of their node, and {nodes} nodes can run them: {} wait",
+            "{replicas} replicas need host port {}, but only {nodes} nodes can run them: {} will stay \
+             pending",
             port.published_port,
             replicas - nodes
         )
@@ -73,10 +74,11 @@ fn min_available_warning(settings: &ServiceSettings) -> Option<String> {
     match settings.mode {
         _ if min_available == 0 => None,
         SchedulingMode::ReplicatedJob { .. } | SchedulingMode::GlobalJob => {
-            Some("min_available says nothing about a job: its tasks end by themselves".to_owned())
+            Some("min_available has no effect on a job, whose tasks run to completion".to_owned())
         }
         SchedulingMode::Replicated { replicas } if min_available >= replicas => Some(format!(
-            "min_available {min_available} of {replicas} replicas counts as {}: one at a time may be replaced",
+            "min_available {min_available} of {replicas} replicas is treated as {}, so that one task at a \
+             time can be replaced",
             replicas.saturating_sub(1)
         )),
         SchedulingMode::Replicated { .. } | SchedulingMode::Global => None,
@@ -111,13 +113,18 @@ mod tests {
         };
         let unsatisfiable: fn(&mut ServiceSettings, &mut TaskTemplate) =
             |_, template| template.placement.constraints = vec!["node.labels.zone==mars".to_owned()];
-        assert_eq!(warnings_for(&fixture, unsatisfiable), "", "nodes are to come");
+        assert_eq!(
+            warnings_for(&fixture, unsatisfiable),
+            "",
+            "no warning while the cluster has no nodes"
+        );
         fixture.node();
         fixture.node();
         assert_eq!(warnings_for(&fixture, |_, _| {}), "");
         let message = warnings_for(&fixture, unsatisfiable);
         assert!(
-            message.starts_with("its tasks wait: no suitable node") && message.contains("zone==mars"),
+            message.starts_with("tasks will stay pending: no suitable node")
+                && message.contains("zone==mars"),
             "{message}"
         );
         let port_warning = warnings_for(&fixture, |settings, template| {
@@ -131,20 +138,20 @@ mod tests {
         });
         assert_eq!(
             port_warning,
-            "5 replicas want port 8080 of their node, and 2 nodes can run them: 3 wait"
+            "5 replicas need host port 8080, but only 2 nodes can run them: 3 will stay pending"
         );
         let all = warnings_for(&fixture, |settings, _| {
             settings.mode = SchedulingMode::Replicated { replicas: 2 };
             settings.min_available = 2;
         });
         assert!(
-            all.starts_with("min_available 2 of 2 replicas counts as 1"),
+            all.starts_with("min_available 2 of 2 replicas is treated as 1"),
             "{all}"
         );
         let job = warnings_for(&fixture, |settings, _| {
             settings.mode = SchedulingMode::GlobalJob;
             settings.min_available = 1;
         });
-        assert!(job.contains("says nothing about a job"), "{job}");
+        assert!(job.contains("has no effect on a job"), "{job}");
     }
 }

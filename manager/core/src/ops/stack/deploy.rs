@@ -179,7 +179,9 @@ fn validate_unique_names(spec: &StackSpec) -> Result<(), PlanError> {
     for (kind, names) in kinds {
         let mut seen = BTreeSet::new();
         if let Some(duplicate) = names.iter().find(|name| !seen.insert(fold_name(name))) {
-            return Err(ErrorKind::Invalid.error(format!("{kind} {duplicate:?} is in the stack twice")));
+            return Err(
+                ErrorKind::Invalid.error(format!("{kind} {duplicate:?} is defined twice in the stack"))
+            );
         }
     }
     Ok(())
@@ -217,8 +219,8 @@ fn plan_networks(
             draft.check_owner("network", &desired.name, stored.stack)?;
             if stored.spec != *desired {
                 return Err(ErrorKind::FailedPrecondition.error(format!(
-                    "network {} exists with other settings ({}), and a network never changes: remove it first, or \
-                     give it another name",
+                    "network {} already exists with different settings ({}) and cannot be updated: remove \
+                 it first, or use another name",
                     desired.name,
                     network::differences(&stored.spec, desired).join(", ")
                 )));
@@ -321,7 +323,7 @@ fn remove_unused(draft: &mut StackTransaction<'_>, spec: &StackSpec) -> Result<(
     }
     if draft.caller.mode == RequestMode::DryRun && !kept.is_empty() {
         draft.warnings.push(format!(
-            "not in the file any more, but kept for as long as a rollback may need it: {}",
+            "no longer in the file, but kept while needed for a rollback: {}",
             kept.join(", ")
         ));
     }

@@ -254,7 +254,7 @@ impl StackFixture {
             }
             step.groups.into_iter().for_each(|group| self.apply(group));
         }
-        panic!("the leader finds no end");
+        panic!("the leader did not settle");
     }
 
     pub(super) fn plan_rollback(&mut self, to: u64, scope: RollbackScope) -> Result<StackPlan, PlanError> {

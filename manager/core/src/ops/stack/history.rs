@@ -30,7 +30,7 @@ pub fn find(stack: &Stack, number: u64) -> Result<&StackRevision, PlanError> {
             [] => String::new(),
         };
         ErrorKind::NotFound.error(format!(
-            "stack {} has no revision {number}: {kept}, `shoal stack history {}` lists them",
+            "stack {} has no revision {number}: {kept}; see `shoal stack history {}`",
             stack.name, stack.name
         ))
     })
@@ -51,8 +51,8 @@ pub(super) fn rollback_target(stack: &Stack, number: u64) -> Result<&StackRevisi
     Err(ErrorKind::FailedPrecondition.error(match older.next() {
         None => format!("stack {name} has no revision before revision {newest} to roll back to"),
         Some(_) => format!(
-            "all revisions of stack {name} before revision {newest} failed: name one with `--to`, `shoal stack history \
-             {name}` lists them"
+            "all revisions of stack {name} before revision {newest} failed: choose one with `--to`; see \
+             `shoal stack history {name}`"
         ),
     }))
 }

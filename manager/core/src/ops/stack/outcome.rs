@@ -73,7 +73,7 @@ pub fn reconcile_stack(
             Some(back.unwrap_or_else(|reason| {
                 let (service, first) = outcome.failure.clone().unzip();
                 let first = first.map_or_else(String::new, |first| format!("{first}; "));
-                let both = Reason::Other(format!("{first}and it could not go back: {reason}"));
+                let both = Reason::Other(format!("{first}the rollback failed: {reason}"));
                 transition(DeployState::Failed, Some((service.unwrap_or_default(), both)))
             }))
         }
@@ -118,7 +118,7 @@ fn last_good(stack: &Stack) -> Option<u64> {
 }
 
 fn roll_back(plan: &mut PlanContext<'_>, stack: &Stack) -> Result<(Group, String), String> {
-    let to = last_good(stack).ok_or_else(|| "no earlier revision was good".to_owned())?;
+    let to = last_good(stack).ok_or_else(|| "no earlier successful revision".to_owned())?;
     let request = StackRollbackRequest {
         stack,
         to,

@@ -86,8 +86,8 @@ pub fn rollback(
     let newest = history::find(stack, 0)?;
     if draft.group.is_empty() && newest.services == services && newest.settings == restorer.settings {
         return Err(ErrorKind::FailedPrecondition.error(format!(
-            "stack {0} has the content of revision {1} already: name another one with `--to`, `shoal stack history {0}` \
-             lists them",
+            "stack {0} already matches revision {1}: choose another with `--to`; see `shoal stack history \
+             {0}`",
             stack.name, target.number
         )));
     }
@@ -134,11 +134,13 @@ impl StackRestorer<'_> {
     ) -> Result<(), PlanError> {
         let target_spec = detail::service(plan.state, self.target, id).ok_or_else(|| {
             self.cannot_roll_back(&format!(
-                "what service {name} was made of then is not kept any more"
+                "the spec of service {name} at that revision is no longer stored"
             ))
         })?;
         if let Some(missing) = missing(&draft.scratch, &target_spec.template) {
-            return Err(self.cannot_roll_back(&format!("service {name} used {missing} then, which is gone")));
+            return Err(
+                self.cannot_roll_back(&format!("service {name} used {missing}, which no longer exists"))
+            );
         }
         let ServiceSpec {
             settings,
@@ -184,7 +186,7 @@ impl StackRestorer<'_> {
 
     fn cannot_roll_back(&self, reason: &str) -> PlanError {
         ErrorKind::FailedPrecondition.error(format!(
-            "stack {} cannot go back to revision {}: {reason}",
+            "cannot roll back stack {} to revision {}: {reason}",
             self.stack.name, self.target.number
         ))
     }
@@ -268,7 +270,7 @@ pub(super) fn select_services(
             .ok_or_else(|| {
                 let names: Vec<&str> = live.iter().map(|service| service.name.as_str()).collect();
                 ErrorKind::NotFound.error(format!(
-                    "stack {stack} has no service {wanted:?}: it has {}",
+                    "stack {stack} has no service {wanted:?}; available services: {}",
                     names.join(", ")
                 ))
             })?;

@@ -31,7 +31,7 @@ pub fn stop(
     for service in live.iter().filter(|service| selected.contains(&service.id)) {
         if !matches!(service.settings.mode, SchedulingMode::Replicated { .. }) {
             draft.warnings.push(format!(
-                "service {} has no number of replicas and is left as it is: `shoal service rm` ends it",
+                "skipping service {}, which is not replicated: use `shoal service rm` to remove it",
                 service.name
             ));
             continue;

@@ -202,7 +202,7 @@ impl<'a> StackTransaction<'a> {
             None => "belongs to no stack".to_owned(),
         };
         Err(ErrorKind::AlreadyInUse.error(format!(
-            "{kind} {name} exists already and {ownership}: choose another name, or remove it"
+            "{kind} {name} already exists and {ownership}: choose another name, or remove it"
         )))
     }
 

@@ -56,7 +56,7 @@ proptest! {
         reap(&mut draft, web.0, &all, &BTreeSet::from([SlotKey::Number(1)]));
         let deleted = draft.deleted.iter().map(|key| match key {
             ObjectKey::Task(id) => *id,
-            other => panic!("{other} is forgotten"),
+            other => panic!("unexpected deletion of {other}"),
         });
         prop_assert_eq!(deleted.collect::<BTreeSet<_>>(), expected);
     }

@@ -38,8 +38,10 @@ impl RolloutProgress<'_, '_> {
             return draft.wake_by(until);
         }
         let (left, total, name) = (self.outdated.len(), self.slots.len(), &self.scope.service.name);
-        let message =
-            format!("{left} of {total} tasks wait for `shoal service update --resume {name}`, or --abort");
+        let message = format!(
+            "{left} of {total} tasks are waiting for approval: run `shoal service update --resume \
+                 {name}`, or use --abort"
+        );
         rollout.reason_before_pause = rollout.reason.replace(Reason::Operator(message));
         rollout.state = RolloutState::Paused;
         rollout.approval = Approval::Pending;

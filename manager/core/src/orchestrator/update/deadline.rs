@@ -75,7 +75,7 @@ impl<'a> RolloutProgress<'_, 'a> {
         let reason = pending
             .or(progress)
             .unwrap_or_else(|| match task.status.message.as_str() {
-                "" => format!("it is {}", task.status.state),
+                "" => format!("the task is {}", task.status.state),
                 message => message.to_owned(),
             });
         let time = duration(self.scope.policy().progress_deadline_ms);

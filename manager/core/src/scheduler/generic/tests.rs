@@ -58,7 +58,7 @@ fn allocates_free_units_all_or_nothing() {
     let both = requests("gpu=1").into_iter().chain(requests("ssd=2")).collect();
     assert!(
         allocate(&view, &both, None).is_err(),
-        "one kind alone is not given"
+        "a partial allocation is rejected"
     );
 }
 
@@ -133,5 +133,5 @@ fn only_named_resources_can_be_withdrawn() {
     fixture.advertise(node, "gpu=a");
     assert_eq!(gone(&fixture), None);
     fixture.advertise(node, "gpu=b,ssd=4");
-    assert!(gone(&fixture).unwrap().to_string().contains("gpu a is not there"));
+    assert!(gone(&fixture).unwrap().to_string().contains("gpu a not found"));
 }

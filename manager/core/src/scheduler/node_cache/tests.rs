@@ -29,7 +29,11 @@ fn repeated_label_changes_use_bounded_memory() {
         nodes.return_suitability((key_index, suitability));
         assert_eq!(found, (round != 0).then_some(node), "round {round}");
     }
-    assert!(nodes.buckets.classes() < 5, "{} kinds", nodes.buckets.classes());
+    assert!(
+        nodes.buckets.classes() < 5,
+        "{} node classes",
+        nodes.buckets.classes()
+    );
 }
 
 proptest! {

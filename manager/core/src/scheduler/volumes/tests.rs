@@ -81,7 +81,11 @@ fn pinned_slot_still_checks_a_new_volume() {
     let (other_service, _) = fixture.service("lender", 1);
     add_volume(&mut fixture, db, "x", one);
     pin_slot(&mut fixture, task, one);
-    assert_eq!(candidate_nodes(&fixture, task), [one], "y begins where x is");
+    assert_eq!(
+        candidate_nodes(&fixture, task),
+        [one],
+        "volume y is created on the node that has x"
+    );
     add_volume(&mut fixture, other_service, "y", other);
     assert_eq!(candidate_nodes(&fixture, task).len(), 0);
 }
@@ -98,13 +102,13 @@ fn follows_a_restore_after_node_loss() {
     assert_eq!(
         candidate_nodes(&fixture, task).len(),
         0,
-        "it may come back with its data"
+        "the node may return with its data"
     );
     add_volume(&mut fixture, db, "data", other);
     assert_eq!(
         candidate_nodes(&fixture, task).len(),
         0,
-        "another slot began there with nothing"
+        "another slot's empty volume is not a restore"
     );
     restore(&mut fixture, db, "data", third);
     assert_eq!(candidate_nodes(&fixture, task), [third]);

@@ -391,6 +391,6 @@ fn a_proposal_over_a_limit_names_the_limit() {
         .unwrap_err();
     assert_eq!(
         error.to_string(),
-        "number of objects in a transaction of 1001 is over the limit of 1000"
+        "number of objects in a transaction (1001) exceeds the limit of 1000"
     );
 }

@@ -60,7 +60,7 @@ fn unknown_field_error_names_format_and_level() {
     let error = decode::<Old>("thing", encode(1, &newer).unwrap().as_slice()).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "thing of format 1 and level 1 holds what this build does not know"
+        "thing of format 1 and level 1 is corrupt or contains fields unknown to this build"
     );
 }
 
@@ -125,7 +125,7 @@ fn rejects_an_oversized_entry() {
     });
     proposal.groups.push(group);
     assert!(
-        matches!(proposal.to_bytes(), Err(EncodeError::Limit(limit)) if limit.what == "bytes of an entry")
+        matches!(proposal.to_bytes(), Err(EncodeError::Limit(limit)) if limit.what == "entry size in bytes")
     );
 }
 

@@ -31,7 +31,7 @@ fn filled(events_max: usize) -> (EventRing, u64) {
 fn a_watcher_gets_everything_after_its_index_in_order() {
     let (ring, first) = filled(10);
     let WatchResult::Events { upto, events } = ring.since(first + 1, &WatchFilter::default()) else {
-        panic!("the ring reaches back");
+        panic!("the ring should still contain the index");
     };
     let received: Vec<_> = events
         .iter()
@@ -75,8 +75,8 @@ fn unfiltered_readers_share_batches() {
     assert_eq!((upto, entries.len()), (first + 3, 2));
     let (_, again) = ring.all_since(first + 2).unwrap();
     assert!(again.len() == 1 && Arc::ptr_eq(&again[0], &entries[1]));
-    assert!(ring.all_since(first).is_none(), "it is forgotten");
-    assert!(ring.all_since(upto + 1).is_none(), "it lies ahead");
+    assert!(ring.all_since(first).is_none(), "the entry was evicted");
+    assert!(ring.all_since(upto + 1).is_none(), "the index is in the future");
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn filter_matches_deleted_objects() {
     ring.push(applied.index, fixture.now, applied.events.clone());
     let count_events = |filter: WatchFilter| match ring.since(applied.index - 2, &filter) {
         WatchResult::Events { events, .. } => events.len(),
-        WatchResult::Resync { .. } => panic!("the ring reaches back"),
+        WatchResult::Resync { .. } => panic!("the ring should still contain the index"),
     };
     let kinds = |kind| BTreeSet::from([kind]);
     assert_eq!(

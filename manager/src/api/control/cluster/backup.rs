@@ -62,7 +62,7 @@ async fn record_backup_time(api: Api, created_at: Timestamp) {
         Ok(())
     });
     if let Err(status) = written.await {
-        tracing::warn!(error = status.message(), "the time of the backup was not stored");
+        tracing::warn!(error = status.message(), "failed to record the backup time");
     }
 }
 

@@ -63,7 +63,8 @@ pub(crate) async fn autolock(
         .filter(|manager| !manager.reachable);
     let warnings = unreachable.map(|manager| {
         format!(
-            "manager {} is not reachable: until it is back, its disk opens as it did before",
+            "manager {} is not reachable: its disk keeps the previous autolock setting and key until it \
+             reconnects",
             manager.hostname
         )
     });
@@ -79,7 +80,8 @@ fn apply_autolock_change(lock: &mut Autolock, requested_change: Change) -> Resul
         (Change::On, None) | (Change::Rotate, Some(_)) => Some(UnlockKey(rand::random())),
         (Change::Off, Some(_)) => None,
         (Change::Rotate, None) => {
-            let message = "there is no unlock key to rotate: `shoal cluster update --autolock` makes one";
+            let message =
+                "there is no unlock key to rotate: run `shoal cluster update --autolock` to create one";
             return Err(Status::failed_precondition(message));
         }
     };

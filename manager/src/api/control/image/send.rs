@@ -14,7 +14,7 @@ pub(crate) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp
     let mut requests = request.into_inner();
     let Some(up::Message::Start(start)) = requests.message().await?.and_then(|up| up.message) else {
         return Err(Status::invalid_argument(
-            "the first message says which image is sent, and to which node",
+            "the first message must specify the image and the target node",
         ));
     };
     let state = api.inner.machine.state();
@@ -45,7 +45,7 @@ impl PipeProtocol for ImageUpload {
         match request.message {
             Some(up::Message::Piece(bytes)) => Ok(bulk_down::Message::Input(bytes)),
             _ => Err(Status::invalid_argument(
-                "after the first message come the bytes of the image",
+                "messages after the first must contain image data",
             )),
         }
     }

@@ -120,6 +120,6 @@ async fn late(api: &Api, state: &State) -> BTreeSet<NodeId> {
 pub(crate) async fn query_network(api: &Api, node: &Node) -> Result<wire::NetworkReport, String> {
     match query_agent(api, node.id, AgentRequest::Network).await? {
         AgentResponse::Network(report) => Ok(report),
-        _ => Err("its agent answers something else".to_owned()),
+        _ => Err("unexpected response from the agent".to_owned()),
     }
 }

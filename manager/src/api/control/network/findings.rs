@@ -44,7 +44,7 @@ pub(super) fn findings(reports: &[NodeNetworkReport]) -> Vec<String> {
         );
         if let Some(index) = report.late_at {
             lines.push(format!(
-                "{}: lags behind: what was decided after index {index} is not in force there",
+                "{}: lagging: changes after index {index} have not been applied",
                 report.name
             ));
         }
@@ -74,7 +74,7 @@ fn mtu_mismatch(reports: &[NodeNetworkReport]) -> Option<String> {
     };
     let list: Vec<String> = sizes.iter().map(with).collect();
     Some(format!(
-        "tunnels take packets of different sizes: {}; give all hosts the same MTU",
+        "tunnel MTUs differ: {}; set the same MTU on all hosts",
         list.join("; ")
     ))
 }
@@ -119,23 +119,24 @@ fn pair_problems(reports: &[NodeNetworkReport]) -> Vec<String> {
 fn describe_trouble(trouble: ConnectivityProblem, from: &NodeNetworkReport, loss_percent: u32) -> String {
     match trouble {
         ConnectivityProblem::Host => format!(
-            "no answer, neither from the host itself nor through the overlay: is the host up, and are UDP port \
-             {PROBE_PORT} (probes) and {OVERLAY_PORT} (the tunnel's) open between the two"
+            "unreachable both directly and through the overlay: check that the host is up and that UDP \
+             ports {PROBE_PORT} (probes) and {OVERLAY_PORT} (tunnel) are open between the nodes"
         ),
         ConnectivityProblem::Tunnel => format!(
-            "the host answers, the overlay does not: UDP port {OVERLAY_PORT} (the tunnel's) is closed between the two, or \
-             one of them has a problem that is named above"
+            "the host is reachable, but the overlay is not: UDP port {OVERLAY_PORT} (tunnel) is blocked \
+             between the nodes, or one of them has a problem listed above"
         ),
         ConnectivityProblem::Mtu => format!(
-            "small packets pass, packets of {} bytes do not: the network between the two takes smaller ones than the \
-             hosts' devices say; lower the MTU of these devices",
+            "small packets pass, but packets of {} bytes are dropped: the path MTU between the nodes is \
+             below their interface MTU; lower the MTU of the hosts' interfaces",
             from.tunnel_mtu
         ),
         ConnectivityProblem::Encrypted => format!(
-            "the overlay answers, encrypted networks do not: UDP port {WIREGUARD_PORT} is closed between the two, packets of \
-             full size do not pass, or one of them has a problem that is named above"
+            "the overlay is reachable, but encrypted networks are not: UDP port {WIREGUARD_PORT} is \
+             blocked between the nodes, full-size packets are dropped, or one of the nodes has a problem \
+             listed above"
         ),
-        ConnectivityProblem::Loss => format!("{loss_percent} of 100 packets are lost"),
+        ConnectivityProblem::Loss => format!("{loss_percent}% packet loss"),
     }
 }
 
@@ -191,13 +192,13 @@ mod tests {
         let lines = findings(&reports);
         assert_eq!(lines.len(), 1, "{lines:?}");
         assert!(
-            lines[0].starts_with("h1 <-> h2: the host answers, the overlay does not"),
+            lines[0].starts_with("h1 <-> h2: the host is reachable, but the overlay is not"),
             "{lines:?}"
         );
         let one_way = [node(1, vec![reach(2, 0, 0, 9)]), node(2, vec![reach(1, 0, 0, 0)])];
         let lines = findings(&one_way);
         assert!(
-            lines[0].starts_with("h1 -> h2: small packets pass, packets of 1450 bytes"),
+            lines[0].starts_with("h1 -> h2: small packets pass, but packets of 1450 bytes"),
             "{lines:?}"
         );
     }
@@ -213,7 +214,9 @@ mod tests {
         };
         let lines = findings(&[node(1, vec![no_wireguard]), node(2, vec![reach(1, 0, 0, 0)])]);
         assert!(
-            lines[0].starts_with("h1 -> h2: the overlay answers, encrypted networks do not: UDP port 4787"),
+            lines[0].starts_with(
+                "h1 -> h2: the overlay is reachable, but encrypted networks are not: UDP port 4787"
+            ),
             "{lines:?}"
         );
     }
@@ -233,7 +236,7 @@ mod tests {
             .collect();
         assert_eq!(begins, ["h1:", "h1:", "h2:", "h1"], "{lines:?}");
         assert!(
-            lines[1].contains("index 12") && lines[3].contains("UDP port 4603"),
+            lines[1].contains("index 12") && lines[3].contains("UDP ports 4603"),
             "{lines:?}"
         );
     }

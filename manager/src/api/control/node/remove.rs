@@ -123,7 +123,7 @@ async fn wait_for_removal(api: &Api, id: NodeId) -> Result<Option<String>, Statu
         _ = tokio::time::timeout(DRAIN_TIMEOUT, applied.wait_for(has_ended)) => {}
         // A leader that removes its own node transfers leadership first, and never sees the removal complete.
         _ = leads.wait_for(Option::is_none) => {
-            return Ok(Some(format!("the leadership moved meanwhile; the new leader goes on, see `shoal node ls` for node {id}")));
+            return Ok(Some(format!("the leader changed; the new leader continues the removal of node {id}, see `shoal node ls`")));
         }
     }
     match machine.state().node(id) {
@@ -153,7 +153,7 @@ async fn force_remove(api: &Api, intent: &WriteContext, node: &Node) -> Result<w
             let node = plan
                 .state
                 .node(id)
-                .ok_or_else(|| Status::not_found(format!("node {id} is not there any more")))?;
+                .ok_or_else(|| Status::not_found(format!("node {id} no longer exists")))?;
             let mut group = Group::new();
             housekeeping::delete_node(&mut group, plan.state, node, plan.now);
             Ok(group)

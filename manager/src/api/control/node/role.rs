@@ -43,8 +43,8 @@ fn check_promotion(api: &Api, node: &Node) -> Result<(), Status> {
     let name = node.name();
     if !api.inner.sessions.is_open(node.id) {
         return Err(Status::failed_precondition(format!(
-            "node {name} ({}) has no agent in touch, which must hand over the token: run `shoal-manager join` on that \
-             host with a manager token instead",
+            "cannot promote node {name} ({}): its agent is not connected and cannot deliver the token; run \
+             `shoal-manager join` on that host with a manager token instead",
             node.id
         )));
     }
@@ -57,8 +57,8 @@ fn check_promotion(api: &Api, node: &Node) -> Result<(), Status> {
         return Ok(());
     }
     Err(Status::failed_precondition(format!(
-        "no shoal-manager waits on node {name} ({}): install it on that host and start its unit (`systemctl enable --now \
-         shoal-manager`), then promote again",
+        "no standby shoal-manager is running on node {name} ({}): install it on that host and start its \
+         unit (`systemctl enable --now shoal-manager`), then promote again",
         node.id
     )))
 }
@@ -68,7 +68,7 @@ pub(super) fn token(group: &mut Group, plan: &PlanContext<'_>, node: &Node) -> R
     let cluster = plan
         .state
         .cluster()
-        .ok_or_else(|| Status::unavailable("this manager holds no cluster yet"))?;
+        .ok_or_else(|| Status::unavailable("this manager has no cluster state yet"))?;
     let authority =
         Authority::from_state(&cluster.ca).map_err(|error| Status::internal(error.to_string()))?;
     let (token, stored) = one_use_token(
@@ -113,7 +113,8 @@ pub(super) async fn wait_for_role(
     let reached = tokio::select! {
         reached = tokio::time::timeout(ROLE_CHANGE_TIMEOUT, reached) => reached,
         () = async { _ = leads.wait_for(Option::is_none).await } => {
-            return Ok(vec![format!("the leadership moved meanwhile; the new leader goes on, see `shoal node ls` for node {node}")]);
+            return Ok(vec![format!("the leader changed; the new leader continues the role change of node {node}, see `shoal \
+                 node ls`")]);
         }
     };
     if reached.is_ok() {
@@ -121,7 +122,8 @@ pub(super) async fn wait_for_role(
     }
     let suffix = blocked_reason(api, node, role).await;
     Ok(vec![format!(
-        "node {node} is not a {role} after {ROLE_CHANGE_TIMEOUT:?}{suffix}; it goes on, see `shoal node ls`"
+        "node {node} is not a {role} after {ROLE_CHANGE_TIMEOUT:?}{suffix}; the role change continues in \
+         the background, see `shoal node ls`"
     )])
 }
 

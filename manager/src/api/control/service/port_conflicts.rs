@@ -50,5 +50,8 @@ fn port_key(port: &IngressPort) -> (Protocol, u16, Option<IpAddr>) {
 }
 
 fn format_warning(node: &str, conflict: &str) -> String {
-    format!("node {node}: {conflict}; until it is free, who calls it there does not reach the service")
+    format!(
+        "node {node}: {conflict}; the service is unreachable on that port of this node until the port is \
+         free"
+    )
 }

@@ -95,12 +95,13 @@ fn format_warning(
 ) -> String {
     if lacking_nodes.len() == eligible_count {
         return format!(
-            "service {service}: no node that could run it has {path}, and its tasks fail until one does: make it there"
+            "service {service}: {path} does not exist on any eligible node, so its tasks will fail: create \
+             the path on an eligible node"
         );
     }
     format!(
-        "service {service}: {path} is not on {}, where its tasks could come and would fail: make it there, or name the nodes \
-         that have it in a constraint",
+        "service {service}: {path} does not exist on {}, so tasks scheduled there would fail: create the \
+         path there, or add a constraint for the nodes that have it",
         lacking_nodes.join(", ")
     )
 }

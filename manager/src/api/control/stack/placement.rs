@@ -30,7 +30,7 @@ pub(super) async fn add_predictions(
     ) else {
         response
             .warnings
-            .push("where tasks would be is not told: the manager simulates for others just now".to_owned());
+            .push("task placement preview skipped: the manager is busy with other simulations".to_owned());
         return Ok(());
     };
     let now = api.inner.leader.now();

@@ -31,7 +31,7 @@ pub(crate) async fn pull(
     api: &Api,
     request: Request<wire::PullStackRequest>,
 ) -> RpcResult<ResponseStream<wire::ImagePulled>> {
-    let permit = try_acquire(&api.inner.log_readers, "calls for output", READERS_MAX)?;
+    let permit = try_acquire(&api.inner.log_readers, "log and pull requests", READERS_MAX)?;
     let (caller, mut request) = split_request(request)?;
     let (state, stack) = match request.spec.take() {
         Some(spec) => {
@@ -124,7 +124,8 @@ fn images_by_node(
         .collect();
     if images.is_empty() && !services.is_empty() {
         return Err(Status::failed_precondition(format!(
-            "no registry is asked for the images of stack {}: they were sent, or are to be there",
+            "stack {} has no images to pull from a registry: they were sent to the nodes, or must already \
+             exist there",
             stack.name
         )));
     }
@@ -138,7 +139,7 @@ fn images_by_node(
     }
     if images_by_node.is_empty() {
         return Err(Status::failed_precondition(format!(
-            "no node that is ready could run a task of stack {}: `shoal why` says more",
+            "no ready node can run a task of stack {}: run `shoal why` for details",
             stack.name
         )));
     }
@@ -173,5 +174,5 @@ async fn pull_one(api: &Api, node: NodeId, pull_request: wire::ResolveImageOnNod
             _ => {}
         }
     }
-    Err("the node went away meanwhile".to_owned())
+    Err("the node disconnected during the pull".to_owned())
 }

@@ -25,7 +25,10 @@ pub(crate) async fn measure(
 ) -> RpcResult<wire::TasksMeasured> {
     let refs = request.into_inner().refs;
     if refs.len() > REFS_MAX {
-        let text = format!("{} things are named: at most {REFS_MAX} are taken", refs.len());
+        let text = format!(
+            "too many services, nodes or tasks ({}): the limit is {REFS_MAX}",
+            refs.len()
+        );
         return Err(Status::invalid_argument(text));
     }
     let view = api.view(ReadConsistency::from_stale_flag(false)).await?;
@@ -50,7 +53,7 @@ pub(crate) async fn measure(
             Ok(_) => measured.missing.push(missing_node_message(
                 state,
                 *node,
-                "its agent answers something else",
+                "its agent sent an unexpected response",
             )),
             Err(error) => measured.missing.push(missing_node_message(state, *node, &error)),
         }
@@ -74,7 +77,8 @@ fn select_tasks(api: &Api, state: &State, refs: &[String]) -> Result<Vec<Arc<Tas
             tasks.push(task);
         } else {
             return Err(Status::not_found(format!(
-                "no service, node or task {reference:?} is known: `shoal service ls` and `shoal node ls` list them{}",
+                "service, node or task {reference:?} not found: list them with `shoal service ls` and \
+                 `shoal node ls`{}",
                 refs::suggest_service(state, reference)
             )));
         }
@@ -104,5 +108,5 @@ fn missing_node_message(state: &State, node: NodeId, error: &str) -> String {
     let name = state
         .node(node)
         .map_or_else(|| node.to_string(), |node| node.name().into_owned());
-    format!("the tasks of node {name} are missing: {error}")
+    format!("no usage data for the tasks on node {name}: {error}")
 }

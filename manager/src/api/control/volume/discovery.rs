@@ -172,8 +172,9 @@ impl VolumeInventory {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
-            "volume {name} exists with other driver options on {nodes}, and a volume never changes. Give it another name, \
-             or stop the services that use it and run `shoal volume rm --node NODE {name}` for each of those nodes"
+            "volume {name} already exists with different driver options on {nodes}, and volumes are \
+             immutable. Use another name, or stop the services that use it and run `shoal volume rm --node \
+             NODE {name}` for each of those nodes"
         )))
     }
 
@@ -193,7 +194,7 @@ impl VolumeInventory {
         if !pending.is_empty() {
             let pending = node_names(state, pending.into_iter());
             return Err(Status::aborted(format!(
-                "whether {pending} has volume {name} is not known, for it does not answer: try again in a moment"
+                "cannot check for volume {name}: no response from {pending}; try again in a moment"
             )));
         }
         if is_external {
@@ -225,15 +226,17 @@ fn missing_external_error(name: &str, lost: &str) -> Status {
         format!(" (lost: {lost})")
     };
     Status::failed_precondition(format!(
-        "volume {name} is external and no node has it{lost_note}: bring its data with `shoal volume restore`, make it with `docker \
-         volume create` on the node that is to have it, or take external: out to begin with an empty one"
+        "external volume {name} not found on any node{lost_note}: restore its data with `shoal volume \
+         restore`, create it with `docker volume create` on the intended node, or remove `external:` to \
+         start with an empty volume"
     ))
 }
 
 fn ambiguous_volume_error(service: &str, name: &str, nodes: &str) -> Status {
     Status::failed_precondition(format!(
-        "volume {name} is on several nodes, each with data of its own: {nodes}; name the right one in a constraint of \
-         {service}, such as node.hostname==NODE, or remove the others with `shoal volume rm --node NODE {name}`"
+        "volume {name} exists on several nodes, each with its own data: {nodes}; select one with a \
+         constraint on {service}, such as node.hostname==NODE, or remove the others with `shoal volume rm \
+         --node NODE {name}`"
     ))
 }
 

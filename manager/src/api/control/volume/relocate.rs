@@ -88,7 +88,7 @@ fn reload(state: &State, volumes: &[Arc<Volume>]) -> Result<Vec<Arc<Volume>>, St
         state
             .volume(id)
             .cloned()
-            .ok_or_else(|| Status::aborted("a volume was removed meanwhile"))
+            .ok_or_else(|| Status::aborted("a volume was removed during the request"))
     };
     volumes.iter().map(|volume| read(volume.id)).collect()
 }
@@ -132,7 +132,8 @@ fn is_plain_directory(reported: &wire::VolumeSeen) -> bool {
 
 fn driver_backed_message(reported: &wire::VolumeSeen) -> String {
     format!(
-        "volume {} is backed by a driver or a mounted device, so its data is not the node's to move: use the storage's own tools",
+        "cannot move volume {}: it is backed by a driver or a mounted device; use the storage system's own \
+         tools",
         reported.name
     )
 }
@@ -175,7 +176,8 @@ fn check_nodes(state: &State, node_volumes: &NodeVolumes, volume: &Volume, to: &
     }
     if find_on(to)?.is_some() || state.volumes_named(name).any(|other| other.node == to.id) {
         return Err(format!(
-            "node {0} already has a volume {name}: if its data can go, run `shoal volume rm --node {0} {name}` first",
+            "node {0} already has a volume {name}: if its data is no longer needed, run `shoal volume rm \
+             --node {0} {name}` first",
             to.name()
         ));
     }

@@ -103,15 +103,21 @@ pub(crate) fn select_one(
                 }
             });
             let nodes = nodes.collect::<Vec<_>>().join(", ");
-            let text =
-                format!("volume {name} is on several nodes, each with data of its own: {nodes}; say --node");
+            let text = format!(
+                "volume {name} exists on several nodes, each with its own data: {nodes}; select one \
+                 with --node"
+            );
             Err(Status::invalid_argument(text))
         }
         (None, _) => {
             let suggestion = did_you_mean(name, names.iter().map(String::as_str));
-            let mut text = format!("no volume {name:?} is known: `shoal volume ls` lists them{suggestion}");
+            let mut text =
+                format!("volume {name:?} not found: list volumes with `shoal volume ls`{suggestion}");
             for node in unresponsive {
-                text.push_str(&format!("; node {} was not asked: {}", node.hostname, node.why));
+                text.push_str(&format!(
+                    "; node {} could not be queried: {}",
+                    node.hostname, node.why
+                ));
             }
             Err(Status::not_found(text))
         }

@@ -34,7 +34,7 @@ pub(crate) async fn backup(
         operator,
         volume = row.name,
         node = row.hostname,
-        "backup of a volume"
+        "volume backup started"
     );
     let save = wire::SaveVolumeOnNode {
         name: request.name,
@@ -55,7 +55,7 @@ pub(crate) async fn backup(
 pub(crate) fn operator<T>(request: &Request<T>) -> Result<String, Status> {
     match Caller::from_request(request)?.actor() {
         Actor::Operator(name) => Ok(name),
-        other => Err(Status::permission_denied(format!("{other:?} is no operator"))),
+        other => Err(Status::permission_denied(format!("{other:?} is not an operator"))),
     }
 }
 
@@ -67,7 +67,9 @@ impl PipeProtocol for VolumeBackup {
     type Response = wire::VolumePiece;
 
     fn to_node((): ()) -> Result<bulk_down::Message, Status> {
-        Err(Status::invalid_argument("nothing is said to a backup"))
+        Err(Status::invalid_argument(
+            "unexpected client message during a backup",
+        ))
     }
 
     fn to_client(up: bulk_up::Message) -> Option<wire::VolumePiece> {
@@ -89,7 +91,7 @@ impl PipeProtocol for VolumeRestore {
         match request.message {
             Some(up::Message::Piece(bytes)) => Ok(bulk_down::Message::Input(bytes)),
             _ => Err(Status::invalid_argument(
-                "after the first message come the bytes of a backup",
+                "expected backup data after the first message",
             )),
         }
     }
@@ -108,7 +110,7 @@ pub(crate) async fn restore(
     let mut requests = request.into_inner();
     let Some(up::Message::Start(start)) = requests.message().await?.and_then(|up| up.message) else {
         return Err(Status::invalid_argument(
-            "the first message says which volume is restored",
+            "the first message must specify the volume to restore",
         ));
     };
     let intent = WriteContext::new(
@@ -117,7 +119,7 @@ pub(crate) async fn restore(
         format!("volume restore {}", start.name),
     )?;
     let node = target_node(api, &start).await?;
-    tracing::info!(operator, volume = start.name, %node, "restore of a volume");
+    tracing::info!(operator, volume = start.name, %node, "volume restore started");
     let name = start.name.clone();
     let fill = wire::FillVolumeOnNode {
         name: start.name,
@@ -190,7 +192,7 @@ async fn target_node(api: &Api, start: &wire::RestoreVolumeStart) -> Result<Node
     match (nodes.next(), nodes.next()) {
         (Some(only), None) => Ok(only.id),
         _ => Err(Status::invalid_argument(format!(
-            "{}; say --node to make it on one of the nodes",
+            "{}; pass --node to choose the node to create it on",
             missing.message()
         ))),
     }

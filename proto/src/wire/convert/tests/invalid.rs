@@ -48,7 +48,7 @@ fn rejects_a_mount_without_a_kind() {
 fn an_enum_value_of_a_newer_version_is_refused() {
     let text = conversion_error(|spec| container(spec).pull = 77);
     assert!(
-        text.starts_with("template.container.pull: 77 is not a value this version knows"),
+        text.starts_with("template.container.pull: unknown value 77"),
         "{text}"
     );
 }
@@ -125,13 +125,13 @@ fn rejects_inconsistent_address_settings() {
     let text = conversion_error(|spec| spec.address_pools = vec!["10.0.0.0/24".to_owned()]);
     assert_eq!(
         text,
-        "address_pools[0]: 10.0.0.0/24 holds no /20, the length of address_pool_prefix"
+        "address_pools[0]: 10.0.0.0/24 is too small for a /20 subnet (address_pool_prefix)"
     );
     let text =
         conversion_error(|spec| spec.address_pools = vec!["10.0.0.0/8".to_owned(), "10.1.0.0/16".to_owned()]);
     assert_eq!(
         text,
-        "address_pools[1]: 10.1.0.0/16 overlaps 10.0.0.0/8: name each address once"
+        "address_pools[1]: 10.1.0.0/16 overlaps 10.0.0.0/8: address pools must not overlap"
     );
     let text = conversion_error(|spec| spec.address_pool_prefix = 28);
     assert_eq!(text, "address_pool_prefix: 28 is out of range: 16 to 26");

@@ -261,7 +261,7 @@ fn incremental_view_matches_recomputation() {
     }
     assert!(
         incremental > recomputed,
-        "{incremental} followed, {recomputed} anew"
+        "{incremental} incremental updates, {recomputed} recomputations"
     );
 }
 

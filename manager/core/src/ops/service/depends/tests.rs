@@ -53,7 +53,7 @@ fn cycle_error_lists_the_cycle() {
     let error_message = sorted_names(&all).unwrap_err().to_string();
     assert_eq!(
         error_message,
-        "these wait for each other: a → b → c → a: take one of the dependencies away"
+        "dependency cycle a → b → c → a: remove one of the dependencies"
     );
     assert!(sorted_names(&[spec("a", &["a"])]).is_err());
 }
@@ -84,14 +84,13 @@ fn rejects_invalid_dependencies() {
     };
     assert_eq!(error_message(&[], &[optional]), None);
     assert_eq!(error_message(&[on("cache")], &[on("cache")]), None);
-    let missing =
-        "it depends on cache, which does not exist: create that first, or make the dependency optional";
+    let missing = "dependency cache does not exist: create it first, or make the dependency optional";
     assert_eq!(error_message(&[], &[on("cache")]).as_deref(), Some(missing));
-    let cycle = "these wait for each other: web → db → web: take one of the dependencies away";
+    let cycle = "dependency cycle web → db → web: remove one of the dependencies";
     assert_eq!(error_message(&[], &[on("db")]).as_deref(), Some(cycle));
-    let itself = "these wait for each other: web → web: take one of the dependencies away";
+    let itself = "dependency cycle web → web: remove one of the dependencies";
     assert_eq!(error_message(&[], &[on("web")]).as_deref(), Some(itself));
-    let twice = "it depends on cache twice: name it once, with one condition";
+    let twice = "duplicate dependency cache: list it once, with one condition";
     assert_eq!(
         error_message(&[on("cache")], &[on("cache"), on("cache")]).as_deref(),
         Some(twice)

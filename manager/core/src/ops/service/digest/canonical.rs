@@ -17,7 +17,7 @@ pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
     let mut out = Vec::new();
     value
         .serialize(CanonicalEncoder(&mut out))
-        .expect("plain data, written to memory");
+        .expect("plain data always serializes to memory");
     out
 }
 
@@ -156,10 +156,14 @@ impl<'a> Serializer for CanonicalEncoder<'a> {
     }
     /// Floats are rejected, because they have two zeros and no total equality.
     fn serialize_f32(self, v: f32) -> EncodeResult {
-        Err(CanonicalEncodeError::custom(format!("{v} has a point")))
+        Err(CanonicalEncodeError::custom(format!(
+            "cannot encode floating-point value {v}"
+        )))
     }
     fn serialize_f64(self, v: f64) -> EncodeResult {
-        Err(CanonicalEncodeError::custom(format!("{v} has a point")))
+        Err(CanonicalEncodeError::custom(format!(
+            "cannot encode floating-point value {v}"
+        )))
     }
     fn serialize_char(self, v: char) -> EncodeResult {
         self.serialize_u64(u32::from(v).into())

@@ -47,7 +47,7 @@ fn a_template_of_an_older_version_keeps_its_digest() {
     assert_eq!(
         template_digest(&stored()).to_string(),
         DIGEST,
-        "a new field has to say nothing by default: false, zero, empty, none or the first variant"
+        "a new field must have an empty default: false, zero, empty, none or the first variant"
     );
 }
 

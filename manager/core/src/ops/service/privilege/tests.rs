@@ -119,7 +119,7 @@ fn deny_policy_does_not_affect_existing_templates() {
     spec.template.container.privileged = true;
     let created = fixture.submit("ann", |request| create(request, spec.clone(), None));
     let id = created.expect("allowed").0.id;
-    let mut cluster = Cluster::clone(fixture.state.cluster().expect("there is one"));
+    let mut cluster = Cluster::clone(fixture.state.cluster().expect("the cluster exists"));
     cluster.spec.privileged = PrivilegedPolicy::Refuse;
     fixture.put(cluster);
     let mut other = spec.clone();
@@ -129,8 +129,8 @@ fn deny_policy_does_not_affect_existing_templates() {
         .expect_err("refused");
     assert_eq!(
         error.to_string(),
-        "service \"other\" asks for privileged: true, which gives away its node, and this cluster refuses that: take it \
-         out, or allow it with `shoal cluster update --privileged allow`"
+        "service \"other\" uses privileged: true, which grants privileged access to the node and is not \
+         allowed in this cluster: remove it, or allow it with `shoal cluster update --privileged allow`"
     );
     // Changing only the settings grants no new privilege.
     spec.settings.labels.insert("a".to_owned(), "b".to_owned());

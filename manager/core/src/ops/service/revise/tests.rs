@@ -259,7 +259,11 @@ fn settings_change_does_not_continue_a_failed_rollout() {
             .unwrap();
             after.rollout.unwrap()
         };
-        assert_eq!(again().state, RolloutState::Paused, "another label says nothing");
+        assert_eq!(
+            again().state,
+            RolloutState::Paused,
+            "a label change does not continue the rollout"
+        );
         let rollout = again();
         assert_eq!((rollout.state, rollout.from), (expected, first.revision));
     }

@@ -70,17 +70,20 @@ fn pause_records_the_operator_and_resume_clears_it() {
         (resumed.state, resumed.reason, resumed.ended_at),
         (RolloutState::Running, None, None)
     );
-    assert_eq!(resumed.started_at, paused.started_at, "failures so far count");
+    assert_eq!(
+        resumed.started_at, paused.started_at,
+        "earlier failures still count"
+    );
 }
 
 #[test]
 fn failed_rollout_needs_continue_instead_of_resume() {
     let error = apply_action(RolloutAction::Resume, pause_by_failures).unwrap_err();
     assert!(
-        error.contains("1 of 1 slots failed") && error.contains("--continue goes on"),
+        error.contains("1 of 1 slots failed") && error.contains("use --continue to ignore these failures"),
         "{error}"
     );
-    let continued = apply_action(RolloutAction::Continue, pause_by_failures).expect("goes on");
+    let continued = apply_action(RolloutAction::Continue, pause_by_failures).expect("continued");
     assert_eq!(
         (continued.state, continued.failed_slots, continued.reason),
         (RolloutState::Running, 0, None)
@@ -93,7 +96,7 @@ fn abort_rolls_back_and_leaves_no_previous_revision() {
     let rollback = submit(&mut fixture, |request| {
         apply_rollout_action(request, service.id, RolloutAction::Abort)
     })
-    .expect("goes back");
+    .expect("aborted");
     let rollout = rollback.rollout.expect("a rollout");
     assert_eq!(
         (rollout.direction, rollout.state),
@@ -128,21 +131,21 @@ fn rejects_actions_in_the_wrong_state() {
     let expected = [
         (
             apply_action(RolloutAction::Pause, ended),
-            "has no update under way to pause",
+            "has no update in progress to pause",
         ),
         (
             apply_action(RolloutAction::Abort, ended),
-            "has no update under way to abort",
+            "has no update in progress to abort",
         ),
         (
             apply_action(RolloutAction::Pause, paused),
-            "is paused already: paused by bob",
+            "is already paused: paused by bob",
         ),
         (apply_action(RolloutAction::Resume, |_| {}), "is not paused"),
         (apply_action(RolloutAction::Continue, |_| {}), "is not paused"),
         (
             apply_action(RolloutAction::Abort, rollback),
-            "is being rolled back already",
+            "is already being rolled back",
         ),
     ];
     for (error, expected) in expected {

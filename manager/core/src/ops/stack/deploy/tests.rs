@@ -131,7 +131,7 @@ fn prune_keeps_objects_needed_for_rollback() {
     let planned = fixture
         .plan_deploy(&spec, Prune::Services, RequestMode::DryRun)
         .unwrap();
-    let kept = "not in the file any more, but kept for as long as a rollback may need it: secret shop_key";
+    let kept = "no longer in the file, but kept while needed for a rollback: secret shop_key";
     assert_eq!(planned.response.warnings, [kept]);
     let changes = fixture.deploy(&spec, Prune::Services).unwrap();
     assert_eq!(
@@ -210,7 +210,7 @@ fn invalid_part_rejects_the_deployment() {
     assert!(
         error
             .message
-            .contains("network shop_net exists already and belongs to stack shop"),
+            .contains("network shop_net already exists and belongs to stack shop"),
         "{error}"
     );
 }
@@ -267,7 +267,8 @@ fn rejects_a_changed_network_and_names_the_difference() {
     let (mut fixture, mut spec) = fixture_with_shop();
     spec.networks[0].ipv6 = true;
     let error = fixture.deploy(&spec, Prune::Nothing).unwrap_err();
-    let expected = "network shop_net exists with other settings (enable_ipv6), and a network never changes";
+    let expected =
+        "network shop_net already exists with different settings (enable_ipv6) and cannot be updated";
     assert!(error.message.contains(expected), "{error}");
 }
 
@@ -323,7 +324,7 @@ fn dry_run_returns_specs_and_needs_no_upload() {
     assert_eq!(
         outcome.kind,
         ErrorKind::FailedPrecondition,
-        "a deployment does need them"
+        "a real deployment requires the upload"
     );
 }
 
@@ -358,7 +359,7 @@ fn dry_run_reports_drift() {
     assert_eq!(
         kept.map(describe_change).collect::<Vec<_>>(),
         ["unchanged service shop_web"],
-        "a deployment says it, too"
+        "a real deployment also reports the kept replica count"
     );
 }
 
@@ -484,7 +485,7 @@ fn creates_dependencies_first() {
     assert_eq!(
         fixture.state.index(),
         index,
-        "the same file again changes nothing"
+        "redeploying the same file changes nothing"
     );
 }
 
@@ -499,13 +500,13 @@ fn rejects_cyclic_and_missing_dependencies() {
     assert!(
         error
             .message
-            .contains("these wait for each other: shop_app → shop_migrate → shop_db → shop_app"),
+            .contains("dependency cycle shop_app → shop_migrate → shop_db → shop_app"),
         "{error}"
     );
     spec.services[2].settings.depends_on = vec![Dependency::on("shop_cache", Condition::Started)];
     let error = fixture.deploy(&spec, Prune::Nothing).unwrap_err();
     assert!(
-        error.message.contains("shop_cache, which does not exist"),
+        error.message.contains("dependency shop_cache does not exist"),
         "{error}"
     );
     assert_eq!(fixture.state.index(), index);
@@ -528,7 +529,7 @@ fn update_restarts_dependents_with_restart_set() {
         assert_eq!(
             fixture.state.index(),
             index,
-            "the same file again changes nothing"
+            "redeploying the same file changes nothing"
         );
         let changes = fixture.rollback(1, RollbackScope::Template).unwrap();
         let app = if restart { "rolled back" } else { "unchanged" };

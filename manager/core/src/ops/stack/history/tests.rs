@@ -26,7 +26,7 @@ fn prunes_old_revisions_and_orphaned_service_revisions() {
     assert!(fixture.state.service_named(&pruned.name).is_none());
     assert!(
         fixture.state.revision(pruned_revision).is_some(),
-        "revision 1 may come back"
+        "stack revision 1 is still a rollback target"
     );
     for number in 0..STACK_REVISIONS_MAX {
         spec.services[0].template.container.image = format!("nginx:{number}");
@@ -36,7 +36,7 @@ fn prunes_old_revisions_and_orphaned_service_revisions() {
     assert_eq!(numbers(&fixture), (3..=last).collect::<Vec<_>>());
     assert!(
         fixture.state.revision(pruned_revision).is_none(),
-        "nobody can ask for it any more"
+        "no stack revision references the service revision"
     );
 }
 

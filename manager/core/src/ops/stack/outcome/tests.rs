@@ -183,7 +183,7 @@ fn changed_service_with_rollback_policy_enables_stack_rollback() {
     assert_eq!(
         on_failure(&fixture),
         StackFailureAction::Pause,
-        "the one that asks for it did not change"
+        "the service with the rollback policy did not change"
     );
     next_version(&mut spec);
     fixture.deploy(&spec, Prune::Nothing).unwrap();
@@ -194,7 +194,7 @@ fn changed_service_with_rollback_policy_enables_stack_rollback() {
     assert_eq!(
         on_failure(&fixture),
         StackFailureAction::Pause,
-        "what is said of the whole goes first"
+        "the stack's policy takes precedence"
     );
 }
 

@@ -130,7 +130,7 @@ fn recreates_a_pruned_service() {
     assert_eq!(
         fixture.stack().revisions.len(),
         3,
-        "the file of then asks for what is"
+        "the original file matches the restored state"
     );
 }
 
@@ -197,12 +197,11 @@ fn rejects_an_invalid_target_with_a_reason() {
     );
     let (code, text) = rollback_error(&mut fixture, 9);
     assert_eq!(code, ErrorKind::NotFound);
-    let expected =
-        "stack shop has no revision 9: revision 1 is the only one, `shoal stack history shop` lists them";
+    let expected = "stack shop has no revision 9: revision 1 is the only one; see `shoal stack history shop`";
     assert_eq!(text, expected);
     let (_, text) = rollback_error(&mut fixture, 1);
-    let expected = "stack shop has the content of revision 1 already: name another one with `--to`, `shoal stack history \
-                  shop` lists them";
+    let expected =
+        "stack shop already matches revision 1: choose another with `--to`; see `shoal stack history shop`";
     assert_eq!(text, expected);
 }
 
@@ -219,14 +218,14 @@ fn default_target_skips_failed_revisions() {
     fixture.set_outcome(4, DeployState::TurnsBack);
     let (_, text) = rollback_error(&mut fixture, 0);
     assert!(
-        text.starts_with("stack shop has the content of revision 1 already"),
+        text.starts_with("stack shop already matches revision 1"),
         "{text}"
     );
     fixture.set_outcome(1, DeployState::Failed);
     let (code, text) = rollback_error(&mut fixture, 0);
     assert_eq!(code, ErrorKind::FailedPrecondition);
-    let expected = "all revisions of stack shop before revision 5 failed: name one with `--to`, `shoal stack history shop` \
-                  lists them";
+    let expected = "all revisions of stack shop before revision 5 failed: choose one with `--to`; see `shoal stack \
+         history shop`";
     assert_eq!(text, expected);
 }
 
@@ -244,8 +243,8 @@ fn rejects_a_target_that_needs_a_deleted_secret() {
     fixture.apply(group);
     let (code, text) = rollback_error(&mut fixture, 1);
     assert_eq!(code, ErrorKind::FailedPrecondition);
-    let expected = "stack shop cannot go back to revision 1: service shop_api used a version of secret shop_key then, \
-                  which is gone";
+    let expected = "cannot roll back stack shop to revision 1: service shop_api used a version of secret shop_key, \
+         which no longer exists";
     assert_eq!(text, expected);
 }
 
@@ -310,7 +309,7 @@ fn restart_is_not_reverted_by_the_next_deploy() {
         2
     );
     let error = fixture.restart(&["wbe"]).unwrap_err();
-    let expected = "stack shop has no service \"wbe\": it has shop_web, shop_api";
+    let expected = "stack shop has no service \"wbe\"; available services: shop_web, shop_api";
     assert_eq!(
         (error.kind, error.message.as_str()),
         (ErrorKind::NotFound, expected)
