@@ -103,11 +103,12 @@ impl ClusterNames {
         let Some(client) = self.client(client) else {
             return Answer::Refused;
         };
-        if let Some(address) = parse_reverse_name(&question.name) {
-            return self.lookup_reverse(&client, address, question.kind);
-        }
-        let found = self.lookup(&client, &question.name, question.kind);
-        let found = found.or_else(|| self.lookup_qualified(&client, question));
+        let found = match parse_reverse_name(&question.name) {
+            Some(address) => self.lookup_reverse(&client, address, question.kind),
+            None => self
+                .lookup(&client, &question.name, question.kind)
+                .or_else(|| self.lookup_qualified(&client, question)),
+        };
         // A container that is only on internal networks must not reach the outside through DNS either.
         let is_internal = self.zones(&client).all(|zone| zone.is_internal);
         found.unwrap_or(if is_internal {
@@ -183,19 +184,19 @@ impl ClusterNames {
         client.zones.iter().map(|index| &self.0.zones[*index])
     }
 
-    fn lookup_reverse(&self, client: &DnsClient, address: IpAddr, kind: QueryType) -> Answer {
+    fn lookup_reverse(&self, client: &DnsClient, address: IpAddr, kind: QueryType) -> Option<Answer> {
         let mut all = self.0.zones.iter();
         if !all.any(|zone| zone.ipv4_in_subnet(address).is_some()) {
-            return Answer::External;
+            return None;
         }
         let mut own = self.zones(client);
         let name = own.find_map(|zone| zone.pointers.get(&zone.ipv4_in_subnet(address)?));
-        match name {
+        Some(match name {
             // Reverse lookups of cluster addresses must not leak to upstream resolvers.
             None => Answer::NxDomain,
             Some(name) if kind == QueryType::Ptr => Answer::Pointer(name.clone()),
             Some(_) => Answer::Addresses(Vec::new()),
-        }
+        })
     }
 
     /// Looks up a service name or alias. Returns `None` if the client cannot see the name.

@@ -480,3 +480,22 @@ fn refuses_clients_outside_cluster_networks() {
         assert_eq!(resolve(&shop, client, "web"), answer_with(&[address(1, WEB)]));
     }
 }
+
+#[test]
+fn an_internal_network_forwards_no_query() {
+    let mut view = shop();
+    for name in ["example.com", "8.8.8.8.in-addr.arpa"] {
+        assert_eq!(
+            resolve_type(&view, address(2, 3), QueryType::Ptr, name),
+            Answer::External
+        );
+    }
+    let back = view.networks.get_mut(&network(2)).unwrap();
+    back.external_access = shoal_proto::net::view::ExternalAccess::Blocked;
+    for name in ["example.com", "8.8.8.8.in-addr.arpa"] {
+        assert_eq!(
+            resolve_type(&view, address(2, 3), QueryType::Ptr, name),
+            Answer::NxDomain
+        );
+    }
+}
