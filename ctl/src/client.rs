@@ -244,6 +244,11 @@ const NOT_SERVING_MESSAGE: &str = "the manager does not serve this request: it i
 /// The message with which managers from 0.1.0 on reject an unknown method.
 const UNKNOWN_METHOD: &str = "the call is not in the call table";
 
+/// The error for an object that the managers do not know.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct NotFound(pub(crate) String);
+
 /// Converts a gRPC status to an error with a user-facing message and the matching exit code.
 fn status_to_error(status: &Status) -> anyhow::Error {
     let message = status.message().to_owned();
@@ -259,6 +264,7 @@ fn status_to_error(status: &Status) -> anyhow::Error {
                 level::VERSION
             ),
         ),
+        Code::NotFound => NotFound(message).into(),
         Code::OutOfRange => ExitError::with(Exit::StalePlan, message),
         Code::DeadlineExceeded => ExitError::with(Exit::TimedOut, message),
         _ if is_retryable(status) => ExitError::with(

@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Goal;
-use crate::client::{ClusterClient, ServiceRow, TaskRow};
-use crate::exit::Exit;
+use crate::client::{ClusterClient, NotFound, ServiceRow, TaskRow};
 use crate::render::table::natural_cmp;
 use crate::wait::progress::{self, Progress, ProgressState};
 
@@ -73,7 +72,7 @@ pub(super) async fn poll(
 async fn poll_node(cluster: &mut ClusterClient, id: &str) -> anyhow::Result<Option<Progress>> {
     let node = match cluster.node(id).await {
         Ok(node) => node,
-        Err(error) if crate::exit::from_error(&error) == Exit::Failure => return Ok(None),
+        Err(error) if error.is::<NotFound>() => return Ok(None),
         Err(error) => return Err(error),
     };
     let on_node = cluster.tasks(vec![format!("node={id}")]).await?;
@@ -90,11 +89,23 @@ async fn poll_node(cluster: &mut ClusterClient, id: &str) -> anyhow::Result<Opti
     Ok(Some(progress::for_drain(id, &node.name(), &all)))
 }
 
-/// Treats a rejected task listing as empty, because the managers no longer recognise a fully deleted service.
+/// Treats a `NotFound` task listing as empty, because the managers no longer know a fully deleted service.
 fn not_found_as_empty(error: anyhow::Error) -> anyhow::Result<Vec<TaskRow>> {
-    if crate::exit::from_error(&error) == Exit::Failure {
+    if error.is::<NotFound>() {
         Ok(Vec::new())
     } else {
         Err(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{NotFound, not_found_as_empty};
+
+    #[test]
+    fn only_a_missing_service_counts_as_removed() {
+        let missing = NotFound("service web not found".to_owned());
+        assert!(not_found_as_empty(missing.into()).unwrap().is_empty());
+        assert!(not_found_as_empty(anyhow::anyhow!("permission denied")).is_err());
     }
 }
