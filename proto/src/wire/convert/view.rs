@@ -123,13 +123,15 @@ impl TryFrom<wire::Peer> for (NodeId, Peer) {
         let number = u16::try_from(peer.number).unwrap_or_default();
         let number =
             OverlayNumber::new(number).map_err(|error| InvalidField::new("number", error.to_string()))?;
+        // As lenient as the check of a node's description, or one odd hostname would invalidate every view.
+        checks::bytes_at_most(&peer.name, HOSTNAME_MAX).in_field("name")?;
         let node = id(&peer.node, "node")?;
         Ok((
             node,
             Peer {
                 number,
                 host: ipv4(&peer.host, "host")?,
-                name: checks::name(peer.name, HOSTNAME_MAX, "name")?,
+                name: peer.name,
                 key: checks::wireguard_key(&peer.key, "key")?,
                 ipv6: checks::host_ipv6(peer.ipv6, "ipv6")?,
             },

@@ -147,3 +147,20 @@ fn omitted_address_settings_get_defaults() {
     message.overlay_subnet.clear();
     assert_eq!(ClusterSpec::try_from(message).unwrap(), ClusterSpec::default());
 }
+
+#[test]
+fn a_peer_may_have_any_hostname_that_a_node_may_have() {
+    let convert = |name: &str| {
+        <(crate::id::NodeId, crate::net::view::Peer)>::try_from(wire::Peer {
+            node: crate::id::NodeId::new(crate::time::Timestamp::from_ms(1), 1).to_string(),
+            number: 1,
+            host: "10.0.0.1".to_owned(),
+            name: name.to_owned(),
+            ..wire::Peer::default()
+        })
+    };
+    for name in ["(none)", "web-"] {
+        assert_eq!(convert(name).unwrap().1.name, name);
+    }
+    assert!(convert(&"x".repeat(1_000)).is_err());
+}
