@@ -14,7 +14,7 @@ use crate::state::State;
 const PRIVILEGED_CAPABILITIES: [&str; 5] = ["ALL", "SYS_ADMIN", "SYS_MODULE", "SYS_RAWIO", "DAC_READ_SEARCH"];
 /// Host paths that give full access to the host: its root (the empty string), and paths that contain the
 /// socket of the Engine or of a Shoal daemon.
-const SENSITIVE_PATHS: [&str; 9] = [
+const SENSITIVE_PATHS: [&str; 10] = [
     "",
     "/var",
     "/run",
@@ -23,6 +23,7 @@ const SENSITIVE_PATHS: [&str; 9] = [
     "/var/run/docker.sock",
     "/run/shoal",
     "/var/run/shoal",
+    "/var/lib",
     "/var/lib/shoal",
 ];
 

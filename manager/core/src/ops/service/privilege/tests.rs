@@ -27,7 +27,10 @@ fn bind(source: &str) -> Mount {
 type Change = fn(&mut TaskTemplate);
 
 /// Indirect ways to mount the sensitive paths.
-const INDIRECT_MOUNTS: [(&str, Change); 5] = [
+const INDIRECT_MOUNTS: [(&str, Change); 6] = [
+    ("volumes: /var/lib", |t| {
+        t.container.mounts = vec![bind("/var/lib")]
+    }),
     ("volumes: //var/run/./docker.sock", |t| {
         t.container.mounts = vec![bind("//var/run/./docker.sock")];
     }),
