@@ -1,6 +1,6 @@
 //! End-to-end tests of loading, including malformed, oversized and randomly mutated files.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proptest::prelude::*;
 
@@ -41,6 +41,12 @@ volumes: {data: {labels: [a=b]}}
 secrets: {key: {environment: KEY}}
 configs: {site: {content: "x ${B:-b}"}}
 "#;
+
+/// Returns the CPU time of this thread. Unlike the wall clock, it does not depend on the machine's load.
+pub(super) fn thread_cpu_time() -> Duration {
+    let stats = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
+    Duration::from_nanos(stats.split(' ').next().unwrap().parse().unwrap())
+}
 
 fn load_text(files: &[&str]) -> Result<LoadedStack, Box<LoadReport>> {
     let input =
@@ -276,10 +282,14 @@ fn rejects_pathological_files_quickly() {
         nested_variables,
         indented,
     ] {
-        let started = Instant::now();
+        let started = thread_cpu_time();
         assert!(load_text(&[&text]).is_err());
-        // The limit allows for a debug build on a busy machine. It only rules out unbounded growth.
-        assert!(started.elapsed() < Duration::from_secs(20), "{}", &text[..40]);
+        // The limit allows for a debug build. It only rules out unbounded growth.
+        assert!(
+            thread_cpu_time() - started < Duration::from_secs(20),
+            "{}",
+            &text[..40]
+        );
     }
 }
 

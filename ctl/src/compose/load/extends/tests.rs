@@ -3,8 +3,9 @@
 
 use std::fmt::Write as _;
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use crate::compose::load::tests::thread_cpu_time;
 use crate::compose::{ComposeInput, LoadOptions, LoadReport, LoadedStack, load};
 
 fn load_text(text: &str) -> Result<LoadedStack, Box<LoadReport>> {
@@ -51,15 +52,15 @@ fn limits_the_expanded_size() {
     for index in 0..20_000 {
         writeln!(text, "  s{index}: {{extends: base}}").unwrap();
     }
-    let started = Instant::now();
+    let started = thread_cpu_time();
     let report = load_text(&text).unwrap_err();
     assert!(report.findings.sorted().iter().any(|finding| {
         finding
             .message
             .contains("the files exceed the combined limit of 400000 values")
     }));
-    // The limit allows for a debug build on a busy machine.
-    assert!(started.elapsed() < Duration::from_secs(20));
+    // The limit allows for a debug build.
+    assert!(thread_cpu_time() - started < Duration::from_secs(20));
 }
 
 #[test]
