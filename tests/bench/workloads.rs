@@ -54,11 +54,7 @@ pub(crate) fn all() -> Vec<Workload> {
         baseline: Some(baseline),
         ..workload
     };
-    let with_min_hosts = |hosts_min, workload: Workload| Workload {
-        hosts_min,
-        ..workload
-    };
-    vec![
+    let mut all = vec![
         workload("idle-mib", |target| resident_memory(target, "idle")),
         with_baseline(
             workload("create-1", |a| create(a, "create-1", 1, Attachment::Default)),
@@ -93,6 +89,17 @@ pub(crate) fn all() -> Vec<Workload> {
         workload("command-alone", commands::help_and_check),
         workload("command-list", commands::list),
         workload("command-again", commands::redeploy),
+    ];
+    all.extend(disruptive());
+    all
+}
+
+fn disruptive() -> Vec<Workload> {
+    let with_min_hosts = |hosts_min, workload: Workload| Workload {
+        hosts_min,
+        ..workload
+    };
+    vec![
         with_min_hosts(
             3,
             workload("leader-kill", |a| leader_failover(a, "leader-kill", Fault::Kill)),

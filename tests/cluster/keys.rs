@@ -52,6 +52,14 @@ fn wait_key_file(host: &Host, negation: &str) -> Result<()> {
     .map(drop)
 }
 
+fn wait_for_single_root(cluster: &Cluster) -> Result<()> {
+    for host in cluster.bed.hosts() {
+        let count = "test $(cat /var/lib/shoal/identity/*.crt | grep -c BEGIN) = 4";
+        host.wait_sh("both daemons to have a single root certificate", TIMEOUT, count)?;
+    }
+    Ok(())
+}
+
 #[test]
 fn ca_rotation_waits_for_an_offline_host_and_restarts_no_task() -> Result<()> {
     let cluster = cluster(3)?;
@@ -116,10 +124,7 @@ fn ca_rotation_waits_for_an_offline_host_and_restarts_no_task() -> Result<()> {
         6,
         "missed a root rotation",
     )?;
-    for host in cluster.bed.hosts() {
-        let count = "test $(cat /var/lib/shoal/identity/*.crt | grep -c BEGIN) = 4";
-        host.wait_sh("both daemons to have a single root certificate", TIMEOUT, count)?;
-    }
+    wait_for_single_root(&cluster)?;
     third.sh("systemctl restart shoal-agent")?;
     restart(third, "running")?;
     cluster.ok(&format!("{CREATE} --name everywhere --mode global shoal/idle:1"))?;

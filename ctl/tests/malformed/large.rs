@@ -32,18 +32,6 @@ pub(crate) fn files() -> Vec<(&'static str, Vec<u8>, &'static str)> {
             "the limit is",
         ),
         (
-            "deep-flow",
-            format!("services: {}", "[".repeat(100_000)),
-            "levels deep",
-        ),
-        ("deep-maps", "{a: ".repeat(100_000), "levels deep"),
-        (
-            "deep-blocks",
-            repeat_lines(1_500, |n| format!("{}a:\n", " ".repeat(n))),
-            "levels deep",
-        ),
-        ("deep-lists", "- ".repeat(100_000), "levels deep"),
-        (
             "variables",
             format!("services: {{a: {{image: \"{}\"}}}}", "${A:-".repeat(50_000)),
             "nested more than",
@@ -72,9 +60,28 @@ pub(crate) fn files() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     ];
     let texts = texts
         .into_iter()
+        .chain(deeply_nested())
         .chain(lists())
         .map(|(name, text, expected)| (name, text.into_bytes(), expected));
     texts.chain(binary()).collect()
+}
+
+/// Returns files that exceed the nesting limit.
+fn deeply_nested() -> [(&'static str, String, &'static str); 4] {
+    [
+        (
+            "deep-flow",
+            format!("services: {}", "[".repeat(100_000)),
+            "levels deep",
+        ),
+        ("deep-maps", "{a: ".repeat(100_000), "levels deep"),
+        (
+            "deep-blocks",
+            repeat_lines(1_500, |n| format!("{}a:\n", " ".repeat(n))),
+            "levels deep",
+        ),
+        ("deep-lists", "- ".repeat(100_000), "levels deep"),
+    ]
 }
 
 /// Returns files with a very long list under one service key.

@@ -384,12 +384,10 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
     let membership = daemon
         .identity_store
         .membership(&current, manager.manager_addresses());
+    let unchanged = |membership| outcome(membership, MembershipChange::Unchanged, Vec::new());
     match command {
         DaemonCommand::Init(_, responder) => {
-            respond(
-                responder,
-                Ok(outcome(membership, MembershipChange::Unchanged, Vec::new())),
-            );
+            respond(responder, Ok(unchanged(membership)));
             None
         }
         DaemonCommand::Join(command, responder) if current.roots().contains(command.token.root()) => {
@@ -401,10 +399,7 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
             if is_evicted || check_membership(daemon, manager).await.is_some() {
                 return Some(MembershipEnd::Rejoin(command, responder));
             }
-            respond(
-                responder,
-                Ok(outcome(membership, MembershipChange::Unchanged, Vec::new())),
-            );
+            respond(responder, Ok(unchanged(membership)));
             None
         }
         DaemonCommand::Join(command, responder) if command.existing == ExistingMembership::Reset => {
@@ -412,14 +407,12 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
         }
         DaemonCommand::Join(command, responder) => {
             let other = describe_cluster(&command).await;
-            respond(
-                responder,
-                Err(Status::failed_precondition(format!(
-                    "this host is a manager of cluster {}, but the token is for {other}: leave the current \
+            let message = format!(
+                "this host is a manager of cluster {}, but the token is for {other}: leave the current \
                  cluster first (`shoal-manager leave`), or discard the membership with --reset",
-                    membership.cluster
-                ))),
+                membership.cluster
             );
+            respond(responder, Err(Status::failed_precondition(message)));
             None
         }
         DaemonCommand::Unlock(_, responder) => {
@@ -445,10 +438,8 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
             None
         }
         DaemonCommand::Reconnect(_, responder) => {
-            reject(
-                responder,
-                "only an agent can reconnect: run `shoal-agent reconnect`",
-            );
+            let message = "only an agent can reconnect: run `shoal-agent reconnect`";
+            reject(responder, message);
             None
         }
         DaemonCommand::Leave(LeaveMode::Forced, responder) => Some(MembershipEnd::Left(responder)),

@@ -68,6 +68,34 @@ pub(super) fn run(bed: &Bed, origin: &Origin, line: &str) -> Result<String> {
     })
 }
 
+/// Returns the paths from outside the cluster to the ports that `first` publishes.
+fn published_paths(first: &Host) -> [PathSpec; 6] {
+    let entry = || first.address().to_owned();
+    [
+        ("mesh, remote task", Origin::External, entry(), REMOTE_PORTS),
+        ("mesh, local task", Origin::External, entry(), LOCAL_PORTS),
+        ("Engine's publishing", Origin::External, entry(), ENGINE_PORTS),
+        (
+            "Engine's publishing, same MTU",
+            Origin::External,
+            entry(),
+            ENGINE_SAME_MTU_PORTS,
+        ),
+        (
+            "haproxy, remote task",
+            Origin::External,
+            entry(),
+            PROXY_REMOTE_PORTS,
+        ),
+        (
+            "haproxy, local task",
+            Origin::External,
+            entry(),
+            PROXY_LOCAL_PORTS,
+        ),
+    ]
+}
+
 /// Wraps a shell command so that it runs in the network namespace of a process.
 pub(super) fn in_netns(pid: &str, line: &str) -> String {
     format!("nsenter -t {pid} -n sh -c '{}'", line.replace('\'', r"'\''"))
@@ -123,7 +151,6 @@ impl<'a> Topology<'a> {
             run(bed, &origin, tools::WIDEN_PORT_RANGE)?;
         }
         let client = Origin::Container(client);
-        let entry = || first.address().to_owned();
         let mut paths = vec![
             (
                 "host to host",
@@ -145,28 +172,8 @@ impl<'a> Topology<'a> {
                 virtual_ip(bed, "near")?,
                 SERVER_PORTS,
             ),
-            ("mesh, remote task", Origin::External, entry(), REMOTE_PORTS),
-            ("mesh, local task", Origin::External, entry(), LOCAL_PORTS),
-            ("Engine's publishing", Origin::External, entry(), ENGINE_PORTS),
-            (
-                "Engine's publishing, same MTU",
-                Origin::External,
-                entry(),
-                ENGINE_SAME_MTU_PORTS,
-            ),
-            (
-                "haproxy, remote task",
-                Origin::External,
-                entry(),
-                PROXY_REMOTE_PORTS,
-            ),
-            (
-                "haproxy, local task",
-                Origin::External,
-                entry(),
-                PROXY_LOCAL_PORTS,
-            ),
         ];
+        paths.extend(published_paths(first));
         paths.extend(encrypted::paths(bed)?);
         Ok(Self { bed, paths })
     }

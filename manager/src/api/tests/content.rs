@@ -226,27 +226,28 @@ fn image_of(detail: &wire::StackRevisionDetail) -> String {
     template.container.unwrap().image
 }
 
+fn shop_with_image(image: &str) -> wire::StackSpec {
+    let mut service = wire::ServiceSpec {
+        name: "shop_web".to_owned(),
+        ..web_with_secret("unused")
+    };
+    let container = service.template.as_mut().unwrap().container.as_mut().unwrap();
+    container.secrets.clear();
+    image.clone_into(&mut container.image);
+    wire::StackSpec {
+        name: "shop".to_owned(),
+        services: vec![service],
+        ..wire::StackSpec::default()
+    }
+}
+
 #[tokio::test]
 async fn plans_updates_rolls_back_and_restarts_a_stack() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let spec = |image: &str| {
-        let mut service = wire::ServiceSpec {
-            name: "shop_web".to_owned(),
-            ..web_with_secret("unused")
-        };
-        let container = service.template.as_mut().unwrap().container.as_mut().unwrap();
-        container.secrets.clear();
-        image.clone_into(&mut container.image);
-        wire::StackSpec {
-            name: "shop".to_owned(),
-            services: vec![service],
-            ..wire::StackSpec::default()
-        }
-    };
     let deploy = |number, image: &str, dry_run| wire::DeployStackRequest {
         request_id: request_id(number),
-        spec: Some(spec(image)),
+        spec: Some(shop_with_image(image)),
         dry_run,
         ..wire::DeployStackRequest::default()
     };

@@ -24,6 +24,11 @@ async fn wait_for_leader(fixtures: &[TestManager]) -> usize {
     }
 }
 
+async fn list_tasks(control: &mut ControlClient<tonic::transport::Channel>) -> Vec<wire::TaskRow> {
+    let response = control.list_tasks(wire::ListTasksRequest::default()).await;
+    response.unwrap().into_inner().tasks
+}
+
 fn spec_named(name: &str) -> wire::ServiceSpec {
     wire::ServiceSpec {
         name: name.to_owned(),
@@ -55,26 +60,10 @@ async fn failover_keeps_tasks_running_and_any_manager_serves_requests() {
         .unwrap();
     let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
     agent.report(&task, wire::TaskState::Running).await;
-    let list_tasks = |control: &mut ControlClient<tonic::transport::Channel>| {
-        let mut control = control.clone();
-        async move {
-            control
-                .list_tasks(wire::ListTasksRequest::default())
-                .await
-                .map(|response| response.into_inner().tasks)
-        }
-    };
+    let first_state = |rows: Vec<wire::TaskRow>| rows[0].task.clone().unwrap().status.unwrap().state;
     let running = i32::from(wire::TaskState::Running);
     let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
-    while list_tasks(&mut control).await.unwrap()[0]
-        .task
-        .clone()
-        .unwrap()
-        .status
-        .unwrap()
-        .state
-        != running
-    {
+    while first_state(list_tasks(&mut control).await) != running {
         assert!(
             tokio::time::Instant::now() < deadline,
             "timed out waiting for the task report"
@@ -106,7 +95,7 @@ async fn failover_keeps_tasks_running_and_any_manager_serves_requests() {
         .unwrap()
         .into_inner();
     assert_eq!(one.id, same.id);
-    let tasks = list_tasks(&mut other).await.unwrap();
+    let tasks = list_tasks(&mut other).await;
     let web_tasks: Vec<_> = tasks.iter().filter(|row| row.service_name == "web").collect();
     assert_eq!(web_tasks.len(), 1, "nothing was restarted");
     assert_eq!(web_tasks[0].task.clone().unwrap().id, task);

@@ -83,15 +83,8 @@ async fn simulates_a_node_failure_without_writing() {
         drain: vec!["two".to_owned()],
         ..wire::SimulateRequest::default()
     };
-    assert!(
-        control
-            .simulate(drained)
-            .await
-            .unwrap()
-            .into_inner()
-            .tasks
-            .is_empty()
-    );
+    let drained = control.simulate(drained).await.unwrap().into_inner();
+    assert!(drained.tasks.is_empty());
     let state = fixture.manager.machine.state();
     let task = state.tasks().next().unwrap();
     assert_eq!((state.tasks().count(), task.plan.node.is_some()), (1, true));
