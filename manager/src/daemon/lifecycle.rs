@@ -378,6 +378,13 @@ async fn watch_for_eviction(daemon: &Daemon, manager: &Manager) -> Eviction {
     }
 }
 
+fn is_evicted(manager: &Manager) -> bool {
+    matches!(
+        manager.membership_state(),
+        MembershipState::Superseded | MembershipState::Removed
+    )
+}
+
 /// Handles a local command on a running manager. Returns `Some` if the command ends the membership.
 async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonCommand) -> Option<MembershipEnd> {
     let current = manager.live_credentials.load();
@@ -392,11 +399,7 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
         }
         DaemonCommand::Join(command, responder) if current.roots().contains(command.token.root()) => {
             // A recently demoted manager may not have noticed the demotion before it is promoted again.
-            let is_evicted = matches!(
-                manager.membership_state(),
-                MembershipState::Superseded | MembershipState::Removed
-            );
-            if is_evicted || check_membership(daemon, manager).await.is_some() {
+            if is_evicted(manager) || check_membership(daemon, manager).await.is_some() {
                 return Some(MembershipEnd::Rejoin(command, responder));
             }
             respond(responder, Ok(unchanged(membership)));
