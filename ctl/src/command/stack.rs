@@ -145,7 +145,7 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
         cells: vec![
             row.stack.name.clone(),
             row.services.to_string(),
-            latest(row),
+            outcome::table_label(latest(row)),
             row.health.state.to_string(),
         ],
         data: json!({

@@ -525,7 +525,7 @@ impl SlotStatus {
         } else {
             self.state.to_string()
         };
-        match (note.is_empty(), self.is_live) {
+        match (note.is_empty() || note == state, self.is_live) {
             (true, _) => state,
             (false, true) => note,
             (false, false) => format!("{state}: {note}"),

@@ -76,7 +76,7 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
                 revision.services.len().to_string(),
                 action,
                 if is_current { "current" } else { "" }.to_owned(),
-                outcome::status_label(&stack, revision),
+                outcome::table_label(outcome::status_label(&stack, revision)),
                 revision
                     .outcome
                     .as_ref()

@@ -219,6 +219,15 @@ pub(crate) fn status_label(stack: &Stack, revision: &StackRevision) -> String {
     }
 }
 
+/// Returns a status as tables show it. JSON and templates keep the values of release 0.1.0.
+pub(crate) fn table_label(status: String) -> String {
+    match status.as_str() {
+        "going" => "in progress".to_owned(),
+        "turns back" => "rolling back".to_owned(),
+        _ => status,
+    }
+}
+
 /// Returns whether an operator rolled back one of the deploy's services.
 fn was_rolled_back_by_operator(outcome: &DeployOutcome) -> bool {
     matches!(&outcome.failure, Some((_, Reason::Operator(text))) if text.starts_with(ROLLED_BACK_BY))
@@ -316,5 +325,13 @@ mod tests {
             exit::from_error(&failed(Exit::Failure).unwrap_err()),
             Exit::Failure
         );
+    }
+
+    #[test]
+    fn tables_name_unfinished_deploys_plainly() {
+        let label = |state: super::DeployState| super::table_label(state.to_string());
+        assert_eq!(label(super::DeployState::Going), "in progress");
+        assert_eq!(label(super::DeployState::TurnsBack), "rolling back");
+        assert_eq!(label(super::DeployState::RolledBack), "rolled back");
     }
 }

@@ -407,3 +407,16 @@ fn reports_a_blocking_dependency() {
         ProgressState::Blocked("is waiting for db".to_owned())
     );
 }
+
+#[test]
+fn a_note_that_repeats_the_state_is_omitted() {
+    let slot = super::SlotStatus {
+        slot: "web.1".to_owned(),
+        state: TaskState::Running,
+        is_stopping: true,
+        note: "stopping".to_owned(),
+        is_live: false,
+        task: String::new(),
+    };
+    assert_eq!(slot.describe(), "stopping");
+}
