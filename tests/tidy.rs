@@ -29,13 +29,17 @@ const TOP_LEVEL: [&str; 10] = [
 ];
 
 /// Each crate's directory, and the workspace crates that it may depend on outside its tests.
-const DEPENDENCIES: [(&str, &[&str]); 6] = [
+const DEPENDENCIES: [(&str, &[&str]); 7] = [
     ("proto", &[]),
-    ("proto/daemon", &["shoal-proto"]),
+    ("proto/identity", &["shoal-proto"]),
+    ("proto/daemon", &["shoal-proto", "shoal-identity"]),
     ("manager/core", &["shoal-proto"]),
-    ("manager", &["shoal-proto", "shoal-daemon", "shoal-core"]),
-    ("agent", &["shoal-proto", "shoal-daemon"]),
-    ("ctl", &["shoal-proto"]),
+    (
+        "manager",
+        &["shoal-proto", "shoal-identity", "shoal-daemon", "shoal-core"],
+    ),
+    ("agent", &["shoal-proto", "shoal-identity", "shoal-daemon"]),
+    ("ctl", &["shoal-proto", "shoal-identity"]),
 ];
 
 /// Crates that `shoal-core` must not depend on. It is pure logic, with no wire format, I/O or clock.
@@ -50,12 +54,13 @@ const RESTRICTED_NAMES: [(&str, &[&str]); 8] = [
     ("hickory_proto::", &["agent/src/network/dns/message"]),
     ("openraft::", &["manager/src/raft"]),
     ("rtnetlink::", &["agent/src/network/kernel"]),
-    ("rustls::", &["proto/src/identity", "manager/src/ca"]),
+    ("rustls::", &["proto/identity/src", "manager/src/ca"]),
     (
         "wire::",
         &[
             "proto/build.rs",
             "proto/src",
+            "proto/identity",
             "manager/src/api",
             "manager/src/raft/transport",
             // The daemons' local sockets, which serve `init`, `join` and `leave`.
@@ -180,7 +185,7 @@ fn dependencies_point_one_way() {
         }
     }
     assert_no_violations(
-        "proto ← core ← manager, proto ← daemon ← manager and agent, proto ← ctl, and nothing else",
+        "a crate may depend only on the workspace crates that DEPENDENCIES lists for it",
         &violations,
     );
 }
@@ -299,7 +304,7 @@ fn cluster_tests_wait_for_conditions() {
 
 #[test]
 fn every_rpc_has_an_authorization_rule() {
-    let table = fs::read_to_string(root().join("proto/src/identity/call_table.rs")).expect("the call table");
+    let table = fs::read_to_string(root().join("proto/identity/src/call_table.rs")).expect("the call table");
     let mut violations = Vec::new();
     let mut calls = 0;
     for source in sources(&[".proto"]) {
@@ -326,7 +331,7 @@ fn every_rpc_has_an_authorization_rule() {
     }
     assert!(calls > 0, "no call found in the schema");
     assert_no_violations(
-        "a call without a row in proto/src/identity/call_table.rs",
+        "a call without a row in proto/identity/src/call_table.rs",
         &violations,
     );
 }

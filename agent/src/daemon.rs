@@ -35,7 +35,7 @@ use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local::{CommandReceiver, LocalService};
 use shoal_daemon::program::{Exit, FatalError, notify_ready};
 use shoal_daemon::socket::LocalSocket;
-use shoal_proto::identity::{JoinOutcome, LiveCredentials, Membership};
+use shoal_identity::{JoinOutcome, LiveCredentials, Membership};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;

@@ -13,6 +13,7 @@
 
 pub mod docker;
 pub mod exec;
+#[cfg(feature = "fake")]
 pub mod fake;
 pub mod placeholder;
 mod plan;

@@ -35,10 +35,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use rand::seq::SliceRandom as _;
-use shoal_proto::digest::Digest;
-use shoal_proto::identity::{
+use shoal_identity::{
     ExpectedPeer, IdentityDir, LiveCredentials, MANAGERS_MAX, dial, is_expired, is_removed,
 };
+use shoal_proto::digest::Digest;
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::Channel;

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
-use shoal_proto::identity::IdentityDir;
+use shoal_identity::IdentityDir;
 
 const CURRENT_FILE: &str = "current";
 

@@ -40,7 +40,7 @@ use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local::{CommandReceiver, LocalService};
 use shoal_daemon::program::{Exit, FatalError, notify_ready};
 use shoal_daemon::socket::LocalSocket;
-use shoal_proto::identity::{
+use shoal_identity::{
     AcceptLimits, AuthorizationLayer, Credentials, Identity, Membership, MembershipLookup, MembershipState,
     SignedAt, with_default_port,
 };

@@ -15,11 +15,11 @@ use shoal_daemon::health;
 use shoal_daemon::identity_store::{IdentityStore, IdentityStoreError};
 use shoal_daemon::local::LocalService;
 use shoal_daemon::socket::LocalSocket;
-use shoal_proto::id::NodeId;
-use shoal_proto::identity::{
+use shoal_identity::{
     AcceptLimits, AuthorizationLayer, Credentials, Identity, LiveCredentials, MembershipLookup,
     MembershipState, accept,
 };
+use shoal_proto::id::NodeId;
 use shoal_proto::object::Cause;
 use shoal_proto::unlock_key::UnlockKey;
 use tokio::net::TcpListener;

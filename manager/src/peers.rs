@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
+use shoal_identity::{ExpectedPeer, LiveCredentials, dial_lazy};
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{ExpectedPeer, LiveCredentials, dial_lazy};
 use tonic::transport::Channel;
 
 use crate::raft::{Dial, DialError, RaftMember};

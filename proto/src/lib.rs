@@ -15,7 +15,5 @@ pub mod usage;
 
 #[cfg(feature = "backup")]
 pub mod cluster_backup;
-#[cfg(feature = "tls")]
-pub mod identity;
 #[cfg(feature = "wire")]
 pub mod wire;

@@ -3,8 +3,8 @@
 
 use shoal_daemon::command::{ExistingMembership, JoinCommand, ReconnectCommand};
 use shoal_daemon::identity_store::{IdentityStore, IdentityStoreError, Member};
+use shoal_identity::{Applicant, JoinOutcome, Membership, Role, dial_pinned};
 use shoal_proto::id::ClusterId;
-use shoal_proto::identity::{self, Applicant, JoinOutcome, Membership, Role, dial_pinned};
 
 /// An error in loading or obtaining the node's identity.
 #[derive(Debug, thiserror::Error)]
@@ -92,7 +92,7 @@ pub async fn reconnect(
     };
     let has_manager = store.dir.has_certificate(Role::Manager);
     let joined =
-        identity::reconnect(&request.address, &request.token, &current, applicant, has_manager).await;
+        shoal_identity::reconnect(&request.address, &request.token, &current, applicant, has_manager).await;
     let mut joined = joined.map_err(IdentityStoreError::from)?;
     if !joined.managers.contains(&request.address) {
         joined.managers.push(request.address.clone());

@@ -13,6 +13,7 @@
 //! | WireGuard | Generic netlink, or the control socket of the userspace process |
 
 mod conntrack;
+#[cfg(feature = "fake")]
 pub mod fake;
 mod feature_probe;
 mod inspect;

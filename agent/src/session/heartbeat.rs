@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_proto::identity::{ExpectedPeer, LiveCredentials, dial};
+use shoal_identity::{ExpectedPeer, LiveCredentials, dial};
 use shoal_proto::wire::HeartbeatRequest;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
 use tokio::sync::{mpsc, watch};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use shoal_proto::identity::renew;
+use shoal_identity::renew;
 
 use super::SessionContext;
 use crate::clock;

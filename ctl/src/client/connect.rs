@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use rand::seq::SliceRandom as _;
-use shoal_proto::identity::{
+use shoal_identity::{
     Credentials, ExpectedPeer, IdentityDir, LiveCredentials, MANAGERS_MAX, Membership, Role, dial, renew,
     with_default_port,
 };
@@ -209,7 +209,7 @@ impl ConnectTarget {
 
 #[cfg(unix)]
 async fn connect_socket(path: &std::path::Path) -> anyhow::Result<ManagerConnection> {
-    match shoal_proto::identity::dial_local(path).await {
+    match shoal_identity::dial_local(path).await {
         Ok(channel) => Ok(ManagerConnection {
             channel,
             address: None,

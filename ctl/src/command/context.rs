@@ -4,7 +4,7 @@
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use shoal_proto::identity::{Applicant, DialError, JoinError, JoinToken, Role, join, with_default_port};
+use shoal_identity::{Applicant, DialError, JoinError, JoinToken, Role, join, with_default_port};
 
 use super::{for_each, warn};
 use crate::context::ContextStore;

@@ -5,6 +5,7 @@ pub mod dispatcher;
 pub mod draft;
 pub mod explain;
 pub mod ids;
+#[cfg(feature = "invariants")]
 pub mod invariants;
 pub mod leader;
 pub mod ops;

@@ -1,7 +1,7 @@
 //! Formatting for operator-facing text: names instead of ids, durations, and shell quoting.
 
 use shoal_proto::id::{NodeId, TaskId};
-use shoal_proto::object::reason::{Obstacle, Reason};
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::{Actor, Cause};
 use shoal_proto::time::Timestamp;
 
@@ -28,33 +28,7 @@ pub(crate) fn short_id(id: TaskId) -> String {
 
 /// Formats a reason with node names instead of ids.
 pub(crate) fn reason(state: &State, reason: &Reason) -> String {
-    let ids: Vec<NodeId> = match reason {
-        Reason::NodeDown(id) | Reason::NodeRemoved(id) | Reason::NodeDrained(id) | Reason::Rebalanced(id) => {
-            vec![*id]
-        }
-        Reason::NodeUnsuitable(id, obstacle) => {
-            [Some(*id), volume_node(obstacle)].into_iter().flatten().collect()
-        }
-        Reason::NoSuitableNode(all) => all
-            .iter()
-            .filter_map(|(obstacle, _)| volume_node(obstacle))
-            .collect(),
-        // Free-form messages from managers refer to nodes by id.
-        Reason::Other(text) => text
-            .split_whitespace()
-            .filter_map(|word| word.parse().ok())
-            .collect(),
-        _ => Vec::new(),
-    };
-    let replace_id = |text: String, id: NodeId| text.replace(&*id.text(), &node_name(state, id));
-    ids.into_iter().fold(reason.to_string(), replace_id)
-}
-
-fn volume_node(obstacle: &Obstacle) -> Option<NodeId> {
-    match obstacle {
-        Obstacle::VolumeElsewhere { node, .. } => Some(*node),
-        _ => None,
-    }
+    reason.describe(|id| Some(node_name(state, id)))
 }
 
 /// Formats an action and its actor, such as `stack deploy shop by ann`.

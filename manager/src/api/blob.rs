@@ -4,8 +4,8 @@
 use shoal_core::state::blob::{BLOB_BYTES_MAX, BLOB_CHUNK_BYTES_MAX, BlobBytes, Chunk};
 use shoal_core::state::limit::PROPOSAL_GROUPS_MAX;
 use shoal_core::state::{Change, Group, Guard, Proposal};
+use shoal_identity::Caller;
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::Caller;
 use shoal_proto::object::Cause;
 use shoal_proto::wire;
 use tonic::{Request, Response, Status, Streaming};

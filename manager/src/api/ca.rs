@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use shoal_core::ids::IdSource;
 use shoal_core::state::{Group, Proposal, State};
-use shoal_proto::identity::{Caller, Identity};
+use shoal_identity::{Caller, Identity};
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;

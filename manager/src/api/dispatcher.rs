@@ -30,8 +30,8 @@ use std::pin::Pin;
 
 use futures::Stream;
 use shoal_core::seen::SeenError;
+use shoal_identity::Caller;
 use shoal_proto::id::{NodeId, SessionId};
-use shoal_proto::identity::Caller;
 use shoal_proto::object::node::NodeState;
 use shoal_proto::wire::dispatcher_server::Dispatcher;
 use shoal_proto::wire::{self, InvalidField};

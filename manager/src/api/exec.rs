@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::state::State;
-use shoal_proto::identity::Caller;
+use shoal_identity::Caller;
 use shoal_proto::object::Actor;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::task::{Task, TaskState};

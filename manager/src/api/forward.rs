@@ -13,8 +13,8 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
+use shoal_identity::{Caller, FORWARDED_FOR};
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{Caller, FORWARDED_FOR};
 use shoal_proto::wire;
 use tonic::Status;
 use tonic::body::Body;
@@ -396,7 +396,7 @@ async fn route(
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::identity::ACCESS_RULES;
+    use shoal_identity::ACCESS_RULES;
     use shoal_proto::wire;
 
     use super::{ForwardRule, allows_stale, rule};

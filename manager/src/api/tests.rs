@@ -20,8 +20,8 @@ mod why;
 
 use std::time::Duration;
 
+use shoal_identity::{ExpectedPeer, LiveCredentials, Role, dial};
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{ExpectedPeer, LiveCredentials, Role, dial};
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::object::node::NodeDescription;
 use shoal_proto::object::service::{ServiceSettings, ServiceSpec, TaskTemplate};
@@ -52,10 +52,7 @@ pub(super) async fn operator(fixture: &TestManager) -> ControlClient<Channel> {
     ControlClient::new(channel(fixture, &credentials).await)
 }
 
-pub(super) async fn channel(
-    fixture: &TestManager,
-    credentials: &shoal_proto::identity::Credentials,
-) -> Channel {
+pub(super) async fn channel(fixture: &TestManager, credentials: &shoal_identity::Credentials) -> Channel {
     let live = LiveCredentials::new(clone_credentials(credentials));
     let expect = ExpectedPeer::manager(fixture.cluster().id);
     dial(&fixture.address.to_string(), expect, &live).await.unwrap()
@@ -90,7 +87,7 @@ impl FakeAgent {
 
     pub(super) async fn session(
         fixture: &TestManager,
-        credentials: &shoal_proto::identity::Credentials,
+        credentials: &shoal_identity::Credentials,
         hostname: &str,
         boot_id: &str,
     ) -> Result<Self, Status> {
@@ -99,7 +96,7 @@ impl FakeAgent {
 
     pub(super) async fn with_manager(
         fixture: &TestManager,
-        credentials: &shoal_proto::identity::Credentials,
+        credentials: &shoal_identity::Credentials,
         (hostname, boot_id): (&str, &str),
         manager: StandbyManager,
     ) -> Result<Self, Status> {

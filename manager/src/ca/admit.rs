@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use shoal_core::ids::IdSource;
 use shoal_core::state::{Group, State};
+use shoal_identity::{Identity, JoinToken, MembershipState, Role, Subject};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
-use shoal_proto::identity::{Identity, JoinToken, MembershipState, Role, Subject};
 use shoal_proto::object::Meta;
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::node::{Node, NodeDescription, NodeKeys, NodePlan, NodeRole, NodeState, NodeStatus};

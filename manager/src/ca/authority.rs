@@ -8,11 +8,11 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyUsagePurpose, SerialNumber, date_time_ymd,
 };
-use shoal_proto::id::ClusterId;
-use shoal_proto::identity::{
+use shoal_identity::{
     BACK_DATED_MS, Certificate, Identity, KeyError, MalformedCertificate, PrivateKey, RootCertificate,
     SignedAt,
 };
+use shoal_proto::id::ClusterId;
 use shoal_proto::object::cluster::RootCa;
 use shoal_proto::time::Timestamp;
 

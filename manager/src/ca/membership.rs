@@ -5,8 +5,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use shoal_core::state::State;
+use shoal_identity::{Identity, MembershipLookup, MembershipState, SignedAt, Subject};
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{Identity, MembershipLookup, MembershipState, SignedAt, Subject};
 
 /// Returns the membership state of `identity`, which authenticated with the key that has the digest `key`.
 ///

@@ -9,8 +9,8 @@
 //! out.
 
 use shoal_core::state::State;
+use shoal_identity::Role;
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::Role;
 use shoal_proto::object::cluster::{Cluster, OperatorRevocation, RootCa, RootRotation};
 use shoal_proto::object::node::Node;
 

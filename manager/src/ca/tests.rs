@@ -7,9 +7,9 @@ use rcgen::{
 };
 use shoal_core::ids::IdSource;
 use shoal_core::state::{Change, Group, Proposal, State};
+use shoal_identity::{Identity, JoinToken, MembershipState, PrivateKey, Role, Subject};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, RequestId};
-use shoal_proto::identity::{Identity, JoinToken, MembershipState, PrivateKey, Role, Subject};
 use shoal_proto::object::Cause;
 use shoal_proto::object::cluster::{Cluster, Restore};
 use shoal_proto::object::node::NodeRole;

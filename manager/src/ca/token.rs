@@ -6,9 +6,9 @@
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::hmac;
+use shoal_identity::{JoinToken, Role, SECRET_LEN};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, RequestId};
-use shoal_proto::identity::{JoinToken, Role, SECRET_LEN};
 use shoal_proto::object::cluster::{Cluster, OneUseToken, TokenRole, TokenUse};
 use shoal_proto::time::Timestamp;
 

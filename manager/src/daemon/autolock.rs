@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_daemon::identity_store::IdentityStore;
-use shoal_proto::identity::{KeyError, LiveCredentials, PrivateKey, Role};
+use shoal_identity::{KeyError, LiveCredentials, PrivateKey, Role};
 use shoal_proto::object::cluster::Autolock;
 use shoal_proto::unlock_key::UnlockKey;
 use tokio_util::sync::CancellationToken;

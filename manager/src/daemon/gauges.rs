@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::{describe_gauge, gauge};
-use shoal_proto::identity::LiveCredentials;
+use shoal_identity::LiveCredentials;
 use shoal_proto::object::node::NodeState;
 use tokio_util::sync::CancellationToken;
 

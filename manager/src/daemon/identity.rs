@@ -11,11 +11,11 @@ use shoal_core::ids::IdSource;
 use shoal_core::state::{Group, LEVEL};
 use shoal_daemon::command::InitCommand;
 use shoal_daemon::identity_store::{IdentityStore, IdentityStoreError};
-use shoal_proto::digest::Digest;
-use shoal_proto::id::NodeId;
-use shoal_proto::identity::{
+use shoal_identity::{
     Credentials, CredentialsError, Identity, JoinError, KeyError, LiveCredentials, PrivateKey, Subject,
 };
+use shoal_proto::digest::Digest;
+use shoal_proto::id::NodeId;
 use shoal_proto::object::Meta;
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::network::Network;

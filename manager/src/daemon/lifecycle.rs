@@ -9,7 +9,7 @@ use shoal_daemon::command::{
 };
 use shoal_daemon::identity_store::Member;
 use shoal_daemon::local::CommandReceiver;
-use shoal_proto::identity::{Membership, MembershipState, dial_pinned, is_removed};
+use shoal_identity::{Membership, MembershipState, dial_pinned, is_removed};
 use shoal_proto::unlock_key::UnlockKey;
 use tokio::time::Instant;
 use tonic::Status;

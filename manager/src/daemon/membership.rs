@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use shoal_proto::identity::{
+use shoal_identity::{
     DENIED_METADATA, ExpectedPeer, LiveCredentials, Membership, dial, is_removed, join_raft, leave_raft,
 };
 use tokio::time::Instant;

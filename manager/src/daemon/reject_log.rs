@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use shoal_proto::identity::{RejectCallback, RejectedConnection};
+use shoal_identity::{RejectCallback, RejectedConnection};
 
 /// Length of the rate-limit window.
 const WINDOW: Duration = Duration::from_secs(60);

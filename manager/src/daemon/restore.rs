@@ -9,7 +9,7 @@ use shoal_core::state::{Change, Group, LEVEL, Proposal, State};
 use shoal_daemon::command::{RestoreCommand, RestoreOutcome};
 use shoal_daemon::data_dir::wipe_dir;
 use shoal_daemon::identity_store::{IdentityStore, Member};
-use shoal_proto::identity::{Credentials, Identity, PrivateKey, Role, Subject, TrustedRoots};
+use shoal_identity::{Credentials, Identity, PrivateKey, Role, Subject, TrustedRoots};
 use shoal_proto::object::Cause;
 use shoal_proto::object::cluster::{Cluster, ClusterSpec, Recovery, Restore};
 use shoal_proto::object::node::{self, ManagerMembership, Node, NodeState, NodeStatus};

@@ -4,7 +4,7 @@ use std::time::Duration;
 use shoal_daemon::args::HostArgs;
 use shoal_daemon::data_dir::DataDirError;
 use shoal_daemon::program::{Exit, FatalError as _};
-use shoal_proto::identity::{Role, dial_local};
+use shoal_identity::{Role, dial_local};
 use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
 use shoal_proto::wire::local_client::LocalClient;

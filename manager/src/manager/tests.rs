@@ -3,7 +3,7 @@ mod authorization;
 use std::time::Duration;
 
 use shoal_daemon::identity_store::Member;
-use shoal_proto::identity::{
+use shoal_identity::{
     Applicant, Credentials, DialError, ExpectedPeer, IdentityDir, JoinError, JoinToken, LiveCredentials,
     MembershipState, PrivateKey, Role, Subject, TrustedRoots, VerifyError, dial, is_expired, is_removed,
     join, renew,

@@ -11,10 +11,10 @@ use shoal_daemon::identity_store::IdentityStore;
 use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local::{CommandReceiver, LocalService};
 use shoal_daemon::socket::LocalSocket;
-use shoal_proto::id::NodeId;
-use shoal_proto::identity::{
+use shoal_identity::{
     Applicant, Credentials, ExpectedPeer, JoinError, JoinToken, LiveCredentials, PrivateKey, Role, dial, join,
 };
+use shoal_proto::id::NodeId;
 use shoal_proto::object::Cause;
 use shoal_proto::object::cluster::{Cluster, ClusterSpec};
 use shoal_proto::object::node::Node;

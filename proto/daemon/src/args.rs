@@ -5,7 +5,7 @@ use std::io::{self, Read as _};
 use std::path::PathBuf;
 
 use clap::Args;
-use shoal_proto::identity::MACHINE_ID_FILE;
+use shoal_identity::MACHINE_ID_FILE;
 
 use crate::kind::DaemonKind;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use shoal_proto::identity::{JoinToken, Membership};
+use shoal_identity::{JoinToken, Membership};
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::time::Timestamp;
 use shoal_proto::unlock_key::UnlockKey;

@@ -3,11 +3,11 @@
 
 use std::path::PathBuf;
 
-use shoal_proto::digest::Digest;
-use shoal_proto::identity::{
+use shoal_identity::{
     Applicant, Credentials, IDENTITY_FORMAT, IdentityDir, IdentityDirError, JoinError, JoinOutcome,
     LiveCredentials, Membership, PrivateKey, dial_local, join, join_over_channel, machine_digest,
 };
+use shoal_proto::digest::Digest;
 
 use crate::args::HostArgs;
 use crate::command::JoinCommand;

@@ -1,7 +1,7 @@
 //! Identifies the daemon that this crate runs in. All differences between the agent and the manager in this
 //! crate depend on this value.
 
-use shoal_proto::identity::Role;
+use shoal_identity::Role;
 
 /// One of the two Shoal daemons.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 //! Handlers parse each request into a command, send it to the daemon's main loop through a channel, and wait
 //! for the result.
 
-use shoal_proto::identity::{JoinToken, Membership, with_default_port};
+use shoal_identity::{JoinToken, Membership, with_default_port};
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;

@@ -6,7 +6,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use shoal_proto::identity::{DialError, dial_local};
+use shoal_identity::{DialError, dial_local};
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::wire;
 use shoal_proto::wire::local_client::LocalClient;

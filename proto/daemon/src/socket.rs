@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::Stream;
-use shoal_proto::identity::LocalConn;
+use shoal_identity::LocalConn;
 use tokio::net::UnixListener;
 
 /// Restricts the socket to root and its group.

@@ -267,6 +267,18 @@ fn no_suitable_node(f: &mut fmt::Formatter<'_>, obstacles: &[(Obstacle, u32)]) -
     write!(f, ")")
 }
 
+impl Reason {
+    /// Formats the reason with node names. `node_name` returns `None` for an unknown node, which is then shown
+    /// by its id, as `Display` shows every node.
+    pub fn describe(&self, node_name: impl Fn(NodeId) -> Option<String>) -> String {
+        let text = self.to_string();
+        // Free-form reasons also contain ids, so the text is searched instead of the fields.
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric());
+        let names = words.filter_map(|word| Some((word, node_name(word.parse().ok()?)?)));
+        names.fold(text.clone(), |text, (id, name)| text.replace(id, &name))
+    }
+}
+
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -20,8 +20,8 @@ use shoal_agent::task::store::{PersistedState, StateStore};
 use shoal_daemon::command::{ExistingMembership, JoinCommand};
 use shoal_daemon::identity_store::IdentityStore;
 use shoal_daemon::kind::DaemonKind;
+use shoal_identity::{IdentityDir, LiveCredentials};
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{IdentityDir, LiveCredentials};
 use tokio::sync::watch;
 
 use crate::managers::IMAGE;

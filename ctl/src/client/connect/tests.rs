@@ -5,9 +5,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use shoal_proto::identity::{
-    AcceptLimits, Certificate, IdentityDir, LiveCredentials, PrivateKey, Role, accept,
-};
+use shoal_identity::{AcceptLimits, Certificate, IdentityDir, LiveCredentials, PrivateKey, Role, accept};
 use shoal_proto::wire;
 use shoal_proto::wire::ca_server::{Ca, CaServer};
 use tokio::net::TcpListener;

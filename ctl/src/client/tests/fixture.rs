@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
+use shoal_identity::{Certificate, Credentials, Identity, PrivateKey, RootCertificate, Subject};
 use shoal_proto::id::{ClusterId, NodeId, OperatorId};
-use shoal_proto::identity::{Certificate, Credentials, Identity, PrivateKey, RootCertificate, Subject};
 use shoal_proto::time::Timestamp;
 
 pub(crate) const DAY_MS: u64 = 24 * 3_600_000;

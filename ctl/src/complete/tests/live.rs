@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::CommandFactory as _;
-use shoal_proto::identity::{AcceptLimits, IdentityDir, LiveCredentials, PrivateKey, accept};
+use shoal_identity::{AcceptLimits, IdentityDir, LiveCredentials, PrivateKey, accept};
 use tokio::net::TcpListener;
 use tonic::transport::Server;
 

@@ -5,8 +5,8 @@ use std::sync::PoisonError;
 use std::time::Instant;
 
 use shoal_core::state::State;
+use shoal_identity::{Caller, Identity, MembershipState, Principal, Subject, Validity};
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{Caller, Identity, MembershipState, Principal, Subject, Validity};
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 use shoal_proto::{level, wire};

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::state::{Group, State};
+use shoal_identity::Caller;
 use shoal_proto::id::NodeId;
-use shoal_proto::identity::Caller;
 use shoal_proto::object::Cause;
 use shoal_proto::object::node::{ManagerMembership, Node, NodeRole};
 use shoal_proto::wire;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use shoal_proto::digest::Digest;
-use shoal_proto::identity::{
+use shoal_identity::{
     Caller, Credentials, JoinError, Principal, PrivateKey, Role, Validity, accept_renewal, renewal_request,
 };
+use shoal_proto::digest::Digest;
 use shoal_proto::wire;
 use shoal_proto::wire::ca_client::CaClient;
 use tonic::Status;

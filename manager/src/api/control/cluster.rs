@@ -12,7 +12,7 @@ use shoal_core::allocator::{overlay, warn};
 use shoal_core::orchestrator::evict::is_running;
 use shoal_core::state::{Group, State};
 use shoal_core::status::{ClusterHealth, Quorum};
-use shoal_proto::identity::{Caller, JoinToken, Role};
+use shoal_identity::{Caller, JoinToken, Role};
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
 use shoal_proto::object::cluster::{Cluster, ClusterSpec, Recovery};
 use shoal_proto::object::node::NodeState;

@@ -1,7 +1,7 @@
 //! Tests of `Exec`: streaming in both directions between a client and an agent, and cleanup when either side
 //! disconnects.
 
-use shoal_proto::identity::Role;
+use shoal_identity::Role;
 use shoal_proto::wire;
 use shoal_proto::wire::bulk_down::Message as Down;
 use shoal_proto::wire::bulk_up::Message as Up;

@@ -1,6 +1,6 @@
 //! Tests of the API during leader failover: acknowledged writes survive, and running tasks are not restarted.
 
-use shoal_proto::identity::Role;
+use shoal_identity::Role;
 use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
 

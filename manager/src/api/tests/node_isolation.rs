@@ -1,6 +1,6 @@
 //! Tests that a node can act only for itself: one node calls every node method on behalf of another.
 
-use shoal_proto::identity::{ACCESS_RULES, AllowedCallers};
+use shoal_identity::{ACCESS_RULES, AllowedCallers};
 use shoal_proto::wire;
 use shoal_proto::wire::bulk_up;
 use tonic::{Code, Status};

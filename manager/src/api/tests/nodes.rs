@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_proto::identity::{JoinToken, Role};
+use shoal_identity::{JoinToken, Role};
 use shoal_proto::object::Actor;
 use shoal_proto::wire;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;

@@ -1,8 +1,8 @@
 //! Tests that each new lock replaces a manager's private key, and that no manager loses its membership in the
 //! process.
 
+use shoal_identity::{Credentials, MembershipState, PrivateKey, renewal_request};
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{Credentials, MembershipState, PrivateKey, renewal_request};
 use shoal_proto::object::cluster::Autolock;
 use shoal_proto::object::node::NodeKeys;
 use shoal_proto::unlock_key::UnlockKey;

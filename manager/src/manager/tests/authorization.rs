@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_core::ids::IdSource;
-use shoal_proto::identity::{
+use shoal_identity::{
     ACCESS_RULES, AllowedCallers, Credentials, DENIED_METADATA, ExpectedPeer, Identity, LiveCredentials,
     PrivateKey, Role, RootCertificate, Subject, dial, dial_local, dial_pinned,
 };

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use shoal_core::ops::PlanContext;
 use shoal_core::state::Group;
+use shoal_identity::Role as TokenRole;
 use shoal_proto::id::NodeId;
-use shoal_proto::identity::Role as TokenRole;
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::node::{Node, NodeRole};
 use shoal_proto::wire::{self, session_down::Message};

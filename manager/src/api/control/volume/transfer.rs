@@ -4,8 +4,8 @@
 
 use futures::StreamExt as _;
 use shoal_core::state::{Group, State};
+use shoal_identity::Caller;
 use shoal_proto::id::{NodeId, ServiceId};
-use shoal_proto::identity::Caller;
 use shoal_proto::object::Actor;
 use shoal_proto::object::volume::Volume;
 use shoal_proto::wire::{self, bulk_down, bulk_up, restore_volume_up as up};

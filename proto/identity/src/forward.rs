@@ -10,8 +10,8 @@ use tonic::metadata::{Ascii, MetadataValue};
 use super::caller::{Caller, Principal, Validity};
 use super::signed_at::SignedAt;
 use super::subject::{Identity, Role, Subject};
-use crate::digest::Digest;
-use crate::id::ClusterId;
+use shoal_proto::digest::Digest;
+use shoal_proto::id::ClusterId;
 
 /// The name of the header.
 pub const FORWARDED_FOR: &str = "shoal-forwarded-for";

@@ -7,7 +7,7 @@ use rcgen::{CertificateParams, DistinguishedName, PublicKeyData};
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use zeroize::Zeroizing;
 
-use crate::digest::Digest;
+use shoal_proto::digest::Digest;
 
 /// A failure to generate, parse or sign with a private key.
 #[derive(Debug, thiserror::Error)]

@@ -2,9 +2,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::{ACCESS_RULES, AccessDenied, AllowedCallers, MembershipState, authorize, find_rule};
-use crate::id::{ClusterId, NodeId, OperatorId};
-use crate::identity::{Caller, Identity, Principal, Subject, Validity};
-use crate::time::Timestamp;
+use crate::{Caller, Identity, Principal, Subject, Validity};
+use shoal_proto::id::{ClusterId, NodeId, OperatorId};
+use shoal_proto::time::Timestamp;
 
 /// The kinds of callers to test against every rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

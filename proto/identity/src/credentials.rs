@@ -18,8 +18,8 @@ use super::certificate::{Certificate, TrustedRoots};
 use super::key::PrivateKey;
 use super::subject::{ExpectedPeer, Identity};
 use super::verify::{CallerVerifier, MemberVerifier, PinnedVerifier, VerifyError, check_chain};
-use crate::digest::Digest;
-use crate::id::ClusterId;
+use shoal_proto::digest::Digest;
+use shoal_proto::id::ClusterId;
 
 const ALPN: &[u8] = b"h2";
 

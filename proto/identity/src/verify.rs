@@ -22,9 +22,9 @@ use super::certificate::{Certificate, MalformedCertificate, RootCertificate, Tru
 use super::clock::from_unix;
 use super::credentials::{LiveCredentials, provider};
 use super::subject::{ExpectedPeer, ExpiryPolicy, Role};
-use crate::digest::Digest;
-use crate::id::{ClusterId, NodeId};
-use crate::time::Timestamp;
+use shoal_proto::digest::Digest;
+use shoal_proto::id::{ClusterId, NodeId};
+use shoal_proto::time::Timestamp;
 
 /// The reason for rejecting a peer's certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

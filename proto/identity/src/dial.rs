@@ -21,8 +21,8 @@ use super::certificate::RootCertificate;
 use super::credentials::{LiveCredentials, anonymous_config, pinned_verifier};
 use super::subject::ExpectedPeer;
 use super::verify::VerifyError;
-use crate::digest::Digest;
-use crate::id::ClusterId;
+use shoal_proto::digest::Digest;
+use shoal_proto::id::ClusterId;
 
 /// Timeout for the TCP connection and TLS handshake together.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

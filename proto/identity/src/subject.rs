@@ -7,8 +7,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::digest::Digest;
-use crate::id::{ClusterId, IdText, NodeId, OperatorId};
+use shoal_proto::digest::Digest;
+use shoal_proto::id::{ClusterId, IdText, NodeId, OperatorId};
 
 /// The role that a certificate grants. Managers assign it; it is never copied from a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -74,7 +74,7 @@ impl Subject {
     ///
     /// # Errors
     /// Fails if `id` is not a valid ID.
-    pub fn new(role: Role, id: &str) -> Result<Self, crate::id::InvalidId> {
+    pub fn new(role: Role, id: &str) -> Result<Self, shoal_proto::id::InvalidId> {
         Ok(match role {
             Role::Worker => Self::Worker(id.parse()?),
             Role::Manager => Self::Manager(id.parse()?),

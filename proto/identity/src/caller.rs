@@ -10,9 +10,9 @@ use tonic::transport::server::Connected;
 use super::certificate::Certificate;
 use super::signed_at::SignedAt;
 use super::subject::{Identity, Role, Subject};
-use crate::digest::Digest;
-use crate::id::NodeId;
-use crate::object::Actor;
+use shoal_proto::digest::Digest;
+use shoal_proto::id::NodeId;
+use shoal_proto::object::Actor;
 
 /// The authenticated remote end of a connection. tonic adds it to the extensions of every request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub enum Validity {
 }
 
 impl PeerCertificate {
-    pub(super) fn new(certificate: &Certificate, now: crate::time::Timestamp) -> Self {
+    pub(super) fn new(certificate: &Certificate, now: shoal_proto::time::Timestamp) -> Self {
         let validity = if now > certificate.not_after() {
             Validity::Expired
         } else {

@@ -1,6 +1,6 @@
 //! Authentication and authorization: certificates, keys, mutual TLS, join tokens and the call table.
 //!
-//! This is the only module that handles TLS. The cluster has its own certificate authority (CA), which issues
+//! This is the only crate that handles TLS. The cluster has its own certificate authority (CA), which issues
 //! a certificate to each agent, manager and operator. A certificate contains the cluster ID, the holder's ID
 //! and the holder's role. It never contains an address, so peers are verified by identity instead of by
 //! hostname.
@@ -33,11 +33,9 @@ mod credentials;
 mod dial;
 mod directory;
 mod forward;
-#[cfg(feature = "wire")]
 mod join;
 mod key;
 mod machine;
-#[cfg(feature = "wire")]
 mod raft_membership;
 mod signed_at;
 mod subject;
@@ -74,12 +72,10 @@ pub use verify::VerifyError;
 // Joining. `join(addr, &token, Role::Worker, Applicant { … }, sibling).await?` returns credentials, manager
 // addresses and warnings. `renew(channel, &credentials)` returns new credentials. A manager joins and leaves
 // the Raft group with `join_raft` and `leave_raft`.
-#[cfg(feature = "wire")]
 pub use join::{
     Applicant, JoinError, JoinOutcome, accept_renewal, join, join_over_channel, reconnect, renew,
     renewal_request,
 };
-#[cfg(feature = "wire")]
 pub use raft_membership::{join_raft, leave_raft};
 pub use token::{InvalidToken, JoinToken, SECRET_LEN};
 
@@ -107,6 +103,5 @@ pub use forward::FORWARDED_FOR;
 
 #[cfg(test)]
 mod testing;
-#[cfg(feature = "wire")]
 #[cfg(test)]
 mod tests;

@@ -23,8 +23,8 @@ use super::certificate::{Certificate, MalformedCertificate, PEM_END, TrustedRoot
 use super::credentials::{Credentials, CredentialsError};
 use super::key::{KeyError, PrivateKey};
 use super::subject::{Identity, Role};
-use crate::digest::Digest;
-use crate::id::{ClusterId, NodeId};
+use shoal_proto::digest::Digest;
+use shoal_proto::id::{ClusterId, NodeId};
 
 /// The format version that this build writes, and the newest that it reads.
 pub const IDENTITY_FORMAT: u32 = 1;

@@ -11,7 +11,7 @@ use data_encoding::{Encoding, Specification};
 use zeroize::Zeroizing;
 
 use super::subject::Role;
-use crate::digest::Digest;
+use shoal_proto::digest::Digest;
 
 /// The length of a token's secret, in bytes.
 pub const SECRET_LEN: usize = 20;
@@ -136,8 +136,8 @@ fn base32() -> &'static Encoding {
 #[cfg(test)]
 mod tests {
     use super::{InvalidToken, JoinToken};
-    use crate::digest::Digest;
-    use crate::identity::Role;
+    use crate::Role;
+    use shoal_proto::digest::Digest;
 
     fn token() -> JoinToken {
         JoinToken::new(Digest::of(b"root"), Role::Worker, [7; 20])

@@ -11,8 +11,8 @@ use super::clock;
 use super::credentials::Credentials;
 use super::key::PrivateKey;
 use super::subject::{Identity, Subject};
-use crate::id::{ClusterId, NodeId, OperatorId};
-use crate::time::Timestamp;
+use shoal_proto::id::{ClusterId, NodeId, OperatorId};
+use shoal_proto::time::Timestamp;
 
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 

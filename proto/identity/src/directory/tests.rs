@@ -2,9 +2,9 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 use super::{IdentityDir, IdentityDirError};
-use crate::digest::Digest;
-use crate::identity::testing::{TestCa, node};
-use crate::identity::{Role, Subject};
+use crate::testing::{TestCa, node};
+use crate::{Role, Subject};
+use shoal_proto::digest::Digest;
 
 fn mode(path: &std::path::Path) -> u32 {
     fs::metadata(path).unwrap().permissions().mode() & 0o777

@@ -12,9 +12,9 @@ use super::dial::{DialError, dial_pinned};
 use super::key::{KeyError, PrivateKey};
 use super::subject::Role;
 use super::token::JoinToken;
-use crate::digest::Digest;
-use crate::id::ClusterId;
-use crate::{level, wire};
+use shoal_proto::digest::Digest;
+use shoal_proto::id::ClusterId;
+use shoal_proto::{level, wire};
 
 /// An error from requesting or renewing a certificate.
 #[derive(Debug, thiserror::Error)]

@@ -8,8 +8,8 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
 use super::signed_at::SignedAt;
 use super::subject::{Identity, Role, Subject};
-use crate::digest::Digest;
-use crate::time::Timestamp;
+use shoal_proto::digest::Digest;
+use shoal_proto::time::Timestamp;
 
 /// The last line of a PEM-encoded certificate.
 pub(super) const PEM_END: &str = "-----END CERTIFICATE-----\n";

@@ -6,8 +6,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 use super::{AcceptLimits, RejectedConnection, accept};
-use crate::identity::testing::{HOUR_MS, TestCa, node};
-use crate::identity::{ExpectedPeer, LiveCredentials, Subject, clock, dial, dial_pinned};
+use crate::testing::{HOUR_MS, TestCa, node};
+use crate::{ExpectedPeer, LiveCredentials, Subject, clock, dial, dial_pinned};
 
 /// Starts a server as manager 1. Returns its address and a receiver for rejected connections.
 async fn start_server(

@@ -11,10 +11,10 @@ use super::{
     JoinError, JoinToken, LiveCredentials, MembershipLookup, MembershipState, Principal, PrivateKey, Role,
     Subject, VerifyError, accept, clock, dial, dial_pinned, is_expired, is_removed, join,
 };
-use crate::digest::Digest;
-use crate::wire;
-use crate::wire::ca_client::CaClient;
-use crate::wire::ca_server::{Ca, CaServer};
+use shoal_proto::digest::Digest;
+use shoal_proto::wire;
+use shoal_proto::wire::ca_client::CaClient;
+use shoal_proto::wire::ca_server::{Ca, CaServer};
 
 /// A fake CA service that returns the caller's identity and records the tokens that it receives.
 #[derive(Clone, Default)]

@@ -2,7 +2,7 @@
 
 use rustls::pki_types::UnixTime;
 
-use crate::time::Timestamp;
+use shoal_proto::time::Timestamp;
 
 /// Returns the system time, truncated to seconds.
 pub(super) fn now() -> Timestamp {

@@ -4,8 +4,8 @@
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::wire::ca_client::CaClient;
-use crate::wire::{JoinRaftRequest, LeaveRaftRequest};
+use shoal_proto::wire::ca_client::CaClient;
+use shoal_proto::wire::{JoinRaftRequest, LeaveRaftRequest};
 
 /// Requests Raft membership under `raft_id`, the ID stored with this manager's log. `advertise` is the
 /// `host:port` at which peers reach this manager. The request is idempotent. Returns the `host:port` of every

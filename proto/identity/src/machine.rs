@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::digest::Digest;
+use shoal_proto::digest::Digest;
 
 /// The path of the machine ID on Linux.
 pub const MACHINE_ID_FILE: &str = "/etc/machine-id";

@@ -18,7 +18,7 @@ use super::caller::{Caller, ConnectionPeer, Principal, Validity};
 use super::forward::{FORWARDED_FOR, parse};
 use super::signed_at::SignedAt;
 use super::subject::{Identity, Role};
-use crate::digest::Digest;
+use shoal_proto::digest::Digest;
 
 /// Looks up certificate holders in the current cluster state. The lookup runs on every request, so revoking a
 /// role takes effect immediately.
