@@ -30,6 +30,19 @@
 //! The desired state and the difference are pure functions. The reconcilers reach the kernel through the
 //! `Kernel` trait.
 //!
+//! # Layers
+//!
+//! A module imports only modules of lower layers, and none of the re-exports of this file.
+//!
+//! | Layer | Modules | Contents |
+//! | --- | --- | --- |
+//! | 6 | `node` | The interface to the agent's main loop |
+//! | 5 | `reconciler` | The loops that keep the kernel, the host firewalls and WireGuard in line with the view |
+//! | 4 | `kernel` | The `Kernel` trait and its implementations |
+//! | 3 | `dns`, `firewall` | The DNS server, and the rules for the host's firewalls |
+//! | 2 | `host`, `nftables`, `probe`, `wireguard` | Host facts, Shoal's tables, peer probes, keys and peers |
+//! | 1 | `model`, `util` | Shared types, names and helpers |
+//!
 //! # Invariants
 //!
 //! - The agent recognises its own devices, routes, rules and tables by the names and numbers in `naming`. It
@@ -38,31 +51,23 @@
 //! - Kernel state outlives the agent process, so traffic continues during a restart. It is removed when the
 //!   node leaves the cluster.
 
-pub mod addressing;
-pub mod default_route;
 pub mod dns;
-pub mod features;
 pub mod firewall;
-pub mod ipv6;
+pub mod host;
 pub mod kernel;
 pub mod model;
-pub mod naming;
 pub mod nftables;
 pub mod node;
-mod port_owner;
-mod ports;
 pub mod probe;
 pub mod reconciler;
-pub mod repairs;
-pub mod sysctls;
-pub mod view;
 pub mod wireguard;
 
 #[cfg(test)]
 mod testing;
 
+pub use host::{default_route, ipv6, port_owner};
 pub use kernel::Kernel;
+pub use model::{naming, repairs};
 pub use node::{NetworkStatus, NodeNetwork};
-pub use port_owner::port_owner;
-pub use ports::check_conflict as port_taken;
 pub use reconciler::NetworkReconciler;
+pub use reconciler::ports::check_conflict as port_taken;

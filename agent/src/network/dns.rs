@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The server listens for UDP and TCP on the node's gateway address in each network. An nftables rule
-//! redirects port 53 to `PORT`, so the server does not conflict with a host resolver that is bound to all
+//! redirects port 53 to `DNS_PORT`, so the server does not conflict with a host resolver that is bound to all
 //! addresses. This module does not install that rule or otherwise change the kernel.
 //!
 //! The source address of a query identifies the client, which sees only the names on its own networks. Lookup
@@ -33,6 +33,3 @@ pub use listener::DnsListenError;
 pub use names::{Answer, ClusterNames, QueryType, Question};
 pub use resolvers::{RESOLV_CONF, container_resolvers, engine_resolver, reachable_resolvers};
 pub use server::{DnsServer, DnsServerConfig, ListenerErrors};
-
-/// Port of the DNS server on each gateway. It is outside the kernel's ephemeral port range.
-pub const PORT: u16 = 4_753;

@@ -23,10 +23,21 @@ mod firewalld;
 mod iptables;
 mod isolation;
 mod nftables;
-mod reconciler;
 mod repair;
 
 pub use allow_rules::AllowRules;
 pub use firewalld::Firewalld;
-pub use reconciler::{FirewallReconciler, FirewallStatus};
 pub use repair::{find_blocking_rules, repair};
+
+/// The status of the host firewall integration.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FirewallStatus {
+    /// One description for each chain or zone that holds Shoal's rules, with the traffic that they allow.
+    pub installed: Vec<String>,
+    /// Blocking rules and errors that the agent cannot fix.
+    pub problems: Vec<String>,
+    /// Firewall settings that break only some traffic, each with its remedy.
+    pub warnings: Vec<String>,
+    /// Whether a requested cleanup has removed all of Shoal's rules.
+    pub cleared: bool,
+}

@@ -16,6 +16,7 @@ mod conntrack;
 #[cfg(feature = "fake")]
 pub mod fake;
 mod feature_probe;
+pub mod features;
 mod inspect;
 mod links;
 pub mod linux;
@@ -37,12 +38,12 @@ use futures::future::join_all;
 
 use tokio::sync::mpsc;
 
-use super::addressing::Cidr;
-use super::features::KernelFeature;
-use super::model::{
+use self::features::KernelFeature;
+use crate::network::model::addressing::Cidr;
+use crate::network::model::{
     InterfaceAddress, Mac, NetworkOp, ObservedNetworkState, RoutingRule, TunnelKind, TunnelRoute,
 };
-use super::{firewall, wireguard};
+use crate::network::{firewall, wireguard};
 
 /// Maximum number of operations in flight at once.
 const CONCURRENT_OPS_MAX: usize = 64;
@@ -134,6 +135,33 @@ pub enum KernelObject {
     Forwarding(TunnelKind, Mac, Ipv4Addr),
     /// An address of a tunnel.
     Address(TunnelKind, InterfaceAddress),
+}
+
+impl KernelEvent {
+    /// Returns whether the event agrees with `state`, as the notifications of the agent's own changes do.
+    #[must_use]
+    pub fn is_consistent_with(&self, state: &ObservedNetworkState) -> bool {
+        match self {
+            Self::Added(object) => object.exists_in(state),
+            Self::Removed(object) => !object.exists_in(state),
+            Self::Links | Self::Ruleset | Self::Overrun => false,
+        }
+    }
+}
+
+impl KernelObject {
+    fn exists_in(&self, state: &ObservedNetworkState) -> bool {
+        match self {
+            Self::Route(route) => state.routes.contains(route),
+            Self::Rule(rule) => state.rules.contains(rule),
+            Self::Neighbour(kind, address, mac) => {
+                let known = state.tunnel(*kind).neighbours.get(address);
+                known.is_some_and(|known| mac.is_none_or(|mac| mac == *known))
+            }
+            Self::Forwarding(kind, mac, host) => state.tunnel(*kind).forwarding.get(mac) == Some(host),
+            Self::Address(kind, address) => state.tunnel(*kind).addresses.contains(address),
+        }
+    }
 }
 
 /// Task addresses with conntrack entries that must be deleted.
@@ -276,8 +304,8 @@ fn are_independent(one: &NetworkOp, next: &NetworkOp) -> bool {
 mod tests {
     use super::fake::FakeKernel;
     use super::{NetworkOp, apply_all};
-    use crate::network::addressing::IpFamily;
-    use crate::network::nftables::NftChange;
+    use crate::network::model::addressing::IpFamily;
+    use crate::network::model::nft::NftChange;
 
     #[tokio::test]
     async fn a_rejected_table_does_not_block_the_other_family() {

@@ -1,14 +1,20 @@
 //! Data types for a node's network: the desired state, the observed state, and the operations that turn one
-//! into the other.
+//! into the other. The submodules hold the other definitions that the network components share.
 
+pub mod addressing;
 mod apply;
+pub mod mtu;
+pub mod naming;
+pub mod nft;
+pub mod repairs;
+pub mod sysctls;
+pub mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::addressing::{Cidr, IpFamily};
-use super::naming;
-use super::nftables::ruleset::{NftChange, ObservedRuleset, Ruleset};
+use self::addressing::{Cidr, IpFamily};
+use self::nft::{NftChange, ObservedRuleset, Ruleset};
 
 /// A MAC address.
 pub type Mac = [u8; 6];

@@ -10,17 +10,20 @@ use shoal_proto::id::{NetworkId, ServiceId, TaskId};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::default_route::misrouted_tasks;
-use super::dns::{self, DnsServer};
-use super::features::FeatureMonitor;
-use super::firewall::{self, FirewallReconciler};
-use super::ipv6::Ipv6State;
-use super::kernel::Kernel;
-use super::probe::{ProbeTargets, Probes};
-use super::reconciler::{NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming};
-use super::repairs::Repair;
-use super::view::{TrafficEncryption, View, narrowed};
-use super::wireguard::{self, WireguardBackend, WireguardReconciler};
+use crate::network::dns::{self, DnsServer};
+use crate::network::firewall::FirewallStatus;
+use crate::network::host::default_route::misrouted_tasks;
+use crate::network::host::ipv6::Ipv6State;
+use crate::network::kernel::Kernel;
+use crate::network::kernel::features::FeatureMonitor;
+use crate::network::model::repairs::Repair;
+use crate::network::model::view::{TrafficEncryption, View, narrowed};
+use crate::network::probe::{ProbeTargets, Probes};
+use crate::network::reconciler::{
+    FirewallReconciler, NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming,
+    WireguardReconciler,
+};
+use crate::network::wireguard::{WireguardBackend, WireguardStatus};
 use crate::task::reconcile::{LocalState, accepts_connections};
 
 /// Owns the components that apply a view to this node.
@@ -29,9 +32,9 @@ pub struct NodeNetwork {
     reconcile_status: watch::Receiver<ReconcileStatus>,
     dns: DnsServer,
     firewall: FirewallReconciler,
-    firewall_status: watch::Receiver<firewall::FirewallStatus>,
+    firewall_status: watch::Receiver<FirewallStatus>,
     wireguard: WireguardReconciler,
-    wireguard_status: watch::Receiver<wireguard::WireguardStatus>,
+    wireguard_status: watch::Receiver<WireguardStatus>,
     features: FeatureMonitor,
     ipv6: Ipv6State,
     /// Set if a network on this node needs IPv6 and the host has none.
@@ -139,7 +142,7 @@ impl NodeNetwork {
 
     /// Subscribes to the WireGuard status, which includes the public key to advertise.
     #[must_use]
-    pub fn wireguard_status(&self) -> watch::Receiver<wireguard::WireguardStatus> {
+    pub fn wireguard_status(&self) -> watch::Receiver<WireguardStatus> {
         self.wireguard_status.clone()
     }
 
@@ -373,9 +376,9 @@ mod tests {
     use shoal_proto::object::task::DesiredState;
 
     use super::{NodeNetwork, accepting_tasks};
-    use crate::network::features::KernelFeature;
-    use crate::network::ipv6::Ipv6State;
+    use crate::network::host::ipv6::Ipv6State;
     use crate::network::kernel::fake::FakeKernel;
+    use crate::network::kernel::features::KernelFeature;
     use crate::testing::{SimulatedNode, assigned, task_id};
 
     #[tokio::test]

@@ -26,9 +26,9 @@ use shoal_proto::net::probe::{PROBE_PORT, ProbePath, Reachability};
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 
-use super::naming;
-use super::reconciler::desired::encrypted_mtu;
-use super::view::{self, Peer, View};
+use crate::network::model::mtu::encrypted_mtu;
+use crate::network::model::naming;
+use crate::network::model::view::{self, Peer, View};
 use history::ProbeHistory;
 use packet::{IP_UDP_HEADERS_LEN, ProbePacket, SMALL_LEN};
 

@@ -17,11 +17,16 @@
 //!
 //! Operations that are needed although the desired state has not changed are repairs, and are reported to the
 //! operator.
+//!
+//! The host firewalls and the WireGuard device have reconcilers of their own, in `firewall` and `wireguard`.
 
 pub mod desired;
 pub mod diff;
+mod firewall;
 mod flows;
 mod leftovers;
+pub(super) mod ports;
+mod wireguard;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -35,13 +40,15 @@ use tokio::time::Instant;
 
 use self::desired::desired;
 use self::diff::diff;
+pub use self::firewall::FirewallReconciler;
 use self::flows::{dnat_flows, routable_tasks, stale_flows};
 use self::leftovers::{stale_bridges, subnets_with_legacy_marks};
-use super::kernel::{DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows, apply_all};
-use super::model::{DesiredNetworkState, NetworkOp, ObservedNetworkState};
-use super::ports::PortReservations;
-use super::repairs::{IneffectiveRepairs, Repair, record_ops};
-use super::view::View;
+use self::ports::PortReservations;
+pub use self::wireguard::WireguardReconciler;
+use crate::network::kernel::{DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows, apply_all};
+use crate::network::model::repairs::{IneffectiveRepairs, Repair, record_ops};
+use crate::network::model::view::View;
+use crate::network::model::{DesiredNetworkState, NetworkOp, ObservedNetworkState};
 
 /// Timing of the reconciler's reads and retries.
 #[derive(Debug, Clone, Copy)]
@@ -363,7 +370,7 @@ impl ReconcileLoop {
                     if self
                         .observed
                         .as_ref()
-                        .is_some_and(|observed| observed.is_consistent_with(&other)) =>
+                        .is_some_and(|observed| other.is_consistent_with(observed)) =>
                 {
                     PendingRead::None
                 }

@@ -11,12 +11,12 @@ use shoal_proto::net::wireguard_key::WireGuardKey;
 use shoal_proto::object::service::{EndpointMode, IngressPort, Protocol};
 use shoal_proto::time::Timestamp;
 
-use super::model::{Bridging, ConntrackTimeout, HostNetwork};
-use super::naming;
-use super::view::{
+use crate::network::model::naming;
+use crate::network::model::view::{
     Endpoint, EndpointState, ExternalAccess, Isolation, Overlay, Peer, TrafficEncryption, View, ViewNetwork,
     ViewService,
 };
+use crate::network::model::{Bridging, ConntrackTimeout, HostNetwork};
 
 pub(super) fn node(n: u8) -> NodeId {
     NodeId::new(Timestamp::from_ms(1), n.into())

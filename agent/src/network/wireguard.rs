@@ -18,7 +18,6 @@
 pub(super) mod diff;
 mod gso;
 mod keys;
-mod reconciler;
 mod uapi;
 pub mod userspace;
 
@@ -28,11 +27,12 @@ use std::path::PathBuf;
 
 use shoal_proto::net::wireguard_key::WireGuardKey;
 
-use super::model::InterfaceAddress;
+use crate::network::model::InterfaceAddress;
+use crate::network::model::naming::WIREGUARD_DEVICE;
+use crate::network::model::repairs::Repair;
 
 pub use diff::{SeenDevice, SeenPeer, WireguardChange, change};
 pub use keys::{KeyError, Keyring, PrivateKey};
-pub use reconciler::{WireguardReconciler, WireguardStatus};
 pub use uapi::{UapiError, apply_and_get};
 
 /// Name of the key file in the agent's state directory.
@@ -93,9 +93,24 @@ pub struct WireguardOutcome {
     pub repaired: Option<String>,
 }
 
+/// Status of the WireGuard reconciler.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WireguardStatus {
+    /// The public key to advertise to the cluster, or `None` if the node does not use WireGuard.
+    pub key: Option<WireGuardKey>,
+    /// The backend in use, or `None` if WireGuard is not running.
+    pub backend: Option<WireguardBackend>,
+    /// The error from the last pass, if it failed.
+    pub problem: Option<String>,
+    /// Recent repairs of the WireGuard device, oldest first.
+    pub repairs: Vec<Repair>,
+    /// Whether the device and the keys have been removed.
+    pub cleared: bool,
+}
+
 /// Returns the path of the userspace process's control socket.
 #[must_use]
 pub fn socket_path() -> PathBuf {
     // The `wg` tool looks for userspace implementations in this directory.
-    PathBuf::from(format!("/run/wireguard/{}.sock", super::naming::WIREGUARD_DEVICE))
+    PathBuf::from(format!("/run/wireguard/{WIREGUARD_DEVICE}.sock"))
 }

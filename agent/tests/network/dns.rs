@@ -6,13 +6,14 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_agent::network::dns::{DnsServer, DnsServerConfig, PORT};
+use shoal_agent::network::dns::{DnsServer, DnsServerConfig};
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::kernel::{Kernel as _, apply_all};
-use shoal_agent::network::naming;
+use shoal_agent::network::model::naming;
+use shoal_agent::network::model::naming::DNS_PORT;
+use shoal_agent::network::model::view::{ExternalAccess, View};
 use shoal_agent::network::reconciler::desired::desired;
 use shoal_agent::network::reconciler::diff::diff;
-use shoal_agent::network::view::{ExternalAccess, View};
 use shoal_proto::id::TaskId;
 use shoal_proto::time::Timestamp;
 use tokio::task::spawn_blocking;
@@ -109,7 +110,7 @@ fn redirects_gateway_port_53_only_for_containers() {
             .accept()
             .expect("the host's resolver receives the connection");
         assert_eq!(caller, own.local_addr().expect("bound"));
-        assert!(TcpStream::connect((GATEWAY, PORT)).is_ok());
+        assert!(TcpStream::connect((GATEWAY, DNS_PORT)).is_ok());
     });
 }
 

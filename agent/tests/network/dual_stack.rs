@@ -8,10 +8,10 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::kernel::{Kernel as _, apply_all};
+use shoal_agent::network::model::naming;
+use shoal_agent::network::model::view::{ExternalAccess, Isolation, View};
 use shoal_agent::network::model::{Bridging, DesiredNetworkState};
-use shoal_agent::network::naming;
 use shoal_agent::network::reconciler::diff::diff;
-use shoal_agent::network::view::{ExternalAccess, Isolation, View};
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 
 use crate::fixture::{self, HOST, add_service, assert_foreign_objects_exist, host, reconcile};

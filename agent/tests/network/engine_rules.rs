@@ -4,7 +4,7 @@ use shoal_agent::network::firewall::{AllowRules, FirewallStatus};
 use shoal_agent::network::kernel::Kernel as _;
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::model::Bridging;
-use shoal_agent::network::naming;
+use shoal_agent::network::model::naming;
 
 use crate::firewall::install_firewall;
 use crate::netns::{NetNamespace, wait_until};

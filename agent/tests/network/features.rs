@@ -1,7 +1,7 @@
 //! Tests that kernel feature detection leaves the kernel's state unchanged.
 
-use shoal_agent::network::features::KernelFeature;
 use shoal_agent::network::kernel::Kernel as _;
+use shoal_agent::network::kernel::features::KernelFeature;
 use shoal_agent::network::kernel::linux::LinuxKernel;
 
 use crate::netns::{in_new_namespace, run};

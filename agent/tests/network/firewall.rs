@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_agent::network::dns::{DnsServer, DnsServerConfig};
-use shoal_agent::network::firewall::{AllowRules, FirewallReconciler, find_blocking_rules};
+use shoal_agent::network::firewall::{AllowRules, find_blocking_rules};
 use shoal_agent::network::kernel::linux::LinuxKernel;
+use shoal_agent::network::model::view::View;
 use shoal_agent::network::probe::Probes;
-use shoal_agent::network::view::View;
+use shoal_agent::network::reconciler::FirewallReconciler;
 use tokio::task::spawn_blocking;
 
 use crate::dns::{GATEWAY, TASK, cluster, container};

@@ -6,13 +6,13 @@ use std::net::Ipv4Addr;
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::kernel::{Kernel as _, apply_all};
 use shoal_agent::network::model::NetworkOp;
-use shoal_agent::network::naming;
-use shoal_agent::network::reconciler::desired::desired;
-use shoal_agent::network::reconciler::diff::diff;
-use shoal_agent::network::view::{
+use shoal_agent::network::model::naming;
+use shoal_agent::network::model::view::{
     Endpoint, EndpointState, ExternalAccess, Isolation, Overlay, Peer, TrafficEncryption, View, ViewNetwork,
     ViewService,
 };
+use shoal_agent::network::reconciler::desired::desired;
+use shoal_agent::network::reconciler::diff::diff;
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::net::overlay::OverlayNumber;
 use shoal_proto::net::subnet::Subnet;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::model::Bridging;
+use shoal_agent::network::model::view::View;
 use shoal_agent::network::reconciler::{NetworkReconciler, NetworkTarget};
-use shoal_agent::network::view::View;
 use shoal_proto::net::overlay::OverlayNumber;
 
 use crate::fixture::{host, node, reconcile_host, view};

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::model::Bridging;
-use shoal_agent::network::naming;
-use shoal_agent::network::view::{
+use shoal_agent::network::model::naming;
+use shoal_agent::network::model::view::{
     EndpointState, ExternalAccess, Isolation, TrafficEncryption, View, ViewNetwork,
 };
 use shoal_proto::id::{NetworkId, TaskId};

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::kernel::{DnatFlows, Kernel as _, StaleFlows};
-use shoal_agent::network::naming;
+use shoal_agent::network::model::naming;
+use shoal_agent::network::model::view::View;
 use shoal_agent::network::reconciler::desired::desired;
 use shoal_agent::network::reconciler::diff::diff;
 use shoal_agent::network::reconciler::{NetworkReconciler, NetworkTarget, ReconcileTiming};
-use shoal_agent::network::view::View;
 
 use crate::fixture::{HOST, add_service, assert_foreign_objects_exist, host, network, view};
 use crate::netns::{in_new_namespace, run};

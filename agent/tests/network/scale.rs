@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
+use shoal_agent::network::model::view::View;
 use shoal_agent::network::reconciler::NetworkReconciler;
-use shoal_agent::network::view::View;
 
 use crate::fixture::{add_service, host, reconcile, view};
 use crate::netns::in_new_namespace;

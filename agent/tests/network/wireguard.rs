@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use shoal_agent::network::kernel::Kernel as _;
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::kernel::userspace::UserspaceProcess;
+use shoal_agent::network::model::view::{TrafficEncryption, View};
 use shoal_agent::network::model::{Bridging, InterfaceAddress, TunnelKind};
 use shoal_agent::network::reconciler::desired::desired;
-use shoal_agent::network::view::{TrafficEncryption, View};
 use shoal_agent::network::wireguard::{PeerConfig, PrivateKey, WireguardBackend, WireguardConfig};
 use shoal_proto::net::overlay::WIREGUARD_PORT;
 
@@ -43,7 +43,7 @@ pub(crate) fn encrypted_view(at: usize) -> View {
 pub(crate) fn wireguard_config(at: usize) -> WireguardConfig {
     let view = encrypted_view(at);
     let this = view.local_peer().expect("the local node is in the view").clone();
-    let tunnel_address = |peer: &shoal_agent::network::view::Peer| {
+    let tunnel_address = |peer: &shoal_agent::network::model::view::Peer| {
         let address = peer.number.wireguard_address_in(view.overlay.subnet);
         address.expect("the block is large enough")
     };

@@ -18,7 +18,7 @@ use super::forward::{read_framed, write_framed};
 use super::handler::{DnsHandler, QueryAction};
 use super::limits::{ClientLimiter, ClientPermit};
 use super::message::{DnsTransport, MESSAGE_MAX};
-use crate::network::port_owner;
+use crate::network::host::port_owner;
 
 /// The TCP listen backlog.
 const BACKLOG: u32 = 128;

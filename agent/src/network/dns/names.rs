@@ -19,7 +19,7 @@ use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::service::EndpointMode;
 
 use super::table::{DnsClient, NameTable, Zone, ZoneService, ZoneTask};
-use crate::network::view::View;
+use crate::network::model::view::View;
 
 /// The name and record type of a DNS query.
 #[derive(Debug, Clone, PartialEq, Eq)]

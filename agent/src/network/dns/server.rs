@@ -11,7 +11,6 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::PORT;
 use super::fd_store;
 use super::forward::Forwarder;
 use super::handler::{CustomResolvers, DnsHandler, DnsSnapshot};
@@ -19,7 +18,8 @@ use super::limits::ClientLimiter;
 use super::listener::{DnsListener, connection_limiter};
 use super::names::ClusterNames;
 use super::resolvers::RESOLV_CONF;
-use crate::network::view::{View, local_networks};
+use crate::network::model::naming::DNS_PORT;
+use crate::network::model::view::{View, local_networks};
 
 /// Interval between attempts to open a listener.
 const RETRY_INTERVAL_S: u64 = 2;
@@ -38,7 +38,7 @@ pub struct DnsServerConfig {
 impl Default for DnsServerConfig {
     fn default() -> Self {
         Self {
-            port: PORT,
+            port: DNS_PORT,
             resolv_conf: RESOLV_CONF.into(),
             resolver_port: 53,
         }

@@ -10,7 +10,7 @@ use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::service::EndpointMode;
 
-use crate::network::view::{Endpoint, EndpointState, Isolation, View, has_ipv6};
+use crate::network::model::view::{Endpoint, EndpointState, Isolation, View, has_ipv6};
 
 /// All lookup tables for one view.
 #[derive(Debug, Default)]

@@ -8,11 +8,11 @@ use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::service::EndpointMode;
 
 use super::names::{Answer, ClusterNames, QueryType, Question};
-pub(super) use crate::network::testing::{network, node, service, task};
-use crate::network::view::{
+use crate::network::model::view::{
     Endpoint, EndpointState, ExternalAccess, Isolation, Overlay, TrafficEncryption, View, ViewNetwork,
     ViewService,
 };
+pub(super) use crate::network::testing::{network, node, service, task};
 
 /// Returns an address on network `n`, which is `127.n.0.0/16`.
 pub(super) fn address(n: u8, host: u8) -> Ipv4Addr {

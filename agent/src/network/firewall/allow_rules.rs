@@ -8,10 +8,9 @@ use shoal_proto::net::overlay::{ENCRYPTED_PORT, WIREGUARD_PORT};
 use shoal_proto::net::probe::PROBE_PORT;
 
 use super::blocking_rules::NodePacket;
-use crate::network::addressing::{Cidr, FamilyAddressing, IpFamily};
-use crate::network::dns;
-use crate::network::naming::{self, WIREGUARD_DEVICE, fnv};
-use crate::network::view::{self, View};
+use crate::network::model::addressing::{Cidr, FamilyAddressing, IpFamily};
+use crate::network::model::naming::{self, DNS_PORT, WIREGUARD_DEVICE, fnv};
+use crate::network::model::view::{self, View};
 
 /// The tag at the start of a rule's comment that identifies the rule as Shoal's.
 pub(super) const RULE_TAG: &str = "shoal";
@@ -178,7 +177,7 @@ impl AllowRules {
             return discovery.into();
         }
         let dns_rules = ["udp", "tcp"].map(|protocol| {
-            let matches = format!("-i shl+ -p {protocol} -m {protocol} --dport {}", dns::PORT);
+            let matches = format!("-i shl+ -p {protocol} -m {protocol} --dport {}", DNS_PORT);
             rule(ABOUT_DNS, &matches)
         });
         let ports = format!(
@@ -244,7 +243,7 @@ impl AllowRules {
         let rule = |description, matches: String| AcceptRule { matches, description };
         let dns_match = format!(
             "iifname \"shl*\" meta l4proto {{ tcp, udp }} th dport {}",
-            dns::PORT
+            DNS_PORT
         );
         let mut rules = vec![rule(ABOUT_DNS, dns_match)];
         if !self.peers.is_empty() {

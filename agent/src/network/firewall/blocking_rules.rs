@@ -10,7 +10,7 @@ use std::net::Ipv4Addr;
 use serde_json::Value;
 
 use super::nftables::{ForeignBaseChain, objects};
-use crate::network::addressing::Cidr;
+use crate::network::model::addressing::Cidr;
 
 /// Maximum depth of jumps that are followed.
 const JUMP_DEPTH_MAX: usize = 16;

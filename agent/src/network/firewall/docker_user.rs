@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 
 use super::allow_rules::AllowRules;
 use super::iptables::{DOCKER_USER, IptablesTable};
-use crate::network::addressing::{Cidr, IpFamily};
+use crate::network::model::addressing::{Cidr, IpFamily};
 
 /// Maximum depth of jumps that are followed.
 const JUMP_DEPTH_MAX: usize = 8;

@@ -11,7 +11,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
 use super::nftables::NftTableName;
-use crate::network::addressing::IpFamily;
+use crate::network::model::addressing::IpFamily;
 
 /// Timeout for one command.
 const TIMEOUT_MS: u64 = 30_000;

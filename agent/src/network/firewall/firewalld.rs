@@ -20,12 +20,12 @@ use shoal_proto::net::probe::PROBE_PORT;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use super::FirewallStatus;
 use super::allow_rules::AllowRules;
 use super::exec::{self, FirewallCommandError};
-use super::reconciler::FirewallStatus;
 use crate::atomic_file;
-use crate::network::addressing::IpFamily;
-use crate::network::dns;
+use crate::network::model::addressing::IpFamily;
+use crate::network::model::naming::DNS_PORT;
 
 /// The name of firewalld's nftables table.
 pub(super) const TABLE: &str = "firewalld";
@@ -127,8 +127,8 @@ fn documents(tunnel_port: u16) -> [String; 3] {
     };
     let zone = [
         "  <interface name=\"shl+\"/>\n".to_owned(),
-        port("tcp", dns::PORT),
-        port("udp", dns::PORT),
+        port("tcp", DNS_PORT),
+        port("udp", DNS_PORT),
         port("udp", ENCRYPTED_PORT),
     ];
     let nodes = [

@@ -15,8 +15,8 @@
 use std::collections::BTreeMap;
 
 use super::allow_rules::{AcceptRule, AllowRules, FirewallHook, RULE_TAG, describe};
-use crate::network::addressing::IpFamily;
-use crate::network::naming::DEVICE_PREFIX;
+use crate::network::model::addressing::IpFamily;
+use crate::network::model::naming::DEVICE_PREFIX;
 
 /// The chain that Docker provides for user rules, which runs before its own.
 pub(super) const DOCKER_USER: &str = "DOCKER-USER";

@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use super::allow_rules::RULE_TAG;
 use super::nftables::objects;
-use crate::network::addressing::{Cidr, IpFamily};
-use crate::network::naming::{TABLE, fnv};
+use crate::network::model::addressing::{Cidr, IpFamily};
+use crate::network::model::naming::{TABLE, fnv};
 
 const FAMILY: &str = "bridge";
 
@@ -75,7 +75,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::commands;
-    use crate::network::addressing::FamilyAddressing;
+    use crate::network::model::addressing::FamilyAddressing;
 
     fn listed(names: &[&str]) -> Value {
         let chain = |name: &&str| json!({ "chain": { "family": "bridge", "table": "shoal", "name": name } });

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::allow_rules::{AcceptRule, AllowRules, FirewallHook, RULE_TAG, describe};
-use crate::network::addressing::IpFamily;
-use crate::network::naming::TABLE;
+use crate::network::model::addressing::IpFamily;
+use crate::network::model::naming::TABLE;
 
 /// Tables that get no rules: `kube-proxy` drops only traffic for its own services, and firewalld's drop table exists
 /// only during a reload or in panic mode.

@@ -11,10 +11,9 @@ use super::exec::{self, FirewallCommandError, IptablesBackend};
 use super::firewalld::{self, Firewalld};
 use super::iptables::IptablesTable;
 use super::nftables::{ForeignBaseChain, ForeignChains, NftTableName, base_chains};
-use super::reconciler::FirewallStatus;
-use super::{docker_user, isolation};
-use crate::network::addressing::IpFamily;
+use super::{FirewallStatus, docker_user, isolation};
 use crate::network::model::Bridging;
+use crate::network::model::addressing::IpFamily;
 
 /// Installs `allow_rules` in every host firewall that could drop cluster traffic, or removes Shoal's rules for
 /// `None`. Returns the resulting status.

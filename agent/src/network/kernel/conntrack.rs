@@ -12,8 +12,8 @@ use rtnetlink::sys::{Socket, SocketAddr};
 
 use super::nfnetlink::{HEADERS_LEN, RawMessage, attribute, messages, write_attribute};
 use super::{DnatFlows, StaleFlows, sysctl};
-use crate::network::addressing::{Cidr, IpFamily};
-use crate::network::naming::upgraded_mark;
+use crate::network::model::addressing::{Cidr, IpFamily};
+use crate::network::model::naming::upgraded_mark;
 
 /// `NFNL_SUBSYS_CTNETLINK`, the upper byte of the message type.
 const SUBSYSTEM: u16 = 1;

@@ -8,14 +8,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use async_trait::async_trait;
 use tokio::sync::mpsc;
 
+use super::features::KernelFeature;
 use super::{DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows};
-use crate::network::addressing::Cidr;
-use crate::network::features::KernelFeature;
+use crate::network::model::addressing::Cidr;
+use crate::network::model::nft::{NftChange, ObservedRuleset};
+use crate::network::model::sysctls::{sysctls, sysctls6};
 use crate::network::model::{
     HostNetwork, LinkState, NetworkOp, ObservedNetworkState, RoutingRule, TunnelKind,
 };
-use crate::network::nftables::{NftChange, ObservedRuleset};
-use crate::network::sysctls::{sysctls, sysctls6};
 use crate::network::{firewall, wireguard};
 
 /// An in-memory `Kernel`. Tests can edit its state directly to simulate another program.

@@ -7,14 +7,14 @@ use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage as Message;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 
+use super::features::KernelFeature;
 use super::linux::{LinuxKernel, is_unsupported};
 use super::userspace::TUN;
 use super::wireguard_netlink::WireguardNetlink;
 use super::{KernelError, messages, nft};
-use crate::network::addressing::IpFamily;
-use crate::network::features::KernelFeature;
+use crate::network::model::addressing::IpFamily;
+use crate::network::model::naming;
 use crate::network::model::{RoutingAction, RoutingRule};
-use crate::network::naming;
 
 impl LinuxKernel {
     pub(super) async fn probe_features(&self) -> BTreeSet<KernelFeature> {

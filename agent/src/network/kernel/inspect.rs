@@ -15,10 +15,10 @@ use shoal_daemon::routes;
 use super::links::Links;
 use super::linux::{LinuxKernel, is_unsupported};
 use super::{KernelError, messages, sysctl};
-use crate::network::addressing::IpFamily;
+use crate::network::model::addressing::IpFamily;
+use crate::network::model::mtu::DEFAULT_UNDERLAY_MTU;
+use crate::network::model::sysctls::{IPV6_FORWARDING, accept_ra};
 use crate::network::model::{InterfaceAddress, NdpProxy, ObservedNetworkState, TunnelKind};
-use crate::network::reconciler::desired::DEFAULT_UNDERLAY_MTU;
-use crate::network::sysctls::{IPV6_FORWARDING, accept_ra};
 
 /// The host's IP addresses.
 #[derive(Debug, Default)]

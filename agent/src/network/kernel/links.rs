@@ -8,8 +8,8 @@ use rtnetlink::packet_route::link::{
     LinkInfo, LinkMessage,
 };
 
+use crate::network::model::naming::{DEVICE_PREFIX, WIREGUARD_DEVICE};
 use crate::network::model::{LinkState, ObservedDevice, PortMode, TunnelKind, VxlanConfig, VxlanDevice};
-use crate::network::naming::{DEVICE_PREFIX, WIREGUARD_DEVICE};
 
 /// Builds the message that creates a VXLAN device.
 pub(super) fn tunnel(tunnel_kind: TunnelKind, device: &VxlanDevice) -> LinkMessage {

@@ -18,6 +18,7 @@ use rtnetlink::packet_route::link::LinkMessage;
 use rustix::io::Errno;
 use tokio::sync::mpsc;
 
+use super::features::KernelFeature;
 use super::inspect::underlay_mtu;
 use super::links;
 use super::messages::{self, TunnelIndexes};
@@ -26,11 +27,10 @@ use super::userspace::UserspaceProcess;
 use super::{
     DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows, conntrack, nft, nft_watch, sysctl, watch,
 };
-use crate::network::addressing::Cidr;
 use crate::network::dns::{RESOLV_CONF, engine_resolver};
-use crate::network::features::KernelFeature;
+use crate::network::model::addressing::Cidr;
+use crate::network::model::sysctls::{sysctls, sysctls6};
 use crate::network::model::{ConntrackTimeout, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind};
-use crate::network::sysctls::{sysctls, sysctls6};
 use crate::network::{firewall, wireguard};
 
 /// The kernel, as seen from the agent's network namespace.

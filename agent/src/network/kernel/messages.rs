@@ -13,11 +13,11 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
-use crate::network::addressing::IpFamily;
+use crate::network::model::addressing::IpFamily;
+use crate::network::model::naming::{self, ROUTE_PROTOCOL};
 use crate::network::model::{
     InterfaceAddress, Mac, MarkMatch, NextHop, RoutingAction, RoutingRule, TunnelKind, TunnelRoute,
 };
-use crate::network::naming::{self, ROUTE_PROTOCOL};
 
 /// Indexes of the tunnel devices that exist.
 pub(super) type TunnelIndexes = BTreeMap<TunnelKind, u32>;

@@ -10,12 +10,13 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
 use super::KernelError;
+use super::features::KernelFeature;
 use super::nft_watch::NftPids;
-use crate::network::addressing::IpFamily;
-use crate::network::features::KernelFeature;
+use crate::network::model::addressing::IpFamily;
+use crate::network::model::naming::{CT_TIMEOUT_NAME, TABLE};
+use crate::network::model::nft::{NftChange, ObservedRuleset, kind_text};
 use crate::network::model::{ConntrackTimeout, NetworkOp};
-use crate::network::naming::{CT_TIMEOUT_NAME, TABLE};
-use crate::network::nftables::{NftChange, ObservedRuleset, kind_text, script};
+use crate::network::nftables::script;
 
 /// Timeout for one run of `nft`.
 const TIMEOUT_MS: u64 = 30_000;
@@ -284,8 +285,8 @@ mod tests {
     use serde_json::json;
 
     use super::declared_type;
-    use crate::network::addressing::IpFamily;
-    use crate::network::nftables::{POOL, SetType};
+    use crate::network::model::addressing::IpFamily;
+    use crate::network::model::nft::{POOL, SetType};
 
     #[test]
     fn a_pool_has_the_same_type_in_nft_1_0_and_1_1() {

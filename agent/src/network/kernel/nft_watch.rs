@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 
 use super::nfnetlink::{RawMessage, attribute, messages};
 use super::{KernelError, KernelEvent};
-use crate::network::naming::TABLE;
+use crate::network::model::naming::TABLE;
 
 /// `NFNLGRP_NFTABLES`, the multicast group for nftables changes.
 const GROUP: u32 = 7;

@@ -13,7 +13,7 @@ use tokio::net::UnixStream;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-use crate::network::naming::WIREGUARD_DEVICE;
+use crate::network::model::naming::WIREGUARD_DEVICE;
 use crate::network::wireguard::{self, UapiError, apply_and_get};
 
 /// Timeout for the process to start listening or to exit.

@@ -11,15 +11,15 @@ use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo
 
 use shoal_proto::object::service::Protocol;
 
+use super::features::KernelFeature;
 use super::inspect::underlay_mtu;
 use super::linux::{LinuxKernel, or_missing_feature};
 use super::userspace::{TUN, UserspaceProcessError};
 use super::wireguard_netlink::WireguardNetlink;
 use super::{KernelError, links, messages};
-use crate::network::features::KernelFeature;
-use crate::network::naming::WIREGUARD_DEVICE;
-use crate::network::port_owner;
-use crate::network::reconciler::desired::wireguard_mtu;
+use crate::network::host::port_owner;
+use crate::network::model::mtu::wireguard_mtu;
+use crate::network::model::naming::WIREGUARD_DEVICE;
 use crate::network::wireguard::{
     SeenDevice, WireguardBackend, WireguardChange, WireguardConfig, WireguardOutcome, apply_and_get, change,
 };

@@ -19,7 +19,7 @@ use rtnetlink::sys::protocols::NETLINK_GENERIC;
 use rtnetlink::sys::{Socket, SocketAddr as Address};
 use shoal_proto::net::wireguard_key::WireGuardKey;
 
-use crate::network::naming::WIREGUARD_DEVICE;
+use crate::network::model::naming::WIREGUARD_DEVICE;
 use crate::network::wireguard::{PeerConfig, SeenDevice, SeenPeer, WireguardChange};
 
 /// Maximum number of peers in one message. A netlink attribute holds at most 64 KiB, and a peer takes about 100 bytes.

@@ -1,10 +1,9 @@
 //! Applies network operations to an in-memory copy of the kernel state, without I/O. The reconciler uses this
 //! to keep its cache current, and the fake kernel uses it as its implementation.
 
+use super::addressing::IpFamily;
+use super::nft::{Elements, NftChain, NftChange, ObservedRuleset};
 use super::{LinkState, NetworkOp, ObservedDevice, ObservedNetworkState, TunnelKind, TunnelState};
-use crate::network::addressing::IpFamily;
-use crate::network::kernel::{KernelEvent, KernelObject};
-use crate::network::nftables::{Elements, NftChain, NftChange, ObservedRuleset};
 
 impl ObservedNetworkState {
     /// Returns the state after deleting a tunnel device, which also deletes its addresses, neighbours, routes
@@ -16,34 +15,6 @@ impl ObservedNetworkState {
         self.routes.retain(|route| route.tunnel_kind != tunnel_kind);
         self.sysctls.retain(|path, _| !of_device(path));
         self
-    }
-
-    /// Returns whether a kernel event agrees with this state, as the notifications of the agent's own changes
-    /// do.
-    #[must_use]
-    pub fn is_consistent_with(&self, event: &KernelEvent) -> bool {
-        match event {
-            KernelEvent::Added(object) => self.contains(object),
-            KernelEvent::Removed(object) => !self.contains(object),
-            KernelEvent::Links | KernelEvent::Ruleset | KernelEvent::Overrun => false,
-        }
-    }
-
-    fn contains(&self, object: &KernelObject) -> bool {
-        match object {
-            KernelObject::Route(route) => self.routes.contains(route),
-            KernelObject::Rule(rule) => self.rules.contains(rule),
-            KernelObject::Neighbour(tunnel_kind, address, mac) => {
-                let known = self.tunnel(*tunnel_kind).neighbours.get(address);
-                known.is_some_and(|known| mac.is_none_or(|mac| mac == *known))
-            }
-            KernelObject::Forwarding(tunnel_kind, mac, host) => {
-                self.tunnel(*tunnel_kind).forwarding.get(mac) == Some(host)
-            }
-            KernelObject::Address(tunnel_kind, address) => {
-                self.tunnel(*tunnel_kind).addresses.contains(address)
-            }
-        }
     }
 
     /// Updates the state as the kernel would for `op`.
@@ -173,7 +144,7 @@ fn change_table(table: &mut ObservedRuleset, family: IpFamily, change: &NftChang
             let chain = table.chains.entry(name.clone()).or_default();
             chain.fingerprints = rules
                 .iter()
-                .map(crate::network::nftables::NftRule::fingerprint)
+                .map(crate::network::model::nft::NftRule::fingerprint)
                 .collect();
         }
         NftChange::RemoveChain(name) => {

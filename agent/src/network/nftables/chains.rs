@@ -17,13 +17,12 @@ use std::collections::BTreeMap;
 use shoal_proto::net::overlay::{ENCRYPTED_PORT, WIREGUARD_PORT};
 use shoal_proto::net::probe::PROBE_PORT;
 
-use super::{ChainHook, NftChain, NftRule};
-use crate::network::addressing::{FamilyAddressing, IpFamily};
-use crate::network::dns::PORT as NAMES;
-use crate::network::naming::{
-    CT_TIMEOUT_NAME, ENCRYPTED_DEVICE, MARK_FLAG, MARK_MASK, VXLAN_DEVICE, WIREGUARD_DEVICE,
+use crate::network::model::addressing::{FamilyAddressing, IpFamily};
+use crate::network::model::naming::{
+    CT_TIMEOUT_NAME, DNS_PORT, ENCRYPTED_DEVICE, MARK_FLAG, MARK_MASK, VXLAN_DEVICE, WIREGUARD_DEVICE,
 };
-use crate::network::view::View;
+use crate::network::model::nft::{ChainHook, NftChain, NftRule};
+use crate::network::model::view::View;
 
 /// Chain priorities. Shoal's chains run after conntrack, and before those of Docker and `kube-proxy` at the
 /// same hook.
@@ -189,11 +188,11 @@ fn from_task(family: IpFamily) -> Vec<String> {
 fn prerouting_nat(family: IpFamily) -> Vec<String> {
     let ip = family.nft_keyword();
     vec![
-        format!("meta l4proto {{ tcp, udp }} th dport 53 iifname . {ip} daddr @gateways dnat to :{NAMES}"),
+        format!("meta l4proto {{ tcp, udp }} th dport 53 iifname . {ip} daddr @gateways dnat to :{DNS_PORT}"),
         // A standalone container is not configured to use the gateway for DNS, so redirect its queries to let
         // it resolve service names.
         format!(
-            "meta l4proto {{ tcp, udp }} th dport 53 {ip} daddr @resolvers iifname . {ip} saddr @by_hand redirect to :{NAMES}"
+            "meta l4proto {{ tcp, udp }} th dport 53 {ip} daddr @resolvers iifname . {ip} saddr @by_hand redirect to :{DNS_PORT}"
         ),
         "jump balance".to_owned(),
     ]
@@ -238,7 +237,7 @@ fn postrouting_nat(family: IpFamily) -> Vec<String> {
 /// to tasks.
 pub(super) fn short_timeout_rule(family: IpFamily) -> NftRule {
     let ip = family.nft_keyword();
-    NftRule::new(format!(
+    NftRule(format!(
         "meta l4proto tcp {ip} daddr @subnets ct timeout set \"{CT_TIMEOUT_NAME}\""
     ))
 }
@@ -250,7 +249,7 @@ fn input_filter(view: &View, family: IpFamily) -> Vec<String> {
     vec![
         // Accept DNS queries first, so that a published port with the same number does not shadow the DNS
         // server.
-        format!("th dport {NAMES} meta l4proto {{ tcp, udp }} iifname . {ip} daddr @gateways accept"),
+        format!("th dport {DNS_PORT} meta l4proto {{ tcp, udp }} iifname . {ip} daddr @gateways accept"),
         format!(
             "udp dport {{ {}, {WIREGUARD_PORT} }} {ip} saddr != @peers drop",
             view.overlay.port

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Elements, NftChange, ObservedRuleset, POOL, Pool, Ruleset};
+use crate::network::model::nft::{Elements, NftChange, ObservedRuleset, POOL, Pool, Ruleset};
 
 /// Returns at most two transactions. The first adds and updates objects, and the second deletes unused ones.
 /// Old kernels cannot delete a chain in the transaction that removes its last reference.

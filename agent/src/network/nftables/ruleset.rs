@@ -11,12 +11,11 @@ use shoal_proto::id::{NetworkId, ServiceId};
 use shoal_proto::object::service::{IngressPort, RoutingPreference};
 
 use super::chains;
-use super::{NftChain, NftSet, Pool, SetType};
-pub use super::{NftChange, ObservedChain, ObservedRuleset, Ruleset};
-use crate::network::addressing::{FamilyAddressing, IpFamily};
 use crate::network::model::ConntrackTimeout;
-use crate::network::naming;
-use crate::network::view::{self, EndpointState, ExternalAccess, Isolation, TrafficEncryption, View};
+use crate::network::model::addressing::{FamilyAddressing, IpFamily};
+use crate::network::model::naming;
+use crate::network::model::nft::{NftChain, NftSet, Pool, Ruleset, SetType};
+use crate::network::model::view::{self, EndpointState, ExternalAccess, Isolation, TrafficEncryption, View};
 
 /// Subnets of the networks and of the overlay.
 const SUBNETS: SetType = SetType::ranges("address");

@@ -7,29 +7,23 @@ use std::net::{IpAddr, Ipv4Addr};
 use shoal_proto::net::overlay::{ENCRYPTED_PORT, ENCRYPTED_VNI};
 use shoal_proto::net::subnet::Subnet;
 
-use crate::network::addressing::{Cidr, FamilyAddressing, IpFamily};
+use crate::network::model::addressing::{Cidr, FamilyAddressing, IpFamily};
+use crate::network::model::mtu::tunnel_mtu;
+pub use crate::network::model::mtu::{MIN_IPV6_MTU, encrypted_mtu};
+use crate::network::model::naming;
+use crate::network::model::sysctls::{sysctls, sysctls6};
+use crate::network::model::view::{self, Peer, View};
 use crate::network::model::{
     Bridging, DesiredNetworkState, HostNetwork, InterfaceAddress, MarkMatch, NdpProxy, NextHop,
     RoutingAction, RoutingRule, TunnelKind, TunnelRoute, TunnelState, VxlanConfig, VxlanDevice,
     required_port_mode,
 };
-use crate::network::naming;
 use crate::network::nftables::ruleset;
-use crate::network::sysctls::{sysctls, sysctls6};
-use crate::network::view::{self, Peer, View};
 
 /// Id of the kernel's `main` routing table.
 const MAIN_TABLE: u32 = 254;
 /// Id of the kernel's `local` routing table.
 const LOCAL_TABLE: u32 = 255;
-/// The underlay MTU that is assumed while the real one is unknown, in bytes.
-pub(crate) const DEFAULT_UNDERLAY_MTU: u32 = 1_500;
-/// WireGuard pads packets to a multiple of this many bytes.
-const WIREGUARD_PADDING: u32 = 16;
-/// Lower bound for the tunnel MTU. RFC 791 requires IPv4 hosts to accept 576 bytes.
-const MIN_IPV4_MTU: u32 = 576;
-/// The minimum MTU of IPv6 (RFC 8200). A device with a smaller MTU has no IPv6.
-pub const MIN_IPV6_MTU: u32 = 1_280;
 /// Maximum number of addresses per node block that get an NDP proxy entry. The kernel needs one entry for
 /// each address.
 const PROXIED_BLOCK_ADDRESSES_MAX: u64 = 64;
@@ -172,31 +166,6 @@ fn proxies(view: &View, addressing: FamilyAddressing, local: &HostNetwork) -> BT
             .then_some(NdpProxy { bridge, address })
     });
     proxies.collect()
-}
-
-/// Returns the MTU of the plain tunnel. An `underlay_mtu` of zero means unknown.
-#[must_use]
-pub fn tunnel_mtu(underlay_mtu: u32) -> u32 {
-    let underlay = if underlay_mtu == 0 {
-        DEFAULT_UNDERLAY_MTU
-    } else {
-        underlay_mtu
-    };
-    underlay.saturating_sub(naming::VXLAN_OVERHEAD).max(MIN_IPV4_MTU)
-}
-
-/// Returns the MTU of the WireGuard device.
-#[must_use]
-pub fn wireguard_mtu(underlay_mtu: u32) -> u32 {
-    let inside = tunnel_mtu(underlay_mtu) + naming::VXLAN_OVERHEAD - naming::WIREGUARD_OVERHEAD;
-    // Round down, because WireGuard pads packets before it encrypts them.
-    inside / WIREGUARD_PADDING * WIREGUARD_PADDING
-}
-
-/// Returns the MTU of the encrypted tunnel, given that of the plain tunnel.
-#[must_use]
-pub fn encrypted_mtu(plain_mtu: u32) -> u32 {
-    wireguard_mtu(plain_mtu + naming::VXLAN_OVERHEAD) - naming::VXLAN_OVERHEAD
 }
 
 fn plain_tunnel(

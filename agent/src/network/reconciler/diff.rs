@@ -6,13 +6,13 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use crate::network::addressing::IpFamily;
+use crate::network::model::addressing::IpFamily;
+use crate::network::model::sysctls::IPV6_FORWARDING;
 use crate::network::model::{
     DesiredNetworkState, LinkState, NetworkOp, ObservedDevice, ObservedNetworkState, RoutingRule, TunnelKind,
     TunnelState, VxlanDevice,
 };
 use crate::network::nftables::diff;
-use crate::network::sysctls::IPV6_FORWARDING;
 
 /// Returns the operations that turn `observed` into `desired`. The list is empty if they already match.
 #[must_use]

@@ -6,9 +6,9 @@ use std::net::IpAddr;
 
 use shoal_proto::id::TaskId;
 
-use crate::network::addressing::FamilyAddressing;
 use crate::network::kernel::{DnatFlows, StaleFlows};
-use crate::network::view::{self, Endpoint, EndpointState, View};
+use crate::network::model::addressing::FamilyAddressing;
+use crate::network::model::view::{self, Endpoint, EndpointState, View};
 
 /// Returns the filter for a task's published-port connections, or `None` if the task is not in the view.
 pub(super) fn dnat_flows(view: &View, task: TaskId) -> Option<DnatFlows> {

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::network::addressing::{Cidr, FamilyAddressing};
+use crate::network::model::addressing::{Cidr, FamilyAddressing};
+use crate::network::model::naming::{self, LEGACY_MARK_MASK};
+use crate::network::model::view::View;
 use crate::network::model::{HostNetwork, NetworkOp};
-use crate::network::naming::{self, LEGACY_MARK_MASK};
-use crate::network::view::View;
 
 /// Returns operations that delete stale bridges. With no view, the node is leaving and every empty bridge is
 /// stale.

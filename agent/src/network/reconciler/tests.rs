@@ -5,14 +5,14 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 
 use super::{NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming, stale_flows};
-use crate::network::features::KernelFeature;
 use crate::network::kernel::fake::FakeKernel;
+use crate::network::kernel::features::KernelFeature;
 use crate::network::kernel::{KernelEvent, KernelObject};
+use crate::network::model::view::{EndpointState, View, narrowed};
 use crate::network::model::{ObservedNetworkState, TunnelKind};
 use crate::network::reconciler::desired::desired;
 use crate::network::reconciler::diff::diff;
 use crate::network::testing::{address, local, put_task, task, view, virtual_ip};
-use crate::network::view::{EndpointState, View, narrowed};
 
 struct ReconcilerScenario {
     kernel: Arc<FakeKernel>,

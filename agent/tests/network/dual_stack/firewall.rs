@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_agent::network::firewall::FirewallReconciler;
 use shoal_agent::network::kernel::linux::LinuxKernel;
-use shoal_agent::network::naming;
+use shoal_agent::network::model::naming;
 use shoal_agent::network::probe::Probes;
+use shoal_agent::network::reconciler::FirewallReconciler;
 
 use crate::dual_stack::{at, bracketed_set, dual_stack_view, with_dual_stack};
 use crate::firewall::{DOCKER, FIREWALLD, allow_cluster_traffic};

@@ -3,7 +3,7 @@
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::model::Bridging;
-use shoal_agent::network::view::{TrafficEncryption, View};
+use shoal_agent::network::model::view::{TrafficEncryption, View};
 use shoal_agent::network::wireguard::WireguardBackend;
 
 use crate::dual_stack::{at, bracketed_set, dual_stack_view, enable_ipv6, with_ipv6};

@@ -7,7 +7,7 @@ use super::super::testing::{
     set_not_ready, task, use_round_robin, view,
 };
 use super::{Answer, QueryType};
-use crate::network::view::{Isolation, View};
+use crate::network::model::view::{Isolation, View};
 
 /// Returns a view with four services:
 ///

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::super::forward::{read_framed, write_framed};
 use super::super::testing::{add_network, add_service, add_task, address, gateway, use_round_robin};
 use super::{DnsServer, DnsServerConfig};
-use crate::network::view::View;
+use crate::network::model::view::View;
 
 /// Timeout for operations that normally finish at once.
 const DEADLINE: Duration = Duration::from_secs(20);

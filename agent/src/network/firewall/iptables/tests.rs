@@ -1,6 +1,6 @@
 use super::IptablesTable;
-use crate::network::addressing::IpFamily;
 use crate::network::firewall::allow_rules::AllowRules;
+use crate::network::model::addressing::IpFamily;
 use crate::network::testing::{enable_ipv6, view};
 
 const IPTABLES: (&str, IpFamily) = ("iptables", IpFamily::V4);

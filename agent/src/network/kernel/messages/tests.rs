@@ -8,11 +8,11 @@ use super::{
     TunnelIndexes, address as address_of, neighbour, parse_address, parse_neighbour, parse_proxy,
     parse_route, parse_rule, proxy, route, rule,
 };
-use crate::network::addressing::{Cidr, IpFamily};
+use crate::network::model::addressing::{Cidr, IpFamily};
+use crate::network::model::naming;
 use crate::network::model::{
     InterfaceAddress, MarkMatch, NextHop, RoutingAction, RoutingRule, TunnelKind, TunnelRoute,
 };
-use crate::network::naming;
 
 fn number() -> OverlayNumber {
     OverlayNumber::new(7).expect("in range")

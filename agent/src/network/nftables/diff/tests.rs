@@ -1,11 +1,11 @@
 use super::difference;
-use crate::network::addressing::{FamilyAddressing, IpFamily};
-use crate::network::nftables::ruleset;
-use crate::network::nftables::{NftChange, ObservedRuleset, script};
+use crate::network::model::addressing::{FamilyAddressing, IpFamily};
+use crate::network::model::nft::{NftChange, ObservedRuleset, Ruleset};
+use crate::network::model::view::EndpointState;
+use crate::network::nftables::{ruleset, script};
 use crate::network::testing::{put_task, view, virtual_ip};
-use crate::network::view::EndpointState;
 
-fn initial_changes() -> (ruleset::Ruleset, Vec<Vec<NftChange>>) {
+fn initial_changes() -> (Ruleset, Vec<Vec<NftChange>>) {
     let mut cluster = view(2, 2);
     virtual_ip(&mut cluster, 1, 1);
     put_task(&mut cluster, (1, 1, 1, 1), EndpointState::Ready);

@@ -3,12 +3,12 @@ use std::net::IpAddr;
 use shoal_proto::object::service::RoutingPreference;
 
 use super::{Ruleset, build};
-use crate::network::addressing::FamilyAddressing;
+use crate::network::model::addressing::FamilyAddressing;
+use crate::network::model::view::{self, EndpointState, Isolation, View};
 use crate::network::testing::{PREFIX, enable_ipv6};
 use crate::network::testing::{
     address, network, node, port, publish, put_task, service_mut, view, virtual_ip,
 };
-use crate::network::view::{self, EndpointState, Isolation, View};
 
 fn with_service() -> View {
     let mut cluster = view(2, 1);

@@ -4,13 +4,13 @@ use proptest::prelude::{ProptestConfig, prop_assert, prop_assert_eq, proptest};
 use super::diff;
 use crate::network::kernel::fake::FakeKernel;
 use crate::network::kernel::{Kernel as _, apply_all};
+use crate::network::model::naming;
+use crate::network::model::view::{EndpointState, View};
 use crate::network::model::{
     Bridging, DesiredNetworkState, HostNetwork, NetworkOp, ObservedNetworkState, PortMode, TunnelKind,
 };
-use crate::network::naming;
 use crate::network::reconciler::desired::desired;
 use crate::network::testing::{PREFIX, enable_ipv6, local, network, node, put_task, view, views, virtual_ip};
-use crate::network::view::{EndpointState, View};
 
 /// Returns a fake kernel that has converged to `view`, and the desired state.
 fn converged(view: &View) -> (FakeKernel, DesiredNetworkState) {

@@ -12,12 +12,12 @@ use shoal_proto::net::wireguard_key::WireGuardKey;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::{Keyring, PeerConfig, WireguardBackend, WireguardConfig, WireguardOutcome};
 use crate::clock;
 use crate::network::kernel::Kernel;
 use crate::network::model::InterfaceAddress;
-use crate::network::repairs::{Repair, record_repair};
-use crate::network::view::{self, View};
+use crate::network::model::repairs::record_repair;
+use crate::network::model::view::{self, View};
+use crate::network::wireguard::{Keyring, PeerConfig, WireguardConfig, WireguardOutcome, WireguardStatus};
 
 /// Interval between reconcile passes.
 const POLL_INTERVAL_MS: u64 = 1_000;
@@ -32,21 +32,6 @@ enum WireguardTarget {
     View(Arc<View>),
     /// Remove the device and the keys.
     Clear,
-}
-
-/// Status of the WireGuard reconciler.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct WireguardStatus {
-    /// The public key to advertise to the cluster, or `None` if the node does not use WireGuard.
-    pub key: Option<WireGuardKey>,
-    /// The backend in use, or `None` if WireGuard is not running.
-    pub backend: Option<WireguardBackend>,
-    /// The error from the last pass, if it failed.
-    pub problem: Option<String>,
-    /// Recent repairs of the WireGuard device, oldest first.
-    pub repairs: Vec<Repair>,
-    /// Whether the device and the keys have been removed.
-    pub cleared: bool,
 }
 
 /// Handle to the WireGuard reconciler, which stops on drop. The device stays, so traffic continues.

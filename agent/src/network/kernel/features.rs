@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::kernel::Kernel;
+use super::Kernel;
 
 /// Interval between checks while a feature is missing. A kernel module can be loaded at any time.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);

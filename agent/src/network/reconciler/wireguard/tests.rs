@@ -9,8 +9,8 @@ use tokio::sync::watch::Receiver;
 
 use super::{WireguardReconciler, WireguardStatus};
 use crate::network::kernel::fake::FakeKernel;
+use crate::network::model::view::{TrafficEncryption, View};
 use crate::network::testing::{network, view};
-use crate::network::view::{TrafficEncryption, View};
 use crate::network::wireguard::Keyring;
 
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,26 +7,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::allow_rules::AllowRules;
+use crate::network::firewall::{AllowRules, FirewallStatus};
 use crate::network::kernel::Kernel;
+use crate::network::model::view::View;
 use crate::network::probe::Probes;
-use crate::network::view::View;
 
 /// Interval between two checks of the firewalls.
 const POLL_INTERVAL_MS: u64 = 5_000;
-
-/// The status of the host firewall integration.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FirewallStatus {
-    /// One description for each chain or zone that holds Shoal's rules, with the traffic that they allow.
-    pub installed: Vec<String>,
-    /// Blocking rules and errors that the agent cannot fix.
-    pub problems: Vec<String>,
-    /// Firewall settings that break only some traffic, each with its remedy.
-    pub warnings: Vec<String>,
-    /// Whether a requested cleanup has removed all of Shoal's rules.
-    pub cleared: bool,
-}
 
 /// The desired state of the host firewalls.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use shoal_proto::id::NetworkId;
 pub use shoal_proto::net::overlay::DEVICE_PREFIX;
 use shoal_proto::net::overlay::OverlayNumber;
 
-use super::model::TunnelKind;
+use super::TunnelKind;
 
 /// The VXLAN device between nodes. Each node has one, shared by all unencrypted networks.
 pub const VXLAN_DEVICE: &str = "shlvx";
@@ -17,6 +17,8 @@ pub const WIREGUARD_DEVICE: &str = "shlwg";
 pub const TABLE: &str = "shoal";
 /// Name of the `ct timeout` object that expires closed connections to tasks quickly.
 pub const CT_TIMEOUT_NAME: &str = "brief";
+/// Port of the DNS server on each gateway. It is outside the kernel's ephemeral port range.
+pub const DNS_PORT: u16 = 4_753;
 /// Protocol number of managed routes and rules. It is unassigned in `/etc/iproute2/rt_protos`.
 pub const ROUTE_PROTOCOL: u8 = 171;
 /// Base id of the per-peer routing tables. The peer's overlay number is added to it.

@@ -8,8 +8,8 @@ use std::net::Ipv4Addr;
 use shoal_daemon::routes;
 use shoal_proto::id::TaskId;
 
-use super::view::View;
 use crate::engine::ObservedContainer;
+use crate::network::model::view::View;
 use crate::task::assignments::Assignments;
 
 /// The default route of a container.

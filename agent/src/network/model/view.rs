@@ -10,8 +10,8 @@ pub use shoal_proto::net::view::{
     ViewService,
 };
 
+use super::TunnelKind;
 use super::addressing::FamilyAddressing;
-use super::model::TunnelKind;
 
 /// Returns the other nodes that have an overlay address, with that address.
 pub fn overlay_peers(view: &View) -> impl Iterator<Item = (NodeId, &Peer, Ipv4Addr)> {

@@ -8,8 +8,8 @@ use std::{fmt, fs};
 use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::node::ADDRESSES_MAX;
 
-use super::naming::DEVICE_PREFIX;
-use super::view::View;
+use crate::network::model::naming::DEVICE_PREFIX;
+use crate::network::model::view::View;
 
 /// The sysctl that disables IPv6. It is absent if the kernel has no IPv6.
 const DISABLE_SYSCTL: &str = "/proc/sys/net/ipv6/conf/all/disable_ipv6";

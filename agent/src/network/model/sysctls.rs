@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::model::{Bridging, HostNetwork, TunnelKind};
+use super::{Bridging, HostNetwork, TunnelKind};
 
 /// The sysctl that enables IPv6 forwarding on the host.
 pub const IPV6_FORWARDING: &str = "net/ipv6/conf/all/forwarding";

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::model::NetworkOp;
+use super::NetworkOp;
 use super::naming::TABLE;
-use super::nftables::NftChange;
+use super::nft::NftChange;
 
 /// Age after which a repair is pruned. Pruning happens when the next repair is recorded.
 const RETENTION: Duration = Duration::from_secs(3_600);
@@ -47,14 +47,14 @@ impl Repair {
 /// Counts consecutive repairs that the kernel accepted but that did not change the state that the agent reads back.
 /// That points to a bug in the agent, such as misparsed `nft` output, and not to another program.
 #[derive(Debug, Default)]
-pub(super) struct IneffectiveRepairs {
+pub(crate) struct IneffectiveRepairs {
     count: u32,
     objects: String,
 }
 
 impl IneffectiveRepairs {
     /// Records a repair after which the same operations were immediately needed again.
-    pub(super) fn record(&mut self, ops: &[NetworkOp]) {
+    pub(crate) fn record(&mut self, ops: &[NetworkOp]) {
         self.count = self.count.saturating_add(1);
         self.objects = describe(ops);
         if self.objects.is_empty() {
@@ -66,7 +66,7 @@ impl IneffectiveRepairs {
     }
 
     /// Returns the message for the operator once repairs have failed to settle several times in a row.
-    pub(super) fn problem(&self) -> Option<String> {
+    pub(crate) fn problem(&self) -> Option<String> {
         (self.count >= REPEAT_THRESHOLD).then(|| {
             format!(
                 "the agent's repair of {} never settles. This is a bug in Shoal; report it with the output of \
@@ -78,12 +78,12 @@ impl IneffectiveRepairs {
 }
 
 /// Adds the objects that these operations restore, if any, to the history.
-pub(super) fn record_ops(history: &mut Vec<Repair>, ops: &[NetworkOp]) {
+pub(crate) fn record_ops(history: &mut Vec<Repair>, ops: &[NetworkOp]) {
     record_repair(history, describe(ops));
 }
 
 /// Adds a repair of the named objects to the history.
-pub(super) fn record_repair(history: &mut Vec<Repair>, objects: String) {
+pub(crate) fn record_repair(history: &mut Vec<Repair>, objects: String) {
     if objects.is_empty() {
         return;
     }
@@ -154,11 +154,11 @@ fn restored_part(change: &NftChange) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::{HISTORY_MAX, REPEAT_THRESHOLD, record_ops};
+    use crate::network::model::view::EndpointState;
     use crate::network::model::{NetworkOp, ObservedNetworkState, TunnelKind};
     use crate::network::reconciler::desired::desired;
     use crate::network::reconciler::diff::diff;
     use crate::network::testing::{local, put_task, view, virtual_ip};
-    use crate::network::view::EndpointState;
 
     /// Applies `damage` to a converged kernel state and returns the description of the repair.
     fn repair_after(damage: impl FnOnce(&mut ObservedNetworkState)) -> String {

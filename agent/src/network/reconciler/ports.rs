@@ -14,8 +14,8 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_w
 use shoal_proto::id::ServiceId;
 use shoal_proto::object::service::{IngressPort, Protocol};
 
-use super::port_owner::port_owner;
-use super::view::{self, View};
+use crate::network::host::port_owner;
+use crate::network::model::view::{self, View};
 
 /// A socket address and protocol to reserve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -220,8 +220,8 @@ mod tests {
     use shoal_proto::object::service::Protocol;
 
     use super::{PortReservations, check_conflict};
+    use crate::network::model::view::{EndpointState, View};
     use crate::network::testing::{enable_ipv6, port, publish, put_task, service, service_mut, view};
-    use crate::network::view::{EndpointState, View};
 
     fn published(number: u16, protocol: Protocol) -> View {
         let mut cluster = view(1, 1);

@@ -1,0 +1,7 @@
+//! Facts about the host that come from `/proc`, and a runner for its programs.
+
+pub mod default_route;
+pub mod ipv6;
+mod port_owner;
+
+pub use port_owner::port_owner;

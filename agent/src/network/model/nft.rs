@@ -1,0 +1,260 @@
+//! Data model of an nftables table: the desired and observed state, and the changes between them.
+//!
+//! `nft` lists rules in a different form than it was given, so rule text cannot be compared. Each rule
+//! therefore carries a fingerprint of its text as its comment, and chains are compared by these fingerprints.
+//! Sets and maps are compared element by element.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::addressing::IpFamily;
+use super::naming::fnv;
+
+/// The desired state of a table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ruleset {
+    /// IP family of the table.
+    pub family: IpFamily,
+    /// Chains by name.
+    pub chains: BTreeMap<String, NftChain>,
+    /// Sets and maps by name.
+    pub sets: BTreeMap<String, NftSet>,
+    /// Load-balancing pools by name. Each becomes a map from consecutive indexes to addresses; the indexes
+    /// are assigned when the changes are computed.
+    pub pools: BTreeMap<String, Pool>,
+    /// Names of the `ct timeout` objects.
+    pub ct_timeouts: BTreeSet<String>,
+}
+
+/// The observed state of a table.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ObservedRuleset {
+    /// Chains by name.
+    pub chains: BTreeMap<String, ObservedChain>,
+    /// Declared type and elements of each set and map, including pools, by name.
+    pub sets: BTreeMap<String, (String, Elements)>,
+    /// Names of the `ct timeout` objects. Their policies are not compared.
+    pub ct_timeouts: BTreeSet<String>,
+}
+
+/// The keys of a set, or the keys and values of a map.
+pub type Elements = BTreeMap<String, Option<String>>;
+
+/// The desired state of a chain.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NftChain {
+    /// The hook of a base chain, or `None` for a regular chain.
+    pub base: Option<ChainHook>,
+    /// The rules, in order.
+    pub rules: Vec<NftRule>,
+}
+
+/// The observed state of a chain. Rules are represented by their fingerprints.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ObservedChain {
+    /// The hook, in the format of `ChainHook::text`.
+    pub base: Option<String>,
+    /// One fingerprint per rule. It is empty if the rule has no comment.
+    pub fingerprints: Vec<String>,
+}
+
+/// Type, hook and priority of a base chain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChainHook {
+    /// `filter` or `nat`.
+    pub kind: &'static str,
+    /// The netfilter hook, such as `prerouting`.
+    pub hook: &'static str,
+    /// Priority among the chains on that hook. Lower values run first.
+    pub priority: i32,
+}
+
+/// A rule in `nft` syntax.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NftRule(pub String);
+
+/// The key and value types of a set or map.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SetType {
+    key: &'static str,
+    /// The value type of a map, or `None` for a set.
+    pub value: Option<&'static str>,
+    ranges: Ranges,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Ranges {
+    Yes,
+    No,
+}
+
+/// A set or map.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NftSet {
+    /// Key and value types.
+    pub kind: SetType,
+    /// Keys, with their values in a map.
+    pub elements: Elements,
+}
+
+/// The addresses that connections are balanced across.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Pool(pub BTreeSet<IpAddr>);
+
+/// The map type of a pool.
+pub const POOL: SetType = SetType::map("integer", ADDRESS);
+
+/// Placeholder in a set type for the address type of the table's family.
+const ADDRESS: &str = "address";
+
+/// A single change to a table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NftChange {
+    /// Creates the table.
+    AddTable,
+    /// Deletes the table and its contents.
+    RemoveTable,
+    /// Creates a `ct timeout` object for closed TCP connections, which rules can refer to.
+    AddCtTimeout(String),
+    /// Creates a set or map.
+    AddSet(String, SetType),
+    /// Deletes a set or map, which must be unused.
+    RemoveSet(String),
+    /// Creates an empty chain.
+    AddChain(String, Option<ChainHook>),
+    /// Replaces all rules of a chain.
+    ReplaceRules(String, Vec<NftRule>),
+    /// Deletes a chain, which must be unused.
+    RemoveChain(String),
+    /// Adds an element, given the set, key and value.
+    AddElement(String, String, Option<String>),
+    /// Deletes an element, given the set and key.
+    RemoveElement(String, String),
+}
+
+impl Ruleset {
+    /// Adds an element to a set, creating the set if needed.
+    pub fn add_element(&mut self, set: &str, kind: SetType, element: (String, Option<String>)) {
+        let set = self.sets.entry(set.to_owned());
+        let set = set.or_insert_with(|| NftSet::of(kind, []));
+        set.elements.insert(element.0, element.1);
+    }
+}
+
+impl NftChain {
+    /// Creates a regular chain, which other chains jump to.
+    pub fn regular(rules: impl IntoIterator<Item = String>) -> Self {
+        Self {
+            base: None,
+            rules: rules.into_iter().map(NftRule).collect(),
+        }
+    }
+
+    /// Creates a base chain, which is attached to a hook.
+    pub fn base(base: ChainHook, rules: impl IntoIterator<Item = String>) -> Self {
+        Self {
+            base: Some(base),
+            ..Self::regular(rules)
+        }
+    }
+
+    /// Returns the observed state that this chain has once it is applied.
+    #[must_use]
+    pub fn to_observed(&self) -> ObservedChain {
+        ObservedChain {
+            base: self.base.map(|base| base.text()),
+            fingerprints: self.rules.iter().map(NftRule::fingerprint).collect(),
+        }
+    }
+}
+
+impl ChainHook {
+    /// Returns a canonical text for comparison with the output of `nft`.
+    #[must_use]
+    pub fn text(&self) -> String {
+        format!("{} {} {}", self.kind, self.hook, self.priority)
+    }
+}
+
+impl NftRule {
+    /// Returns a hash of the rule's text. It is stored as the rule's comment, because `nft` lists rules in a
+    /// different form than it was given.
+    #[must_use]
+    pub fn fingerprint(&self) -> String {
+        format!("{:016x}", fnv(&self.0))
+    }
+}
+
+impl SetType {
+    /// Returns the type of a plain set.
+    #[must_use]
+    pub const fn set(key: &'static str) -> Self {
+        Self {
+            key,
+            value: None,
+            ranges: Ranges::No,
+        }
+    }
+
+    /// Returns the type of an interval set, in which keys may be prefixes.
+    #[must_use]
+    pub const fn ranges(key: &'static str) -> Self {
+        Self {
+            key,
+            value: None,
+            ranges: Ranges::Yes,
+        }
+    }
+
+    /// Returns the type of a map.
+    #[must_use]
+    pub const fn map(key: &'static str, value: &'static str) -> Self {
+        Self {
+            key,
+            value: Some(value),
+            ranges: Ranges::No,
+        }
+    }
+
+    /// Returns a canonical text for comparison with the output of `nft`.
+    #[must_use]
+    pub fn text(&self, family: IpFamily) -> String {
+        let text = kind_text(self.key, self.value, self.ranges == Ranges::Yes);
+        text.replace(ADDRESS, family.address_type())
+    }
+
+    /// Returns the body of the `add set` or `add map` command.
+    #[must_use]
+    pub fn declaration(&self, family: IpFamily) -> String {
+        let mut text = match self.value {
+            // A plain `integer` key has no size, so use the type of `numgen`.
+            Some(value) if self.key == POOL.key && Some(value) == POOL.value => {
+                return format!("{{ typeof numgen inc mod 2 : {} daddr; }}", family.nft_keyword());
+            }
+            Some(value) => format!("{{ type {} : {value};", self.key),
+            None => format!("{{ type {};", self.key),
+        };
+        text = text.replace(ADDRESS, family.address_type());
+        if self.ranges == Ranges::Yes {
+            text.push_str(" flags interval;");
+        }
+        text + " }"
+    }
+}
+
+/// Formats a set type in the canonical form of `SetType::text`.
+pub(crate) fn kind_text(key: &str, value: Option<&str>, ranges: bool) -> String {
+    let value = value.map(|value| format!(" : {value}")).unwrap_or_default();
+    let ranges = if ranges { " ranges" } else { "" };
+    format!("{key}{value}{ranges}")
+}
+
+impl NftSet {
+    /// Creates a set with these elements.
+    pub fn of(kind: SetType, elements: impl IntoIterator<Item = (String, Option<String>)>) -> Self {
+        Self {
+            kind,
+            elements: elements.into_iter().collect(),
+        }
+    }
+}
