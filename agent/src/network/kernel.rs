@@ -35,14 +35,12 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use async_trait::async_trait;
 use futures::future::join_all;
+use ipnet::IpNet;
 
 use tokio::sync::mpsc;
 
 use self::features::KernelFeature;
-use crate::network::model::addressing::Cidr;
-use crate::network::model::{
-    InterfaceAddress, Mac, NetworkOp, ObservedNetworkState, RoutingRule, TunnelKind, TunnelRoute,
-};
+use crate::network::model::{Mac, NetworkOp, ObservedNetworkState, RoutingRule, TunnelKind, TunnelRoute};
 use crate::network::{firewall, wireguard};
 
 /// Maximum number of operations in flight at once.
@@ -134,7 +132,7 @@ pub enum KernelObject {
     /// A forwarding database entry of a tunnel.
     Forwarding(TunnelKind, Mac, Ipv4Addr),
     /// An address of a tunnel.
-    Address(TunnelKind, InterfaceAddress),
+    Address(TunnelKind, IpNet),
 }
 
 impl KernelEvent {
@@ -181,7 +179,7 @@ pub struct DnatFlows {
     pub tasks: BTreeSet<IpAddr>,
     /// The cluster's subnets. A connection with both its source and original destination in them is internal
     /// and does not match.
-    pub subnets: BTreeSet<Cidr>,
+    pub subnets: BTreeSet<IpNet>,
 }
 
 /// Reads, changes and watches the networking state of a kernel.
@@ -248,7 +246,7 @@ pub trait Kernel: Send + Sync {
     ///
     /// # Errors
     /// When the connections cannot be listed.
-    async fn upgrade_marks(&self, subnets: &BTreeSet<Cidr>) -> Result<usize, KernelError>;
+    async fn upgrade_marks(&self, subnets: &BTreeSet<IpNet>) -> Result<usize, KernelError>;
 
     /// Counts the TCP connections that reach tasks through published ports.
     ///

@@ -13,8 +13,10 @@ pub mod view;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use self::addressing::{Cidr, IpFamily};
+use self::addressing::IpFamily;
 use self::nft::{NftChange, ObservedRuleset, Ruleset};
+
+use ipnet::IpNet;
 
 /// A MAC address.
 pub type Mac = [u8; 6];
@@ -48,7 +50,7 @@ pub struct TunnelState<D> {
     /// The device, if it exists.
     pub device: Option<D>,
     /// Addresses assigned to the device.
-    pub addresses: BTreeSet<InterfaceAddress>,
+    pub addresses: BTreeSet<IpNet>,
     /// Permanent neighbour entries, from each peer's tunnel address to its MAC address.
     pub neighbours: BTreeMap<IpAddr, Mac>,
     /// Forwarding database (FDB) entries, from each peer's MAC address to its VXLAN endpoint.
@@ -190,15 +192,6 @@ pub enum PortMode {
     Other,
 }
 
-/// A device address with its prefix length.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct InterfaceAddress {
-    /// The IP address.
-    pub address: IpAddr,
-    /// Prefix length of the directly connected subnet.
-    pub prefix_len: u8,
-}
-
 /// Desired configuration of a VXLAN device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VxlanDevice {
@@ -260,7 +253,7 @@ pub struct TunnelRoute {
     /// Routing table id.
     pub table: u32,
     /// Destination prefix.
-    pub destination: Cidr,
+    pub destination: IpNet,
     /// Next hop.
     pub next_hop: NextHop,
 }
@@ -334,9 +327,9 @@ pub enum NetworkOp {
     /// Brings a tunnel up.
     SetDeviceUp(TunnelKind),
     /// Adds an address to a tunnel.
-    AddAddress(TunnelKind, InterfaceAddress),
+    AddAddress(TunnelKind, IpNet),
     /// Removes an address from a tunnel.
-    RemoveAddress(TunnelKind, InterfaceAddress),
+    RemoveAddress(TunnelKind, IpNet),
     /// Adds or replaces a permanent neighbour.
     SetNeighbour(TunnelKind, IpAddr, Mac),
     /// Removes a permanent neighbour.

@@ -25,9 +25,9 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
+use ipnet::IpNet;
 use shoal_proto::net::wireguard_key::WireGuardKey;
 
-use crate::network::model::InterfaceAddress;
 use crate::network::model::naming::WIREGUARD_DEVICE;
 use crate::network::model::repairs::Repair;
 
@@ -46,7 +46,7 @@ pub struct WireguardConfig {
     /// The address at which other hosts reach this one.
     pub host: Ipv4Addr,
     /// This node's address inside the tunnel.
-    pub address: InterfaceAddress,
+    pub address: IpNet,
     /// UDP listen port.
     pub port: u16,
     /// The other nodes, by public key.

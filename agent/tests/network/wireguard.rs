@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 
+use ipnet::IpNet;
 use shoal_agent::network::kernel::Kernel as _;
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::kernel::userspace::UserspaceProcess;
 use shoal_agent::network::model::view::{TrafficEncryption, View};
-use shoal_agent::network::model::{Bridging, InterfaceAddress, TunnelKind};
+use shoal_agent::network::model::{Bridging, TunnelKind};
 use shoal_agent::network::reconciler::desired::desired;
 use shoal_agent::network::wireguard::{PeerConfig, PrivateKey, WireguardBackend, WireguardConfig};
 use shoal_proto::net::overlay::WIREGUARD_PORT;
@@ -55,10 +56,7 @@ pub(crate) fn wireguard_config(at: usize) -> WireguardConfig {
     WireguardConfig {
         key: key(at),
         host: this.host,
-        address: InterfaceAddress {
-            address: tunnel_address(&this).into(),
-            prefix_len: 17,
-        },
+        address: IpNet::new_assert(tunnel_address(&this).into(), 17),
         port: WIREGUARD_PORT,
         peers: BTreeMap::from([(key(1 - at).public(), peer)]),
     }

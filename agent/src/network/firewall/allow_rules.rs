@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
+use ipnet::IpNet;
 use shoal_proto::net::overlay::{ENCRYPTED_PORT, WIREGUARD_PORT};
 use shoal_proto::net::probe::PROBE_PORT;
 
 use super::blocking_rules::NodePacket;
-use crate::network::model::addressing::{Cidr, FamilyAddressing, IpFamily};
+use crate::network::model::addressing::{FamilyAddressing, IpFamily};
 use crate::network::model::naming::{self, DNS_PORT, WIREGUARD_DEVICE, fnv};
 use crate::network::model::view::{self, View};
 
@@ -41,7 +42,7 @@ pub struct AllowRules {
     /// Whether any network in the node's view has IPv6.
     has_ipv6: bool,
     /// The networks that are present on this node, by subnet. A dual-stack network has two entries.
-    pub(super) networks: BTreeMap<Cidr, LocalNetwork>,
+    pub(super) networks: BTreeMap<IpNet, LocalNetwork>,
 }
 
 /// The name and devices of a network that is present on this node.
@@ -86,24 +87,22 @@ impl AllowRules {
     /// Derives the allow rules from a node's network view.
     #[must_use]
     pub fn from_view(view: &View) -> Self {
+        let networks = view::local_networks(view).flat_map(|(id, network)| {
+            let local = LocalNetwork {
+                name: network.name.clone(),
+                bridge: naming::bridge(id),
+                tunnel: view::tunnel_for(view, id).device(),
+            };
+            FamilyAddressing::all(network.prefix)
+                .map(move |family| (family.block(network.subnet), local.clone()))
+        });
         Self {
             host: view.local_peer().map(|this| this.host),
             peers: view.remote_peers().map(|peer| peer.host).collect(),
             tunnel_port: view.overlay.port,
             uses_encryption: view::has_encrypted_network(view),
             has_ipv6: view.networks.values().any(|network| network.prefix.is_some()),
-            networks: view::local_networks(view)
-                .flat_map(|(id, network)| {
-                    let carried = LocalNetwork {
-                        name: network.name.clone(),
-                        bridge: naming::bridge(id),
-                        tunnel: view::tunnel_for(view, id).device(),
-                    };
-                    let ipv6 = network.prefix.map(FamilyAddressing::V6);
-                    let sides = [Some(FamilyAddressing::V4), ipv6].into_iter().flatten();
-                    sides.map(move |side| (side.block(network.subnet), carried.clone()))
-                })
-                .collect(),
+            networks: networks.collect(),
         }
     }
 
@@ -136,10 +135,10 @@ impl AllowRules {
     }
 
     /// Returns the subnets of one family that are present on this node.
-    pub(super) fn subnets(&self, family: IpFamily) -> impl Iterator<Item = &Cidr> {
+    pub(super) fn subnets(&self, family: IpFamily) -> impl Iterator<Item = &IpNet> {
         self.networks
             .keys()
-            .filter(move |subnet| IpFamily::of(subnet.first) == family)
+            .filter(move |subnet| IpFamily::of(subnet.addr()) == family)
     }
 
     /// Returns the rules for a hook in `iptables` or `ip6tables` syntax, without comment and target.

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use ipnet::Ipv4Net;
 use serde_json::Value;
 
 use super::nftables::{ForeignBaseChain, objects};
-use crate::network::model::addressing::Cidr;
 
 /// Maximum depth of jumps that are followed.
 const JUMP_DEPTH_MAX: usize = 16;
@@ -190,11 +190,10 @@ fn contains(value: &Value, number: u32) -> Option<bool> {
     if prefix.is_null() {
         return Some(parse_number(value)? == number);
     }
-    let block = Cidr {
-        first: Ipv4Addr::from_bits(parse_number(&prefix["addr"])?).into(),
-        prefix_len: u8::try_from(prefix["len"].as_u64()?).ok()?,
-    };
-    Some(block.contains(Ipv4Addr::from_bits(number).into()))
+    let block: Ipv4Net = format!("{}/{}", prefix["addr"].as_str()?, prefix["len"])
+        .parse()
+        .ok()?;
+    Some(block.contains(&Ipv4Addr::from_bits(number)))
 }
 
 fn parse_number(value: &Value) -> Option<u32> {

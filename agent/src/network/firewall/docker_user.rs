@@ -9,9 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use ipnet::IpNet;
+
 use super::allow_rules::AllowRules;
 use super::iptables::{DOCKER_USER, IptablesTable};
-use crate::network::model::addressing::{Cidr, IpFamily};
+use crate::network::model::addressing::IpFamily;
 
 /// Maximum depth of jumps that are followed.
 const JUMP_DEPTH_MAX: usize = 8;
@@ -37,7 +39,7 @@ struct SamplePacket<'a> {
 enum RuleMatch<'a> {
     Input(&'a str),
     Output(&'a str),
-    Address(Cidr),
+    Address(IpNet),
     Protocol(&'a str),
     Ports(Vec<RangeInclusive<u16>>),
     States(&'a str),
@@ -76,7 +78,7 @@ pub(super) fn blocking_rules(
     let mut blocking = BTreeMap::new();
     for subnet in allow_rules.subnets(family) {
         let network = &allow_rules.networks[subnet];
-        for packet in sample_packets(subnet.first, [&network.bridge, network.tunnel], &ports) {
+        for packet in sample_packets(subnet.addr(), [&network.bridge, network.tunnel], &ports) {
             if let ChainResult::Dropped(rule) = chains.run(DOCKER_USER, &packet, 0) {
                 blocking.entry((rule.chain, rule.text)).or_insert(&network.name);
             }
@@ -240,13 +242,7 @@ impl<'a> RuleMatch<'a> {
         Some(match option {
             "-i" => Self::Input(value),
             "-o" => Self::Output(value),
-            "-s" | "-d" => {
-                let (first, length) = value.split_once('/')?;
-                Self::Address(Cidr {
-                    first: first.parse().ok()?,
-                    prefix_len: length.parse().ok()?,
-                })
-            }
+            "-s" | "-d" => Self::Address(value.parse().ok()?),
             "-p" => Self::Protocol(value),
             "--dport" | "--dports" => Self::Ports(value.split(',').map(range).collect::<Option<_>>()?),
             "--ctstate" | "--state" => Self::States(value),
@@ -262,7 +258,7 @@ impl<'a> RuleMatch<'a> {
         Some(match self {
             Self::Input(pattern) => is_device(pattern, packet.input),
             Self::Output(pattern) => is_device(pattern, packet.output),
-            Self::Address(block) => block.contains(packet.address),
+            Self::Address(block) => block.contains(&packet.address),
             Self::Protocol(protocol) => *protocol == packet.protocol,
             Self::Ports(ranges) => ranges.iter().any(|range| range.contains(&packet.port)),
             Self::States(states) => states.split(',').any(|state| state == packet.state),

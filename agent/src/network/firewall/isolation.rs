@@ -9,18 +9,19 @@
 
 use std::collections::BTreeSet;
 
+use ipnet::IpNet;
 use serde_json::Value;
 
 use super::allow_rules::RULE_TAG;
 use super::nftables::objects;
-use crate::network::model::addressing::{Cidr, IpFamily};
+use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::{TABLE, fnv};
 
 const FAMILY: &str = "bridge";
 
 /// Returns the `nft -f` commands that install the isolation rules for `blocks`, or that remove them for
 /// `None`. `listed` is the output of `nft -j list chains`. The result is empty if the table is up to date.
-pub(super) fn commands(listed: &Value, blocks: Option<&BTreeSet<Cidr>>) -> Vec<String> {
+pub(super) fn commands(listed: &Value, blocks: Option<&BTreeSet<IpNet>>) -> Vec<String> {
     let mut existing =
         objects(listed, "chain").filter(|chain| chain["family"] == FAMILY && chain["table"] == TABLE);
     let current_name = existing
@@ -46,10 +47,10 @@ pub(super) fn commands(listed: &Value, blocks: Option<&BTreeSet<Cidr>>) -> Vec<S
 
 /// Returns the chain's name and rules. The name contains a hash of the rules, so the chain listing shows
 /// whether they are current.
-fn isolation_chain(blocks: &BTreeSet<Cidr>) -> (String, Vec<String>) {
+fn isolation_chain(blocks: &BTreeSet<IpNet>) -> (String, Vec<String>) {
     let mut rules = Vec::new();
     for family in IpFamily::ALL {
-        let blocks = blocks.iter().filter(|block| IpFamily::of(block.first) == family);
+        let blocks = blocks.iter().filter(|block| IpFamily::of(block.addr()) == family);
         let blocks: Vec<String> = blocks.map(ToString::to_string).collect();
         if blocks.is_empty() {
             continue;

@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use ipnet::IpNet;
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{Socket, SocketAddr};
 
 use super::nfnetlink::{HEADERS_LEN, RawMessage, attribute, messages, write_attribute};
 use super::{DnatFlows, StaleFlows, sysctl};
-use crate::network::model::addressing::{Cidr, IpFamily};
+use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::upgraded_mark;
 
 /// `NFNL_SUBSYS_CTNETLINK`, the upper byte of the message type.
@@ -94,12 +95,12 @@ pub(super) fn count(flows: &DnatFlows) -> io::Result<usize> {
 
 /// Rewrites the marks of release 0.1.0 on connections to these subnets, so that they survive an upgrade. Returns how
 /// many there were. Blocks.
-pub(super) fn upgrade_marks(subnets: &BTreeSet<Cidr>) -> io::Result<usize> {
+pub(super) fn upgrade_marks(subnets: &BTreeSet<IpNet>) -> io::Result<usize> {
     let (listing, updating) = (open()?, open()?);
     let mut count = 0;
     listing.send(&request((GET, ANY), DUMP, &[]), 0)?;
     list(&listing, |entry| {
-        let is_to_task = || subnets.iter().any(|subnet| subnet.contains(entry.reply_source));
+        let is_to_task = || subnets.iter().any(|subnet| subnet.contains(&entry.reply_source));
         if let Some(mark) = entry.mark().and_then(upgraded_mark).filter(|_| is_to_task()) {
             count += 1;
             let mut attributes = identity(entry.attributes);
@@ -230,7 +231,7 @@ impl<'a> ConntrackEntry<'a> {
     }
 
     fn is_external(&self, flows: &DnatFlows) -> bool {
-        let within = |address| flows.subnets.iter().any(|subnet| subnet.contains(address));
+        let within = |address: IpAddr| flows.subnets.iter().any(|subnet| subnet.contains(&address));
         flows.tasks.contains(&self.reply_source)
             && self.state().is_some_and(|state| ALIVE.contains(&state))
             && !(within(self.source) && within(self.destination))

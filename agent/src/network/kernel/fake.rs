@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
+use ipnet::IpNet;
 use tokio::sync::mpsc;
 
 use super::features::KernelFeature;
 use super::{DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows};
-use crate::network::model::addressing::Cidr;
 use crate::network::model::nft::{NftChange, ObservedRuleset};
 use crate::network::model::sysctls::{sysctls, sysctls6};
 use crate::network::model::{
@@ -122,7 +122,7 @@ impl Kernel for FakeKernel {
         Ok(deleted_flows.draining.len() + deleted_flows.removed.len())
     }
 
-    async fn upgrade_marks(&self, _subnets: &BTreeSet<Cidr>) -> Result<usize, KernelError> {
+    async fn upgrade_marks(&self, _subnets: &BTreeSet<IpNet>) -> Result<usize, KernelError> {
         Ok(0)
     }
 

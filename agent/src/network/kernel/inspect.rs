@@ -2,8 +2,9 @@
 //! state that they depend on.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
+use ipnet::{IpNet, Ipv4Net};
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::packet_route::link::LinkMessage;
 use rtnetlink::packet_route::neighbour::NeighbourMessage;
@@ -18,19 +19,19 @@ use super::{KernelError, messages, sysctl};
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::mtu::DEFAULT_UNDERLAY_MTU;
 use crate::network::model::sysctls::{IPV6_FORWARDING, accept_ra};
-use crate::network::model::{InterfaceAddress, NdpProxy, ObservedNetworkState, TunnelKind};
+use crate::network::model::{NdpProxy, ObservedNetworkState, TunnelKind};
 
 /// The host's IP addresses.
 #[derive(Debug, Default)]
 pub(super) struct HostAddresses {
     /// Addresses of the tunnel devices.
-    pub(super) tunnels: BTreeSet<(TunnelKind, InterfaceAddress)>,
+    pub(super) tunnels: BTreeSet<(TunnelKind, IpNet)>,
     /// Indexes of the devices that have the link-local address for neighbour solicitations.
     pub(super) link_local: BTreeSet<u32>,
     /// The device index of every other address.
     pub(super) devices_by_address: BTreeMap<IpAddr, u32>,
     /// Every IPv4 address with the index of its device. Two devices can hold the same address.
-    pub(super) ipv4: Vec<(u32, Ipv4Addr)>,
+    pub(super) ipv4: Vec<(u32, Ipv4Net)>,
 }
 
 /// Returns the MTU of the device that has the node's address, or 0 if it is unknown.
@@ -76,30 +77,15 @@ impl LinuxKernel {
                 }
                 continue;
             };
-            if let IpAddr::V4(address) = interface.address {
+            if let IpNet::V4(address) = interface {
                 found.ipv4.push((index, address));
             }
             match messages::tunnel_at(&devices, index) {
                 Some(tunnel_kind) => drop(found.tunnels.insert((tunnel_kind, interface))),
-                None => drop(found.devices_by_address.insert(interface.address, index)),
+                None => drop(found.devices_by_address.insert(interface.addr(), index)),
             }
         }
         Ok(found)
-    }
-
-    /// Returns the IPv4 addresses of a device.
-    pub(super) async fn addresses_of(&self, device: u32) -> Result<BTreeSet<InterfaceAddress>, KernelError> {
-        let mut request = AddressMessage::default();
-        request.header.family = AddressFamily::Inet;
-        let found = self.dump(Message::GetAddress(request), "addresses").await?;
-        let found = found.into_iter().filter_map(|message| match message {
-            Message::NewAddress(message) => messages::parse_address(&message),
-            _ => None,
-        });
-        Ok(found
-            .filter(|(index, _)| *index == device)
-            .map(|(_, interface)| interface)
-            .collect())
     }
 
     /// Returns the devices that would stop accepting router advertisements once IPv6 forwarding is enabled.

@@ -8,6 +8,7 @@ use std::sync::{Mutex, PoisonError};
 
 use async_trait::async_trait;
 use futures::StreamExt as _;
+use ipnet::IpNet;
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST,
     NetlinkMessage, NetlinkPayload,
@@ -28,7 +29,6 @@ use super::{
     DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows, conntrack, nft, nft_watch, sysctl, watch,
 };
 use crate::network::dns::{RESOLV_CONF, engine_resolver};
-use crate::network::model::addressing::Cidr;
 use crate::network::model::sysctls::{sysctls, sysctls6};
 use crate::network::model::{ConntrackTimeout, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind};
 use crate::network::{firewall, wireguard};
@@ -316,7 +316,8 @@ impl Kernel for LinuxKernel {
         let addresses = self.addresses().await?;
         let host_device = host.and_then(|host| addresses.devices_by_address.get(&IpAddr::V4(host)));
         let gateways = addresses.ipv4.iter();
-        let gateways = gateways.filter_map(|(index, address)| Some((self.bridge_at(*index)?, *address)));
+        let gateways =
+            gateways.filter_map(|(index, address)| Some((self.bridge_at(*index)?, address.addr())));
         observed.local = HostNetwork {
             gateways: gateways.collect(),
             underlay_mtu: underlay_mtu(&links, host_device.copied()),
@@ -377,7 +378,7 @@ impl Kernel for LinuxKernel {
         run_conntrack(move || conntrack::delete(&ended)).await
     }
 
-    async fn upgrade_marks(&self, subnets: &BTreeSet<Cidr>) -> Result<usize, KernelError> {
+    async fn upgrade_marks(&self, subnets: &BTreeSet<IpNet>) -> Result<usize, KernelError> {
         let subnets = subnets.clone();
         run_conntrack(move || conntrack::upgrade_marks(&subnets)).await
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use ipnet::IpNet;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::neighbour::{
@@ -15,9 +16,7 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::{self, ROUTE_PROTOCOL};
-use crate::network::model::{
-    InterfaceAddress, Mac, MarkMatch, NextHop, RoutingAction, RoutingRule, TunnelKind, TunnelRoute,
-};
+use crate::network::model::{Mac, MarkMatch, NextHop, RoutingAction, RoutingRule, TunnelKind, TunnelRoute};
 
 /// Indexes of the tunnel devices that exist.
 pub(super) type TunnelIndexes = BTreeMap<TunnelKind, u32>;
@@ -43,17 +42,17 @@ fn parse_family(of: AddressFamily) -> Option<IpFamily> {
 }
 
 /// Builds an address message for a device.
-pub(super) fn address(device: u32, interface: InterfaceAddress) -> AddressMessage {
+pub(super) fn address(device: u32, interface: IpNet) -> AddressMessage {
     let mut message = AddressMessage::default();
-    message.header.family = family(IpFamily::of(interface.address));
-    if interface.address.is_ipv6() {
+    message.header.family = family(IpFamily::of(interface.addr()));
+    if interface.addr().is_ipv6() {
         // Cluster addresses are unique, so skip duplicate address detection and make the address usable
         // immediately.
         message.header.flags = AddressHeaderFlags::Nodad;
     }
-    message.header.prefix_len = interface.prefix_len;
+    message.header.prefix_len = interface.prefix_len();
     message.header.index = device;
-    let address = interface.address;
+    let address = interface.addr();
     message.attributes = vec![
         AddressAttribute::Local(address),
         AddressAttribute::Address(address),
@@ -62,11 +61,8 @@ pub(super) fn address(device: u32, interface: InterfaceAddress) -> AddressMessag
 }
 
 /// Returns the link-local address from which the node sends neighbour solicitations on a bridge.
-pub(super) fn link_local() -> InterfaceAddress {
-    InterfaceAddress {
-        address: naming::BRIDGE_LINK_LOCAL.into(),
-        prefix_len: 64,
-    }
+pub(super) fn link_local() -> IpNet {
+    IpNet::new_assert(naming::BRIDGE_LINK_LOCAL.into(), 64)
 }
 
 /// Returns whether the message describes that link-local address and it is no longer tentative.
@@ -77,7 +73,7 @@ pub(super) fn is_link_local(message: &AddressMessage) -> bool {
 }
 
 /// Parses the device index and the address. Returns `None` for IPv6 link-local addresses.
-pub(super) fn parse_address(message: &AddressMessage) -> Option<(u32, InterfaceAddress)> {
+pub(super) fn parse_address(message: &AddressMessage) -> Option<(u32, IpNet)> {
     let one = |local| {
         message.attributes.iter().find_map(|attribute| match attribute {
             AddressAttribute::Local(address) if local => Some(*address),
@@ -90,10 +86,7 @@ pub(super) fn parse_address(message: &AddressMessage) -> Option<(u32, InterfaceA
     if matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()) {
         return None;
     }
-    let interface = InterfaceAddress {
-        address,
-        prefix_len: message.header.prefix_len,
-    };
+    let interface = IpNet::new(address, message.header.prefix_len).ok()?;
     Some((message.header.index, interface))
 }
 
@@ -185,8 +178,8 @@ pub(super) fn neighbour_address(message: &NeighbourMessage) -> Option<IpAddr> {
 /// Builds a message for a route through a device.
 pub(super) fn route(device: u32, route: TunnelRoute) -> RouteMessage {
     let mut message = RouteMessage::default();
-    message.header.address_family = family(IpFamily::of(route.destination.first));
-    message.header.destination_prefix_length = route.destination.prefix_len;
+    message.header.address_family = family(IpFamily::of(route.destination.addr()));
+    message.header.destination_prefix_length = route.destination.prefix_len();
     message.header.protocol = RouteProtocol::from(ROUTE_PROTOCOL);
     // Table ids above 255 fit only in the attribute.
     message.header.table = u8::try_from(route.table).unwrap_or_default();
@@ -196,7 +189,7 @@ pub(super) fn route(device: u32, route: TunnelRoute) -> RouteMessage {
     };
     message.attributes = vec![
         RouteAttribute::Table(route.table),
-        RouteAttribute::Destination(inet(route.destination.first)),
+        RouteAttribute::Destination(inet(route.destination.addr())),
         RouteAttribute::Oif(device),
     ];
     match route.next_hop {
@@ -225,8 +218,8 @@ pub(super) fn parse_route(devices: &TunnelIndexes, message: &RouteMessage) -> Op
     }
     let mut table = u32::from(message.header.table);
     let family = parse_family(message.header.address_family)?;
-    let mut to = family.default_prefix();
-    to.prefix_len = message.header.destination_prefix_length;
+    let unspecified = family.default_prefix().addr();
+    let mut destination = unspecified;
     let inet = |address: &RouteAddress| match address {
         RouteAddress::Inet(address) => Some(IpAddr::V4(*address)),
         RouteAddress::Inet6(address) => Some(IpAddr::V6(*address)),
@@ -236,7 +229,7 @@ pub(super) fn parse_route(devices: &TunnelIndexes, message: &RouteMessage) -> Op
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Table(number) => table = *number,
-            RouteAttribute::Destination(address) => to.first = inet(address)?,
+            RouteAttribute::Destination(address) => destination = inet(address)?,
             RouteAttribute::Gateway(address) => gateway = inet(address),
             RouteAttribute::Oif(index) => tunnel_kind = tunnel_at(devices, *index),
             RouteAttribute::PrefSource(address) => source = inet(address),
@@ -246,15 +239,14 @@ pub(super) fn parse_route(devices: &TunnelIndexes, message: &RouteMessage) -> Op
     let next_hop = match message.header.kind {
         // When the source address is deleted, the kernel clears it from the route but keeps the route.
         RouteType::Local => NextHop::Local {
-            source: source.unwrap_or(family.default_prefix().first),
+            source: source.unwrap_or(unspecified),
         },
         _ => NextHop::Via(gateway?),
     };
-    let tunnel_kind = tunnel_kind?;
     Some(TunnelRoute {
-        tunnel_kind,
+        tunnel_kind: tunnel_kind?,
         table,
-        destination: to,
+        destination: IpNet::new(destination, message.header.destination_prefix_length).ok()?,
         next_hop,
     })
 }
@@ -321,7 +313,7 @@ pub(super) fn parse_rule(message: &RuleMessage) -> Option<RoutingRule> {
     if protocol != ROUTE_PROTOCOL || !naming::RULES.contains(&preference) {
         return None;
     }
-    let step = match message.header.action {
+    let action = match message.header.action {
         RuleAction::ToTable => RoutingAction::Table(table),
         RuleAction::Goto => RoutingAction::Goto(next),
         _ => RoutingAction::Nop,
@@ -331,7 +323,7 @@ pub(super) fn parse_rule(message: &RuleMessage) -> Option<RoutingRule> {
         preference,
         input_device: from,
         mark: mask.map(|mask| MarkMatch { value: mark, mask }),
-        action: step,
+        action,
     })
 }
 

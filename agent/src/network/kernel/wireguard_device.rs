@@ -1,10 +1,12 @@
 //! Creates and configures the WireGuard device, using kernel WireGuard if available and the userspace process
 //! otherwise. The current state is read first, so that only differences are applied.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
 
+use ipnet::IpNet;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage as Message;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
@@ -214,13 +216,16 @@ impl LinuxKernel {
         config: &WireguardConfig,
         drift: &mut Option<&str>,
     ) -> Result<(), WireguardError> {
-        let mtu = wireguard_mtu(self.underlay_mtu(config.host).await?);
+        let (all_links, all) = (self.links().await?, self.addresses().await?);
+        let host_device = all.devices_by_address.get(&config.host.into());
+        let mtu = wireguard_mtu(underlay_mtu(&all_links, host_device.copied()));
         if device.mtu != mtu {
             let message = Message::SetLink(links::set_mtu(device.index, mtu));
             self.change(message, 0, "set the MTU of the WireGuard device")
                 .await?;
         }
-        let addresses = self.addresses_of(device.index).await?;
+        let addresses = all.ipv4.iter().filter(|(index, _)| *index == device.index);
+        let addresses: BTreeSet<_> = addresses.map(|(_, address)| IpNet::V4(*address)).collect();
         for other in addresses.iter().filter(|other| **other != config.address) {
             let message = Message::DelAddress(messages::address(device.index, *other));
             self.change(message, 0, "delete an address of the WireGuard device")
@@ -238,13 +243,6 @@ impl LinuxKernel {
             self.change(message, 0, "bring up the WireGuard device").await?;
         }
         Ok(())
-    }
-
-    async fn underlay_mtu(&self, host: Ipv4Addr) -> Result<u32, KernelError> {
-        let links = self.links().await?;
-        let addresses = self.addresses().await?;
-        let host_device = addresses.devices_by_address.get(&host.into());
-        Ok(underlay_mtu(&links, host_device.copied()))
     }
 
     async fn wireguard_link(&self) -> Result<Option<WireguardLink>, KernelError> {

@@ -4,6 +4,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use ipnet::IpNet;
 use netlink_packet_generic::GenlMessage;
 use netlink_packet_generic::ctrl::nlas::GenlCtrlAttrs;
 use netlink_packet_generic::ctrl::{GenlCtrl, GenlCtrlCmd};
@@ -187,9 +188,8 @@ fn parse_peer(seen: &mut SeenDevice, attributes: &[WireguardPeerAttribute]) {
     known.allowed.extend(peer.allowed);
 }
 
-fn allowed_ip(attributes: &[WireguardAllowedIpAttr]) -> Option<(IpAddr, u8)> {
-    let mut address = None;
-    let mut length = None;
+fn allowed_ip(attributes: &[WireguardAllowedIpAttr]) -> Option<IpNet> {
+    let (mut address, mut length) = (None, None);
     for attribute in attributes {
         match attribute {
             WireguardAllowedIpAttr::IpAddr(value) => address = Some(*value),
@@ -197,7 +197,7 @@ fn allowed_ip(attributes: &[WireguardAllowedIpAttr]) -> Option<(IpAddr, u8)> {
             _ => {}
         }
     }
-    Some((address?, length?))
+    IpNet::new(address?, length?).ok()
 }
 
 #[cfg(test)]

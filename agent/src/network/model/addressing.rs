@@ -3,9 +3,9 @@
 //! The cluster allocates and distributes only IPv4 addresses. An IPv6 address is derived by embedding the
 //! IPv4 address in the cluster's prefix.
 
-use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::net::subnet::Subnet;
 
@@ -60,12 +60,11 @@ impl IpFamily {
 
     /// Returns the prefix that contains all addresses, as used by a default route.
     #[must_use]
-    pub const fn default_prefix(self) -> Cidr {
-        let first = match self {
-            Self::V4 => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-            Self::V6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-        };
-        Cidr { first, prefix_len: 0 }
+    pub fn default_prefix(self) -> IpNet {
+        match self {
+            Self::V4 => Ipv4Net::default().into(),
+            Self::V6 => Ipv6Net::default().into(),
+        }
     }
 }
 
@@ -79,6 +78,11 @@ pub enum FamilyAddressing {
 }
 
 impl FamilyAddressing {
+    /// Returns the addressing for IPv4, followed by that for IPv6 if there is a prefix.
+    pub fn all(prefix: Option<Ipv6Prefix>) -> impl Iterator<Item = Self> {
+        [Self::V4].into_iter().chain(prefix.map(Self::V6))
+    }
+
     /// Returns the target family.
     #[must_use]
     pub const fn family(self) -> IpFamily {
@@ -99,58 +103,24 @@ impl FamilyAddressing {
 
     /// Maps a subnet into this family.
     #[must_use]
-    pub fn block(self, of: Subnet) -> Cidr {
-        match self {
-            Self::V4 => Cidr {
-                first: of.first().into(),
-                prefix_len: of.prefix(),
-            },
-            Self::V6(prefix) => {
-                let (first, prefix_len) = prefix.range(of);
-                let first = first.into();
-                Cidr { first, prefix_len }
-            }
-        }
+    pub fn block(self, of: Subnet) -> IpNet {
+        self.with_prefix(of.first(), of.prefix())
+    }
+
+    /// Maps an address and its IPv4 prefix length into this family.
+    ///
+    /// # Panics
+    /// Panics if `prefix_len` exceeds 32.
+    #[must_use]
+    pub fn with_prefix(self, of: Ipv4Addr, prefix_len: u8) -> IpNet {
+        let host = self.host_prefix(of);
+        IpNet::new_assert(host.addr(), host.max_prefix_len() - 32 + prefix_len)
     }
 
     /// Maps an address to a host prefix (`/32` or `/128`) in this family.
     #[must_use]
-    pub fn host_prefix(self, of: Ipv4Addr) -> Cidr {
-        self.block(Subnet::containing(of, 32).expect("32 is a valid prefix length"))
-    }
-}
-
-/// An IPv4 or IPv6 prefix.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Cidr {
-    /// The network address.
-    pub first: IpAddr,
-    /// The prefix length.
-    pub prefix_len: u8,
-}
-
-impl Cidr {
-    /// Returns whether the prefix contains the address.
-    #[must_use]
-    pub fn contains(self, address: IpAddr) -> bool {
-        let beyond = |bits: u8| u32::from(bits.saturating_sub(self.prefix_len));
-        match (self.first, address) {
-            (IpAddr::V4(first), IpAddr::V4(address)) => {
-                let differ = first.to_bits() ^ address.to_bits();
-                differ.checked_shr(beyond(32)).unwrap_or_default() == 0
-            }
-            (IpAddr::V6(first), IpAddr::V6(address)) => {
-                let differ = first.to_bits() ^ address.to_bits();
-                differ.checked_shr(beyond(128)).unwrap_or_default() == 0
-            }
-            _ => false,
-        }
-    }
-}
-
-impl fmt::Display for Cidr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.first, self.prefix_len)
+    pub fn host_prefix(self, of: Ipv4Addr) -> IpNet {
+        self.address(of).into()
     }
 }
 
@@ -166,11 +136,11 @@ mod tests {
             let block = addressing.block(subnet);
             let inside = addressing.address([10, 1, 0, 255].into());
             let beyond = addressing.address([10, 1, 1, 0].into());
-            assert!(block.contains(inside) && !block.contains(beyond), "{block}");
-            assert!(addressing.host_prefix([10, 1, 0, 255].into()).contains(inside));
+            assert!(block.contains(&inside) && !block.contains(&beyond), "{block}");
+            assert!(addressing.host_prefix([10, 1, 0, 255].into()).contains(&inside));
             for family in IpFamily::ALL {
                 assert_eq!(
-                    family.default_prefix().contains(inside),
+                    family.default_prefix().contains(&inside),
                     family == addressing.family()
                 );
             }

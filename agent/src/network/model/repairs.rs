@@ -122,7 +122,7 @@ fn restored_object(op: &NetworkOp) -> Option<(&'static str, String)> {
         NetworkOp::CreateDevice(tunnel_kind, _)
         | NetworkOp::SetMtu(tunnel_kind, _)
         | NetworkOp::SetDeviceUp(tunnel_kind) => ("device", tunnel_kind.device().to_owned()),
-        NetworkOp::AddAddress(_, interface) => ("address", interface.address.to_string()),
+        NetworkOp::AddAddress(_, interface) => ("address", interface.addr().to_string()),
         NetworkOp::SetNeighbour(_, address, _) => ("neighbour", address.to_string()),
         NetworkOp::AddForwarding(_, _, host) => ("forwarding entry to", host.to_string()),
         NetworkOp::AddRoute(route) => ("route", route.destination.to_string()),

@@ -4,19 +4,18 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
+use ipnet::IpNet;
 use shoal_proto::net::overlay::{ENCRYPTED_PORT, ENCRYPTED_VNI};
-use shoal_proto::net::subnet::Subnet;
 
-use crate::network::model::addressing::{Cidr, FamilyAddressing, IpFamily};
+use crate::network::model::addressing::{FamilyAddressing, IpFamily};
 use crate::network::model::mtu::tunnel_mtu;
 pub use crate::network::model::mtu::{MIN_IPV6_MTU, encrypted_mtu};
 use crate::network::model::naming;
 use crate::network::model::sysctls::{sysctls, sysctls6};
 use crate::network::model::view::{self, Peer, View};
 use crate::network::model::{
-    Bridging, DesiredNetworkState, HostNetwork, InterfaceAddress, MarkMatch, NdpProxy, NextHop,
-    RoutingAction, RoutingRule, TunnelKind, TunnelRoute, TunnelState, VxlanConfig, VxlanDevice,
-    required_port_mode,
+    Bridging, DesiredNetworkState, HostNetwork, MarkMatch, NdpProxy, NextHop, RoutingAction, RoutingRule,
+    TunnelKind, TunnelRoute, TunnelState, VxlanConfig, VxlanDevice, required_port_mode,
 };
 use crate::network::nftables::ruleset;
 
@@ -96,7 +95,10 @@ impl DesiredNetworkState {
                 // gateway that is on-link on another device.
                 TunnelKind::Encrypted => view.overlay.subnet.prefix() + 1,
             };
-            let both = |interface: &InterfaceAddress| [*interface, interface.to_family(addressing, length)];
+            let both = |interface: &IpNet| match interface {
+                IpNet::V4(ipv4) => [*interface, addressing.with_prefix(ipv4.addr(), length)],
+                IpNet::V6(_) => [*interface; 2],
+            };
             end.addresses = end.addresses.iter().flat_map(both).collect();
             let neighbours = end.neighbours.iter();
             let neighbours: Vec<_> = neighbours.map(|(ip, link)| (to_ipv6(ip), *link)).collect();
@@ -115,21 +117,6 @@ impl DesiredNetworkState {
         self.proxies = proxies(view, addressing, local);
         let ruleset = ruleset::build(view, addressing).with_conntrack_timeout(local.conntrack_timeout);
         self.rulesets.insert(addressing.family(), ruleset);
-    }
-}
-
-impl InterfaceAddress {
-    /// Maps an IPv4 interface address into the family of `addressing`. `length` is the IPv4 prefix length of the
-    /// on-link subnet.
-    fn to_family(self, addressing: FamilyAddressing, length: u8) -> Self {
-        let IpAddr::V4(address) = self.address else {
-            return self;
-        };
-        let block = Subnet::containing(address, length).map(|block| addressing.block(block));
-        Self {
-            address: addressing.address(address),
-            prefix_len: block.map_or(u8::MAX, |block| block.prefix_len),
-        }
     }
 }
 
@@ -190,10 +177,7 @@ fn plain_tunnel(
             },
             mtu: tunnel_mtu(local.underlay_mtu),
         }),
-        addresses: BTreeSet::from([InterfaceAddress {
-            address: address.into(),
-            prefix_len: length,
-        }]),
+        addresses: BTreeSet::from([IpNet::new_assert(address.into(), length)]),
         neighbours: others()
             .map(|(_, peer, ip)| (ip.into(), peer.number.mac()))
             .collect(),
@@ -223,10 +207,7 @@ fn encrypted_tunnel(view: &View, this_node: &Peer, local: &HostNetwork) -> Tunne
             },
             mtu: encrypted_mtu(tunnel_mtu(local.underlay_mtu)),
         }),
-        addresses: BTreeSet::from([InterfaceAddress {
-            address: address.into(),
-            prefix_len: 32,
-        }]),
+        addresses: BTreeSet::from([IpNet::new_assert(address.into(), 32)]),
         neighbours: others()
             .map(|(_, peer, ip)| (ip.into(), peer.number.mac()))
             .collect(),
@@ -248,7 +229,7 @@ fn routes(
         };
         address.map(|address| addressing.address(address))
     };
-    let via = |network, node, to: Cidr| {
+    let via = |network, node, to: IpNet| {
         let tunnel_kind = view::tunnel_for(view, network);
         let peer = view.peers.get(node).filter(|_| *node != view.node)?;
         let way =

@@ -57,9 +57,8 @@ pub(super) fn stale_flows(before: Option<&View>, after: Option<&View>) -> StaleF
 
 /// Returns the IP families in which tasks are reachable.
 fn families(view: &View) -> impl Iterator<Item = FamilyAddressing> {
-    let ipv6 = view.overlay.prefix.map(FamilyAddressing::V6);
-    let ipv6 = ipv6.filter(|_| view.networks.values().any(|network| network.prefix.is_some()));
-    [FamilyAddressing::V4].into_iter().chain(ipv6)
+    let has_ipv6 = view.networks.values().any(|network| network.prefix.is_some());
+    FamilyAddressing::all(view.overlay.prefix.filter(|_| has_ipv6))
 }
 
 /// Returns a task's addresses in one family.

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::network::model::addressing::{Cidr, FamilyAddressing};
+use ipnet::IpNet;
+
+use crate::network::model::addressing::FamilyAddressing;
 use crate::network::model::naming::{self, LEGACY_MARK_MASK};
 use crate::network::model::view::View;
 use crate::network::model::{HostNetwork, NetworkOp};
@@ -38,18 +40,12 @@ pub(super) fn stale_bridges(view: Option<&View>, local: &HostNetwork) -> Vec<Net
 
 /// Returns the subnets with connections that need new marks, if these operations replace the routing rules of
 /// release 0.1.0.
-pub(super) fn subnets_with_legacy_marks(view: &View, ops: &[NetworkOp]) -> Option<BTreeSet<Cidr>> {
+pub(super) fn subnets_with_legacy_marks(view: &View, ops: &[NetworkOp]) -> Option<BTreeSet<IpNet>> {
     let is_upgrade = ops.iter().any(
         |op| matches!(op, NetworkOp::RemoveRule(rule) if rule.mark.is_some_and(|mark| mark.mask == LEGACY_MARK_MASK)),
     );
     let subnets = view.networks.values().flat_map(|network| {
-        let families = [
-            Some(FamilyAddressing::V4),
-            network.prefix.map(FamilyAddressing::V6),
-        ]
-        .into_iter()
-        .flatten();
-        families.map(|addressing| addressing.block(network.subnet))
+        FamilyAddressing::all(network.prefix).map(|addressing| addressing.block(network.subnet))
     });
     is_upgrade.then(|| subnets.collect())
 }

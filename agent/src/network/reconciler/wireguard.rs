@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use shoal_proto::net::overlay::{ENCRYPTED_PREFIX_MAX, WIREGUARD_PORT};
 use shoal_proto::net::wireguard_key::WireGuardKey;
 use tokio::sync::watch;
@@ -14,7 +15,6 @@ use tokio::task::JoinHandle;
 
 use crate::clock;
 use crate::network::kernel::Kernel;
-use crate::network::model::InterfaceAddress;
 use crate::network::model::repairs::record_repair;
 use crate::network::model::view::{self, View};
 use crate::network::wireguard::{Keyring, PeerConfig, WireguardConfig, WireguardOutcome, WireguardStatus};
@@ -190,10 +190,7 @@ impl WireguardLoop {
         Ok(WireguardConfig {
             key: keys.active(advertised),
             host: this.host,
-            address: InterfaceAddress {
-                address: address.into(),
-                prefix_len: subnet.prefix() + 1,
-            },
+            address: IpNet::new_assert(address.into(), subnet.prefix() + 1),
             port: WIREGUARD_PORT,
             peers: peers.collect(),
         })

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use ipnet::IpNet;
 use shoal_proto::net::wireguard_key::WireGuardKey;
 
 use super::{PeerConfig, PrivateKey, WireguardConfig};
@@ -24,8 +25,8 @@ pub struct SeenDevice {
 pub struct SeenPeer {
     /// The configured endpoint, or the source of the peer's latest packet.
     pub endpoint: Option<SocketAddr>,
-    /// Allowed IPs, as addresses with prefix lengths.
-    pub allowed: Vec<(IpAddr, u8)>,
+    /// Allowed IPs.
+    pub allowed: Vec<IpNet>,
 }
 
 /// An update to the configuration of the WireGuard device.
@@ -58,7 +59,7 @@ pub fn change(
         let endpoint = SocketAddr::V4(peer.endpoint);
         let endpoint_matches = previous.is_some_and(|previous| previous.endpoint == peer.endpoint)
             || observed.endpoint == Some(endpoint);
-        endpoint_matches && observed.allowed == [(IpAddr::V4(peer.address), 32)]
+        endpoint_matches && observed.allowed == [IpNet::from(IpAddr::V4(peer.address))]
     };
     let put = config.peers.iter().filter(|(key, peer)| !is_current(key, peer));
     let removed = seen.peers.keys().filter(|key| !config.peers.contains_key(*key));
@@ -77,8 +78,8 @@ pub(in crate::network) mod tests {
 
     use shoal_proto::net::wireguard_key::WireGuardKey;
 
-    use super::{SeenDevice, SeenPeer, WireguardChange, change};
-    use crate::network::model::InterfaceAddress;
+    use super::{IpNet, SeenDevice, SeenPeer, WireguardChange, change};
+
     use crate::network::wireguard::{PeerConfig, PrivateKey, WireguardConfig};
 
     pub(in crate::network) fn key(n: u8) -> WireGuardKey {
@@ -93,10 +94,7 @@ pub(in crate::network) mod tests {
         WireguardConfig {
             key: PrivateKey::from_bytes([9; 32]),
             host: [192, 0, 2, 9].into(),
-            address: InterfaceAddress {
-                address: [10, 255, 128, 9].into(),
-                prefix_len: 17,
-            },
+            address: "10.255.128.9/17".parse().unwrap(),
             port: 4_787,
             peers: peers.iter().map(|n| (key(*n), peer(*n))).collect(),
         }
@@ -107,7 +105,7 @@ pub(in crate::network) mod tests {
         let peers = config.peers.iter().map(|(key, peer)| {
             let seen = SeenPeer {
                 endpoint: Some(SocketAddr::V4(peer.endpoint)),
-                allowed: vec![(IpAddr::V4(peer.address), 32)],
+                allowed: vec![IpNet::from(IpAddr::V4(peer.address))],
             };
             (*key, seen)
         });
@@ -161,7 +159,7 @@ pub(in crate::network) mod tests {
         let config = config(&[1]);
         let mut wide = seen(&config);
         let peer = wide.peers.get_mut(&key(1)).expect("the peer exists");
-        peer.allowed = vec![([0, 0, 0, 0].into(), 0)];
+        peer.allowed = vec![IpNet::default()];
         assert!(change(&config, &wide, Some(&config)).is_some());
     }
 }

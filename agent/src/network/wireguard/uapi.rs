@@ -1,7 +1,6 @@
 //! Client for WireGuard's cross-platform userspace API (UAPI), the text protocol that configures a userspace
 //! WireGuard process over a Unix socket. Encoding and parsing are pure; only `apply_and_get` performs I/O.
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -109,7 +108,10 @@ fn parse_response(response: &str) -> Result<SeenDevice, UapiError> {
                 let peer = last
                     .and_then(|key| seen.peers.get_mut(&key))
                     .ok_or_else(malformed)?;
-                parse_peer_field(peer, name, value).ok_or_else(malformed)?;
+                match name {
+                    "endpoint" => peer.endpoint = Some(value.parse().map_err(|_| malformed())?),
+                    _ => peer.allowed.push(value.parse().map_err(|_| malformed())?),
+                }
             }
             // Ignore unused fields, such as traffic counters.
             _ => {}
@@ -120,16 +122,6 @@ fn parse_response(response: &str) -> Result<SeenDevice, UapiError> {
         Some(other) => Err(UapiError::Rejected(other.to_owned())),
         None => Err(UapiError::Malformed("no errno".to_owned())),
     }
-}
-
-fn parse_peer_field(peer: &mut SeenPeer, name: &str, value: &str) -> Option<()> {
-    if name == "endpoint" {
-        peer.endpoint = Some(value.parse::<SocketAddr>().ok()?);
-        return Some(());
-    }
-    let (address, length) = value.split_once('/')?;
-    peer.allowed.push((address.parse().ok()?, length.parse().ok()?));
-    Some(())
 }
 
 fn decode_key(hex: &str) -> Option<[u8; 32]> {

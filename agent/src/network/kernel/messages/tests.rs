@@ -1,5 +1,6 @@
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use rtnetlink::packet_route::route::RouteProtocol;
 use rtnetlink::packet_route::rule::RuleAttribute;
 use shoal_proto::net::overlay::OverlayNumber;
@@ -8,11 +9,9 @@ use super::{
     TunnelIndexes, address as address_of, neighbour, parse_address, parse_neighbour, parse_proxy,
     parse_route, parse_rule, proxy, route, rule,
 };
-use crate::network::model::addressing::{Cidr, IpFamily};
+use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming;
-use crate::network::model::{
-    InterfaceAddress, MarkMatch, NextHop, RoutingAction, RoutingRule, TunnelKind, TunnelRoute,
-};
+use crate::network::model::{MarkMatch, NextHop, RoutingAction, RoutingRule, TunnelKind, TunnelRoute};
 
 fn number() -> OverlayNumber {
     OverlayNumber::new(7).expect("in range")
@@ -22,12 +21,8 @@ fn devices() -> TunnelIndexes {
     TunnelIndexes::from([(TunnelKind::Plain, 2), (TunnelKind::Encrypted, 3)])
 }
 
-fn block(first: &str, length: u8) -> Cidr {
-    let first = first.parse().expect("an address");
-    Cidr {
-        first,
-        prefix_len: length,
-    }
+fn block(first: &str, length: u8) -> IpNet {
+    IpNet::new_assert(first.parse().expect("an address"), length)
 }
 
 fn samples() -> Vec<RoutingRule> {
@@ -144,10 +139,7 @@ fn ipv6_objects_round_trip() {
         Some((2, peer, [2; 6]))
     );
     for (at, read) in [("fd12:3456:789a::aff:1", true), ("fe80::5", false)] {
-        let of = InterfaceAddress {
-            address: at.parse().expect("an address"),
-            prefix_len: 112,
-        };
+        let of = block(at, 112);
         assert_eq!(parse_address(&address_of(2, of)), read.then_some((2, of)), "{at}");
     }
 }

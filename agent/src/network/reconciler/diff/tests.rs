@@ -157,7 +157,7 @@ fn a_tunnel_below_the_ipv6_mtu_carries_only_ipv4() {
         wanted
             .routes
             .iter()
-            .all(|route| route.destination.first.is_ipv4())
+            .all(|route| route.destination.addr().is_ipv4())
     );
 }
 
