@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use resolv_conf::{Config, ScopedIp};
 use shoal_daemon::routes;
 
 /// Maximum number of resolvers used, the same as in resolv.conf(5).
@@ -140,32 +141,31 @@ fn read_file(path: &Path) -> io::Result<String> {
 /// Parses the `nameserver` lines, in order and without duplicates. Entries beyond the limit of the host's
 /// libc are included, because the first ones may be the agent's gateways.
 fn parse(text: &str, port: u16) -> Vec<SocketAddr> {
-    let mut found = Vec::new();
-    for line in text.lines() {
-        let mut fields = line.split_whitespace();
-        if fields.next() != Some("nameserver") {
-            continue;
-        }
-        let address = fields.next().and_then(|field| address(field, port));
-        found.extend(address.filter(|address| !found.contains(address)));
-    }
-    found
+    let text: String = text
+        .split_inclusive(char::is_whitespace)
+        .map(with_numeric_scope)
+        .collect();
+    // As in libc, a malformed line does not affect the others.
+    let (config, _errors) = Config::parse_with_errors(text.as_bytes());
+    let addresses = config.nameservers.into_iter().filter_map(|server| match server {
+        // The host's libc treats an unspecified address as loopback.
+        ScopedIp::V4(Ipv4Addr::UNSPECIFIED) => Some((Ipv4Addr::LOCALHOST, port).into()),
+        ScopedIp::V6(Ipv6Addr::UNSPECIFIED, None) => Some((Ipv6Addr::LOCALHOST, port).into()),
+        ScopedIp::V6(ip, Some(scope)) => Some(SocketAddrV6::new(ip, port, 0, scope.parse().ok()?).into()),
+        unscoped => Some(SocketAddr::new(unscoped.into(), port)),
+    });
+    let mut seen = BTreeSet::new();
+    addresses.filter(|address| seen.insert(*address)).collect()
 }
 
-/// Parses an address such as `192.0.2.1`, `2001:db8::1` or `fe80::1%eth0`.
-fn address(field: &str, port: u16) -> Option<SocketAddr> {
-    if let Some((address, link)) = field.split_once('%') {
-        let address: Ipv6Addr = address.parse().ok()?;
-        let index = link.parse().ok().or_else(|| link_index(link))?;
-        return Some(SocketAddrV6::new(address, port, 0, index).into());
+/// Replaces the interface name in a word such as `fe80::1%eth0` with its index. `resolv_conf` rejects names
+/// that are not alphanumeric, such as `br-lan` and `eth0.10`.
+fn with_numeric_scope(word: &str) -> String {
+    let scope = word.find('%').map_or("", |start| word[start..].trim_end());
+    match scope.strip_prefix('%').and_then(link_index) {
+        Some(index) => word.replace(scope, &format!("%{index}")),
+        None => word.to_owned(),
     }
-    let address = match field.parse().ok()? {
-        // The host's libc treats an unspecified address as loopback.
-        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => IpAddr::V4(Ipv4Addr::LOCALHOST),
-        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => IpAddr::V6(Ipv6Addr::LOCALHOST),
-        address => address,
-    };
-    Some((address, port).into())
 }
 
 fn link_index(link: &str) -> Option<u32> {
@@ -212,6 +212,18 @@ mod tests {
             "192.0.2.3:53",
         ];
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn malformed_lines_do_not_hide_the_others() {
+        let text = "nameserver\noptions ndots:x\nbogus 5%\nnameserver fe80::1%7\nnameserver 192.0.2.1 extra";
+        let found: Vec<_> = parse(text, 53).iter().map(ToString::to_string).collect();
+        assert_eq!(found, ["[fe80::1%7]:53", "192.0.2.1:53"]);
+    }
+
+    #[test]
+    fn scope_names_become_indexes() {
+        assert_eq!(super::with_numeric_scope("fe80::1%lo\n"), "fe80::1%1\n");
     }
 
     #[test]
