@@ -60,6 +60,7 @@ pub mod nftables;
 pub mod node;
 pub mod probe;
 pub mod reconciler;
+mod util;
 pub mod wireguard;
 
 #[cfg(test)]

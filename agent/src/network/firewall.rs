@@ -41,3 +41,13 @@ pub struct FirewallStatus {
     /// Whether a requested cleanup has removed all of Shoal's rules.
     pub cleared: bool,
 }
+
+/// The result of running a sample packet through a chain of foreign rules.
+enum ChainResult<Rule> {
+    /// This rule drops the packet.
+    Dropped(Rule),
+    /// The packet continues in the calling chain.
+    Returned,
+    /// The packet is accepted, or possibly accepted.
+    Passed,
+}

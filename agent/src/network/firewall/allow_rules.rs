@@ -12,6 +12,7 @@ use super::blocking_rules::NodePacket;
 use crate::network::model::addressing::{FamilyAddressing, IpFamily};
 use crate::network::model::naming::{self, DNS_PORT, WIREGUARD_DEVICE, fnv};
 use crate::network::model::view::{self, View};
+use crate::network::util::join;
 
 /// The tag at the start of a rule's comment that identifies the rule as Shoal's.
 pub(super) const RULE_TAG: &str = "shoal";
@@ -63,12 +64,29 @@ pub(super) struct AcceptRule {
     pub(super) description: &'static str,
 }
 
+fn rule(description: &'static str, matches: &str) -> AcceptRule {
+    let matches = matches.to_owned();
+    AcceptRule { matches, description }
+}
+
 impl AcceptRule {
-    /// Returns the rule's comment, which includes a hash of the matches. Rules are compared by comment,
-    /// because the tools print matches in their own normalised form.
+    /// Returns the rule's comment: its fingerprint, followed by its description.
     pub(super) fn comment(&self) -> String {
-        format!("{RULE_TAG} {:016x} {}", fnv(&self.matches), self.description)
+        format!("{} {}", self.fingerprint(), self.description)
     }
+
+    /// Returns the tag and a hash of the matches. Rules are compared by fingerprint, because the tools print
+    /// matches in their own normalised form.
+    fn fingerprint(&self) -> String {
+        format!("{RULE_TAG} {:016x}", fnv(&self.matches))
+    }
+}
+
+/// Returns whether `comments` are those of `rules`, in order. Descriptions are ignored, so that rules installed
+/// by a release with other wording stay in place.
+pub(super) fn are_installed(rules: &[AcceptRule], comments: &[&str]) -> bool {
+    let mut pairs = rules.iter().zip(comments);
+    rules.len() == comments.len() && pairs.all(|(rule, comment)| comment.starts_with(&rule.fingerprint()))
 }
 
 /// The ICMPv6 neighbour discovery types, by name and number. They are the IPv6 equivalent of ARP and are
@@ -76,12 +94,13 @@ impl AcceptRule {
 const NEIGHBOUR_DISCOVERY_TYPES: [(&str, u8); 2] =
     [("nd-neighbor-solicit", 135), ("nd-neighbor-advert", 136)];
 
-const ABOUT_NEIGHBOUR_DISCOVERY: &str = "containers and the node find each other";
-const ABOUT_DNS: &str = "containers ask for names";
-const ABOUT_NODE_TRAFFIC: &str = "tunnel and probes of the nodes";
-const ABOUT_CONTAINER_TRAFFIC: &str = "between containers of the cluster";
-const ABOUT_REPLIES: &str = "answers";
-const ABOUT_PUBLISHED_PORTS: &str = "published ports";
+// Descriptions of the allowed traffic, for rule comments and `shoal network doctor`.
+const NDP: &str = "IPv6 neighbour discovery";
+const DNS: &str = "DNS queries from containers";
+const NODES: &str = "tunnels and probes between nodes";
+const CONTAINERS: &str = "traffic between containers";
+const REPLIES: &str = "established connections";
+const PUBLISHED: &str = "published ports";
 
 impl AllowRules {
     /// Derives the allow rules from a node's network view.
@@ -143,136 +162,92 @@ impl AllowRules {
 
     /// Returns the rules for a hook in `iptables` or `ip6tables` syntax, without comment and target.
     pub(super) fn for_iptables(&self, hook: FirewallHook, family: IpFamily) -> Vec<AcceptRule> {
-        let rule = |description, matches: &str| AcceptRule {
-            matches: matches.to_owned(),
-            description,
-        };
-        if hook == FirewallHook::Prerouting {
-            let subnets = self.subnets(family);
-            return subnets
-                .map(|subnet| rule(ABOUT_CONTAINER_TRAFFIC, &format!("-d {subnet} -i shl+")))
-                .collect();
-        }
-        if hook == FirewallHook::Forward {
-            return vec![
-                rule(ABOUT_CONTAINER_TRAFFIC, "-i shl+ -o shl+"),
-                rule(
-                    ABOUT_REPLIES,
-                    "-i shl+ -m conntrack --ctstate RELATED,ESTABLISHED",
-                ),
-                rule(
-                    ABOUT_REPLIES,
-                    "-o shl+ -m conntrack --ctstate RELATED,ESTABLISHED",
-                ),
-                rule(ABOUT_PUBLISHED_PORTS, "-o shl+ -m conntrack --ctstate DNAT"),
-            ];
-        }
-        if family == IpFamily::V6 {
+        match (hook, family) {
+            (FirewallHook::Prerouting, _) => {
+                let to_subnet = |subnet| rule(CONTAINERS, &format!("-d {subnet} -i shl+"));
+                self.subnets(family).map(to_subnet).collect()
+            }
+            (FirewallHook::Forward, _) => vec![
+                rule(CONTAINERS, "-i shl+ -o shl+"),
+                rule(REPLIES, "-i shl+ -m conntrack --ctstate RELATED,ESTABLISHED"),
+                rule(REPLIES, "-o shl+ -m conntrack --ctstate RELATED,ESTABLISHED"),
+                rule(PUBLISHED, "-o shl+ -m conntrack --ctstate DNAT"),
+            ],
             // Traffic between nodes and DNS queries use IPv4, so IPv6 needs only neighbour discovery.
-            let discovery = NEIGHBOUR_DISCOVERY_TYPES.map(|(_, number)| {
-                let kind = format!("-m icmp6 --icmpv6-type {number} -m hl --hl-eq 255");
-                rule(ABOUT_NEIGHBOUR_DISCOVERY, &format!("-i shl+ -p ipv6-icmp {kind}"))
-            });
-            return discovery.into();
+            (FirewallHook::Input, IpFamily::V6) => {
+                let discovery = NEIGHBOUR_DISCOVERY_TYPES.map(|(_, number)| {
+                    let kind = format!("-m icmp6 --icmpv6-type {number} -m hl --hl-eq 255");
+                    rule(NDP, &format!("-i shl+ -p ipv6-icmp {kind}"))
+                });
+                discovery.into()
+            }
+            (FirewallHook::Input, IpFamily::V4) => {
+                let dns = |protocol| format!("-i shl+ -p {protocol} -m {protocol} --dport {DNS_PORT}");
+                let mut rules = vec![rule(DNS, &dns("udp")), rule(DNS, &dns("tcp"))];
+                let (udp, ports) = ("-p udp -m multiport --dports", self.node_ports(","));
+                for peer in &self.peers {
+                    rules.push(rule(NODES, &format!("-s {peer}/32 {udp} {ports}")));
+                }
+                let inside = format!("-i {WIREGUARD_DEVICE} {udp} {ENCRYPTED_PORT},{PROBE_PORT}");
+                rules.extend(self.uses_encryption.then(|| rule(NODES, &inside)));
+                rules
+            }
         }
-        let dns_rules = ["udp", "tcp"].map(|protocol| {
-            let matches = format!("-i shl+ -p {protocol} -m {protocol} --dport {}", DNS_PORT);
-            rule(ABOUT_DNS, &matches)
-        });
-        let ports = format!(
-            "{},{PROBE_PORT}{}",
-            self.tunnel_port,
-            self.wireguard_port_suffix(",")
-        );
-        let over_wireguard = self.uses_encryption.then(|| {
-            let ports = format!("{ENCRYPTED_PORT},{PROBE_PORT}");
-            rule(
-                ABOUT_NODE_TRAFFIC,
-                &format!("-i {WIREGUARD_DEVICE} -p udp -m multiport --dports {ports}"),
-            )
-        });
-        let nodes = self.peers.iter().map(|peer| {
-            let matches = format!("-s {peer}/32 -p udp -m multiport --dports {ports}");
-            rule(ABOUT_NODE_TRAFFIC, &matches)
-        });
-        dns_rules.into_iter().chain(nodes).chain(over_wireguard).collect()
     }
 
     /// Returns the rules for a hook in `nft` syntax. `family` is `None` for an `inet` table.
     pub(super) fn for_nft(&self, hook: FirewallHook, family: Option<IpFamily>) -> Vec<AcceptRule> {
-        let rule = |description, matches: String| AcceptRule { matches, description };
-        if hook == FirewallHook::Prerouting {
-            let family = family.unwrap_or(IpFamily::V4);
-            let matches = |subnet| format!("iifname \"shl*\" {} daddr {subnet}", family.nft_keyword());
-            return self
-                .subnets(family)
-                .map(|subnet| rule(ABOUT_CONTAINER_TRAFFIC, matches(subnet)))
-                .collect();
+        match hook {
+            FirewallHook::Prerouting => {
+                let family = family.unwrap_or(IpFamily::V4);
+                let ip = family.nft_keyword();
+                let to_subnet = |subnet| rule(CONTAINERS, &format!("iifname \"shl*\" {ip} daddr {subnet}"));
+                self.subnets(family).map(to_subnet).collect()
+            }
+            FirewallHook::Forward => vec![
+                rule(CONTAINERS, "iifname \"shl*\" oifname \"shl*\""),
+                rule(REPLIES, "iifname \"shl*\" ct state established,related"),
+                rule(REPLIES, "oifname \"shl*\" ct state established,related"),
+                rule(PUBLISHED, "oifname \"shl*\" ct status dnat"),
+            ],
+            FirewallHook::Input => self.input_for_nft(family),
         }
-        if hook == FirewallHook::Forward {
-            let replies = "ct state established,related";
-            return vec![
-                rule(
-                    ABOUT_CONTAINER_TRAFFIC,
-                    "iifname \"shl*\" oifname \"shl*\"".to_owned(),
-                ),
-                rule(ABOUT_REPLIES, format!("iifname \"shl*\" {replies}")),
-                rule(ABOUT_REPLIES, format!("oifname \"shl*\" {replies}")),
-                rule(
-                    ABOUT_PUBLISHED_PORTS,
-                    "oifname \"shl*\" ct status dnat".to_owned(),
-                ),
-            ];
-        }
-        let discovery = (family != Some(IpFamily::V4) && self.has_ipv6).then(|| {
-            let kinds = NEIGHBOUR_DISCOVERY_TYPES.map(|(name, _)| name).join(", ");
-            let discovery = format!("iifname \"shl*\" icmpv6 type {{ {kinds} }} ip6 hoplimit 255");
-            rule(ABOUT_NEIGHBOUR_DISCOVERY, discovery)
-        });
-        let input_rules = (family != Some(IpFamily::V6)).then(|| self.ipv4_input_for_nft());
-        discovery
-            .into_iter()
-            .chain(input_rules.into_iter().flatten())
-            .collect()
     }
 
-    /// Returns the IPv4 input rules, which allow DNS queries from containers, and tunnels and probes from
-    /// other nodes.
-    fn ipv4_input_for_nft(&self) -> Vec<AcceptRule> {
-        let rule = |description, matches: String| AcceptRule { matches, description };
-        let dns_match = format!(
-            "iifname \"shl*\" meta l4proto {{ tcp, udp }} th dport {}",
-            DNS_PORT
-        );
-        let mut rules = vec![rule(ABOUT_DNS, dns_match)];
+    /// Returns the input rules, which allow neighbour discovery and DNS queries from containers, and tunnels and
+    /// probes from other nodes.
+    fn input_for_nft(&self, family: Option<IpFamily>) -> Vec<AcceptRule> {
+        let mut rules = Vec::new();
+        if family != Some(IpFamily::V4) && self.has_ipv6 {
+            let kinds = NEIGHBOUR_DISCOVERY_TYPES.map(|(name, _)| name).join(", ");
+            let matches = format!("iifname \"shl*\" icmpv6 type {{ {kinds} }} ip6 hoplimit 255");
+            rules.push(rule(NDP, &matches));
+        }
+        if family == Some(IpFamily::V6) {
+            return rules;
+        }
+        let matches = format!("iifname \"shl*\" meta l4proto {{ tcp, udp }} th dport {DNS_PORT}");
+        rules.push(rule(DNS, &matches));
         if !self.peers.is_empty() {
-            let peers: Vec<_> = self.peers.iter().map(ToString::to_string).collect();
-            let peers = peers.join(", ");
-            let ports = format!(
-                "{}, {PROBE_PORT}{}",
-                self.tunnel_port,
-                self.wireguard_port_suffix(", ")
-            );
-            rules.push(rule(
-                ABOUT_NODE_TRAFFIC,
-                format!("ip saddr {{ {peers} }} udp dport {{ {ports} }}"),
-            ));
+            let (peers, ports) = (join(&self.peers, ", "), self.node_ports(", "));
+            let matches = format!("ip saddr {{ {peers} }} udp dport {{ {ports} }}");
+            rules.push(rule(NODES, &matches));
         }
         if self.uses_encryption {
             let ports = format!("{ENCRYPTED_PORT}, {PROBE_PORT}");
-            let over_wireguard = format!("iifname \"{WIREGUARD_DEVICE}\" udp dport {{ {ports} }}");
-            rules.push(rule(ABOUT_NODE_TRAFFIC, over_wireguard));
+            let matches = format!("iifname \"{WIREGUARD_DEVICE}\" udp dport {{ {ports} }}");
+            rules.push(rule(NODES, &matches));
         }
         rules
     }
 
-    /// Returns the WireGuard port with a leading separator, or an empty string if this node uses no
-    /// encryption.
-    fn wireguard_port_suffix(&self, separator: &str) -> String {
-        let port = self
-            .uses_encryption
-            .then(|| format!("{separator}{WIREGUARD_PORT}"));
-        port.unwrap_or_default()
+    /// Joins the UDP ports at which this node receives packets from other nodes.
+    fn node_ports(&self, separator: &str) -> String {
+        let (ports, wireguard) = (
+            [self.tunnel_port, PROBE_PORT],
+            self.uses_encryption.then_some(WIREGUARD_PORT),
+        );
+        join(ports.into_iter().chain(wireguard), separator)
     }
 }
 

@@ -4,13 +4,13 @@
 //! The module runs sample packets through the rules that `nft -j` lists, which include those of
 //! `iptables-nft`. It reports a rule only if it understands all of the rule's matches.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use serde_json::Value;
 
-use super::nftables::{ForeignBaseChain, objects};
+use super::ChainResult;
+use super::nftables::{ForeignBaseChain, TableRules};
 
 /// Maximum depth of jumps that are followed.
 const JUMP_DEPTH_MAX: usize = 16;
@@ -25,21 +25,6 @@ pub(super) struct NodePacket {
     pub(super) state: Option<&'static str>,
 }
 
-/// The rules of one table, by chain.
-#[derive(Debug, Default)]
-pub(super) struct TableRules<'a>(BTreeMap<&'a str, Vec<&'a Value>>);
-
-/// The result of running a packet through a chain.
-#[derive(Debug, Clone, Copy)]
-enum NftChainResult<'a> {
-    /// This rule drops the packet.
-    Dropped(&'a Value),
-    /// The packet continues in the calling chain.
-    Returned,
-    /// The packet is accepted, or possibly accepted.
-    Passed,
-}
-
 /// A rule's action on matching packets.
 #[derive(Debug, Clone, Copy)]
 enum NftVerdict<'a> {
@@ -51,20 +36,10 @@ enum NftVerdict<'a> {
 }
 
 impl<'a> TableRules<'a> {
-    /// Parses the output of `nft -j list table`.
-    pub(super) fn parse(listed: &'a Value) -> Self {
-        let mut rules = BTreeMap::<_, Vec<_>>::new();
-        for rule in objects(listed, "rule") {
-            let chain = rule["chain"].as_str().unwrap_or_default();
-            rules.entry(chain).or_default().push(rule);
-        }
-        Self(rules)
-    }
-
     /// Finds a rule that is certain to drop a packet which enters at `base`. Returns it as `FAMILY TABLE
     /// CHAIN handle N`.
     pub(super) fn blocking_rule(&self, base: &ForeignBaseChain, packet: &NodePacket) -> Option<String> {
-        let NftChainResult::Dropped(rule) = self.run_chain(&base.chain, packet, 0) else {
+        let ChainResult::Dropped(rule) = self.run_chain(&base.chain, packet, 0) else {
             return None;
         };
         let (family, table) = &base.table;
@@ -72,25 +47,25 @@ impl<'a> TableRules<'a> {
         Some(format!("{family} {table} {chain} handle {}", rule["handle"]))
     }
 
-    fn run_chain(&self, chain: &str, packet: &NodePacket, depth: usize) -> NftChainResult<'a> {
+    fn run_chain(&self, chain: &str, packet: &NodePacket, depth: usize) -> ChainResult<&'a Value> {
         if depth == JUMP_DEPTH_MAX {
-            return NftChainResult::Passed;
+            return ChainResult::Passed;
         }
-        for rule in self.0.get(chain).into_iter().flatten().copied() {
+        for rule in self.rules(chain).iter().copied() {
             let result = match evaluate_rule(rule, packet) {
                 // Skip a rule that does not match, has no verdict, or only possibly drops the packet.
-                (Some(false), _) | (_, None) | (None, Some(NftVerdict::Drop)) => NftChainResult::Returned,
-                (None, _) | (_, Some(NftVerdict::Accept)) => NftChainResult::Passed,
-                (_, Some(NftVerdict::Drop)) => NftChainResult::Dropped(rule),
-                (_, Some(NftVerdict::Return)) => return NftChainResult::Returned,
+                (Some(false), _) | (_, None) | (None, Some(NftVerdict::Drop)) => ChainResult::Returned,
+                (None, _) | (_, Some(NftVerdict::Accept)) => ChainResult::Passed,
+                (_, Some(NftVerdict::Drop)) => ChainResult::Dropped(rule),
+                (_, Some(NftVerdict::Return)) => return ChainResult::Returned,
                 (_, Some(NftVerdict::Goto(next))) => return self.run_chain(next, packet, depth + 1),
                 (_, Some(NftVerdict::Jump(next))) => self.run_chain(next, packet, depth + 1),
             };
-            if !matches!(result, NftChainResult::Returned) {
+            if !matches!(result, ChainResult::Returned) {
                 return result;
             }
         }
-        NftChainResult::Returned
+        ChainResult::Returned
     }
 }
 

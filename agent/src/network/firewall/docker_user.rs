@@ -11,6 +11,7 @@ use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
 
+use super::ChainResult;
 use super::allow_rules::AllowRules;
 use super::iptables::{DOCKER_USER, IptablesTable};
 use crate::network::model::addressing::IpFamily;
@@ -43,7 +44,6 @@ enum RuleMatch<'a> {
     Protocol(&'a str),
     Ports(Vec<RangeInclusive<u16>>),
     States(&'a str),
-    Unknown,
 }
 
 /// A rule as `iptables-save` prints it.
@@ -51,17 +51,9 @@ enum RuleMatch<'a> {
 struct SavedRule<'a> {
     chain: &'a str,
     text: &'a str,
-    /// Each match, and whether it is negated.
-    matches: Vec<(RuleMatch<'a>, bool)>,
+    /// Each match, or `None` if it is not supported, and whether it is negated.
+    matches: Vec<(Option<RuleMatch<'a>>, bool)>,
     target: &'a str,
-}
-
-/// The result of running a packet through a chain.
-enum ChainResult<'a> {
-    Dropped(&'a SavedRule<'a>),
-    Returned,
-    /// Accepted, or possibly accepted.
-    Passed,
 }
 
 /// `DOCKER-USER` and the chains that it jumps to.
@@ -124,11 +116,8 @@ impl<'a> UserChains<'a> {
             if chains.contains_key(chain) {
                 continue;
             }
-            let rules: Vec<_> = table
-                .rules(chain)
-                .iter()
-                .map(|text| SavedRule::parse(chain, text))
-                .collect();
+            let parse = |text: &'a String| SavedRule::parse(chain, text);
+            let rules: Vec<_> = table.rules(chain).iter().map(parse).collect();
             pending.extend(rules.iter().map(|rule| rule.target));
             chains.insert(chain, rules);
         }
@@ -138,18 +127,15 @@ impl<'a> UserChains<'a> {
     fn sampled_ports(&self) -> BTreeSet<u16> {
         let matches = self.0.values().flatten().flat_map(|rule| &rule.matches);
         let ranges = matches.flat_map(|(condition, _)| match condition {
-            RuleMatch::Ports(ranges) => ranges.as_slice(),
+            Some(RuleMatch::Ports(ranges)) => ranges.as_slice(),
             _ => &[],
         });
         let mentioned: BTreeSet<u16> = ranges.map(|range| *range.start()).collect();
-        mentioned
-            .into_iter()
-            .take(SAMPLED_PORTS_MAX)
-            .chain([OTHER_PORT])
-            .collect()
+        let sampled = mentioned.into_iter().take(SAMPLED_PORTS_MAX);
+        sampled.chain([OTHER_PORT]).collect()
     }
 
-    fn run(&self, chain: &str, packet: &SamplePacket<'_>, depth: usize) -> ChainResult<'_> {
+    fn run(&self, chain: &str, packet: &SamplePacket<'_>, depth: usize) -> ChainResult<&SavedRule<'a>> {
         if depth == JUMP_DEPTH_MAX {
             return ChainResult::Passed;
         }
@@ -197,10 +183,7 @@ impl<'a> SavedRule<'a> {
                     rule.target = if option == "-j" { value } else { "ACCEPT" };
                     break;
                 }
-                _ => rule.matches.push((
-                    RuleMatch::parse(option, value).unwrap_or(RuleMatch::Unknown),
-                    negated,
-                )),
+                _ => rule.matches.push((RuleMatch::parse(option, value), negated)),
             }
             negated = false;
         }
@@ -215,7 +198,7 @@ impl<'a> SavedRule<'a> {
     fn applies_to(&self, packet: &SamplePacket<'_>) -> Option<bool> {
         let mut result = Some(true);
         for (condition, negated) in &self.matches {
-            match condition.matches_packet(packet) {
+            match condition.as_ref().map(|known| known.matches_packet(packet)) {
                 Some(matched) if matched == *negated => return Some(false),
                 Some(_) => {}
                 None => result = None,
@@ -250,20 +233,19 @@ impl<'a> RuleMatch<'a> {
         })
     }
 
-    fn matches_packet(&self, packet: &SamplePacket<'_>) -> Option<bool> {
+    fn matches_packet(&self, packet: &SamplePacket<'_>) -> bool {
         let is_device = |pattern: &str, device: &str| match pattern.strip_suffix('+') {
             Some(prefix) => device.starts_with(prefix),
             None => device == pattern,
         };
-        Some(match self {
+        match self {
             Self::Input(pattern) => is_device(pattern, packet.input),
             Self::Output(pattern) => is_device(pattern, packet.output),
             Self::Address(block) => block.contains(&packet.address),
             Self::Protocol(protocol) => *protocol == packet.protocol,
             Self::Ports(ranges) => ranges.iter().any(|range| range.contains(&packet.port)),
             Self::States(states) => states.split(',').any(|state| state == packet.state),
-            Self::Unknown => return None,
-        })
+        }
     }
 }
 

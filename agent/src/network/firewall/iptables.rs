@@ -14,12 +14,15 @@
 
 use std::collections::BTreeMap;
 
-use super::allow_rules::{AcceptRule, AllowRules, FirewallHook, RULE_TAG, describe};
+use super::allow_rules::{AcceptRule, AllowRules, FirewallHook, RULE_TAG, are_installed, describe};
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::DEVICE_PREFIX;
 
 /// The chain that Docker provides for user rules, which runs before its own.
 pub(super) const DOCKER_USER: &str = "DOCKER-USER";
+
+/// The name of an iptables variant for messages, and its IP family.
+pub(super) type Variant<'a> = (&'a str, IpFamily);
 
 /// A table parsed from the output of `iptables-save`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -86,20 +89,16 @@ impl IptablesTable {
     /// Returns whether the built-in chain of a hook could drop packets: it has foreign rules, or a policy
     /// other than `ACCEPT`.
     fn restricts(&self, hook: FirewallHook) -> bool {
-        let jump_suffix = format!("-j {}", managed_chain(hook));
-        let policy = self.policies.get(builtin_chain(hook));
-        let existing = self.rules(builtin_chain(hook)).iter();
-        policy.is_some_and(|policy| policy != "ACCEPT")
-            || existing.into_iter().any(|rule| !rule.ends_with(&jump_suffix))
+        let chain = builtin_chain(hook);
+        self.policies.get(chain).is_some_and(|policy| policy != "ACCEPT")
+            || !self.foreign(chain, hook).is_empty()
     }
 
     /// Returns the rules of a chain other than the jump to Shoal's chain for `hook`.
     fn foreign(&self, chain: &str, hook: FirewallHook) -> Vec<&String> {
         let jump = format!("-j {}", managed_chain(hook));
-        self.rules(chain)
-            .iter()
-            .filter(|rule| !rule.ends_with(&jump))
-            .collect()
+        let rules = self.rules(chain).iter();
+        rules.filter(|rule| !rule.ends_with(&jump)).collect()
     }
 
     /// Returns the index of the jump to `DOCKER-USER` among the foreign rules of `FORWARD`.
@@ -136,42 +135,30 @@ impl IptablesTable {
     }
 
     /// Plans the changes to the `filter` table that install `allow_rules`, or that remove all of Shoal's rules
-    /// for `None`. `variant` names the iptables variant in messages.
-    pub(super) fn plan_filter(
-        &self,
-        allow_rules: Option<&AllowRules>,
-        (variant, family): (&str, IpFamily),
-    ) -> IptablesPlan {
+    /// for `None`.
+    pub(super) fn plan_filter(&self, allow_rules: Option<&AllowRules>, variant: Variant) -> IptablesPlan {
         let hooks = [FirewallHook::Input, FirewallHook::Forward]
             .map(|hook| (hook, allow_rules.filter(|_| self.restricts(hook))));
-        self.plan("filter", &hooks, (variant, family))
+        self.plan("filter", &hooks, variant)
     }
 
     /// Like [`Self::plan_filter`], for the `raw` table. The chain is installed before any drop rule exists, so that an Engine
     /// upgrade does not interrupt traffic.
-    pub(super) fn plan_raw(
-        &self,
-        allow_rules: Option<&AllowRules>,
-        (variant, family): (&str, IpFamily),
-    ) -> IptablesPlan {
+    pub(super) fn plan_raw(&self, allow_rules: Option<&AllowRules>, variant: Variant) -> IptablesPlan {
         // `iptables-save` lists no chains for a table that holds rules written with `nft`.
         let is_readable = self
             .policies
             .contains_key(builtin_chain(FirewallHook::Prerouting));
         let allow_rules =
-            allow_rules.filter(|allow_rules| is_readable && allow_rules.subnets(family).next().is_some());
-        self.plan(
-            "raw",
-            &[(FirewallHook::Prerouting, allow_rules)],
-            (variant, family),
-        )
+            allow_rules.filter(|rules| is_readable && rules.subnets(variant.1).next().is_some());
+        self.plan("raw", &[(FirewallHook::Prerouting, allow_rules)], variant)
     }
 
     fn plan(
         &self,
         table: &str,
         hooks: &[(FirewallHook, Option<&AllowRules>)],
-        (variant, family): (&str, IpFamily),
+        (variant, family): Variant,
     ) -> IptablesPlan {
         let mut result = IptablesPlan::default();
         let mut lines = Vec::new();
@@ -183,11 +170,10 @@ impl IptablesTable {
             let rules = allow_rules.for_iptables(hook, family);
             lines.extend(self.install_chain(hook, &rules));
             let (from, _) = self.jumps(hook)[0];
-            result.installed.push(format!(
-                "{variant} {from} → {}: {}",
-                managed_chain(hook),
-                describe(&rules)
-            ));
+            let (to, allowed) = (managed_chain(hook), describe(&rules));
+            result
+                .installed
+                .push(format!("{variant} {from} → {to}: {allowed}"));
         }
         if !lines.is_empty() {
             result.script = Some(format!("*{table}\n{}\nCOMMIT\n", lines.join("\n")));
@@ -198,9 +184,9 @@ impl IptablesTable {
     fn install_chain(&self, hook: FirewallHook, rules: &[AcceptRule]) -> Vec<String> {
         let mut lines = Vec::new();
         let managed_chain = managed_chain(hook);
-        let desired = rules.iter().map(AcceptRule::comment);
-        let actual = self.rules(managed_chain).iter().filter_map(|rule| comment(rule));
-        if !self.policies.contains_key(managed_chain) || !desired.eq(actual) {
+        let comments = self.rules(managed_chain).iter().filter_map(|rule| comment(rule));
+        if !self.policies.contains_key(managed_chain) || !are_installed(rules, &comments.collect::<Vec<_>>())
+        {
             // Declaring a chain creates it, or flushes it if it exists.
             lines.push(format!(":{managed_chain} - [0:0]"));
             lines.extend(rules.iter().map(|rule| {
@@ -212,11 +198,9 @@ impl IptablesTable {
         let is_in_place = |(chain, index): &(&str, usize)| self.rules(chain).get(*index) == Some(&jump);
         if existing.len() != jumps.len() || !jumps.iter().all(is_in_place) {
             lines.extend(existing);
-            lines.extend(
-                jumps
-                    .iter()
-                    .map(|(chain, index)| format!("-I {chain} {} {jump}", index + 1)),
-            );
+            for (chain, index) in jumps {
+                lines.push(format!("-I {chain} {} {jump}", index + 1));
+            }
         }
         lines
     }
@@ -243,10 +227,9 @@ impl IptablesTable {
 }
 
 /// Returns a rule's comment if it is quoted. `iptables-save` does not quote a single word.
-fn comment(rule: &str) -> Option<String> {
+fn comment(rule: &str) -> Option<&str> {
     let (_, rest) = rule.split_once("--comment \"")?;
-    let (comment, _) = rest.split_once('"')?;
-    Some(comment.to_owned())
+    Some(rest.split_once('"')?.0)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::allow_rules::{AcceptRule, AllowRules, FirewallHook, RULE_TAG, describe};
+use super::allow_rules::{AllowRules, FirewallHook, RULE_TAG, are_installed, describe};
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::TABLE;
 
@@ -102,61 +102,31 @@ impl ForeignBaseChain {
 
 /// The rules of one table, by chain, parsed from the output of `nft -j list table`.
 #[derive(Debug, Default)]
-pub(super) struct ForeignChains {
-    rules: BTreeMap<String, Vec<ListedRule>>,
-}
+pub(super) struct TableRules<'a>(BTreeMap<&'a str, Vec<&'a Value>>);
 
-/// A summary of an existing rule, foreign or managed.
-#[derive(Debug)]
-struct ListedRule {
-    handle: u64,
-    comment: String,
-    /// Whether the rule may drop or reject a packet.
-    drops: bool,
-    /// The chains that the rule may jump to.
-    jump_targets: BTreeSet<String>,
-}
-
-impl ListedRule {
-    fn is_managed(&self) -> bool {
-        self.comment.split(' ').next() == Some(RULE_TAG)
-    }
-}
-
-impl ForeignChains {
-    pub(super) fn parse(listed: &Value) -> Self {
-        let mut chains = Self::default();
+impl<'a> TableRules<'a> {
+    pub(super) fn parse(listed: &'a Value) -> Self {
+        let mut rules = BTreeMap::<_, Vec<_>>::new();
         for rule in objects(listed, "rule") {
-            let mut listed_rule = ListedRule {
-                handle: rule["handle"].as_u64().unwrap_or_default(),
-                comment: rule["comment"].as_str().unwrap_or_default().to_owned(),
-                drops: false,
-                jump_targets: BTreeSet::new(),
-            };
-            collect_verdicts(&rule["expr"], &mut listed_rule);
             let chain = rule["chain"].as_str().unwrap_or_default();
-            chains
-                .rules
-                .entry(chain.to_owned())
-                .or_default()
-                .push(listed_rule);
+            rules.entry(chain).or_default().push(rule);
         }
-        chains
+        Self(rules)
+    }
+
+    /// Returns the rules of a chain in order.
+    pub(super) fn rules(&self, chain: &str) -> &[&'a Value] {
+        self.0.get(chain).map_or(&[], Vec::as_slice)
     }
 
     /// Returns whether any rule that is reachable from `chain` may drop or reject a packet.
     fn may_drop(&self, chain: &str) -> bool {
-        let mut seen = BTreeSet::new();
-        let mut pending = vec![chain.to_owned()];
+        let (mut seen, mut pending) = (BTreeSet::new(), vec![chain]);
         while let Some(chain) = pending.pop() {
-            let rules = self.rules.get(&chain).map_or(&[][..], Vec::as_slice);
-            if rules.iter().any(|rule| rule.drops) {
+            let mut rules = self.rules(chain).iter().copied();
+            if seen.insert(chain) && rules.any(|rule| has_drop(&rule["expr"], &mut pending)) {
                 return true;
             }
-            let more = rules.iter().flat_map(|rule| &rule.jump_targets).cloned();
-            let more: Vec<_> = more.filter(|chain| !seen.contains(chain)).collect();
-            seen.extend(more.iter().cloned());
-            pending.extend(more);
         }
         false
     }
@@ -168,7 +138,7 @@ impl ForeignChains {
         base: &ForeignBaseChain,
         allow_rules: Option<&AllowRules>,
     ) -> (Vec<String>, Option<String>) {
-        let existing = self.rules.get(&base.chain).map_or(&[][..], Vec::as_slice);
+        let existing = self.rules(&base.chain);
         let restricts = base.drops || self.may_drop(&base.chain);
         let desired = base.applicable_rules(allow_rules).zip(base.managed_hook());
         let desired = desired.filter(|_| restricts);
@@ -177,42 +147,42 @@ impl ForeignChains {
         });
         let name = base.qualified_name();
         let installed = (!rules.is_empty()).then(|| format!("nft {name}: {}", describe(&rules)));
-        let managed_count = existing.iter().filter(|rule| rule.is_managed()).count();
-        let first = existing.iter().take(rules.len()).map(|rule| &rule.comment);
-        let desired: Vec<_> = rules.iter().map(AcceptRule::comment).collect();
-        if managed_count == rules.len() && first.eq(&desired) {
+        let is_managed = |rule: &&&Value| comment(rule).split(' ').next() == Some(RULE_TAG);
+        let managed = existing.iter().filter(is_managed);
+        let first: Vec<_> = existing.iter().copied().take(rules.len()).map(comment).collect();
+        if managed.clone().count() == rules.len() && are_installed(&rules, &first) {
             return (Vec::new(), installed);
         }
-        let managed = existing.iter().filter(|rule| rule.is_managed());
-        let deletions = managed.map(|rule| format!("delete rule {name} handle {}", rule.handle));
+        let deletions = managed.map(|rule| format!("delete rule {name} handle {}", rule["handle"]));
         // `insert` prepends, so insert the rules in reverse order.
-        let insertions = rules.iter().zip(&desired).rev();
-        let insertions = insertions.map(|(rule, comment)| {
-            format!("insert rule {name} {} accept comment \"{comment}\"", rule.matches)
+        let insertions = rules.iter().rev().map(|rule| {
+            let (matches, comment) = (&rule.matches, rule.comment());
+            format!("insert rule {name} {matches} accept comment \"{comment}\"")
         });
         (deletions.chain(insertions).collect(), installed)
     }
 }
 
-/// Records all verdicts in a rule's expression, including those nested in verdict maps.
-fn collect_verdicts(expression: &Value, listed_rule: &mut ListedRule) {
+fn comment(rule: &Value) -> &str {
+    rule["comment"].as_str().unwrap_or_default()
+}
+
+/// Returns whether an expression may drop or reject a packet, also within a verdict map. If not, all chains that
+/// it may jump to are added to `targets`.
+fn has_drop<'a>(expression: &'a Value, targets: &mut Vec<&'a str>) -> bool {
     match expression {
-        Value::Array(parts) => parts.iter().for_each(|part| collect_verdicts(part, listed_rule)),
-        Value::Object(parts) => {
-            for (key, part) in parts {
-                match key.as_str() {
-                    "drop" | "reject" => listed_rule.drops = true,
-                    // The elements of a named map are not examined, so assume that it can drop.
-                    "vmap" if part["data"].is_string() => listed_rule.drops = true,
-                    "jump" | "goto" => listed_rule
-                        .jump_targets
-                        .extend(part["target"].as_str().map(str::to_owned)),
-                    _ => {}
-                }
-                collect_verdicts(part, listed_rule);
+        Value::Array(parts) => parts.iter().any(|part| has_drop(part, targets)),
+        Value::Object(parts) => parts.iter().any(|(key, part)| match key.as_str() {
+            "drop" | "reject" => true,
+            // The elements of a named map are not examined, so assume that it can drop.
+            "vmap" if part["data"].is_string() => true,
+            "jump" | "goto" => {
+                targets.extend(part["target"].as_str());
+                false
             }
-        }
-        _ => {}
+            _ => has_drop(part, targets),
+        }),
+        _ => false,
     }
 }
 

@@ -6,12 +6,12 @@ use std::net::Ipv4Addr;
 use serde_json::Value;
 
 use super::allow_rules::AllowRules;
-use super::blocking_rules::{self, TableRules};
+
 use super::exec::{self, FirewallCommandError, IptablesBackend};
 use super::firewalld::{self, Firewalld};
 use super::iptables::IptablesTable;
-use super::nftables::{ForeignBaseChain, ForeignChains, NftTableName, base_chains};
-use super::{FirewallStatus, docker_user, isolation};
+use super::nftables::{ForeignBaseChain, NftTableName, TableRules, base_chains};
+use super::{FirewallStatus, blocking_rules, docker_user, isolation};
 use crate::network::model::Bridging;
 use crate::network::model::addressing::IpFamily;
 
@@ -148,10 +148,10 @@ async fn repair_firewalld(
         Some(allow_rules) if is_owned => status = firewalld.configure(allow_rules, &listing).await,
         Some(_) => {}
         None => {
-            let failure = firewalld::remove(is_running).await.err();
-            status
-                .problems
-                .extend(failure.map(|error| format!("cannot remove the firewalld zone shoal: {error}")));
+            if let Err(error) = firewalld::remove(is_running).await {
+                let problem = format!("cannot remove the firewalld zone shoal: {error}");
+                status.problems.push(problem);
+            }
         }
     }
     Ok(status)
@@ -203,7 +203,8 @@ async fn repair_nftables(
     if bases.is_empty() {
         return Ok(status);
     }
-    let chains = ForeignChains::parse(&exec::table(table).await?);
+    let listed = exec::table(table).await?;
+    let chains = TableRules::parse(&listed);
     let mut lines = Vec::new();
     for base in bases {
         let (commands, installed) = chains.plan(base, allow_rules);

@@ -43,7 +43,8 @@ fn jumps_are_inserted_before_foreign_rules() {
     let kept = IptablesTable::parse(UFW)
         .plan_filter(Some(&allow_rules()), IPTABLES)
         .installed;
-    let expected = "iptables INPUT → SHOAL-INPUT: containers ask for names, tunnel and probes of the nodes";
+    let expected =
+        "iptables INPUT → SHOAL-INPUT: DNS queries from containers, tunnels and probes between nodes";
     assert_eq!(kept[0], expected);
 }
 
@@ -78,6 +79,17 @@ fn correct_rules_are_kept_and_drift_is_repaired() {
     // A node joins.
     let steps = IptablesTable::parse(&kept).plan_filter(Some(&AllowRules::from_view(&view(4, 1))), IPTABLES);
     assert!(steps.script.expect("a change").contains("10.99.0.14/32"));
+}
+
+#[test]
+fn rules_of_release_0_1_0_are_kept() {
+    let current = apply_script(UFW, &script(UFW));
+    let old = current.replace("DNS queries from containers", "containers ask for names");
+    assert!(
+        old.contains("shoal 994d0aab76639eaa containers ask for names"),
+        "{old}"
+    );
+    assert_eq!(script(&old), Vec::<String>::new());
 }
 
 #[test]
@@ -161,7 +173,7 @@ fn ipv6_rules_exist_only_with_a_dual_stack_network() {
         !script.contains("10.99.0.") && !script.contains("4753"),
         "{script}"
     );
-    let expected = "ip6tables INPUT → SHOAL-INPUT: containers and the node find each other";
+    let expected = "ip6tables INPUT → SHOAL-INPUT: IPv6 neighbour discovery";
     assert_eq!(steps.installed[0], expected);
     // Shoal's IPv6 rules are removed when no dual-stack network remains.
     let lines: Vec<String> = script.lines().map(str::to_owned).collect();

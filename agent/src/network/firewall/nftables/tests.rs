@@ -1,6 +1,6 @@
 use serde_json::{Value, json};
 
-use super::{ForeignBaseChain, ForeignChains, base_chains};
+use super::{ForeignBaseChain, TableRules, base_chains};
 use crate::network::firewall::allow_rules::AllowRules;
 use crate::network::testing::{enable_ipv6, view};
 
@@ -45,7 +45,7 @@ fn an_ipv6_table_gets_rules_only_with_a_dual_stack_network() {
     let mut ipv6_chain = base("input", "drop");
     ipv6_chain.table.0 = "ip6".to_owned();
     let steps = |base: &ForeignBaseChain, allow_rules: &AllowRules| {
-        ForeignChains::default().plan(base, Some(allow_rules))
+        TableRules::default().plan(base, Some(allow_rules))
     };
     assert_eq!(
         steps(&ipv6_chain, &allow_rules()),
@@ -86,7 +86,8 @@ fn a_chain_gets_rules_if_a_reachable_rule_drops() {
     let named = rule("zones", 6, json!({ "vmap": { "key": 1, "data": "@zones" } }));
     let kept = |rules: &[&Value]| {
         let rules: Vec<_> = rules.iter().map(|rule| (*rule).clone()).collect();
-        let chains = ForeignChains::parse(&listed(&rules));
+        let listed = listed(&rules);
+        let chains = TableRules::parse(&listed);
         !chains
             .plan(&base("input", "accept"), Some(&allow_rules()))
             .0
@@ -102,7 +103,7 @@ fn a_chain_gets_rules_if_a_reachable_rule_drops() {
 #[test]
 fn managed_rules_are_kept_first_in_the_chain() {
     let input = base("input", "drop");
-    let (lines, kept) = ForeignChains::default().plan(&input, Some(&allow_rules()));
+    let (lines, kept) = TableRules::default().plan(&input, Some(&allow_rules()));
     assert_eq!(lines.len(), 2);
     let name = "insert rule inet firewalld filter";
     assert!(lines[0].starts_with(&format!(
@@ -111,7 +112,7 @@ fn managed_rules_are_kept_first_in_the_chain() {
     assert!(lines[1].starts_with(&format!(
         "{name} iifname \"shl*\" meta l4proto {{ tcp, udp }} th dport 4753"
     )));
-    let expected = "nft inet firewalld filter: containers ask for names, tunnel and probes of the nodes";
+    let expected = "nft inet firewalld filter: DNS queries from containers, tunnels and probes between nodes";
     assert_eq!(kept.as_deref(), Some(expected));
     let comment = |line: &str| line.split('"').rev().nth(1).expect("a comment").to_owned();
     let managed_rule = |handle: u64, line: &str| json!({ "rule": { "chain": "filter", "handle": handle, "expr": [], "comment": comment(line) } });
@@ -121,7 +122,7 @@ fn managed_rules_are_kept_first_in_the_chain() {
         managed_rule(2, &lines[0]),
         foreign_rule.clone(),
     ]);
-    let chains = ForeignChains::parse(&right);
+    let chains = TableRules::parse(&right);
     assert!(chains.plan(&input, Some(&allow_rules())).0.is_empty());
     let (cleared, kept) = chains.plan(&input, None);
     assert_eq!(
@@ -138,7 +139,7 @@ fn managed_rules_are_kept_first_in_the_chain() {
         managed_rule(2, &lines[0]),
     ]);
     assert_eq!(
-        ForeignChains::parse(&late)
+        TableRules::parse(&late)
             .plan(&input, Some(&allow_rules()))
             .0
             .len(),
@@ -147,8 +148,23 @@ fn managed_rules_are_kept_first_in_the_chain() {
 }
 
 #[test]
+fn rules_of_release_0_1_0_are_kept_and_removed() {
+    let comments = [
+        "shoal 01193fd0ca31ad4c containers ask for names",
+        "shoal 69d1f86cdb5c518d tunnel and probes of the nodes",
+    ];
+    let rules = (1..).zip(comments).map(
+        |(handle, comment)| json!({ "rule": { "chain": "filter", "handle": handle, "comment": comment } }),
+    );
+    let listed = listed(&rules.collect::<Vec<_>>());
+    let (table, input) = (TableRules::parse(&listed), base("input", "drop"));
+    assert_eq!(table.plan(&input, Some(&allow_rules())).0, [""; 0]);
+    assert_eq!(table.plan(&input, None).0.len(), 2);
+}
+
+#[test]
 fn only_dnat_and_reply_traffic_is_forwarded_from_outside() {
-    let (lines, _) = ForeignChains::default().plan(&base("forward", "drop"), Some(&allow_rules()));
+    let (lines, _) = TableRules::default().plan(&base("forward", "drop"), Some(&allow_rules()));
     let into: Vec<_> = lines.iter().filter(|line| !line.contains("iifname")).collect();
     assert_eq!(into.len(), 2);
     assert!(
