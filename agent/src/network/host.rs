@@ -4,4 +4,4 @@ pub mod default_route;
 pub mod ipv6;
 mod port_owner;
 
-pub use port_owner::port_owner;
+pub use port_owner::{owner_pid, port_owner};

@@ -2,6 +2,7 @@
 //! `/proc` are found.
 
 use std::fs;
+use std::path::PathBuf;
 
 use shoal_proto::object::service::Protocol;
 
@@ -12,9 +13,23 @@ const ENGINE_PROXY: &str = "docker-proxy";
 /// is unknown.
 #[must_use]
 pub fn port_owner(protocol: Protocol, port: u16) -> String {
-    let inodes = inodes(protocol, port);
-    let found = inodes.iter().find_map(|inode| find_process(inode, port));
-    found.unwrap_or_else(|| "an unknown process".to_owned())
+    let Some(pid) = owner_pid(protocol, port) else {
+        return "an unknown process".to_owned();
+    };
+    let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    let process = format!("process {} (pid {pid})", name.trim());
+    if name.trim() == ENGINE_PROXY {
+        return format!("{process} for a container; find it with `docker ps --filter publish={port}`");
+    }
+    process
+}
+
+/// Returns the id of the process that holds a port.
+#[must_use]
+pub fn owner_pid(protocol: Protocol, port: u16) -> Option<u32> {
+    inodes(protocol, port)
+        .iter()
+        .find_map(|inode| find_process(inode))
 }
 
 /// Returns the inodes of the sockets bound to the port, from `/proc/net`.
@@ -41,35 +56,14 @@ fn listening_inodes(text: &str, protocol: Protocol, port: u16) -> Vec<String> {
     rows.collect()
 }
 
-fn find_process(inode: &str, port: u16) -> Option<String> {
-    let wanted = format!("socket:[{inode}]");
-    for entry in fs::read_dir("/proc").ok()?.flatten() {
-        let pid = entry
-            .file_name()
-            .into_string()
-            .ok()
-            .filter(|name| name.bytes().all(|b| b.is_ascii_digit()));
-        let Some(pid) = pid else { continue };
-        let Ok(files) = fs::read_dir(entry.path().join("fd")) else {
-            continue;
-        };
-        let holds = files
-            .flatten()
-            .any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == wanted.as_str()));
-        if holds {
-            let name = fs::read_to_string(entry.path().join("comm")).unwrap_or_default();
-            return Some(describe_process(name.trim(), &pid, port));
-        }
-    }
-    None
-}
-
-fn describe_process(name: &str, pid: &str, port: u16) -> String {
-    let process = format!("process {name} (pid {pid})");
-    if name == ENGINE_PROXY {
-        return format!("{process} for a container; find it with `docker ps --filter publish={port}`");
-    }
-    process
+fn find_process(inode: &str) -> Option<u32> {
+    let socket = PathBuf::from(format!("socket:[{inode}]"));
+    fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
+        let pid = process.file_name().to_str()?.parse().ok()?;
+        let mut files = fs::read_dir(process.path().join("fd")).ok()?.flatten();
+        let holds = files.any(|file| fs::read_link(file.path()).is_ok_and(|target| target == socket));
+        holds.then_some(pid)
+    })
 }
 
 #[cfg(test)]

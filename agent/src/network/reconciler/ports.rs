@@ -14,7 +14,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_w
 use shoal_proto::id::ServiceId;
 use shoal_proto::object::service::{IngressPort, Protocol};
 
-use crate::network::host::port_owner;
+use crate::network::host::{owner_pid, port_owner};
 use crate::network::model::view::{self, View};
 
 /// A socket address and protocol to reserve.
@@ -135,12 +135,17 @@ impl PortReservations {
 /// Checks whether a port is available for a new service. Returns the reason if it is not.
 #[must_use]
 pub fn check_conflict(port: &IngressPort) -> Option<String> {
+    conflict(port, std::process::id())
+}
+
+fn conflict(port: &IngressPort, agent_pid: u32) -> Option<String> {
     // The reservation is released immediately.
-    let reserved = PortReservations::default().reserve_port(port, Ipv6Publishing::Unknown);
+    let problem = PortReservations::default()
+        .reserve_port(port, Ipv6Publishing::Unknown)
+        .err()?;
     // A port that the agent still holds for a removed service will be free shortly.
-    reserved
-        .err()
-        .filter(|message| !message.contains("process shoal-agent "))
+    let is_own = owner_pid(port.protocol, port.published_port) == Some(agent_pid);
+    (!is_own || keys(port, Ipv6Publishing::Unknown).is_err()).then_some(problem)
 }
 
 /// Returns a function that looks up the IPv6 support of a service.
@@ -247,7 +252,14 @@ mod tests {
         );
         assert!(message.contains(&process), "{message}");
         assert!(service_mut(&mut cluster, 1).ports.is_empty());
-        assert_eq!(check_conflict(&port(number)).as_ref(), Some(message));
+        assert_eq!(check_conflict(&port(number)), None, "this process holds the port");
+        assert_eq!(super::conflict(&port(number), 0).as_ref(), Some(message));
+        let mut on_loopback = port(number);
+        on_loopback.host_ip = Some(Ipv6Addr::LOCALHOST.into());
+        assert!(
+            check_conflict(&on_loopback).is_some(),
+            "other problems are still reported"
+        );
         drop(other);
         assert_eq!(check_conflict(&port(number)), None);
         let mut cluster = published(number, Protocol::Tcp);
