@@ -196,8 +196,11 @@ impl Probes {
         let mut rounds = tokio::time::interval(ROUND_INTERVAL);
         rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut round, mut buffer) = (0_u64, vec![0; PACKET_MAX]);
+        let mut peers = self.0.peers.subscribe();
+        let mut known = allowed_sources(&peers.borrow());
         loop {
             tokio::select! {
+                Ok(()) = peers.changed() => known = allowed_sources(&peers.borrow()),
                 _ = rounds.tick() => {
                     let now = self.0.peers.borrow().clone();
                     self.probe_round(socket, port, &now, round).await;
@@ -206,8 +209,9 @@ impl Probes {
                 received = socket.recv_from(&mut buffer) => {
                     // A receive error may only report an ICMP error for an earlier packet, so keep going.
                     let Ok((length, from)) = received else { continue };
-                    let known = allowed_sources(&self.0.peers.borrow());
-                    self.handle_packet(socket, &known, &buffer[..length], from).await;
+                    if known.contains(&from.ip()) {
+                        self.handle_packet(socket, &buffer[..length], from).await;
+                    }
                 }
             }
         }
@@ -254,16 +258,7 @@ impl Probes {
             .ok();
     }
 
-    async fn handle_packet(
-        &self,
-        socket: &UdpSocket,
-        known: &BTreeSet<IpAddr>,
-        bytes: &[u8],
-        from: SocketAddr,
-    ) {
-        if !known.contains(&from.ip()) {
-            return;
-        }
+    async fn handle_packet(&self, socket: &UdpSocket, bytes: &[u8], from: SocketAddr) {
         match ProbePacket::parse(bytes) {
             Some(ProbePacket::Request(number)) => {
                 // A send error is ignored, because the peer will probe again.
