@@ -9,10 +9,11 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use data_encoding::BASE64;
 use gotatun::x25519::{PublicKey, StaticSecret};
 use shoal_proto::net::wireguard_key::WireGuardKey;
 use shoal_proto::time::Timestamp;
-use zeroize::Zeroize as _;
+use zeroize::{ZeroizeOnDrop, Zeroizing};
 
 use crate::atomic_file;
 
@@ -22,7 +23,7 @@ const FILE_HEADER: &str = "shoal tunnel keys 1";
 const ROTATION_AGE_MS: u64 = 7 * 86_400_000;
 
 /// A private key. It is redacted in debug output and zeroed on drop.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, ZeroizeOnDrop)]
 pub struct PrivateKey([u8; 32]);
 
 /// Failure to load or store the keys.
@@ -81,12 +82,6 @@ impl PrivateKey {
     }
 }
 
-impl Drop for PrivateKey {
-    fn drop(&mut self) {
-        self.0.zeroize();
-    }
-}
-
 impl fmt::Debug for PrivateKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("PrivateKey(..)")
@@ -99,7 +94,7 @@ impl Keyring {
     /// # Errors
     /// Fails if the file cannot be read, parsed or written.
     pub fn open(path: PathBuf, now: Timestamp) -> Result<Self, KeyError> {
-        let keys = match fs::read_to_string(&path) {
+        let keys = match fs::read_to_string(&path).map(Zeroizing::new) {
             Ok(text) => parse(&text).ok_or_else(|| KeyError::Corrupt { path: path.clone() })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(source) => return Err(KeyError::Io { path, source }),
@@ -114,7 +109,7 @@ impl Keyring {
     /// Reads the last advertised public key from the key file, without creating the file.
     #[must_use]
     pub fn stored_public_key(path: &Path) -> Option<WireGuardKey> {
-        let keys = parse(&fs::read_to_string(path).ok()?)?;
+        let keys = parse(&Zeroizing::new(fs::read_to_string(path).ok()?))?;
         keys.last().map(|(key, _)| key.public())
     }
 
@@ -183,13 +178,20 @@ impl Keyring {
     }
 
     fn write(&self, keys: &[(PrivateKey, Timestamp)]) -> Result<(), KeyError> {
-        let mut text = format!("{FILE_HEADER}\n");
+        let mut parts = vec![Zeroizing::new(format!("{FILE_HEADER}\n"))];
         for (key, created) in keys {
-            let key = data_encoding::BASE64.encode(key.secret_bytes());
-            text += &format!("{key} {}\n", created.as_ms());
+            parts.push(BASE64.encode(key.secret_bytes()).into());
+            parts.push(format!(" {}\n", created.as_ms()).into());
         }
+        // `concat` allocates once, so it leaves no copy of a key in freed memory.
+        let text = Zeroizing::new(
+            parts
+                .iter()
+                .map(|part| part.as_str())
+                .collect::<Vec<_>>()
+                .concat(),
+        );
         let written = atomic_file::replace(&self.path, text.as_bytes());
-        text.zeroize();
         written.map_err(|source| KeyError::Io {
             path: self.path.clone(),
             source,
@@ -205,8 +207,8 @@ fn parse(text: &str) -> Option<Vec<(PrivateKey, Timestamp)>> {
     let keys: Option<Vec<_>> = lines
         .map(|line| {
             let (key, created) = line.split_once(' ')?;
-            let bytes = data_encoding::BASE64.decode(key.as_bytes()).ok()?;
-            let key = PrivateKey::from_bytes(bytes.try_into().ok()?);
+            let bytes = Zeroizing::new(BASE64.decode(key.as_bytes()).ok()?);
+            let key = PrivateKey::from_bytes(bytes.as_slice().try_into().ok()?);
             Some((key, Timestamp::from_ms(created.parse().ok()?)))
         })
         .collect();

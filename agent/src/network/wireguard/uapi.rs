@@ -8,6 +8,7 @@ use data_encoding::HEXLOWER;
 use shoal_proto::net::wireguard_key::WireGuardKey;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
+use zeroize::Zeroizing;
 
 use super::{PrivateKey, SeenDevice, SeenPeer, WireguardChange};
 
@@ -17,6 +18,10 @@ const GET: &str = "get=1\n\n";
 const TIMEOUT_MS: u64 = 2_000;
 /// Maximum response size in bytes, enough for about 20,000 peers.
 const RESPONSE_BYTES_MAX: u64 = 8 << 20;
+
+/// Initial size of the response buffer, enough for about 150 peers. The response holds the private key, and a
+/// buffer that grows leaves a copy of it in freed memory.
+const RESPONSE_CAPACITY: usize = 64 << 10;
 
 /// A failed UAPI request.
 #[derive(Debug, thiserror::Error)]
@@ -47,17 +52,15 @@ pub async fn apply_and_get(socket: &Path, change: Option<&WireguardChange>) -> R
     parse_response(&exchange(socket, GET).await?)
 }
 
-async fn exchange(socket: &Path, request: &str) -> Result<String, UapiError> {
+async fn exchange(socket: &Path, request: &str) -> Result<Zeroizing<String>, UapiError> {
     let exchange = async {
         let mut stream = UnixStream::connect(socket).await?;
         stream.write_all(request.as_bytes()).await?;
         // The server responds, reads EOF and closes the connection, which ends the read below.
         stream.shutdown().await?;
-        let mut response = String::new();
-        stream
-            .take(RESPONSE_BYTES_MAX)
-            .read_to_string(&mut response)
-            .await?;
+        let mut response = Zeroizing::new(String::with_capacity(RESPONSE_CAPACITY));
+        let mut limited = stream.take(RESPONSE_BYTES_MAX);
+        limited.read_to_string(&mut response).await?;
         Ok(response)
     };
     let limit = Duration::from_millis(TIMEOUT_MS);
@@ -66,11 +69,8 @@ async fn exchange(socket: &Path, request: &str) -> Result<String, UapiError> {
         .map_err(|_| UapiError::Timeout)?
 }
 
-fn encode_set(change: &WireguardChange) -> String {
-    let mut lines = vec!["set=1".to_owned()];
-    let key = change.key.as_ref();
-    lines.extend(key.map(|key| format!("private_key={}", HEXLOWER.encode(key.secret_bytes()))));
-    lines.extend(change.port.map(|port| format!("listen_port={port}")));
+fn encode_set(change: &WireguardChange) -> Zeroizing<String> {
+    let mut lines = Vec::from_iter(change.port.map(|port| format!("listen_port={port}")));
     for key in &change.removed {
         lines.push(format!("public_key={}", HEXLOWER.encode(key.as_bytes())));
         lines.push("remove=true".to_owned());
@@ -81,7 +81,15 @@ fn encode_set(change: &WireguardChange) -> String {
         lines.push("replace_allowed_ips=true".to_owned());
         lines.push(format!("allowed_ip={}/32", peer.address));
     }
-    lines.join("\n") + "\n\n"
+    let rest: String = lines.iter().flat_map(|line| [line.as_str(), "\n"]).collect();
+    let Some(key) = &change.key else {
+        return format!("set=1\n{rest}\n").into();
+    };
+    // `concat` allocates once, so it leaves no copy of the key in freed memory.
+    let hex = Zeroizing::new(HEXLOWER.encode(key.secret_bytes()));
+    ["set=1\nprivate_key=", hex.as_str(), "\n", &rest, "\n"]
+        .concat()
+        .into()
 }
 
 fn parse_response(response: &str) -> Result<SeenDevice, UapiError> {
@@ -125,7 +133,8 @@ fn parse_response(response: &str) -> Result<SeenDevice, UapiError> {
 }
 
 fn decode_key(hex: &str) -> Option<[u8; 32]> {
-    HEXLOWER.decode(hex.as_bytes()).ok()?.try_into().ok()
+    let bytes = Zeroizing::new(HEXLOWER.decode(hex.as_bytes()).ok()?);
+    bytes.as_slice().try_into().ok()
 }
 
 #[cfg(test)]
@@ -141,7 +150,7 @@ mod tests {
         let mut update = change(&desired, &SeenDevice::default(), None)
             .expect("a new device needs the full configuration");
         update.removed = vec![key(3)];
-        let text = encode_set(&update);
+        let text = encode_set(&update).to_string();
         assert!(text.starts_with("set=1\nprivate_key=") && text.ends_with("allowed_ip=10.255.128.2/32\n\n"));
         assert_eq!(text.matches("public_key=").count(), 3);
         let removal = format!("public_key={}\nremove=true\n", "03".repeat(32));
@@ -150,7 +159,7 @@ mod tests {
             "01".repeat(32)
         );
         assert!(text.contains(&removal) && text.contains(&addition), "{text}");
-        assert_eq!(encode_set(&WireguardChange::default()), "set=1\n\n");
+        assert_eq!(*encode_set(&WireguardChange::default()), "set=1\n\n");
     }
 
     #[test]
