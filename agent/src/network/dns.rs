@@ -29,7 +29,6 @@ mod table;
 mod testing;
 
 pub use handler::CustomResolvers;
-pub use listener::DnsListenError;
 pub use names::{Answer, ClusterNames, QueryType, Question};
 pub use resolvers::{RESOLV_CONF, container_resolvers, engine_resolver, reachable_resolvers};
 pub use server::{DnsServer, DnsServerConfig, ListenerErrors};

@@ -1,5 +1,6 @@
 //! Facts about the host that come from `/proc`, and a runner for its programs.
 
+pub mod command;
 pub mod default_route;
 pub mod ipv6;
 mod port_owner;

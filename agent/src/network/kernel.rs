@@ -40,8 +40,10 @@ use ipnet::IpNet;
 use tokio::sync::mpsc;
 
 use self::features::KernelFeature;
+use crate::network::firewall::{AllowRules, FirewallStatus};
+use crate::network::host::command::CommandError;
 use crate::network::model::{Mac, NetworkOp, ObservedNetworkState, RoutingRule, TunnelKind, TunnelRoute};
-use crate::network::{firewall, wireguard};
+use crate::network::wireguard::{WireguardConfig, WireguardOutcome};
 
 /// Maximum number of operations in flight at once.
 const CONCURRENT_OPS_MAX: usize = 64;
@@ -52,57 +54,33 @@ pub enum KernelError {
     /// A netlink socket cannot be opened.
     #[error("cannot open a netlink socket (the agent requires root and a Linux kernel)")]
     Open(#[source] std::io::Error),
-    /// A netlink request failed.
-    #[error("netlink request failed: {request}")]
-    Netlink {
-        /// Description of the request.
-        request: String,
-        /// The netlink error.
-        #[source]
-        source: rtnetlink::Error,
-    },
+    /// The described netlink request failed.
+    #[error("netlink request failed: {0}")]
+    Netlink(String, #[source] rtnetlink::Error),
     /// The kernel was built without this feature, or its module is missing.
     #[error("{0}")]
     MissingFeature(KernelFeature),
-    /// A sysctl cannot be read or written.
-    #[error("cannot access sysctl {path}")]
-    Sysctl {
-        /// Path below `/proc/sys`.
-        path: String,
-        /// The I/O error.
-        #[source]
-        source: std::io::Error,
-    },
+    /// The sysctl at this path below `/proc/sys` cannot be read or written.
+    #[error("cannot access sysctl {0}")]
+    Sysctl(String, #[source] std::io::Error),
     /// A conntrack request failed.
     #[error("conntrack request failed")]
     Conntrack(#[source] std::io::Error),
     /// `nft` cannot be run.
     #[error("cannot run nft (nftables 1.0.6 or newer is required)")]
     NftMissing(#[source] std::io::Error),
-    /// `nft` exited with an error.
-    #[error("nft failed: {stderr}")]
-    Nft {
-        /// Standard error output of `nft`.
-        stderr: String,
-    },
+    /// `nft` exited with this error output.
+    #[error("nft failed: {0}")]
+    Nft(String),
     /// `nft` timed out.
-    #[error("nft timed out after {limit_ms} ms")]
-    NftTimeout {
-        /// The timeout that expired.
-        limit_ms: u64,
-    },
+    #[error(transparent)]
+    NftTimeout(CommandError),
     /// The output of `nft` cannot be parsed.
-    #[error("cannot parse nft output: {reason}")]
-    NftParse {
-        /// Description of the parse error.
-        reason: String,
-    },
+    #[error("cannot parse nft output: {0}")]
+    NftParse(String),
     /// An object that an operation depends on does not exist.
-    #[error("{object} not found")]
-    Missing {
-        /// Description of the object.
-        object: String,
-    },
+    #[error("{0} not found")]
+    Missing(String),
 }
 
 /// Notification that managed kernel state has changed or may have changed.
@@ -206,23 +184,19 @@ pub trait Kernel: Send + Sync {
     async fn missing_features(&self) -> BTreeSet<KernelFeature>;
 
     /// Makes the host's firewalls accept this traffic. `None` removes all of Shoal's rules from them.
-    async fn sync_firewall(&self, allow_rules: Option<&firewall::AllowRules>) -> firewall::FirewallStatus;
+    async fn sync_firewall(&self, allow_rules: Option<&AllowRules>) -> FirewallStatus;
 
     /// Describes foreign firewall rules that drop traffic between this host and `hosts`, and that Shoal's
     /// rules cannot precede.
-    async fn blocking_rules(
-        &self,
-        allow_rules: &firewall::AllowRules,
-        hosts: &BTreeSet<Ipv4Addr>,
-    ) -> Vec<String>;
+    async fn blocking_rules(&self, allow_rules: &AllowRules, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String>;
 
     /// Configures the WireGuard device, or removes it if the configuration is `None`. `before` is the last
     /// configuration that was applied.
     async fn sync_wireguard(
         &self,
-        config: Option<&wireguard::WireguardConfig>,
-        before: Option<&wireguard::WireguardConfig>,
-    ) -> wireguard::WireguardOutcome;
+        config: Option<&WireguardConfig>,
+        before: Option<&WireguardConfig>,
+    ) -> WireguardOutcome;
 
     /// Applies one operation.
     ///
@@ -273,12 +247,8 @@ pub async fn apply_all<'a>(kernel: &dyn Kernel, ops: &'a [NetworkOp]) -> Vec<(&'
             continue;
         }
         let pending: Vec<_> = steps.iter().map(|op| kernel.apply(op)).collect();
-        let results = join_all(pending).await;
-        let refused = steps
-            .iter()
-            .zip(results)
-            .filter_map(|(op, result)| Some((op, result.err()?)));
-        failed.extend(refused);
+        let results = steps.iter().zip(join_all(pending).await);
+        failed.extend(results.filter_map(|(op, result)| Some((op, result.err()?))));
     }
     failed
 }

@@ -223,17 +223,8 @@ pub struct ObservedDevice {
     pub tunnel: Option<VxlanConfig>,
     /// MTU, in bytes.
     pub mtu: u32,
-    /// Administrative state.
-    pub up: LinkState,
-}
-
-/// Administrative state of a device.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LinkState {
-    /// The device is up.
-    Up,
-    /// The device is down.
-    Down,
+    /// Whether the device is administratively up.
+    pub up: bool,
 }
 
 /// Returns the port mode that a bridging mode requires.
@@ -293,6 +284,19 @@ pub struct RoutingRule {
     pub mark: Option<MarkMatch>,
     /// Action for matching packets.
     pub action: RoutingAction,
+}
+
+impl RoutingRule {
+    /// Returns all fields but the action. The kernel rejects a second rule with the same selector.
+    #[must_use]
+    pub fn selector(&self) -> (IpFamily, u32, Option<&String>, Option<MarkMatch>) {
+        (
+            self.family,
+            self.preference,
+            self.input_device.as_ref(),
+            self.mark,
+        )
+    }
 }
 
 /// The `fwmark VALUE/MASK` selector of a routing rule.

@@ -78,11 +78,8 @@ impl NetworkStatus {
 #[derive(PartialEq, Eq)]
 enum PublishedView {
     Nothing,
-    Set {
-        index: u64,
-        inputs: NetworkInputs,
-        narrowed: Arc<View>,
-    },
+    /// The index of the assignment set, the inputs, and the view narrowed to the accepting tasks.
+    Set(u64, NetworkInputs, Arc<View>),
     Clear,
 }
 
@@ -160,16 +157,8 @@ impl NodeNetwork {
             tunnel_mtu: self.reconcile_status.borrow().mtu,
         };
         let narrowed = match &self.published {
-            PublishedView::Set {
-                index: known,
-                inputs: same,
-                ..
-            } if *same == inputs && *known == index => return,
-            PublishedView::Set {
-                inputs: same,
-                narrowed,
-                ..
-            } if *same == inputs => Arc::clone(narrowed),
+            PublishedView::Set(known, same, _) if *same == inputs && *known == index => return,
+            PublishedView::Set(_, same, narrowed) if *same == inputs => Arc::clone(narrowed),
             _ => self.publish(&inputs),
         };
         self.dns.set_custom_resolvers(custom_resolvers(local));
@@ -177,29 +166,17 @@ impl NodeNetwork {
             view: Arc::clone(&narrowed),
             index,
         });
-        self.published = PublishedView::Set {
-            index,
-            inputs,
-            narrowed,
-        };
+        self.published = PublishedView::Set(index, inputs, narrowed);
     }
 
     /// Narrows the view to the tasks that accept connections, and passes it to the probes, DNS, firewall and
     /// WireGuard.
-    fn publish(
-        &mut self,
-        NetworkInputs {
-            view,
-            accepting_tasks,
-            tunnel_mtu,
-        }: &NetworkInputs,
-    ) -> Arc<View> {
-        self.probes.set_peers(ProbeTargets::from_view(view, *tunnel_mtu));
-        self.ipv4_only = self.ipv6.problem(view);
-        let view = Arc::new(
-            self.ipv6
-                .restrict(narrowed(view, |task| accepting_tasks.contains(&task))),
-        );
+    fn publish(&mut self, inputs: &NetworkInputs) -> Arc<View> {
+        let targets = ProbeTargets::from_view(&inputs.view, inputs.tunnel_mtu);
+        self.probes.set_peers(targets);
+        self.ipv4_only = self.ipv6.problem(&inputs.view);
+        let view = narrowed(&inputs.view, |task| inputs.accepting_tasks.contains(&task));
+        let view = Arc::new(self.ipv6.restrict(view));
         self.dns.set_view(Arc::clone(&view));
         self.firewall.set_view(&view);
         self.wireguard.set_view(&view);
@@ -255,63 +232,36 @@ impl NodeNetwork {
     pub fn status(&self) -> NetworkStatus {
         // Do not borrow inside the struct expression: that borrow lasts to its end, and a second borrow of the same channel
         // deadlocks when the sender writes between the two.
-        let wireguard_status = self.wireguard_status.borrow().clone();
-        let firewall_status = self.firewall_status.borrow().clone();
-        let reconcile_status = self.reconcile_status.borrow().clone();
+        let wireguard = self.wireguard_status.borrow().clone();
+        let firewall = self.firewall_status.borrow().clone();
+        let reconcile = self.reconcile_status.borrow().clone();
+        let mut problems = self.features.problems();
+        problems.extend(reconcile.ports.into_values());
+        problems.extend(reconcile.problems.iter().cloned().chain(reconcile.unsettled));
+        problems.extend(self.dns.problems().borrow().values().cloned());
+        problems.extend(firewall.problems.iter().cloned().chain(self.probes.problem()));
+        problems.extend(wireguard.problem.into_iter().chain(self.ipv4_only.clone()));
+        // Remove duplicates, because the reconciler also reports missing kernel features.
+        let mut seen = BTreeSet::new();
+        problems.retain(|problem| seen.insert(problem.clone()));
+        let mut limitations = self.features.limitations();
+        limitations.extend(self.ipv6.limitation().into_iter().chain(firewall.warnings));
         NetworkStatus {
-            problems: self.problems(),
-            outages: [reconcile_status.problems, firewall_status.problems].concat(),
-            limitations: self.limitations(),
-            repairs: [reconcile_status.repairs, wireguard_status.repairs].concat(),
-            firewall_rules: firewall_status.installed,
-            wireguard_backend: wireguard_status.backend,
+            problems,
+            outages: [reconcile.problems, firewall.problems].concat(),
+            limitations,
+            repairs: [reconcile.repairs, wireguard.repairs].concat(),
+            firewall_rules: firewall.installed,
+            wireguard_backend: wireguard.backend,
         }
-    }
-
-    /// Collects the problems of all components. Duplicates are removed, because the reconciler also reports
-    /// missing kernel features.
-    fn problems(&self) -> Vec<String> {
-        let reconcile_status = self.reconcile_status.borrow();
-        let dns = self.dns.problems();
-        let dns = dns.borrow();
-        let firewall_status = &self.firewall_status.borrow().problems;
-        let features = self.features.problems();
-        let all = features.iter().chain(reconcile_status.ports.values());
-        let all = all
-            .chain(&reconcile_status.problems)
-            .chain(&reconcile_status.unsettled)
-            .chain(dns.values());
-        let probes = self.probes.problem();
-        let wireguard_status = &self.wireguard_status.borrow().problem;
-        let all = all.chain(firewall_status).chain(&probes).chain(wireguard_status);
-        let mut distinct = Vec::new();
-        for problem in all.chain(&self.ipv4_only) {
-            if !distinct.contains(problem) {
-                distinct.push(problem.clone());
-            }
-        }
-        distinct
-    }
-
-    fn limitations(&self) -> Vec<String> {
-        let rest = self.features.limitations().into_iter();
-        let firewall_status = self.firewall_status.borrow().warnings.clone();
-        rest.chain(self.ipv6.limitation())
-            .chain(firewall_status)
-            .collect()
     }
 
     /// Sets the warning of each task to the network problem that affects it, if any.
     pub fn warn(&self, local: &mut LocalState) {
         let view = local.assignments.view.as_ref();
-        let encrypted = |network: &NetworkId| {
-            let network = view.and_then(|view| view.networks.get(network));
-            network.is_some_and(|network| network.encryption == TrafficEncryption::Encrypted)
-        };
-        let has_ipv6 = |network: &NetworkId| {
-            let network = view.and_then(|view| view.networks.get(network));
-            network.is_some_and(|network| network.prefix.is_some())
-        };
+        let network = |id: &NetworkId| view?.networks.get(id);
+        let encrypted = |id| network(id).is_some_and(|of| of.encryption == TrafficEncryption::Encrypted);
+        let has_ipv6 = |id| network(id).is_some_and(|network| network.prefix.is_some());
         let wireguard_problem = self.wireguard_status.borrow().problem.clone();
         let misrouted = view.map(|view| misrouted_tasks(&local.assignments, view, local.containers.values()));
         let misrouted = misrouted.unwrap_or_default();
@@ -332,17 +282,11 @@ impl NodeNetwork {
     }
 
     fn warning(&self, service: ServiceId) -> String {
-        let reconcile_status = self.reconcile_status.borrow();
-        let own = reconcile_status.ports.get(&service).cloned();
-        let firewall_status = self.firewall_status.borrow();
-        let all = || {
-            reconcile_status
-                .problems
-                .first()
-                .or(firewall_status.problems.first())
-                .map(|message| format!("network problem on this node: {message}"))
-        };
-        own.or_else(all).unwrap_or_default()
+        let (reconcile, firewall) = (self.reconcile_status.borrow(), self.firewall_status.borrow());
+        let outage = reconcile.problems.first().or(firewall.problems.first());
+        let outage = || outage.map(|message| format!("network problem on this node: {message}"));
+        let port_problem = reconcile.ports.get(&service).cloned();
+        port_problem.or_else(outage).unwrap_or_default()
     }
 }
 

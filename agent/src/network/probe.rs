@@ -18,7 +18,7 @@ mod packet;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use shoal_proto::id::NodeId;
@@ -29,6 +29,7 @@ use tokio::sync::watch;
 use crate::network::model::mtu::encrypted_mtu;
 use crate::network::model::naming;
 use crate::network::model::view::{self, Peer, View};
+use crate::network::util::{lock, send_if_changed};
 use history::ProbeHistory;
 use packet::{IP_UDP_HEADERS_LEN, ProbePacket, SMALL_LEN};
 
@@ -94,20 +95,37 @@ impl ProbeTargets {
         let addresses = |(id, peer, overlay): (NodeId, &Peer, Ipv4Addr)| {
             let encrypted = own.and(peer.key);
             let encrypted = encrypted.and_then(|_| peer.number.wireguard_address_in(view.overlay.subnet));
-            let host = peer.host;
-            (
-                id,
-                PeerAddresses {
-                    host,
-                    overlay,
-                    encrypted,
-                },
-            )
+            let addresses = PeerAddresses {
+                host: peer.host,
+                overlay,
+                encrypted,
+            };
+            (id, addresses)
         };
         Self {
             others: view::overlay_peers(view).map(addresses).collect(),
             tunnel_mtu,
         }
+    }
+}
+
+impl PeerAddresses {
+    /// Returns the path, destination and payload length of each probe that the peer gets in a round.
+    fn probes(&self, tunnel_mtu: u32, round: u64) -> Vec<(ProbePath, Ipv4Addr, usize)> {
+        let mut probes = vec![(ProbePath::Host, self.host, SMALL_LEN)];
+        if tunnel_mtu == 0 {
+            return probes;
+        }
+        probes.push((ProbePath::Overlay, self.overlay, SMALL_LEN));
+        let full = payload_len(encrypted_mtu(tunnel_mtu) + naming::VXLAN_OVERHEAD);
+        probes.extend(
+            self.encrypted
+                .map(|address| (ProbePath::Encrypted, address, full)),
+        );
+        if round.is_multiple_of(FULL_EVERY) {
+            probes.push((ProbePath::OverlayFull, self.overlay, payload_len(tunnel_mtu)));
+        }
+        probes
     }
 }
 
@@ -131,11 +149,7 @@ impl Probes {
     /// Returns the reason why probing is not running, if it is not.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        self.0
-            .problem
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        lock(&self.0.problem).clone()
     }
 
     /// Returns the MTU of this node's plain tunnel, or 0 if it does not exist yet.
@@ -145,24 +159,16 @@ impl Probes {
     }
 
     fn history(&self) -> MutexGuard<'_, ProbeHistory> {
-        self.0.history.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.history)
     }
 
     fn now_us(&self) -> u64 {
         u64::try_from(self.0.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    fn set_problem(&self, message: Option<String>) {
-        *self.0.problem.lock().unwrap_or_else(PoisonError::into_inner) = message;
-    }
-
     /// Sets the peers to probe.
     pub fn set_peers(&self, peers: ProbeTargets) {
-        self.0.peers.send_if_modified(|known| {
-            let changed = *known != peers;
-            *known = peers;
-            changed
-        });
+        send_if_changed(&self.0.peers, peers);
     }
 
     /// Sends and answers probes until the future is dropped. Retries if the port is in use.
@@ -175,15 +181,14 @@ impl Probes {
         loop {
             match UdpSocket::bind(address).await {
                 Ok(socket) => {
-                    self.set_problem(None);
+                    *lock(&self.0.problem) = None;
                     self.serve(&socket).await;
                 }
                 Err(error) => {
                     let message = format!("cannot bind UDP port {} for node probes: {error}", address.port());
-                    if self.problem().as_ref() != Some(&message) {
+                    if lock(&self.0.problem).replace(message.clone()).as_ref() != Some(&message) {
                         tracing::warn!("{message}");
                     }
-                    self.set_problem(Some(message));
                 }
             }
             tokio::time::sleep(BIND_RETRY_INTERVAL).await;
@@ -223,49 +228,21 @@ impl Probes {
             peer.is_some_and(|peer| path != ProbePath::Encrypted || peer.encrypted.is_some())
         });
         for (id, peer) in peers_for_round(peers, round) {
-            self.send_probe(socket, (*id, ProbePath::Host), (peer.host, port), SMALL_LEN)
-                .await;
-            if peers.tunnel_mtu == 0 {
-                continue;
-            }
-            self.send_probe(socket, (*id, ProbePath::Overlay), (peer.overlay, port), SMALL_LEN)
-                .await;
-            if let Some(encrypted) = peer.encrypted {
-                let full = payload_len(encrypted_mtu(peers.tunnel_mtu) + naming::VXLAN_OVERHEAD);
-                self.send_probe(socket, (*id, ProbePath::Encrypted), (encrypted, port), full)
-                    .await;
-            }
-            if round.is_multiple_of(FULL_EVERY) {
-                let full = payload_len(peers.tunnel_mtu);
-                self.send_probe(socket, (*id, ProbePath::OverlayFull), (peer.overlay, port), full)
-                    .await;
+            for (path, address, len) in peer.probes(peers.tunnel_mtu, round) {
+                let number = self.history().record_sent(*id, path, self.now_us());
+                let request = ProbePacket::Request(number).encode(len);
+                // A probe that cannot be sent counts as lost.
+                socket.send_to(&request, (address, port)).await.ok();
             }
         }
-    }
-
-    async fn send_probe(
-        &self,
-        socket: &UdpSocket,
-        (id, path): (NodeId, ProbePath),
-        to: (Ipv4Addr, u16),
-        len: usize,
-    ) {
-        let number = self.history().record_sent(id, path, self.now_us());
-        // A probe that cannot be sent counts as lost.
-        socket
-            .send_to(&ProbePacket::Request(number).encode(len), to)
-            .await
-            .ok();
     }
 
     async fn handle_packet(&self, socket: &UdpSocket, bytes: &[u8], from: SocketAddr) {
         match ProbePacket::parse(bytes) {
             Some(ProbePacket::Request(number)) => {
                 // A send error is ignored, because the peer will probe again.
-                socket
-                    .send_to(&ProbePacket::Reply(number).encode(bytes.len()), from)
-                    .await
-                    .ok();
+                let reply = ProbePacket::Reply(number).encode(bytes.len());
+                socket.send_to(&reply, from).await.ok();
             }
             Some(ProbePacket::Reply(number)) => self.history().record_reply(number, self.now_us()),
             None => {}

@@ -36,7 +36,7 @@ use std::time::Duration;
 use shoal_proto::id::{ServiceId, TaskId};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use self::desired::desired;
 use self::diff::diff;
@@ -45,10 +45,11 @@ use self::flows::{dnat_flows, routable_tasks, stale_flows};
 use self::leftovers::{stale_bridges, subnets_with_legacy_marks};
 use self::ports::PortReservations;
 pub use self::wireguard::WireguardReconciler;
-use crate::network::kernel::{DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows, apply_all};
+use crate::network::kernel::{Kernel, KernelError, KernelEvent, StaleFlows, apply_all};
 use crate::network::model::repairs::{IneffectiveRepairs, Repair, record_ops};
 use crate::network::model::view::View;
-use crate::network::model::{DesiredNetworkState, NetworkOp, ObservedNetworkState};
+use crate::network::model::{DesiredNetworkState, NetworkOp, ObservedNetworkState, TunnelKind};
+use crate::network::util::{error_chain, send_if_changed};
 
 /// Timing of the reconciler's reads and retries.
 #[derive(Debug, Clone, Copy)]
@@ -75,12 +76,12 @@ impl Default for ReconcileTiming {
 }
 
 /// Maximum wait for a task to be removed from load balancing.
-const DEREGISTER_TIMEOUT_MS: u64 = 5_000;
+const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum wait for a stopping task's external connections to finish, followed by the polling interval.
-const DRAIN_TIMEOUT_MS: u64 = 2_000;
-const DRAIN_POLL_MS: u64 = 50;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+const DRAIN_POLL: Duration = Duration::from_millis(50);
 /// Maximum wait for the reconciler to set up a bridge, tunnel or port.
-const SETUP_TIMEOUT_MS: u64 = 3_000;
+const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of kernel events handled before the next pass.
 const EVENT_BATCH_MAX: usize = 1_024;
 
@@ -99,6 +100,15 @@ pub enum NetworkTarget {
     },
     /// Remove all cluster state from the kernel.
     Clear,
+}
+
+impl NetworkTarget {
+    fn view(&self) -> Option<Arc<View>> {
+        match self {
+            Self::Apply { view, .. } => Some(Arc::clone(view)),
+            Self::Unknown | Self::Clear => None,
+        }
+    }
 }
 
 /// Progress and problems of the reconciler.
@@ -200,26 +210,17 @@ impl NetworkReconciler {
     /// Waits until these bridges are configured, so that their tasks start with a working network.
     pub async fn wait_for_bridges(&self, bridges: &BTreeSet<String>) {
         let configured = self.wait_for(|status| status.bridges.is_superset(bridges)).await;
-        if configured.is_none() && self.has_view() {
+        if configured.is_none() && self.targets.borrow().view().is_some() {
             tracing::warn!(?bridges, "bridges are not set up yet");
         }
-    }
-
-    fn has_view(&self) -> bool {
-        matches!(*self.targets.borrow(), NetworkTarget::Apply { .. })
     }
 
     /// Waits for a status that satisfies the predicate. Returns `None` on timeout, or immediately if there is
     /// no view to apply.
     async fn wait_for(&self, predicate: impl FnMut(&ReconcileStatus) -> bool) -> Option<ReconcileStatus> {
-        if !self.has_view() {
-            return None;
-        }
+        self.targets.borrow().view()?;
         let mut status = self.status.clone();
-        let waited = tokio::time::timeout(
-            Duration::from_millis(SETUP_TIMEOUT_MS),
-            status.wait_for(predicate),
-        );
+        let waited = timeout(SETUP_TIMEOUT, status.wait_for(predicate));
         Some(waited.await.ok()?.ok()?.clone())
     }
 
@@ -229,37 +230,20 @@ impl NetworkReconciler {
         let mut status = self.status.clone();
         let deregistered = status.wait_for(|status| !status.routable.contains(&task));
         // A failing kernel update must not keep the task running.
-        let limit = Duration::from_millis(DEREGISTER_TIMEOUT_MS);
-        let waited = tokio::time::timeout(limit, deregistered).await.is_ok();
-        if !waited {
+        if timeout(DEREGISTER_TIMEOUT, deregistered).await.is_err() {
             tracing::warn!(%task, "timed out removing a stopping task from load balancing; it may still receive connections");
         }
-        let Some(flows) = self.dnat_flows(task) else {
+        let view = self.targets.borrow().view();
+        let Some(flows) = view.and_then(|view| dnat_flows(&view, task)) else {
             return;
         };
         // Connections that outlast the timeout are cut when the task stops.
         let drained = async {
-            while self
-                .kernel
-                .count_connections(&flows)
-                .await
-                .is_ok_and(|count| count > 0)
-            {
-                tokio::time::sleep(Duration::from_millis(DRAIN_POLL_MS)).await;
+            while let Ok(1..) = self.kernel.count_connections(&flows).await {
+                tokio::time::sleep(DRAIN_POLL).await;
             }
         };
-        let limit = Duration::from_millis(DRAIN_TIMEOUT_MS);
-        tokio::time::timeout(limit, drained).await.ok();
-    }
-
-    /// Returns the conntrack filter for the task's published-port connections, or `None` if the task has no
-    /// address.
-    fn dnat_flows(&self, task: TaskId) -> Option<DnatFlows> {
-        let target = self.targets.borrow();
-        let NetworkTarget::Apply { view, .. } = &*target else {
-            return None;
-        };
-        dnat_flows(view, task)
+        timeout(DRAIN_TIMEOUT, drained).await.ok();
     }
 }
 
@@ -295,9 +279,14 @@ impl ReconcileLoop {
         let mut events = None;
         loop {
             if events.is_none() {
-                events = self.watch();
+                match self.kernel.watch() {
+                    Ok(subscription) => events = Some(subscription),
+                    Err(error) => {
+                        tracing::error!(error = error_chain(&error), "cannot subscribe to kernel events")
+                    }
+                }
             }
-            let view = self.target_view();
+            let view = self.targets.borrow().view();
             let wait = self.reconcile().await;
             let due = Instant::now() + wait;
             loop {
@@ -312,13 +301,6 @@ impl ReconcileLoop {
                 }
                 break;
             }
-        }
-    }
-
-    fn target_view(&self) -> Option<Arc<View>> {
-        match &*self.targets.borrow() {
-            NetworkTarget::Apply { view, .. } => Some(Arc::clone(view)),
-            NetworkTarget::Unknown | NetworkTarget::Clear => None,
         }
     }
 
@@ -338,15 +320,6 @@ impl ReconcileLoop {
             })
     }
 
-    fn watch(&mut self) -> Option<mpsc::UnboundedReceiver<KernelEvent>> {
-        let watching = self.kernel.watch();
-        watching
-            .inspect_err(|error| {
-                tracing::error!(error = error_chain(error), "cannot subscribe to kernel events")
-            })
-            .ok()
-    }
-
     /// Handles a kernel event and any others that are already queued.
     fn handle_events(
         &mut self,
@@ -363,17 +336,9 @@ impl ReconcileLoop {
             .iter_mut()
             .flat_map(|events| std::iter::from_fn(|| events.try_recv().ok()));
         for event in std::iter::once(first).chain(more).take(EVENT_BATCH_MAX) {
-            let due = match event {
-                KernelEvent::Links => PendingRead::Links,
-                KernelEvent::Ruleset | KernelEvent::Overrun => PendingRead::Full,
-                other
-                    if self
-                        .observed
-                        .as_ref()
-                        .is_some_and(|observed| other.is_consistent_with(observed)) =>
-                {
-                    PendingRead::None
-                }
+            let due = match &self.observed {
+                _ if event == KernelEvent::Links => PendingRead::Links,
+                Some(observed) if event.is_consistent_with(observed) => PendingRead::None,
                 _ => PendingRead::Full,
             };
             self.due = self.due.max(due);
@@ -383,32 +348,25 @@ impl ReconcileLoop {
     /// Runs one reconcile pass and returns the delay until the next.
     async fn reconcile(&mut self) -> Duration {
         let target = self.targets.borrow_and_update().clone();
-        let (mut view, index) = match target {
+        let (mut view, ports_index) = match target {
             NetworkTarget::Unknown => return Duration::from_millis(self.timing.resync_ms),
-            NetworkTarget::Clear => (None, None),
-            NetworkTarget::Apply { view, index } => (Some(View::clone(&view)), Some(index)),
+            NetworkTarget::Clear => (None, 0),
+            NetworkTarget::Apply { view, index } => (Some(View::clone(&view)), index),
         };
-        let ports = view
-            .as_mut()
-            .map(|view| self.ports.reserve(view))
-            .unwrap_or_default();
-        if view.is_none() {
-            self.ports = PortReservations::default();
-        }
+        let ports = match &mut view {
+            Some(view) => self.ports.reserve(view),
+            None => {
+                self.ports = PortReservations::default();
+                BTreeMap::new()
+            }
+        };
         let routable = view.as_ref().map(routable_tasks).unwrap_or_default();
-        let ports_index = index.unwrap_or_default();
         // Publish before changing the kernel, because a newly added task can receive connections as soon as
         // the first operation is applied.
-        self.status.send_if_modified(|status| {
-            let previous = (
-                status.routable.len(),
-                status.ports_index,
-                std::mem::replace(&mut status.ports, ports.clone()),
-            );
-            status.routable.extend(&routable);
-            status.ports_index = ports_index;
-            previous != (status.routable.len(), ports_index, ports.clone())
-        });
+        let mut status = self.status.borrow().clone();
+        (status.ports, status.ports_index) = (ports.clone(), ports_index);
+        status.routable.extend(&routable);
+        send_if_changed(&self.status, status);
         let problems = match self.apply_view(view.as_ref()).await {
             Ok(problems) => problems,
             Err(error) => {
@@ -422,19 +380,31 @@ impl ReconcileLoop {
             problems = problems.len(),
             "network reconcile finished"
         );
-        self.publish(ReconcileStatus {
+        let observed = self.observed.as_ref();
+        let mtu = |kind| Some(observed?.tunnel(kind).device?.mtu);
+        let bridges = observed
+            .into_iter()
+            .flat_map(|observed| observed.local.bridges.keys());
+        let previous = self.status.borrow().clone();
+        let mut status = ReconcileStatus {
             applied: ports_index,
             ports_index,
             cleared: view.is_none() && problems.is_empty(),
-            mtu: self.mtu(),
-            encrypted_mtu: self.encrypted_mtu(),
-            bridges: self.bridges(),
+            mtu: mtu(TunnelKind::Plain).unwrap_or(previous.mtu),
+            encrypted_mtu: mtu(TunnelKind::Encrypted).unwrap_or_default(),
+            bridges: bridges.cloned().collect(),
             repairs: self.repairs.clone(),
             unsettled: self.ineffective.problem(),
             problems,
             ports,
             routable,
-        });
+        };
+        if !status.problems.is_empty() {
+            // After a failure, the previous state may still be in effect.
+            status.applied = previous.applied;
+            status.routable.extend(previous.routable);
+        }
+        send_if_changed(&self.status, status);
         self.next_delay()
     }
 
@@ -456,7 +426,7 @@ impl ReconcileLoop {
             let count = self.kernel.upgrade_marks(&subnets).await?;
             tracing::info!(count, "converted the connection marks of the previous release");
         }
-        tracing::debug!(steps = ops.len(), failed = failed.len(), took = ?started.elapsed(), "applied network operations");
+        tracing::debug!(ops = ops.len(), failed = failed.len(), took = ?started.elapsed(), "applied network operations");
         if !failed.is_empty() {
             self.observed = None;
             return Ok(failure_messages(&failed));
@@ -470,10 +440,10 @@ impl ReconcileLoop {
             self.verify_repair(host, &wanted, &ops).await?;
         }
         self.applied_state = Some(wanted);
-        let ended = stale_flows(self.applied_view.as_ref(), view);
-        if ended != StaleFlows::default() {
-            match self.kernel.delete_connections(&ended).await {
-                Ok(count) => tracing::debug!(count, ?ended, "deleted stale conntrack entries"),
+        let stale = stale_flows(self.applied_view.as_ref(), view);
+        if stale != StaleFlows::default() {
+            match self.kernel.delete_connections(&stale).await {
+                Ok(count) => tracing::debug!(count, ?stale, "deleted stale conntrack entries"),
                 Err(error) => tracing::error!(
                     error = error_chain(&error),
                     "failed to delete stale conntrack entries"
@@ -492,10 +462,10 @@ impl ReconcileLoop {
         let Some(observed) = self.observed.as_mut().filter(|_| is_current) else {
             return;
         };
-        for step in stale_bridges(view, &observed.local) {
-            tracing::info!(?step, "deleting a bridge that no network uses");
-            match self.kernel.apply(&step).await {
-                Ok(()) => observed.apply(&step),
+        for op in stale_bridges(view, &observed.local) {
+            tracing::info!(?op, "deleting a bridge that no network uses");
+            match self.kernel.apply(&op).await {
+                Ok(()) => observed.apply(&op),
                 Err(error) => tracing::warn!(error = error_chain(&error), "cannot delete the bridge"),
             }
         }
@@ -556,41 +526,6 @@ impl ReconcileLoop {
         Ok(())
     }
 
-    fn bridges(&self) -> BTreeSet<String> {
-        let bridges = self
-            .observed
-            .iter()
-            .flat_map(|observed| observed.local.bridges.keys());
-        bridges.cloned().collect()
-    }
-
-    fn mtu(&self) -> u32 {
-        let device = self.observed.as_ref().and_then(|observed| observed.plain.device);
-        device.map_or(self.status.borrow().mtu, |device| device.mtu)
-    }
-
-    fn encrypted_mtu(&self) -> u32 {
-        let device = self
-            .observed
-            .as_ref()
-            .and_then(|observed| observed.encrypted.device);
-        device.map_or(0, |device| device.mtu)
-    }
-
-    fn publish(&mut self, now: ReconcileStatus) {
-        self.status.send_if_modified(|status| {
-            let mut next = now;
-            if !next.problems.is_empty() {
-                // After a failure, the previous state may still be in effect.
-                next.applied = status.applied;
-                next.routable.extend(&status.routable);
-            }
-            let changed = *status != next;
-            *status = next;
-            changed
-        });
-    }
-
     fn next_delay(&mut self) -> Duration {
         let status = self.status.borrow();
         for problem in &status.problems {
@@ -625,17 +560,10 @@ fn failure_messages(failed: &[(&NetworkOp, KernelError)]) -> Vec<String> {
     let lacks = failed
         .iter()
         .any(|(_, error)| matches!(error, KernelError::MissingFeature(_)));
-    let follows =
-        |error: &KernelError| matches!(error, KernelError::Missing { .. } | KernelError::Sysctl { .. });
+    let follows = |error: &KernelError| matches!(error, KernelError::Missing(_) | KernelError::Sysctl(..));
     let reported = failed.iter().filter(|(_, error)| !(lacks && follows(error)));
     let reported: BTreeSet<String> = reported.map(|(_, error)| error_chain(error)).collect();
     reported.into_iter().collect()
-}
-
-/// Formats an error and its causes on one line.
-fn error_chain(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |cause| cause.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
 #[cfg(test)]

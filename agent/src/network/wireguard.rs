@@ -72,7 +72,7 @@ pub enum WireguardBackend {
 }
 
 impl WireguardBackend {
-    /// Returns the name shown to operators.
+    /// Returns the value that node reports and JSON output use for the backend.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

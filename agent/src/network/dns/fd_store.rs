@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
 use std::os::fd::BorrowedFd;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{LazyLock, Mutex};
 
 use listenfd::ListenFd;
 use sd_notify::NotifyState;
 use shoal_proto::object::service::Protocol;
+
+use crate::network::util::lock;
 
 /// Environment variable that names the inherited descriptors, in order. See `sd_listen_fds_with_names(3)`.
 const NAMES_VARIABLE: &str = "LISTEN_FDNAMES";
@@ -28,7 +30,7 @@ enum InheritedSocket {
 
 /// Claims the inherited UDP socket bound to this address, if there is one.
 pub(super) fn take_udp(address: SocketAddrV4) -> Option<UdpSocket> {
-    match take(&name(Protocol::Udp, *address.ip()))? {
+    match lock(&INHERITED).remove(&name(Protocol::Udp, *address.ip()))? {
         InheritedSocket::Udp(socket) if socket.local_addr().ok()? == address.into() => Some(socket),
         _ => None,
     }
@@ -36,7 +38,7 @@ pub(super) fn take_udp(address: SocketAddrV4) -> Option<UdpSocket> {
 
 /// Claims the inherited TCP listener bound to this address, if there is one.
 pub(super) fn take_tcp(address: SocketAddrV4) -> Option<TcpListener> {
-    match take(&name(Protocol::Tcp, *address.ip()))? {
+    match lock(&INHERITED).remove(&name(Protocol::Tcp, *address.ip()))? {
         InheritedSocket::Tcp(socket) if socket.local_addr().ok()? == address.into() => Some(socket),
         _ => None,
     }
@@ -54,22 +56,20 @@ pub(super) fn remove(gateway: Ipv4Addr) {
     for protocol in [Protocol::Udp, Protocol::Tcp] {
         let name = name(protocol, gateway);
         remove_from_store(&name);
-        take(&name);
+        lock(&INHERITED).remove(&name);
     }
 }
 
 /// Closes the unclaimed inherited sockets and removes them from the store. Their gateways no longer exist.
 pub(super) fn remove_unclaimed() {
-    for (name, _) in std::mem::take(&mut *lock()) {
+    for (name, _) in std::mem::take(&mut *lock(&INHERITED)) {
         remove_from_store(&name);
     }
 }
 
 fn remove_from_store(name: &str) {
-    log_failure(sd_notify::notify(&[
-        NotifyState::FdStoreRemove,
-        NotifyState::FdName(name),
-    ]));
+    let states = [NotifyState::FdStoreRemove, NotifyState::FdName(name)];
+    log_failure(sd_notify::notify(&states));
 }
 
 /// Logs a failed notification at debug level only, because the agent may run without a service manager.
@@ -81,14 +81,6 @@ fn log_failure(result: io::Result<()>) {
 
 fn name(protocol: Protocol, gateway: Ipv4Addr) -> String {
     format!("{protocol}-{gateway}")
-}
-
-fn take(name: &str) -> Option<InheritedSocket> {
-    lock().remove(name)
-}
-
-fn lock() -> MutexGuard<'static, BTreeMap<String, InheritedSocket>> {
-    INHERITED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn inherited_sockets() -> BTreeMap<String, InheritedSocket> {

@@ -7,12 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use futures::future::BoxFuture;
+use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
@@ -20,12 +19,13 @@ use tokio::time::timeout;
 use super::limits::{ClientLimiter, ClientPermit};
 use super::message::{DnsTransport, MESSAGE_MAX, is_refusal, matches_query};
 use super::resolvers::{HostResolvers, RESOLVERS_MAX};
+use crate::network::util::{join, lock};
 
 /// Time to wait for a resolver before also querying the next one.
-const ATTEMPT_DELAY_MS: u64 = 1_300;
+const ATTEMPT_DELAY: Duration = Duration::from_millis(1_300);
 /// Overall timeout of a forwarded query. It is below the clients' timeouts: 4 s for Docker's embedded
 /// resolver, 5 s for musl and glibc.
-const TIMEOUT_MS: u64 = 3_900;
+const TIMEOUT: Duration = Duration::from_millis(3_900);
 /// Maximum number of upstream attempts per query.
 const ATTEMPTS_MAX: usize = RESOLVERS_MAX;
 /// Maximum number of in-flight queries.
@@ -46,13 +46,8 @@ pub(super) enum ForwardError {
     #[error("neither the task nor the host has an upstream resolver other than this agent")]
     NoResolver,
     /// None of these resolvers responded in time.
-    #[error("no response from {}", join_addresses(.0))]
+    #[error("no response from {}", join(.0, ", "))]
     NoResponse(Vec<SocketAddr>),
-}
-
-fn join_addresses(resolvers: &[SocketAddr]) -> String {
-    let all: Vec<_> = resolvers.iter().map(ToString::to_string).collect();
-    all.join(", ")
 }
 
 /// Client for the upstream resolvers, with failover and a limit on in-flight queries.
@@ -63,9 +58,6 @@ pub(super) struct Forwarder {
     /// Recently unresponsive resolvers, each with the time at which it regains its position in the list.
     unresponsive: Mutex<BTreeMap<SocketAddr, Instant>>,
 }
-
-/// An in-flight query to one resolver.
-type Attempt<'a> = BoxFuture<'a, (SocketAddr, io::Result<Vec<u8>>)>;
 
 impl Forwarder {
     /// Creates a forwarder for the resolvers in `resolv_conf`. `port` is 53 except in tests.
@@ -109,8 +101,8 @@ impl Forwarder {
             return Err(ForwardError::NoResolver);
         }
         let order = self.prioritize(list.clone());
-        let limit = Duration::from_millis(TIMEOUT_MS);
-        let response = timeout(limit, self.first_response(query, transport, &order)).await;
+
+        let response = timeout(TIMEOUT, self.first_response(query, transport, &order)).await;
         response.ok().flatten().ok_or(ForwardError::NoResponse(list))
     }
 
@@ -123,14 +115,14 @@ impl Forwarder {
         order: &[SocketAddr],
     ) -> Option<Vec<u8>> {
         let mut candidates = order.iter().copied().cycle().take(ATTEMPTS_MAX);
-        let mut in_flight: FuturesUnordered<Attempt<'_>> = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         let mut failed = BTreeSet::new();
         let mut refusal = None;
         loop {
             let next = candidates.find(|resolver| !failed.contains(resolver));
-            in_flight.extend(next.map(|resolver| attempt(resolver, query, transport).boxed()));
-            let step = Duration::from_millis(ATTEMPT_DELAY_MS);
-            let (resolver, response) = match timeout(step, in_flight.next()).await {
+            in_flight.extend(next.map(|resolver| attempt(resolver, query, transport)));
+
+            let (resolver, response) = match timeout(ATTEMPT_DELAY, in_flight.next()).await {
                 Ok(Some(finished)) => finished,
                 Ok(None) => return refusal,
                 Err(_) if next.is_none() && refusal.is_some() => return refusal,
@@ -141,7 +133,7 @@ impl Forwarder {
             };
             match response {
                 Ok(response) if !is_refusal(&response) => {
-                    self.mark_responsive(resolver);
+                    lock(&self.unresponsive).remove(&resolver);
                     return Some(response);
                 }
                 Ok(response) => refusal = Some(response),
@@ -155,7 +147,7 @@ impl Forwarder {
     /// Moves recently unresponsive resolvers to the end of the list.
     fn prioritize(&self, mut list: Vec<SocketAddr>) -> Vec<SocketAddr> {
         let now = Instant::now();
-        let mut unresponsive = self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unresponsive = lock(&self.unresponsive);
         unresponsive.retain(|_, until| *until > now);
         list.sort_by_key(|resolver| unresponsive.contains_key(resolver));
         list
@@ -163,13 +155,7 @@ impl Forwarder {
 
     fn mark_unresponsive(&self, resolver: Option<SocketAddr>) {
         let until = Instant::now() + Duration::from_secs(DEMOTION_S);
-        let mut unresponsive = self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner);
-        unresponsive.extend(resolver.map(|resolver| (resolver, until)));
-    }
-
-    fn mark_responsive(&self, resolver: SocketAddr) {
-        let mut unresponsive = self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner);
-        unresponsive.remove(&resolver);
+        lock(&self.unresponsive).extend(resolver.map(|resolver| (resolver, until)));
     }
 }
 

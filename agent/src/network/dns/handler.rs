@@ -6,8 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Instant;
+
+use tokio::sync::watch;
 
 use super::forward::{ForwardError, Forwarder};
 use super::limits::{ClientPermit, LogThrottle};
@@ -26,8 +28,8 @@ const FAILURES_METRIC: &str = "shoal_agent_dns_failures";
 /// Resolves DNS queries. All listeners share one handler.
 #[derive(Debug)]
 pub(super) struct DnsHandler {
-    snapshot: RwLock<DnsSnapshot>,
-    custom_resolvers: RwLock<CustomResolvers>,
+    snapshot: watch::Sender<DnsSnapshot>,
+    custom_resolvers: watch::Sender<CustomResolvers>,
     forwarder: Forwarder,
     log_limiter: LogThrottle,
 }
@@ -66,8 +68,8 @@ pub(super) struct PendingForward {
 impl DnsHandler {
     pub(super) fn new(forwarder: Forwarder) -> Self {
         Self {
-            snapshot: RwLock::default(),
-            custom_resolvers: RwLock::default(),
+            snapshot: watch::Sender::default(),
+            custom_resolvers: watch::Sender::default(),
             forwarder,
             log_limiter: LogThrottle::new(LOG_INTERVAL_S),
         }
@@ -75,15 +77,12 @@ impl DnsHandler {
 
     /// Replaces the lookup data.
     pub(super) fn set_snapshot(&self, snapshot: DnsSnapshot) {
-        *self.snapshot.write().unwrap_or_else(PoisonError::into_inner) = snapshot;
+        self.snapshot.send_replace(snapshot);
     }
 
     /// Replaces the containers' custom upstream resolvers.
     pub(super) fn set_custom_resolvers(&self, custom_resolvers: CustomResolvers) {
-        *self
-            .custom_resolvers
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = custom_resolvers;
+        self.custom_resolvers.send_replace(custom_resolvers);
     }
 
     /// Handles a message from the container with the address `client`.
@@ -96,23 +95,20 @@ impl DnsHandler {
             }
             ParsedMessage::Ignored => return QueryAction::Ignore,
         };
-        let snapshot = self
-            .snapshot
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let snapshot = self.snapshot.borrow().clone();
         let answer = snapshot.names.resolve(client, &query.question);
         count(QUERIES_METRIC, "about", category(&answer));
         if answer != Answer::External {
             return QueryAction::Respond(query.reply(answer));
         }
+        let custom_resolvers = self.custom_resolvers.borrow().get(&client).cloned();
         match self.forwarder.acquire(client) {
             Ok(permit) => QueryAction::Forward(Box::new(PendingForward {
                 query,
                 message: message.to_vec(),
                 transport,
                 gateways: snapshot.gateways,
-                custom_resolvers: self.resolvers_for(client),
+                custom_resolvers: custom_resolvers.unwrap_or_default(),
                 _permit: permit,
             })),
             Err(error) => {
@@ -120,14 +116,6 @@ impl DnsHandler {
                 QueryAction::Respond(query.servfail())
             }
         }
-    }
-
-    fn resolvers_for(&self, client: Ipv4Addr) -> Vec<IpAddr> {
-        let custom_resolvers = self
-            .custom_resolvers
-            .read()
-            .unwrap_or_else(PoisonError::into_inner);
-        custom_resolvers.get(&client).cloned().unwrap_or_default()
     }
 
     /// Forwards a query to the container's resolvers, or to the host's, and returns the response for the

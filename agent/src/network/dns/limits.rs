@@ -2,8 +2,10 @@
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+use crate::network::util::lock;
 
 /// A semaphore with a total limit and a limit per client address.
 #[derive(Debug)]
@@ -37,7 +39,7 @@ impl ClientLimiter {
 
     /// Acquires a permit for a client. Returns `None` if either limit is reached.
     pub(super) fn try_acquire(self: &Arc<Self>, client: Ipv4Addr) -> Option<ClientPermit> {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = lock(&self.counts);
         let held = counts.per_client.get(&client).copied().unwrap_or(0);
         if counts.total >= self.max || held >= self.per_client_max {
             return None;
@@ -53,7 +55,7 @@ impl ClientLimiter {
 
 impl Drop for ClientPermit {
     fn drop(&mut self) {
-        let mut counts = self.limiter.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = lock(&self.limiter.counts);
         counts.total -= 1;
         let held = counts.per_client.remove(&self.client).unwrap_or(0);
         if held > 1 {
@@ -80,7 +82,7 @@ impl LogThrottle {
     /// Returns the number of lines suppressed since the last one if a line may be logged, or `None` to
     /// suppress this one.
     pub(super) fn allow(&self, now: Instant) -> Option<u64> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         let (last, suppressed) = &mut *state;
         if last.is_some_and(|last| now.saturating_duration_since(last) < self.interval) {
             *suppressed += 1;

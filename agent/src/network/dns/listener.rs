@@ -31,33 +31,6 @@ const CONNECTIONS_MAX: usize = 1_024;
 /// Maximum number of TCP connections from one container.
 const CONNECTIONS_PER_CLIENT_MAX: usize = 32;
 
-/// An error in opening the DNS listener on a gateway.
-#[derive(Debug, thiserror::Error)]
-pub enum DnsListenError {
-    /// Another process holds the port.
-    #[error("cannot serve DNS on {gateway}: port {port} ({protocol}) is in use by {holder}")]
-    PortInUse {
-        /// The gateway address.
-        gateway: Ipv4Addr,
-        /// The DNS server's port.
-        port: u16,
-        /// `udp` or `tcp`.
-        protocol: &'static str,
-        /// A description of the process that holds the port, as far as it is known.
-        holder: String,
-    },
-    /// Any other socket error.
-    #[error("cannot listen on port {port} of {gateway}: {source}")]
-    Failed {
-        /// The gateway address.
-        gateway: Ipv4Addr,
-        /// The DNS server's port.
-        port: u16,
-        /// The error from the kernel.
-        source: io::Error,
-    },
-}
-
 /// A running listener. Dropping it closes the sockets.
 #[derive(Debug)]
 pub(super) struct DnsListener {
@@ -74,45 +47,33 @@ impl DnsListener {
     /// creates the bridge.
     ///
     /// # Errors
-    /// Fails if a socket cannot be created or bound.
+    /// Returns a message for the operator if a socket cannot be created or bound.
     pub(super) fn open(
         gateway: Ipv4Addr,
         port: u16,
         handler: &Arc<DnsHandler>,
-        connection_limiter: &Arc<ClientLimiter>,
-    ) -> Result<Self, DnsListenError> {
+        limiter: &Arc<ClientLimiter>,
+    ) -> Result<Self, String> {
         let address = SocketAddrV4::new(gateway, port);
-        let failed = |protocol| move |error| listen_error(address, protocol, error);
+        let failed = |protocol| move |error| listen_error(address, protocol, &error);
         let udp = bind_udp(address).map_err(failed(Protocol::Udp))?;
         let tcp = bind_tcp(address).map_err(failed(Protocol::Tcp))?;
         fd_store::store(Protocol::Udp, gateway, udp.as_fd());
         fd_store::store(Protocol::Tcp, gateway, tcp.as_fd());
         let mut tasks = JoinSet::new();
         tasks.spawn(serve_udp(Arc::new(udp), Arc::clone(handler)));
-        tasks.spawn(serve_tcp(
-            tcp,
-            Arc::clone(handler),
-            Arc::clone(connection_limiter),
-        ));
+        tasks.spawn(serve_tcp(tcp, Arc::clone(handler), Arc::clone(limiter)));
         Ok(Self { _tasks: tasks })
     }
 }
 
-fn listen_error(address: SocketAddrV4, protocol: Protocol, source: io::Error) -> DnsListenError {
-    let (gateway, port) = (*address.ip(), address.port());
-    if source.kind() != io::ErrorKind::AddrInUse {
-        return DnsListenError::Failed {
-            gateway,
-            port,
-            source,
-        };
+fn listen_error(address: SocketAddrV4, protocol: Protocol, error: &io::Error) -> String {
+    let (gateway, port) = (address.ip(), address.port());
+    if error.kind() != io::ErrorKind::AddrInUse {
+        return format!("cannot listen on port {port} of {gateway}: {error}");
     }
-    DnsListenError::PortInUse {
-        gateway,
-        port,
-        protocol: if protocol == Protocol::Udp { "udp" } else { "tcp" },
-        holder: port_owner(protocol, port),
-    }
+    let owner = port_owner(protocol, port);
+    format!("cannot serve DNS on {gateway}: port {port} ({protocol}) is in use by {owner}")
 }
 
 fn bind_udp(address: SocketAddrV4) -> io::Result<UdpSocket> {
@@ -187,12 +148,8 @@ async fn serve_tcp(listener: TcpListener, handler: Arc<DnsHandler>, connection_l
             handler.record_rejected_connection();
             continue;
         };
-        sessions.spawn(serve_connection(
-            stream,
-            *client.ip(),
-            Arc::clone(&handler),
-            permit,
-        ));
+        let handler = Arc::clone(&handler);
+        sessions.spawn(serve_connection(stream, *client.ip(), handler, permit));
     }
 }
 

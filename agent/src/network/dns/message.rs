@@ -77,11 +77,8 @@ pub(super) fn parse(bytes: &[u8], transport: DnsTransport) -> ParsedMessage {
         .filter(|message| message.queries.is_empty() || question_bytes(bytes).is_some());
     let Some(mut message) = parse else {
         let id = u16::from_be_bytes([bytes[0], bytes[1]]);
-        return ParsedMessage::Invalid(encode(&Message::error_msg(
-            id,
-            OpCode::Query,
-            ResponseCode::FormErr,
-        )));
+        let response = Message::error_msg(id, OpCode::Query, ResponseCode::FormErr);
+        return ParsedMessage::Invalid(encode(&response));
     };
     let error_code = error_code(&message);
     let query = message.queries.pop().unwrap_or_default();
@@ -152,10 +149,7 @@ impl DnsRequest {
             Answer::Addresses(addresses) => self.add_addresses(&mut response, addresses),
             Answer::Weighted(shares) => {
                 let one = shares.choose_weighted(&mut rand::rng(), |(_, count)| *count).ok();
-                self.add_addresses(
-                    &mut response,
-                    one.map(|(address, _)| *address).into_iter().collect(),
-                );
+                self.add_addresses(&mut response, Vec::from_iter(one.map(|(ip, _)| *ip)));
             }
             Answer::Pointer(name) => response.answers.extend(self.pointer(&name)),
             Answer::NxDomain | Answer::Refused | Answer::External => {}
@@ -266,11 +260,7 @@ pub(super) fn is_refusal(reply: &[u8]) -> bool {
 /// compressed; the first name in a message has no earlier name to point to.
 fn question_bytes(query: &[u8]) -> Option<&[u8]> {
     let mut offset = HEADER_LEN;
-    while let Some(length) = query
-        .get(offset)
-        .copied()
-        .filter(|length| (1..64).contains(length))
-    {
+    while let Some(length @ 1..64) = query.get(offset).copied() {
         offset += 1 + usize::from(length);
     }
     let question = query.get(HEADER_LEN..offset + 5)?;

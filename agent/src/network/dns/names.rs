@@ -126,18 +126,12 @@ impl ClusterNames {
     /// Looks up `NAME.NETWORK` on that network only, if the container is attached to it.
     fn lookup_qualified(&self, client: &DnsClient, question: &Question) -> Option<Answer> {
         client.zones.iter().find_map(|zone| {
-            let name = question
-                .name
-                .strip_suffix(&self.0.zones[*zone].name)?
-                .strip_suffix('.')?;
-            self.lookup(
-                &DnsClient {
-                    zones: vec![*zone],
-                    service: client.service.clone(),
-                },
-                name,
-                question.kind,
-            )
+            let name = question.name.strip_suffix(&self.0.zones[*zone].name)?;
+            let client = DnsClient {
+                zones: vec![*zone],
+                service: client.service.clone(),
+            };
+            self.lookup(&client, name.strip_suffix('.')?, question.kind)
         })
     }
 
@@ -148,10 +142,10 @@ impl ClusterNames {
             .zones(client)
             .find_map(|zone| Some((zone, zone.hosts.get(name)?)))?;
         let member = |(service, task): &(ServiceId, TaskId)| {
-            let zone_service = zone.services.get(service)?;
+            let service = zone.services.get(service)?;
             Some((
-                zone_service,
-                zone_service.members.iter().find(|member| member.task == *task)?,
+                service,
+                service.members.iter().find(|member| member.task == *task)?,
             ))
         };
         let members: Vec<(&ZoneService, &ZoneTask)> = tasks.iter().filter_map(member).collect();
@@ -159,11 +153,8 @@ impl ClusterNames {
         let chosen = members.into_iter().filter(|(_, member)| {
             member.is_ready() == any_ready && (kind != QueryType::Aaaa || member.has_ipv6)
         });
-        Some(Answer::Addresses(
-            chosen
-                .filter_map(|(zone_service, member)| zone_service.address_for(member.address, kind))
-                .collect(),
-        ))
+        let addresses = chosen.filter_map(|(service, member)| service.address_for(member.address, kind));
+        Some(Answer::Addresses(addresses.collect()))
     }
 
     /// Identifies a client by its address. An address that belongs to no known task is matched by subnet.
@@ -209,12 +200,8 @@ impl ClusterNames {
             if matches!(pattern.selector, TaskSelector::Service) && matched.is_shared() {
                 return Some(Answer::Weighted(matched.weights(kind)));
             }
-            let found = matched.services.iter().flat_map(|zone_service| {
-                let addresses = zone_service
-                    .addresses(pattern.selector, (matched.alias, kind))
-                    .into_iter();
-                addresses.filter_map(|address| zone_service.address_for(address, kind))
-            });
+            let services = matched.services.iter();
+            let found = services.flat_map(|service| service.records(pattern.selector, matched.alias, kind));
             Some(Answer::Addresses(found.collect()))
         })
     }
@@ -227,8 +214,8 @@ impl ClusterNames {
     /// 3. All services with that alias.
     fn matching_services<'a>(&'a self, client: &'a DnsClient, name: &'a str) -> Option<ServiceMatch<'a>> {
         let services = |zone: &'a Zone, ids: &[ServiceId]| {
-            let zone_service = ids.iter().filter_map(|id| zone.services.get(id));
-            zone_service.collect::<Vec<_>>()
+            let services = ids.iter().filter_map(|id| zone.services.get(id));
+            services.collect::<Vec<_>>()
         };
         let named = self.zones(client).find_map(|zone| {
             let id = zone.owners.get(name)?.service?;
@@ -260,7 +247,7 @@ impl ServiceMatch<'_> {
     /// Returns whether several services match and at least one of them uses a virtual IP.
     fn is_shared(&self) -> bool {
         let mut services = self.services.iter();
-        self.services.len() > 1 && services.any(|zone_service| zone_service.mode == EndpointMode::Vip)
+        self.services.len() > 1 && services.any(|service| service.mode == EndpointMode::Vip)
     }
 
     /// Returns the addresses with weights. A virtual IP is weighted by its number of ready tasks, so that
@@ -269,18 +256,13 @@ impl ServiceMatch<'_> {
     /// Each response carries a single address, because clients choose among several by their own rules.
     fn weights(&self, kind: QueryType) -> Vec<(IpAddr, usize)> {
         let mut weights = Vec::new();
-        for zone_service in &self.services {
-            let count = match zone_service.mode {
-                EndpointMode::Vip => zone_service
-                    .addresses(TaskSelector::Tasks, (self.alias, kind))
-                    .len(),
+        for service in &self.services {
+            let count = match service.mode {
+                EndpointMode::Vip => service.addresses(TaskSelector::Tasks, self.alias, kind).len(),
                 EndpointMode::DnsRoundRobin => 1,
             };
-            let addresses = zone_service
-                .addresses(TaskSelector::Service, (self.alias, kind))
-                .into_iter();
-            let address_for = addresses.filter_map(|address| zone_service.address_for(address, kind));
-            weights.extend(address_for.map(|address| (address, count)));
+            let records = service.records(TaskSelector::Service, self.alias, kind);
+            weights.extend(records.into_iter().map(|address| (address, count)));
         }
         if weights.iter().all(|(_, count)| *count == 0) {
             // No task is ready. Return a virtual IP anyway, so that the connection is refused immediately.
@@ -301,7 +283,13 @@ impl ZoneService {
         }
     }
 
-    fn addresses(&self, selector: TaskSelector, (alias, kind): (Option<&str>, QueryType)) -> Vec<Ipv4Addr> {
+    /// Returns the selected addresses as records of the requested type.
+    fn records(&self, selector: TaskSelector, alias: Option<&str>, kind: QueryType) -> Vec<IpAddr> {
+        let addresses = self.addresses(selector, alias, kind).into_iter();
+        addresses.filter_map(|ip| self.address_for(ip, kind)).collect()
+    }
+
+    fn addresses(&self, selector: TaskSelector, alias: Option<&str>, kind: QueryType) -> Vec<Ipv4Addr> {
         let has = |member: &&ZoneTask| kind != QueryType::Aaaa || member.has_ipv6;
         let members = self.members.iter().filter(has);
         let members = members.filter(|member| member.matches_alias(alias));
@@ -341,19 +329,17 @@ fn filter_own_stack<'a>(client: &str, alias: &str, services: &[&'a ZoneService])
     };
     // Given the stacks `a` and `a_b`, the service `a_b_c` belongs to `a_b` if these services show that `a_b`
     // exists.
-    let stacks = services.iter().filter_map(|zone_service| {
-        let stack = zone_service.name.strip_suffix(alias)?;
+    let stacks = services.iter().filter_map(|service| {
+        let stack = service.name.strip_suffix(alias)?;
         stack.strip_suffix('_')
     });
     let stacks: Vec<&str> = stacks.collect();
-    let is_of = |zone_service: &ZoneService, own: &str| {
+    let is_of = |service: &ZoneService, own: &str| {
         let mut inner = stacks.iter().filter(|stack| in_stack(stack, own));
-        in_stack(&zone_service.name, own) && !inner.any(|stack| in_stack(&zone_service.name, stack))
+        in_stack(&service.name, own) && !inner.any(|stack| in_stack(&service.name, stack))
     };
     let mut own = client.rmatch_indices('_').map(|(end, _)| {
-        let own = services
-            .iter()
-            .filter(|zone_service| is_of(zone_service, &client[..end]));
+        let own = services.iter().filter(|service| is_of(service, &client[..end]));
         own.copied().collect::<Vec<_>>()
     });
     own.find(|own| !own.is_empty()).unwrap_or_default()

@@ -5,11 +5,13 @@ use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use resolv_conf::{Config, ScopedIp};
 use shoal_daemon::routes;
+
+use crate::network::util::lock;
 
 /// Maximum number of resolvers used, the same as in resolv.conf(5).
 pub(super) const RESOLVERS_MAX: usize = 3;
@@ -51,7 +53,7 @@ impl HostResolvers {
     /// # Errors
     /// Fails if the file cannot be read. A missing file counts as empty.
     pub(super) fn list(&self, now: Instant, excluded: &BTreeSet<Ipv4Addr>) -> io::Result<Vec<SocketAddr>> {
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = lock(&self.cached);
         let ttl = Duration::from_millis(CACHE_TTL_MS);
         let is_expired = !matches!(&*cached, Some((at, _)) if now.saturating_duration_since(*at) < ttl);
         if is_expired {
@@ -64,10 +66,8 @@ impl HostResolvers {
 
     /// Applies the filter and limit of `list` to a container's own resolvers.
     pub(super) fn filter_custom(&self, custom: &[IpAddr], excluded: &BTreeSet<Ipv4Addr>) -> Vec<SocketAddr> {
-        usable(
-            custom.iter().map(|address| (*address, self.port).into()),
-            excluded,
-        )
+        let resolvers = custom.iter().map(|address| (*address, self.port).into());
+        usable(resolvers, excluded)
     }
 }
 
@@ -88,11 +88,7 @@ fn usable(all: impl Iterator<Item = SocketAddr>, excluded: &BTreeSet<Ipv4Addr>) 
 #[must_use]
 pub fn container_resolvers(gateway: Ipv4Addr, custom: &[String], resolv_conf: &Path) -> Vec<String> {
     let parse = |text: &String| text.parse::<IpAddr>().ok();
-    if custom
-        .iter()
-        .filter_map(parse)
-        .any(|address| address.is_loopback())
-    {
+    if custom.iter().filter_map(parse).any(|ip| ip.is_loopback()) {
         return custom.to_vec();
     }
     let gateway = gateway.to_string();

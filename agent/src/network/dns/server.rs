@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::fd_store;
 use super::forward::Forwarder;
@@ -20,6 +20,7 @@ use super::names::ClusterNames;
 use super::resolvers::RESOLV_CONF;
 use crate::network::model::naming::DNS_PORT;
 use crate::network::model::view::{View, local_networks};
+use crate::network::util::send_if_changed;
 
 /// Interval between attempts to open a listener.
 const RETRY_INTERVAL_S: u64 = 2;
@@ -54,7 +55,7 @@ pub struct DnsServer {
     handler: Arc<DnsHandler>,
     views: watch::Sender<Option<Arc<View>>>,
     problems: watch::Receiver<ListenerErrors>,
-    task: JoinHandle<()>,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl DnsServer {
@@ -77,7 +78,7 @@ impl DnsServer {
             handler,
             views,
             problems,
-            task: tokio::spawn(listeners.run(views_rx)),
+            _task: AbortOnDropHandle::new(tokio::spawn(listeners.run(views_rx))),
         }
     }
 
@@ -101,12 +102,6 @@ impl DnsServer {
     #[must_use]
     pub fn problems(&self) -> watch::Receiver<ListenerErrors> {
         self.problems.clone()
-    }
-}
-
-impl Drop for DnsServer {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 
@@ -155,42 +150,28 @@ impl ListenerSet {
     }
 
     fn sync_listeners(&mut self) {
-        self.open.retain(|gateway, _| {
-            let stays = self.wanted.contains(gateway);
-            if !stays {
-                fd_store::remove(*gateway);
-            }
-            stays
-        });
+        for (gateway, _listener) in self
+            .open
+            .extract_if(.., |gateway, _| !self.wanted.contains(gateway))
+        {
+            fd_store::remove(gateway);
+        }
         let mut problems = ListenerErrors::new();
         for gateway in &self.wanted {
             if self.open.contains_key(gateway) {
                 continue;
             }
             match DnsListener::open(*gateway, self.port, &self.handler, &self.connections) {
-                Ok(listener) => {
-                    self.open.insert(*gateway, listener);
-                }
-                Err(error) => {
-                    problems.insert(*gateway, error.to_string());
+                Ok(listener) => _ = self.open.insert(*gateway, listener),
+                Err(problem) => {
+                    if self.problems.borrow().get(gateway) != Some(&problem) {
+                        tracing::warn!("{problem}");
+                    }
+                    problems.insert(*gateway, problem);
                 }
             }
         }
-        self.publish_problems(problems);
-    }
-
-    /// Publishes the listener errors, and logs those that are new.
-    fn publish_problems(&self, problems: ListenerErrors) {
-        self.problems.send_if_modified(|published| {
-            for (gateway, problem) in &problems {
-                if published.get(gateway) != Some(problem) {
-                    tracing::warn!("{problem}");
-                }
-            }
-            let differs = *published != problems;
-            *published = problems;
-            differs
-        });
+        send_if_changed(&self.problems, problems);
     }
 }
 

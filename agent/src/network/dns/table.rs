@@ -183,18 +183,13 @@ impl Zone {
             self.owners.entry(zone_service.name.clone()).or_default().service = Some(*id);
             self.services.insert(*id, zone_service);
             for alias in aliases.into_iter().flatten() {
-                self.add_alias(*id, &alias.to_lowercase());
+                self.add_alias(*id, alias.to_lowercase());
             }
         }
     }
 
-    fn add_alias(&mut self, service: ServiceId, alias: &str) {
-        if !self.owners.contains_key(alias) {
-            self.owners.insert(alias.to_owned(), NameOwners::default());
-        }
-        let Some(owners) = self.owners.get_mut(alias) else {
-            return;
-        };
+    fn add_alias(&mut self, service: ServiceId, alias: String) {
+        let owners = self.owners.entry(alias).or_default();
         if let Err(index) = owners.aliased.binary_search(&service) {
             owners.aliased.insert(index, service);
         }
@@ -221,12 +216,10 @@ impl Zone {
             aliases: aliases.clone(),
         });
         for name in &endpoint.names {
-            self.hosts
-                .entry(name.to_lowercase())
-                .or_default()
-                .push((endpoint.service, id));
+            let tasks = self.hosts.entry(name.to_lowercase()).or_default();
+            tasks.push((endpoint.service, id));
         }
-        for alias in &aliases {
+        for alias in aliases {
             self.add_alias(endpoint.service, alias);
         }
     }

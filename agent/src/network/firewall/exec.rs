@@ -2,38 +2,20 @@
 //!
 //! Listing a legacy iptables table creates it, so callers must check `has_legacy_table` first.
 
-use std::io;
-use std::process::Stdio;
-use std::time::Duration;
-
 use serde_json::Value;
-use tokio::io::AsyncWriteExt as _;
-use tokio::process::Command;
 
 use super::nftables::NftTableName;
+use crate::network::host::command::{self, CommandError};
 use crate::network::model::addressing::IpFamily;
 
-/// Timeout for one command.
-const TIMEOUT_MS: u64 = 30_000;
 /// Seconds that `iptables` may wait for the xtables lock.
 const LOCK_WAIT_S: &str = "5";
 
 /// An error from running a firewall tool.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FirewallCommandError {
-    /// The program could not be run.
-    #[error("cannot run {program}: {source}")]
-    Spawn { program: String, source: io::Error },
-    /// The program exited with an error.
-    #[error("{program} failed: {stderr_line}")]
-    Failed {
-        program: String,
-        /// The first line of its stderr.
-        stderr_line: String,
-    },
-    /// The program timed out.
-    #[error("{program} timed out after {TIMEOUT_MS} ms")]
-    Timeout { program: String },
+    #[error(transparent)]
+    Command(#[from] CommandError),
     /// The output of `nft -j` is not valid JSON.
     #[error("nft returned invalid JSON: {0}")]
     InvalidJson(#[from] serde_json::Error),
@@ -54,11 +36,6 @@ impl IptablesBackend {
     /// Returns the name for messages, such as `iptables (nft)`.
     pub(super) fn display_name(self, family: IpFamily) -> String {
         format!("{} ({})", base_program(family), self.as_str())
-    }
-
-    /// Returns the backend-specific program name, such as `iptables-nft`.
-    fn program(self, family: IpFamily) -> String {
-        format!("{}-{}", base_program(family), self.as_str())
     }
 
     fn as_str(self) -> &'static str {
@@ -91,18 +68,13 @@ pub(super) fn has_legacy_table(family: IpFamily, table: &str) -> bool {
 /// Finds the program for a backend: the backend-specific one, or else plain `iptables` if it uses that
 /// backend. Returns `None` if neither is installed.
 pub(super) async fn find_iptables(backend: IptablesBackend, family: IpFamily) -> Option<String> {
-    let specific = backend.program(family);
+    let specific = format!("{}-{}", base_program(family), backend.as_str());
     if run(&specific, &["--version"], "").await.is_ok() {
         return Some(specific);
     }
     let base_program = base_program(family);
     let version = run(base_program, &["--version"], "").await.ok()?;
-    let detected = if version.contains("nf_tables") {
-        IptablesBackend::Nft
-    } else {
-        IptablesBackend::Legacy
-    };
-    (detected == backend).then(|| base_program.to_owned())
+    (version.contains("nf_tables") == (backend == IptablesBackend::Nft)).then(|| base_program.to_owned())
 }
 
 /// Returns the `iptables-save` output for one table.
@@ -129,12 +101,8 @@ pub(super) async fn table((family, name): &NftTableName) -> Result<Value, Firewa
 
 /// Returns firewalld's table as text. nft 1.0.6 prints freed memory for table flags in JSON.
 pub(super) async fn firewalld_table() -> Result<String, FirewallCommandError> {
-    run(
-        "nft",
-        &["--terse", "list", "table", "inet", super::firewalld::TABLE],
-        "",
-    )
-    .await
+    let table = super::firewalld::TABLE;
+    run("nft", &["--terse", "list", "table", "inet", table], "").await
 }
 
 /// Makes firewalld load its permanent configuration.
@@ -153,36 +121,5 @@ pub(super) async fn nft(lines: &[String]) -> Result<(), FirewallCommandError> {
 }
 
 async fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, FirewallCommandError> {
-    let spawn_error = |source| FirewallCommandError::Spawn {
-        program: program.to_owned(),
-        source,
-    };
-    let mut child = Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(spawn_error)?;
-    let mut stdin = child.stdin.take().expect("stdin is piped");
-    let communicate = async {
-        // Ignore write errors: a program that exits early reports the cause on stderr.
-        let _written = stdin.write_all(input.as_bytes()).await;
-        drop(stdin);
-        child.wait_with_output().await
-    };
-    let limit = Duration::from_millis(TIMEOUT_MS);
-    let program = program.to_owned();
-    let out = match tokio::time::timeout(limit, communicate).await {
-        Ok(out) => out.map_err(spawn_error)?,
-        Err(_) => return Err(FirewallCommandError::Timeout { program }),
-    };
-    if out.status.success() {
-        return Ok(String::from_utf8_lossy(&out.stdout).into_owned());
-    }
-    // nft repeats its error, with an excerpt of the input, for every line of a transaction.
-    let stderr = String::from_utf8_lossy(&out.stderr);
-    let stderr_line = stderr.trim().lines().next().unwrap_or_default().to_owned();
-    Err(FirewallCommandError::Failed { program, stderr_line })
+    Ok(command::run(program, arguments, input, drop).await?)
 }

@@ -6,12 +6,13 @@ use std::net::Ipv4Addr;
 use serde_json::Value;
 
 use super::allow_rules::AllowRules;
-
+use super::blocking_rules::message;
 use super::exec::{self, FirewallCommandError, IptablesBackend};
 use super::firewalld::{self, Firewalld};
 use super::iptables::IptablesTable;
 use super::nftables::{ForeignBaseChain, NftTableName, TableRules, base_chains};
-use super::{FirewallStatus, blocking_rules, docker_user, isolation};
+use super::{FirewallStatus, docker_user, isolation};
+use crate::network::host::command::CommandError;
 use crate::network::model::Bridging;
 use crate::network::model::addressing::IpFamily;
 
@@ -88,10 +89,8 @@ pub async fn find_blocking_rules(allow_rules: &AllowRules, hosts: &BTreeSet<Ipv4
         }
     }
     // Report each rule once, with the first packet that it drops.
-    let blocking = blocking.iter();
-    blocking
-        .map(|(rule, packet)| blocking_rules::message(rule, packet))
-        .collect()
+    let messages = blocking.iter().map(|(rule, packet)| message(rule, packet));
+    messages.collect()
 }
 
 /// Updates the bridge isolation table. A kernel without support for it is tolerated, because the table
@@ -215,8 +214,8 @@ async fn repair_nftables(
         return Ok(status);
     }
     match exec::nft(&lines).await {
-        Err(FirewallCommandError::Failed { stderr_line, .. })
-            if stderr_line.contains("Operation not permitted") =>
+        Err(FirewallCommandError::Command(CommandError::Failed(_, stderr)))
+            if stderr.contains("Operation not permitted") =>
         {
             status.installed.clear();
             status.problems.push(format!(

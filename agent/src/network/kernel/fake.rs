@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use ipnet::IpNet;
@@ -11,12 +11,12 @@ use tokio::sync::mpsc;
 
 use super::features::KernelFeature;
 use super::{DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows};
+use crate::network::firewall::{AllowRules, FirewallStatus};
 use crate::network::model::nft::{NftChange, ObservedRuleset};
 use crate::network::model::sysctls::{sysctls, sysctls6};
-use crate::network::model::{
-    HostNetwork, LinkState, NetworkOp, ObservedNetworkState, RoutingRule, TunnelKind,
-};
-use crate::network::{firewall, wireguard};
+use crate::network::model::{HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind};
+use crate::network::util::lock;
+use crate::network::wireguard::{WireguardBackend, WireguardConfig, WireguardOutcome};
 
 /// An in-memory `Kernel`. Tests can edit its state directly to simulate another program.
 #[derive(Debug, Default)]
@@ -52,10 +52,9 @@ impl FakeKernel {
 
     /// Sends an event to the subscriber, if there is one.
     pub fn emit(&self, event: KernelEvent) {
-        let watcher = lock(&self.watcher);
-        watcher
-            .iter()
-            .for_each(|watcher| drop(watcher.send(event.clone())));
+        if let Some(watcher) = &*lock(&self.watcher) {
+            watcher.send(event).ok();
+        }
     }
 
     /// Makes every operation fail if its name starts with one of these prefixes. An empty list restores
@@ -78,10 +77,6 @@ impl FakeKernel {
     pub fn state(&self) -> MutexGuard<'_, ObservedNetworkState> {
         lock(&self.state)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[async_trait]
@@ -126,7 +121,7 @@ impl Kernel for FakeKernel {
         Ok(0)
     }
 
-    async fn count_connections(&self, _led: &DnatFlows) -> Result<usize, KernelError> {
+    async fn count_connections(&self, _flows: &DnatFlows) -> Result<usize, KernelError> {
         Ok(0)
     }
 
@@ -134,31 +129,25 @@ impl Kernel for FakeKernel {
         lock(&self.lacking).clone()
     }
 
-    async fn sync_firewall(&self, openings: Option<&firewall::AllowRules>) -> firewall::FirewallStatus {
-        firewall::FirewallStatus {
-            cleared: openings.is_none(),
-            ..firewall::FirewallStatus::default()
+    async fn sync_firewall(&self, allow_rules: Option<&AllowRules>) -> FirewallStatus {
+        FirewallStatus {
+            cleared: allow_rules.is_none(),
+            ..FirewallStatus::default()
         }
     }
 
-    async fn blocking_rules(
-        &self,
-        _openings: &firewall::AllowRules,
-        _hosts: &BTreeSet<Ipv4Addr>,
-    ) -> Vec<String> {
+    async fn blocking_rules(&self, _allow_rules: &AllowRules, _hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {
         Vec::new()
     }
 
     async fn sync_wireguard(
         &self,
-        config: Option<&wireguard::WireguardConfig>,
-        _before: Option<&wireguard::WireguardConfig>,
-    ) -> wireguard::WireguardOutcome {
-        let refused = config.is_some() && lock(&self.failing_ops).contains("seal");
-        wireguard::WireguardOutcome {
-            backend: config
-                .filter(|_| !refused)
-                .map(|_| wireguard::WireguardBackend::Kernel),
+        config: Option<&WireguardConfig>,
+        _before: Option<&WireguardConfig>,
+    ) -> WireguardOutcome {
+        let refused = config.is_some() && lock(&self.failing_ops).contains("wireguard");
+        WireguardOutcome {
+            backend: (config.is_some() && !refused).then_some(WireguardBackend::Kernel),
             problem: refused.then(|| "refused".to_owned()),
             repaired: None,
         }
@@ -180,40 +169,39 @@ impl Kernel for FakeKernel {
         }
         check(&state, op)?;
         state.apply(op);
-        if let NetworkOp::CreateDevice(tunnel_kind, _) = op {
-            add_device_sysctls(&mut state, *tunnel_kind);
+        if let NetworkOp::CreateDevice(kind, _) = op {
+            add_device_sysctls(&mut state, *kind);
         }
         Ok(())
     }
 }
 
 /// Adds the sysctls that appear with a new device, at their default values.
-fn add_device_sysctls(state: &mut ObservedNetworkState, tunnel_kind: TunnelKind) {
-    let settings = sysctls(&HostNetwork::default(), &[tunnel_kind]).into_keys();
-    let ipv6_settings = sysctls6(&HostNetwork::default(), &[tunnel_kind], std::iter::empty()).into_keys();
+fn add_device_sysctls(state: &mut ObservedNetworkState, kind: TunnelKind) {
+    let settings = sysctls(&HostNetwork::default(), &[kind]).into_keys();
+    let ipv6_settings = sysctls6(&HostNetwork::default(), &[kind], std::iter::empty()).into_keys();
     for path in settings.chain(ipv6_settings) {
         state.sysctls.entry(path).or_insert_with(|| "0".to_owned());
     }
 }
 
 fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError> {
-    let end = |tunnel_kind: &TunnelKind| state.tunnel(*tunnel_kind);
-    let exists = |tunnel_kind: &TunnelKind| end(tunnel_kind).device.is_some();
+    let end = |kind: &TunnelKind| state.tunnel(*kind);
+    let exists = |kind: &TunnelKind| end(kind).device.is_some();
     match op {
-        NetworkOp::CreateDevice(tunnel_kind, _) => require(!exists(tunnel_kind), "free slot for the device"),
-        NetworkOp::RemoveDevice(tunnel_kind)
-        | NetworkOp::SetMtu(tunnel_kind, _)
-        | NetworkOp::SetDeviceUp(tunnel_kind) => require(exists(tunnel_kind), "the device"),
-        NetworkOp::AddAddress(tunnel_kind, _) | NetworkOp::SetNeighbour(tunnel_kind, ..) => {
-            require(exists(tunnel_kind), "the device")
-        }
-        NetworkOp::AddForwarding(tunnel_kind, link, _) => require(
-            exists(tunnel_kind) && !end(tunnel_kind).forwarding.contains_key(link),
+        NetworkOp::CreateDevice(kind, _) => require(!exists(kind), "free slot for the device"),
+        NetworkOp::RemoveDevice(kind)
+        | NetworkOp::SetMtu(kind, _)
+        | NetworkOp::SetDeviceUp(kind)
+        | NetworkOp::AddAddress(kind, _)
+        | NetworkOp::SetNeighbour(kind, ..) => require(exists(kind), "the device"),
+        NetworkOp::AddForwarding(kind, link, _) => require(
+            exists(kind) && !end(kind).forwarding.contains_key(link),
             "free slot for the entry",
         ),
         NetworkOp::AddRoute(route) => {
             let through = end(&route.tunnel_kind);
-            let up = through.device.is_some_and(|device| device.up == LinkState::Up);
+            let up = through.device.is_some_and(|device| device.up);
             require(up && !through.addresses.is_empty(), "a device that is up")?;
             let mut routes = state.routes.iter();
             let taken =
@@ -221,26 +209,26 @@ fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError
             require(!taken, "free slot for the route")
         }
         NetworkOp::AddRule(rule) => {
-            let packets =
-                |rule: &RoutingRule| (rule.family, rule.preference, rule.input_device.clone(), rule.mark);
-            let mut rules = state.rules.iter();
-            let taken = rules.any(|other| packets(other) == packets(rule));
+            let taken = state
+                .rules
+                .iter()
+                .any(|other| other.selector() == rule.selector());
             require(!taken, "free slot for the rule")
         }
         NetworkOp::RemoveRoute(route) => require(state.routes.contains(route), "the route"),
         NetworkOp::RemoveRule(rule) => require(state.rules.contains(rule), "the rule"),
-        NetworkOp::RemoveNeighbour(tunnel_kind, address) => {
-            require(end(tunnel_kind).neighbours.contains_key(address), "the neighbour")
+        NetworkOp::RemoveNeighbour(kind, address) => {
+            require(end(kind).neighbours.contains_key(address), "the neighbour")
         }
-        NetworkOp::RemoveForwarding(tunnel_kind, link, _) => {
-            require(end(tunnel_kind).forwarding.contains_key(link), "the entry")
+        NetworkOp::RemoveForwarding(kind, link, _) => {
+            require(end(kind).forwarding.contains_key(link), "the entry")
         }
-        NetworkOp::RemoveAddress(tunnel_kind, address) => {
-            require(end(tunnel_kind).addresses.contains(address), "the address")
+        NetworkOp::RemoveAddress(kind, address) => {
+            require(end(kind).addresses.contains(address), "the address")
         }
         NetworkOp::SetSysctl(path, _) => {
             let mut tunnel_kinds = TunnelKind::ALL.iter();
-            let of = |tunnel_kind: &&TunnelKind| path.contains(&format!("/{}/", tunnel_kind.device()));
+            let of = |kind: &&TunnelKind| path.contains(&format!("/{}/", kind.device()));
             require(tunnel_kinds.find(of).is_none_or(exists), "the setting")
         }
         NetworkOp::SetPort(port, _) => {
@@ -309,10 +297,6 @@ fn check_change(table: Option<&ObservedRuleset>, change: &NftChange) -> Result<(
 }
 
 fn require(condition: bool, what: &str) -> Result<(), KernelError> {
-    if condition {
-        return Ok(());
-    }
-    Err(KernelError::Missing {
-        object: what.to_owned(),
-    })
+    let missing = || KernelError::Missing(what.to_owned());
+    condition.then_some(()).ok_or_else(missing)
 }

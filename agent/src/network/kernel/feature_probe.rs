@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage as Message;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 
 use super::features::KernelFeature;
-use super::linux::{LinuxKernel, is_unsupported};
+use super::linux::{CREATE, LinuxKernel, is_unsupported};
 use super::userspace::TUN;
 use super::wireguard_netlink::WireguardNetlink;
 use super::{KernelError, messages, nft};
@@ -25,8 +24,8 @@ impl LinuxKernel {
         // error.
         let mut tunnel = LinkMessage::default();
         tunnel.attributes = vec![LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Vxlan)])];
-        let (tunnel, flags) = (Message::NewLink(tunnel), NLM_F_CREATE | NLM_F_EXCL);
-        if is_unsupported_result(self.change(tunnel, flags, "probe for VXLAN support").await) {
+        let tunnel = Message::NewLink(tunnel);
+        if is_unsupported_result(self.change(tunnel, CREATE, "probe for VXLAN support").await) {
             missing.insert(KernelFeature::Vxlan);
         }
         // Deleting a rule at an unused priority is harmless.

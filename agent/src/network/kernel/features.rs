@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Kernel;
+use crate::network::util::send_if_changed;
 
 /// Interval between checks while a feature is missing. A kernel module can be loaded at any time.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -148,11 +149,7 @@ async fn monitor(
         for feature in lacking.difference(&sender.borrow()) {
             tracing::warn!("{feature}");
         }
-        sender.send_if_modified(|known| {
-            let differs = *known != lacking;
-            *known = lacking;
-            differs
-        });
+        send_if_changed(&sender, lacking);
         if none_missing {
             // Keep the sender alive, so that receivers do not mistake a closed channel for a change.
             std::future::pending::<()>().await;

@@ -13,7 +13,7 @@ use rtnetlink::packet_route::rule::RuleMessage;
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use shoal_daemon::routes;
 
-use super::links::Links;
+use super::links::{self, Links};
 use super::linux::{LinuxKernel, is_unsupported};
 use super::{KernelError, messages, sysctl};
 use crate::network::model::addressing::IpFamily;
@@ -51,15 +51,9 @@ pub(super) fn underlay_mtu(links: &Links, host_device: Option<u32>) -> u32 {
 }
 
 impl LinuxKernel {
-    pub(super) async fn links(&self) -> Result<Links, KernelError> {
-        let found = self
-            .dump(Message::GetLink(LinkMessage::default()), "devices")
-            .await?;
-        let found = found.into_iter().filter_map(|message| match message {
-            Message::NewLink(link) => Some(link),
-            _ => None,
-        });
-        Ok(Links::parse(&found.collect::<Vec<_>>()))
+    pub(super) async fn links(&self) -> Result<Vec<LinkMessage>, KernelError> {
+        let request = Message::GetLink(LinkMessage::default());
+        Ok(links::in_replies(self.dump(request, "devices").await?))
     }
 
     pub(super) async fn addresses(&self) -> Result<HostAddresses, KernelError> {
@@ -141,14 +135,12 @@ impl LinuxKernel {
         }
         let request = Message::GetNeighbour(messages::proxies());
         for message in self.dump(request, "proxies").await? {
-            let Message::NewNeighbour(message) = message else {
-                continue;
-            };
-            let proxy = messages::parse_proxy(&message);
-            observed.proxies.extend(proxy.and_then(|(index, address)| {
-                let bridge = self.bridge_at(index)?;
-                Some(NdpProxy { bridge, address })
-            }));
+            if let Message::NewNeighbour(message) = message
+                && let Some((index, address)) = messages::parse_proxy(&message)
+                && let Some(bridge) = self.bridge_at(index)
+            {
+                observed.proxies.insert(NdpProxy { bridge, address });
+            }
         }
         Ok(())
     }

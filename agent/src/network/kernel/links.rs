@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
+use rtnetlink::packet_route::RouteNetlinkMessage as Message;
 use rtnetlink::packet_route::link::{
     InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVxlan, LinkAttribute, LinkFlags,
     LinkInfo, LinkMessage,
 };
 
 use crate::network::model::naming::{DEVICE_PREFIX, WIREGUARD_DEVICE};
-use crate::network::model::{LinkState, ObservedDevice, PortMode, TunnelKind, VxlanConfig, VxlanDevice};
+use crate::network::model::{ObservedDevice, PortMode, TunnelKind, VxlanConfig, VxlanDevice};
 
 /// Builds the message that creates a VXLAN device.
 pub(super) fn tunnel(tunnel_kind: TunnelKind, device: &VxlanDevice) -> LinkMessage {
@@ -34,8 +35,8 @@ pub(super) fn tunnel(tunnel_kind: TunnelKind, device: &VxlanDevice) -> LinkMessa
     message
 }
 
-/// Builds the message that looks up a device by name.
-pub(super) fn get_by_name(name: &str) -> LinkMessage {
+/// Builds a message that refers to a device by name.
+pub(super) fn named(name: &str) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.attributes.push(LinkAttribute::IfName(name.to_owned()));
     message
@@ -73,6 +74,15 @@ pub(super) fn set_port(index: u32, mode: PortMode) -> LinkMessage {
     message
 }
 
+/// Returns the links in the replies to a `GetLink` request.
+pub(super) fn in_replies(replies: Vec<Message>) -> Vec<LinkMessage> {
+    let links = replies.into_iter().filter_map(|reply| match reply {
+        Message::NewLink(link) => Some(link),
+        _ => None,
+    });
+    links.collect()
+}
+
 /// Summary of the node's network devices.
 #[derive(Debug, Default)]
 pub(super) struct Links {
@@ -96,39 +106,38 @@ impl Links {
     /// Parses a full link dump.
     pub(super) fn parse(messages: &[LinkMessage]) -> Self {
         let mut links = Self::default();
-        let mut indexes = BTreeMap::new();
         for message in messages {
-            let Some(name) = name(message) else {
+            let (index, Some(name)) = (message.header.index, name(message)) else {
                 continue;
             };
-            links.mtus.insert(message.header.index, mtu(message));
-            links.names.insert(message.header.index, name.to_owned());
-            let tunnel_kind = TunnelKind::ALL
-                .into_iter()
-                .find(|tunnel_kind| tunnel_kind.device() == name);
-            if let Some(tunnel_kind) = tunnel_kind {
-                links
-                    .devices
-                    .insert(tunnel_kind, (message.header.index, device(message)));
+            links.mtus.insert(index, mtu(message));
+            links.names.insert(index, name.to_owned());
+            if let Some(kind) = tunnel_kind(message) {
+                links.devices.insert(kind, (index, device(message)));
             } else if name == WIREGUARD_DEVICE && message.header.flags.contains(LinkFlags::Up) {
-                links.wireguard = Some(message.header.index);
+                links.wireguard = Some(index);
             } else if is_managed_bridge(message) {
-                indexes.insert(message.header.index, name.to_owned());
-                links.indexes.insert(name.to_owned(), message.header.index);
+                links.indexes.insert(name.to_owned(), index);
                 links.bridges.insert(name.to_owned(), BTreeSet::new());
             }
         }
         for message in messages {
-            let bridge = controller(message).and_then(|index| indexes.get(&index));
-            let (Some(bridge), Some(name)) = (bridge, name(message)) else {
+            let bridge = controller(message).and_then(|index| links.names.get(&index));
+            let ports = bridge.and_then(|bridge| links.bridges.get_mut(bridge));
+            let (Some(ports), Some(name)) = (ports, name(message)) else {
                 continue;
             };
-            let ports = links.bridges.entry(bridge.clone()).or_default();
             ports.insert(name.to_owned());
             links.ports.insert(name.to_owned(), parse_port_mode(message));
         }
         links
     }
+}
+
+/// Returns the tunnel that has the link's name.
+pub(super) fn tunnel_kind(message: &LinkMessage) -> Option<TunnelKind> {
+    let mut kinds = TunnelKind::ALL.into_iter();
+    kinds.find(|kind| name(message) == Some(kind.device()))
 }
 
 /// Returns whether the link is a bridge with Shoal's name prefix.
@@ -193,11 +202,10 @@ pub(super) fn parse_port_mode(message: &LinkMessage) -> PortMode {
 }
 
 fn device(message: &LinkMessage) -> ObservedDevice {
-    let up = message.header.flags.contains(LinkFlags::Up);
     ObservedDevice {
         tunnel: parse_tunnel(message),
         mtu: mtu(message),
-        up: if up { LinkState::Up } else { LinkState::Down },
+        up: message.header.flags.contains(LinkFlags::Up),
     }
 }
 

@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use async_trait::async_trait;
 use futures::StreamExt as _;
 use ipnet::IpNet;
+use rtnetlink::Handle;
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST,
     NetlinkMessage, NetlinkPayload,
@@ -18,10 +19,11 @@ use rtnetlink::packet_route::link::LinkMessage;
 
 use rustix::io::Errno;
 use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::features::KernelFeature;
 use super::inspect::underlay_mtu;
-use super::links;
+use super::links::{self, Links};
 use super::messages::{self, TunnelIndexes};
 use super::nft_watch::NftPids;
 use super::userspace::UserspaceProcess;
@@ -29,15 +31,22 @@ use super::{
     DnatFlows, Kernel, KernelError, KernelEvent, StaleFlows, conntrack, nft, nft_watch, sysctl, watch,
 };
 use crate::network::dns::{RESOLV_CONF, engine_resolver};
+use crate::network::firewall::{self, AllowRules, FirewallStatus, Firewalld};
 use crate::network::model::sysctls::{sysctls, sysctls6};
 use crate::network::model::{ConntrackTimeout, HostNetwork, NetworkOp, ObservedNetworkState, TunnelKind};
-use crate::network::{firewall, wireguard};
+use crate::network::util::lock;
+use crate::network::wireguard::{WireguardConfig, WireguardOutcome};
+
+/// Netlink flags that create an object. They differ in how they treat an existing one.
+pub(super) const CREATE: u16 = NLM_F_CREATE | NLM_F_EXCL;
+const REPLACE: u16 = NLM_F_CREATE | NLM_F_REPLACE;
+const APPEND: u16 = NLM_F_CREATE | NLM_F_APPEND;
 
 /// The kernel, as seen from the agent's network namespace.
 #[derive(Debug)]
 pub struct LinuxKernel {
-    handle: rtnetlink::Handle,
-    connection: tokio::task::JoinHandle<()>,
+    handle: Handle,
+    _connection: AbortOnDropHandle<()>,
     /// Cached indexes of the tunnel devices.
     devices: Mutex<TunnelIndexes>,
     /// Cached indexes of the managed bridges.
@@ -45,17 +54,11 @@ pub struct LinuxKernel {
     pub(super) nft_pids: NftPids,
     /// Userspace WireGuard, used if the kernel has no WireGuard.
     pub(super) userspace: UserspaceProcess,
-    firewalld: firewall::Firewalld,
+    firewalld: Firewalld,
     /// Support for conntrack timeout policies, probed once.
     conntrack_timeout: tokio::sync::OnceCell<ConntrackTimeout>,
     /// Locked exclusively for a dump, because the kernel allows only one dump at a time per socket.
     dump_lock: tokio::sync::RwLock<()>,
-}
-
-impl Drop for LinuxKernel {
-    fn drop(&mut self) {
-        self.connection.abort();
-    }
 }
 
 impl LinuxKernel {
@@ -75,66 +78,34 @@ impl LinuxKernel {
         let (connection, handle, _messages) = rtnetlink::new_connection().map_err(KernelError::Open)?;
         Ok(Self {
             handle,
-            connection: tokio::spawn(connection),
+            _connection: AbortOnDropHandle::new(tokio::spawn(connection)),
             devices: Mutex::default(),
             bridges: Mutex::default(),
             nft_pids: NftPids::default(),
             userspace,
-            firewalld: firewall::Firewalld::default(),
+            firewalld: Firewalld::default(),
             conntrack_timeout: tokio::sync::OnceCell::new(),
             dump_lock: tokio::sync::RwLock::default(),
         })
     }
 
-    async fn send_request(
-        &self,
-        message: Message,
-        flags: u16,
-        what: &str,
-    ) -> Result<Vec<Message>, KernelError> {
-        let refused = |source| KernelError::Netlink {
-            request: what.to_owned(),
-            source,
-        };
-        let mut request = NetlinkMessage::from(message);
-        request.header.flags = NLM_F_REQUEST | flags;
-        let mut responses = self.handle.clone().request(request).map_err(refused)?;
-        let mut replies = Vec::new();
-        while let Some(response) = responses.next().await {
-            match response.payload {
-                NetlinkPayload::InnerMessage(message) => replies.push(message),
-                NetlinkPayload::Error(error) if error.code.is_some() => {
-                    return Err(refused(rtnetlink::Error::NetlinkError(error)));
-                }
-                _ => {}
-            }
-        }
-        Ok(replies)
-    }
-
     pub(super) async fn change(&self, message: Message, flags: u16, what: &str) -> Result<(), KernelError> {
         let _shared = self.dump_lock.read().await;
-        self.send_request(message, NLM_F_ACK | flags, what)
-            .await
-            .map(drop)
+        send_request(&self.handle, message, NLM_F_ACK | flags, what).await?;
+        Ok(())
     }
 
     pub(super) async fn dump(&self, message: Message, what: &str) -> Result<Vec<Message>, KernelError> {
         let _exclusive = self.dump_lock.write().await;
-        self.send_request(message, NLM_F_DUMP, what).await
+        send_request(&self.handle, message, NLM_F_DUMP, what).await
     }
 
     async fn index(&self, name: &str) -> Result<u32, KernelError> {
-        let get_link = Message::GetLink(links::get_by_name(name));
+        let get_link = Message::GetLink(links::named(name));
         let _shared = self.dump_lock.read().await;
-        let responses = self.send_request(get_link, 0, &format!("device {name}")).await?;
-        let index = responses.iter().find_map(|response| match response {
-            Message::NewLink(link) => Some(link.header.index),
-            _ => None,
-        });
-        index.ok_or_else(|| KernelError::Missing {
-            object: format!("device {name}"),
-        })
+        let what = format!("device {name}");
+        let found = links::in_replies(send_request(&self.handle, get_link, 0, &what).await?);
+        Ok(found.first().ok_or(KernelError::Missing(what))?.header.index)
     }
 
     /// Returns the index of a tunnel device, from the cache if possible.
@@ -148,7 +119,7 @@ impl LinuxKernel {
     }
 
     pub(super) fn tunnel_indexes(&self) -> std::sync::MutexGuard<'_, TunnelIndexes> {
-        self.devices.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.devices)
     }
 
     /// Returns the index of a managed bridge, from the cache if possible.
@@ -167,100 +138,30 @@ impl LinuxKernel {
     }
 
     fn bridges(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, u32>> {
-        self.bridges.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.bridges)
     }
 
-    /// Applies an operation on a bridge's link-local address or NDP proxy entries.
-    async fn apply_to_bridge(&self, op: &NetworkOp, what: &str) -> Result<(), KernelError> {
-        let (message, flags) = match op {
-            NetworkOp::AddLinkLocal(bridge) => {
-                let message = messages::address(self.bridge(bridge).await?, messages::link_local());
-                (Message::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
+    /// Returns the index of the existing device that an operation refers to, or 0 if it needs none.
+    async fn device_of(&self, op: &NetworkOp) -> Result<u32, KernelError> {
+        match op {
+            NetworkOp::SetMtu(kind, _)
+            | NetworkOp::SetDeviceUp(kind)
+            | NetworkOp::AddAddress(kind, _)
+            | NetworkOp::RemoveAddress(kind, _)
+            | NetworkOp::SetNeighbour(kind, ..)
+            | NetworkOp::RemoveNeighbour(kind, _)
+            | NetworkOp::AddForwarding(kind, ..)
+            | NetworkOp::RemoveForwarding(kind, ..) => self.device(*kind).await,
+            NetworkOp::AddRoute(route) | NetworkOp::RemoveRoute(route) => {
+                self.device(route.tunnel_kind).await
             }
-            NetworkOp::RemoveLinkLocal(bridge) => {
-                let message = messages::address(self.bridge(bridge).await?, messages::link_local());
-                (Message::DelAddress(message), 0)
-            }
-            NetworkOp::AddProxy(proxy) => {
-                let message = messages::proxy(self.bridge(&proxy.bridge).await?, proxy.address);
-                (Message::NewNeighbour(message), NLM_F_CREATE | NLM_F_REPLACE)
-            }
-            NetworkOp::RemoveProxy(proxy) => {
-                let message = messages::proxy(self.bridge(&proxy.bridge).await?, proxy.address);
-                (Message::DelNeighbour(message), 0)
-            }
-            _ => return Ok(()),
-        };
-        self.change(message, flags, what).await
-    }
-
-    async fn apply_to_device(&self, op: &NetworkOp) -> Result<(), KernelError> {
-        let what = format!("{op:?}");
-        let tunnel_kind = match op {
-            NetworkOp::CreateDevice(tunnel_kind, device) => {
-                self.tunnel_indexes().remove(tunnel_kind);
-                let message = Message::NewLink(links::tunnel(*tunnel_kind, device));
-                let result = self.change(message, NLM_F_CREATE | NLM_F_EXCL, &what).await;
-                return result.map_err(|error| or_missing_feature(error, KernelFeature::Vxlan));
-            }
-            NetworkOp::SetPort(port, mode) => {
-                let message = Message::NewLink(links::set_port(self.index(port).await?, *mode));
-                return self.change(message, 0, &what).await;
-            }
-            NetworkOp::RemoveDevice(tunnel_kind) => return self.remove_tunnel(*tunnel_kind, &what).await,
-            NetworkOp::RemoveBridge(bridge) => {
-                return self.remove_link(self.bridge(bridge).await?, &what).await;
-            }
-            NetworkOp::AddRoute(route) | NetworkOp::RemoveRoute(route) => route.tunnel_kind,
-            NetworkOp::SetMtu(tunnel_kind, _) | NetworkOp::SetDeviceUp(tunnel_kind) => *tunnel_kind,
-            NetworkOp::AddAddress(tunnel_kind, _) | NetworkOp::RemoveAddress(tunnel_kind, _) => *tunnel_kind,
-            NetworkOp::SetNeighbour(tunnel_kind, ..) | NetworkOp::RemoveNeighbour(tunnel_kind, _) => {
-                *tunnel_kind
-            }
-            NetworkOp::AddForwarding(tunnel_kind, ..) | NetworkOp::RemoveForwarding(tunnel_kind, ..) => {
-                *tunnel_kind
-            }
-            NetworkOp::AddRule(_)
-            | NetworkOp::RemoveRule(_)
-            | NetworkOp::SetSysctl(..)
-            | NetworkOp::Ruleset(..) => return Ok(()),
-            _ => return self.apply_to_bridge(op, &what).await,
-        };
-        let index = self.device(tunnel_kind).await?;
-        let (message, flags) = match op {
-            NetworkOp::SetMtu(_, mtu) => (Message::SetLink(links::set_mtu(index, *mtu)), 0),
-            NetworkOp::SetDeviceUp(_) => (Message::SetLink(links::set_up(index)), 0),
-            NetworkOp::AddAddress(_, address) => {
-                let message = messages::address(index, *address);
-                (Message::NewAddress(message), NLM_F_CREATE | NLM_F_EXCL)
-            }
-            NetworkOp::RemoveAddress(_, address) => {
-                (Message::DelAddress(messages::address(index, *address)), 0)
-            }
-            NetworkOp::SetNeighbour(_, address, link) => {
-                let message = messages::neighbour(index, *address, Some(*link));
-                (Message::NewNeighbour(message), NLM_F_CREATE | NLM_F_REPLACE)
-            }
-            NetworkOp::RemoveNeighbour(_, address) => {
-                let message = messages::neighbour(index, *address, None);
-                (Message::DelNeighbour(message), 0)
-            }
-            NetworkOp::AddForwarding(_, link, host) => {
-                let message = messages::fdb_entry(index, *link, *host);
-                (Message::NewNeighbour(message), NLM_F_CREATE | NLM_F_APPEND)
-            }
-            NetworkOp::RemoveForwarding(_, link, host) => {
-                let message = messages::fdb_entry(index, *link, *host);
-                (Message::DelNeighbour(message), 0)
-            }
-            NetworkOp::AddRoute(route) => {
-                let message = messages::route(index, *route);
-                (Message::NewRoute(message), NLM_F_CREATE | NLM_F_EXCL)
-            }
-            NetworkOp::RemoveRoute(route) => (Message::DelRoute(messages::route(index, *route)), 0),
-            _ => return Ok(()),
-        };
-        self.change(message, flags, &what).await
+            NetworkOp::AddLinkLocal(name)
+            | NetworkOp::RemoveLinkLocal(name)
+            | NetworkOp::RemoveBridge(name) => self.bridge(name).await,
+            NetworkOp::AddProxy(proxy) | NetworkOp::RemoveProxy(proxy) => self.bridge(&proxy.bridge).await,
+            NetworkOp::SetPort(port, _) => self.index(port).await,
+            _ => Ok(0),
+        }
     }
 
     async fn remove_tunnel(&self, tunnel_kind: TunnelKind, what: &str) -> Result<(), KernelError> {
@@ -303,11 +204,9 @@ impl Kernel for LinuxKernel {
         host: Option<Ipv4Addr>,
         observed: &mut ObservedNetworkState,
     ) -> Result<(), KernelError> {
-        let links = self.links().await?;
+        let links = Links::parse(&self.links().await?);
         let devices = links.devices.iter();
-        *self.tunnel_indexes() = devices
-            .map(|(tunnel_kind, (index, _))| (*tunnel_kind, *index))
-            .collect();
+        *self.tunnel_indexes() = devices.map(|(kind, (index, _))| (*kind, *index)).collect();
         let before = std::mem::replace(&mut *self.bridges(), links.indexes.clone());
         // A deleted bridge loses its addresses and proxy entries, even if a new bridge has the same name.
         let same = |bridge: &String| before.get(bridge) == self.bridges().get(bridge);
@@ -334,17 +233,13 @@ impl Kernel for LinuxKernel {
                 .get_or_try_init(|| nft::probe_conntrack_timeout(&self.nft_pids))
                 .await?,
         };
-        for tunnel_kind in TunnelKind::ALL {
-            observed.tunnel_mut(tunnel_kind).device =
-                links.devices.get(&tunnel_kind).map(|(_, device)| *device);
+        for kind in TunnelKind::ALL {
+            observed.tunnel_mut(kind).device = links.devices.get(&kind).map(|(_, device)| *device);
         }
         observed.ports = links.ports;
         let mut settings = sysctls(&observed.local, &TunnelKind::ALL);
-        settings.extend(sysctls6(
-            &observed.local,
-            &TunnelKind::ALL,
-            observed.local.bridges.keys(),
-        ));
+        let bridges = observed.local.bridges.keys();
+        settings.extend(sysctls6(&observed.local, &TunnelKind::ALL, bridges));
         observed.sysctls = sysctl::read(settings.keys())?;
         Ok(())
     }
@@ -353,29 +248,30 @@ impl Kernel for LinuxKernel {
         self.probe_features().await
     }
 
-    async fn sync_firewall(&self, openings: Option<&firewall::AllowRules>) -> firewall::FirewallStatus {
-        firewall::repair(openings, sysctl::bridging().unwrap_or_default(), &self.firewalld).await
+    async fn sync_firewall(&self, allow_rules: Option<&AllowRules>) -> FirewallStatus {
+        firewall::repair(
+            allow_rules,
+            sysctl::bridging().unwrap_or_default(),
+            &self.firewalld,
+        )
+        .await
     }
 
-    async fn blocking_rules(
-        &self,
-        openings: &firewall::AllowRules,
-        hosts: &BTreeSet<Ipv4Addr>,
-    ) -> Vec<String> {
-        firewall::find_blocking_rules(openings, hosts).await
+    async fn blocking_rules(&self, allow_rules: &AllowRules, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {
+        firewall::find_blocking_rules(allow_rules, hosts).await
     }
 
     async fn sync_wireguard(
         &self,
-        config: Option<&wireguard::WireguardConfig>,
-        before: Option<&wireguard::WireguardConfig>,
-    ) -> wireguard::WireguardOutcome {
+        config: Option<&WireguardConfig>,
+        before: Option<&WireguardConfig>,
+    ) -> WireguardOutcome {
         self.reconcile_wireguard(config, before).await
     }
 
-    async fn delete_connections(&self, ended: &StaleFlows) -> Result<usize, KernelError> {
-        let ended = ended.clone();
-        run_conntrack(move || conntrack::delete(&ended)).await
+    async fn delete_connections(&self, stale: &StaleFlows) -> Result<usize, KernelError> {
+        let stale = stale.clone();
+        run_conntrack(move || conntrack::delete(&stale)).await
     }
 
     async fn upgrade_marks(&self, subnets: &BTreeSet<IpNet>) -> Result<usize, KernelError> {
@@ -400,22 +296,71 @@ impl Kernel for LinuxKernel {
     }
 
     async fn apply(&self, op: &NetworkOp) -> Result<(), KernelError> {
-        match op {
-            NetworkOp::SetSysctl(path, value) => sysctl::write(path, value),
-            NetworkOp::Ruleset(..) => self.apply_rulesets(std::slice::from_ref(op)).await,
-            NetworkOp::AddRule(rule) => {
-                let message = Message::NewRule(messages::rule(rule));
-                let flags = NLM_F_CREATE | NLM_F_EXCL;
-                let result = self.change(message, flags, &format!("{op:?}")).await;
-                result.map_err(|error| or_missing_feature(error, KernelFeature::PolicyRouting))
+        use Message::{
+            DelAddress, DelNeighbour, DelRoute, DelRule, NewAddress, NewLink, NewNeighbour, NewRoute,
+            NewRule, SetLink,
+        };
+        use messages::{address, fdb_entry, link_local, neighbour, proxy, route, rule};
+
+        let (index, what) = (self.device_of(op).await?, || format!("{op:?}"));
+        let (message, flags) = match op {
+            NetworkOp::SetSysctl(path, value) => return sysctl::write(path, value),
+            NetworkOp::Ruleset(..) => return self.apply_rulesets(std::slice::from_ref(op)).await,
+            NetworkOp::RemoveDevice(kind) => return self.remove_tunnel(*kind, &what()).await,
+            NetworkOp::RemoveBridge(_) => return self.remove_link(index, &what()).await,
+            NetworkOp::CreateDevice(kind, device) => {
+                self.tunnel_indexes().remove(kind);
+                (NewLink(links::tunnel(*kind, device)), CREATE)
             }
-            NetworkOp::RemoveRule(rule) => {
-                let message = Message::DelRule(messages::rule(rule));
-                self.change(message, 0, &format!("{op:?}")).await
+            NetworkOp::SetMtu(_, mtu) => (SetLink(links::set_mtu(index, *mtu)), 0),
+            NetworkOp::SetDeviceUp(_) => (SetLink(links::set_up(index)), 0),
+            NetworkOp::SetPort(_, mode) => (NewLink(links::set_port(index, *mode)), 0),
+            NetworkOp::AddAddress(_, new) => (NewAddress(address(index, *new)), CREATE),
+            NetworkOp::RemoveAddress(_, old) => (DelAddress(address(index, *old)), 0),
+            NetworkOp::AddLinkLocal(_) => (NewAddress(address(index, link_local())), REPLACE),
+            NetworkOp::RemoveLinkLocal(_) => (DelAddress(address(index, link_local())), 0),
+            NetworkOp::SetNeighbour(_, ip, mac) => (NewNeighbour(neighbour(index, *ip, Some(*mac))), REPLACE),
+            NetworkOp::RemoveNeighbour(_, ip) => (DelNeighbour(neighbour(index, *ip, None)), 0),
+            NetworkOp::AddForwarding(_, mac, host) => (NewNeighbour(fdb_entry(index, *mac, *host)), APPEND),
+            NetworkOp::RemoveForwarding(_, mac, host) => (DelNeighbour(fdb_entry(index, *mac, *host)), 0),
+            NetworkOp::AddProxy(new) => (NewNeighbour(proxy(index, new.address)), REPLACE),
+            NetworkOp::RemoveProxy(old) => (DelNeighbour(proxy(index, old.address)), 0),
+            NetworkOp::AddRoute(new) => (NewRoute(route(index, *new)), CREATE),
+            NetworkOp::RemoveRoute(old) => (DelRoute(route(index, *old)), 0),
+            NetworkOp::AddRule(new) => (NewRule(rule(new)), CREATE),
+            NetworkOp::RemoveRule(old) => (DelRule(rule(old)), 0),
+        };
+        let result = self.change(message, flags, &what()).await;
+        result.map_err(|error| match op {
+            NetworkOp::CreateDevice(..) => or_missing_feature(error, KernelFeature::Vxlan),
+            NetworkOp::AddRule(_) => or_missing_feature(error, KernelFeature::PolicyRouting),
+            _ => error,
+        })
+    }
+}
+
+/// Sends a request and collects the replies. `what` describes the request in errors.
+pub(super) async fn send_request(
+    handle: &Handle,
+    message: Message,
+    flags: u16,
+    what: &str,
+) -> Result<Vec<Message>, KernelError> {
+    let refused = |error| KernelError::Netlink(what.to_owned(), error);
+    let mut request = NetlinkMessage::from(message);
+    request.header.flags = NLM_F_REQUEST | flags;
+    let mut responses = handle.clone().request(request).map_err(refused)?;
+    let mut replies = Vec::new();
+    while let Some(response) = responses.next().await {
+        match response.payload {
+            NetlinkPayload::InnerMessage(message) => replies.push(message),
+            NetlinkPayload::Error(error) if error.code.is_some() => {
+                return Err(refused(rtnetlink::Error::NetlinkError(error)));
             }
-            _ => self.apply_to_device(op).await,
+            _ => {}
         }
     }
+    Ok(replies)
 }
 
 /// Runs a conntrack operation on the blocking thread pool.
@@ -451,10 +396,9 @@ fn ignore_missing_device(removal: Result<(), KernelError>) -> Result<(), KernelE
 
 fn errno(error: &KernelError) -> Option<Errno> {
     match error {
-        KernelError::Netlink {
-            source: rtnetlink::Error::NetlinkError(message),
-            ..
-        } => Errno::from_io_error(&message.to_io()),
+        KernelError::Netlink(_, rtnetlink::Error::NetlinkError(error)) => {
+            Errno::from_io_error(&error.to_io())
+        }
         _ => None,
     }
 }

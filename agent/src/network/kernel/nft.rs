@@ -2,24 +2,18 @@
 //! are read back as JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::{Output, Stdio};
-use std::time::Duration;
 
 use serde_json::Value;
-use tokio::io::AsyncWriteExt as _;
-use tokio::process::Command;
 
 use super::KernelError;
 use super::features::KernelFeature;
 use super::nft_watch::NftPids;
+use crate::network::host::command::{self, CommandError};
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::{CT_TIMEOUT_NAME, TABLE};
 use crate::network::model::nft::{NftChange, ObservedRuleset, kind_text};
 use crate::network::model::{ConntrackTimeout, NetworkOp};
 use crate::network::nftables::script;
-
-/// Timeout for one run of `nft`.
-const TIMEOUT_MS: u64 = 30_000;
 
 /// Applies the changes of all `NetworkOp::Ruleset` operations in one atomic transaction.
 pub(super) async fn apply(ops: &[NetworkOp], nft_pids: &NftPids) -> Result<(), KernelError> {
@@ -27,11 +21,8 @@ pub(super) async fn apply(ops: &[NetworkOp], nft_pids: &NftPids) -> Result<(), K
         NetworkOp::Ruleset(family, changes) => Some(script(*family, changes)),
         _ => None,
     });
-    let out = run(&["-f", "-"], &scripts.collect::<Vec<_>>().join("\n"), nft_pids).await?;
-    if out.status.success() {
-        return Ok(());
-    }
-    Err(command_error(&out))
+    let script = scripts.collect::<Vec<_>>().join("\n");
+    run(&["-f", "-"], &script, nft_pids).await.map(drop)
 }
 
 /// Probes whether the kernel supports conntrack timeout policies, using a dry run.
@@ -41,13 +32,12 @@ pub(super) async fn probe_conntrack_timeout(nft_pids: &NftPids) -> Result<Conntr
         NftChange::AddCtTimeout(CT_TIMEOUT_NAME.to_owned()),
     ];
     let probe = script(IpFamily::V4, &probe);
-    let out = run(&["--check", "-f", "-"], &probe, nft_pids).await?;
-    if out.status.success() {
-        return Ok(ConntrackTimeout::Settable);
-    }
-    let stderr = String::from_utf8_lossy(&out.stderr);
+    let stderr = match run(&["--check", "-f", "-"], &probe, nft_pids).await {
+        Err(KernelError::Nft(stderr)) => stderr,
+        other => return other.map(|_| ConntrackTimeout::Settable),
+    };
     tracing::warn!(
-        words = stderr.trim(),
+        error = stderr,
         "this kernel does not support custom conntrack timeouts; a client that reuses a port while a task \
          is stopping may lose a connection"
     );
@@ -90,8 +80,7 @@ const FEATURE_PROBES: [(KernelFeature, &str); 6] = [
 pub(super) async fn missing_features(nft_pids: &NftPids) -> BTreeSet<KernelFeature> {
     let mut missing_features = BTreeSet::new();
     for (feature, lines) in FEATURE_PROBES {
-        let result = run(&["--check", "-f", "-"], lines, nft_pids).await;
-        if result.is_ok_and(|out| out.status.success()) {
+        if run(&["--check", "-f", "-"], lines, nft_pids).await.is_ok() {
             continue;
         }
         missing_features.insert(feature);
@@ -108,81 +97,38 @@ pub(super) async fn list_tables(
     nft_pids: &NftPids,
 ) -> Result<BTreeMap<IpFamily, ObservedRuleset>, KernelError> {
     // Not JSON: nft 1.0.6 prints freed memory for the flags of another program's table.
-    let out = run(&["list", "tables"], "", nft_pids).await?;
-    if !out.status.success() {
-        return Err(command_error(&out));
-    }
-    let tables = String::from_utf8_lossy(&out.stdout);
+    let tables = run(&["list", "tables"], "", nft_pids).await?;
     let mut found = BTreeMap::new();
     for family in IpFamily::ALL {
         let header = ["table", family.nft_keyword(), TABLE];
         let is_managed = |line: &str| line.split_whitespace().take(header.len()).eq(header);
-        if !tables.lines().any(is_managed) {
-            continue;
+        if tables.lines().any(is_managed) {
+            let arguments = ["-j", "list", "table", family.nft_keyword(), TABLE];
+            found.insert(family, parse_table(&run(&arguments, "", nft_pids).await?)?);
         }
-        let out = run(
-            &["-j", "list", "table", family.nft_keyword(), TABLE],
-            "",
-            nft_pids,
-        )
-        .await?;
-        if !out.status.success() {
-            return Err(command_error(&out));
-        }
-        found.insert(family, parse_table(&objects(&out.stdout)?)?);
     }
     Ok(found)
 }
 
-async fn run(args: &[&str], input: &str, nft_pids: &NftPids) -> Result<Output, KernelError> {
-    let mut child = Command::new("nft")
-        .args(args)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(KernelError::NftMissing)?;
-    child.id().into_iter().for_each(|process| nft_pids.add(process));
-    let mut stdin = child.stdin.take().expect("stdin is piped");
-    let exchange = async {
-        // If `nft` exits early, its error output is more useful than the failed write.
-        let written = stdin.write_all(input.as_bytes()).await;
-        drop(stdin);
-        let out = child.wait_with_output().await?;
-        if out.status.success() {
-            written?;
-        }
-        Ok(out)
-    };
-    match tokio::time::timeout(Duration::from_millis(TIMEOUT_MS), exchange).await {
-        Ok(out) => out.map_err(KernelError::NftMissing),
-        Err(_) => Err(KernelError::NftTimeout { limit_ms: TIMEOUT_MS }),
-    }
-}
-
-fn command_error(out: &Output) -> KernelError {
-    KernelError::Nft {
-        stderr: String::from_utf8_lossy(&out.stderr).trim().to_owned(),
-    }
+async fn run(arguments: &[&str], input: &str, nft_pids: &NftPids) -> Result<String, KernelError> {
+    let output = command::run("nft", arguments, input, |pid| nft_pids.add(pid)).await;
+    output.map_err(|error| match error {
+        CommandError::Spawn(_, error) => KernelError::NftMissing(error),
+        CommandError::Failed(_, stderr) => KernelError::Nft(stderr),
+        CommandError::Timeout(_) => KernelError::NftTimeout(error),
+    })
 }
 
 fn parse_error(reason: impl ToString) -> KernelError {
-    KernelError::NftParse {
-        reason: reason.to_string(),
-    }
-}
-
-fn objects(text: &[u8]) -> Result<Vec<Value>, KernelError> {
-    let mut listed: Value = serde_json::from_slice(text).map_err(parse_error)?;
-    match listed["nftables"].take() {
-        Value::Array(objects) => Ok(objects),
-        _ => Err(parse_error("expected an array of objects")),
-    }
+    KernelError::NftParse(reason.to_string())
 }
 
 /// Parses the output of `nft -j list table`.
-pub(super) fn parse_table(objects: &[Value]) -> Result<ObservedRuleset, KernelError> {
+fn parse_table(json: &str) -> Result<ObservedRuleset, KernelError> {
+    let listed: Value = serde_json::from_str(json).map_err(parse_error)?;
+    let Some(objects) = listed["nftables"].as_array() else {
+        return Err(parse_error("expected an array of objects"));
+    };
     let mut table = ObservedRuleset::default();
     for object in objects {
         let Some((kind, body)) = object.as_object().and_then(|object| object.iter().next()) else {
@@ -195,9 +141,8 @@ pub(super) fn parse_table(objects: &[Value]) -> Result<ObservedRuleset, KernelEr
             }
             "rule" => {
                 let chain = table.chains.entry(text(&body["chain"])?).or_default();
-                chain
-                    .fingerprints
-                    .push(body["comment"].as_str().unwrap_or_default().to_owned());
+                let fingerprint = body["comment"].as_str().unwrap_or_default();
+                chain.fingerprints.push(fingerprint.to_owned());
             }
             "ct timeout" => {
                 table.ct_timeouts.insert(text(&body["name"])?);
@@ -262,10 +207,8 @@ fn element_text(value: &Value) -> Result<String, KernelError> {
         Value::Number(number) => return Ok(number.to_string()),
         _ => {}
     }
-    let (kind, body) = value
-        .as_object()
-        .and_then(|object| object.iter().next())
-        .ok_or_else(unknown)?;
+    let entry = value.as_object().and_then(|object| object.iter().next());
+    let (kind, body) = entry.ok_or_else(unknown)?;
     match kind.as_str() {
         "concat" => {
             let parts = body.as_array().ok_or_else(unknown)?;

@@ -2,7 +2,7 @@
 //! that a change happened.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 use super::nfnetlink::{RawMessage, attribute, messages};
 use super::{KernelError, KernelEvent};
 use crate::network::model::naming::TABLE;
+use crate::network::util::lock;
 
 /// `NFNLGRP_NFTABLES`, the multicast group for nftables changes.
 const GROUP: u32 = 7;
@@ -34,7 +35,7 @@ pub(super) struct NftPids(Arc<Mutex<VecDeque<u32>>>);
 
 impl NftPids {
     pub(super) fn add(&self, pid: u32) {
-        let mut pids = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pids = lock(&self.0);
         pids.push_back(pid);
         if pids.len() > PIDS_MAX {
             pids.pop_front();
@@ -42,8 +43,7 @@ impl NftPids {
     }
 
     fn contains(&self, pid: u32) -> bool {
-        let pids = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        pids.contains(&pid)
+        lock(&self.0).contains(&pid)
     }
 }
 

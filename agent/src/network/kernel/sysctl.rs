@@ -20,40 +20,34 @@ pub(super) fn read<'a>(
 ) -> Result<BTreeMap<String, String>, KernelError> {
     let mut values = BTreeMap::new();
     for path in paths {
-        match std::fs::read_to_string(file(path)) {
-            Ok(value) => values.insert(path.clone(), value.trim().to_owned()),
-            // The device was deleted, or the kernel does not have this sysctl.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(source) => return Err(sysctl_error(path, source)),
-        };
+        values.extend(read_one(path)?.map(|value| (path.clone(), value)));
     }
     Ok(values)
 }
 
+/// Reads one sysctl. Returns `None` if its device was deleted or the kernel does not have it.
+fn read_one(path: &str) -> Result<Option<String>, KernelError> {
+    match std::fs::read_to_string(file(path)) {
+        Ok(value) => Ok(Some(value.trim().to_owned())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(KernelError::Sysctl(path.to_owned(), error)),
+    }
+}
+
 /// Reads one sysctl. Returns `None` if it is missing or unreadable.
 pub(super) fn value(path: &str) -> Option<String> {
-    let text = std::fs::read_to_string(file(path)).ok()?;
-    Some(text.trim().to_owned())
+    read_one(path).ok()?
 }
 
 /// Returns whether bridged IP packets pass through netfilter's IP hooks.
 pub(super) fn bridging() -> Result<Bridging, KernelError> {
-    match std::fs::read_to_string(file(BRIDGING)) {
-        Ok(value) if value.trim() == "0" => Ok(Bridging::Plain),
-        Ok(_) => Ok(Bridging::Filtered),
-        // `br_netfilter` is not loaded.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Bridging::Plain),
-        Err(source) => Err(sysctl_error(BRIDGING, source)),
+    match read_one(BRIDGING)?.as_deref() {
+        // The sysctl is missing if `br_netfilter` is not loaded.
+        None | Some("0") => Ok(Bridging::Plain),
+        Some(_) => Ok(Bridging::Filtered),
     }
 }
 
 pub(super) fn write(path: &str, value: &str) -> Result<(), KernelError> {
-    std::fs::write(file(path), value).map_err(|source| sysctl_error(path, source))
-}
-
-fn sysctl_error(path: &str, source: io::Error) -> KernelError {
-    KernelError::Sysctl {
-        path: path.to_owned(),
-        source,
-    }
+    std::fs::write(file(path), value).map_err(|error| KernelError::Sysctl(path.to_owned(), error))
 }

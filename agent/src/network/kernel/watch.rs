@@ -7,16 +7,17 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use futures::StreamExt as _;
-use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP, NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::link::LinkMessage;
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use rtnetlink::{Handle, MulticastGroup};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::JoinHandle;
 
+use super::linux::send_request;
 use super::messages::TunnelIndexes;
 use super::{KernelError, KernelEvent, KernelObject, links, messages, sysctl};
-use crate::network::model::{PortMode, TunnelKind, required_port_mode};
+use crate::network::model::required_port_mode;
 
 const GROUPS: [MulticastGroup; 8] = [
     MulticastGroup::Link,
@@ -62,9 +63,9 @@ struct LinkWatcher {
 impl LinkWatcher {
     /// Finds the managed devices and sets the mode of the existing bridge ports.
     async fn init(&mut self) {
-        let all = self
-            .send_request(Message::GetLink(LinkMessage::default()), NLM_F_DUMP)
-            .await;
+        let request = Message::GetLink(LinkMessage::default());
+        let replies = send_request(&self.handle, request, NLM_F_DUMP, "devices").await;
+        let all = links::in_replies(replies.unwrap_or_default());
         for message in &all {
             self.track_device(message);
         }
@@ -102,64 +103,49 @@ impl LinkWatcher {
 
     /// Converts a notification about a managed object into an event.
     fn object_event(&self, message: &Message) -> Option<KernelEvent> {
-        Some(match message {
-            Message::NewRoute(route) => {
-                KernelEvent::Added(KernelObject::Route(messages::parse_route(&self.devices, route)?))
+        let mut is_added = matches!(
+            message,
+            Message::NewRoute(_) | Message::NewRule(_) | Message::NewAddress(_) | Message::NewNeighbour(_)
+        );
+        let object = match message {
+            Message::NewRoute(route) | Message::DelRoute(route) => {
+                KernelObject::Route(messages::parse_route(&self.devices, route)?)
             }
-            Message::DelRoute(route) => {
-                KernelEvent::Removed(KernelObject::Route(messages::parse_route(&self.devices, route)?))
+            Message::NewRule(rule) | Message::DelRule(rule) => {
+                KernelObject::Rule(messages::parse_rule(rule)?)
             }
-            Message::NewRule(rule) => KernelEvent::Added(KernelObject::Rule(messages::parse_rule(rule)?)),
-            Message::DelRule(rule) => KernelEvent::Removed(KernelObject::Rule(messages::parse_rule(rule)?)),
-            Message::NewAddress(address) => {
+            Message::NewAddress(address) | Message::DelAddress(address) => {
                 let (index, interface) = messages::parse_address(address)?;
-                KernelEvent::Added(KernelObject::Address(self.tunnel_kind(index)?, interface))
-            }
-            Message::DelAddress(address) => {
-                let (index, interface) = messages::parse_address(address)?;
-                KernelEvent::Removed(KernelObject::Address(self.tunnel_kind(index)?, interface))
+                KernelObject::Address(messages::tunnel_at(&self.devices, index)?, interface)
             }
             Message::NewNeighbour(neighbour) | Message::DelNeighbour(neighbour) => {
-                let tunnel_kind = self.tunnel_kind(neighbour.header.ifindex)?;
-                let added = matches!(message, Message::NewNeighbour(_));
-                let bridge = neighbour.header.family == AddressFamily::Bridge;
-                match (messages::parse_neighbour(neighbour), bridge) {
-                    (Some((_, address, link)), false) if added => {
-                        KernelEvent::Added(KernelObject::Neighbour(tunnel_kind, address, Some(link)))
-                    }
-                    // A neighbour that stops being permanent is reported as an update, but counts as removed.
-                    (_, false) => KernelEvent::Removed(KernelObject::Neighbour(
-                        tunnel_kind,
-                        messages::neighbour_address(neighbour)?,
-                        None,
-                    )),
-                    (found, _) => {
-                        let (_, IpAddr::V4(host), link) = found? else {
-                            return None;
-                        };
-                        let entry = KernelObject::Forwarding(tunnel_kind, link, host);
-                        if added {
-                            KernelEvent::Added(entry)
-                        } else {
-                            KernelEvent::Removed(entry)
-                        }
+                let kind = messages::tunnel_at(&self.devices, neighbour.header.ifindex)?;
+                let mac = messages::parse_neighbour(neighbour).map(|(_, _, mac)| mac);
+                match (neighbour.header.family, messages::neighbour_address(neighbour)?) {
+                    (AddressFamily::Bridge, IpAddr::V4(host)) => KernelObject::Forwarding(kind, mac?, host),
+                    (AddressFamily::Bridge, IpAddr::V6(_)) => return None,
+                    (_, address) => {
+                        // A neighbour that stops being permanent is reported as an update, but counts as removed.
+                        is_added &= mac.is_some();
+                        KernelObject::Neighbour(kind, address, mac.filter(|_| is_added))
                     }
                 }
             }
             _ => return None,
-        })
-    }
-
-    fn tunnel_kind(&self, index: u32) -> Option<TunnelKind> {
-        messages::tunnel_at(&self.devices, index)
+        };
+        let event = if is_added {
+            KernelEvent::Added
+        } else {
+            KernelEvent::Removed
+        };
+        Some(event(object))
     }
 
     fn track_device(&mut self, link: &LinkMessage) {
         if links::is_managed_bridge(link) {
             self.bridges.insert(link.header.index);
         }
-        let mut lanes = TunnelKind::ALL.into_iter();
-        if let Some(tunnel_kind) = lanes.find(|tunnel_kind| links::name(link) == Some(tunnel_kind.device())) {
+        if let Some(tunnel_kind) = links::tunnel_kind(link) {
             self.devices.insert(tunnel_kind, link.header.index);
         }
     }
@@ -170,37 +156,13 @@ impl LinkWatcher {
 
     /// Corrects the mode of a link if it is a port of a managed bridge.
     async fn set_port(&self, link: &LinkMessage) {
-        let bridging = if self.is_managed_port(link) {
-            sysctl::bridging().ok()
-        } else {
-            None
-        };
-        let Some(required) = bridging.map(required_port_mode) else {
-            return;
-        };
-        if links::parse_port_mode(link) != required {
-            self.set(link.header.index, required).await;
+        if self.is_managed_port(link)
+            && let Ok(required) = sysctl::bridging().map(required_port_mode)
+            && links::parse_port_mode(link) != required
+        {
+            let request = Message::NewLink(links::set_port(link.header.index, required));
+            // Errors are ignored. The port may be gone already, and the reconciler handles any other failure.
+            send_request(&self.handle, request, NLM_F_ACK, "port").await.ok();
         }
-    }
-
-    async fn set(&self, index: u32, mode: PortMode) {
-        // Errors are ignored. The port may be gone already, and the reconciler handles any other failure.
-        self.send_request(Message::NewLink(links::set_port(index, mode)), NLM_F_ACK)
-            .await;
-    }
-
-    async fn send_request(&self, message: Message, flags: u16) -> Vec<LinkMessage> {
-        let mut request = NetlinkMessage::from(message);
-        request.header.flags = NLM_F_REQUEST | flags;
-        let mut found = Vec::new();
-        let Ok(mut responses) = self.handle.clone().request(request) else {
-            return found;
-        };
-        while let Some(response) = responses.next().await {
-            if let NetlinkPayload::InnerMessage(Message::NewLink(link)) = response.payload {
-                found.push(link);
-            }
-        }
-        found
     }
 }

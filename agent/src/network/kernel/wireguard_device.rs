@@ -7,27 +7,26 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
 
 use ipnet::IpNet;
-use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+
 use rtnetlink::packet_route::RouteNetlinkMessage as Message;
-use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
+use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo};
 
 use shoal_proto::object::service::Protocol;
 
 use super::features::KernelFeature;
 use super::inspect::underlay_mtu;
-use super::linux::{LinuxKernel, or_missing_feature};
+use super::links::Links;
+use super::linux::{CREATE, LinuxKernel, or_missing_feature};
 use super::userspace::{TUN, UserspaceProcessError};
 use super::wireguard_netlink::WireguardNetlink;
 use super::{KernelError, links, messages};
 use crate::network::host::port_owner;
 use crate::network::model::mtu::wireguard_mtu;
 use crate::network::model::naming::WIREGUARD_DEVICE;
+use crate::network::util::error_chain;
 use crate::network::wireguard::{
     SeenDevice, WireguardBackend, WireguardChange, WireguardConfig, WireguardOutcome, apply_and_get, change,
 };
-
-/// Impact of running without WireGuard, for error messages.
-const IMPACT: &str = "traffic on encrypted networks cannot leave this node";
 
 /// Failure to set up WireGuard.
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +48,9 @@ enum WireguardError {
         owner: String,
     },
     /// Neither kernel nor userspace WireGuard is available.
-    #[error("this kernel has neither wireguard nor {TUN} (tun): {IMPACT}")]
+    #[error(
+        "this kernel has neither wireguard nor {TUN} (tun): traffic on encrypted networks cannot leave this node"
+    )]
     Unsupported,
 }
 
@@ -77,14 +78,11 @@ impl LinuxKernel {
                 .map(Some),
             None => self.remove_wireguard().await.map(|()| None),
         };
+        let (problem, drift) = (done.as_ref().err(), drift.filter(|_| config == before));
         WireguardOutcome {
-            backend: done.as_ref().ok().copied().flatten(),
-            problem: done
-                .err()
-                .map(|error| format!("encrypted networks: {}", error_chain(&error))),
-            repaired: drift
-                .filter(|_| config == before)
-                .map(|part| format!("{part} {WIREGUARD_DEVICE}")),
+            problem: problem.map(|error| format!("encrypted networks: {}", error_chain(error))),
+            backend: done.ok().flatten(),
+            repaired: drift.map(|part| format!("{part} {WIREGUARD_DEVICE}")),
         }
     }
 
@@ -109,9 +107,8 @@ impl LinuxKernel {
         if device.as_ref().is_none_or(|device| !device.up) {
             *drift = Some("device");
         }
-        if device
-            .as_ref()
-            .is_some_and(|device| device.backend == WireguardBackend::Userspace)
+        let backend = device.as_ref().map(|device| device.backend);
+        if backend == Some(WireguardBackend::Userspace)
             && apply_and_get(&self.userspace.socket, None).await.is_err()
         {
             // The process behind the device is hung or gone.
@@ -187,15 +184,11 @@ impl LinuxKernel {
             let owner = port_owner(Protocol::Udp, port);
             return Err(WireguardError::PortInUse { port, owner });
         }
-        let mut message = LinkMessage::default();
-        message.attributes = vec![
-            LinkAttribute::IfName(WIREGUARD_DEVICE.to_owned()),
-            LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Wireguard)]),
-        ];
-        let flags = NLM_F_CREATE | NLM_F_EXCL;
-        let result = self
-            .change(Message::NewLink(message), flags, "create the WireGuard device")
-            .await;
+        let mut link = links::named(WIREGUARD_DEVICE);
+        let kind = LinkInfo::Kind(InfoKind::Wireguard);
+        link.attributes.push(LinkAttribute::LinkInfo(vec![kind]));
+        let what = "create the WireGuard device";
+        let result = self.change(Message::NewLink(link), CREATE, what).await;
         match result.map_err(|error| or_missing_feature(error, KernelFeature::Wireguard)) {
             Ok(()) => {}
             Err(KernelError::MissingFeature(_)) if !Path::new(TUN).exists() => {
@@ -204,9 +197,9 @@ impl LinuxKernel {
             Err(KernelError::MissingFeature(_)) => self.userspace.start().await?,
             Err(error) => return Err(error.into()),
         }
-        let what = || format!("device {WIREGUARD_DEVICE}");
+
         let device = self.wireguard_link().await?;
-        Ok(device.ok_or_else(|| KernelError::Missing { object: what() })?)
+        Ok(device.ok_or_else(|| KernelError::Missing(format!("device {WIREGUARD_DEVICE}")))?)
     }
 
     /// Sets the device's MTU and address, and brings it up.
@@ -216,7 +209,7 @@ impl LinuxKernel {
         config: &WireguardConfig,
         drift: &mut Option<&str>,
     ) -> Result<(), WireguardError> {
-        let (all_links, all) = (self.links().await?, self.addresses().await?);
+        let (all_links, all) = (Links::parse(&self.links().await?), self.addresses().await?);
         let host_device = all.devices_by_address.get(&config.host.into());
         let mtu = wireguard_mtu(underlay_mtu(&all_links, host_device.copied()));
         if device.mtu != mtu {
@@ -234,8 +227,8 @@ impl LinuxKernel {
         if !addresses.contains(&config.address) {
             drift.get_or_insert("address of");
             let message = Message::NewAddress(messages::address(device.index, config.address));
-            let flags = NLM_F_CREATE | NLM_F_EXCL;
-            self.change(message, flags, "add an address to the WireGuard device")
+
+            self.change(message, CREATE, "add an address to the WireGuard device")
                 .await?;
         }
         if !device.up {
@@ -246,26 +239,16 @@ impl LinuxKernel {
     }
 
     async fn wireguard_link(&self) -> Result<Option<WireguardLink>, KernelError> {
-        let messages = self
-            .dump(Message::GetLink(LinkMessage::default()), "devices")
-            .await?;
-        Ok(messages.into_iter().find_map(|message| match message {
-            Message::NewLink(link) if links::name(&link) == Some(WIREGUARD_DEVICE) => Some(WireguardLink {
-                index: link.header.index,
-                backend: match links::kind(&link) {
-                    Some(InfoKind::Wireguard) => WireguardBackend::Kernel,
-                    _ => WireguardBackend::Userspace,
-                },
-                mtu: links::mtu(&link),
-                up: link.header.flags.contains(LinkFlags::Up),
-            }),
-            _ => None,
+        let mut all = self.links().await?.into_iter();
+        let link = all.find(|link| links::name(link) == Some(WIREGUARD_DEVICE));
+        Ok(link.map(|link| WireguardLink {
+            index: link.header.index,
+            backend: match links::kind(&link) {
+                Some(InfoKind::Wireguard) => WireguardBackend::Kernel,
+                _ => WireguardBackend::Userspace,
+            },
+            mtu: links::mtu(&link),
+            up: link.header.flags.contains(LinkFlags::Up),
         }))
     }
-}
-
-/// Formats an error and its causes on one line.
-fn error_chain(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |cause| cause.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

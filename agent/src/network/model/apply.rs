@@ -2,8 +2,8 @@
 //! to keep its cache current, and the fake kernel uses it as its implementation.
 
 use super::addressing::IpFamily;
-use super::nft::{Elements, NftChain, NftChange, ObservedRuleset};
-use super::{LinkState, NetworkOp, ObservedDevice, ObservedNetworkState, TunnelKind, TunnelState};
+use super::nft::{Elements, NftChain, NftChange, NftRule, ObservedRuleset};
+use super::{NetworkOp, ObservedDevice, ObservedNetworkState, TunnelKind, TunnelState};
 
 impl ObservedNetworkState {
     /// Returns the state after deleting a tunnel device, which also deletes its addresses, neighbours, routes
@@ -20,144 +20,83 @@ impl ObservedNetworkState {
     /// Updates the state as the kernel would for `op`.
     pub fn apply(&mut self, op: &NetworkOp) {
         match op {
-            NetworkOp::RemoveDevice(tunnel_kind) => *self = std::mem::take(self).without_device(*tunnel_kind),
-            NetworkOp::CreateDevice(tunnel_kind, device) => {
-                self.tunnel_mut(*tunnel_kind).device = Some(ObservedDevice {
+            NetworkOp::RemoveDevice(kind) => *self = std::mem::take(self).without_device(*kind),
+            NetworkOp::CreateDevice(kind, device) => {
+                self.tunnel_mut(*kind).device = Some(ObservedDevice {
                     tunnel: Some(device.tunnel),
                     mtu: device.mtu,
-                    up: LinkState::Down,
+                    up: false,
                 });
             }
-            NetworkOp::SetMtu(tunnel_kind, _) | NetworkOp::SetDeviceUp(tunnel_kind) => {
-                self.change_device(*tunnel_kind, op)
+            NetworkOp::SetMtu(kind, mtu) => self.change_device(*kind, |device| device.mtu = *mtu),
+            NetworkOp::SetDeviceUp(kind) => self.change_device(*kind, |device| device.up = true),
+            NetworkOp::AddAddress(kind, address) => _ = self.tunnel_mut(*kind).addresses.insert(*address),
+            NetworkOp::RemoveAddress(kind, address) => _ = self.tunnel_mut(*kind).addresses.remove(address),
+            NetworkOp::SetNeighbour(kind, ip, mac) => _ = self.tunnel_mut(*kind).neighbours.insert(*ip, *mac),
+            NetworkOp::RemoveNeighbour(kind, ip) => _ = self.tunnel_mut(*kind).neighbours.remove(ip),
+            NetworkOp::AddForwarding(kind, mac, host) => {
+                _ = self.tunnel_mut(*kind).forwarding.insert(*mac, *host)
             }
-            NetworkOp::Ruleset(family, changes) => {
-                for change in changes {
-                    self.apply_change(*family, change);
-                }
-            }
+            NetworkOp::RemoveForwarding(kind, mac, _) => _ = self.tunnel_mut(*kind).forwarding.remove(mac),
+            NetworkOp::AddRoute(route) => _ = self.routes.insert(*route),
+            NetworkOp::RemoveRoute(route) => _ = self.routes.remove(route),
+            NetworkOp::AddRule(rule) => _ = self.rules.insert(rule.clone()),
+            NetworkOp::RemoveRule(rule) => _ = self.rules.remove(rule),
+            NetworkOp::SetSysctl(path, value) => _ = self.sysctls.insert(path.clone(), value.clone()),
+            NetworkOp::SetPort(port, mode) => _ = self.ports.insert(port.clone(), *mode),
+            NetworkOp::AddLinkLocal(bridge) => _ = self.link_local.insert(bridge.clone()),
+            NetworkOp::RemoveLinkLocal(bridge) => _ = self.link_local.remove(bridge),
+            NetworkOp::AddProxy(proxy) => _ = self.proxies.insert(proxy.clone()),
+            NetworkOp::RemoveProxy(proxy) => _ = self.proxies.remove(proxy),
             NetworkOp::RemoveBridge(bridge) => {
                 self.local.bridges.remove(bridge);
                 self.local.gateways.retain(|(name, _)| name != bridge);
                 self.proxies.retain(|proxy| proxy.bridge != *bridge);
                 self.link_local.remove(bridge);
             }
-            NetworkOp::AddLinkLocal(bridge) => {
-                self.link_local.insert(bridge.clone());
+            NetworkOp::Ruleset(family, changes) => {
+                for change in changes {
+                    self.change_table(*family, change);
+                }
             }
-            NetworkOp::RemoveLinkLocal(bridge) => {
-                self.link_local.remove(bridge);
-            }
-            NetworkOp::AddProxy(proxy) => {
-                self.proxies.insert(proxy.clone());
-            }
-            NetworkOp::RemoveProxy(proxy) => {
-                self.proxies.remove(proxy);
-            }
-            NetworkOp::SetSysctl(path, value) => {
-                self.sysctls.insert(path.clone(), value.clone());
-            }
-            NetworkOp::SetPort(port, mode) => {
-                self.ports.insert(port.clone(), *mode);
-            }
-            NetworkOp::AddRoute(route) => {
-                self.routes.insert(*route);
-            }
-            NetworkOp::RemoveRoute(route) => {
-                self.routes.remove(route);
-            }
-            NetworkOp::AddRule(rule) => {
-                self.rules.insert(rule.clone());
-            }
-            NetworkOp::RemoveRule(rule) => {
-                self.rules.remove(rule);
-            }
-            _ => self.change_on_device(op),
         }
     }
 
-    fn change_device(&mut self, tunnel_kind: TunnelKind, op: &NetworkOp) {
-        let Some(device) = &mut self.tunnel_mut(tunnel_kind).device else {
-            return;
-        };
-        match op {
-            NetworkOp::SetMtu(_, mtu) => device.mtu = *mtu,
-            _ => device.up = LinkState::Up,
-        }
+    fn change_device(&mut self, kind: TunnelKind, change: impl FnMut(&mut ObservedDevice)) {
+        self.tunnel_mut(kind).device.iter_mut().for_each(change);
     }
 
-    fn change_on_device(&mut self, op: &NetworkOp) {
-        match op {
-            NetworkOp::AddAddress(tunnel_kind, address) => {
-                self.tunnel_mut(*tunnel_kind).addresses.insert(*address);
+    fn change_table(&mut self, family: IpFamily, change: &NftChange) {
+        let ObservedRuleset {
+            chains,
+            sets,
+            ct_timeouts,
+        } = self.rulesets.entry(family).or_default();
+        match change {
+            NftChange::AddTable => {}
+            NftChange::RemoveTable => _ = self.rulesets.remove(&family),
+            NftChange::AddCtTimeout(name) => _ = ct_timeouts.insert(name.clone()),
+            NftChange::AddSet(name, kind) => {
+                _ = sets.insert(name.clone(), (kind.text(family), Elements::new()))
             }
-            NetworkOp::RemoveAddress(tunnel_kind, address) => {
-                self.tunnel_mut(*tunnel_kind).addresses.remove(address);
+            NftChange::RemoveSet(name) => _ = sets.remove(name),
+            NftChange::AddChain(name, base) => {
+                _ = chains.insert(name.clone(), NftChain::new(*base, Vec::new()).to_observed())
             }
-            NetworkOp::SetNeighbour(tunnel_kind, address, mac) => {
-                self.tunnel_mut(*tunnel_kind).neighbours.insert(*address, *mac);
+            NftChange::ReplaceRules(name, rules) => {
+                let chain = chains.entry(name.clone()).or_default();
+                chain.fingerprints = rules.iter().map(NftRule::fingerprint).collect();
             }
-            NetworkOp::RemoveNeighbour(tunnel_kind, address) => {
-                self.tunnel_mut(*tunnel_kind).neighbours.remove(address);
+            NftChange::RemoveChain(name) => _ = chains.remove(name),
+            NftChange::AddElement(set, key, value) => {
+                if let Some((_, elements)) = sets.get_mut(set) {
+                    elements.insert(key.clone(), value.clone());
+                }
             }
-            NetworkOp::AddForwarding(tunnel_kind, mac, host) => {
-                self.tunnel_mut(*tunnel_kind).forwarding.insert(*mac, *host);
-            }
-            NetworkOp::RemoveForwarding(tunnel_kind, mac, _) => {
-                self.tunnel_mut(*tunnel_kind).forwarding.remove(mac);
-            }
-            _ => {}
-        }
-    }
-
-    fn apply_change(&mut self, family: IpFamily, change: &NftChange) {
-        if matches!(change, NftChange::RemoveTable) {
-            self.rulesets.remove(&family);
-            return;
-        }
-        change_table(self.rulesets.entry(family).or_default(), family, change);
-    }
-}
-
-fn change_table(table: &mut ObservedRuleset, family: IpFamily, change: &NftChange) {
-    match change {
-        NftChange::AddTable | NftChange::RemoveTable => {}
-        NftChange::AddCtTimeout(name) => {
-            table.ct_timeouts.insert(name.clone());
-        }
-        NftChange::AddSet(name, kind) => {
-            table
-                .sets
-                .insert(name.clone(), (kind.text(family), Elements::new()));
-        }
-        NftChange::RemoveSet(name) => {
-            table.sets.remove(name);
-        }
-        NftChange::AddChain(name, base) => {
-            let chain = NftChain {
-                base: *base,
-                rules: Vec::new(),
-            };
-            table.chains.insert(name.clone(), chain.to_observed());
-        }
-        NftChange::ReplaceRules(name, rules) => {
-            let chain = table.chains.entry(name.clone()).or_default();
-            chain.fingerprints = rules
-                .iter()
-                .map(crate::network::model::nft::NftRule::fingerprint)
-                .collect();
-        }
-        NftChange::RemoveChain(name) => {
-            table.chains.remove(name);
-        }
-        NftChange::AddElement(set, key, value) => {
-            if let Some((_, elements)) = table.sets.get_mut(set) {
-                elements.insert(key.clone(), value.clone());
-            }
-        }
-        NftChange::RemoveElement(set, key) => {
-            if let Some((_, elements)) = table.sets.get_mut(set) {
-                elements.remove(key);
+            NftChange::RemoveElement(set, key) => {
+                if let Some((_, elements)) = sets.get_mut(set) {
+                    elements.remove(key);
+                }
             }
         }
     }

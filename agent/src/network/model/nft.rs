@@ -21,7 +21,7 @@ pub struct Ruleset {
     pub sets: BTreeMap<String, NftSet>,
     /// Load-balancing pools by name. Each becomes a map from consecutive indexes to addresses; the indexes
     /// are assigned when the changes are computed.
-    pub pools: BTreeMap<String, Pool>,
+    pub pools: BTreeMap<String, BTreeSet<IpAddr>>,
     /// Names of the `ct timeout` objects.
     pub ct_timeouts: BTreeSet<String>,
 }
@@ -79,13 +79,8 @@ pub struct SetType {
     key: &'static str,
     /// The value type of a map, or `None` for a set.
     pub value: Option<&'static str>,
-    ranges: Ranges,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ranges {
-    Yes,
-    No,
+    /// Whether keys may be prefixes.
+    ranges: bool,
 }
 
 /// A set or map.
@@ -96,10 +91,6 @@ pub struct NftSet {
     /// Keys, with their values in a map.
     pub elements: Elements,
 }
-
-/// The addresses that connections are balanced across.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Pool(pub BTreeSet<IpAddr>);
 
 /// The map type of a pool.
 pub const POOL: SetType = SetType::map("integer", ADDRESS);
@@ -133,29 +124,31 @@ pub enum NftChange {
 }
 
 impl Ruleset {
-    /// Adds an element to a set, creating the set if needed.
-    pub fn add_element(&mut self, set: &str, kind: SetType, element: (String, Option<String>)) {
-        let set = self.sets.entry(set.to_owned());
-        let set = set.or_insert_with(|| NftSet::of(kind, []));
-        set.elements.insert(element.0, element.1);
+    /// Adds a set with these keys.
+    pub fn add_set(&mut self, name: &str, kind: SetType, keys: impl IntoIterator<Item = impl ToString>) {
+        let elements = keys.into_iter().map(|key| (key.to_string(), None)).collect();
+        self.sets.insert(name.to_owned(), NftSet { kind, elements });
+    }
+
+    /// Adds an element to a set or map.
+    ///
+    /// # Panics
+    /// Panics if the set has not been added.
+    pub fn add_element(&mut self, set: &str, key: String, value: Option<String>) {
+        let set = self
+            .sets
+            .get_mut(set)
+            .expect("sets are added before their elements");
+        set.elements.insert(key, value);
     }
 }
 
 impl NftChain {
-    /// Creates a regular chain, which other chains jump to.
-    pub fn regular(rules: impl IntoIterator<Item = String>) -> Self {
-        Self {
-            base: None,
-            rules: rules.into_iter().map(NftRule).collect(),
-        }
-    }
-
-    /// Creates a base chain, which is attached to a hook.
-    pub fn base(base: ChainHook, rules: impl IntoIterator<Item = String>) -> Self {
-        Self {
-            base: Some(base),
-            ..Self::regular(rules)
-        }
+    /// Creates a base chain, or for `None` a regular chain that other chains jump to.
+    #[must_use]
+    pub fn new(base: Option<ChainHook>, rules: Vec<String>) -> Self {
+        let rules = rules.into_iter().map(NftRule).collect();
+        Self { base, rules }
     }
 
     /// Returns the observed state that this chain has once it is applied.
@@ -192,7 +185,7 @@ impl SetType {
         Self {
             key,
             value: None,
-            ranges: Ranges::No,
+            ranges: false,
         }
     }
 
@@ -200,9 +193,8 @@ impl SetType {
     #[must_use]
     pub const fn ranges(key: &'static str) -> Self {
         Self {
-            key,
-            value: None,
-            ranges: Ranges::Yes,
+            ranges: true,
+            ..Self::set(key)
         }
     }
 
@@ -210,16 +202,15 @@ impl SetType {
     #[must_use]
     pub const fn map(key: &'static str, value: &'static str) -> Self {
         Self {
-            key,
             value: Some(value),
-            ranges: Ranges::No,
+            ..Self::set(key)
         }
     }
 
     /// Returns a canonical text for comparison with the output of `nft`.
     #[must_use]
     pub fn text(&self, family: IpFamily) -> String {
-        let text = kind_text(self.key, self.value, self.ranges == Ranges::Yes);
+        let text = kind_text(self.key, self.value, self.ranges);
         text.replace(ADDRESS, family.address_type())
     }
 
@@ -235,7 +226,7 @@ impl SetType {
             None => format!("{{ type {};", self.key),
         };
         text = text.replace(ADDRESS, family.address_type());
-        if self.ranges == Ranges::Yes {
+        if self.ranges {
             text.push_str(" flags interval;");
         }
         text + " }"
@@ -247,14 +238,4 @@ pub(crate) fn kind_text(key: &str, value: Option<&str>, ranges: bool) -> String 
     let value = value.map(|value| format!(" : {value}")).unwrap_or_default();
     let ranges = if ranges { " ranges" } else { "" };
     format!("{key}{value}{ranges}")
-}
-
-impl NftSet {
-    /// Creates a set with these elements.
-    pub fn of(kind: SetType, elements: impl IntoIterator<Item = (String, Option<String>)>) -> Self {
-        Self {
-            kind,
-            elements: elements.into_iter().collect(),
-        }
-    }
 }

@@ -124,12 +124,12 @@ fn restored_object(op: &NetworkOp) -> Option<(&'static str, String)> {
         | NetworkOp::SetDeviceUp(tunnel_kind) => ("device", tunnel_kind.device().to_owned()),
         NetworkOp::AddAddress(_, interface) => ("address", interface.addr().to_string()),
         NetworkOp::SetNeighbour(_, address, _) => ("neighbour", address.to_string()),
-        NetworkOp::AddForwarding(_, _, host) => ("forwarding entry to", host.to_string()),
+        NetworkOp::AddForwarding(_, _, host) => ("FDB entry for", host.to_string()),
         NetworkOp::AddRoute(route) => ("route", route.destination.to_string()),
         NetworkOp::AddRule(rule) => ("routing rule", rule.preference.to_string()),
-        NetworkOp::SetSysctl(path, _) => ("setting", path.clone()),
-        NetworkOp::SetPort(port, _) => ("setting of port", port.clone()),
-        NetworkOp::AddProxy(proxy) => ("proxy", proxy.address.to_string()),
+        NetworkOp::SetSysctl(path, _) => ("sysctl", path.clone()),
+        NetworkOp::SetPort(port, _) => ("mode of bridge port", port.clone()),
+        NetworkOp::AddProxy(proxy) => ("NDP proxy", proxy.address.to_string()),
         NetworkOp::Ruleset(family, changes) => {
             let part = changes.iter().find_map(restored_part)?;
             (
@@ -212,13 +212,10 @@ mod tests {
         );
         record_ops(&mut history, &setting(0));
         let problem = history[0].problem().expect("repeated repairs are reported");
-        assert!(
-            problem.ends_with("the agent restores: setting net/0"),
-            "{problem}"
-        );
+        assert!(problem.ends_with("the agent restores: sysctl net/0"), "{problem}");
         (1..=HISTORY_MAX).for_each(|n| record_ops(&mut history, &setting(n)));
         assert!(
-            history.len() == HISTORY_MAX && history[0].objects == "setting net/1",
+            history.len() == HISTORY_MAX && history[0].objects == "sysctl net/1",
             "{history:?}"
         );
     }

@@ -69,14 +69,10 @@ pub fn dual_stack(view: &View) -> Option<(FamilyAddressing, View)> {
         .endpoints
         .retain(|_, endpoint| supports_ipv6(&endpoint.node));
     for endpoint in dual_stack.endpoints.values_mut() {
-        endpoint
-            .addresses
-            .retain(|network, _| networks.contains_key(network));
+        endpoint.addresses.retain(|id, _| networks.contains_key(id));
     }
     for (id, service) in &mut dual_stack.services {
-        service
-            .addresses
-            .retain(|network, _| networks.contains_key(network));
+        service.addresses.retain(|id, _| networks.contains_key(id));
         let known = published.get(id).copied();
         if !known.unwrap_or(!service.addresses.is_empty()) {
             service.ports.clear();
@@ -109,11 +105,8 @@ pub fn has_ipv6(view: &View, node: NodeId) -> bool {
 
 /// Returns the endpoints on this node.
 pub fn local_endpoints(view: &View) -> impl Iterator<Item = (TaskId, &Endpoint)> {
-    let local_endpoints = view
-        .endpoints
-        .iter()
-        .filter(|(_, endpoint)| endpoint.node == view.node);
-    local_endpoints.map(|(id, endpoint)| (*id, endpoint))
+    let endpoints = view.endpoints.iter().map(|(id, endpoint)| (*id, endpoint));
+    endpoints.filter(|(_, endpoint)| endpoint.node == view.node)
 }
 
 /// Returns a copy of the view in which local tasks that accept no connections are marked not ready. This
@@ -121,13 +114,11 @@ pub fn local_endpoints(view: &View) -> impl Iterator<Item = (TaskId, &Endpoint)>
 #[must_use]
 pub fn narrowed(view: &View, accepts_connections: impl Fn(TaskId) -> bool) -> View {
     let mut view = view.clone();
-    let node = view.node;
-    let local_endpoints = view
-        .endpoints
-        .iter_mut()
-        .filter(|(_, endpoint)| endpoint.node == node);
-    for (_, endpoint) in local_endpoints.filter(|(task, _)| !accepts_connections(**task)) {
-        endpoint.state = EndpointState::NotReady;
+
+    for (task, endpoint) in &mut view.endpoints {
+        if endpoint.node == view.node && !accepts_connections(*task) {
+            endpoint.state = EndpointState::NotReady;
+        }
     }
     view
 }

@@ -38,63 +38,35 @@ const TRANSPORT: &str = "meta l4proto . th dport";
 /// Returns all static chains by name.
 pub(super) fn static_chains(view: &View, addressing: FamilyAddressing) -> BTreeMap<String, NftChain> {
     let family = addressing.family();
-    let filter = |hook, priority| base("filter", hook, priority);
+    let base = |kind, hook, priority| Some(ChainHook { kind, hook, priority });
+    let prerouting = base("filter", "prerouting", PRIORITY_GUARD);
+    let input = base("filter", "input", PRIORITY_FILTER);
+    let output = base("filter", "output", PRIORITY_FILTER);
+    let forward = base("filter", "forward", PRIORITY_FILTER);
+    let postrouting = base("filter", "postrouting", PRIORITY_AFTER_SNAT);
+    let dnat = |hook| base("nat", hook, PRIORITY_DNAT);
+    let snat = base("nat", "postrouting", PRIORITY_SNAT);
     let chains = [
-        (
-            "guard",
-            NftChain::base(filter("prerouting", PRIORITY_GUARD), guard(family)),
-        ),
-        ("outside", NftChain::regular(from_outside(family))),
-        ("tunnel", NftChain::regular(from_plain_tunnel(family))),
-        (
-            "sealed-tunnel",
-            NftChain::regular(mark_ingress_node(ENCRYPTED_DEVICE)),
-        ),
-        ("sealing", NftChain::regular(from_wireguard(family))),
-        ("own-network", NftChain::regular(from_task(family))),
-        (
-            "arrive",
-            NftChain::base(base("nat", "prerouting", PRIORITY_DNAT), prerouting_nat(family)),
-        ),
-        (
-            "call",
-            NftChain::base(base("nat", "output", PRIORITY_DNAT), ["jump balance".to_owned()]),
-        ),
-        ("balance", NftChain::regular(balance(family))),
-        (
-            "leave",
-            NftChain::base(base("nat", "postrouting", PRIORITY_SNAT), postrouting_nat(family)),
-        ),
-        (
-            "refuse",
-            NftChain::base(filter("input", PRIORITY_FILTER), input_filter(view, family)),
-        ),
-        ("unserved", NftChain::regular(reject_unserved(family))),
-        ("refusal", NftChain::regular(reject())),
-        (
-            "answer",
-            NftChain::base(filter("output", PRIORITY_FILTER), drop_redirects(family)),
-        ),
-        (
-            "pass",
-            NftChain::base(filter("forward", PRIORITY_FILTER), clamp_mss()),
-        ),
-        (
-            "seal",
-            NftChain::base(
-                filter("postrouting", PRIORITY_AFTER_SNAT),
-                encryption_guard(view, addressing),
-            ),
-        ),
-        ("from-sealed", NftChain::regular(from_encrypted())),
-        ("to-sealed", NftChain::regular(to_encrypted())),
+        ("guard", prerouting, guard(family)),
+        ("outside", None, from_outside(family)),
+        ("tunnel", None, from_plain_tunnel(family)),
+        ("sealed-tunnel", None, mark_ingress_node(ENCRYPTED_DEVICE).into()),
+        ("sealing", None, from_wireguard(family)),
+        ("own-network", None, from_task(family)),
+        ("arrive", dnat("prerouting"), prerouting_nat(family)),
+        ("call", dnat("output"), vec!["jump balance".to_owned()]),
+        ("balance", None, balance(family)),
+        ("leave", snat, postrouting_nat(family)),
+        ("refuse", input, input_filter(view, family)),
+        ("unserved", None, reject_unserved(family)),
+        ("refusal", None, reject()),
+        ("answer", output, drop_redirects(family)),
+        ("pass", forward, clamp_mss()),
+        ("seal", postrouting, encryption_guard(view, addressing)),
+        ("from-sealed", None, from_encrypted()),
+        ("to-sealed", None, to_encrypted()),
     ];
-    let chains = chains.into_iter();
-    chains.map(|(name, chain)| (name.to_owned(), chain)).collect()
-}
-
-const fn base(kind: &'static str, hook: &'static str, priority: i32) -> ChainHook {
-    ChainHook { kind, hook, priority }
+    BTreeMap::from(chains.map(|(name, hook, rules)| (name.to_owned(), NftChain::new(hook, rules))))
 }
 
 const fn icmp(family: IpFamily) -> &'static str {
@@ -145,10 +117,7 @@ fn from_plain_tunnel(family: IpFamily) -> Vec<String> {
         format!("{ip} saddr @sealed drop"),
         format!("{ip} daddr @sealed drop"),
     ];
-    encrypted
-        .into_iter()
-        .chain(mark_ingress_node(VXLAN_DEVICE))
-        .collect()
+    [encrypted, mark_ingress_node(VXLAN_DEVICE)].concat()
 }
 
 /// Marks a connection with its ingress node if the route to the client does not lead through the tunnel, so

@@ -4,8 +4,9 @@
 //! table.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-use crate::network::model::nft::{Elements, NftChange, ObservedRuleset, POOL, Pool, Ruleset};
+use crate::network::model::nft::{Elements, NftChange, ObservedRuleset, POOL, Ruleset, SetType};
 
 /// Returns at most two transactions. The first adds and updates objects, and the second deletes unused ones.
 /// Old kernels cannot delete a chain in the transaction that removes its last reference.
@@ -15,10 +16,7 @@ pub(crate) fn difference(
     observed: Option<&ObservedRuleset>,
 ) -> Vec<Vec<NftChange>> {
     let Some(desired) = desired else {
-        return observed
-            .map(|_| vec![NftChange::RemoveTable])
-            .into_iter()
-            .collect();
+        return Vec::from_iter(observed.map(|_| vec![NftChange::RemoveTable]));
     };
     let empty = ObservedRuleset::default();
     let mut first = Vec::new();
@@ -36,22 +34,17 @@ pub(crate) fn difference(
     };
     declare(&mut first, desired, observed);
     elements(&mut first, desired, observed);
-    let second = leftovers(desired, observed);
-    [first, second]
-        .into_iter()
-        .filter(|list| !list.is_empty())
-        .collect()
+    let mut transactions = vec![first, leftovers(desired, observed)];
+    transactions.retain(|changes| !changes.is_empty());
+    transactions
 }
 
 /// Returns whether all existing sets and chains with a desired name have the desired type and hook.
 fn is_compatible(desired: &Ruleset, observed: &ObservedRuleset) -> bool {
-    let sets = desired.sets.iter().map(|(name, set)| (name, set.kind));
-    let pools = desired.pools.keys().map(|name| (name, POOL));
-    let same =
-        |existing: Option<&(String, Elements)>, text| existing.is_none_or(|(existing, _)| *existing == text);
-    let sets_fit = sets
-        .chain(pools)
-        .all(|(name, kind)| same(observed.sets.get(name), kind.text(desired.family)));
+    let sets_fit = set_types(desired).all(|(name, kind)| {
+        let existing = observed.sets.get(name);
+        existing.is_none_or(|(existing, _)| *existing == kind.text(desired.family))
+    });
     let chains_fit = desired.chains.iter().all(|(name, chain)| {
         let existing = observed.chains.get(name);
         existing.is_none_or(|existing| existing.base == chain.base.map(|base| base.text()))
@@ -59,23 +52,23 @@ fn is_compatible(desired: &Ruleset, observed: &ObservedRuleset) -> bool {
     sets_fit && chains_fit
 }
 
+/// Returns the names and types of all sets, maps and pools.
+fn set_types(table: &Ruleset) -> impl Iterator<Item = (&String, SetType)> {
+    let sets = table.sets.iter().map(|(name, set)| (name, set.kind));
+    sets.chain(table.pools.keys().map(|name| (name, POOL)))
+}
+
 fn declare(changes: &mut Vec<NftChange>, desired: &Ruleset, observed: &ObservedRuleset) {
     let ct_timeouts = desired.ct_timeouts.difference(&observed.ct_timeouts);
     changes.extend(ct_timeouts.map(|name| NftChange::AddCtTimeout(name.clone())));
-    let sets = desired.sets.iter().map(|(name, set)| (name, set.kind));
-    let pools = desired.pools.keys().map(|name| (name, POOL));
-    let new = sets
-        .chain(pools)
-        .filter(|(name, _)| !observed.sets.contains_key(*name));
+    let new = set_types(desired).filter(|(name, _)| !observed.sets.contains_key(*name));
     changes.extend(new.map(|(name, kind)| NftChange::AddSet(name.clone(), kind)));
     let new = desired.chains.iter();
     let new = new.filter(|(name, _)| !observed.chains.contains_key(*name));
     changes.extend(new.map(|(name, chain)| NftChange::AddChain(name.clone(), chain.base)));
     for (name, chain) in &desired.chains {
-        let fingerprints = observed
-            .chains
-            .get(name)
-            .map_or(&[][..], |existing| &existing.fingerprints);
+        let existing = observed.chains.get(name);
+        let fingerprints = existing.map_or(&[][..], |existing| &existing.fingerprints);
         if fingerprints != chain.to_observed().fingerprints {
             changes.push(NftChange::ReplaceRules(name.clone(), chain.rules.clone()));
         }
@@ -107,8 +100,8 @@ fn set_elements(changes: &mut Vec<NftChange>, set: &str, desired: &Elements, obs
 
 /// Assigns the indexes `0..n` to the members of a pool. Members keep their current index if it is still in
 /// range, and the others fill the gaps.
-fn assign_indexes(pool: &Pool, observed: &Elements) -> Elements {
-    let mut unassigned: BTreeSet<String> = pool.0.iter().map(ToString::to_string).collect();
+fn assign_indexes(pool: &BTreeSet<IpAddr>, observed: &Elements) -> Elements {
+    let mut unassigned: BTreeSet<String> = pool.iter().map(ToString::to_string).collect();
     let count = unassigned.len();
     let mut assigned: BTreeMap<usize, String> = BTreeMap::new();
     for (key, value) in observed {
@@ -119,18 +112,9 @@ fn assign_indexes(pool: &Pool, observed: &Elements) -> Elements {
             assigned.insert(index, value.clone());
         }
     }
-    for index in 0..count {
-        let next = || {
-            unassigned
-                .pop_first()
-                .expect("there is one member for each index")
-        };
-        assigned.entry(index).or_insert_with(next);
-    }
-    assigned
-        .into_iter()
-        .map(|(index, address)| (index.to_string(), Some(address)))
-        .collect()
+    let gaps: Vec<_> = (0..count).filter(|index| !assigned.contains_key(index)).collect();
+    let members = assigned.into_iter().chain(gaps.into_iter().zip(unassigned));
+    members.map(|(index, ip)| (index.to_string(), Some(ip))).collect()
 }
 
 /// Returns the changes that delete unwanted chains and sets.

@@ -14,7 +14,7 @@ use super::chains;
 use crate::network::model::ConntrackTimeout;
 use crate::network::model::addressing::{FamilyAddressing, IpFamily};
 use crate::network::model::naming;
-use crate::network::model::nft::{NftChain, NftSet, Pool, Ruleset, SetType};
+use crate::network::model::nft::{NftChain, Ruleset, SetType};
 use crate::network::model::view::{self, EndpointState, ExternalAccess, Isolation, TrafficEncryption, View};
 
 /// Subnets of the networks and of the overlay.
@@ -52,6 +52,15 @@ const STANDALONE: SetType = SetType::ranges("ifname . address");
 /// The default resolver of standalone containers.
 const RESOLVERS: SetType = SetType::set("address");
 
+/// The sets and maps that are filled element by element.
+const INITIALLY_EMPTY: [(&str, SetType); 5] = [
+    ("entries", PEER_MARKS),
+    ("resolvers", RESOLVERS),
+    ("balanced", BALANCED),
+    ("open", OPEN),
+    ("open_at", OPEN_AT),
+];
+
 /// Builds the desired table for one IP family.
 #[must_use]
 pub fn build(view: &View, addressing: FamilyAddressing) -> Ruleset {
@@ -60,21 +69,23 @@ pub fn build(view: &View, addressing: FamilyAddressing) -> Ruleset {
     let mut ruleset = Ruleset {
         family,
         chains: chains::static_chains(view, addressing),
-        sets: sets(view, addressing),
+        sets: BTreeMap::new(),
         pools: BTreeMap::new(),
         ct_timeouts: BTreeSet::new(),
     };
+    add_sets(&mut ruleset, view, addressing);
+    add_bridge_sets(&mut ruleset, view, addressing);
     for (service, network, address) in virtual_ips(view) {
         let Some(members) = pools.get(&(service, network)) else {
             continue;
         };
         let name = pool_name(service, network);
         let chain = name.replacen("pool", "vip", 1);
-        let element = (addressing.address(address).to_string(), Some(goto(&chain)));
-        ruleset.add_element("balanced", BALANCED, element);
+        let address = addressing.address(address).to_string();
+        ruleset.add_element("balanced", address, Some(goto(&chain)));
         let rule = dnat_chain(family, (&name, members.len()), ("@transports", ""));
         ruleset.chains.insert(chain, rule);
-        ruleset.pools.insert(name, Pool(members.clone()));
+        ruleset.pools.insert(name, members.clone());
     }
     let published = published(view, addressing);
     for (service, port) in published_ports(view, family) {
@@ -88,14 +99,14 @@ pub fn build(view: &View, addressing: FamilyAddressing) -> Ruleset {
             }
             _ => (mesh_pool_name(service, ready, &pools), &ready.all),
         };
-        let (set, kind) = bound_to(port).map_or(("open", OPEN), |_| ("open_at", OPEN_AT));
+        let set = bound_to(port).map_or("open", |_| "open_at");
         let chain = format!("port-{}", key(port).replace(" . ", "-").replace(':', "_"));
-        ruleset.add_element(set, kind, (key(port), Some(goto(&chain))));
+        ruleset.add_element(set, key(port), Some(goto(&chain)));
         let to = format!(" : {}", port.container_port);
         let protocol = port.protocol.to_string();
         let rule = dnat_chain(family, (&name, members.len()), (&protocol, &to));
         ruleset.chains.insert(chain, rule);
-        ruleset.pools.insert(name, Pool(members.clone()));
+        ruleset.pools.insert(name, members.clone());
     }
     ruleset
 }
@@ -131,13 +142,11 @@ impl Ruleset {
     #[must_use]
     pub fn with_resolver(mut self, resolver: Option<Ipv4Addr>) -> Self {
         if let Some(address) = resolver {
-            self.add_element("resolvers", RESOLVERS, (address.to_string(), None));
+            self.add_element("resolvers", address.to_string(), None);
         }
         self
     }
-}
 
-impl Ruleset {
     /// Expires the conntrack entries of closed connections to tasks quickly, if the kernel supports that.
     ///
     /// When a container stops, the Engine lists its conntrack entries and deletes them some time later. A
@@ -224,10 +233,8 @@ fn goto(chain: &str) -> String {
 /// the table for a free name.
 fn dnat_chain(family: IpFamily, (pool, members): (&str, usize), (protocols, port): (&str, &str)) -> NftChain {
     let to = format!("numgen random mod {members} map @{pool}{port}");
-    NftChain::regular([format!(
-        "meta l4proto {protocols} dnat {} to {to}",
-        family.nft_keyword()
-    )])
+    let ip = family.nft_keyword();
+    NftChain::new(None, vec![format!("meta l4proto {protocols} dnat {ip} to {to}")])
 }
 
 fn key(port: &IngressPort) -> String {
@@ -235,100 +242,70 @@ fn key(port: &IngressPort) -> String {
     bound_to(port).map_or(key.clone(), |address| format!("{address} . {key}"))
 }
 
-/// Builds the sets that follow directly from the view. `of` adds the elements for services with ready tasks.
-fn sets(view: &View, addressing: FamilyAddressing) -> BTreeMap<String, NftSet> {
-    let text = |address: Ipv4Addr| (addressing.address(address).to_string(), None);
+/// Adds the sets that follow directly from the view. `build` adds the elements for services with ready tasks.
+fn add_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
+    let (address, block) = (|ip| addressing.address(ip), |subnet| addressing.block(subnet));
     let subnets = view.networks.values().map(|network| network.subnet);
-    let subnets = subnets.chain([view.overlay.subnet]);
-    let encrypted = view.networks.values();
-    let encrypted = encrypted.filter(|network| network.encryption == TrafficEncryption::Encrypted);
-    let encrypted = encrypted.map(|network| (addressing.block(network.subnet).to_string(), None));
-    let entries = view.remote_peers().map(|peer| {
-        let mark = naming::mark(peer.number).to_string();
-        (naming::mac_text(peer.number.mac()), Some(mark))
-    });
-    let transports = ["tcp", "udp", "sctp"];
-    let selves = view::local_endpoints(view).flat_map(|(_, endpoint)| endpoint.addresses.values());
-    let selves = selves.map(|address| {
-        let address = addressing.address(*address);
-        (format!("{address} . {address}"), None)
-    });
-    let hosts: BTreeSet<IpAddr> = match addressing {
-        FamilyAddressing::V4 => view.remote_peers().map(|peer| peer.host.into()).collect(),
+    table.add_set(
+        "subnets",
+        SUBNETS,
+        subnets.chain([view.overlay.subnet]).map(block),
+    );
+    let networks = view.networks.values();
+    let encrypted = networks.filter(|network| network.encryption == TrafficEncryption::Encrypted);
+    table.add_set("sealed", SUBNETS, encrypted.map(|network| block(network.subnet)));
+    table.add_set("answering", REPLY_ONLY, reply_only_addresses(view).map(address));
+    table.add_set("transports", TRANSPORTS, ["tcp", "udp", "sctp"]);
+    let virtual_ips = virtual_ips(view).map(|(_, _, ip)| address(ip));
+    table.add_set("virtual", VIRTUAL, virtual_ips);
+    let local = view::local_endpoints(view).flat_map(|(_, endpoint)| endpoint.addresses.values());
+    table.add_set(
+        "selves",
+        HAIRPIN,
+        local.map(|ip| format!("{0} . {0}", address(*ip))),
+    );
+    let ports = published_ports(view, addressing.family()).map(|(_, port)| port);
+    let (bound, unbound): (Vec<_>, Vec<_>) = ports.partition(|port| bound_to(port).is_some());
+    table.add_set("claimed", CLAIMED, unbound.into_iter().map(key));
+    table.add_set("claimed_at", CLAIMED_AT, bound.into_iter().map(key));
+    let peers = view.remote_peers();
+    match addressing {
+        FamilyAddressing::V4 => table.add_set("peers", PEERS, peers.map(|peer| peer.host)),
         FamilyAddressing::V6(_) => {
-            let own = view.remote_peers().flat_map(|peer| peer.ipv6.iter().flatten());
-            own.map(|address| (*address).into()).collect()
+            table.add_set("peers", PEERS, peers.flat_map(|peer| peer.ipv6.iter().flatten()))
         }
-    };
-    let peers = hosts.iter().map(|host| (host.to_string(), None));
-    let claimed = |bound: bool| {
-        let ports = published_ports(view, addressing.family()).map(|(_, port)| port);
-        let ports = ports.filter(move |port| bound_to(port).is_some() == bound);
-        ports.map(|port| (key(port), None))
-    };
-    let sets = [
-        (
-            "subnets",
-            NftSet::of(
-                SUBNETS,
-                subnets.map(|subnet| (addressing.block(subnet).to_string(), None)),
-            ),
-        ),
-        ("sealed", NftSet::of(SUBNETS, encrypted)),
-        ("resolvers", NftSet::of(RESOLVERS, [])),
-        (
-            "answering",
-            NftSet::of(REPLY_ONLY, reply_only_addresses(view).map(text)),
-        ),
-        ("peers", NftSet::of(PEERS, peers)),
-        ("entries", NftSet::of(PEER_MARKS, entries)),
-        (
-            "transports",
-            NftSet::of(TRANSPORTS, transports.map(|name| (name.to_owned(), None))),
-        ),
-        (
-            "virtual",
-            NftSet::of(VIRTUAL, virtual_ips(view).map(|(_, _, address)| text(address))),
-        ),
-        ("balanced", NftSet::of(BALANCED, [])),
-        ("selves", NftSet::of(HAIRPIN, selves)),
-        ("claimed", NftSet::of(CLAIMED, claimed(false))),
-        ("claimed_at", NftSet::of(CLAIMED_AT, claimed(true))),
-        ("open", NftSet::of(OPEN, [])),
-        ("open_at", NftSet::of(OPEN_AT, [])),
-    ];
-    let sets = sets.into_iter().chain(bridge_sets(view, addressing));
-    sets.map(|(name, set)| (name.to_owned(), set)).collect()
+    }
+    for (name, kind) in INITIALLY_EMPTY {
+        table.add_set(name, kind, std::iter::empty::<String>());
+    }
+    for peer in view.remote_peers() {
+        let mark = naming::mark(peer.number).to_string();
+        table.add_element("entries", naming::mac_text(peer.number.mac()), Some(mark));
+    }
 }
 
-/// Builds the sets that are keyed by bridge.
-fn bridge_sets(view: &View, addressing: FamilyAddressing) -> [(&'static str, NftSet); 4] {
-    let own = view.networks.iter();
-    let own = own.filter(|(_, network)| network.isolation == Isolation::Connected);
-    let own = own.map(|(id, network)| {
-        let block = addressing.block(network.subnet);
-        (format!("{} . {block}", naming::bridge(*id)), None)
-    });
-    let closed = view.networks.iter();
-    let closed = closed.filter(|(_, network)| network.external_access == ExternalAccess::Blocked);
-    let gateways = view::local_networks(view).filter_map(|(id, network)| {
-        let gateway = addressing.address(network.blocks.get(&view.node)?.first());
-        Some((format!("{} . {gateway}", naming::bridge(id)), None))
-    });
-    let joined = view::local_networks(view).filter(|(_, network)| network.attachable);
-    let standalone = joined.filter_map(|(id, network)| {
-        let block = addressing.block(*network.blocks.get(&view.node)?);
-        Some((format!("{} . {block}", naming::bridge(id)), None))
-    });
-    [
-        ("own", NftSet::of(OWN, own)),
-        (
-            "closed",
-            NftSet::of(CLOSED, closed.map(|(id, _)| (naming::bridge(*id), None))),
-        ),
-        ("gateways", NftSet::of(GATEWAYS, gateways)),
-        ("by_hand", NftSet::of(STANDALONE, standalone)),
-    ]
+/// Adds the sets that are keyed by bridge.
+fn add_bridge_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
+    let (mut own, mut closed, mut gateways, mut standalone) = (vec![], vec![], vec![], vec![]);
+    for (id, network) in &view.networks {
+        let bridge = naming::bridge(*id);
+        if network.isolation == Isolation::Connected {
+            own.push(format!("{bridge} . {}", addressing.block(network.subnet)));
+        }
+        if let Some(block) = network.blocks.get(&view.node) {
+            gateways.push(format!("{bridge} . {}", addressing.address(block.first())));
+            if network.attachable {
+                standalone.push(format!("{bridge} . {}", addressing.block(*block)));
+            }
+        }
+        if network.external_access == ExternalAccess::Blocked {
+            closed.push(bridge);
+        }
+    }
+    table.add_set("own", OWN, own);
+    table.add_set("closed", CLOSED, closed);
+    table.add_set("gateways", GATEWAYS, gateways);
+    table.add_set("by_hand", STANDALONE, standalone);
 }
 
 /// Returns the addresses of local tasks on an isolated network, for tasks that also have another network.

@@ -76,10 +76,8 @@ impl DesiredNetworkState {
     ) {
         let fits =
             |end: &TunnelState<VxlanDevice>| end.device.is_some_and(|device| device.mtu >= MIN_IPV6_MTU);
-        let tunnel_kinds: Vec<_> = TunnelKind::ALL
-            .into_iter()
-            .filter(|tunnel_kind| fits(self.tunnel(*tunnel_kind)))
-            .collect();
+        let mut tunnel_kinds = TunnelKind::ALL.to_vec();
+        tunnel_kinds.retain(|kind| fits(self.tunnel(*kind)));
         if !tunnel_kinds.contains(&TunnelKind::Plain) {
             return;
         }
@@ -229,17 +227,16 @@ fn routes(
         };
         address.map(|address| addressing.address(address))
     };
-    let via = |network, node, to: IpNet| {
+    let via = |network, node, destination: IpNet| {
         let tunnel_kind = view::tunnel_for(view, network);
         let peer = view.peers.get(node).filter(|_| *node != view.node)?;
-        let way =
+        let next_hop =
             NextHop::Via(address_of(tunnel_kind, peer).filter(|_| tunnel_kinds.contains(&tunnel_kind))?);
-        let table = MAIN_TABLE;
         Some(TunnelRoute {
             tunnel_kind,
-            table,
-            destination: to,
-            next_hop: way,
+            table: MAIN_TABLE,
+            destination,
+            next_hop,
         })
     };
     let tasks = view.endpoints.values().flat_map(|end| {
@@ -251,10 +248,8 @@ fn routes(
         let blocks = network.blocks.iter();
         blocks.filter_map(move |(node, block)| via(*id, node, addressing.block(*block)))
     });
-    let virtual_ips = view
-        .services
-        .values()
-        .flat_map(|service| service.addresses.values());
+    let services = view.services.values();
+    let virtual_ips = services.flat_map(|service| service.addresses.values());
     let local_routes = virtual_ips.map(|virtual_ip| TunnelRoute {
         tunnel_kind: TunnelKind::Plain,
         table: LOCAL_TABLE,
@@ -285,20 +280,18 @@ fn routes(
 /// over WireGuard for encrypted networks. Only marked packets traverse the rules for each bridge and node.
 /// All others evaluate two rules.
 fn rules(view: &View, family: IpFamily) -> BTreeSet<RoutingRule> {
-    let rule = |preference, step| RoutingRule {
+    let rule = |preference, action| RoutingRule {
         family,
         preference,
         input_device: None,
         mark: None,
-        action: step,
+        action,
     };
-    let unmarked = RoutingRule {
-        mark: Some(MarkMatch {
-            value: 0,
-            mask: u32::MAX,
-        }),
-        ..rule(naming::RULE_UNMARKED, RoutingAction::Goto(naming::RULE_END))
+    let marked = |preference, (value, mask), action| RoutingRule {
+        mark: Some(MarkMatch { value, mask }),
+        ..rule(preference, action)
     };
+    let to_end = RoutingAction::Goto(naming::RULE_END);
     let enter = view::local_networks(view).map(|(id, _)| {
         let part = match view::tunnel_for(view, id) {
             TunnelKind::Plain => naming::RULE_PLAIN,
@@ -309,30 +302,21 @@ fn rules(view: &View, family: IpFamily) -> BTreeSet<RoutingRule> {
             ..rule(naming::RULE_ENTER, RoutingAction::Goto(part))
         }
     });
+    let mut parts = vec![(TunnelKind::Plain, naming::RULE_PLAIN_NODE)];
+    if view::has_encrypted_network(view) {
+        parts.push((TunnelKind::Encrypted, naming::RULE_ENCRYPTED_NODE));
+    }
     let nodes = view::overlay_peers(view).flat_map(|(_, peer, _)| {
-        let parts = [
-            (TunnelKind::Plain, naming::RULE_PLAIN_NODE),
-            (TunnelKind::Encrypted, naming::RULE_ENCRYPTED_NODE),
-        ];
-        let parts = parts.into_iter().filter(|(tunnel_kind, _)| {
-            *tunnel_kind == TunnelKind::Plain || view::has_encrypted_network(view)
-        });
-        parts.map(|(tunnel_kind, preference)| RoutingRule {
-            mark: Some(MarkMatch {
-                value: naming::mark(peer.number),
-                mask: naming::MARK_MASK,
-            }),
-            ..rule(
-                preference,
-                RoutingAction::Table(naming::routing_table(tunnel_kind, peer.number)),
-            )
+        parts.iter().map(move |&(kind, preference)| {
+            let table = RoutingAction::Table(naming::routing_table(kind, peer.number));
+            marked(preference, (naming::mark(peer.number), naming::MARK_MASK), table)
         })
     });
     let fixed = [
-        unmarked,
-        rule(naming::RULE_LEAVE, RoutingAction::Goto(naming::RULE_END)),
+        marked(naming::RULE_UNMARKED, (0, u32::MAX), to_end),
+        rule(naming::RULE_LEAVE, to_end),
         rule(naming::RULE_PLAIN, RoutingAction::Nop),
-        rule(naming::RULE_PLAIN_LEAVE, RoutingAction::Goto(naming::RULE_END)),
+        rule(naming::RULE_PLAIN_LEAVE, to_end),
         rule(naming::RULE_ENCRYPTED, RoutingAction::Nop),
         rule(naming::RULE_END, RoutingAction::Nop),
     ];

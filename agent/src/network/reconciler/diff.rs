@@ -9,40 +9,30 @@ use std::collections::BTreeSet;
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::sysctls::IPV6_FORWARDING;
 use crate::network::model::{
-    DesiredNetworkState, LinkState, NetworkOp, ObservedDevice, ObservedNetworkState, RoutingRule, TunnelKind,
+    DesiredNetworkState, NetworkOp, ObservedDevice, ObservedNetworkState, RoutingRule, TunnelKind,
     TunnelState, VxlanDevice,
 };
 use crate::network::nftables::diff;
+
+/// The desired and the observed state of a tunnel.
+type TunnelStates<'a> = (&'a TunnelState<VxlanDevice>, &'a TunnelState<ObservedDevice>);
 
 /// Returns the operations that turn `observed` into `desired`. The list is empty if they already match.
 #[must_use]
 pub fn diff(desired: &DesiredNetworkState, observed: &ObservedNetworkState) -> Vec<NetworkOp> {
     let mut ops = Vec::new();
-    let must_remove = |tunnel_kind: &TunnelKind| {
-        must_remove_device(desired.tunnel(*tunnel_kind), observed.tunnel(*tunnel_kind))
-    };
-    let removed: Vec<TunnelKind> = TunnelKind::ALL.into_iter().filter(must_remove).collect();
-    ops.extend(
-        removed
-            .iter()
-            .map(|tunnel_kind| NetworkOp::RemoveDevice(*tunnel_kind)),
-    );
     let mut remaining = Cow::Borrowed(observed);
-    for tunnel_kind in removed {
-        remaining = Cow::Owned(remaining.into_owned().without_device(tunnel_kind));
+    for kind in TunnelKind::ALL {
+        if must_remove_device(desired.tunnel(kind), observed.tunnel(kind)) {
+            ops.push(NetworkOp::RemoveDevice(kind));
+            remaining = Cow::Owned(remaining.into_owned().without_device(kind));
+        }
     }
     let observed = &*remaining;
-    for tunnel_kind in TunnelKind::ALL {
-        device(
-            &mut ops,
-            tunnel_kind,
-            (desired.tunnel(tunnel_kind), observed.tunnel(tunnel_kind)),
-        );
-        add_device_entries(
-            &mut ops,
-            tunnel_kind,
-            (desired.tunnel(tunnel_kind), observed.tunnel(tunnel_kind)),
-        );
+    let tunnels = TunnelKind::ALL.map(|kind| (kind, (desired.tunnel(kind), observed.tunnel(kind))));
+    for (kind, states) in tunnels {
+        device(&mut ops, kind, states);
+        add_device_entries(&mut ops, kind, states);
     }
     let (late_routes, late_rules) = routing(&mut ops, desired, observed);
     settings(&mut ops, desired, observed);
@@ -58,12 +48,8 @@ pub fn diff(desired: &DesiredNetworkState, observed: &ObservedNetworkState) -> V
     ops.extend(obsolete.map(|proxy| NetworkOp::RemoveProxy(proxy.clone())));
     ops.extend(late_rules);
     ops.extend(late_routes);
-    for tunnel_kind in TunnelKind::ALL {
-        remove_device_entries(
-            &mut ops,
-            tunnel_kind,
-            (desired.tunnel(tunnel_kind), observed.tunnel(tunnel_kind)),
-        );
+    for (kind, states) in tunnels {
+        remove_device_entries(&mut ops, kind, states);
     }
     ops
 }
@@ -78,34 +64,26 @@ fn must_remove_device(desired: &TunnelState<VxlanDevice>, observed: &TunnelState
     actual.tunnel.is_none() || actual.tunnel != wanted
 }
 
-fn device(
-    ops: &mut Vec<NetworkOp>,
-    tunnel_kind: TunnelKind,
-    (desired, observed): (&TunnelState<VxlanDevice>, &TunnelState<ObservedDevice>),
-) {
+fn device(ops: &mut Vec<NetworkOp>, kind: TunnelKind, (desired, observed): TunnelStates) {
     let Some(wanted) = desired.device else {
         return;
     };
     match observed.device {
-        None => ops.push(NetworkOp::CreateDevice(tunnel_kind, wanted)),
-        Some(actual) if actual.mtu != wanted.mtu => ops.push(NetworkOp::SetMtu(tunnel_kind, wanted.mtu)),
+        None => ops.push(NetworkOp::CreateDevice(kind, wanted)),
+        Some(actual) if actual.mtu != wanted.mtu => ops.push(NetworkOp::SetMtu(kind, wanted.mtu)),
         Some(_) => {}
     }
-    if observed.device.is_none_or(|actual| actual.up == LinkState::Down) {
-        ops.push(NetworkOp::SetDeviceUp(tunnel_kind));
+    if observed.device.is_none_or(|actual| !actual.up) {
+        ops.push(NetworkOp::SetDeviceUp(kind));
     }
 }
 
-fn add_device_entries(
-    ops: &mut Vec<NetworkOp>,
-    tunnel_kind: TunnelKind,
-    (desired, observed): (&TunnelState<VxlanDevice>, &TunnelState<ObservedDevice>),
-) {
+fn add_device_entries(ops: &mut Vec<NetworkOp>, kind: TunnelKind, (desired, observed): TunnelStates) {
     let wanted = desired.addresses.difference(&observed.addresses);
-    ops.extend(wanted.map(|address| NetworkOp::AddAddress(tunnel_kind, *address)));
+    ops.extend(wanted.map(|address| NetworkOp::AddAddress(kind, *address)));
     for (address, mac) in &desired.neighbours {
         if observed.neighbours.get(address) != Some(mac) {
-            ops.push(NetworkOp::SetNeighbour(tunnel_kind, *address, *mac));
+            ops.push(NetworkOp::SetNeighbour(kind, *address, *mac));
         }
     }
     for (mac, host) in &desired.forwarding {
@@ -113,26 +91,22 @@ fn add_device_entries(
         if actual == Some(host) {
             continue;
         }
-        ops.extend(actual.map(|other| NetworkOp::RemoveForwarding(tunnel_kind, *mac, *other)));
-        ops.push(NetworkOp::AddForwarding(tunnel_kind, *mac, *host));
+        ops.extend(actual.map(|other| NetworkOp::RemoveForwarding(kind, *mac, *other)));
+        ops.push(NetworkOp::AddForwarding(kind, *mac, *host));
     }
 }
 
-fn remove_device_entries(
-    ops: &mut Vec<NetworkOp>,
-    tunnel_kind: TunnelKind,
-    (desired, observed): (&TunnelState<VxlanDevice>, &TunnelState<ObservedDevice>),
-) {
+fn remove_device_entries(ops: &mut Vec<NetworkOp>, kind: TunnelKind, (desired, observed): TunnelStates) {
     let obsolete = |address: &&_| !desired.neighbours.contains_key(*address);
     let neighbours = observed.neighbours.keys().filter(obsolete);
-    ops.extend(neighbours.map(|address| NetworkOp::RemoveNeighbour(tunnel_kind, *address)));
+    ops.extend(neighbours.map(|address| NetworkOp::RemoveNeighbour(kind, *address)));
     for (mac, host) in &observed.forwarding {
         if !desired.forwarding.contains_key(mac) {
-            ops.push(NetworkOp::RemoveForwarding(tunnel_kind, *mac, *host));
+            ops.push(NetworkOp::RemoveForwarding(kind, *mac, *host));
         }
     }
     let obsolete = observed.addresses.difference(&desired.addresses);
-    ops.extend(obsolete.map(|address| NetworkOp::RemoveAddress(tunnel_kind, *address)));
+    ops.extend(obsolete.map(|address| NetworkOp::RemoveAddress(kind, *address)));
 }
 
 /// Appends the route and rule additions to `ops`, and returns the route and rule removals that can wait. A
@@ -143,11 +117,8 @@ fn routing(
     desired: &DesiredNetworkState,
     observed: &ObservedNetworkState,
 ) -> (Vec<NetworkOp>, Vec<NetworkOp>) {
-    let destinations: BTreeSet<_> = desired
-        .routes
-        .iter()
-        .map(|route| (route.table, route.destination))
-        .collect();
+    let routes = desired.routes.iter();
+    let destinations: BTreeSet<_> = routes.map(|route| (route.table, route.destination)).collect();
     let mut late = Vec::new();
     for route in observed.routes.difference(&desired.routes) {
         let replaced = destinations.contains(&(route.table, route.destination));
@@ -156,24 +127,18 @@ fn routing(
     }
     let wanted = desired.routes.difference(&observed.routes);
     ops.extend(wanted.map(|route| NetworkOp::AddRoute(*route)));
-    // The kernel rejects a second rule with the same selector, even if its action differs.
-    let selector = |rule: &RoutingRule| (rule.family, rule.preference, rule.input_device.clone(), rule.mark);
-    let wanted: BTreeSet<_> = desired.rules.iter().map(selector).collect();
-    let obsolete = observed.rules.difference(&desired.rules);
-    let (replaced, obsolete): (Vec<_>, Vec<_>) = obsolete.partition(|rule| wanted.contains(&selector(rule)));
-    ops.extend(
-        replaced
-            .into_iter()
-            .map(|rule| NetworkOp::RemoveRule(rule.clone())),
-    );
+    let selectors: BTreeSet<_> = desired.rules.iter().map(RoutingRule::selector).collect();
+    let mut late_rules = Vec::new();
+    for rule in observed.rules.difference(&desired.rules) {
+        let replaced = selectors.contains(&rule.selector());
+        let list = if replaced { &mut *ops } else { &mut late_rules };
+        list.push(NetworkOp::RemoveRule(rule.clone()));
+    }
     // Add the rules in reverse order, so that the target of each `goto` already exists.
     let wanted = desired.rules.iter().rev();
     let wanted = wanted.filter(|rule| !observed.rules.contains(*rule));
     ops.extend(wanted.map(|rule| NetworkOp::AddRule(rule.clone())));
-    let obsolete = obsolete
-        .into_iter()
-        .map(|rule| NetworkOp::RemoveRule(rule.clone()));
-    (late, obsolete.collect())
+    (late, late_rules)
 }
 
 fn settings(ops: &mut Vec<NetworkOp>, desired: &DesiredNetworkState, observed: &ObservedNetworkState) {

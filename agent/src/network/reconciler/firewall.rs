@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::network::firewall::{AllowRules, FirewallStatus};
 use crate::network::kernel::Kernel;
 use crate::network::model::view::View;
 use crate::network::probe::Probes;
+use crate::network::util::send_if_changed;
 
 /// Interval between two checks of the firewalls.
-const POLL_INTERVAL_MS: u64 = 5_000;
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The desired state of the host firewalls.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,7 +34,7 @@ enum DesiredFirewall {
 pub struct FirewallReconciler {
     desired_tx: watch::Sender<DesiredFirewall>,
     status: watch::Receiver<FirewallStatus>,
-    task: JoinHandle<()>,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl FirewallReconciler {
@@ -47,38 +48,25 @@ impl FirewallReconciler {
         Self {
             desired_tx,
             status,
-            task,
+            _task: AbortOnDropHandle::new(task),
         }
     }
 
     /// Sets the desired rules to those that a node with this view needs.
     pub fn set_view(&self, view: &Arc<View>) {
-        self.set_desired(DesiredFirewall::Allow(AllowRules::from_view(view)));
+        let desired = DesiredFirewall::Allow(AllowRules::from_view(view));
+        send_if_changed(&self.desired_tx, desired);
     }
 
     /// Requests the removal of all of Shoal's rules.
     pub fn clear(&self) {
-        self.set_desired(DesiredFirewall::Clear);
-    }
-
-    fn set_desired(&self, desired: DesiredFirewall) {
-        self.desired_tx.send_if_modified(|current| {
-            let differs = *current != desired;
-            *current = desired;
-            differs
-        });
+        send_if_changed(&self.desired_tx, DesiredFirewall::Clear);
     }
 
     /// Subscribes to the status.
     #[must_use]
     pub fn status(&self) -> watch::Receiver<FirewallStatus> {
         self.status.clone()
-    }
-}
-
-impl Drop for FirewallReconciler {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 
@@ -99,14 +87,13 @@ async fn run(
             let failing_hosts = probes.unhealthy_hosts();
             // Listing whole tables can be slow, so do it only while probes fail.
             if let Some(allow_rules) = allow_rules.filter(|_| !failing_hosts.is_empty()) {
-                status
-                    .problems
-                    .extend(kernel.blocking_rules(allow_rules, &failing_hosts).await);
+                let blocking = kernel.blocking_rules(allow_rules, &failing_hosts).await;
+                status.problems.extend(blocking);
             }
             publish(&status_tx, status);
         }
-        let wait = Duration::from_millis(POLL_INTERVAL_MS);
-        if let Ok(Err(_)) = tokio::time::timeout(wait, desired_rx.changed()).await {
+
+        if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, desired_rx.changed()).await {
             return;
         }
     }
@@ -114,23 +101,11 @@ async fn run(
 
 /// Publishes the status, and logs the problems and rules that are new since the previous check.
 fn publish(status_tx: &watch::Sender<FirewallStatus>, status: FirewallStatus) {
-    status_tx.send_if_modified(|current| {
-        for problem in status
-            .problems
-            .iter()
-            .filter(|new| !current.problems.contains(new))
-        {
-            tracing::warn!("{problem}");
-        }
-        for installed in status
-            .installed
-            .iter()
-            .filter(|new| !current.installed.contains(new))
-        {
-            tracing::info!("installed host firewall rules: {installed}");
-        }
-        let differs = *current != status;
-        *current = status;
-        differs
-    });
+    let old = send_if_changed(status_tx, status.clone());
+    for problem in status.problems.iter().filter(|new| !old.problems.contains(new)) {
+        tracing::warn!("{problem}");
+    }
+    for rules in status.installed.iter().filter(|new| !old.installed.contains(new)) {
+        tracing::info!("installed host firewall rules: {rules}");
+    }
 }

@@ -1,7 +1,7 @@
 //! Derives conntrack filters from views: the connections that reach a task, and those to delete after a view
 //! change.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use shoal_proto::id::TaskId;
@@ -33,18 +33,14 @@ pub(super) fn routable_tasks(view: &View) -> BTreeSet<TaskId> {
 
 /// Returns the addresses of the tasks that were removed or stopped being ready between two views.
 pub(super) fn stale_flows(before: Option<&View>, after: Option<&View>) -> StaleFlows {
-    let none = BTreeMap::new();
-    let (old, new) = (
-        before.map_or(&none, |view| &view.endpoints),
-        after.map_or(&none, |view| &view.endpoints),
-    );
     let mut stale_flows = StaleFlows::default();
-    let families: Vec<_> = before.into_iter().flat_map(families).collect();
-    for (task, endpoint) in old {
-        let addresses = families
-            .iter()
-            .flat_map(|addressing| addresses_in(endpoint, *addressing));
-        match new.get(task) {
+    let Some(before) = before else {
+        return stale_flows;
+    };
+    let families: Vec<_> = families(before).collect();
+    for (task, endpoint) in &before.endpoints {
+        let addresses = families.iter().flat_map(|family| addresses_in(endpoint, *family));
+        match after.and_then(|view| view.endpoints.get(task)) {
             None => stale_flows.removed.extend(addresses),
             Some(now) if now.state == EndpointState::NotReady && endpoint.state == EndpointState::Ready => {
                 stale_flows.draining.extend(addresses);

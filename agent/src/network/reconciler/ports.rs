@@ -43,12 +43,8 @@ enum Ipv6Publishing {
 enum PortReservation {
     /// A bound TCP socket. Until it listens, other processes can still bind the port.
     Bound(OwnedFd),
-    Listening {
-        _socket: OwnedFd,
-    },
-    Udp {
-        _socket: OwnedFd,
-    },
+    /// A listening TCP socket or a bound UDP socket.
+    Exclusive { _socket: OwnedFd },
     /// SCTP needs no socket, because no other process is expected to serve it.
     NotNeeded,
 }
@@ -89,7 +85,7 @@ impl PortReservations {
         let all = std::mem::take(&mut self.0).into_iter();
         let reserved = all.filter_map(|(key, reservation)| match reservation {
             PortReservation::Bound(socket) => match listen(&socket, 0) {
-                Ok(()) => Some((key, PortReservation::Listening { _socket: socket })),
+                Ok(()) => Some((key, PortReservation::Exclusive { _socket: socket })),
                 Err(error) => {
                     tracing::warn!(%error, port = key.port, "cannot listen on a reserved port; another process took it");
                     None
@@ -117,9 +113,8 @@ impl PortReservations {
         let address = SocketAddr::new(key.address, key.port);
         let reserved = match key.protocol {
             Protocol::Tcp => bind_socket(address, SocketType::STREAM).map(PortReservation::Bound),
-            Protocol::Udp => {
-                bind_socket(address, SocketType::DGRAM).map(|socket| PortReservation::Udp { _socket: socket })
-            }
+            Protocol::Udp => bind_socket(address, SocketType::DGRAM)
+                .map(|socket| PortReservation::Exclusive { _socket: socket }),
             Protocol::Sctp => Ok(PortReservation::NotNeeded),
         };
         match reserved {

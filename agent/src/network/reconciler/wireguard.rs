@@ -11,16 +11,19 @@ use ipnet::IpNet;
 use shoal_proto::net::overlay::{ENCRYPTED_PREFIX_MAX, WIREGUARD_PORT};
 use shoal_proto::net::wireguard_key::WireGuardKey;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::clock;
 use crate::network::kernel::Kernel;
 use crate::network::model::repairs::record_repair;
 use crate::network::model::view::{self, View};
-use crate::network::wireguard::{Keyring, PeerConfig, WireguardConfig, WireguardOutcome, WireguardStatus};
+use crate::network::util::{error_chain, send_if_changed};
+use crate::network::wireguard::{
+    KeyError, Keyring, PeerConfig, WireguardConfig, WireguardOutcome, WireguardStatus,
+};
 
 /// Interval between reconcile passes.
-const POLL_INTERVAL_MS: u64 = 1_000;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state that the reconciler works towards.
 #[derive(Debug, Clone, Default)]
@@ -39,7 +42,7 @@ enum WireguardTarget {
 pub struct WireguardReconciler {
     target: watch::Sender<WireguardTarget>,
     status: watch::Receiver<WireguardStatus>,
-    job: JoinHandle<()>,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl WireguardReconciler {
@@ -60,8 +63,12 @@ impl WireguardReconciler {
             before: None,
             status: status_tx,
         };
-        let job = tokio::spawn(work.run(target_rx));
-        Self { target, status, job }
+        let _task = AbortOnDropHandle::new(tokio::spawn(work.run(target_rx)));
+        Self {
+            target,
+            status,
+            _task,
+        }
     }
 
     /// Sets the view to apply.
@@ -81,12 +88,6 @@ impl WireguardReconciler {
     }
 }
 
-impl Drop for WireguardReconciler {
-    fn drop(&mut self) {
-        self.job.abort();
-    }
-}
-
 struct WireguardLoop {
     kernel: Arc<dyn Kernel>,
     path: PathBuf,
@@ -100,17 +101,12 @@ impl WireguardLoop {
     async fn run(mut self, mut target: watch::Receiver<WireguardTarget>) {
         loop {
             let now = target.borrow_and_update().clone();
-            let status = self.reconcile(&now).await;
-            if let Some(status) = status {
+            if let Some(status) = self.reconcile(&now).await {
                 self.publish(status);
             }
             // There is no need to poll while WireGuard is unused.
             let idle = matches!(now, WireguardTarget::Nothing) || self.status.borrow().cleared;
-            let pause = if idle {
-                Duration::MAX
-            } else {
-                Duration::from_millis(POLL_INTERVAL_MS)
-            };
+            let pause = if idle { Duration::MAX } else { POLL_INTERVAL };
             if let Ok(Err(_)) = tokio::time::timeout(pause, target.changed()).await {
                 return;
             }
@@ -123,16 +119,10 @@ impl WireguardLoop {
             WireguardTarget::View(view) if view::has_encrypted_network(view) => self.config(view),
             WireguardTarget::View(_) | WireguardTarget::Clear => return Some(self.tear_down().await),
         };
-        let WireguardOutcome {
-            backend,
-            problem,
-            repaired,
-        } = match config {
+        let outcome = match config {
             Ok(config) => {
-                let state = self
-                    .kernel
-                    .sync_wireguard(Some(&config), self.before.as_ref())
-                    .await;
+                let before = self.before.as_ref();
+                let state = self.kernel.sync_wireguard(Some(&config), before).await;
                 self.before = state.problem.is_none().then_some(config);
                 state
             }
@@ -142,13 +132,13 @@ impl WireguardLoop {
             },
         };
         let mut repairs = self.status.borrow().repairs.clone();
-        record_repair(&mut repairs, repaired.unwrap_or_default());
+        record_repair(&mut repairs, outcome.repaired.unwrap_or_default());
         Some(WireguardStatus {
             // Keep advertising the key after a failure. Otherwise every transient error would make the peers
             // remove and re-add this node.
             key: self.keys.as_ref().map(Keyring::newest),
-            backend,
-            problem,
+            backend: outcome.backend,
+            problem: outcome.problem,
             repairs,
             cleared: false,
         })
@@ -165,11 +155,9 @@ impl WireguardLoop {
         let state = self.kernel.sync_wireguard(None, None).await;
         let problem = deleted.err().or(state.problem);
         WireguardStatus {
-            key: None,
-            backend: None,
-            repairs: Vec::new(),
             cleared: problem.is_none(),
             problem,
+            ..WireguardStatus::default()
         }
     }
 
@@ -182,7 +170,8 @@ impl WireguardLoop {
             format!("encrypted networks: overlay subnet {subnet} is too small, it must be a /{ENCRYPTED_PREFIX_MAX} or larger")
         })?;
         let advertised = this.key;
-        let keys = self.keys(advertised)?;
+        let keys = self.keys(advertised);
+        let keys = keys.map_err(|error| format!("encrypted networks: {}", error_chain(&error)))?;
         let peers = view::encrypted_peers(view).filter_map(|(_, peer, address)| {
             let endpoint = SocketAddrV4::new(peer.host, WIREGUARD_PORT);
             Some((peer.key?, PeerConfig { endpoint, address }))
@@ -197,43 +186,29 @@ impl WireguardLoop {
     }
 
     /// Returns the keyring, after loading it and rotating the key if needed.
-    fn keys(&mut self, advertised: Option<WireGuardKey>) -> Result<&Keyring, String> {
+    fn keys(&mut self, advertised: Option<WireGuardKey>) -> Result<&Keyring, KeyError> {
         let now = clock::wall();
-        let describe = |error: &dyn std::error::Error| {
-            let cause = error
-                .source()
-                .map(|cause| format!(": {cause}"))
-                .unwrap_or_default();
-            format!("encrypted networks: {error}{cause}")
-        };
         let mut keys = match self.keys.take() {
             Some(keys) => keys,
-            None => Keyring::open(self.path.clone(), now).map_err(|error| describe(&error))?,
+            None => Keyring::open(self.path.clone(), now)?,
         };
         let rotated = keys.rotate(advertised, now);
         let keys = self.keys.insert(keys);
-        rotated.map_err(|error| describe(&error))?;
+        rotated?;
         Ok(keys)
     }
 
     fn publish(&self, now: WireguardStatus) {
-        self.status.send_if_modified(|previous| {
-            if let Some(problem) = now.problem.as_ref().filter(|_| previous.problem != now.problem) {
-                tracing::warn!("{problem}");
-            }
-            if now.key.is_some() && now.key != previous.key {
-                tracing::info!("encrypted networks: using a new WireGuard key");
-            }
-            if let Some(backend) = now.backend.filter(|_| now.backend != previous.backend) {
-                tracing::info!(
-                    "encrypted networks: WireGuard backend selected: {}",
-                    backend.name()
-                );
-            }
-            let changed = *previous != now;
-            *previous = now;
-            changed
-        });
+        let previous = send_if_changed(&self.status, now.clone());
+        if let Some(problem) = now.problem.as_ref().filter(|_| previous.problem != now.problem) {
+            tracing::warn!("{problem}");
+        }
+        if now.key.is_some() && now.key != previous.key {
+            tracing::info!("encrypted networks: using a new WireGuard key");
+        }
+        if let Some(backend) = now.backend.filter(|_| now.backend != previous.backend) {
+            tracing::info!(?backend, "encrypted networks: WireGuard backend selected");
+        }
     }
 }
 

@@ -53,7 +53,7 @@ fn port_targets_each_task_on_its_default_route_network() {
     put_task(&mut cluster, (2, 1, 1, 2), EndpointState::Ready);
     put_task(&mut cluster, (2, 1, 2, 2), EndpointState::Ready);
     let table = build(&cluster, FamilyAddressing::V4);
-    let pool: Vec<_> = table.pools.values().flat_map(|pool| &pool.0).collect();
+    let pool: Vec<_> = table.pools.values().flatten().collect();
     assert_eq!(
         pool,
         [address(1, 101), address(2, 102)].map(IpAddr::from).each_ref()
@@ -70,7 +70,7 @@ fn prefer_local_falls_back_to_remote_tasks() {
     put_task(&mut cluster, (2, 1, 1, 2), EndpointState::Ready);
     let pool_sizes = |cluster: &View| {
         let table = build(cluster, FamilyAddressing::V4);
-        let pools = table.pools.values().map(|pool| pool.0.len());
+        let pools = table.pools.values().map(std::collections::BTreeSet::len);
         pools.collect::<Vec<_>>()
     };
     assert_eq!(
@@ -163,7 +163,7 @@ fn ipv6_pool_omits_tasks_on_ipv4_only_hosts() {
     put_task(&mut cluster, (2, 1, 1, 2), EndpointState::Ready);
     enable_ipv6(&mut cluster, 1);
     let pool_sizes = |table: &Ruleset| {
-        let pools = table.pools.values().map(|pool| pool.0.len());
+        let pools = table.pools.values().map(std::collections::BTreeSet::len);
         pools.collect::<Vec<_>>()
     };
     assert_eq!(pool_sizes(&ipv6_table(&cluster)), [2], "port and virtual IP");

@@ -67,7 +67,7 @@ async fn key_survives_failures_until_the_last_network_is_removed() {
     })
     .await
     .key;
-    kernel.fail_ops(&["seal"]);
+    kernel.fail_ops(&["wireguard"]);
     let refused = wait_for(&mut status, |status| status.problem.is_some()).await;
     assert_eq!((refused.key, refused.backend), (key, None));
     kernel.fail_ops(&[]);
