@@ -62,12 +62,6 @@ pub enum ContentForm {
 }
 
 impl ContentForm {
-    /// Converts the `template` flag of a wire message.
-    #[must_use]
-    pub const fn from_template_flag(template: bool) -> Self {
-        if template { Self::Template } else { Self::Plain }
-    }
-
     /// Returns whether the node must render the content.
     #[must_use]
     pub const fn is_template(self) -> bool {

@@ -3,6 +3,11 @@
 //! A domain type converts to its wire type with `From`. The reverse is a `TryFrom` that validates the input.
 //! All validation failures use one error type, `InvalidField`, which names the field's path and the expected
 //! value. The path is built from the inside out, as each enclosing message prepends its field name.
+//!
+//! Most conversions are generated from a list of fields: see `macros.rs`. Irregular ones are written by hand.
+
+#[macro_use]
+mod macros;
 
 mod basic;
 mod checks;
@@ -11,20 +16,17 @@ mod command;
 mod container;
 mod content;
 mod engine;
+mod field;
 mod generic;
 mod health;
-mod meta;
 mod mount;
 mod network;
 mod node;
 mod probe;
 mod reason;
-mod rollout;
 mod service;
-mod settings;
 mod stack;
 mod task;
-mod template;
 mod usage;
 mod view;
 
@@ -67,10 +69,15 @@ impl InvalidField {
     pub fn within(mut self, field: &str) -> Self {
         self.path = match self.path.as_str() {
             "" => field.to_owned(),
-            inner if inner.starts_with('[') => format!("{field}{inner}"),
+            inner if field.is_empty() || inner.starts_with('[') => format!("{field}{inner}"),
             inner => format!("{field}.{inner}"),
         };
         self
+    }
+
+    /// Prepends the index or key of a list or map entry to the path.
+    fn at_index(self, index: impl std::fmt::Display) -> Self {
+        self.within(&format!("[{index}]"))
     }
 }
 
@@ -102,26 +109,6 @@ impl<T, E: Into<InvalidField>> FieldContext<T> for Result<T, E> {
         self.map_err(|error| error.into().within(field))
     }
 }
-
-/// Implements `From` in both directions for domain and wire enums with identical variant names.
-macro_rules! enums {
-    ($($wire:ident = $domain:path { $($variant:ident),+ $(,)? })+) => {$(
-        impl From<$domain> for crate::wire::$wire {
-            fn from(value: $domain) -> Self {
-                use $domain as Domain;
-                match value { $(Domain::$variant => Self::$variant),+ }
-            }
-        }
-
-        impl From<crate::wire::$wire> for $domain {
-            fn from(value: crate::wire::$wire) -> Self {
-                use crate::wire::$wire as Wire;
-                match value { $(Wire::$variant => Self::$variant),+ }
-            }
-        }
-    )+};
-}
-use enums;
 
 #[cfg(test)]
 mod tests;

@@ -395,7 +395,7 @@ fn versions(g: &mut Gen) -> Vec<ContentVersion> {
         digest: g.digest(),
         size_bytes: g.number(),
         created_at: g.time(),
-        form: ContentForm::from_template_flag(g.flag()),
+        form: g.choose(&[ContentForm::Plain, ContentForm::Template]),
     })
 }
 

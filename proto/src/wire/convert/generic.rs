@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::checks::{map, required, strings, text};
+use super::checks::required;
+use super::field::Convert;
 use super::{FieldContext as _, InvalidField};
 use crate::spec::generic::{
     self, GenericResourceError, GenericResources, KINDS_MAX, Quantity, ResourceAmount, ResourceRequest,
@@ -16,79 +17,89 @@ impl From<GenericResourceError> for InvalidField {
     }
 }
 
-pub(super) fn resources_to_wire(resources: &GenericResources) -> wire::GenericResources {
-    let kinds = resources.iter().map(|(kind, amount)| {
-        let (count, names) = match amount {
-            ResourceAmount::Count(count) => (*count, Vec::new()),
-            ResourceAmount::Named(names) => (0, names.clone()),
-        };
-        wire::GenericResource {
-            kind: kind.clone(),
-            count,
-            names,
+impl Convert<wire::GenericResources> for GenericResources {
+    fn to_wire(&self) -> wire::GenericResources {
+        let kinds = self.iter().map(|(kind, amount)| {
+            let (count, names) = match amount {
+                ResourceAmount::Count(count) => (*count, Vec::new()),
+                ResourceAmount::Named(names) => (0, names.clone()),
+            };
+            wire::GenericResource {
+                kind: kind.clone(),
+                count,
+                names,
+            }
+        });
+        wire::GenericResources {
+            kinds: kinds.collect(),
         }
-    });
-    wire::GenericResources {
-        kinds: kinds.collect(),
+    }
+
+    fn from_wire(resources: wire::GenericResources, field: &str) -> Result<Self, InvalidField> {
+        by_kind(resources.kinds, |entry| {
+            let amount = match (entry.count, entry.names) {
+                (count, names) if names.is_empty() => ResourceAmount::Count(count),
+                (0, names) => ResourceAmount::Named(names),
+                _ => {
+                    let problem = "cannot be combined with a count: set only one of them";
+                    return Err(InvalidField::new("names", problem));
+                }
+            };
+            let kind = generic::kind(&entry.kind).in_field("kind")?;
+            amount.validate(&kind)?;
+            Ok((kind, amount))
+        })
+        .in_field("kinds")
+        .in_field(field)
     }
 }
 
-pub(super) fn resources_from_wire(
-    resources: wire::GenericResources,
-) -> Result<GenericResources, InvalidField> {
-    by_kind(resources.kinds, |entry| {
-        let amount = match (entry.count, entry.names) {
-            (count, names) if names.is_empty() => ResourceAmount::Count(count),
-            (0, names) => ResourceAmount::Named(names),
-            _ => {
-                return Err(InvalidField::new(
-                    "names",
-                    "cannot be combined with a count: set only one of them",
-                ));
-            }
-        };
-        let kind = generic::kind(&entry.kind).in_field("kind")?;
-        amount.validate(&kind)?;
-        Ok((kind, amount))
-    })
-    .in_field("kinds")
+/// An empty set of resources is sent as an absent message.
+impl Convert<Option<wire::GenericResources>> for GenericResources {
+    fn to_wire(&self) -> Option<wire::GenericResources> {
+        (!self.is_empty()).then(|| self.to_wire())
+    }
+
+    fn from_wire(resources: Option<wire::GenericResources>, field: &str) -> Result<Self, InvalidField> {
+        Self::from_wire(resources.unwrap_or_default(), field)
+    }
 }
 
-pub(super) fn requests_to_wire(requests: &ResourceRequests) -> Vec<wire::GenericWish> {
-    let out = requests.iter().map(|(kind, request)| wire::GenericWish {
-        kind: kind.clone(),
-        quantity: Some(match &request.quantity {
-            Quantity::Count(count) => generic_wish::Quantity::Count(*count),
-            Quantity::All => generic_wish::Quantity::All(Nothing {}),
-            Quantity::Specific(names) => generic_wish::Quantity::These(wire::StringList {
-                values: names.clone(),
+impl Convert<Vec<wire::GenericWish>> for ResourceRequests {
+    fn to_wire(&self) -> Vec<wire::GenericWish> {
+        let out = self.iter().map(|(kind, request)| wire::GenericWish {
+            kind: kind.clone(),
+            quantity: Some(match &request.quantity {
+                Quantity::Count(count) => generic_wish::Quantity::Count(*count),
+                Quantity::All => generic_wish::Quantity::All(Nothing {}),
+                Quantity::Specific(names) => generic_wish::Quantity::These(names.to_wire()),
             }),
-        }),
-        driver: request.driver.clone(),
-        capabilities: request.capabilities.clone(),
-        options: request.options.clone(),
-    });
-    out.collect()
-}
+            driver: request.driver.clone(),
+            capabilities: request.capabilities.clone(),
+            options: request.options.clone(),
+        });
+        out.collect()
+    }
 
-pub(super) fn requests_from_wire(requests: Vec<wire::GenericWish>) -> Result<ResourceRequests, InvalidField> {
-    by_kind(requests, |entry| {
-        let quantity = match required(entry.quantity, "quantity")? {
-            generic_wish::Quantity::Count(count) => Quantity::Count(count),
-            generic_wish::Quantity::All(_) => Quantity::All,
-            generic_wish::Quantity::These(names) => Quantity::Specific(names.values),
-        };
-        let kind = generic::kind(&entry.kind).in_field("kind")?;
-        quantity.validate(&kind)?;
-        let request = ResourceRequest {
-            quantity,
-            driver: text(entry.driver, "driver")?,
-            capabilities: strings(entry.capabilities, "capabilities")?,
-            options: map(entry.options, "options")?,
-        };
-        Ok((kind, request))
-    })
-    .in_field("generic")
+    fn from_wire(requests: Vec<wire::GenericWish>, field: &str) -> Result<Self, InvalidField> {
+        by_kind(requests, |entry| {
+            let quantity = match required(entry.quantity, "quantity")? {
+                generic_wish::Quantity::Count(count) => Quantity::Count(count),
+                generic_wish::Quantity::All(_) => Quantity::All,
+                generic_wish::Quantity::These(names) => Quantity::Specific(names.values),
+            };
+            let kind = generic::kind(&entry.kind).in_field("kind")?;
+            quantity.validate(&kind)?;
+            let request = ResourceRequest {
+                quantity,
+                driver: Convert::from_wire(entry.driver, "driver")?,
+                capabilities: Convert::from_wire(entry.capabilities, "capabilities")?,
+                options: Convert::from_wire(entry.options, "options")?,
+            };
+            Ok((kind, request))
+        })
+        .in_field(field)
+    }
 }
 
 /// Converts a list into a map keyed by resource kind. Rejects duplicate kinds and too many kinds.
@@ -102,12 +113,9 @@ fn by_kind<W, D>(
     }
     let mut out = BTreeMap::new();
     for (index, entry) in list.into_iter().enumerate() {
-        let (kind, value) = convert(entry).in_field(&format!("[{index}]"))?;
+        let (kind, value) = convert(entry).map_err(|error| error.at_index(index))?;
         if out.contains_key(&kind) {
-            return Err(InvalidField::new(
-                format!("[{index}]"),
-                format!("{kind} is listed twice"),
-            ));
+            return Err(InvalidField::new("", format!("{kind} is listed twice")).at_index(index));
         }
         out.insert(kind, value);
     }

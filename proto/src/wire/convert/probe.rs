@@ -1,70 +1,29 @@
 //! Wire conversions for the results of connectivity probes.
 
 use super::InvalidField;
-use super::checks::{id, message, optional};
+use super::checks::Checked;
+use super::field::Convert;
 use crate::net::probe::{ProbeStats, Reachability};
 use crate::wire;
 
-impl From<&Reachability> for wire::Reach {
-    fn from(reach: &Reachability) -> Self {
-        Self {
-            node_id: reach.node.to_string(),
-            host: Some((&reach.host).into()),
-            overlay: Some((&reach.overlay).into()),
-            overlay_full: Some((&reach.overlay_full).into()),
-            sealed: Some((&reach.encrypted).into()),
-        }
-    }
+messages! {
+    Reachability = Reach { node as node_id, host, overlay, overlay_full, encrypted as sealed };
+    ProbeStats = ProbeAnswers where consistent_counts {
+        sent as asked,
+        received as answered,
+        consecutive_losses as lost_in_a_row,
+        median_us,
+    };
 }
 
-impl TryFrom<wire::Reach> for Reachability {
-    type Error = InvalidField;
-    fn try_from(reach: wire::Reach) -> Result<Self, InvalidField> {
-        Ok(Self {
-            node: id(&reach.node_id, "node_id")?,
-            host: message(reach.host, "host")?,
-            overlay: message(reach.overlay, "overlay")?,
-            overlay_full: message(reach.overlay_full, "overlay_full")?,
-            // Older agents do not probe the WireGuard path.
-            encrypted: optional(reach.sealed, "sealed")?.unwrap_or_default(),
-        })
+fn consistent_counts(stats: &ProbeStats) -> Checked {
+    let (sent, received, lost) = (stats.sent, stats.received, stats.consecutive_losses);
+    if received > sent || lost > sent - received {
+        let problem =
+            format!("inconsistent probe counts: {received} received and {lost} lost of {sent} sent");
+        return Err(InvalidField::new("answered", problem));
     }
-}
-
-impl From<&ProbeStats> for wire::ProbeAnswers {
-    fn from(stats: &ProbeStats) -> Self {
-        Self {
-            asked: stats.sent,
-            answered: stats.received,
-            lost_in_a_row: stats.consecutive_losses,
-            median_us: stats.median_us,
-        }
-    }
-}
-
-impl TryFrom<wire::ProbeAnswers> for ProbeStats {
-    type Error = InvalidField;
-    fn try_from(stats: wire::ProbeAnswers) -> Result<Self, InvalidField> {
-        let wire::ProbeAnswers {
-            asked,
-            answered,
-            lost_in_a_row,
-            median_us,
-        } = stats;
-        if answered > asked || lost_in_a_row > asked - answered {
-            let problem = format!(
-                "inconsistent probe counts: {answered} received and {lost_in_a_row} lost of {asked} \
-                 sent"
-            );
-            return Err(InvalidField::new("answered", problem));
-        }
-        Ok(Self {
-            sent: asked,
-            received: answered,
-            consecutive_losses: lost_in_a_row,
-            median_us,
-        })
-    }
+    Ok(())
 }
 
 #[cfg(test)]

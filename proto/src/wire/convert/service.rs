@@ -1,118 +1,182 @@
-//! Wire conversions for stored services, revisions and job status.
+//! Wire conversions for services: their specs, settings, task templates, revisions and rollouts.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
+use super::FieldContext as _;
 use super::InvalidField;
-use super::checks::{
-    digest, enumeration, id, list, map, message, name, optional, optional_id, optional_time,
-};
-use super::network::{addresses_from_wire, addresses_to_wire};
-use crate::limits::SERVICE_NAME_MAX;
+use super::checks::{Checked, duration, ensure, if_set, valid_name};
+use super::field::Convert;
+use crate::limits::{NAME_MAX, REPLICAS_MAX, SERVICE_NAME_MAX};
 use crate::object::job::JobStatus;
-use crate::object::service::{Revision, Service, ServiceSettings};
+use crate::object::service::{
+    NetworkTarget, Placement, RestartPolicy, Revision, SchedulingMode, Service, ServiceSettings, ServiceSpec,
+    TaskNetwork, TaskTemplate,
+};
+use crate::object::update::{Approval, DEFAULT_PROGRESS_DEADLINE_MS, FailureAction, Rollout, UpdatePolicy};
+use crate::spec::dependency::Dependency;
 use crate::time::Timestamp;
 use crate::wire;
 
-impl From<&Service> for wire::Service {
-    fn from(service: &Service) -> Self {
-        let changed = service.settings_changed_at.iter();
-        Self {
-            id: service.id.to_string(),
-            meta: Some((&service.meta).into()),
-            name: service.name.clone(),
-            stack: service.stack.map(|stack| stack.to_string()),
-            settings: Some((&service.settings).into()),
-            setting_writers: service.setting_writers.clone(),
-            revision: service.revision.to_string(),
-            previous_revision: service.previous_revision.map(|revision| revision.to_string()),
-            good_revision: service.good_revision.map(|revision| revision.to_string()),
-            last_revision_number: service.last_revision_number,
-            previous_settings: service.previous_settings.as_deref().map(Into::into),
-            rollout: service.rollout.as_ref().map(Into::into),
-            removed_at_ms: service.removed_at.map(Timestamp::as_ms),
-            addresses: addresses_to_wire(&service.addresses),
-            job: service.job.as_ref().map(Into::into),
-            stopped_replicas: service.stopped_replicas,
-            waits_for: service.waits_for.iter().map(Into::into).collect(),
-            settings_changed_at_ms: changed.map(|(name, time)| (name.clone(), time.as_ms())).collect(),
+messages! {
+    ServiceSpec = ServiceSpec { name where valid_name(SERVICE_NAME_MAX), settings, template };
+    ServiceSettings = ServiceSettings where check_rollback {
+        rollback or(UpdatePolicy::default()),
+        restart or(RestartPolicy::default()),
+        mode, labels,
+        update or(UpdatePolicy::default()),
+        endpoint, ingress_ports,
+        drain_ms where if_set(duration),
+        depends_on, min_available,
+    };
+    UpdatePolicy = UpdatePolicy {
+        max_failure_ratio_ppm where ratio_ppm,
+        parallelism,
+        delay_ms where duration,
+        failure_action,
+        monitor_ms where duration,
+        order,
+        progress_deadline_ms or(DEFAULT_PROGRESS_DEADLINE_MS) where if_set(duration),
+        pause_after,
+    };
+    RestartPolicy = RestartPolicy {
+        condition,
+        delay_ms where duration,
+        max_attempts,
+        window_ms where duration,
+    };
+    TaskTemplate = TaskTemplate {
+        container, resources, placement, networks, host_ports, log_driver, force_update, generic,
+    };
+    Placement = Placement {
+        constraints, spread, max_replicas_per_node, platforms, max_skew,
+        platforms_explicit as platforms_asked,
+    };
+    TaskNetwork = NetworkUse { network, aliases, driver_options };
+    Service = Service {
+        id, meta,
+        name where valid_name(SERVICE_NAME_MAX),
+        stack, settings, setting_writers, previous_settings,
+        revision, previous_revision, good_revision, last_revision_number, rollout,
+        removed_at as removed_at_ms,
+        addresses, job, stopped_replicas, waits_for,
+        settings_changed_at as settings_changed_at_ms,
+    };
+    JobStatus = JobStatus { iteration, state, since as since_ms, reason };
+    Revision = Revision { id, meta, service, number, digest, template };
+    Rollout = Rollout {
+        direction, state, from, to,
+        started_at as started_at_ms,
+        ended_at as ended_at_ms,
+        batch_done_at as batch_done_at_ms,
+        failed_slots, reason, reason_before_pause,
+        approval as awaits_approval & approved_at_ms,
+        resumed_at as resumed_at_ms,
+        stop_first,
+    };
+}
+
+oneofs! {
+    SchedulingMode = mode::Kind {
+        Replicated { replicas } = Replicated: Replicated { replicas where task_count },
+        Global = Global: Nothing {},
+        ReplicatedJob { max_concurrent, total_completions } = ReplicatedJob: ReplicatedJob {
+            max_concurrent where task_count,
+            total_completions where task_count,
+        },
+        GlobalJob = GlobalJob: Nothing {},
+    }
+    NetworkTarget = network_use::Network {
+        Named(named) = Named(named where valid_name(NAME_MAX)),
+        Cluster(cluster) = Cluster(cluster),
+        Host = Host: Nothing {},
+        None = None: Nothing {},
+    }
+}
+
+nested!(SchedulingMode = Mode, Dependency = Dependency);
+
+fn check_rollback(settings: &ServiceSettings) -> Checked {
+    let problem = "a rollback that fails cannot be rolled back: expected pause or continue";
+    let is_valid = settings.rollback.failure_action != FailureAction::Rollback;
+    ensure(is_valid, || problem).in_field("rollback.failure_action")
+}
+
+fn ratio_ppm(ppm: &u32) -> Checked {
+    ensure(*ppm <= 1_000_000, || {
+        format!("{ppm} millionths is out of range: 0 to 1000000")
+    })
+}
+
+fn task_count(count: &u64) -> Checked {
+    let problem = || format!("{count} exceeds the limit of {REPLICAS_MAX} tasks per service");
+    ensure(*count <= REPLICAS_MAX, problem)
+}
+
+impl From<&SchedulingMode> for wire::Mode {
+    fn from(mode: &SchedulingMode) -> Self {
+        Self { kind: mode.to_wire() }
+    }
+}
+
+impl TryFrom<wire::Mode> for SchedulingMode {
+    type Error = InvalidField;
+    fn try_from(mode: wire::Mode) -> Result<Self, InvalidField> {
+        match mode.kind {
+            None => Ok(Self::default()),
+            kind => Self::from_wire(kind, "kind"),
         }
     }
 }
 
-impl TryFrom<wire::Service> for Service {
-    type Error = InvalidField;
-    fn try_from(service: wire::Service) -> Result<Self, InvalidField> {
-        let previous: Option<ServiceSettings> = optional(service.previous_settings, "previous_settings")?;
-        let changed = service.settings_changed_at_ms.into_iter();
-        Ok(Self {
-            id: id(&service.id, "id")?,
-            meta: message(service.meta, "meta")?,
-            name: name(service.name, SERVICE_NAME_MAX, "name")?,
-            stack: optional_id(service.stack, "stack")?,
-            settings: message(service.settings, "settings")?,
-            setting_writers: map(service.setting_writers, "setting_writers")?,
-            revision: id(&service.revision, "revision")?,
-            previous_revision: optional_id(service.previous_revision, "previous_revision")?,
-            good_revision: optional_id(service.good_revision, "good_revision")?,
-            last_revision_number: service.last_revision_number,
-            previous_settings: previous.map(Box::new),
-            rollout: optional(service.rollout, "rollout")?,
-            removed_at: optional_time(service.removed_at_ms),
-            addresses: addresses_from_wire(service.addresses)?,
-            job: optional(service.job, "job")?,
-            stopped_replicas: service.stopped_replicas,
-            waits_for: list(service.waits_for, "waits_for")?,
-            settings_changed_at: changed.map(|(name, ms)| (name, Timestamp::from_ms(ms))).collect(),
-        })
-    }
-}
-
-impl From<&JobStatus> for wire::JobStatus {
-    fn from(job: &JobStatus) -> Self {
+impl From<&Dependency> for wire::Dependency {
+    fn from(dependency: &Dependency) -> Self {
         Self {
-            iteration: job.iteration.to_string(),
-            state: wire::JobState::from(job.state).into(),
-            since_ms: job.since.as_ms(),
-            reason: job.reason.as_ref().map(Into::into),
+            service: dependency.service.clone(),
+            condition: dependency.condition.to_wire(),
+            optional: !dependency.required,
+            restart: dependency.restart,
         }
     }
 }
 
-impl TryFrom<wire::JobStatus> for JobStatus {
+impl TryFrom<wire::Dependency> for Dependency {
     type Error = InvalidField;
-    fn try_from(job: wire::JobStatus) -> Result<Self, InvalidField> {
+    fn try_from(dependency: wire::Dependency) -> Result<Self, InvalidField> {
+        valid_name(SERVICE_NAME_MAX)(&dependency.service).in_field("service")?;
         Ok(Self {
-            iteration: id(&job.iteration, "iteration")?,
-            state: enumeration::<wire::JobState, _>(job.state, "state")?,
-            since: Timestamp::from_ms(job.since_ms),
-            reason: optional(job.reason, "reason")?,
+            service: dependency.service,
+            condition: Convert::from_wire(dependency.condition, "condition")?,
+            required: !dependency.optional,
+            restart: dependency.restart,
         })
     }
 }
 
-impl From<&Revision> for wire::Revision {
-    fn from(revision: &Revision) -> Self {
-        Self {
-            id: revision.id.to_string(),
-            meta: Some((&revision.meta).into()),
-            service: revision.service.to_string(),
-            number: revision.number,
-            digest: revision.digest.to_string(),
-            template: Some(revision.template.as_ref().into()),
+impl Convert<(bool, Option<u64>)> for Approval {
+    fn to_wire(&self) -> (bool, Option<u64>) {
+        match self {
+            Self::NotRequested => (false, None),
+            Self::Pending => (true, None),
+            Self::Approved(at) => (false, Some(at.as_ms())),
         }
     }
+
+    fn from_wire((is_pending, approved_at_ms): (bool, Option<u64>), _: &str) -> Result<Self, InvalidField> {
+        Ok(match approved_at_ms {
+            _ if is_pending => Self::Pending,
+            Some(ms) => Self::Approved(Timestamp::from_ms(ms)),
+            None => Self::NotRequested,
+        })
+    }
 }
 
-impl TryFrom<wire::Revision> for Revision {
-    type Error = InvalidField;
-    fn try_from(revision: wire::Revision) -> Result<Self, InvalidField> {
-        Ok(Self {
-            id: id(&revision.id, "id")?,
-            meta: message(revision.meta, "meta")?,
-            service: id(&revision.service, "service")?,
-            number: revision.number,
-            digest: digest(&revision.digest, "digest")?,
-            template: Arc::new(message(revision.template, "template")?),
-        })
+impl Convert<BTreeMap<String, u64>> for BTreeMap<String, Timestamp> {
+    fn to_wire(&self) -> BTreeMap<String, u64> {
+        self.iter().map(|(name, at)| (name.clone(), at.as_ms())).collect()
+    }
+
+    fn from_wire(times: BTreeMap<String, u64>, _: &str) -> Result<Self, InvalidField> {
+        let convert = |(name, ms)| (name, Timestamp::from_ms(ms));
+        Ok(times.into_iter().map(convert).collect())
     }
 }

@@ -445,7 +445,7 @@ fn content_spec(g: &mut Gen) -> ContentSpec {
         name: g.name(),
         labels: g.map(),
         digest: g.digest(),
-        form: ContentForm::from_template_flag(g.flag()),
+        form: g.choose(&[ContentForm::Plain, ContentForm::Template]),
     }
 }
 
