@@ -1,12 +1,14 @@
 //! Spelling suggestions ("did you mean") for mistyped names.
 
 /// Returns the known name closest to `key`, if it is within an edit distance of two. The limit is one for a
-/// key of fewer than four characters.
+/// key of fewer than four characters. Swapping two adjacent characters counts as one edit.
 pub fn nearest<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    // A long key would make the comparisons slow.
+    let key: String = key.chars().take(40).collect();
     let allowed = if key.chars().count() < 4 { 1 } else { 2 };
     known
         .filter(|name| *name != "*")
-        .map(|name| (distance(key, name), name))
+        .map(|name| (strsim::osa_distance(&key, name), name))
         .filter(|(distance, _)| *distance <= allowed)
         .min()
         .map(|(_, name)| name)
@@ -16,34 +18,6 @@ pub fn nearest<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> Option<&'
 #[must_use]
 pub fn did_you_mean<'a>(input: &str, known: impl Iterator<Item = &'a str>) -> String {
     nearest(input, known).map_or_else(String::new, |near| format!("; did you mean {near}?"))
-}
-
-/// Returns the edit distance between the first 40 characters of `a` and `b`. Swapping two adjacent characters
-/// counts as one edit.
-fn distance(a: &str, b: &str) -> usize {
-    let (a, b): (Vec<char>, Vec<char>) = (a.chars().take(40).collect(), b.chars().collect());
-    let mut rows = vec![vec![0_usize; b.len() + 1]; a.len() + 1];
-    for i in 0..=a.len() {
-        for j in 0..=b.len() {
-            rows[i][j] = match (i, j) {
-                (0, j) => j,
-                (i, 0) => i,
-                _ => {
-                    let substitution_cost = usize::from(a[i - 1] != b[j - 1]);
-                    let best = (rows[i - 1][j] + 1)
-                        .min(rows[i][j - 1] + 1)
-                        .min(rows[i - 1][j - 1] + substitution_cost);
-                    let swapped = i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1];
-                    if swapped {
-                        best.min(rows[i - 2][j - 2] + 1)
-                    } else {
-                        best
-                    }
-                }
-            };
-        }
-    }
-    rows[a.len()][b.len()]
 }
 
 #[cfg(test)]

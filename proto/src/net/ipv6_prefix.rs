@@ -7,6 +7,7 @@ use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
+use ipnet::Ipv6Net;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -22,7 +23,7 @@ const GLOBAL_ID_BYTES: usize = 5;
 /// An IPv6 /96 prefix. The last 32 bits of each address embed an IPv4 address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Ipv6Prefix([u8; 12]);
+pub struct Ipv6Prefix(Ipv6Addr);
 
 /// A string that is not an IPv6 /96 prefix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -35,19 +36,16 @@ impl Ipv6Prefix {
     #[must_use]
     pub fn of_cluster(cluster: ClusterId) -> Self {
         let digest = Sha256::digest(format!("shoal ipv6 {cluster}"));
-        let mut bytes = [0; 12];
+        let mut bytes = [0; 16];
         bytes[0] = 0xfd;
         bytes[1..=GLOBAL_ID_BYTES].copy_from_slice(&digest[..GLOBAL_ID_BYTES]);
-        Self(bytes)
+        Self(bytes.into())
     }
 
     /// Returns the IPv6 address that embeds an IPv4 address.
     #[must_use]
     pub fn address(self, ipv4: Ipv4Addr) -> Ipv6Addr {
-        let mut bytes = [0; 16];
-        bytes[..12].copy_from_slice(&self.0);
-        bytes[12..].copy_from_slice(&ipv4.octets());
-        bytes.into()
+        self.0 | ipv4.to_ipv6_compatible()
     }
 
     /// Returns the IPv4 address embedded in `address`, or `None` if `address` is outside the prefix.
@@ -67,7 +65,7 @@ impl Ipv6Prefix {
 
 impl fmt::Display for Ipv6Prefix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{PREFIX_BITS}", self.address(Ipv4Addr::UNSPECIFIED))
+        write!(f, "{}/{PREFIX_BITS}", self.0)
     }
 }
 
@@ -75,15 +73,10 @@ impl FromStr for Ipv6Prefix {
     type Err = InvalidPrefix;
 
     fn from_str(text: &str) -> Result<Self, InvalidPrefix> {
-        let invalid = || InvalidPrefix(text.to_owned());
-        let (address, bits) = text.split_once('/').ok_or_else(invalid)?;
-        let address: Ipv6Addr = address.parse().map_err(|_| invalid())?;
-        let bits: u8 = bits.parse().map_err(|_| invalid())?;
-        let mut prefix = [0; 12];
-        prefix.copy_from_slice(&address.octets()[..12]);
-        let prefix = Self(prefix);
-        let is_valid = bits == PREFIX_BITS && prefix.address(Ipv4Addr::UNSPECIFIED) == address;
-        is_valid.then_some(prefix).ok_or_else(invalid)
+        match text.parse::<Ipv6Net>() {
+            Ok(net) if net.prefix_len() == PREFIX_BITS && net == net.trunc() => Ok(Self(net.addr())),
+            _ => Err(InvalidPrefix(text.to_owned())),
+        }
     }
 }
 

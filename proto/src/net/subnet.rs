@@ -4,15 +4,13 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-/// An IPv4 subnet in CIDR form. The host bits of `first` are zero.
+/// An IPv4 subnet in CIDR form. Its host bits are zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "(u32, u8)", into = "(u32, u8)")]
-pub struct Subnet {
-    first: u32,
-    prefix: u8,
-}
+pub struct Subnet(Ipv4Net);
 
 /// A failure to parse or construct a subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -54,35 +52,32 @@ impl Subnet {
     /// # Errors
     /// Fails if `prefix` exceeds 32.
     pub fn containing(address: Ipv4Addr, prefix: u8) -> Result<Self, InvalidSubnet> {
-        if prefix > 32 {
-            return Err(InvalidSubnet::Prefix(prefix));
-        }
-        let first = address.to_bits() & mask(prefix);
-        Ok(Self { first, prefix })
+        let net = Ipv4Net::new(address, prefix).map_err(|_| InvalidSubnet::Prefix(prefix))?;
+        Ok(Self(net.trunc()))
     }
 
     /// Returns the network address.
     #[must_use]
     pub const fn first(self) -> Ipv4Addr {
-        Ipv4Addr::from_bits(self.first)
+        self.0.addr()
     }
 
     /// Returns the last (broadcast) address.
     #[must_use]
-    pub const fn last(self) -> Ipv4Addr {
-        Ipv4Addr::from_bits(self.first | !mask(self.prefix))
+    pub fn last(self) -> Ipv4Addr {
+        self.0.broadcast()
     }
 
     /// Returns the prefix length.
     #[must_use]
     pub const fn prefix(self) -> u8 {
-        self.prefix
+        self.0.prefix_len()
     }
 
     /// Returns the number of addresses, including the network and broadcast addresses.
     #[must_use]
     pub const fn size(self) -> u64 {
-        1 << (32 - self.prefix)
+        1 << (32 - self.prefix())
     }
 
     /// Returns the address at the given offset from the network address, or `None` if it is outside the
@@ -90,38 +85,33 @@ impl Subnet {
     #[must_use]
     pub fn nth(self, index: u64) -> Option<Ipv4Addr> {
         let offset = u32::try_from(index).ok().filter(|_| index < self.size())?;
-        Some(Ipv4Addr::from_bits(self.first + offset))
+        Some(Ipv4Addr::from_bits(self.first().to_bits() + offset))
     }
 
     /// Returns the offset of `address` from the network address, or `None` if it is outside the subnet.
     #[must_use]
     pub fn offset_of(self, address: Ipv4Addr) -> Option<u64> {
         self.contains(address)
-            .then(|| u64::from(address.to_bits() - self.first))
+            .then(|| u64::from(address.to_bits() - self.first().to_bits()))
     }
 
     /// Returns whether `address` is in the subnet.
     #[must_use]
-    pub const fn contains(self, address: Ipv4Addr) -> bool {
-        address.to_bits() & mask(self.prefix) == self.first
+    pub fn contains(self, address: Ipv4Addr) -> bool {
+        self.0.contains(&address)
     }
 
     /// Returns whether the two subnets share any address.
     #[must_use]
-    pub const fn overlaps(self, other: Self) -> bool {
-        let shorter = if self.prefix < other.prefix {
-            self.prefix
-        } else {
-            other.prefix
-        };
-        self.first & mask(shorter) == other.first & mask(shorter)
+    pub fn overlaps(self, other: Self) -> bool {
+        self.contains(other.first()) || other.contains(self.first())
     }
 
     /// Returns the number of subnets with prefix length `prefix` that fit in this one. It is zero if this
     /// subnet is smaller.
     #[must_use]
     pub fn subnet_count(self, prefix: u8) -> u64 {
-        match prefix.checked_sub(self.prefix) {
+        match prefix.checked_sub(self.prefix()) {
             Some(bits) if prefix <= 32 => 1 << bits,
             _ => 0,
         }
@@ -134,21 +124,14 @@ impl Subnet {
         if index >= self.subnet_count(prefix) {
             return None;
         }
-        let first = self.nth(index << (32 - prefix))?.to_bits();
-        Some(Self { first, prefix })
-    }
-}
-
-const fn mask(prefix: u8) -> u32 {
-    match u32::MAX.checked_shl(32 - prefix as u32) {
-        Some(mask) => mask,
-        None => 0,
+        Self::containing(self.nth(index << (32 - prefix))?, prefix).ok()
     }
 }
 
 impl FromStr for Subnet {
     type Err = InvalidSubnet;
     fn from_str(text: &str) -> Result<Self, InvalidSubnet> {
+        // The parser of `ipnet` accepts leading zeros and has no separate error for a prefix above 32.
         let syntax_error = || InvalidSubnet::Syntax(text.to_owned());
         let (first, prefix) = text.split_once('/').ok_or_else(syntax_error)?;
         let first = first.parse().map_err(|_| syntax_error())?;
@@ -158,7 +141,7 @@ impl FromStr for Subnet {
 
 impl fmt::Display for Subnet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&format!("{}/{}", self.first(), self.prefix))
+        f.pad(&self.0.to_string())
     }
 }
 
@@ -171,7 +154,7 @@ impl TryFrom<(u32, u8)> for Subnet {
 
 impl From<Subnet> for (u32, u8) {
     fn from(subnet: Subnet) -> Self {
-        (subnet.first, subnet.prefix)
+        (subnet.first().to_bits(), subnet.prefix())
     }
 }
 

@@ -16,7 +16,7 @@ mod comparison;
 
 use std::fmt;
 
-pub use comparison::{CidrBlock, Comparison, ConstraintError, KEYS, NodeAttribute, Operator, normalize_arch};
+pub use comparison::{Comparison, ConstraintError, KEYS, NodeAttribute, Operator, normalize_arch};
 
 use crate::object::node::Node;
 

@@ -6,6 +6,8 @@ use std::borrow::Cow;
 use std::fmt;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
+
 use super::DEPTH_MAX;
 use crate::object::node::{Node, NodeRole};
 use crate::suggest::nearest;
@@ -30,7 +32,7 @@ pub enum NodeAttribute {
     /// `node.hostname`
     Hostname,
     /// `node.ip`, with the address or CIDR block to match, such as `10.0.0.0/8`.
-    Ip(CidrBlock),
+    Ip(IpNet),
     /// `node.role`
     Role,
     /// `node.platform.os`
@@ -50,13 +52,6 @@ pub enum Operator {
     Equal,
     /// `!=`
     NotEqual,
-}
-
-/// An IPv4 or IPv6 CIDR block.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CidrBlock {
-    address: IpAddr,
-    prefix_bits: u8,
 }
 
 /// An error from parsing a constraint.
@@ -168,7 +163,7 @@ impl Comparison {
         match &self.subject {
             NodeAttribute::Id => same(&node.id.text()),
             NodeAttribute::Hostname => same(known.map_or("", |d| d.hostname.as_str())),
-            NodeAttribute::Ip(block) => node.status.addr.is_some_and(|address| block.contains(address)),
+            NodeAttribute::Ip(block) => node.status.addr.is_some_and(|address| block.contains(&address)),
             NodeAttribute::Role => same(match node.plan.role {
                 NodeRole::Worker => "worker",
                 NodeRole::Manager => "manager",
@@ -227,7 +222,7 @@ fn subject(text: &str, key: &str, value: &str) -> Result<NodeAttribute, Constrai
         "node.platform.os" => Ok(NodeAttribute::Os),
         "node.platform.arch" => Ok(NodeAttribute::Arch),
         "node.ip" => {
-            CidrBlock::parse(value)
+            parse_block(value)
                 .map(NodeAttribute::Ip)
                 .ok_or_else(|| ConstraintError::BadAddress {
                     text: text.to_owned(),
@@ -287,32 +282,11 @@ fn is_value(value: &str) -> bool {
     !value.is_empty() && value.chars().all(allowed)
 }
 
-impl CidrBlock {
-    fn parse(text: &str) -> Option<Self> {
-        let (address, prefix) = match text.split_once('/') {
-            Some((address, prefix)) => (address, Some(prefix.parse::<u8>().ok()?)),
-            None => (text, None),
-        };
-        let address: IpAddr = address.parse().ok()?;
-        let max_prefix = if address.is_ipv4() { 32 } else { 128 };
-        let prefix_bits = prefix.unwrap_or(max_prefix);
-        (prefix_bits <= max_prefix).then_some(Self { address, prefix_bits })
-    }
-
-    fn contains(&self, address: IpAddr) -> bool {
-        match (self.address, address) {
-            (IpAddr::V4(block), IpAddr::V4(address)) => {
-                let shift = 32 - u32::from(self.prefix_bits);
-                let differ = block.to_bits() ^ address.to_bits();
-                differ.checked_shr(shift).unwrap_or(0) == 0
-            }
-            (IpAddr::V6(block), IpAddr::V6(address)) => {
-                let shift = 128 - u32::from(self.prefix_bits);
-                let differ = block.to_bits() ^ address.to_bits();
-                differ.checked_shr(shift).unwrap_or(0) == 0
-            }
-            _ => false,
-        }
+/// Parses a CIDR block or a single address.
+fn parse_block(text: &str) -> Option<IpNet> {
+    match text.split_once('/') {
+        Some((address, prefix)) => IpNet::new(address.parse().ok()?, prefix.parse().ok()?).ok(),
+        None => text.parse::<IpAddr>().ok().map(IpNet::from),
     }
 }
 
