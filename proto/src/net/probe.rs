@@ -114,8 +114,8 @@ impl ProbeStats {
     /// Returns the packet loss, in percent.
     #[must_use]
     pub fn loss_percent(&self) -> u32 {
-        let lost = self.sent.saturating_sub(self.received);
-        (lost * 100).checked_div(self.sent).unwrap_or(0)
+        let lost = u64::from(self.sent.saturating_sub(self.received));
+        (lost * 100).checked_div(self.sent.into()).unwrap_or(0) as u32
     }
 
     fn is_broken(&self) -> bool {
@@ -176,5 +176,14 @@ mod tests {
             ..reach
         };
         assert_eq!((reach.problem(), two.problem()), (None, None));
+    }
+
+    #[test]
+    fn loss_percent_handles_the_largest_counts() {
+        let stats = ProbeStats {
+            sent: u32::MAX,
+            ..ProbeStats::default()
+        };
+        assert_eq!(stats.loss_percent(), 100);
     }
 }
