@@ -4,10 +4,11 @@
 //! These checks need only the spec. Conflicts with the names and ports of other services are detected where
 //! the change is applied.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use crate::limits::{REPLICAS_MAX, SERVICE_NAME_MAX};
 use crate::object::service::{
-    EndpointMode, NetworkTarget, Placement, SLOT_ATTEMPTS_MAX, SchedulingMode, Service, ServiceSettings,
+    EndpointMode, HostPort, IngressPort, addresses_overlap, NetworkTarget, Placement, SLOT_ATTEMPTS_MAX, SchedulingMode, Service, ServiceSettings,
     ServiceSpec, TaskTemplate,
 };
 use crate::object::update::{FailureAction, UpdatePolicy};
@@ -15,12 +16,6 @@ use crate::spec::container::{ContainerSpec, FileTarget, MountKind};
 
 use crate::spec::constraint::{self, ConstraintError, SpreadError};
 use crate::spec::placeholder::{UnknownPlaceholder, parse_segments};
-
-/// Maximum length of a service name, which is a DNS label. Matches Swarm.
-pub const NAME_MAX: usize = 63;
-
-/// Maximum number of replicas of a service.
-pub const REPLICAS_MAX: u64 = 100_000;
 
 /// Maximum delay or window in any policy: 365 days.
 pub const WAIT_MAX_MS: u64 = 365 * 24 * 3_600 * 1_000;
@@ -42,7 +37,8 @@ pub const LIST_MAX: usize = 1_000;
 pub enum SpecError {
     /// The name is not a valid DNS label.
     #[error(
-        "service name {0:?} is not valid: 1 to {NAME_MAX} letters, digits, - and _, a letter or digit at both ends"
+        "service name {0:?} is not valid: 1 to {SERVICE_NAME_MAX} letters, digits, - and _, a letter or digit at \
+         both ends"
     )]
     Name(String),
     /// The spec uses an unsupported placeholder.
@@ -235,7 +231,7 @@ fn check_name(name: &str) -> Result<(), SpecError> {
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let end = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
     let ends = end(name.chars().next()) && end(name.chars().last());
-    if ends && name.len() <= NAME_MAX && name.chars().all(is_name_char) {
+    if ends && name.len() <= SERVICE_NAME_MAX && name.chars().all(is_name_char) {
         return Ok(());
     }
     Err(SpecError::Name(name.to_owned()))
@@ -363,13 +359,25 @@ fn check_ports(spec: &ServiceSpec) -> Result<(), SpecError> {
     if let Some(network) = builtin_network.filter(|_| !ingress.is_empty()) {
         return Err(SpecError::IngressWithoutAddress(network));
     }
-    let mut taken = BTreeSet::new();
-    let published = ingress.iter().map(|p| (p.protocol, p.published_port, None));
-    let published = published.chain(host.iter().map(|p| (p.protocol, p.published_port, p.host_ip)));
-    for (protocol, port, address) in published.filter(|(_, port, _)| *port != 0) {
-        if !taken.insert((protocol, port, address)) {
-            return Err(SpecError::DuplicatePort(port));
+    check_duplicate_ports(ingress, host)
+}
+
+/// Checks that a node port is published at most once in ingress mode, and otherwise only on listen addresses
+/// that do not overlap.
+fn check_duplicate_ports(ingress: &[IngressPort], host: &[HostPort]) -> Result<(), SpecError> {
+    let mut addresses = BTreeMap::new();
+    for port in ingress.iter().filter(|port| port.published_port != 0) {
+        let key = (port.protocol, port.published_port);
+        if addresses.insert(key, vec![port.host_ip]).is_some() {
+            return Err(SpecError::DuplicatePort(port.published_port));
         }
+    }
+    for port in host.iter().filter(|port| port.published_port != 0) {
+        let taken = addresses.entry((port.protocol, port.published_port)).or_default();
+        if taken.iter().any(|other| addresses_overlap(*other, port.host_ip)) {
+            return Err(SpecError::DuplicatePort(port.published_port));
+        }
+        taken.push(port.host_ip);
     }
     Ok(())
 }

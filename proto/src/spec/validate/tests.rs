@@ -236,6 +236,31 @@ fn rejects_invalid_ports() {
 }
 
 #[test]
+fn a_port_is_published_twice_only_on_separate_addresses() {
+    let check = |ingress_ips: &[&str], host_ips: &[&str]| {
+        let mut spec = spec();
+        let ingress_ports = ingress_ips.iter().map(|ip| IngressPort {
+            host_ip: ip.parse().ok(),
+            ..ingress(80)
+        });
+        let host_ports = host_ips.iter().map(|ip| HostPort {
+            host_ip: ip.parse().ok(),
+            ..host(80, 80)
+        });
+        spec.settings.ingress_ports = ingress_ports.collect();
+        spec.template.host_ports = host_ports.collect();
+        validate(&spec)
+    };
+    let duplicate = Err(SpecError::DuplicatePort(80));
+    assert_eq!(check(&[""], &["127.0.0.1"]), duplicate);
+    assert_eq!(check(&["10.0.0.1"], &["10.0.0.1"]), duplicate);
+    assert_eq!(check(&[], &["0.0.0.0", "10.0.0.1"]), duplicate);
+    assert_eq!(check(&["10.0.0.1", "10.0.0.2"], &[]), duplicate);
+    assert_eq!(check(&["10.0.0.1"], &["10.0.0.2"]), Ok(()));
+    assert_eq!(check(&[], &["0.0.0.0", "::"]), Ok(()));
+}
+
+#[test]
 fn rejects_invalid_mounts_and_env() {
     let tmpfs = || MountKind::Tmpfs {
         size_bytes: 0,
