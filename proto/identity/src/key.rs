@@ -18,10 +18,10 @@ pub struct KeyError {
     source: rcgen::Error,
 }
 
-/// A P-256 private key. Its `Debug` output shows only the public key digest, and its PEM and DER exports are
-/// zeroized on drop.
+/// A P-256 private key. Its `Debug` output shows only the public key digest. Its PKCS#8 encoding and its PEM and
+/// DER exports are zeroized on drop.
 pub struct PrivateKey {
-    pair: rcgen::KeyPair,
+    pair: Zeroizing<rcgen::KeyPair>,
 }
 
 impl std::fmt::Debug for PrivateKey {
@@ -31,6 +31,11 @@ impl std::fmt::Debug for PrivateKey {
 }
 
 impl PrivateKey {
+    fn new(pair: rcgen::KeyPair) -> Self {
+        let pair = Zeroizing::new(pair);
+        Self { pair }
+    }
+
     /// Generates a key from the system's random number generator.
     ///
     /// # Errors
@@ -41,7 +46,7 @@ impl PrivateKey {
                 problem: "cannot be generated",
                 source,
             })?;
-        Ok(Self { pair })
+        Ok(Self::new(pair))
     }
 
     /// Parses a key from PKCS#8 PEM.
@@ -54,7 +59,7 @@ impl PrivateKey {
                 problem: "is not a P-256 key in PKCS#8 PEM",
                 source,
             })?;
-        Ok(Self { pair })
+        Ok(Self::new(pair))
     }
 
     /// Parses a key from PKCS#8 DER.
@@ -68,7 +73,7 @@ impl PrivateKey {
                 problem: "is not a P-256 key in PKCS#8 DER",
                 source,
             })?;
-        Ok(Self { pair })
+        Ok(Self::new(pair))
     }
 
     /// Encodes the key as PKCS#8 PEM.
@@ -97,16 +102,18 @@ impl PrivateKey {
     pub fn signing_request(&self) -> Result<Vec<u8>, KeyError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        let signing_request = params.serialize_request(&self.pair).map_err(|source| KeyError {
-            problem: "cannot sign a certificate request",
-            source,
-        })?;
+        let signing_request = params
+            .serialize_request(self.signer())
+            .map_err(|source| KeyError {
+                problem: "cannot sign a certificate request",
+                source,
+            })?;
         Ok(signing_request.der().to_vec())
     }
 
     /// Returns the key pair, which the CA needs to sign certificates.
     #[must_use]
-    pub const fn signer(&self) -> &rcgen::KeyPair {
+    pub fn signer(&self) -> &rcgen::KeyPair {
         &self.pair
     }
 
