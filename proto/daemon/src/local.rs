@@ -49,7 +49,7 @@ impl LocalService {
     /// Wraps the service in a tonic server.
     #[must_use]
     pub fn into_server(self) -> LocalServer<Self> {
-        // A restore sends a whole snapshot in one message. Only root can reach this socket.
+        // A restore sends a whole snapshot in one message. Only root and its group can reach this socket.
         LocalServer::new(self).max_decoding_message_size(usize::MAX)
     }
 

@@ -46,11 +46,11 @@ pub struct TerminalSize {
 impl fmt::Debug for CommandSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CommandSpec")
-            .field("words", &self.argv)
+            .field("argv", &self.argv)
             .field("user", &self.user)
             .field("directory", &self.directory)
             .field("privileged", &self.privileged)
-            .field("tie", &self.attach)
+            .field("attach", &self.attach)
             .field("terminal", &self.terminal)
             .finish_non_exhaustive()
     }
