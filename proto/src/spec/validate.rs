@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::limits::{REPLICAS_MAX, SERVICE_NAME_MAX};
 use crate::object::service::{
-    EndpointMode, HostPort, IngressPort, addresses_overlap, NetworkTarget, Placement, SLOT_ATTEMPTS_MAX, SchedulingMode, Service, ServiceSettings,
-    ServiceSpec, TaskTemplate,
+    EndpointMode, HostPort, IngressPort, NetworkTarget, Placement, SLOT_ATTEMPTS_MAX, SchedulingMode,
+    Service, ServiceSettings, ServiceSpec, TaskTemplate, addresses_overlap,
 };
 use crate::object::update::{FailureAction, UpdatePolicy};
 use crate::spec::container::{ContainerSpec, FileTarget, MountKind};

@@ -221,14 +221,12 @@ fn subject(text: &str, key: &str, value: &str) -> Result<NodeAttribute, Constrai
         "node.hostname" => Ok(NodeAttribute::Hostname),
         "node.platform.os" => Ok(NodeAttribute::Os),
         "node.platform.arch" => Ok(NodeAttribute::Arch),
-        "node.ip" => {
-            parse_block(value)
-                .map(NodeAttribute::Ip)
-                .ok_or_else(|| ConstraintError::BadAddress {
-                    text: text.to_owned(),
-                    value: value.to_owned(),
-                })
-        }
+        "node.ip" => parse_block(value)
+            .map(NodeAttribute::Ip)
+            .ok_or_else(|| ConstraintError::BadAddress {
+                text: text.to_owned(),
+                value: value.to_owned(),
+            }),
         "node.role" if ["worker", "manager"].contains(&value.to_ascii_lowercase().as_str()) => {
             Ok(NodeAttribute::Role)
         }
