@@ -76,7 +76,7 @@ fn is_member(kind: CallerKind) -> bool {
 /// Returns the gRPC paths of all methods in the `.proto` files.
 fn declared() -> BTreeSet<String> {
     let mut methods = BTreeSet::new();
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("shoal/v1");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shoal/v1");
     for entry in std::fs::read_dir(folder).unwrap() {
         let text = std::fs::read_to_string(entry.unwrap().path()).unwrap();
         let mut service = String::new();
