@@ -221,7 +221,7 @@ fn recreates_a_network_with_a_changed_block_unless_it_is_in_use() {
 fn reuses_the_subnet_of_a_deleted_network_before_the_sweep() {
     let bed = shared();
     let part = |name: &str| {
-        let network = network(97, name);
+        let network = network(98, name);
         let client_task = task_on("true", std::slice::from_ref(&network), 7);
         let container_plan = plan(&client_task, &[network].into(), &facts()).expect("plan");
         container_plan.networks[0].clone()
