@@ -395,7 +395,7 @@ impl Engine for DockerEngine {
     }
 
     async fn ensure_volume(&self, plan: &VolumePlan) -> EngineResult<()> {
-        container::ensure_volume(self, plan).await
+        volume::ensure(self, plan).await
     }
 
     async fn volumes(&self, cluster: ClusterId) -> EngineResult<Vec<ObservedVolume>> {

@@ -1,5 +1,4 @@
-//! Creates, stops and removes containers, reads files from them, and creates volumes. Every operation is
-//! idempotent.
+//! Creates, stops and removes containers, and reads files from them. Every operation is idempotent.
 
 use std::fs::Permissions;
 use std::io;
@@ -7,7 +6,6 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bollard::models::VolumeCreateRequest;
 use bollard::query_parameters::{
     CreateContainerOptionsBuilder, DownloadFromContainerOptionsBuilder, RemoveContainerOptionsBuilder,
     StopContainerOptionsBuilder,
@@ -18,7 +16,7 @@ use tokio::fs;
 
 use super::{DockerEngine, create, network};
 use crate::engine::{
-    ContainerPlan, EngineError, EngineResult, LABEL_CLUSTER, LABEL_TASK, NetworkMode, VolumePlan,
+    ContainerPlan, EngineError, EngineResult, LABEL_CLUSTER, LABEL_TASK, NetworkMode,
 };
 
 /// Time added to the grace period before a stop request times out.
@@ -155,22 +153,6 @@ pub(super) async fn remove(engine: &DockerEngine, container: &str) -> EngineResu
     }
 }
 
-pub(super) async fn ensure_volume(engine: &DockerEngine, plan: &VolumePlan) -> EngineResult<()> {
-    let driver = if plan.driver.is_empty() {
-        "local"
-    } else {
-        &plan.driver
-    };
-    let request = VolumeCreateRequest {
-        name: Some(plan.name.clone()),
-        driver: Some(driver.to_owned()),
-        driver_opts: Some(plan.options.clone().into_iter().collect()),
-        labels: Some(plan.labels.clone().into_iter().collect()),
-        ..VolumeCreateRequest::default()
-    };
-    // The Engine returns an existing volume of this name, or an error if that has a different driver.
-    engine.succeeded(engine.client()?.create_volume(request).await)
-}
 
 pub(super) async fn read_file(
     engine: &DockerEngine,

@@ -1,4 +1,4 @@
-//! Lists, removes, exports, imports and swaps volumes.
+//! Creates, lists, removes, exports, imports and swaps volumes.
 //!
 //! Files are read and written through the archive API of a helper container that mounts the volume and is
 //! never started. This works the same for every volume driver and every kind of Engine.
@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bollard::models::{
     ContainerCreateBody, ContainerSummary, HostConfig, Mount, MountType, MountVolumeOptions, Volume,
+    VolumeCreateRequest,
 };
 use bollard::query_parameters::{
     CreateContainerOptions, CreateImageOptionsBuilder, DownloadFromContainerOptionsBuilder,
@@ -99,6 +100,23 @@ fn users_in(summary: &ContainerSummary, cluster: ClusterId) -> Vec<(String, Volu
         Some((mount.name.clone()?, user))
     };
     volumes.filter_map(to_user).collect()
+}
+
+pub(super) async fn ensure(engine: &DockerEngine, plan: &VolumePlan) -> EngineResult<()> {
+    let driver = if plan.driver.is_empty() {
+        "local"
+    } else {
+        &plan.driver
+    };
+    let request = VolumeCreateRequest {
+        name: Some(plan.name.clone()),
+        driver: Some(driver.to_owned()),
+        driver_opts: Some(plan.options.clone().into_iter().collect()),
+        labels: Some(plan.labels.clone().into_iter().collect()),
+        ..VolumeCreateRequest::default()
+    };
+    // The Engine returns an existing volume of this name, or an error if that has a different driver.
+    engine.succeeded(engine.client()?.create_volume(request).await)
 }
 
 pub(super) async fn remove(engine: &DockerEngine, name: &str) -> EngineResult<()> {
