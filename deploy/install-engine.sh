@@ -3,16 +3,16 @@
 # starts the Engine, and enables live-restore unless the Engine is in Swarm mode. It never touches containers, and a
 # second run changes nothing.
 #
-#   install-engine.sh                    all of that
+#   install-engine.sh                    install, start and configure
 #   install-engine.sh --install-only     install and start, but leave the Engine's configuration alone
 #   install-engine.sh --configure-only   only enable live-restore
 set -eu
 
-say() { echo "engine: $*"; }
-refuse() { echo "engine: $*" >&2; exit 1; }
+info() { echo "engine: $*"; }
+fail() { echo "engine: $*" >&2; exit 1; }
 
 systemd() { [ -d /run/systemd/system ]; }
-answers() { docker version --format '{{.Server.APIVersion}}' >/dev/null 2>&1; }
+engine_responds() { docker version --format '{{.Server.APIVersion}}' >/dev/null 2>&1; }
 
 has() { command -v "$1" >/dev/null 2>&1; }
 
@@ -20,7 +20,7 @@ install_missing() {
   packages=
   if ! has dockerd; then
     # A snap or Docker Desktop has a CLI and a running Engine, but no dockerd on the PATH.
-    if ! answers; then
+    if ! engine_responds; then
       packages="docker.io iptables ca-certificates"
       # The Engine cannot start containers on a kernel with AppArmor unless the parser is installed.
       ! grep -qs Y /sys/module/apparmor/parameters/enabled || packages="$packages apparmor"
@@ -31,37 +31,37 @@ install_missing() {
   if [ -z "$packages" ] && has docker; then
     return
   fi
-  has apt-get || refuse "this host has no apt-get; install Docker Engine, its CLI, nftables and iproute2 with its own package manager"
+  has apt-get || fail "this host has no apt-get; install Docker Engine, its CLI, nftables and iproute2 with its own package manager"
   export DEBIAN_FRONTEND=noninteractive
   apt-get update -qq
   # Debian 13 ships the CLI in a package of its own. On older releases it is part of docker.io.
   if ! has docker && apt-cache show docker-cli 2>/dev/null | grep -q '^Package:'; then
     packages="$packages docker-cli"
   fi
-  [ -n "$packages" ] || refuse "dockerd is installed but the docker CLI is not; install the CLI package that matches it"
-  say "installing ${packages# }"
+  [ -n "$packages" ] || fail "dockerd is installed but the docker CLI is not; install the CLI package that matches it"
+  info "installing ${packages# }"
   # shellcheck disable=SC2086 # one word per package
   apt-get install -y -qq --no-install-recommends $packages >/dev/null
 }
 
 start_engine() {
-  if answers; then
+  if engine_responds; then
     return
   fi
   if systemd; then
-    say "starting it through systemd"
+    info "starting the Docker Engine with systemd"
     systemctl enable --now docker
   else
-    say "no systemd here: starting dockerd in the background, log in /var/log/dockerd.log"
+    info "systemd is not running; starting dockerd in the background, with its log in /var/log/dockerd.log"
     rm -f /var/run/docker.pid
     setsid dockerd >/var/log/dockerd.log 2>&1 </dev/null &
   fi
   tries=0
-  until answers; do
+  until engine_responds; do
     tries=$((tries + 1))
     if [ "$tries" -gt 150 ]; then
       tail -n 5 /var/log/dockerd.log 2>/dev/null || true
-      refuse "the Engine did not respond within 30 s; see the lines above or: journalctl -u docker"
+      fail "the Engine did not respond within 30 s; see the log lines above or run journalctl -u docker"
     fi
     sleep 0.2
   done
@@ -76,20 +76,20 @@ reload_engine() {
   fi
 }
 
-keep_containers_over_restarts() {
+enable_live_restore() {
   info=$(docker info --format '{{.LiveRestoreEnabled}} {{.Swarm.LocalNodeState}}')
   state=${info#* }
   if [ "$state" != inactive ] && [ -n "$state" ]; then
-    say "it is in Swarm mode ($state), which excludes live-restore: left as it is"
+    info "not enabling live-restore, because the Engine is in Swarm mode ($state), which does not support it"
     return
   fi
   if [ "${info% *}" = true ]; then
-    say "live-restore is set"
+    info "live-restore is already enabled"
     return
   fi
   config=/etc/docker/daemon.json
   if [ -s "$config" ] && grep -q '"live-restore"' "$config"; then
-    say "$config turns live-restore off: left as it is; containers will stop when the Engine restarts"
+    info "$config disables live-restore, so containers will stop when the Engine restarts; set it to true to keep them running"
     return
   fi
   mkdir -p /etc/docker
@@ -105,21 +105,21 @@ keep_containers_over_restarts() {
   tries=0
   until [ "$(docker info --format '{{.LiveRestoreEnabled}}')" = true ]; do
     tries=$((tries + 1))
-    [ "$tries" -gt 50 ] && refuse "it did not take live-restore from $config"
+    [ "$tries" -gt 50 ] && fail "the Engine did not enable live-restore after reloading $config; check that file and journalctl -u docker"
     sleep 0.1
   done
-  say "live-restore set in $config: containers keep running while the Engine restarts"
+  info "enabled live-restore in $config: containers keep running while the Engine restarts"
 }
 
-[ "$(id -u)" = 0 ] || refuse "must run as root"
+[ "$(id -u)" = 0 ] || fail "this script must run as root; use sudo"
 case ${1:-} in
   '' | --install-only)
     install_missing
     start_engine
     [ -z "${1:-}" ] || exit 0
     ;;
-  --configure-only) answers || refuse "no Engine answers on this host" ;;
-  *) refuse "unknown argument $1" ;;
+  --configure-only) engine_responds || fail "the Docker Engine does not respond; run systemctl start docker" ;;
+  *) fail "unknown argument $1; expected --install-only or --configure-only" ;;
 esac
-keep_containers_over_restarts
-say "$(docker version --format 'Docker Engine {{.Server.Version}}, API {{.Server.APIVersion}}')"
+enable_live_restore
+info "$(docker version --format 'Docker Engine {{.Server.Version}}, API {{.Server.APIVersion}}')"

@@ -5,19 +5,20 @@
 #   uninstall.sh            programs and units
 #   uninstall.sh --purge    also the state, the tasks' containers and networks, and the secrets tmpfs
 set -eu
-say() { echo "shoal: $*"; }
-[ "$(id -u)" = 0 ] || { echo "shoal: refused: must run as root" >&2; exit 1; }
+info() { echo "shoal: $*"; }
+warn() { echo "shoal: warning: $*" >&2; }
+[ "$(id -u)" = 0 ] || { echo "shoal: error: this script must run as root; use sudo" >&2; exit 1; }
 case ${1:-} in
   '' | --purge) ;;
-  *) echo "shoal: unknown argument $1; see the head of $0" >&2; exit 2 ;;
+  *) echo "shoal: unknown argument $1; the only option is --purge" >&2; exit 2 ;;
 esac
 
 if [ -e /var/lib/shoal/identity/cluster.json ]; then
-  echo "shoal: warning: this host is a node of a cluster still: shoal node rm $(hostname), on a manager, takes it off the list" >&2
+  warn "this host is still a member of a cluster; to remove it, run on a manager: shoal node rm $(hostname)"
 fi
 # Whether process $2 runs the installed executable $1. After an upgrade its executable is a deleted file of that path,
 # which counts only in this mount namespace: the same path in a container is a different file.
-runs() {
+is_running() {
   [ "/proc/$2/exe" -ef "$1" ] && return 0
   [ "$(readlink "/proc/$2/exe" 2>/dev/null)" = "$1 (deleted)" ] && [ "/proc/$2/ns/mnt" -ef /proc/self/ns/mnt ]
 }
@@ -27,19 +28,19 @@ stop_daemon() {
   program=/usr/local/bin/$1
   for process in /proc/[0-9]*; do
     pid=${process#/proc/}
-    runs "$program" "$pid" || continue
+    is_running "$program" "$pid" || continue
     kill "$pid" 2>/dev/null || continue
     tries=0
-    while runs "$program" "$pid"; do
+    while is_running "$program" "$pid"; do
       tries=$((tries + 1))
       if [ "$tries" -gt 150 ]; then
-        echo "shoal: warning: $1 (process $pid) did not stop within 30 s, and is killed" >&2
+        warn "$1 (process $pid) did not stop within 30 s; killing it"
         kill -9 "$pid" 2>/dev/null || true
         break
       fi
       sleep 0.2
     done
-    say "$1 (process $pid) stopped"
+    info "$1 (process $pid) stopped"
   done
 }
 
@@ -56,16 +57,16 @@ remove_chains() {
     echo "$saved" | sed -n 's/^:\(SHOAL-[A-Z]*\) .*/-F \1\n-X \1/p'
   } | while read -r rule; do
     # shellcheck disable=SC2086 # split into arguments; none contains a space
-    "$1" -w 5 -t "$2" $rule || echo "shoal: warning: cannot remove a firewall rule: $1 -t $2 $rule" >&2
+    "$1" -w 5 -t "$2" $rule || warn "cannot remove a firewall rule; remove it with: $1 -t $2 $rule"
   done
 }
 
 # Removes the agent's firewalld zone and policies, its iptables chains, and the nftables rules tagged `shoal`.
-close_firewalls() {
+remove_firewall_rules() {
   if [ -e /etc/firewalld/zones/shoal.xml ]; then
     rm -f /etc/firewalld/policies/shoal-forward.xml /etc/firewalld/policies/shoal-nodes.xml /etc/firewalld/zones/shoal.xml
     if firewall-cmd --quiet --state 2>/dev/null; then
-      firewall-cmd --quiet --reload || echo "shoal: warning: firewalld still has the zone shoal; run firewall-cmd --reload" >&2
+      firewall-cmd --quiet --reload || warn "firewalld still has the zone shoal; run firewall-cmd --reload"
     fi
   fi
   for program in iptables-nft iptables-legacy ip6tables-nft ip6tables-legacy; do
@@ -97,19 +98,19 @@ for script in /usr/local/share/bash-completion/completions/shoal /usr/local/shar
   # Also remove the directories created for the script, if they are empty.
   rmdir "${script%/*}" 2>/dev/null && rmdir "$(dirname "${script%/*}")" 2>/dev/null || true
 done
-say "programs and units removed"
+info "programs and units removed"
 
 if [ "${1:-}" = --purge ]; then
   containers=$(docker ps --all --quiet --filter label=io.shoal.cluster 2>/dev/null || true)
   if [ -n "$containers" ]; then
     # shellcheck disable=SC2086 # one word per container
     docker rm --force $containers >/dev/null
-    say "$(echo "$containers" | wc -l) containers of tasks removed"
+    info "task containers removed: $(echo "$containers" | wc -l)"
   fi
   networks=$(docker network ls --quiet --filter label=io.shoal.cluster 2>/dev/null || true)
   # shellcheck disable=SC2086 # one word per network
   [ -z "$networks" ] || docker network rm $networks >/dev/null ||
-    echo "shoal: warning: some networks remain; list them with: docker network ls --filter label=io.shoal.cluster" >&2
+    warn "some networks remain; list them with: docker network ls --filter label=io.shoal.cluster"
   # Remove the agent's kernel state: nftables tables, routing rules and routes (all with protocol 171), and tunnels.
   for family in ip ip6 bridge; do
     nft delete table "$family" shoal 2>/dev/null || true
@@ -125,11 +126,11 @@ if [ "${1:-}" = --purge ]; then
     # The Engine leaves a bridge behind when creating its network fails halfway.
     for bridge in $(ip -brief link show type bridge | awk '$1 ~ /^shl[0-9a-v]+$/ && length($1) == 15 { print $1 }'); do
       if [ -n "$(ip -brief link show master "$bridge")" ] || ! ip link del "$bridge"; then
-        echo "shoal: warning: bridge $bridge is still in use; stop its containers, then run: ip link del $bridge" >&2
+        warn "bridge $bridge is still in use; stop its containers, then run: ip link del $bridge"
       fi
     done
   fi
-  close_firewalls
+  remove_firewall_rules
   secrets=/run/shoal/secrets
   [ "$(stat -c %m "$secrets" 2>/dev/null)" != "$secrets" ] || umount "$secrets"
   for folder in /var/lib/shoal /etc/shoal /run/shoal; do
@@ -138,8 +139,8 @@ if [ "${1:-}" = --purge ]; then
     # Mount points cannot be removed. They stay, empty.
     find "$folder" -depth -type d -exec rmdir {} + 2>/dev/null || true
   done
-  say "state removed"
+  info "state removed"
 else
-  say "the state stays in /var/lib/shoal; --purge removes it and the tasks' containers"
+  info "kept the state in /var/lib/shoal and the tasks' containers; to remove them, run the package's uninstall.sh --purge"
 fi
 rm -rf /usr/local/lib/shoal
