@@ -205,11 +205,11 @@ impl Agent {
         let assignments = &mut self.local.assignments;
         match command {
             ManagerCommand::Update(update) => {
-                let (extent, index) = (update.kind, update.index);
+                let (kind, index) = (update.kind, update.index);
                 match assignments.apply(*update) {
-                    ApplyResult::Applied => self.local.has_complete_set |= extent == UpdateKind::Complete,
+                    ApplyResult::Applied => self.local.has_complete_set |= kind == UpdateKind::Complete,
                     rejection => {
-                        tracing::warn!(?rejection, ?index, ours = ?assignments.index, "assignment update rejected")
+                        tracing::warn!(?rejection, ?index, current = ?assignments.index, "assignment update rejected")
                     }
                 }
             }
@@ -220,9 +220,9 @@ impl Agent {
                 self.deps.node_info.epoch = epoch;
             }
             ManagerCommand::RemoveAll => {
-                let all = assignments.tasks.keys().copied().collect::<BTreeSet<_>>();
                 let seen = self.local.containers.values().map(|seen| seen.task);
-                for task in seen.chain(all).collect::<BTreeSet<_>>() {
+                let all: Vec<TaskId> = seen.chain(assignments.tasks.keys().copied()).collect();
+                for task in all {
                     assignments.mark_removed(task);
                 }
                 assignments.networks.clear();
@@ -347,41 +347,35 @@ impl Agent {
             .instance
             .clone()
             .filter(|_| self.cache_sync == CacheSync::Synced);
-        let world = NodeEnv {
+        let env = NodeEnv {
             now,
             boot: self.deps.node_info.boot.clone(),
             instance,
         };
         self.network.warn(&mut self.local);
-        let plan = reconcile(&mut self.local, &world);
+        let plan = reconcile(&mut self.local, &env);
         // Update the network first, so that traffic is diverted before a container is stopped.
         self.network.update(&self.local);
         if self.leaving && self.local.containers.is_empty() {
             self.network.clear();
         }
         for action in plan.actions {
-            let assigned = self.local.assignments.tasks.get(&action.task());
-            self.executor.execute(
-                action,
-                assigned,
-                &self.local.assignments.networks,
-                &self.deps.node_info,
-            );
+            self.executor.execute(action, &self.local, &self.deps.node_info);
         }
         let unknown = plan
             .unknown
             .into_iter()
             .map(|unknown| (unknown.task, unknown.name))
             .collect();
-        self.report(unknown, world.instance.is_some());
-        if world.instance.is_some() {
+        self.report(unknown, env.instance.is_some());
+        if env.instance.is_some() {
             self.sweeper.sweep(
                 &tasks_needing_files(&self.local),
                 &self.local.assignments.networks,
                 now,
             );
         }
-        self.publish_progress(world.instance.is_some());
+        self.publish_progress(env.instance.is_some());
         self.save();
         let tick = Duration::from_millis(if self.leaving { LEAVING_TICK_MS } else { TICK_MS });
         plan.wake_at

@@ -29,44 +29,8 @@ pub fn wall() -> Timestamp {
 /// for invalid text and for times before the epoch, such as the Engine's zero time in year 1.
 #[must_use]
 pub fn parse_rfc3339_ns(text: &str) -> Option<u64> {
-    let (date, time) = text.split_once('T')?;
-    let mut date = date.split('-').map(|part| part.parse::<i64>().ok());
-    let (year, month, day) = (date.next()??, date.next()??, date.next()??);
-    let zone = time.find(['Z', '+', '-'])?;
-    let (clock, offset) = (&time[..zone], offset_s(&time[zone..])?);
-    let (whole, fraction) = clock.split_once('.').unwrap_or((clock, ""));
-    let mut whole = whole.split(':').map(|part| part.parse::<i64>().ok());
-    let (hours, minutes, seconds) = (whole.next()??, whole.next()??, whole.next()??);
-    let nanos: u64 = format!("{fraction:0<9}").get(..9)?.parse().ok()?;
-    let total = days_since_epoch(year, month, day) * 86_400 + hours * 3_600 + minutes * 60 + seconds - offset;
-    u64::try_from(total)
-        .ok()?
-        .checked_mul(1_000_000_000)?
-        .checked_add(nanos)
-}
-
-/// Like `parse_rfc3339_ns`, but with millisecond precision.
-#[must_use]
-pub fn parse_rfc3339(text: &str) -> Option<Timestamp> {
-    parse_rfc3339_ns(text).map(|ns| Timestamp::from_ms(ns / 1_000_000))
-}
-
-fn offset_s(text: &str) -> Option<i64> {
-    if text == "Z" {
-        return Some(0);
-    }
-    let sign = if text.starts_with('-') { -1 } else { 1 };
-    let (hours, minutes) = text.get(1..)?.split_once(':')?;
-    Some(sign * (hours.parse::<i64>().ok()? * 3_600 + minutes.parse::<i64>().ok()? * 60))
-}
-
-/// Returns the number of days from the Unix epoch to a Gregorian date (Howard Hinnant's `days_from_civil`).
-fn days_since_epoch(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let year_of_era = year.rem_euclid(400);
-    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year - 719_468
+    let time: jiff::Timestamp = text.parse().ok()?;
+    u64::try_from(time.as_nanosecond()).ok()
 }
 
 #[cfg(test)]

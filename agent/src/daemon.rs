@@ -52,8 +52,8 @@ use crate::network::ipv6::Ipv6State;
 use crate::network::kernel::KernelError;
 use crate::network::kernel::linux::LinuxKernel;
 use crate::secrets::{SecretFiles, SecretsError};
-use crate::session::{self, ContentFetcher, SessionContext, SessionExit, SessionStatus};
-
+use crate::session::{self, ContentFetcher, SessionContext, SessionStatus};
+use crate::task::generic_resources::ResourceSources;
 use crate::task::store::{StateStore, StoreError};
 
 /// Holds a random id that changes with every boot.
@@ -117,23 +117,10 @@ struct Daemon {
 enum MembershipEnd {
     Stopped,
     Removed(String),
-    LeaveRequested(LeaveMode, Responder<Vec<String>>),
-    /// The node has left. The strings describe the resources that could not be removed.
-    LeaveCompleted(Option<Responder<Vec<String>>>, Vec<String>),
+    Leave(LeaveMode, Responder<Vec<String>>),
     Rejoin(JoinCommand, Responder<MembershipOutcome>),
     /// The node continues with this certificate and these managers.
     Reconnect(Box<JoinOutcome>, Responder<MembershipOutcome>),
-    /// The node stays a member, because a graceful leave could not remove the listed resources.
-    LeaveFailed(Option<Responder<Vec<String>>>, Vec<String>),
-}
-
-impl MembershipEnd {
-    fn into_responder(self) -> Option<Responder<Vec<String>>> {
-        match self {
-            Self::LeaveRequested(_, responder) => Some(responder),
-            _ => None,
-        }
-    }
 }
 
 /// Runs the daemon until `stop` is cancelled or the node is removed from its cluster.
@@ -209,42 +196,42 @@ impl Daemon {
     async fn run(&mut self) -> Result<Exit, DaemonError> {
         let mut member = self.identity_store.load()?;
         loop {
-            let current = match member.take() {
-                Some(current) => current,
-                None => match self.wait_for_join().await {
-                    Some(current) => current,
-                    None => return Ok(Exit::Stopped),
-                },
+            if member.is_none() {
+                member = self.wait_for_join().await;
+            }
+            let Some(current) = member else {
+                return Ok(Exit::Stopped);
             };
-            match self.run_membership(current).await? {
-                MembershipEnd::Stopped => return Ok(Exit::Stopped),
+            let running = self.start(current)?;
+            member = match self.supervise(&running).await {
+                MembershipEnd::Stopped => {
+                    running.stop_tasks_at_host_shutdown().await;
+                    running.stop().await;
+                    return Ok(Exit::Stopped);
+                }
                 MembershipEnd::Removed(reason) => {
+                    self.state.send_modify(|state| {
+                        (state.phase, state.message) = (DaemonPhase::Removed, reason.clone())
+                    });
+                    running.clean_up(GRACEFUL).await;
+                    self.delete_membership(running).await?;
                     tracing::error!(
                         reason,
                         "this node was removed from its cluster; its tasks were deleted"
                     );
                     return Ok(Exit::Removed);
                 }
-                MembershipEnd::LeaveCompleted(responder, leftovers) => {
-                    if let Some(responder) = responder {
-                        respond(responder, Ok(leftovers));
-                    }
+                MembershipEnd::Leave(mode, responder) => self.leave(running, mode, responder).await?,
+                MembershipEnd::Rejoin(request, responder) => {
+                    running.clean_up(GRACEFUL).await;
+                    self.delete_membership(running).await?;
+                    self.join(request, responder).await
                 }
-                MembershipEnd::LeaveRequested(_, responder) => respond(responder, Ok(Vec::new())),
-                MembershipEnd::Rejoin(request, responder) => member = self.join(request, responder).await,
-                MembershipEnd::Reconnect(joined, responder) => member = self.reconnect(*joined, responder)?,
-                MembershipEnd::LeaveFailed(responder, leftovers) => {
-                    let reason = format!(
-                        "cannot leave the cluster because cleanup of this host is incomplete: {}; use \
-                 --force to leave anyway",
-                        leftovers.join("; ")
-                    );
-                    if let Some(responder) = responder {
-                        reject(responder, &reason);
-                    }
-                    member = self.identity_store.load()?;
+                MembershipEnd::Reconnect(joined, responder) => {
+                    running.stop().await;
+                    self.reconnect(*joined, responder)?
                 }
-            }
+            };
         }
     }
 
@@ -276,8 +263,11 @@ impl Daemon {
         }
     }
 
-    async fn join(&self, request: JoinCommand, responder: Responder<MembershipOutcome>) -> Option<Member> {
-        let mut request = request;
+    async fn join(
+        &self,
+        mut request: JoinCommand,
+        responder: Responder<MembershipOutcome>,
+    ) -> Option<Member> {
         if request.labels.is_empty() {
             request.labels = label_map(&self.args.labels);
         }
@@ -323,20 +313,16 @@ impl Daemon {
         responder: Responder<MembershipOutcome>,
     ) -> Result<Option<Member>, DaemonError> {
         self.state.send_modify(|state| state.phase = DaemonPhase::Joining);
-        let stored = self
-            .identity_store
-            .save(&joined.credentials, &joined.managers)
-            .map(|()| MembershipOutcome {
-                membership: self
-                    .identity_store
-                    .membership(&joined.credentials, joined.managers),
+        let store = &self.identity_store;
+        let outcome = match store.save(&joined.credentials, &joined.managers) {
+            Ok(()) => Ok(MembershipOutcome {
+                membership: store.membership(&joined.credentials, joined.managers),
                 change: MembershipChange::Unchanged,
                 warnings: joined.warnings,
-            });
-        respond(
-            responder,
-            stored.map_err(|error| Status::internal(error.to_string())),
-        );
+            }),
+            Err(error) => Err(Status::internal(error.to_string())),
+        };
+        respond(responder, outcome);
         Ok(self.identity_store.load()?)
     }
 
@@ -344,46 +330,28 @@ impl Daemon {
         self.args.advertise.map(|address| address.to_string())
     }
 
-    /// Runs as a member until the membership ends or the daemon stops. Cleans up the host if the membership
-    /// has ended for good.
-    async fn run_membership(&mut self, member: Member) -> Result<MembershipEnd, DaemonError> {
-        let running = self.start(member)?;
-        let end = self.supervise(&running).await;
-        match &end {
-            MembershipEnd::Stopped => {
-                running.stop_tasks_at_host_shutdown().await;
-                running.stop().await;
-            }
-            MembershipEnd::LeaveRequested(mode, _) => {
-                let timeouts = if *mode == LeaveMode::Forced {
-                    FORCED
-                } else {
-                    GRACEFUL
-                };
-                let cleared = running.clean_up(timeouts).await;
-                let leftovers = running.leftovers(cleared);
-                if *mode == LeaveMode::Graceful && cleared == CleanupResult::Incomplete {
-                    running.stop().await;
-                    return Ok(MembershipEnd::LeaveFailed(end.into_responder(), leftovers));
-                }
-                self.delete_membership(running).await?;
-                return Ok(MembershipEnd::LeaveCompleted(end.into_responder(), leftovers));
-            }
-            MembershipEnd::Removed(reason) => {
-                let reason = reason.clone();
-                self.state
-                    .send_modify(|state| (state.phase, state.message) = (DaemonPhase::Removed, reason));
-                running.clean_up(GRACEFUL).await;
-                self.delete_membership(running).await?;
-            }
-            MembershipEnd::Rejoin(..) => {
-                running.clean_up(GRACEFUL).await;
-                self.delete_membership(running).await?;
-            }
-            MembershipEnd::Reconnect(..) => running.stop().await,
-            MembershipEnd::LeaveCompleted(..) | MembershipEnd::LeaveFailed(..) => {}
+    /// Cleans up the host and deletes the membership. If a graceful leave cannot finish the cleanup, the host
+    /// stays a member and its membership is returned.
+    async fn leave(
+        &self,
+        running: ActiveMembership,
+        mode: LeaveMode,
+        responder: Responder<Vec<String>>,
+    ) -> Result<Option<Member>, DaemonError> {
+        let is_forced = mode == LeaveMode::Forced;
+        let leftovers = running.clean_up(if is_forced { FORCED } else { GRACEFUL }).await;
+        if !is_forced && let Some(leftovers) = &leftovers {
+            running.stop().await;
+            let reason = format!(
+                "cannot leave the cluster because cleanup of this host is incomplete: {leftovers}; use \
+                 --force to leave anyway"
+            );
+            reject(responder, &reason);
+            return Ok(self.identity_store.load()?);
         }
-        Ok(end)
+        self.delete_membership(running).await?;
+        respond(responder, Ok(leftovers.into_iter().collect()));
+        Ok(None)
     }
 
     async fn delete_membership(&self, running: ActiveMembership) -> Result<(), DaemonError> {
@@ -413,9 +381,7 @@ impl Daemon {
             os: std::env::consts::OS.to_owned(),
             arch: std::env::consts::ARCH.to_owned(),
             ipv6: Ipv6State::detect(),
-            resource_sources: crate::task::generic_resources::ResourceSources::with_file(
-                self.args.resources.clone(),
-            ),
+            resource_sources: ResourceSources::with_file(self.args.resources.clone()),
         };
         let engine: Arc<dyn Engine> = Arc::new(
             DockerEngine::new(&self.args.engine)
@@ -434,8 +400,7 @@ impl Daemon {
         let (stop, stopped) = watch::channel(false);
         let agent = tokio::spawn(agent.run(stopped.clone()));
         let (session_status, session_status_rx) = watch::channel(SessionStatus::default());
-        let managers = Arc::new(Mutex::new(membership.managers.clone()));
-        let link = SessionContext {
+        let context = SessionContext {
             credentials: LiveCredentials::new(member.credentials),
             identity_dir: self.identity_store.dir.clone(),
             machine: self.identity_store.machine,
@@ -443,7 +408,7 @@ impl Daemon {
             engine,
             agent: handle.clone(),
             advertise: self.advertise().unwrap_or_default(),
-            managers,
+            managers: Arc::new(Mutex::new(membership.managers.clone())),
             contents,
             manager_socket: self.args.manager_socket.clone(),
             renew: Arc::default(),
@@ -451,8 +416,8 @@ impl Daemon {
         };
         let ended = CancellationToken::new();
         let on_end = ended.clone().drop_guard();
-        tokio::spawn(session::export_usage(&link, ended.clone()));
-        let session = tokio::spawn(session::run(link, stopped).inspect(move |_| drop(on_end)));
+        tokio::spawn(session::export_usage(&context, ended.clone()));
+        let session = tokio::spawn(session::run(context, stopped).inspect(move |_| drop(on_end)));
         Ok(ActiveMembership {
             membership,
             store,
@@ -480,7 +445,7 @@ impl Daemon {
                 () = running.ended.cancelled() => return MembershipEnd::Removed(running.removal_message()),
                 Some(request) = self.requests.recv() => match request {
                     DaemonCommand::Init(..) | DaemonCommand::Unlock(..) | DaemonCommand::Recover(..) | DaemonCommand::Restore(..) => request.reject(MANAGER_ONLY_MESSAGE),
-                    DaemonCommand::Leave(mode, responder) => return MembershipEnd::LeaveRequested(mode, responder),
+                    DaemonCommand::Leave(mode, responder) => return MembershipEnd::Leave(mode, responder),
                     DaemonCommand::Reconnect(request, responder) => match identity::reconnect(&self.identity_store, &request).await {
                         Ok(joined) => return MembershipEnd::Reconnect(Box::new(joined), responder),
                         Err(error) => reject(responder, &error.to_string()),
@@ -521,7 +486,7 @@ struct ActiveMembership {
     handle: AgentHandle,
     stop: watch::Sender<bool>,
     agent: JoinHandle<()>,
-    session: JoinHandle<SessionExit>,
+    session: JoinHandle<()>,
     /// Cancelled when the session task ends.
     ended: CancellationToken,
     session_status: watch::Receiver<SessionStatus>,
@@ -556,25 +521,16 @@ impl ActiveMembership {
     }
 
     /// Ends the session, then removes the cluster's containers, networks and files and waits until they are
-    /// gone or a timeout expires.
-    async fn clean_up(&self, timeouts: LeaveTimeouts) -> CleanupResult {
+    /// gone. If a timeout expires first, returns a message that describes the leftovers.
+    async fn clean_up(&self, timeouts: LeaveTimeouts) -> Option<String> {
         self.session.abort();
         self.handle.send(ManagerCommand::RemoveAll);
-        let cleared = timeouts.wait(self.handle.progress.clone()).await;
-        for leftovers in self.leftovers(cleared) {
-            tracing::error!("{leftovers}");
+        if timeouts.wait(self.handle.progress.clone()).await == CleanupResult::Complete {
+            return None;
         }
-        cleared
-    }
-
-    fn leftovers(&self, cleared: CleanupResult) -> Vec<String> {
-        match cleared {
-            CleanupResult::Complete => Vec::new(),
-            CleanupResult::Incomplete => vec![leave::leftovers_message(
-                &self.handle.progress.borrow(),
-                self.membership.cluster,
-            )],
-        }
+        let leftovers = leave::leftovers_message(&self.handle.progress.borrow(), self.membership.cluster);
+        tracing::error!("{leftovers}");
+        Some(leftovers)
     }
 
     async fn stop_tasks_at_host_shutdown(&self) {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! assignment --plan()--> ContainerPlan --Engine::create--> container
-//! container  --Engine::list, inspect, events--> Listed, Observed, EngineEvent
+//! container  --Engine::list, inspect, events--> ListedContainer, ObservedContainer, EngineEvent
 //! ```
 //!
 //! There are two implementations. `docker` calls a real Engine, and `fake` simulates one in memory. Neither
@@ -28,19 +28,17 @@ use async_trait::async_trait;
 use exec::Execution;
 use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
-use shoal_proto::id::{ClusterId, NodeId, TaskId};
+use shoal_proto::id::{ClusterId, TaskId};
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::net::view::TrafficEncryption;
 use shoal_proto::object::service::{Platform, Protocol};
 use shoal_proto::spec::command::{CommandSpec, TerminalSize};
-use shoal_proto::time::Timestamp;
 
 use crate::network::default_route::DefaultRoute;
 
 pub use plan::{
-    Attachment, ContainerPlan, DeviceRequest, FileMount, IsDefaultRoute, NetworkMode, Networks, NodeInfo,
-    PlanError, container_name, network_name, plan,
+    Attachment, ContainerPlan, DeviceRequest, FileMount, NetworkMode, Networks, NodeInfo, PlanError, plan,
 };
 pub use volume::{ContainerOwner, LABEL_STAGED, LABEL_VOLUME_HELPER, ObservedVolume, VolumeUser};
 
@@ -64,6 +62,12 @@ pub const LABEL_NETWORK: &str = "io.shoal.network";
 
 /// The oldest Engine API version that the agent supports.
 pub const API_MIN: (u32, u32) = (1, 41);
+
+/// A stream of bytes that is uploaded to the Engine.
+pub type Upload = BoxStream<'static, std::io::Result<bytes::Bytes>>;
+
+/// A stream of items from the Engine.
+pub type EngineStream<T> = BoxStream<'static, EngineResult<T>>;
 
 /// An error from an Engine call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -129,8 +133,6 @@ pub type EngineResult<T> = Result<T, EngineError>;
 /// Properties of the Engine and its host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EngineInfo {
-    /// The hostname that the Engine reports.
-    pub hostname: String,
     /// Operating system, such as `linux`.
     pub os: String,
     /// CPU architecture, such as `x86_64`.
@@ -208,8 +210,6 @@ pub struct ObservedContainer {
     pub name: String,
     /// The task that the container belongs to.
     pub task: TaskId,
-    /// The service name from the container's labels.
-    pub service: String,
     /// The host's boot id when the container was created.
     pub boot: String,
     /// The lifecycle state.
@@ -224,8 +224,6 @@ pub struct ObservedContainer {
     pub memory_limit_bytes: u64,
     /// The Engine's error message if the container failed to start.
     pub error: String,
-    /// The exit time, once the container has exited.
-    pub finished_at: Option<Timestamp>,
     /// The container's address on each network, by network name. Empty unless it is running.
     pub addresses: BTreeMap<String, IpAddr>,
     /// The ports that the Engine publishes, as pairs of container port and host port.
@@ -247,24 +245,16 @@ pub struct ListedContainer {
     pub task: TaskId,
     /// The lifecycle state.
     pub state: ContainerState,
-    /// `healthy`, `unhealthy`, `starting`, or empty without a health check.
-    pub health: String,
+    /// The health status, without the check's output. `None` without a health check.
+    pub health: Option<Health>,
 }
 
 impl ListedContainer {
     /// Returns whether the state or health differs from the last inspection, or there has been none.
     #[must_use]
     pub fn differs(&self, known: Option<&ObservedContainer>) -> bool {
-        let Some(known) = known else {
-            return true;
-        };
-        let health = match &known.health {
-            None => "",
-            Some(Health::Starting) => "starting",
-            Some(Health::Healthy) => "healthy",
-            Some(Health::Unhealthy(_)) => "unhealthy",
-        };
-        known.state != self.state || health != self.health
+        let status = |health: &Option<Health>| health.as_ref().map(std::mem::discriminant);
+        known.is_none_or(|known| known.state != self.state || status(&known.health) != status(&self.health))
     }
 }
 
@@ -327,7 +317,7 @@ pub struct EngineEvent {
     pub action: String,
 }
 
-/// Selects the log lines to read from a container.
+/// Selects the lines to read from a container's stdout and stderr.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogQuery {
     /// Whether to keep streaming new lines.
@@ -336,10 +326,6 @@ pub struct LogQuery {
     pub tail: Option<u64>,
     /// Earliest time, in seconds since the Unix epoch. Zero means no limit.
     pub since_s: u64,
-    /// Whether to include stdout.
-    pub stdout: bool,
-    /// Whether to include stderr.
-    pub stderr: bool,
 }
 
 /// A chunk of a container's log.
@@ -385,7 +371,9 @@ pub trait Engine: Send + Sync + 'static {
     async fn events(&self, cluster: ClusterId) -> EngineResult<BoxStream<'static, EngineEvent>>;
 
     /// Returns whether the node has the image.
-    async fn image_present(&self, reference: &str) -> EngineResult<bool>;
+    async fn image_present(&self, reference: &str) -> EngineResult<bool> {
+        Ok(self.image_volumes(reference).await?.is_some())
+    }
 
     /// Returns the paths that a local image declares with `VOLUME`, or `None` if the node does not have the
     /// image.
@@ -403,10 +391,7 @@ pub trait Engine: Send + Sync + 'static {
     ) -> EngineResult<()>;
 
     /// Loads images from an archive in the format of `docker save`.
-    async fn load_images(
-        &self,
-        archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,
-    ) -> EngineResult<()>;
+    async fn load_images(&self, archive: Upload) -> EngineResult<()>;
 
     /// Resolves a reference to its current digest and platforms in the registry.
     async fn resolve(
@@ -441,9 +426,6 @@ pub trait Engine: Send + Sync + 'static {
     /// Removes a network. Fails if it is in use, and succeeds if it does not exist.
     async fn remove_network(&self, name: &str) -> EngineResult<()>;
 
-    /// Connects a container to an additional network. Succeeds if it is already connected.
-    async fn connect(&self, container: &str, attachment: &Attachment) -> EngineResult<()>;
-
     /// Creates a volume unless it exists.
     async fn ensure_volume(&self, plan: &VolumePlan) -> EngineResult<()>;
 
@@ -459,30 +441,17 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Streams a volume's files as a tar archive, with owners and modes. Fails with `NotFound` if the volume
     /// does not exist.
-    async fn read_volume(
-        &self,
-        cluster: ClusterId,
-        name: &str,
-    ) -> EngineResult<BoxStream<'static, EngineResult<bytes::Bytes>>>;
+    async fn read_volume(&self, cluster: ClusterId, name: &str) -> EngineResult<EngineStream<bytes::Bytes>>;
 
     /// Extracts an archive from `read_volume`, optionally gzip-compressed, into an existing volume.
-    async fn write_volume(
-        &self,
-        cluster: ClusterId,
-        name: &str,
-        archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,
-    ) -> EngineResult<()>;
+    async fn write_volume(&self, cluster: ClusterId, name: &str, archive: Upload) -> EngineResult<()>;
 
     /// Swaps the contents of two volumes that are host directories. Fails with a conflict, and leaves both
     /// unchanged, if a container uses `one` or starts to use it during the swap.
     async fn exchange_volumes(&self, cluster: ClusterId, one: &str, other: &str) -> EngineResult<()>;
 
     /// Streams a container's log.
-    async fn logs(
-        &self,
-        container: &str,
-        query: LogQuery,
-    ) -> EngineResult<BoxStream<'static, EngineResult<LogChunk>>>;
+    async fn logs(&self, container: &str, query: LogQuery) -> EngineResult<EngineStream<LogChunk>>;
 
     /// Returns a container's current resource usage.
     async fn usage(&self, container: &str) -> EngineResult<Usage>;
@@ -499,13 +468,4 @@ pub trait Engine: Send + Sync + 'static {
     /// Terminates a command after its client has disconnected: sends SIGHUP, then SIGKILL if needed. Succeeds
     /// if the command has already exited.
     async fn hang_up(&self, execution: &str) -> EngineResult<()>;
-}
-
-/// Returns the labels that identify the owning cluster and node.
-#[must_use]
-pub fn ownership_labels(cluster: ClusterId, node: NodeId) -> BTreeMap<String, String> {
-    BTreeMap::from([
-        (LABEL_CLUSTER.to_owned(), cluster.to_string()),
-        (LABEL_NODE.to_owned(), node.to_string()),
-    ])
 }

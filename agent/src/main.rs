@@ -5,9 +5,7 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 use shoal_agent::daemon;
-use shoal_agent::daemon::config::{
-    Cli, Command, JoinArgs, LeaveArgs, ReconnectArgs, RunArgs, SocketArgs, TunnelArgs,
-};
+use shoal_agent::daemon::config::{Cli, Command, JoinArgs, LeaveArgs, ReconnectArgs, SocketArgs};
 use shoal_agent::network::wireguard::userspace;
 use shoal_daemon::args::label_map;
 use shoal_daemon::command::LeaveMode;
@@ -38,24 +36,20 @@ fn main() -> ExitCode {
 
 async fn dispatch(cli: Cli) -> anyhow::Result<ExitCode> {
     match cli.command {
-        Command::Run(args) => Ok(run(*args).await),
-        Command::Join(args) => join(args).await,
-        Command::Reconnect(args) => reconnect(args).await,
-        Command::Leave(args) => leave(args).await,
-        Command::Status(args) => status(&args).await,
-        Command::Tunnel(args) => tunnel(&args).await,
+        Command::Run(args) => {
+            log_to_stderr("info");
+            let stop = stopped_by_signal("received a stop signal");
+            return Ok(exit_code(DaemonKind::Agent, daemon::run(*args, stop).await));
+        }
+        Command::Join(args) => join(args).await?,
+        Command::Reconnect(args) => reconnect(args).await?,
+        Command::Leave(args) => leave(args).await?,
+        Command::Status(socket) => println!("{}", connect(&socket).await?.status().await?),
+        Command::Tunnel(args) => {
+            log_to_stderr("warn");
+            userspace::run(&args.device, &args.socket).await?;
+        }
     }
-}
-
-async fn run(args: RunArgs) -> ExitCode {
-    log_to_stderr("info");
-    let stop = stopped_by_signal("received a stop signal");
-    exit_code(DaemonKind::Agent, daemon::run(args, stop).await)
-}
-
-async fn tunnel(args: &TunnelArgs) -> anyhow::Result<ExitCode> {
-    log_to_stderr("warn");
-    userspace::run(&args.device, &args.socket).await?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -63,7 +57,7 @@ async fn connect(socket: &SocketArgs) -> Result<DaemonClient, DaemonCallError> {
     DaemonClient::connect(DaemonKind::Agent, &socket.socket).await
 }
 
-async fn join(args: JoinArgs) -> anyhow::Result<ExitCode> {
+async fn join(args: JoinArgs) -> anyhow::Result<()> {
     let advertise = args.advertise.map(|address| address.to_string());
     let options = JoinOptions {
         address: args.address,
@@ -83,10 +77,10 @@ async fn join(args: JoinArgs) -> anyhow::Result<ExitCode> {
         "this host {state} node {} of cluster {}",
         response.node, response.cluster
     );
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-async fn reconnect(args: ReconnectArgs) -> anyhow::Result<ExitCode> {
+async fn reconnect(args: ReconnectArgs) -> anyhow::Result<()> {
     let token = args.token.read(DaemonKind::Agent)?;
     let response = connect(&args.socket)
         .await?
@@ -98,10 +92,10 @@ async fn reconnect(args: ReconnectArgs) -> anyhow::Result<ExitCode> {
         "node {} is connected to cluster {}",
         response.node, response.cluster
     );
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-async fn leave(args: LeaveArgs) -> anyhow::Result<ExitCode> {
+async fn leave(args: LeaveArgs) -> anyhow::Result<()> {
     let mode = if args.force {
         LeaveMode::Forced
     } else {
@@ -112,10 +106,5 @@ async fn leave(args: LeaveArgs) -> anyhow::Result<ExitCode> {
         "this host left the cluster; its volumes were kept; run `shoal node rm` to remove it from the node \
          list"
     );
-    Ok(ExitCode::SUCCESS)
-}
-
-async fn status(args: &SocketArgs) -> anyhow::Result<ExitCode> {
-    println!("{}", connect(args).await?.status().await?);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }

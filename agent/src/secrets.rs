@@ -45,6 +45,13 @@ pub enum SecretsError {
     },
 }
 
+fn io_error(path: &Path) -> impl Fn(io::Error) -> SecretsError {
+    |source| SecretsError::Io {
+        path: path.to_owned(),
+        source,
+    }
+}
+
 /// Whether a file is a secret or a config.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileKind {
@@ -124,10 +131,7 @@ impl SecretFiles {
             let dir = self.dir(file.kind, task);
             make_dir(&dir)?;
             let path = dir.join(number.to_string());
-            write_file(&path, file).map_err(|source| SecretsError::Io {
-                path: path.clone(),
-                source,
-            })?;
+            write_file(&path, file).map_err(io_error(&path))?;
             paths.push(path);
         }
         Ok(paths)
@@ -138,10 +142,7 @@ impl SecretFiles {
     /// # Errors
     /// Fails if `chown` fails.
     pub fn set_owner(path: &Path, uid: u32, gid: u32) -> Result<(), SecretsError> {
-        chown(path, Some(uid), Some(gid)).map_err(|source| SecretsError::Io {
-            path: path.to_owned(),
-            source,
-        })
+        chown(path, Some(uid), Some(gid)).map_err(io_error(path))
     }
 
     /// Removes the files of all tasks that are not in `wanted`. Returns the tasks that had files removed.
@@ -169,10 +170,7 @@ impl SecretFiles {
 
 fn make_dir(path: &Path) -> Result<(), SecretsError> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.map_err(|source| SecretsError::Io {
-        path: path.to_owned(),
-        source,
-    })
+    created.map_err(io_error(path))
 }
 
 fn is_in_memory(path: &Path) -> bool {
@@ -207,10 +205,7 @@ fn write_file(path: &Path, file: &NewFile<'_>) -> io::Result<()> {
 }
 
 fn task_dirs(root: &Path) -> Result<Vec<(TaskId, PathBuf)>, SecretsError> {
-    let failed = |source| SecretsError::Io {
-        path: root.to_owned(),
-        source,
-    };
+    let failed = io_error(root);
     let entries = match fs::read_dir(root) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -218,7 +213,7 @@ fn task_dirs(root: &Path) -> Result<Vec<(TaskId, PathBuf)>, SecretsError> {
     };
     let mut out = Vec::new();
     for entry in entries {
-        let entry = entry.map_err(failed)?;
+        let entry = entry.map_err(&failed)?;
         // Skip entries that are not named after a task id: the agent did not create them.
         if let Some(task) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
             out.push((task, entry.path()));

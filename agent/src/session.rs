@@ -93,17 +93,6 @@ pub struct SessionStatus {
     pub manager: String,
     /// The latest error, or the manager's warnings.
     pub message: String,
-    /// The node's epoch in the latest session.
-    pub epoch: u64,
-}
-
-/// Why the session loop exited.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SessionExit {
-    /// The node was removed from the cluster. Holds the manager's message.
-    Removed(String),
-    /// The agent is stopping.
-    Stopped,
 }
 
 /// Why one session ended.
@@ -153,44 +142,41 @@ impl SessionContext {
         }
     }
 
-    fn expected_peer(&self) -> ExpectedPeer {
-        ExpectedPeer::manager(self.facts.cluster)
+    async fn dial(&self, address: &str) -> anyhow::Result<Channel> {
+        Ok(dial(
+            address,
+            ExpectedPeer::manager(self.facts.cluster),
+            &self.credentials,
+        )
+        .await?)
     }
 
-    async fn dial(&self, address: &str) -> Result<Channel, String> {
-        dial(address, self.expected_peer(), &self.credentials)
-            .await
-            .map_err(|error| error.to_string())
-    }
-
-    fn update_status(&self, change: impl FnOnce(&mut SessionStatus)) {
-        self.session_status.send_modify(change);
+    fn set_message(&self, message: String) {
+        self.session_status.send_modify(|status| status.message = message);
     }
 }
 
-/// Maintains a session with the leader until the node is removed or `stop` becomes true.
-pub async fn run(context: SessionContext, mut stop: watch::Receiver<bool>) -> SessionExit {
+/// Converts an RPC status into an error that prints only the status message.
+fn status_error(status: Status) -> anyhow::Error {
+    anyhow::Error::msg(status.message().to_owned())
+}
+
+/// Maintains a session with the leader until the node is removed or `stop` becomes true. After a removal, the
+/// session's status holds the manager's message.
+pub async fn run(context: SessionContext, mut stop: watch::Receiver<bool>) {
     let renewal = tokio::spawn(renewal::run(context.clone()));
     let (description_tx, description) = watch::channel(None);
     let describer = tokio::spawn(describe::run(context.clone(), description_tx));
     let (engine, cluster) = (Arc::clone(&context.engine), context.facts.cluster);
     let sweeper = tokio::spawn(async move { crate::volumes::sweep(&*engine, cluster).await });
-    let heartbeats = heartbeat::start(
-        context.credentials.clone(),
-        context.expected_peer(),
-        context.agent.progress.clone(),
-    );
-    let ended = tokio::select! {
-        _ = stop.wait_for(|stop| *stop) => SessionExit::Stopped,
-        message = reconnect_loop(&context, &heartbeats, &description) => SessionExit::Removed(message),
-    };
+    let heartbeats = heartbeat::start(&context);
+    tokio::select! {
+        _ = stop.wait_for(|stop| *stop) => {}
+        message = reconnect_loop(&context, &heartbeats, &description) => context.set_message(message),
+    }
     renewal.abort();
     describer.abort();
     sweeper.abort();
-    if let SessionExit::Removed(message) = &ended {
-        context.update_status(|session_status| session_status.message.clone_from(message));
-    }
-    ended
 }
 
 /// Runs sessions one after another until the node is removed. Returns the manager's removal message.
@@ -199,7 +185,7 @@ async fn reconnect_loop(
     heartbeats: &heartbeat::HeartbeatHandle,
     description: &describe::DescriptionReceiver,
 ) -> String {
-    let (mut backoff, mut log_limiter) = (Backoff::new(), FailureLogLimiter::default());
+    let (mut backoff, mut log_limiter) = (Backoff::RECONNECT, FailureLogLimiter::default());
     let mut hint: Option<String> = None;
     let mut previous: Option<String> = None;
     let mut redirects = 0;
@@ -211,7 +197,7 @@ async fn reconnect_loop(
             }
             let (reason, accepted) = run_session(context, heartbeats, description, &address).await;
             if accepted {
-                (backoff, redirects) = (Backoff::new(), 0);
+                (backoff, redirects) = (Backoff::RECONNECT, 0);
                 log_limiter.reset();
                 tried.clear();
                 previous = Some(address.clone());
@@ -229,8 +215,7 @@ async fn reconnect_loop(
         }
         if hint.is_none() {
             redirects = 0;
-            let wait_ms = rand::random_range(backoff.next_ms());
-            tokio::time::sleep(Duration::from_millis(wait_ms)).await;
+            backoff.sleep().await;
         }
     }
 }
@@ -258,9 +243,7 @@ async fn handle_disconnect(
     match reason {
         DisconnectReason::Removed(error) => NextStep::Removed(error),
         DisconnectReason::Redirect(leader) if leader.is_empty() => {
-            context.update_status(|session_status| {
-                session_status.message = "the cluster currently has no leader".to_owned()
-            });
+            context.set_message("the cluster currently has no leader".to_owned());
             tokio::time::sleep(Duration::from_millis(NO_LEADER_MS)).await;
             NextStep::TryNextManager
         }
@@ -269,7 +252,7 @@ async fn handle_disconnect(
             if let Some(suppressed) = log_limiter.should_log(address, &error, clock::now()) {
                 tracing::warn!(address, error, suppressed, "cannot connect to manager");
             }
-            context.update_status(|session_status| session_status.message = error);
+            context.set_message(error);
             NextStep::TryNextManager
         }
         DisconnectReason::Rejected(status) if is_removed(&status) => {
@@ -279,7 +262,7 @@ async fn handle_disconnect(
             if let Some(suppressed) = log_limiter.should_log(address, status.message(), clock::now()) {
                 tracing::warn!(address, code = ?status.code(), message = status.message(), suppressed, "manager rejected the session");
             }
-            context.update_status(|session_status| session_status.message = status.message().to_owned());
+            context.set_message(status.message().to_owned());
             if is_expired(&status) {
                 renewal::renew_with(context, address).await;
             }
@@ -297,14 +280,22 @@ async fn run_session(
 ) -> (DisconnectReason, bool) {
     let channel = match context.dial(address).await {
         Ok(channel) => channel,
-        Err(error) => return (DisconnectReason::Lost(error), false),
+        Err(error) => return (DisconnectReason::Lost(error.to_string()), false),
     };
-    let mut pump = stream::SessionStream::new(context, heartbeats, address, channel, description.clone());
-    let reason = pump.run().await;
-    heartbeats.pause();
+    let mut stream = stream::SessionStream {
+        context,
+        heartbeats,
+        address,
+        channel,
+        epoch: None,
+    };
+    let reason = stream.run(description.clone()).await;
+    heartbeats.target.send_replace(None);
     context.contents.set_channel(None);
-    context.update_status(|session_status| session_status.manager.clear());
-    (reason, pump.accepted())
+    context
+        .session_status
+        .send_modify(|status| status.manager.clear());
+    (reason, stream.epoch.is_some())
 }
 
 #[cfg(test)]

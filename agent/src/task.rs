@@ -140,6 +140,15 @@ pub struct NodeEnv {
     pub instance: Option<String>,
 }
 
+impl NodeEnv {
+    fn run_environment(&self) -> RunEnvironment {
+        RunEnvironment {
+            boot: self.boot.clone(),
+            instance: self.instance.clone().unwrap_or_default(),
+        }
+    }
+}
+
 /// The desired state of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DesiredTask<'a> {
@@ -196,11 +205,7 @@ impl TaskRecord {
             if reported.state >= TaskState::Running {
                 record.post_start = PostStartState::Done;
             }
-            let instance = env.instance.clone().unwrap_or_default();
-            record.started = Some(RunEnvironment {
-                boot: env.boot.clone(),
-                instance,
-            });
+            record.started = Some(env.run_environment());
         }
         record
     }
@@ -233,18 +238,14 @@ impl TaskRecord {
         self.status.fault = end.fault;
         self.status.exit_code = end.exit_code.or(self.status.exit_code);
         self.status.healthy = None;
-        let message = end.message.clone();
         self.status.reason = end.reason.map(Box::new);
-        self.advance(state, &message, now);
+        self.advance(state, &end.message, now);
     }
 
     /// Applies a job's outcome. Every outcome except a progress update completes the job.
     pub fn apply_outcome(&mut self, job_outcome: JobOutcome, now: Timestamp) {
         match job_outcome {
-            JobOutcome::Progress(message) => {
-                let state = self.status.state;
-                return self.advance(state, &message, now);
-            }
+            JobOutcome::Progress(message) => return self.advance(self.status.state, &message, now),
             JobOutcome::Prepared(container) => {
                 self.status.container = Some(container.as_str().into());
                 self.tries = 0;
@@ -276,10 +277,7 @@ impl TaskRecord {
                 self.post_start = PostStartState::Pending;
             }
             self.tries += 1;
-            let wait_ms = RETRY_FIRST_MS
-                .saturating_mul(1 << self.tries.min(10))
-                .min(RETRY_MAX_MS);
-            self.not_before = Some(now + wait_ms);
+            self.not_before = Some(now + self.backoff_ms());
             return self.advance(self.status.state, &message, now);
         }
         match self.job {
@@ -304,12 +302,13 @@ impl TaskRecord {
         }
     }
 
+    fn backoff_ms(&self) -> u64 {
+        (RETRY_FIRST_MS << self.tries.min(10)).min(RETRY_MAX_MS)
+    }
+
     fn defer(&mut self, message: &str, now: Timestamp) {
-        let wait_ms = RETRY_FIRST_MS
-            .saturating_mul(1 << self.tries.min(10))
-            .min(RETRY_MAX_MS);
+        self.not_before = Some(now + self.backoff_ms());
         self.tries += 1;
-        self.not_before = Some(now + wait_ms);
         let warning = Some(&self.warning).filter(|warning| !warning.is_empty());
         let message = warning.map_or_else(|| message.to_owned(), |warning| format!("{message}: {warning}"));
         self.advance(self.status.state, &message, now);
@@ -441,11 +440,7 @@ impl TaskRecord {
         self.advance(TaskState::Starting, "", env.now);
         // Record the start before it happens. From here on, a missing container fails the task, so the task
         // never runs twice.
-        let instance = env.instance.clone().unwrap_or_default();
-        self.started = Some(RunEnvironment {
-            boot: env.boot.clone(),
-            instance,
-        });
+        self.started = Some(env.run_environment());
         Some(TaskAction::Start(self.task, container.to_owned()))
     }
 
@@ -459,8 +454,7 @@ impl TaskRecord {
         if let Some(seen) = running {
             if self.stop_cause.is_none() {
                 self.stop_cause = Some(StopCause::Requested);
-                let state = self.status.state;
-                self.advance(state, "stopping", env.now);
+                self.advance(self.status.state, "stopping", env.now);
             }
             return Some(TaskAction::Stop(self.task, seen.id.clone()));
         }

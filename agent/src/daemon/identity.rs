@@ -47,24 +47,18 @@ pub enum JoinResult {
 /// Fails if the host belongs to another cluster, the manager cannot be verified, or the manager rejects the
 /// request.
 pub async fn join(store: &IdentityStore, request: &JoinCommand) -> Result<JoinResult, IdentityError> {
-    let folder = &store.dir;
-    if let Some(current) = folder
-        .membership(store.machine)
-        .map_err(IdentityStoreError::from)?
-    {
-        let roots = folder.roots().map_err(IdentityStoreError::from)?;
-        let same_cluster = roots.is_some_and(|roots| roots.contains(request.token.root()));
-        let worker_credentials = folder
-            .credentials(Role::Worker)
-            .map_err(IdentityStoreError::from)?;
-        if same_cluster && worker_credentials.is_some() {
+    let (dir, store_error) = (&store.dir, IdentityStoreError::from);
+    if let Some(current) = dir.membership(store.machine).map_err(store_error)? {
+        let roots = dir.roots().map_err(store_error)?;
+        let has_certificate = dir.credentials(Role::Worker).map_err(store_error)?.is_some();
+        if !roots.is_some_and(|roots| roots.contains(request.token.root())) {
+            return match request.existing {
+                ExistingMembership::Keep => Err(other_cluster_error(&current, request).await),
+                _ => Ok(JoinResult::ResetRequired),
+            };
+        }
+        if has_certificate {
             return Ok(JoinResult::AlreadyMember);
-        }
-        if !same_cluster && request.existing == ExistingMembership::Keep {
-            return Err(other_cluster_error(&current, request).await);
-        }
-        if !same_cluster {
-            return Ok(JoinResult::ResetRequired);
         }
     }
     let (member, warnings) = store

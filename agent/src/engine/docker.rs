@@ -21,12 +21,13 @@ mod usage;
 mod volume;
 
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bollard::errors::Error as ClientError;
+use bollard::models::{ContainerSummary, Network};
 use bollard::query_parameters::{
     EventsOptionsBuilder, ListContainersOptionsBuilder, ListNetworksOptionsBuilder, LogsOptionsBuilder,
 };
@@ -39,9 +40,9 @@ use shoal_proto::spec::command::{CommandSpec, TerminalSize};
 
 use super::exec::Execution;
 use super::{
-    API_MIN, Attachment, ContainerPlan, Engine, EngineError, EngineEvent, EngineInfo, EngineResult,
+    API_MIN, ContainerPlan, Engine, EngineError, EngineEvent, EngineInfo, EngineResult, EngineStream,
     LABEL_CLUSTER, LABEL_NETWORK, ListedContainer, LogChunk, LogQuery, NetworkPlan, ObservedContainer,
-    ObservedNetwork, ObservedVolume, RegistryCredentials, ResolvedImage, Usage, VolumePlan,
+    ObservedNetwork, ObservedVolume, RegistryCredentials, ResolvedImage, Upload, Usage, VolumePlan,
 };
 
 /// Timeout for calls other than stops, pulls and streams.
@@ -50,6 +51,7 @@ const CALL_TIMEOUT_S: u64 = 60;
 const DEFAULT_BRIDGE: &str = "bridge";
 
 /// A client for the Docker Engine on a Unix socket.
+#[derive(Default)]
 pub struct DockerEngine {
     socket: PathBuf,
     client: OnceLock<Docker>,
@@ -72,12 +74,7 @@ impl DockerEngine {
         let path = address.strip_prefix("unix://").unwrap_or(address);
         Self {
             socket: PathBuf::from(path),
-            client: OnceLock::new(),
-            api: Mutex::new(None),
-            log_driver: Mutex::new(None),
-            network_creation_lock: tokio::sync::Mutex::new(()),
-            start_lock: tokio::sync::RwLock::new(()),
-            pull_ledger: None,
+            ..Self::default()
         }
     }
 
@@ -88,12 +85,6 @@ impl DockerEngine {
             pull_ledger: Some(tokio::sync::Mutex::new(file)),
             ..self
         }
-    }
-
-    /// Returns the path of the Engine's socket.
-    #[must_use]
-    pub fn socket(&self) -> &Path {
-        &self.socket
     }
 
     /// Returns a new client for the same socket, for streams and tasks that outlive `self`. It shares no
@@ -108,8 +99,7 @@ impl DockerEngine {
         }
         let path = self.socket.to_string_lossy();
         let client = Docker::connect_with_unix(&path, CALL_TIMEOUT_S, API_DEFAULT_VERSION);
-        let client = client.map_err(|error| self.convert_error(error))?;
-        let client = client.with_request_modifier(auth::use_base64url);
+        let client = self.check(client)?.with_request_modifier(auth::use_base64url);
         Ok(self.client.get_or_init(|| client).clone())
     }
 
@@ -139,6 +129,31 @@ impl DockerEngine {
         }
     }
 
+    /// Converts the error of a bollard response.
+    fn check<T>(&self, response: Result<T, ClientError>) -> EngineResult<T> {
+        response.map_err(|error| self.convert_error(error))
+    }
+
+    /// Like `check`, but returns `None` if the object does not exist.
+    fn if_found<T>(&self, response: Result<T, ClientError>) -> EngineResult<Option<T>> {
+        match self.check(response) {
+            Err(EngineError::NotFound(_)) => Ok(None),
+            other => other.map(Some),
+        }
+    }
+
+    async fn list_containers(
+        &self,
+        options: ListContainersOptionsBuilder,
+    ) -> EngineResult<Vec<ContainerSummary>> {
+        self.check(self.client()?.list_containers(Some(options.build())).await)
+    }
+
+    async fn list_networks(&self, filters: &Filters) -> EngineResult<Vec<Network>> {
+        let options = ListNetworksOptionsBuilder::new().filters(filters).build();
+        self.check(self.client()?.list_networks(Some(options)).await)
+    }
+
     /// Converts a response into success or failure, for callers that do not need the body.
     ///
     /// bollard rejects some valid bodies, such as a volume for which the plugin returns a `Status`. It parses
@@ -156,11 +171,7 @@ impl DockerEngine {
         if let Some(driver) = cached {
             return Ok(driver);
         }
-        let info = self
-            .client()?
-            .info()
-            .await
-            .map_err(|error| self.convert_error(error))?;
+        let info = self.check(self.client()?.info().await)?;
         let driver = info.logging_driver.unwrap_or_default();
         *cache() = Some(driver.clone());
         Ok(driver)
@@ -178,8 +189,7 @@ impl DockerEngine {
     /// Fetches the API version and refreshes the cache, since the Engine may have been upgraded. Fails if the
     /// version is below `API_MIN`.
     async fn fetch_api_version(&self) -> EngineResult<(u32, u32)> {
-        let version = self.client()?.version().await;
-        let version = version.map_err(|error| self.convert_error(error))?;
+        let version = self.check(self.client()?.version().await)?;
         let text = version.api_version.unwrap_or_default();
         let api = parse_api(&text);
         let api = api.ok_or_else(|| {
@@ -216,16 +226,18 @@ fn parse_api(text: &str) -> Option<(u32, u32)> {
     Some((major.parse().ok()?, minor.parse().ok()?))
 }
 
-fn cluster_filter(cluster: impl std::fmt::Display) -> HashMap<String, Vec<String>> {
-    HashMap::from([("label".to_owned(), vec![format!("{LABEL_CLUSTER}={cluster}")])])
+/// The filters of a list request: the accepted values by filter name.
+type Filters = HashMap<&'static str, Vec<String>>;
+
+fn cluster_filter(cluster: impl std::fmt::Display) -> Filters {
+    Filters::from([("label", vec![format!("{LABEL_CLUSTER}={cluster}")])])
 }
 
 #[async_trait]
 impl Engine for DockerEngine {
     async fn info(&self) -> EngineResult<EngineInfo> {
-        let client = self.client()?;
         let api = self.fetch_api_version().await?;
-        let info = client.info().await.map_err(|error| self.convert_error(error))?;
+        let info = self.check(self.client()?.info().await)?;
         let mut options = info.security_options.iter().flatten();
         if options.any(|option| option == "name=rootless") {
             return Err(EngineError::Rootless);
@@ -235,47 +247,29 @@ impl Engine for DockerEngine {
 
     async fn instance_id(&self) -> EngineResult<String> {
         self.api().await?;
-        let found = self.client()?.inspect_network(DEFAULT_BRIDGE, None).await;
-        match found.map_err(|error| self.convert_error(error)) {
-            Ok(network) => Ok(network.id.unwrap_or_default()),
+        match self.if_found(self.client()?.inspect_network(DEFAULT_BRIDGE, None).await)? {
+            Some(network) => Ok(network.id.unwrap_or_default()),
             // The Engine runs with `bridge: none`. Its restarts cannot be detected, so the exits that they
             // cause are attributed to the containers.
-            Err(EngineError::NotFound(_)) => Ok("no default bridge".to_owned()),
-            Err(error) => Err(error),
+            None => Ok("no default bridge".to_owned()),
         }
     }
 
     async fn list(&self, cluster: ClusterId) -> EngineResult<Vec<ListedContainer>> {
-        let options = ListContainersOptionsBuilder::new()
-            .all(true)
-            .filters(&cluster_filter(cluster))
-            .build();
-        let list = self
-            .client()?
-            .list_containers(Some(options))
-            .await
-            .map_err(|error| self.convert_error(error))?;
+        let options = ListContainersOptionsBuilder::new().filters(&cluster_filter(cluster));
+        let list = self.list_containers(options.all(true)).await?;
         Ok(list.into_iter().filter_map(convert::listed).collect())
     }
 
     async fn inspect(&self, container: &str) -> EngineResult<Option<ObservedContainer>> {
-        match self
-            .client()?
-            .inspect_container(container, None)
-            .await
-            .map_err(|error| self.convert_error(error))
-        {
-            Ok(seen) => Ok(convert::observed(seen)),
-            Err(EngineError::NotFound(_)) => Ok(None),
-            Err(error) => Err(error),
-        }
+        let found = self.if_found(self.client()?.inspect_container(container, None).await)?;
+        Ok(found.and_then(convert::observed))
     }
 
     async fn port_publisher(&self, protocol: Protocol, port: u16) -> EngineResult<Option<String>> {
-        let filters = HashMap::from([("publish".to_owned(), vec![format!("{port}/{protocol}")])]);
-        let options = ListContainersOptionsBuilder::new().filters(&filters).build();
-        let list = self.client()?.list_containers(Some(options)).await;
-        let list = list.map_err(|error| self.convert_error(error))?;
+        let filters = Filters::from([("publish", vec![format!("{port}/{protocol}")])]);
+        let options = ListContainersOptionsBuilder::new().filters(&filters);
+        let list = self.list_containers(options).await?;
         let name = list.into_iter().find_map(|found| found.names?.pop());
         Ok(name.map(|name| name.trim_start_matches('/').to_owned()))
     }
@@ -285,17 +279,13 @@ impl Engine for DockerEngine {
         *self.api.lock().unwrap_or_else(PoisonError::into_inner) = None;
         *self.log_driver.lock().unwrap_or_else(PoisonError::into_inner) = None;
         let mut filters = cluster_filter(cluster);
-        filters.insert("type".to_owned(), vec!["container".to_owned()]);
+        filters.insert("type", vec!["container".to_owned()]);
         let options = EventsOptionsBuilder::new().filters(&filters).build();
         let stream = self.client()?.events(Some(options));
         let stream = stream.take_while(|item| futures::future::ready(item.is_ok()));
         Ok(stream
             .filter_map(async |item| item.ok().and_then(convert::event))
             .boxed())
-    }
-
-    async fn image_present(&self, reference: &str) -> EngineResult<bool> {
-        Ok(image::inspect(self, reference).await?.is_some())
     }
 
     async fn image_volumes(&self, reference: &str) -> EngineResult<Option<Vec<String>>> {
@@ -315,11 +305,10 @@ impl Engine for DockerEngine {
     ) -> EngineResult<()> {
         let was_present = self.image_present(reference).await?;
         image::pull(self, reference, credentials, progress).await?;
-        if was_present {
-            Ok(())
-        } else {
-            pull_ledger::record(self, reference).await
+        if !was_present {
+            pull_ledger::record(self, reference).await?;
         }
+        Ok(())
     }
 
     async fn resolve(
@@ -330,10 +319,7 @@ impl Engine for DockerEngine {
         image::resolve(self, reference, credentials).await
     }
 
-    async fn load_images(
-        &self,
-        archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,
-    ) -> EngineResult<()> {
+    async fn load_images(&self, archive: Upload) -> EngineResult<()> {
         image::load(self, archive).await
     }
 
@@ -348,10 +334,7 @@ impl Engine for DockerEngine {
     async fn start(&self, container: &str) -> EngineResult<()> {
         let _start_guard = self.start_lock.read().await;
         // bollard treats 304 (already running) as success.
-        self.client()?
-            .start_container(container, None)
-            .await
-            .map_err(|error| self.convert_error(error))
+        self.check(self.client()?.start_container(container, None).await)
     }
 
     async fn stop(&self, container: &str, grace_ms: u64) -> EngineResult<()> {
@@ -368,14 +351,7 @@ impl Engine for DockerEngine {
     }
 
     async fn networks(&self, cluster: ClusterId) -> EngineResult<Vec<ObservedNetwork>> {
-        let options = ListNetworksOptionsBuilder::new()
-            .filters(&cluster_filter(cluster))
-            .build();
-        let list = self
-            .client()?
-            .list_networks(Some(options))
-            .await
-            .map_err(|error| self.convert_error(error))?;
+        let list = self.list_networks(&cluster_filter(cluster)).await?;
         let seen = list.into_iter().filter_map(|network| {
             let id = network.labels?.remove(LABEL_NETWORK)?;
             Some(ObservedNetwork {
@@ -388,10 +364,6 @@ impl Engine for DockerEngine {
 
     async fn remove_network(&self, name: &str) -> EngineResult<()> {
         network::remove(self, name).await
-    }
-
-    async fn connect(&self, container: &str, attachment: &Attachment) -> EngineResult<()> {
-        network::connect(self, container, attachment).await
     }
 
     async fn ensure_volume(&self, plan: &VolumePlan) -> EngineResult<()> {
@@ -410,20 +382,11 @@ impl Engine for DockerEngine {
         volume::is_empty(self, name).await
     }
 
-    async fn read_volume(
-        &self,
-        cluster: ClusterId,
-        name: &str,
-    ) -> EngineResult<BoxStream<'static, EngineResult<bytes::Bytes>>> {
+    async fn read_volume(&self, cluster: ClusterId, name: &str) -> EngineResult<EngineStream<bytes::Bytes>> {
         volume::read(self, cluster, name).await
     }
 
-    async fn write_volume(
-        &self,
-        cluster: ClusterId,
-        name: &str,
-        archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,
-    ) -> EngineResult<()> {
+    async fn write_volume(&self, cluster: ClusterId, name: &str, archive: Upload) -> EngineResult<()> {
         volume::fill(self, cluster, name, archive).await
     }
 
@@ -431,29 +394,22 @@ impl Engine for DockerEngine {
         volume::exchange(self, cluster, one, other).await
     }
 
-    async fn logs(
-        &self,
-        container: &str,
-        query: LogQuery,
-    ) -> EngineResult<BoxStream<'static, EngineResult<LogChunk>>> {
+    async fn logs(&self, container: &str, query: LogQuery) -> EngineResult<EngineStream<LogChunk>> {
         let tail = query
             .tail
             .map_or_else(|| "all".to_owned(), |lines| lines.to_string());
         let options = LogsOptionsBuilder::new()
             .follow(query.follow)
-            .stdout(query.stdout)
-            .stderr(query.stderr)
+            .stdout(true)
+            .stderr(true)
             .since(i32::try_from(query.since_s).unwrap_or(i32::MAX))
             .timestamps(true)
             .tail(&tail)
             .build();
         let engine = self.detached();
         let stream = self.client()?.logs(container, Some(options));
-        let stream = stream.map(move |item| {
-            item.map(convert::log_chunk)
-                .map_err(|error| engine.convert_error(error))
-        });
-        Ok(stream.boxed())
+        let chunks = stream.map(move |item| engine.check(item).map(convert::log_chunk));
+        Ok(chunks.boxed())
     }
 
     async fn usage(&self, container: &str) -> EngineResult<Usage> {

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use futures::stream::BoxStream;
 use shoal_proto::spec::command::CommandSpec;
 use tokio::io::AsyncWrite;
 
-use super::{Engine, EngineResult};
+use super::{Engine, EngineResult, EngineStream};
 
 /// Initial interval for polling the exit code, which the Engine has only a moment after the output ends. It
 /// doubles up to `POLL_INTERVAL_MAX`.
@@ -25,7 +24,7 @@ pub struct Execution {
     /// The Engine's exec id.
     pub id: String,
     /// The command's output. Empty for a detached command.
-    pub output: BoxStream<'static, EngineResult<ExecOutput>>,
+    pub output: EngineStream<ExecOutput>,
     /// The command's standard input, or `None` if it has none. Shutting it down sends EOF.
     pub input: Option<Pin<Box<dyn AsyncWrite + Send>>>,
 }

@@ -116,11 +116,8 @@ impl FakeCore {
     }
 
     fn exit_all(&mut self, code: i64) {
-        let running = self
-            .containers
-            .values()
-            .filter(|entry| entry.observed.state == ContainerState::Running);
-        for id in running.map(|entry| entry.observed.id.clone()).collect::<Vec<_>>() {
+        let running = self.all().filter(|seen| seen.state == ContainerState::Running);
+        for id in running.map(|seen| seen.id.clone()).collect::<Vec<_>>() {
             self.exit(&id, code);
         }
     }
@@ -185,12 +182,6 @@ impl FakeCore {
     #[must_use]
     pub fn instance(&self) -> Option<String> {
         (!self.unreachable).then(|| format!("life-{}", self.generation))
-    }
-
-    /// Returns the names of the existing networks.
-    #[must_use]
-    pub fn network_names(&self) -> Vec<String> {
-        self.networks.keys().cloned().collect()
     }
 
     /// Returns the events since the last call.
@@ -266,32 +257,25 @@ impl FakeCore {
 
     fn create(&mut self, plan: ContainerPlan) -> EngineResult<String> {
         self.check_failure(FakeCall::Create)?;
-        if let Some(entry) = self
-            .containers
-            .values()
-            .find(|entry| entry.plan.name == plan.name)
-        {
-            return Ok(entry.observed.id.clone());
+        if let Some(existing) = self.all().find(|seen| seen.name == plan.name) {
+            return Ok(existing.id.clone());
         }
         if !self.images.contains(&plan.image) {
             return Err(EngineError::NotFound(format!("No such image: {}", plan.image)));
         }
         self.created_count += 1;
         let id = format!("c{:04}", self.created_count);
-        let label = |name: &str| plan.labels.get(name).cloned().unwrap_or_default();
         let observed = ObservedContainer {
             id: id.clone(),
             name: plan.name.clone(),
             task: plan.task,
-            service: label("com.docker.swarm.service.name"),
-            boot: label(LABEL_BOOT),
+            boot: plan.labels.get(LABEL_BOOT).cloned().unwrap_or_default(),
             state: ContainerState::Created,
             health: None,
             exit_code: None,
             oom_killed: false,
             memory_limit_bytes: plan.resources.limits.memory_bytes,
             error: String::new(),
-            finished_at: None,
             addresses: BTreeMap::new(),
             host_ports: Vec::new(),
             pid: None,
@@ -317,13 +301,13 @@ impl FakeCore {
             return Ok(());
         }
         entry.observed.state = ContainerState::Running;
-        let check = entry
+        let test = entry
             .plan
             .spec
             .health
             .as_ref()
-            .is_some_and(|check| check.test.first().is_some_and(|w| w != "NONE"));
-        entry.observed.health = check.then_some(Health::Starting);
+            .and_then(|check| check.test.first());
+        entry.observed.health = test.filter(|kind| *kind != "NONE").map(|_| Health::Starting);
         let networks = match &entry.plan.network_mode {
             NetworkMode::Bridges(bridges) if bridges.is_empty() => vec!["bridge".to_owned()],
             NetworkMode::Bridges(bridges) => bridges.iter().map(|bridge| bridge.network.clone()).collect(),
@@ -341,15 +325,10 @@ impl FakeCore {
 
     fn stop(&mut self, container: &str) -> EngineResult<()> {
         self.check_failure(FakeCall::Stop)?;
-        let Some(entry) = self.containers.get(container) else {
-            return Ok(());
-        };
-        let (name, running) = (
-            entry.observed.name.clone(),
-            entry.observed.state == ContainerState::Running,
-        );
-        if running {
-            self.calls.push(format!("stop {name}"));
+        if let Some(seen) = self.container(container)
+            && seen.state == ContainerState::Running
+        {
+            self.calls.push(format!("stop {}", seen.name));
             self.exit(container, 143);
         }
         Ok(())

@@ -7,30 +7,13 @@ use shoal_proto::spec::placeholder::{Segment, UnknownPlaceholder, parse_segments
 /// The placeholder values for one task on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PlaceholderValues {
-    fields: BTreeMap<String, String>,
-    labels: BTreeMap<String, String>,
+    /// The values by placeholder name, such as `.Node.Hostname`.
+    pub fields: BTreeMap<String, String>,
+    /// The service's labels, for `{{index .Service.Labels "key"}}`.
+    pub labels: BTreeMap<String, String>,
 }
 
 impl PlaceholderValues {
-    /// Creates the values from a map with keys such as `.Node.Hostname`, and from the service's labels for
-    /// `{{index .Service.Labels "key"}}`.
-    #[must_use]
-    pub fn new(fields: BTreeMap<String, String>, labels: BTreeMap<String, String>) -> Self {
-        Self { fields, labels }
-    }
-
-    /// Returns the values by placeholder name.
-    #[must_use]
-    pub fn fields(&self) -> &BTreeMap<String, String> {
-        &self.fields
-    }
-
-    /// Returns the service's labels.
-    #[must_use]
-    pub fn labels(&self) -> &BTreeMap<String, String> {
-        &self.labels
-    }
-
     /// Expands every placeholder in `text`. A label that the service does not have expands to an empty
     /// string.
     ///
@@ -54,7 +37,10 @@ mod tests {
         let fields = [(".Node.Hostname", "h1"), (".Task.Slot", "3")];
         let labels = [("tier", "front")];
         let own = |(k, v): (&str, &str)| (k.to_owned(), v.to_owned());
-        PlaceholderValues::new(fields.map(own).into(), labels.map(own).into())
+        PlaceholderValues {
+            fields: fields.map(own).into(),
+            labels: labels.map(own).into(),
+        }
     }
 
     #[test]

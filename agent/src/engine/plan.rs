@@ -87,18 +87,9 @@ pub struct Attachment {
     /// The container's IPv6 address. `None` if the network has no IPv6 on this node.
     pub ipv6_address: Option<Ipv6Addr>,
     /// Whether this network carries the container's default route.
-    pub default_route: IsDefaultRoute,
+    pub is_default_route: bool,
     /// Driver options for the container's interface.
     pub options: BTreeMap<String, String>,
-}
-
-/// Whether a network carries a container's default route.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IsDefaultRoute {
-    /// The default route uses this network.
-    Yes,
-    /// The default route does not use this network.
-    No,
 }
 
 /// A container's network mode.
@@ -189,16 +180,9 @@ pub enum PlanError {
     },
 }
 
-/// Returns the name of a task's container.
-#[must_use]
-pub fn container_name(assigned: &AssignedTask) -> String {
-    assigned.task_name()
-}
-
 /// Returns a cluster network's name on the Engine. Only the ingress network is renamed, because an Engine in
 /// Swarm mode has its own.
-#[must_use]
-pub fn network_name(spec: &NetworkSpec) -> String {
+fn network_name(spec: &NetworkSpec) -> String {
     if spec.name == INGRESS_NAME {
         return format!("shoal_{INGRESS_NAME}");
     }
@@ -224,20 +208,21 @@ pub fn plan(
     let log = assigned.template.log_driver.as_ref();
     let log = log.or(assigned.default_log.as_deref()).cloned();
     let log = log.unwrap_or_else(LogDriver::bounded_default);
-    let files = file_mounts(&spec);
+    let attached = || assigned.networks().filter_map(|id| networks.get(&id));
+    let network_plans = attached().map(|network| network_plan(network, node_info));
     Ok(ContainerPlan {
         task: assigned.task,
-        name: container_name(assigned),
+        name: assigned.task_name(),
         image: spec.image_reference(),
         labels: labels(assigned, node_info),
         resources: assigned.template.resources,
         log,
-        gateway: gateway(assigned, networks, node_info),
-        networks: network_plans(assigned, networks, node_info)?,
+        gateway: attached().find_map(|network| network.gateway_of(node_info.node)),
+        networks: network_plans.collect::<Result<_, _>>()?,
         volumes: volume_plans(&spec, assigned),
         network_mode,
         host_ports: assigned.template.host_ports.clone(),
-        files,
+        files: file_mounts(&spec),
         device_requests: Vec::new(),
         spec,
         values,
@@ -249,7 +234,7 @@ fn values(assigned: &AssignedTask, node_info: &NodeInfo) -> PlaceholderValues {
         SlotKey::Number(number) => number.to_string(),
         SlotKey::Node(node) => node.to_string(),
     };
-    let plain = [
+    let fields = [
         (".Service.ID", assigned.service.to_string()),
         (".Service.Name", assigned.service_name.clone()),
         (".Node.ID", node_info.node.to_string()),
@@ -260,11 +245,10 @@ fn values(assigned: &AssignedTask, node_info: &NodeInfo) -> PlaceholderValues {
         (".Task.Name", assigned.task_name()),
         (".Task.Slot", slot),
     ];
-    let plain = plain
-        .into_iter()
-        .map(|(name, value)| (name.to_owned(), value))
-        .collect();
-    PlaceholderValues::new(plain, assigned.service_labels.clone())
+    PlaceholderValues {
+        fields: fields.map(|(name, value)| (name.to_owned(), value)).into(),
+        labels: assigned.service_labels.clone(),
+    }
 }
 
 /// Expands placeholders in the fields where Swarm does: environment, hostname, mounts, and volume labels and
@@ -345,11 +329,7 @@ fn network_mode(
                     network: network_name(&network.spec),
                     address,
                     ipv6_address: address.and_then(|address| Some(prefix?.address(address))),
-                    default_route: if default_network == Some(*id) {
-                        IsDefaultRoute::Yes
-                    } else {
-                        IsDefaultRoute::No
-                    },
+                    is_default_route: default_network == Some(*id),
                     options: used.driver_options.clone(),
                 });
             }
@@ -368,26 +348,11 @@ fn ipv6_prefix(network: &Network, node_info: &NodeInfo) -> Option<Ipv6Prefix> {
     has_ipv6.then(|| Ipv6Prefix::of_cluster(node_info.cluster))
 }
 
-fn gateway(assigned: &AssignedTask, networks: &Networks, node_info: &NodeInfo) -> Option<Ipv4Addr> {
-    let mut gateways = assigned
-        .networks()
-        .filter_map(|id| networks.get(&id)?.gateway_of(node_info.node));
-    gateways.next()
-}
-
-fn network_plans(
-    assigned: &AssignedTask,
-    networks: &Networks,
-    node_info: &NodeInfo,
-) -> Result<Vec<NetworkPlan>, PlanError> {
-    let named = assigned.networks().filter_map(|id| networks.get(&id));
-    named.map(|network| network_plan(network, node_info)).collect()
-}
-
 fn network_plan(network: &Network, node_info: &NodeInfo) -> Result<NetworkPlan, PlanError> {
     let spec = &network.spec;
     let mut labels = spec.labels.clone();
-    labels.extend(super::ownership_labels(node_info.cluster, node_info.node));
+    labels.insert(LABEL_CLUSTER.to_owned(), node_info.cluster.to_string());
+    labels.insert(LABEL_NODE.to_owned(), node_info.node.to_string());
     labels.insert(LABEL_NETWORK.to_owned(), network.id.to_string());
     // The bridge driver rejects overlay options such as `encrypted` and VXLAN ids.
     let mut options = match spec.driver.as_str() {

@@ -56,14 +56,14 @@ impl ObservedVolume {
     #[must_use]
     pub fn active_user(&self) -> Option<&VolumeUser> {
         let mut users = self.users.iter();
-        users.find(|active_user| active_user.state != ContainerState::Exited)
+        users.find(|user| user.state != ContainerState::Exited)
     }
 
     /// Returns the first running container with a writable mount of the volume.
     #[must_use]
     pub fn writer(&self) -> Option<&VolumeUser> {
         let mut users = self.users.iter();
-        users.find(|active_user| active_user.writable && active_user.state == ContainerState::Running)
+        users.find(|user| user.writable && user.state == ContainerState::Running)
     }
 
     /// Returns whether the volume is a plain host directory, as opposed to a file system that is mounted only

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use gotmpl::{MissingKey, Template, TemplateError, Value};
 use shoal_proto::object::config::CONFIG_BYTES_MAX;
@@ -39,9 +40,9 @@ pub(crate) struct RenderedFile {
 /// State that the template functions record during rendering.
 #[derive(Default)]
 struct RenderState {
-    uses_secret: bool,
+    uses_secret: AtomicBool,
     /// The quoted argument of the function call that failed.
-    failed_argument: Option<String>,
+    failed_argument: OnceLock<String>,
 }
 
 /// Renders `file`. `all` holds all secrets and configs of the same task.
@@ -61,12 +62,11 @@ pub(crate) fn render(
     let with_context = |detail: String| format!("template of {kind} {}{detail}", file.name);
     let text = std::str::from_utf8(&file.bytes)
         .map_err(|error| with_context(format!(": invalid UTF-8 at byte {}", error.valid_up_to())))?;
-    let state = Arc::new(Mutex::new(RenderState::default()));
+    let state = Arc::new(RenderState::default());
     let rendered = execute(text, new_template(all, env, &state), values);
-    let state = state.lock().unwrap_or_else(PoisonError::into_inner);
-    let bytes = rendered
-        .map_err(|error| with_context(format_error(text, &error, state.failed_argument.as_deref())))?;
-    let kind = if state.uses_secret {
+    let failed_argument = state.failed_argument.get().map(String::as_str);
+    let bytes = rendered.map_err(|error| with_context(format_error(text, &error, failed_argument)))?;
+    let kind = if state.uses_secret.load(Ordering::Relaxed) {
         FileKind::Secret
     } else {
         file.kind
@@ -81,7 +81,7 @@ fn execute(text: &str, template: Template, values: &PlaceholderValues) -> Result
 }
 
 /// Returns an empty Go template with the functions that Swarm adds to the language.
-fn new_template(all: &Arc<Vec<SourceFile>>, env: &[String], state: &Arc<Mutex<RenderState>>) -> Template {
+fn new_template(all: &Arc<Vec<SourceFile>>, env: &[String], state: &Arc<RenderState>) -> Template {
     let pairs = env.iter().filter_map(|pair| pair.split_once('='));
     let env: BTreeMap<String, String> = pairs.map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
     let variable = lookup_function(state, "environment variable", move |name| {
@@ -91,10 +91,7 @@ fn new_template(all: &Arc<Vec<SourceFile>>, env: &[String], state: &Arc<Mutex<Re
     let secret_state = state.clone();
     let secrets = file_lookup(all, FileKind::Secret);
     let secret = lookup_function(state, "secret", move |name| {
-        secret_state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .uses_secret = true;
+        secret_state.uses_secret.store(true, Ordering::Relaxed);
         secrets(name)
     });
     let config = lookup_function(state, "config", file_lookup(all, FileKind::Config));
@@ -113,7 +110,7 @@ type LookupResult = Result<String, Vec<String>>;
 /// Builds a template function that looks up one name. If the name is unknown, the error lists the known
 /// names.
 fn lookup_function(
-    state: &Arc<Mutex<RenderState>>,
+    state: &Arc<RenderState>,
     description: &'static str,
     find: impl Fn(&str) -> LookupResult + Send + Sync + 'static,
 ) -> impl Fn(&[Value]) -> Result<Value, TemplateError> + Send + Sync + 'static {
@@ -124,22 +121,15 @@ fn lookup_function(
                 "expected one quoted {description} name"
             )));
         };
-        find(name)
-            .map(|text| Value::String(text.into()))
-            .map_err(|known| {
-                state
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .failed_argument = Some(format!("\"{name}\""));
-                let known = if known.is_empty() {
-                    "none".to_owned()
-                } else {
-                    known.join(", ")
-                };
-                TemplateError::Exec(format!(
-                    "the task has no {description} named {name:?}; available: {known}"
-                ))
-            })
+        let known = match find(name) {
+            Ok(text) => return Ok(Value::String(text.into())),
+            Err(known) if known.is_empty() => "none".to_owned(),
+            Err(known) => known.join(", "),
+        };
+        state.failed_argument.get_or_init(|| format!("\"{name}\""));
+        Err(TemplateError::Exec(format!(
+            "the task has no {description} named {name:?}; available: {known}"
+        )))
     }
 }
 
@@ -186,50 +176,34 @@ fn index(arguments: &[Value]) -> Result<Value, TemplateError> {
     })
 }
 
-/// Converts dotted placeholder names into nested maps, so that `.Service.Name` is the key `Name` in the map
-/// `Service`.
+/// Returns the template's data: the placeholder values and the service's labels.
 fn value_tree(values: &PlaceholderValues) -> Value {
-    let mut root = BTreeMap::new();
-    for (path, value) in values.fields() {
-        let segments: Vec<&str> = path.split('.').skip(1).collect();
-        insert_path(&mut root, &segments, Value::String(value.as_str().into()));
+    let string = |text: &str| Value::String(text.into());
+    let labels = values
+        .labels
+        .iter()
+        .map(|(key, text)| (key.clone(), string(text)));
+    let mut entries = vec![("Service.Labels", Value::from(labels.collect::<BTreeMap<_, _>>()))];
+    for (path, text) in &values.fields {
+        entries.push((path.trim_start_matches('.'), string(text)));
     }
-    let labels = values.labels().iter();
-    let labels: BTreeMap<String, Value> = labels
-        .map(|(key, value)| (key.clone(), Value::String(value.as_str().into())))
-        .collect();
-    insert_path(&mut root, &["Service", "Labels"], Value::from(labels));
-    into_value(root)
+    nest(entries)
 }
 
-/// A node in the tree of placeholder values.
-enum ValueNode {
-    Leaf(Value),
-    Map(BTreeMap<String, ValueNode>),
-}
-
-fn insert_path(root: &mut BTreeMap<String, ValueNode>, segments: &[&str], value: Value) {
-    let Some((first, rest)) = segments.split_first() else {
-        return;
-    };
-    if rest.is_empty() {
-        root.insert((*first).to_owned(), ValueNode::Leaf(value));
-        return;
+/// Converts dotted names into nested maps, so that `Service.Name` is the key `Name` in the map `Service`.
+fn nest(entries: Vec<(&str, Value)>) -> Value {
+    let mut map = BTreeMap::new();
+    let mut groups = BTreeMap::<&str, Vec<_>>::new();
+    for (path, value) in entries {
+        match path.split_once('.') {
+            Some((key, rest)) => groups.entry(key).or_default().push((rest, value)),
+            None => drop(map.insert(path.to_owned(), value)),
+        }
     }
-    let children = root
-        .entry((*first).to_owned())
-        .or_insert_with(|| ValueNode::Map(BTreeMap::new()));
-    if let ValueNode::Map(children) = children {
-        insert_path(children, rest, value);
+    for (key, group) in groups {
+        map.insert(key.to_owned(), nest(group));
     }
-}
-
-fn into_value(root: BTreeMap<String, ValueNode>) -> Value {
-    let one = |(key, branch)| match branch {
-        ValueNode::Leaf(value) => (key, value),
-        ValueNode::Map(children) => (key, into_value(children)),
-    };
-    Value::from(root.into_iter().map(one).collect::<BTreeMap<String, Value>>())
+    Value::from(map)
 }
 
 /// Formats an error as `, line 3, column 8: …`. Execution errors carry no position, so this searches the

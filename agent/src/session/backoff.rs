@@ -1,34 +1,47 @@
-//! Reconnect backoff with jitter, and rate limiting for the log lines about failed attempts. Both are pure:
-//! the caller sleeps and reads the clock.
+//! Retry backoff with jitter, and rate limiting for the log lines about failed attempts.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use shoal_proto::time::Timestamp;
 
-/// Initial upper bound of the delay between rounds. It doubles after each round, up to `MAX_MS`.
-const FIRST_MS: u64 = 100;
-/// Maximum delay, which bounds how long a recovered manager goes unnoticed.
-const MAX_MS: u64 = 8_000;
 /// Minimum interval between two log lines about the same failure.
 const LOG_INTERVAL_MS: u64 = 60_000;
 /// Maximum number of tracked failures. At the limit the table is cleared, so each failure is logged again.
 const TRACKED_FAILURES_MAX: usize = 64;
 
-/// Exponential backoff between rounds of connection attempts.
+/// Exponential backoff between rounds of attempts.
 #[derive(Debug)]
-pub(super) struct Backoff(u64);
+pub(super) struct Backoff {
+    /// Upper bound of the next delay. It doubles after each round, up to `max_ms`.
+    upper_ms: u64,
+    max_ms: u64,
+}
 
 impl Backoff {
-    pub(super) const fn new() -> Self {
-        Self(FIRST_MS)
+    /// For connecting to a manager. The maximum bounds how long a recovered manager goes unnoticed.
+    pub(super) const RECONNECT: Self = Self {
+        upper_ms: 100,
+        max_ms: 8_000,
+    };
+    /// For renewing the certificate. A root rotation reaches all nodes at once, and the leader's signing rate
+    /// is limited.
+    pub(super) const RENEWAL: Self = Self {
+        upper_ms: 2_000,
+        max_ms: 60_000,
+    };
+
+    /// Sleeps for the next delay. The delay is random, so that agents do not retry at the same time.
+    pub(super) async fn sleep(&mut self) {
+        let delay_ms = rand::random_range(self.next_ms());
+        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
     }
 
-    /// Returns the range of the next delay in milliseconds. The caller picks a random value from it, so that
-    /// agents that lost the same manager do not reconnect at the same time.
-    pub(super) fn next_ms(&mut self) -> RangeInclusive<u64> {
-        let upper_ms = self.0;
-        self.0 = (upper_ms * 2).min(MAX_MS);
+    /// Returns the range of the next delay in milliseconds.
+    fn next_ms(&mut self) -> RangeInclusive<u64> {
+        let upper_ms = self.upper_ms;
+        self.upper_ms = (upper_ms * 2).min(self.max_ms);
         upper_ms / 2..=upper_ms
     }
 }
@@ -37,9 +50,9 @@ impl Backoff {
 #[derive(Debug, Default)]
 pub(super) struct FailureLogLimiter(BTreeMap<(String, String), FailureEntry>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct FailureEntry {
-    logged_at: Timestamp,
+    logged_at: Option<Timestamp>,
     suppressed: u64,
 }
 
@@ -51,22 +64,15 @@ impl FailureLogLimiter {
             self.0.clear();
         }
         let key = (address.to_owned(), message.to_owned());
-        let Some(entry) = self.0.get_mut(&key) else {
-            let (logged_at, suppressed) = (now, 0);
-            self.0.insert(
-                key,
-                FailureEntry {
-                    logged_at,
-                    suppressed,
-                },
-            );
-            return Some(0);
-        };
-        if now.ms_since(entry.logged_at) < LOG_INTERVAL_MS {
+        let entry = self.0.entry(key).or_default();
+        if entry
+            .logged_at
+            .is_some_and(|at| now.ms_since(at) < LOG_INTERVAL_MS)
+        {
             entry.suppressed += 1;
             return None;
         }
-        entry.logged_at = now;
+        entry.logged_at = Some(now);
         Some(std::mem::take(&mut entry.suppressed))
     }
 
@@ -78,12 +84,14 @@ impl FailureLogLimiter {
 
 #[cfg(test)]
 mod tests {
-    use super::{Backoff, FailureLogLimiter, MAX_MS, TRACKED_FAILURES_MAX};
+    use super::{Backoff, FailureLogLimiter, TRACKED_FAILURES_MAX};
     use crate::testing::at;
+
+    const MAX_MS: u64 = Backoff::RECONNECT.max_ms;
 
     #[test]
     fn delay_doubles_up_to_the_maximum() {
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::RECONNECT;
         let waits: Vec<_> = (0..12).map(|_| backoff.next_ms()).collect();
         assert_eq!(waits[0], 50..=100);
         assert_eq!(waits[1], 100..=200);

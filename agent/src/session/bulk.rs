@@ -7,17 +7,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use anyhow::{Result, anyhow};
 use futures::{Stream, StreamExt as _};
-use shoal_proto::id::TaskId;
 use shoal_proto::object::service::IngressPort;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
-use shoal_proto::wire::{self, bulk_down, bulk_up::Message as Up};
+use shoal_proto::wire::{self, bulk_down::Message as Down, bulk_up::Message as Up};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{SessionContext, convert, exec, image, logs, usage, volume};
-use crate::engine::ListedContainer;
+use super::{SessionContext, convert, exec, image, logs, status_error, usage, volume};
 use crate::network::port_taken;
 use crate::network::reconciler::desired::encrypted_mtu;
 use crate::network::repairs::Repair;
@@ -32,7 +31,37 @@ const REQUESTS_MAX: usize = 1_024;
 /// Capacity of a request's input queue. A full queue applies backpressure to the whole connection.
 const INPUT_QUEUE_MAX: usize = 4;
 
-pub(super) type BulkSender = mpsc::Sender<wire::BulkUp>;
+type BulkSender = mpsc::Sender<wire::BulkUp>;
+
+/// Sends the responses to one request.
+pub(super) struct Responder {
+    pub(super) out: BulkSender,
+    /// The request's id, which each response repeats.
+    pub(super) request: u64,
+}
+
+impl Responder {
+    pub(super) async fn send(&self, message: Up) -> Result<()> {
+        send(&self.out, message).await
+    }
+
+    /// Confirms the start of a streaming request.
+    pub(super) async fn open(&self) -> Result<()> {
+        let request = self.request;
+        self.send(Up::Open(wire::PipeOpen { request })).await
+    }
+
+    /// Sends a chunk of a stream's data.
+    pub(super) async fn chunk(&self, bytes: Vec<u8>, stderr: bool) -> Result<()> {
+        let request = self.request;
+        self.send(Up::Piece(wire::Piece {
+            request,
+            stderr,
+            bytes,
+        }))
+        .await
+    }
+}
 
 /// Input from the client to a running request.
 #[derive(Debug)]
@@ -53,21 +82,22 @@ struct BulkRequest {
 
 pub(super) async fn run(context: SessionContext, address: String, bulk_id: u64) {
     if let Err(error) = serve(&context, &address, bulk_id).await {
-        tracing::warn!(address, error, "bulk connection failed");
+        tracing::warn!(address, error = error.to_string(), "bulk connection failed");
     }
 }
 
-async fn serve(context: &SessionContext, address: &str, bulk_id: u64) -> Result<(), String> {
+async fn serve(context: &SessionContext, address: &str, bulk_id: u64) -> Result<()> {
     let channel = context.dial(address).await?;
     let (out, up) = mpsc::channel(OUTGOING_QUEUE_MAX);
     send(&out, Up::Attach(bulk_id)).await?;
     let mut down = DispatcherClient::new(channel)
         .bulk(ReceiverStream::new(up))
         .await
-        .map_err(status_message)?
+        .map_err(status_error)?
         .into_inner();
     let dispatching = dispatch(&mut down, &out, |request, message, input_rx| {
-        handle_request(context.clone(), out.clone(), request, message, input_rx)
+        let out = out.clone();
+        handle_request(context.clone(), Responder { out, request }, message, input_rx)
     });
     tokio::select! {
         result = dispatching => result,
@@ -83,21 +113,21 @@ async fn dispatch<A, F>(
     down: &mut (impl Stream<Item = Result<wire::BulkDown, tonic::Status>> + Unpin),
     out: &BulkSender,
     handle_request: A,
-) -> Result<(), String>
+) -> Result<()>
 where
-    A: Fn(u64, bulk_down::Message, mpsc::Receiver<BulkInput>) -> F,
+    A: Fn(u64, Down, mpsc::Receiver<BulkInput>) -> F,
     F: Future<Output = ()> + Send + 'static,
 {
     let permits = Arc::new(Semaphore::new(CONCURRENT_REQUESTS_MAX));
     let mut jobs: BTreeMap<u64, BulkRequest> = BTreeMap::new();
-    while let Some(params) = down.next().await.transpose().map_err(status_message)? {
+    while let Some(params) = down.next().await.transpose().map_err(status_error)? {
         jobs.retain(|_, job| !job.running.is_finished());
         let request = params.request;
         let input = match params.message {
-            Some(bulk_down::Message::Input(bytes)) => BulkInput::Chunk(bytes),
-            Some(bulk_down::Message::InputEnd(_)) => BulkInput::End,
-            Some(bulk_down::Message::Resize(size)) => BulkInput::Resize(size),
-            Some(bulk_down::Message::Cancel(_)) | None => {
+            Some(Down::Input(bytes)) => BulkInput::Chunk(bytes),
+            Some(Down::InputEnd(_)) => BulkInput::End,
+            Some(Down::Resize(size)) => BulkInput::Resize(size),
+            Some(Down::Cancel(_)) | None => {
                 jobs.remove(&request);
                 continue;
             }
@@ -129,152 +159,87 @@ async fn run_with_permit(permits: Arc<Semaphore>, handler: impl Future<Output = 
     handler.await;
 }
 
-fn status_message(status: tonic::Status) -> String {
-    status.message().to_owned()
-}
-
-pub(super) async fn send(out: &BulkSender, message: Up) -> Result<(), String> {
-    let envelope = wire::BulkUp {
-        message: Some(message),
-    };
-    out.send(envelope)
-        .await
-        .map_err(|_| "the bulk connection is closed".to_owned())
+async fn send(out: &BulkSender, message: Up) -> Result<()> {
+    let message = Some(message);
+    let sent = out.send(wire::BulkUp { message }).await;
+    sent.map_err(|_| anyhow!("the bulk connection is closed"))
 }
 
 async fn handle_request(
     context: SessionContext,
-    out: BulkSender,
-    request: u64,
-    message: bulk_down::Message,
+    out: Responder,
+    message: Down,
     input: mpsc::Receiver<BulkInput>,
 ) {
-    let result = match message {
-        bulk_down::Message::Logs(params) => {
-            logs::read(&context.engine, context.facts.cluster, &out, request, params).await
-        }
-        bulk_down::Message::Resolve(params) => resolve(&context, &out, request, params).await,
-        bulk_down::Message::Pull(params) => pull(&context, params).await,
-        bulk_down::Message::LookAtNetwork(_) => report_network(&context, &out, request).await,
-        bulk_down::Message::Measure(_) => usage::measure(&context, &out, request).await,
-        bulk_down::Message::Run(params) => exec::run(&context, &out, request, params, input).await,
-        bulk_down::Message::LookAtVolumes(params) => volume::list(&context, &out, request, params).await,
-        bulk_down::Message::RemoveVolume(params) => volume::remove(&context, params).await,
-        bulk_down::Message::SaveVolume(params) => volume::backup(&context, &out, request, params).await,
-        bulk_down::Message::FillVolume(params) => {
-            volume::restore(&context, &out, request, params, input).await
-        }
-        bulk_down::Message::LoadImage(params) => {
-            image::load(&*context.engine, &out, request, params, input).await
-        }
-        bulk_down::Message::LookForPaths(params) => check_paths(&out, request, params).await,
-        bulk_down::Message::LookForPorts(params) => ports(&out, request, params).await,
-        bulk_down::Message::InspectImage(reference) => {
-            image::inspect(&*context.engine, &out, request, &reference).await
-        }
-        bulk_down::Message::PruneImages(params) => context
-            .engine
-            .prune_images(&params.keep)
-            .await
-            .map_err(|error| error.to_string()),
-        bulk_down::Message::Cancel(_)
-        | bulk_down::Message::Input(_)
-        | bulk_down::Message::InputEnd(_)
-        | bulk_down::Message::Resize(_) => Ok(()),
-    };
-    let error = result.err().unwrap_or_default();
+    let result = route(&context, &out, message, input).await;
+    let error = result.err().map(|error| error.to_string()).unwrap_or_default();
+    let request = out.request;
     // If this send fails, the connection is closed and the error cannot be delivered.
-    send(&out, Up::End(wire::BulkEnd { request, error })).await.ok();
+    out.send(Up::End(wire::BulkEnd { request, error })).await.ok();
 }
 
-async fn resolve(
+async fn route(
     context: &SessionContext,
-    out: &BulkSender,
-    request: u64,
-    params: wire::ResolveImageOnNode,
-) -> Result<(), String> {
-    let credentials = params.credential.map(convert::credentials);
-    let resolved = context
-        .engine
-        .resolve(&params.image, credentials.as_ref())
-        .await
-        .map_err(|error| error.to_string())?;
-    let platforms = resolved.platforms.iter().map(Into::into).collect();
-    send(
-        out,
-        Up::Image(wire::ImageResolved {
-            request,
-            digest: resolved.digest,
-            platforms,
-        }),
-    )
-    .await
-}
-
-/// Pulls an image before a task needs it. Skips an image that is already present, as a task would.
-async fn pull(context: &SessionContext, params: wire::ResolveImageOnNode) -> Result<(), String> {
-    let error_message = |error: crate::engine::EngineError| error.to_string();
-    if context
-        .engine
-        .image_present(&params.image)
-        .await
-        .map_err(error_message)?
-    {
-        return Ok(());
+    out: &Responder,
+    message: Down,
+    input: mpsc::Receiver<BulkInput>,
+) -> Result<()> {
+    let (engine, cluster) = (&context.engine, context.facts.cluster);
+    match message {
+        Down::Logs(params) => logs::read(engine, cluster, out, params).await,
+        Down::Resolve(params) => image::resolve(&**engine, out, params).await,
+        Down::Pull(params) => image::pull(&**engine, params).await,
+        Down::LookAtNetwork(_) => report_network(context, out).await,
+        Down::Measure(_) => usage::measure(context, out).await,
+        Down::Run(params) => exec::run(context, out, params, input).await,
+        Down::LookAtVolumes(params) => volume::list(context, out, params).await,
+        Down::RemoveVolume(params) => Ok(crate::volumes::remove(&**engine, cluster, &params.name).await?),
+        Down::SaveVolume(params) => volume::backup(context, out, params).await,
+        Down::FillVolume(params) => volume::restore(context, out, params, input).await,
+        Down::LoadImage(params) => image::load(&**engine, out, params, input).await,
+        Down::LookForPaths(params) => check_paths(out, params).await,
+        Down::LookForPorts(params) => check_ports(out, params).await,
+        Down::InspectImage(reference) => image::inspect(&**engine, out, &reference).await,
+        Down::PruneImages(params) => Ok(engine.prune_images(&params.keep).await?),
+        Down::Cancel(_) | Down::Input(_) | Down::InputEnd(_) | Down::Resize(_) => Ok(()),
     }
-    let credentials = params.credential.map(convert::credentials);
-    let ignore_progress = |_: String| {};
-    let pulled = context
-        .engine
-        .pull(&params.image, credentials.as_ref(), &ignore_progress)
-        .await;
-    pulled.map_err(error_message)
 }
 
 /// Reports which of the requested host paths do not exist. A path that cannot be checked is not reported as
 /// missing.
-async fn check_paths(out: &BulkSender, request: u64, params: wire::LookForPaths) -> Result<(), String> {
-    let mut missing = Vec::new();
+async fn check_paths(out: &Responder, params: wire::LookForPaths) -> Result<()> {
+    let (request, mut missing) = (out.request, Vec::new());
     for path in params.paths {
         if tokio::fs::try_exists(&path).await.is_ok_and(|exists| !exists) {
             missing.push(path);
         }
     }
-    send(out, Up::Paths(wire::PathsSeen { request, missing })).await
+    out.send(Up::Paths(wire::PathsSeen { request, missing })).await
 }
 
 /// Reports which of the requested ports are already in use. Identifying the owner can be slow, so this runs
 /// on a blocking thread.
-async fn ports(out: &BulkSender, request: u64, params: wire::LookForPorts) -> Result<(), String> {
+async fn check_ports(out: &Responder, params: wire::LookForPorts) -> Result<()> {
     let ports = params.ports.into_iter().map(IngressPort::try_from);
-    let ports: Vec<_> = ports
-        .collect::<Result<_, _>>()
-        .map_err(|error: wire::InvalidField| error.to_string())?;
-    let scan = tokio::task::spawn_blocking(move || ports.iter().filter_map(port_taken).collect::<Vec<_>>());
-    let in_use = scan.await.map_err(|error| error.to_string())?;
-    send(
-        out,
-        Up::Ports(wire::PortsSeen {
-            request,
-            taken: in_use,
-        }),
-    )
-    .await
+    let ports = ports.collect::<Result<Vec<_>, _>>()?;
+    let scan = tokio::task::spawn_blocking(move || ports.iter().filter_map(port_taken).collect());
+    let (request, taken) = (out.request, scan.await?);
+    out.send(Up::Ports(wire::PortsSeen { request, taken })).await
 }
 
 /// Reports this node's network diagnostics: probe results, problems, repairs and MTUs.
-async fn report_network(context: &SessionContext, out: &BulkSender, request: u64) -> Result<(), String> {
+async fn report_network(context: &SessionContext, out: &Responder) -> Result<()> {
     let progress = context.agent.progress.borrow().clone();
     let probes = &context.agent.probes;
     let mut problems = progress.network.problems;
-    let mended = progress.network.repairs;
-    problems.extend(mended.iter().filter_map(Repair::problem));
+    let repairs = progress.network.repairs;
+    problems.extend(repairs.iter().filter_map(Repair::problem));
     let report = wire::NetworkReport {
-        request,
+        request: out.request,
         reaches: probes.reaches().iter().map(Into::into).collect(),
         problems,
         lacks: progress.network.limitations,
-        mended: mended.into_iter().map(convert::encode_repair).collect(),
+        mended: repairs.into_iter().map(convert::encode_repair).collect(),
         kept: progress.network.firewall_rules,
         tunnel_mtu: probes.tunnel_mtu(),
         sealed_mtu: encrypted_mtu(probes.tunnel_mtu()),
@@ -286,18 +251,7 @@ async fn report_network(context: &SessionContext, out: &BulkSender, request: u64
             .unwrap_or_default()
             .to_owned(),
     };
-    send(out, Up::Network(report)).await
-}
-
-/// Finds the container of a task, running or not.
-pub(super) async fn find_container(
-    context: &SessionContext,
-    task: TaskId,
-) -> Result<ListedContainer, String> {
-    let listed = context.engine.list(context.facts.cluster).await;
-    let mut listed = listed.map_err(|error| error.to_string())?.into_iter();
-    let container = listed.find(|container| container.task == task);
-    container.ok_or_else(|| format!("task {task} has no container on this node any more"))
+    out.send(Up::Network(report)).await
 }
 
 #[cfg(test)]

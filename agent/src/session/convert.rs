@@ -16,7 +16,7 @@ use shoal_proto::object::task::{Task, TaskStatus};
 use shoal_proto::spec::container::LogDriver;
 use shoal_proto::spec::generic::GenericResources;
 use shoal_proto::spec::resources::Resources;
-use shoal_proto::wire::{self, InvalidField};
+use shoal_proto::wire::{self, InvalidField, session_up::Message};
 
 use crate::task::assignments::{AssignedTask, AssignmentUpdate, AssignmentVersion, UpdateKind};
 
@@ -55,20 +55,13 @@ pub(super) fn update(set: wire::Assignments) -> Result<AssignmentUpdate, Invalid
         ..AssignmentUpdate::default()
     };
     for assignment in set.tasks {
-        let id = assignment
-            .task
-            .as_ref()
-            .map(|task| task.id.clone())
-            .unwrap_or_default();
+        let id = assignment.task.as_ref().map_or("", |task| &task.id).to_owned();
         match assigned(assignment) {
             Ok(assigned) => update.tasks.push(assigned),
             Err(error) => {
                 tracing::error!(task = id, %error, "cannot decode a task; rejecting it");
-                update.tasks.extend(
-                    id.parse()
-                        .ok()
-                        .map(|task| AssignedTask::undecodable(task, &error.to_string())),
-                );
+                let placeholder = |task| AssignedTask::undecodable(task, &error.to_string());
+                update.tasks.extend(id.parse().map(placeholder));
             }
         }
     }
@@ -153,9 +146,8 @@ pub(super) fn encode_reports(list: Vec<(TaskId, TaskStatus)>, epoch: u64) -> wir
     }
 }
 
-pub(super) fn encode_report(report: Report, epoch: u64) -> wire::SessionUp {
-    use wire::session_up::Message;
-    let message = match report {
+pub(super) fn encode_report(report: Report, epoch: u64) -> Message {
+    match report {
         Report::Tasks(list) => Message::Reports(encode_reports(list, epoch)),
         Report::Unknown(tasks) => Message::Unknown(wire::UnknownTasks {
             task_ids: tasks.keys().map(ToString::to_string).collect(),
@@ -178,9 +170,6 @@ pub(super) fn encode_report(report: Report, epoch: u64) -> wire::SessionUp {
             message,
             ..Default::default()
         }),
-    };
-    wire::SessionUp {
-        message: Some(message),
     }
 }
 
@@ -254,16 +243,9 @@ fn total_memory_bytes() -> u64 {
 }
 
 fn pid_limit() -> u64 {
-    let limit = |path: &str| {
-        fs::read_to_string(path)
-            .ok()
-            .and_then(|text| text.trim().parse::<u64>().ok())
-    };
-    let both = [
-        limit("/proc/sys/kernel/pid_max"),
-        limit("/proc/sys/kernel/threads-max"),
-    ];
-    both.into_iter().flatten().min().unwrap_or(0)
+    let read = |path: &&str| fs::read_to_string(path).ok()?.trim().parse().ok();
+    let paths = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
+    paths.iter().filter_map(read).min().unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -5,47 +5,39 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use anyhow::{Context as _, Result, bail};
 use futures::StreamExt as _;
-use futures::stream::BoxStream;
 use shoal_proto::id::TaskId;
 use shoal_proto::limits::CHUNK_BYTES_MAX;
-use shoal_proto::spec::command::{AttachMode, CommandSpec, TerminalSize};
+use shoal_proto::spec::command::{AttachMode, CommandSpec};
 use shoal_proto::wire::{self, bulk_up::Message as Up};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 
 use super::SessionContext;
-use super::bulk::{BulkInput, BulkSender, find_container, send};
+use super::bulk::{BulkInput, Responder};
 use crate::engine::exec::{ExecGuard, ExecOutput};
-use crate::engine::{ContainerState, Engine, EngineResult};
+use crate::engine::{ContainerState, Engine, EngineStream};
 
 pub(super) async fn run(
     context: &SessionContext,
-    out: &BulkSender,
-    request: u64,
+    out: &Responder,
     params: wire::RunInTask,
     input: mpsc::Receiver<BulkInput>,
-) -> Result<(), String> {
-    let task: TaskId = params.task_id.parse().map_err(|error| format!("{error}"))?;
-    let command = CommandSpec::try_from(params.command.unwrap_or_default());
-    let command = command.map_err(|error| error.to_string())?;
-    let container = find_container(context, task).await?;
-    if container.state != ContainerState::Running {
-        return Err(format!("the container of task {task} is not running"));
-    }
+) -> Result<()> {
+    let task: TaskId = params.task_id.parse()?;
+    let command = CommandSpec::try_from(params.command.unwrap_or_default())?;
+    let containers = context.engine.list(context.facts.cluster).await?;
+    let container = match containers.iter().find(|listed| listed.task == task) {
+        Some(listed) if listed.state == ContainerState::Running => listed,
+        Some(_) => bail!("the container of task {task} is not running"),
+        None => bail!("task {task} has no container on this node any more"),
+    };
     tracing::info!(
         operator = params.operator, %task, command = ?command.argv, user = command.user,
         privileged = command.privileged, "running a command in a task's container"
     );
-    let responder = Responder { out, request };
-    run_command(&context.engine, &container.id, &command, responder, input).await
-}
-
-/// The destination of the responses to one request.
-#[derive(Clone, Copy)]
-struct Responder<'a> {
-    out: &'a BulkSender,
-    request: u64,
+    run_command(&context.engine, &container.id, &command, out, input).await
 }
 
 /// Runs the command and relays its I/O until it exits or the client disconnects. A detached command is only
@@ -54,42 +46,33 @@ async fn run_command(
     engine: &Arc<dyn Engine>,
     container: &str,
     command: &CommandSpec,
-    responder: Responder<'_>,
+    out: &Responder,
     input: mpsc::Receiver<BulkInput>,
-) -> Result<(), String> {
-    let request = responder.request;
-    let execution = engine.exec(container, command).await;
-    let execution = execution.map_err(|error| error.to_string())?;
+) -> Result<()> {
+    let execution = engine.exec(container, command).await?;
     if command.attach == AttachMode::Detached {
-        return send(responder.out, Up::Open(wire::PipeOpen { request })).await;
+        return out.open().await;
     }
     let attached = ExecGuard::new(engine, &execution);
-    send(responder.out, Up::Open(wire::PipeOpen { request })).await?;
+    out.open().await?;
     tokio::select! {
-        result = forward_output(responder, execution.output) => result?,
+        result = forward_output(out, execution.output) => result?,
         never = forward_input(engine.as_ref(), &execution.id, execution.input, input) => match never {},
     }
-    let code = attached.wait().await.map_err(|error| error.to_string())?;
+    let code = attached.wait().await?;
     let exit_code = u32::try_from(code)
-        .map_err(|_| format!("the Docker Engine reported an invalid exit code: {code}"))?;
-    let end = wire::CommandEnd { request, exit_code };
-    send(responder.out, Up::CommandEnd(end)).await
+        .with_context(|| format!("the Docker Engine reported an invalid exit code: {code}"))?;
+    let request = out.request;
+    out.send(Up::CommandEnd(wire::CommandEnd { request, exit_code }))
+        .await
 }
 
 /// Forwards the command's output in chunks until the stream ends.
-async fn forward_output(
-    Responder { out, request }: Responder<'_>,
-    mut output: BoxStream<'static, EngineResult<ExecOutput>>,
-) -> Result<(), String> {
+async fn forward_output(out: &Responder, mut output: EngineStream<ExecOutput>) -> Result<()> {
     while let Some(frame) = output.next().await {
-        let frame = frame.map_err(|error| error.to_string())?;
+        let frame = frame?;
         for bytes in frame.bytes.chunks(CHUNK_BYTES_MAX) {
-            let chunk = wire::Piece {
-                request,
-                stderr: frame.stderr,
-                bytes: bytes.to_vec(),
-            };
-            send(out, Up::Piece(chunk)).await?;
+            out.chunk(bytes.to_vec(), frame.stderr).await?;
         }
     }
     Ok(())
@@ -115,12 +98,9 @@ async fn forward_input(
                 writer.shutdown().await.ok();
             }
             (BulkInput::Resize(size), _) => {
-                let resized = match TerminalSize::try_from(size) {
-                    Ok(size) => engine.resize(id, size).await.map_err(|error| error.to_string()),
-                    Err(error) => Err(error.to_string()),
-                };
-                if let Err(error) = resized {
-                    tracing::debug!(error, "failed to resize the terminal");
+                let resized = async { anyhow::Ok(engine.resize(id, size.try_into()?).await?) };
+                if let Err(error) = resized.await {
+                    tracing::debug!(%error, "failed to resize the terminal");
                 }
             }
             (BulkInput::Chunk(_) | BulkInput::End, None) => {}

@@ -1,15 +1,15 @@
 //! Sends heartbeats from a dedicated thread with its own runtime and connection, so that a busy agent cannot
 //! delay them. A heartbeat also carries the node's applied index, and is sent early when that index changes.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_identity::{ExpectedPeer, LiveCredentials, dial};
 use shoal_proto::wire::HeartbeatRequest;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tonic::transport::Channel;
 
+use super::{SessionContext, status_error};
 use crate::agent::AgentProgress;
 
 /// Minimum interval between heartbeats, even if the applied index changes faster.
@@ -28,77 +28,33 @@ pub(super) struct HeartbeatTarget {
 
 /// Handle to the heartbeat thread.
 pub(super) struct HeartbeatHandle {
-    beat: watch::Sender<Option<HeartbeatTarget>>,
-    lost: Arc<watch::Sender<u64>>,
-    message: Arc<std::sync::Mutex<String>>,
-}
-
-/// Receives the reason when the session's heartbeats fail.
-pub(super) struct HeartbeatFailures {
-    count: watch::Receiver<u64>,
-    message: Arc<std::sync::Mutex<String>>,
-}
-
-impl HeartbeatFailures {
-    pub(super) async fn recv(&mut self) -> Option<String> {
-        self.count.changed().await.ok()?;
-        Some(
-            self.message
-                .lock()
-                .unwrap_or_else(std::sync::PoisonError::into_inner)
-                .clone(),
-        )
-    }
-}
-
-impl HeartbeatHandle {
-    pub(super) fn beat(&self, beat: HeartbeatTarget) {
-        self.beat.send_replace(Some(beat));
-    }
-
-    pub(super) fn pause(&self) {
-        self.beat.send_replace(None);
-    }
-
-    pub(super) fn lost(&self) -> HeartbeatFailures {
-        HeartbeatFailures {
-            count: self.lost.subscribe(),
-            message: Arc::clone(&self.message),
-        }
-    }
+    /// The current session. `None` pauses the heartbeats.
+    pub(super) target: watch::Sender<Option<HeartbeatTarget>>,
+    /// Publishes the reason each time that a session's heartbeats fail.
+    pub(super) failures: watch::Sender<String>,
 }
 
 /// Starts the heartbeat thread. It exits when the returned handle is dropped.
-pub(super) fn start(
-    credentials: LiveCredentials,
-    expected_peer: ExpectedPeer,
-    progress: watch::Receiver<AgentProgress>,
-) -> HeartbeatHandle {
-    let (beat, targets) = watch::channel(None);
-    let lost = Arc::new(watch::Sender::new(0));
-    let message = Arc::new(std::sync::Mutex::new(String::new()));
-    let (lost_tx, shared_message) = (Arc::clone(&lost), Arc::clone(&message));
-    let (failed_tx, mut failed) = mpsc::channel::<String>(1);
+pub(super) fn start(context: &SessionContext) -> HeartbeatHandle {
+    let (target, targets) = watch::channel(None);
+    let failures = watch::Sender::new(String::new());
+    let (credentials, peer) = (
+        context.credentials.clone(),
+        ExpectedPeer::manager(context.facts.cluster),
+    );
+    let (progress, failed) = (context.agent.progress.clone(), failures.clone());
     let thread = std::thread::Builder::new().name("heartbeat".to_owned());
     let started = thread.spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         match runtime {
-            Ok(runtime) => runtime.block_on(run(credentials, expected_peer, progress, targets, failed_tx)),
+            Ok(runtime) => runtime.block_on(run(credentials, peer, progress, targets, failed)),
             Err(error) => tracing::error!(%error, "failed to start the heartbeat runtime"),
         }
     });
     if let Err(error) = started {
         tracing::error!(%error, "failed to start the heartbeat thread");
     }
-    tokio::spawn(async move {
-        while let Some(reason) = failed.recv().await {
-            *shared_message
-                .lock()
-                .unwrap_or_else(std::sync::PoisonError::into_inner) = reason;
-            lost_tx.send_modify(|count| *count += 1);
-        }
-    });
-    HeartbeatHandle { beat, lost, message }
+    HeartbeatHandle { target, failures }
 }
 
 async fn run(
@@ -106,26 +62,22 @@ async fn run(
     expected_peer: ExpectedPeer,
     progress: watch::Receiver<AgentProgress>,
     mut targets: watch::Receiver<Option<HeartbeatTarget>>,
-    failed: mpsc::Sender<String>,
+    failures: watch::Sender<String>,
 ) {
     loop {
-        let beat = targets.borrow_and_update().clone();
-        let Some(beat) = beat else {
-            if targets.changed().await.is_err() {
-                return;
+        let target = targets.borrow_and_update().clone();
+        let beating = async {
+            if let Some(target) = &target {
+                let reason = send_heartbeats(&credentials, expected_peer, target, progress.clone()).await;
+                failures.send_replace(reason);
             }
-            continue;
+            std::future::pending().await
         };
-        let reason = tokio::select! {
-            reason = send_heartbeats(&credentials, expected_peer, &beat, progress.clone()) => reason,
-            changed = targets.changed() => match changed {
-                Ok(()) => continue,
-                Err(_) => return,
-            },
+        let changed = tokio::select! {
+            never = beating => never,
+            changed = targets.changed() => changed,
         };
-        // If the channel is full, a failure notification is already pending.
-        failed.try_send(reason).ok();
-        if targets.changed().await.is_err() {
+        if changed.is_err() {
             return;
         }
     }
@@ -135,11 +87,11 @@ async fn run(
 async fn send_heartbeats(
     credentials: &LiveCredentials,
     expected_peer: ExpectedPeer,
-    beat: &HeartbeatTarget,
+    target: &HeartbeatTarget,
     mut progress: watch::Receiver<AgentProgress>,
 ) -> String {
     let mut errors = 0;
-    let mut period = beat.period;
+    let mut period = target.period;
     let mut client: Option<DispatcherClient<Channel>> = None;
     loop {
         let applied_index = progress.borrow_and_update().applied;
@@ -149,28 +101,20 @@ async fn send_heartbeats(
         let sent = tokio::time::timeout(timeout, async {
             let mut connected = match client.take() {
                 Some(connected) => connected,
-                None => {
-                    let channel = dial(&beat.address, expected_peer, credentials)
-                        .await
-                        .map_err(|error| error.to_string())?;
-                    DispatcherClient::new(channel)
-                }
+                None => DispatcherClient::new(dial(&target.address, expected_peer, credentials).await?),
             };
             let request = HeartbeatRequest {
-                session_id: beat.session.clone(),
-                epoch: beat.epoch,
+                session_id: target.session.clone(),
+                epoch: target.epoch,
                 applied_index,
             };
-            let response = connected
-                .heartbeat(request)
-                .await
-                .map_err(|status| status.message().to_owned())?;
+            let response = connected.heartbeat(request).await.map_err(status_error)?;
             client = Some(connected);
-            Ok::<_, String>(response.into_inner())
+            anyhow::Ok(response.into_inner())
         });
         match sent.await {
             Ok(Ok(response)) if !response.known => {
-                return format!("manager {} no longer recognizes the session", beat.address);
+                return format!("manager {} no longer recognizes the session", target.address);
             }
             Ok(Ok(response)) => {
                 errors = 0;
@@ -182,10 +126,10 @@ async fn send_heartbeats(
             Ok(Err(message)) => {
                 errors += 1;
                 if errors >= ERRORS_MAX {
-                    return format!("heartbeat to {}: {message}", beat.address);
+                    return format!("heartbeat to {}: {message}", target.address);
                 }
             }
-            Err(_) => return format!("heartbeat to {}: no response within {timeout:?}", beat.address),
+            Err(_) => return format!("heartbeat to {}: no response within {timeout:?}", target.address),
         }
         wait(period, applied_index, &mut progress).await;
     }

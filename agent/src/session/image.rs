@@ -1,15 +1,17 @@
-//! Bulk request handlers for images: loading an image that an operator uploads because it is in no registry,
-//! and inspecting a local image.
+//! Bulk request handlers for images: resolve, pull, inspect, and load an image that an operator uploads
+//! because it is in no registry.
 
 use std::io;
 
+use anyhow::{Result, ensure};
 use futures::StreamExt;
 use shoal_proto::wire::{self, bulk_up::Message as Up};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::bulk::{BulkInput, BulkSender, send};
-use crate::engine::{Engine, EngineError};
+use super::bulk::{BulkInput, Responder};
+use super::convert;
+use crate::engine::Engine;
 
 /// Number of chunks buffered between the connection and the Engine.
 const CHUNKS_MAX: usize = 4;
@@ -18,14 +20,12 @@ const CHUNKS_MAX: usize = 4;
 /// without reading the upload.
 pub(super) async fn load(
     engine: &dyn Engine,
-    out: &BulkSender,
-    request: u64,
+    out: &Responder,
     params: wire::LoadImageOnNode,
     input: mpsc::Receiver<BulkInput>,
-) -> Result<(), String> {
-    let error_message = |error: EngineError| error.to_string();
-    send(out, Up::Open(wire::PipeOpen { request })).await?;
-    if engine.image_present(&params.image).await.map_err(error_message)? {
+) -> Result<()> {
+    out.open().await?;
+    if engine.image_present(&params.image).await? {
         return Ok(());
     }
     tracing::info!(
@@ -39,16 +39,10 @@ pub(super) async fn load(
     tokio::select! {
         loaded = &mut loading => loaded,
         () = forward_chunks(input, sender) => loading.await,
-    }
-    .map_err(error_message)?;
-    if engine.image_present(&params.image).await.map_err(error_message)? {
-        Ok(())
-    } else {
-        Err(format!(
-            "the uploaded archive does not contain image {}",
-            params.image
-        ))
-    }
+    }?;
+    let (image, is_loaded) = (&params.image, engine.image_present(&params.image).await?);
+    ensure!(is_loaded, "the uploaded archive does not contain image {image}");
+    Ok(())
 }
 
 /// Forwards the uploaded chunks. A truncated upload ends with an error, so that the Engine does not mistake
@@ -74,23 +68,40 @@ async fn forward_chunks(
     }
 }
 
-/// Reports whether this node has an image, and the volumes that it declares.
-pub(super) async fn inspect(
+/// Reports the digest and platforms that a reference has in its registry.
+pub(super) async fn resolve(
     engine: &dyn Engine,
-    out: &BulkSender,
-    request: u64,
-    reference: &str,
-) -> Result<(), String> {
-    let volumes = engine
-        .image_volumes(reference)
-        .await
-        .map_err(|error| error.to_string())?;
+    out: &Responder,
+    params: wire::ResolveImageOnNode,
+) -> Result<()> {
+    let credentials = params.credential.map(convert::credentials);
+    let resolved = engine.resolve(&params.image, credentials.as_ref()).await?;
+    let image = wire::ImageResolved {
+        request: out.request,
+        digest: resolved.digest,
+        platforms: resolved.platforms.iter().map(Into::into).collect(),
+    };
+    out.send(Up::Image(image)).await
+}
+
+/// Pulls an image before a task needs it. Skips an image that is already present, as a task would.
+pub(super) async fn pull(engine: &dyn Engine, params: wire::ResolveImageOnNode) -> Result<()> {
+    if !engine.image_present(&params.image).await? {
+        let credentials = params.credential.map(convert::credentials);
+        engine.pull(&params.image, credentials.as_ref(), &drop).await?;
+    }
+    Ok(())
+}
+
+/// Reports whether this node has an image, and the volumes that it declares.
+pub(super) async fn inspect(engine: &dyn Engine, out: &Responder, reference: &str) -> Result<()> {
+    let volumes = engine.image_volumes(reference).await?;
     let image = wire::LocalImage {
-        request,
+        request: out.request,
         present: volumes.is_some(),
         volumes: volumes.unwrap_or_default(),
     };
-    send(out, Up::LocalImage(image)).await
+    out.send(Up::LocalImage(image)).await
 }
 
 #[cfg(test)]
@@ -101,7 +112,7 @@ mod tests {
     use super::load;
     use crate::engine::Engine;
     use crate::engine::fake::{FakeCore, FakeEngine};
-    use crate::session::bulk::BulkInput;
+    use crate::session::bulk::{BulkInput, Responder};
 
     /// Uploads `chunks` as an archive, which for the fake Engine is just the image name. Omitting
     /// `BulkInput::End` simulates a dropped connection.
@@ -115,7 +126,8 @@ mod tests {
             image: image.to_owned(),
             ..wire::LoadImageOnNode::default()
         };
-        load(engine, &out, 1, params, input_rx).await
+        let loaded = load(engine, &Responder { out, request: 1 }, params, input_rx).await;
+        loaded.map_err(|error| error.to_string())
     }
 
     fn chunk(text: &str) -> BulkInput {

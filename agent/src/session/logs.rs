@@ -6,15 +6,16 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, BoxStream};
+use anyhow::Result;
+use futures::stream;
 use futures::{FutureExt, Stream, StreamExt};
 use shoal_daemon::merge::{Merge, TimedStream};
 use shoal_proto::id::ClusterId;
-use shoal_proto::wire::{self, bulk_up::Message as Up};
+use shoal_proto::wire::{self, LogLine, bulk_up::Message as Up};
 
-use super::bulk::{BulkSender, send};
+use super::bulk::Responder;
 use crate::clock;
-use crate::engine::{Engine, EngineResult, LogChunk, LogQuery};
+use crate::engine::{Engine, EngineResult, EngineStream, LogChunk, LogQuery};
 
 /// When following logs, how long the merge waits for an idle container before assuming that it has no older
 /// lines left.
@@ -27,13 +28,12 @@ const LINE_MAX: usize = 64 * 1_024;
 pub(super) async fn read(
     engine: &Arc<dyn Engine>,
     cluster: ClusterId,
-    out: &BulkSender,
-    request: u64,
+    out: &Responder,
     params: wire::ReadLogs,
-) -> Result<(), String> {
-    send(out, Up::Open(wire::PipeOpen { request })).await?;
+) -> Result<()> {
+    out.open().await?;
     let options = params.options.unwrap_or_default();
-    let containers = engine.list(cluster).await.map_err(|error| error.to_string())?;
+    let containers = engine.list(cluster).await?;
     let mut merge = Merge::new(options.follow.then_some(IDLE_TIMEOUT));
     for task in params.task_ids {
         let container = containers.iter().find(|listed| listed.task.text() == *task);
@@ -45,17 +45,18 @@ pub(super) async fn read(
             }
         });
     }
+    let request = out.request;
     while let Some(line) = merge.next().await {
-        send(out, Up::Log(wire::LogLine { request, ..line? })).await?;
+        out.send(Up::Log(LogLine { request, ..line? })).await?;
     }
     Ok(())
 }
 
-fn missing(task: &str, reason: &str) -> wire::LogLine {
-    wire::LogLine {
+fn missing(task: &str, reason: &str) -> LogLine {
+    LogLine {
         task_id: task.to_owned(),
         missing: format!("the output of task {task} is missing: {reason}"),
-        ..wire::LogLine::default()
+        ..LogLine::default()
     }
 }
 
@@ -66,24 +67,17 @@ fn container_log(
     container: String,
     task: String,
     options: wire::LogOptions,
-) -> TimedStream<Result<wire::LogLine, String>> {
+) -> TimedStream<EngineResult<LogLine>> {
     let lines = async move {
         let lines = read_tail(&*engine, &container, options).await;
         lines.unwrap_or_else(|error| stream::once(ready(Err(error))).boxed())
     };
-    let to_message = move |line: EngineResult<AssembledLine>| match line {
+    let to_message = move |line: EngineResult<LogLine>| match line {
         Ok(line) => {
-            let message = wire::LogLine {
-                task_id: task.clone(),
-                stderr: line.stderr,
-                time_ns: line.time_ns,
-                line: line.bytes,
-                goes_on: line.continues,
-                ..wire::LogLine::default()
-            };
-            (line.time_ns, Ok(message))
+            let task_id = task.clone();
+            (line.time_ns, Ok(LogLine { task_id, ..line }))
         }
-        Err(error) if error.is_unreachable() => (0, Err(error.to_string())),
+        Err(error) if error.is_unreachable() => (0, Err(error)),
         Err(error) => (0, Ok(missing(&task, &error.to_string()))),
     };
     lines.flatten_stream().map(to_message).boxed()
@@ -94,7 +88,7 @@ async fn read_tail(
     engine: &dyn Engine,
     container: &str,
     options: wire::LogOptions,
-) -> EngineResult<BoxStream<'static, EngineResult<AssembledLine>>> {
+) -> EngineResult<EngineStream<LogLine>> {
     let Some(tail) = options.tail.filter(|_| options.until_ns > 0) else {
         return read_range(engine, container, options).await;
     };
@@ -114,13 +108,11 @@ async fn read_range(
     engine: &dyn Engine,
     container: &str,
     options: wire::LogOptions,
-) -> EngineResult<BoxStream<'static, EngineResult<AssembledLine>>> {
+) -> EngineResult<EngineStream<LogLine>> {
     let query = LogQuery {
         follow: options.follow,
         tail: options.tail,
         since_s: options.since_ns / 1_000_000_000,
-        stdout: true,
-        stderr: true,
     };
     let lines = lines(engine.logs(container, query).await?);
     let (since_ns, until_ns) = (options.since_ns, options.until_ns);
@@ -131,16 +123,14 @@ async fn read_range(
     Ok(lines.boxed())
 }
 
-fn time_of(line: &EngineResult<AssembledLine>) -> Option<u64> {
+fn time_of(line: &EngineResult<LogLine>) -> Option<u64> {
     line.as_ref().ok().map(|line| line.time_ns)
 }
 
-fn lines(
-    chunks: BoxStream<'static, EngineResult<LogChunk>>,
-) -> impl Stream<Item = EngineResult<AssembledLine>> + Send + 'static {
+fn lines(chunks: EngineStream<LogChunk>) -> impl Stream<Item = EngineResult<LogLine>> + Send + 'static {
     let chunks = chunks.map(Some).chain(stream::once(ready(None)));
     let lines = chunks.scan(LineAssembler::default(), |lines, chunk| {
-        let complete: Vec<EngineResult<AssembledLine>> = match chunk {
+        let complete: Vec<EngineResult<LogLine>> = match chunk {
             Some(Ok(chunk)) => lines.push(chunk).into_iter().map(Ok).collect(),
             Some(Err(error)) => vec![Err(error)],
             None => std::mem::take(lines).finish().into_iter().map(Ok).collect(),
@@ -156,17 +146,8 @@ struct LineAssembler {
     partial: BTreeMap<bool, (u64, Vec<u8>)>,
 }
 
-#[derive(Debug, PartialEq, Eq)]
-struct AssembledLine {
-    stderr: bool,
-    time_ns: u64,
-    bytes: Vec<u8>,
-    /// Whether the line was split at `LINE_MAX` and continues in the next line of the same stream.
-    continues: bool,
-}
-
 impl LineAssembler {
-    fn push(&mut self, chunk: LogChunk) -> Vec<AssembledLine> {
+    fn push(&mut self, chunk: LogChunk) -> Vec<LogLine> {
         let time_ns = clock::parse_rfc3339_ns(&chunk.time).unwrap_or(0);
         let (since, partial) = self.partial.entry(chunk.stderr).or_default();
         if partial.is_empty() {
@@ -175,12 +156,8 @@ impl LineAssembler {
         let mut out = Vec::new();
         for byte in chunk.bytes {
             if byte == b'\n' || partial.len() >= LINE_MAX {
-                out.push(AssembledLine {
-                    stderr: chunk.stderr,
-                    time_ns: *since,
-                    bytes: std::mem::take(partial),
-                    continues: byte != b'\n',
-                });
+                let bytes = std::mem::take(partial);
+                out.push(log_line(chunk.stderr, *since, bytes, byte != b'\n'));
                 *since = time_ns;
             }
             if byte != b'\n' {
@@ -191,19 +168,21 @@ impl LineAssembler {
     }
 
     /// Returns the remaining output that has no trailing newline.
-    fn finish(self) -> Vec<AssembledLine> {
-        let remaining = self
-            .partial
-            .into_iter()
-            .filter(|(_, (_, bytes))| !bytes.is_empty());
-        remaining
-            .map(|(stderr, (time_ns, bytes))| AssembledLine {
-                stderr,
-                time_ns,
-                bytes,
-                continues: false,
-            })
-            .collect()
+    fn finish(self) -> Vec<LogLine> {
+        let remaining = self.partial.into_iter();
+        let lines = remaining.map(|(stderr, (time_ns, bytes))| log_line(stderr, time_ns, bytes, false));
+        lines.filter(|line| !line.line.is_empty()).collect()
+    }
+}
+
+/// `continues` is whether the line was split at `LINE_MAX` and continues in the next line of the same stream.
+fn log_line(stderr: bool, time_ns: u64, line: Vec<u8>, continues: bool) -> LogLine {
+    LogLine {
+        stderr,
+        time_ns,
+        line,
+        goes_on: continues,
+        ..LogLine::default()
     }
 }
 

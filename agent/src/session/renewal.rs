@@ -6,13 +6,11 @@ use std::time::Duration;
 use shoal_identity::renew;
 
 use super::SessionContext;
+use super::backoff::Backoff;
 use crate::clock;
 
 /// Maximum sleep between checks of the wall clock, because the host may be suspended in the meantime.
 const CLOCK_CHECK_INTERVAL_MS: u64 = 600_000;
-/// Initial retry delay. It doubles after each failure, up to `RETRY_MAX_MS`.
-const RETRY_FIRST_MS: u64 = 2_000;
-const RETRY_MAX_MS: u64 = 60_000;
 
 pub(super) async fn run(context: SessionContext) {
     loop {
@@ -21,12 +19,9 @@ pub(super) async fn run(context: SessionContext) {
             () = context.renew.notified() => {}
         }
         let old_roots = context.credentials.load().roots().digest();
-        let mut retry_ms = RETRY_FIRST_MS;
+        let mut backoff = Backoff::RENEWAL;
         while !renew_with_any_manager(&context).await {
-            // Add jitter: a root rotation reaches all nodes at once, and the leader's signing rate is
-            // limited.
-            tokio::time::sleep(Duration::from_millis(rand::random_range(retry_ms / 2..=retry_ms))).await;
-            retry_ms = (retry_ms * 2).min(RETRY_MAX_MS);
+            backoff.sleep().await;
         }
         if context.credentials.load().roots().digest() != old_roots {
             // Renew once more. That request confirms to the leader that the new roots are stored on disk.
@@ -36,13 +31,8 @@ pub(super) async fn run(context: SessionContext) {
 }
 
 async fn wait_until_due(context: &SessionContext) {
-    while let left_ms @ 1.. = context
-        .credentials
-        .load()
-        .certificate()
-        .renew_at()
-        .ms_since(clock::wall())
-    {
+    let renew_at = || context.credentials.load().certificate().renew_at();
+    while let left_ms @ 1.. = renew_at().ms_since(clock::wall()) {
         tokio::time::sleep(Duration::from_millis(left_ms.min(CLOCK_CHECK_INTERVAL_MS))).await;
     }
 }
@@ -60,16 +50,11 @@ async fn renew_with_any_manager(context: &SessionContext) -> bool {
 pub(super) async fn renew_with(context: &SessionContext, address: &str) -> bool {
     let renewed = async {
         let channel = context.dial(address).await?;
-        let renewed = renew(channel, &context.credentials.load())
-            .await
-            .map_err(|error| error.to_string())?;
-        context
-            .identity_dir
-            .write_certificate(&renewed.credentials)
-            .map_err(|error| error.to_string())?;
+        let renewed = renew(channel, &context.credentials.load()).await?;
+        context.identity_dir.write_certificate(&renewed.credentials)?;
         context.credentials.swap(renewed.credentials);
         context.save_managers(renewed.managers);
-        Ok::<_, String>(())
+        anyhow::Ok(())
     };
     match renewed.await {
         Ok(()) => {
@@ -77,7 +62,11 @@ pub(super) async fn renew_with(context: &SessionContext, address: &str) -> bool 
             true
         }
         Err(error) => {
-            tracing::warn!(address, error, "failed to renew the certificate");
+            tracing::warn!(
+                address,
+                error = error.to_string(),
+                "failed to renew the certificate"
+            );
             false
         }
     }

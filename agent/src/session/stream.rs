@@ -10,10 +10,12 @@ use shoal_proto::limits::SESSION_BYTES_MAX;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
 use shoal_proto::wire::{self, session_down::Message as Down, session_up::Message as Up};
 use tokio::sync::mpsc;
+use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
+use super::describe::DescriptionReceiver;
 use super::heartbeat::{HeartbeatHandle, HeartbeatTarget};
 use super::{DisconnectReason, SessionContext, bulk, convert, describe};
 use crate::agent::ManagerCommand;
@@ -30,74 +32,42 @@ fn client(channel: Channel) -> DispatcherClient<Channel> {
     DispatcherClient::new(channel).max_decoding_message_size(SESSION_BYTES_MAX)
 }
 
-pub(super) struct SessionStream<'a> {
-    context: &'a SessionContext,
-    heartbeats: &'a HeartbeatHandle,
-    address: &'a str,
-    channel: Channel,
-    described: describe::DescriptionReceiver,
-    epoch: u64,
-    accepted: bool,
+/// Wraps a message for the manager.
+fn envelope(message: Up) -> wire::SessionUp {
+    wire::SessionUp {
+        message: Some(message),
+    }
 }
 
-impl<'a> SessionStream<'a> {
-    pub(super) fn new(
-        context: &'a SessionContext,
-        heartbeats: &'a HeartbeatHandle,
-        address: &'a str,
-        channel: Channel,
-        described: describe::DescriptionReceiver,
-    ) -> Self {
-        Self {
-            context,
-            heartbeats,
-            address,
-            channel,
-            described,
-            epoch: 0,
-            accepted: false,
-        }
-    }
+pub(super) struct SessionStream<'a> {
+    pub(super) context: &'a SessionContext,
+    pub(super) heartbeats: &'a HeartbeatHandle,
+    pub(super) address: &'a str,
+    pub(super) channel: Channel,
+    /// The node's epoch in this session. `None` until the manager accepts the session.
+    pub(super) epoch: Option<u64>,
+}
 
-    /// Returns whether the manager accepted the session.
-    pub(super) fn accepted(&self) -> bool {
-        self.accepted
-    }
-
-    pub(super) async fn run(&mut self) -> DisconnectReason {
-        let described = describe::latest(self.context, &mut self.described).await;
-        let (up, up_stream) = mpsc::channel(OUTGOING_QUEUE_MAX);
-        let hello = self.hello((&described).into());
-        if up
-            .send(wire::SessionUp {
-                message: Some(Up::Hello(hello)),
-            })
-            .await
-            .is_err()
-        {
-            return DisconnectReason::Lost("failed to start the session".to_owned());
-        }
+impl SessionStream<'_> {
+    pub(super) async fn run(&mut self, mut described: DescriptionReceiver) -> DisconnectReason {
+        let description = describe::latest(self.context, &mut described).await;
+        let hello = envelope(Up::Hello(self.hello((&description).into())));
+        let (up, queued) = mpsc::channel(OUTGOING_QUEUE_MAX);
+        let requests = tokio_stream::once(hello).chain(ReceiverStream::new(queued));
         let mut client = client(self.channel.clone());
-        let opened = client.session(ReceiverStream::new(up_stream));
-        let first = tokio::time::timeout(Duration::from_millis(WELCOME_TIMEOUT_MS), async {
-            let mut down = opened.await?.into_inner();
-            let first = down.message().await?;
+        let opened = tokio::time::timeout(Duration::from_millis(WELCOME_TIMEOUT_MS), async {
+            let mut down = client.session(requests).await?.into_inner();
+            let first = down.message().await?.and_then(|first| first.message);
             Ok::<_, tonic::Status>((first, down))
         });
-        match first.await {
-            Err(_) => DisconnectReason::Lost(format!(
-                "{}: no response within {WELCOME_TIMEOUT_MS} ms",
-                self.address
-            )),
+        let lost = |problem: &str| DisconnectReason::Lost(format!("{}: {problem}", self.address));
+        match opened.await {
+            Err(_) => lost(&format!("no response within {WELCOME_TIMEOUT_MS} ms")),
             Ok(Err(status)) => DisconnectReason::Rejected(Box::new(status)),
-            Ok(Ok((first, down))) => match first.and_then(|down| down.message) {
-                Some(first) => match self.handle_message(first) {
-                    Some(reason) => reason,
-                    None => self.serve(up, down).await,
-                },
-                None => {
-                    DisconnectReason::Lost(format!("{}: session closed without a response", self.address))
-                }
+            Ok(Ok((None, _))) => lost("session closed without a response"),
+            Ok(Ok((Some(first), down))) => match self.handle_message(first) {
+                Some(reason) => reason,
+                None => self.serve(up, down, described).await,
             },
         }
     }
@@ -120,10 +90,10 @@ impl<'a> SessionStream<'a> {
         &mut self,
         up: mpsc::Sender<wire::SessionUp>,
         mut down: Streaming<wire::SessionDown>,
+        mut described: DescriptionReceiver,
     ) -> DisconnectReason {
-        let mut described = self.described.clone();
         let outbox = self.context.agent.outbox.clone();
-        let mut lost = self.heartbeats.lost();
+        let mut failures = self.heartbeats.failures.subscribe();
         // Whether there may be a message to send.
         let mut has_pending = true;
         // A changed node description that is waiting for space in the outgoing queue.
@@ -145,19 +115,17 @@ impl<'a> SessionStream<'a> {
                         return DisconnectReason::Lost(format!("{} stopped accepting messages", self.address));
                     };
                     if let Some(description) = pending_description.take() {
-                        permit.send(wire::SessionUp { message: Some(Up::Description(description)) });
+                        permit.send(envelope(Up::Description(description)));
                         continue;
                     }
                     let report = outbox.reporter().take_next();
                     match report {
-                        Some(report) => permit.send(convert::encode_report(report, self.epoch)),
+                        Some(report) => permit.send(envelope(convert::encode_report(report, self.epoch.unwrap_or(0)))),
                         None => has_pending = false,
                     }
                 },
                 () = outbox.notify.notified() => has_pending = true,
-                error_message = lost.recv() => {
-                    return DisconnectReason::Lost(error_message.unwrap_or_else(|| "heartbeats ended".to_owned()));
-                }
+                Ok(()) = failures.changed() => return DisconnectReason::Lost(failures.borrow().clone()),
                 changed = described.changed() => {
                     if changed.is_err() {
                         return DisconnectReason::Lost("this agent is stopping".to_owned());
@@ -200,42 +168,35 @@ impl<'a> SessionStream<'a> {
                 }
             }
             Down::OpenBulk(open) => {
-                tokio::spawn(bulk::run(
-                    self.context.clone(),
-                    self.address.to_owned(),
-                    open.bulk_id,
-                ));
+                let (context, address) = (self.context.clone(), self.address.to_owned());
+                tokio::spawn(bulk::run(context, address, open.bulk_id));
             }
             Down::Renew(_) => self.context.renew.notify_one(),
             Down::Promote(promote) => {
-                tokio::spawn(promote_local_manager(
-                    self.context.manager_socket.clone(),
-                    promote,
-                ));
+                let socket = self.context.manager_socket.clone();
+                tokio::spawn(promote_local_manager(socket, promote));
             }
         }
         None
     }
 
     fn welcome(&mut self, welcome: wire::Welcome) {
-        self.accepted = true;
-        self.epoch = welcome.epoch;
+        self.epoch = Some(welcome.epoch);
         self.context.agent.send(ManagerCommand::Session(welcome.epoch));
         self.context.contents.set_channel(Some(self.channel.clone()));
         tracing::info!(address = self.address, epoch = welcome.epoch, "session started");
         for warning in &welcome.warnings {
             tracing::warn!("{warning}");
         }
-        self.heartbeats.beat(HeartbeatTarget {
+        self.heartbeats.target.send_replace(Some(HeartbeatTarget {
             address: self.address.to_owned(),
             session: welcome.session_id,
             epoch: welcome.epoch,
             period: Duration::from_millis(welcome.heartbeat_period_ms.max(100)),
-        });
-        self.context.update_status(|status| {
+        }));
+        self.context.session_status.send_modify(|status| {
             self.address.clone_into(&mut status.manager);
             status.message = welcome.warnings.join("; ");
-            status.epoch = welcome.epoch;
         });
     }
 }
@@ -262,7 +223,7 @@ async fn promote_local_manager(socket: std::path::PathBuf, promote: wire::Promot
     };
     match joined.await {
         Ok(()) => tracing::info!("the manager on this host has joined"),
-        Err(error_message) => tracing::error!(error_message, "promotion failed"),
+        Err(error) => tracing::error!(error, "promotion failed"),
     }
 }
 

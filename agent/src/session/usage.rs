@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Result;
 use futures::{FutureExt as _, StreamExt as _};
 use shoal_daemon::exposition::Exposition;
 use shoal_daemon::health;
@@ -12,7 +13,7 @@ use shoal_proto::wire::{self, bulk_up::Message as Up};
 use tokio_util::sync::CancellationToken;
 
 use super::SessionContext;
-use super::bulk::{BulkSender, send};
+use super::bulk::Responder;
 use crate::engine::{ContainerState, Engine, EngineResult, ListedContainer};
 
 /// Maximum number of concurrent requests to the Engine.
@@ -35,15 +36,14 @@ async fn measure_all(engine: &dyn Engine, cluster: ClusterId) -> EngineResult<Ve
     Ok(measured.into_iter().flatten().collect())
 }
 
-pub(super) async fn measure(context: &SessionContext, out: &BulkSender, request: u64) -> Result<(), String> {
-    let measured = measure_all(&*context.engine, context.facts.cluster)
-        .await
-        .map_err(|error| error.to_string())?;
+pub(super) async fn measure(context: &SessionContext, out: &Responder) -> Result<()> {
+    let measured = measure_all(&*context.engine, context.facts.cluster).await?;
+    let request = out.request;
     let tasks = measured
         .into_iter()
         .map(|(container, usage)| wire::TaskUsage::new(container.task, usage))
         .collect();
-    send(out, Up::Usage(wire::NodeUsage { request, tasks })).await
+    out.send(Up::Usage(wire::NodeUsage { request, tasks })).await
 }
 
 /// Adds the usage of this node's tasks to `/metrics` until `stop` is cancelled.
@@ -88,14 +88,9 @@ async fn metrics(engine: Arc<dyn Engine>, cluster: ClusterId) -> String {
     ];
     let mut tasks = Vec::new();
     for (listed, usage) in measure_all(&*engine, cluster).await.unwrap_or_default() {
-        tasks.extend(
-            engine
-                .inspect(&listed.id)
-                .await
-                .ok()
-                .flatten()
-                .map(|container| (container.name, usage)),
-        );
+        if let Ok(Some(container)) = engine.inspect(&listed.id).await {
+            tasks.push((container.name, usage));
+        }
     }
     let mut page = Exposition::default();
     for (family, help, value) in FAMILIES {
@@ -104,7 +99,7 @@ async fn metrics(engine: Arc<dyn Engine>, cluster: ClusterId) -> String {
             // Container names have the form `SERVICE.SLOT.TASK`.
             let labels: Vec<_> = ["service", "slot", "task_id"]
                 .into_iter()
-                .zip(name.trim_start_matches('/').splitn(3, '.'))
+                .zip(name.splitn(3, '.'))
                 .collect();
             page.sample(&labels, value(usage));
         }

@@ -1,12 +1,13 @@
-//! Bulk request handlers for this node's volumes: list and remove, and streamed backup and restore.
+//! Bulk request handlers for this node's volumes: list, and streamed backup and restore.
 
 use std::sync::Arc;
 
+use anyhow::Result;
 use shoal_proto::wire::{self, bulk_up::Message as Up};
 use tokio::sync::mpsc;
 
 use super::SessionContext;
-use super::bulk::{BulkInput, BulkSender, send};
+use super::bulk::{BulkInput, Responder};
 use crate::engine::{ContainerOwner, ContainerState, ObservedVolume, VolumeUser};
 use crate::volumes::{self, BackupHooks, LiveBackup, ReplacePolicy, SizeMode};
 
@@ -15,41 +16,35 @@ const CHUNKS_MAX: usize = 4;
 
 pub(super) async fn list(
     context: &SessionContext,
-    out: &BulkSender,
-    request: u64,
+    out: &Responder,
     params: wire::LookAtVolumes,
-) -> Result<(), String> {
+) -> Result<()> {
     let sizes = if params.sizes {
         SizeMode::Measure
     } else {
         SizeMode::Skip
     };
-    let listed = volumes::list(&*context.engine, context.facts.cluster, sizes).await;
-    let listed = listed.map_err(|error| error.to_string())?;
+    let listed = volumes::list(&*context.engine, context.facts.cluster, sizes).await?;
+    let request = out.request;
     let volumes = listed
         .into_iter()
         .map(|(volume, size)| encode_volume(volume, size))
         .collect();
-    send(out, Up::Volumes(wire::VolumeReport { request, volumes })).await
-}
-
-pub(super) async fn remove(context: &SessionContext, params: wire::RemoveVolumeOnNode) -> Result<(), String> {
-    let removed = volumes::remove(&*context.engine, context.facts.cluster, &params.name).await;
-    removed.map_err(|error| error.to_string())
+    out.send(Up::Volumes(wire::VolumeReport { request, volumes }))
+        .await
 }
 
 pub(super) async fn backup(
     context: &SessionContext,
-    out: &BulkSender,
-    request: u64,
+    out: &Responder,
     params: wire::SaveVolumeOnNode,
-) -> Result<(), String> {
+) -> Result<()> {
     tracing::info!(
         operator = params.operator,
         volume = params.name,
         "volume backup started"
     );
-    send(out, Up::Open(wire::PipeOpen { request })).await?;
+    out.open().await?;
     let live = if params.live {
         LiveBackup::Allowed
     } else {
@@ -67,30 +62,23 @@ pub(super) async fn backup(
         volumes::backup_with_hooks(&engine, cluster, (&params.name, live), &hooks, sender).await
     });
     while let Some(chunk) = chunks.recv().await {
-        let chunk = wire::Piece {
-            request,
-            stderr: false,
-            bytes: chunk.into(),
-        };
-        send(out, Up::Piece(chunk)).await?;
+        out.chunk(chunk.into(), false).await?;
     }
-    let saved = saving.await.map_err(|error| error.to_string())?;
-    saved.map_err(|error| error.to_string())
+    Ok(saving.await??)
 }
 
 pub(super) async fn restore(
     context: &SessionContext,
-    out: &BulkSender,
-    request: u64,
+    out: &Responder,
     params: wire::FillVolumeOnNode,
     mut input: mpsc::Receiver<BulkInput>,
-) -> Result<(), String> {
+) -> Result<()> {
     tracing::info!(
         operator = params.operator,
         volume = params.name,
         "volume restore started"
     );
-    send(out, Up::Open(wire::PipeOpen { request })).await?;
+    out.open().await?;
     let replace = if params.replace {
         ReplacePolicy::Allowed
     } else {
@@ -115,9 +103,7 @@ pub(super) async fn restore(
         restored = &mut restoring => restored,
         () = forwarding => restoring.await,
     };
-    restored
-        .map_err(|error| error.to_string())?
-        .map_err(|error| error.to_string())
+    Ok(restored??)
 }
 
 fn encode_volume(volume: ObservedVolume, size_bytes: Option<u64>) -> wire::VolumeSeen {

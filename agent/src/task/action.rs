@@ -37,6 +37,12 @@ pub enum JobOutcome {
     Deferred(String),
 }
 
+impl From<EngineError> for JobOutcome {
+    fn from(error: EngineError) -> Self {
+        Self::Failed(error)
+    }
+}
+
 /// An operation to perform for a task. The string in a variant is the container id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TaskAction {

@@ -270,13 +270,6 @@ impl AssignedTask {
             })
     }
 
-    /// Returns the secret and config versions that the task uses.
-    pub fn versions(&self) -> impl Iterator<Item = VersionId> + '_ {
-        let secrets = self.template.container.secrets.iter().filter_map(|s| s.version);
-        let configs = self.template.container.configs.iter().filter_map(|c| c.version);
-        secrets.chain(configs)
-    }
-
     /// Returns `service.slot.task`, the name that `ps` shows.
     #[must_use]
     pub fn task_name(&self) -> String {

@@ -23,13 +23,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use async_trait::async_trait;
 use shoal_proto::id::{ClusterId, TaskId, VersionId};
 use shoal_proto::net::view::TrafficEncryption;
-use shoal_proto::object::service::HostPort;
-use shoal_proto::spec::hook::Hook;
+use shoal_proto::object::service::{HostPort, TaskTemplate};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 
 use crate::engine::{
-    ContainerPlan, ContainerState, Engine, EngineError, Networks, NodeInfo, ObservedContainer, plan,
+    ContainerPlan, ContainerState, Engine, EngineError, EngineResult, NodeInfo, ObservedContainer, plan,
 };
 use crate::network::dns::{RESOLV_CONF, container_resolvers};
 use crate::network::reconciler::desired::encrypted_mtu;
@@ -37,6 +36,7 @@ use crate::network::{NetworkReconciler, port_owner};
 use crate::secrets::SecretFiles;
 use crate::task::assignments::AssignedTask;
 use crate::task::hook;
+use crate::task::reconcile::LocalState;
 use crate::task::{JobOutcome, TaskAction};
 
 /// Maximum number of concurrent jobs that call the Engine. Stops are exempt, because their duration depends
@@ -52,6 +52,9 @@ pub trait ContentSource: Send + Sync + 'static {
     /// moment.
     async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, String>;
 }
+
+/// The outcome of a job. `Err` lets a step end the job early with `?`.
+type JobResult = Result<JobOutcome, JobOutcome>;
 
 /// An event that the executor sends to the event loop.
 #[derive(Debug)]
@@ -94,13 +97,6 @@ pub struct Executor {
     running: Arc<Mutex<BTreeMap<TaskId, JoinHandle<()>>>>,
 }
 
-/// The inputs of a prepare job, captured when the action was issued.
-struct PrepareJob {
-    assigned: AssignedTask,
-    plan: ContainerPlan,
-    cluster: ClusterId,
-}
-
 impl Executor {
     /// Creates an executor that sends its events to `events`.
     #[must_use]
@@ -124,55 +120,43 @@ impl Executor {
     }
 
     /// Starts a job for the action and returns without waiting for it.
-    pub fn execute(
-        &self,
-        action: TaskAction,
-        assigned: Option<&AssignedTask>,
-        networks: &Networks,
-        node_info: &NodeInfo,
-    ) {
-        let task = action.task();
-        let hooks = assigned.map(|assigned| assigned.template.container.hooks.clone());
-        let hooks = hooks.unwrap_or_default();
+    pub fn execute(&self, action: TaskAction, local: &LocalState, node_info: &NodeInfo) {
+        let (this, task) = (self.clone(), action.task());
+        let assigned = local.assignments.tasks.get(&task);
+        let template = assigned
+            .map(|assigned| Arc::clone(&assigned.template))
+            .unwrap_or_default();
         match action {
-            TaskAction::Prepare(_) => {
-                let Some(assigned) = assigned else {
-                    return self.send(ExecutorEvent::Outcome(task, JobOutcome::Done));
-                };
-                let planned = plan(assigned, networks, node_info).map_err(|error| error.to_string());
-                let planned = planned.and_then(|plan| {
-                    let complete = node_info.resource_sources.attach(assigned, plan);
-                    complete.map_err(|error| error.to_string())
-                });
-                match planned {
-                    Ok(plan) => self.prepare(PrepareJob {
-                        assigned: assigned.clone(),
-                        plan,
-                        cluster: node_info.cluster,
-                    }),
-                    Err(error) => {
-                        let error = EngineError::Rejected(error);
-                        self.send(ExecutorEvent::Outcome(task, JobOutcome::Failed(error)));
-                    }
+            TaskAction::Prepare(_) => match assigned {
+                Some(assigned) => {
+                    let plan = container_plan(assigned, local, node_info);
+                    let (assigned, cluster) = (assigned.clone(), node_info.cluster);
+                    self.spawn(task, async move { this.prepare(&assigned, plan?, cluster).await });
                 }
-            }
+                None => self.send(ExecutorEvent::Outcome(task, JobOutcome::Done)),
+            },
             TaskAction::Cancel(_) => self.cancel(task),
             TaskAction::Start(_, container) => {
-                let ports = assigned.map(|assigned| assigned.template.host_ports.clone());
-                let memory = assigned.map_or(0, |assigned| assigned.template.resources.limits.memory_bytes);
-                self.start(task, container, ports.unwrap_or_default(), memory);
+                self.spawn(task, async move { this.start(task, container, &template).await });
             }
-            TaskAction::PostStart(_, container) => self.post_start(task, container, hooks.post_start),
-            TaskAction::Stop(_, container) => {
-                let grace_ms = assigned.and_then(|assigned| assigned.template.container.stop_grace_ms);
-                self.stop(
-                    task,
-                    container,
-                    hooks.pre_stop,
-                    grace_ms.unwrap_or(DEFAULT_STOP_GRACE_MS),
-                );
-            }
-            TaskAction::Remove(_, container) => self.remove(task, container),
+            TaskAction::PostStart(_, container) => self.spawn(task, async move {
+                let hooks = &template.container.hooks.post_start;
+                let done = hook::post_start(&this.engine, &container, hooks).await;
+                this.finish_job(task, container, done).await
+            }),
+            TaskAction::Stop(_, container) => self.spawn(task, async move {
+                this.network_reconciler.drain(task).await;
+                let (hooks, grace_ms) = (&template.container.hooks.pre_stop, stop_grace_ms(&template));
+                let grace_ms = hook::pre_stop(&this.engine, &container, hooks, grace_ms).await;
+                let stopped = this.engine.stop(&container, grace_ms).await;
+                this.finish_job(task, container, stopped).await
+            }),
+            TaskAction::Remove(_, container) => self.spawn(task, async move {
+                let permit = this.permits.acquire().await;
+                let removed = this.engine.remove(&container).await;
+                drop(permit);
+                this.finish_job(task, container, removed).await
+            }),
         }
     }
 
@@ -220,8 +204,13 @@ impl Executor {
         self.events.send(event).ok();
     }
 
-    fn spawn(&self, task: TaskId, job: impl Future<Output = ()> + Send + 'static) {
-        let handle = tokio::spawn(job);
+    /// Runs a job in the background and sends its outcome to the loop.
+    fn spawn(&self, task: TaskId, job: impl Future<Output = JobResult> + Send + 'static) {
+        let events = self.events.clone();
+        let handle = tokio::spawn(async move {
+            let (Ok(outcome) | Err(outcome)) = job.await;
+            events.send(ExecutorEvent::Outcome(task, outcome)).ok();
+        });
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         running.retain(|_, handle| !handle.is_finished());
         running.insert(task, handle);
@@ -244,62 +233,38 @@ impl Executor {
         }
     }
 
-    fn prepare(&self, job: PrepareJob) {
-        let this = self.clone();
-        let task = job.assigned.task;
-        self.spawn(task, async move {
-            let outcome = match this.run_prepare(&job).await {
-                Ok(container) => {
-                    this.inspect_now(container.clone(), task).await;
-                    JobOutcome::Prepared(container)
-                }
-                Err(outcome) => outcome,
-            };
-            this.send(ExecutorEvent::Outcome(task, outcome));
-        });
-    }
-
-    async fn run_prepare(&self, job: &PrepareJob) -> Result<String, JobOutcome> {
-        let PrepareJob {
-            assigned,
-            plan,
-            cluster,
-        } = job;
-        self.check_required_volumes(*cluster, &assigned.required_volumes)
+    async fn prepare(
+        &self,
+        assigned: &AssignedTask,
+        mut plan: ContainerPlan,
+        cluster: ClusterId,
+    ) -> JobResult {
+        self.check_required_volumes(cluster, &assigned.required_volumes)
             .await?;
         if let Some(message) = self.network_reconciler.port_problem(assigned.service).await
-            && !self.task_holds_port(*cluster, &message).await
+            && !self.task_holds_port(cluster, &message).await
         {
-            return Err(JobOutcome::Failed(EngineError::Rejected(message)));
+            return Err(EngineError::Rejected(message).into());
         }
-        self.pull_images(assigned, plan)
-            .await
-            .map_err(JobOutcome::Failed)?;
+        self.pull_images(assigned, &plan).await?;
         let mut networks = plan.networks.iter();
         if networks.any(|network| network.encryption == TrafficEncryption::Encrypted)
             && !self.network_reconciler.wait_for_encryption().await
         {
-            return Err(JobOutcome::Deferred(
-                "waiting for network encryption to be ready on this node".to_owned(),
-            ));
+            let message = "waiting for network encryption to be ready on this node";
+            return Err(JobOutcome::Deferred(message.to_owned()));
         }
-        let _permit = self.permits.acquire().await;
-        let mut plan = plan.clone();
-        self.ensure_networks(&mut plan)
-            .await
-            .map_err(JobOutcome::Failed)?;
+        let permit = self.permits.acquire().await;
+        self.ensure_networks(&mut plan).await?;
         for volume in &plan.volumes {
-            self.engine
-                .ensure_volume(volume)
-                .await
-                .map_err(JobOutcome::Failed)?;
+            self.engine.ensure_volume(volume).await?;
         }
         self.write_files(assigned, &mut plan).await?;
-        let container = self.engine.create(&plan).await.map_err(JobOutcome::Failed)?;
-        self.chown_named_owners(assigned, &plan, &container)
-            .await
-            .map_err(JobOutcome::Failed)?;
-        Ok(container)
+        let container = self.engine.create(&plan).await?;
+        self.chown_named_owners(assigned, &plan, &container).await?;
+        drop(permit);
+        self.inspect_now(container.clone(), assigned.task).await;
+        Ok(JobOutcome::Prepared(container))
     }
 
     /// Returns whether a task publishes, in host mode, the port that `problem` names. The managers accept no
@@ -323,7 +288,7 @@ impl Executor {
         if required.is_empty() {
             return Ok(());
         }
-        let present = self.engine.volumes(cluster).await.map_err(JobOutcome::Failed)?;
+        let present = self.engine.volumes(cluster).await?;
         match required
             .iter()
             .find(|name| !present.iter().any(|volume| volume.plan.name == **name))
@@ -371,94 +336,73 @@ impl Executor {
         Ok(())
     }
 
-    fn start(&self, task: TaskId, container: String, ports: Vec<HostPort>, memory_limit: u64) {
-        let this = self.clone();
-        self.spawn(task, async move {
-            let permit = this.permits.acquire().await;
-            let started = this.engine.start(&container).await;
-            drop(permit);
-            if let Err(error) = &started
-                && is_network_gone(error)
-                && this.engine.remove(&container).await.is_ok()
-            {
+    async fn start(&self, task: TaskId, container: String, template: &TaskTemplate) -> JobResult {
+        let permit = self.permits.acquire().await;
+        let started = self.engine.start(&container).await;
+        drop(permit);
+        let started = match started {
+            Err(error) if is_network_gone(&error) && self.engine.remove(&container).await.is_ok() => {
                 // The container refers to the deleted network by its id, so the task must be prepared again.
-                this.inspect_now(container, task).await;
-                return this.send(ExecutorEvent::Outcome(
-                    task,
-                    JobOutcome::Deferred(error.to_string()),
-                ));
+                self.inspect_now(container, task).await;
+                return Err(JobOutcome::Deferred(error.to_string()));
             }
-            let started = match started {
-                Err(EngineError::Rejected(message)) => match memory::explain_start(&message, memory_limit) {
-                    Some(message) => Err(EngineError::Rejected(message)),
-                    None => Err(this.explain_start(message, &ports).await),
-                },
-                other => other,
-            };
-            this.finish_job(task, container, started).await;
-        });
+            Err(EngineError::Rejected(message)) => {
+                let explained = match memory::explain_start(&message, template.resources.limits.memory_bytes)
+                {
+                    None => self.explain_port_conflict(&message, &template.host_ports).await,
+                    explained => explained,
+                };
+                Err(EngineError::Rejected(explained.unwrap_or(message)))
+            }
+            other => other,
+        };
+        self.finish_job(task, container, started).await
     }
 
-    /// Rewrites a port conflict error to name the container or process that holds the port, which the
-    /// Engine's message omits.
-    async fn explain_start(&self, message: String, ports: &[HostPort]) -> EngineError {
+    /// If the Engine's error is a port conflict, returns a message that names the container or process that
+    /// holds the port.
+    async fn explain_port_conflict(&self, message: &str, ports: &[HostPort]) -> Option<String> {
         if !message.contains("already in use") && !message.contains("already allocated") {
-            return EngineError::Rejected(message);
+            return None;
         }
         let numbers = message.split(|c: char| !c.is_ascii_digit());
         let numbers: Vec<u16> = numbers.filter_map(|number| number.parse().ok()).collect();
-        let published = ports.iter().filter(|port| port.published_port != 0);
-        let Some(port) = published
-            .into_iter()
-            .find(|port| numbers.contains(&port.published_port))
-        else {
-            return EngineError::Rejected(message);
-        };
+        let mut published = ports.iter().filter(|port| port.published_port != 0);
+        let port = published.find(|port| numbers.contains(&port.published_port))?;
         let (protocol, number) = (port.protocol, port.published_port);
         let holder = match self.engine.port_publisher(protocol, number).await {
             Ok(Some(name)) => format!("container {name}"),
             _ => port_owner(protocol, number),
         };
-        EngineError::Rejected(format!(
+        Some(format!(
             "port {number}/{protocol} of this node is taken by {holder}"
         ))
     }
 
-    fn post_start(&self, task: TaskId, container: String, hooks: Vec<Hook>) {
-        let this = self.clone();
-        self.spawn(task, async move {
-            let done = hook::post_start(&this.engine, &container, &hooks).await;
-            this.finish_job(task, container, done).await;
-        });
-    }
-
-    fn stop(&self, task: TaskId, container: String, hooks: Vec<Hook>, grace_ms: u64) {
-        let this = self.clone();
-        self.spawn(task, async move {
-            this.network_reconciler.drain(task).await;
-            let grace_ms = hook::pre_stop(&this.engine, &container, &hooks, grace_ms).await;
-            let stopped = this.engine.stop(&container, grace_ms).await;
-            this.finish_job(task, container, stopped).await;
-        });
-    }
-
-    fn remove(&self, task: TaskId, container: String) {
-        let this = self.clone();
-        self.spawn(task, async move {
-            let permit = this.permits.acquire().await;
-            let removed = this.engine.remove(&container).await;
-            drop(permit);
-            this.finish_job(task, container, removed).await;
-        });
-    }
-
-    /// Inspects the container, then reports the job's outcome. In the other order, the loop could decide on a
-    /// stale inspection.
-    async fn finish_job(&self, task: TaskId, container: String, result: Result<(), EngineError>) {
+    /// Inspects the container before the job's outcome is reported. In the other order, the loop could decide
+    /// on a stale inspection.
+    async fn finish_job(&self, task: TaskId, container: String, result: EngineResult<()>) -> JobResult {
         self.inspect_now(container, task).await;
-        let outcome = result.map_or_else(JobOutcome::Failed, |()| JobOutcome::Done);
-        self.send(ExecutorEvent::Outcome(task, outcome));
+        result?;
+        Ok(JobOutcome::Done)
     }
+}
+
+/// Builds a task's container plan, with the devices of its generic resources.
+fn container_plan(
+    assigned: &AssignedTask,
+    local: &LocalState,
+    node_info: &NodeInfo,
+) -> EngineResult<ContainerPlan> {
+    let planned = plan(assigned, &local.assignments.networks, node_info);
+    let planned = planned.map_err(|error| EngineError::Rejected(error.to_string()))?;
+    let complete = node_info.resource_sources.attach(assigned, planned);
+    complete.map_err(|error| EngineError::Rejected(error.to_string()))
+}
+
+/// Returns the time that a task has for its `pre_stop` hooks and its exit before it is killed.
+pub(crate) fn stop_grace_ms(template: &TaskTemplate) -> u64 {
+    template.container.stop_grace_ms.unwrap_or(DEFAULT_STOP_GRACE_MS)
 }
 
 /// Returns whether a start failed because its network no longer exists. `docker network prune` deletes a

@@ -140,14 +140,14 @@ impl ResourceSources {
         }
         let inventory = self.read()?;
         for (kind, amount) in &task.generic_resources {
-            let resource_request = task.template.generic.get(kind);
+            let wanted = task.template.generic.get(kind);
             for name in names_of(amount) {
                 let Some(attachments) = inventory.attachments.get(&(kind.clone(), name.clone())) else {
                     let (kind, path) = (kind.clone(), self.file.clone());
                     return Err(ResourceSourceError::Missing { kind, name, path });
                 };
                 for attachment in attachments {
-                    attachment.add_to(&mut plan, (kind, &name), resource_request);
+                    attachment.add_to(&mut plan, (kind, &name), wanted);
                 }
             }
         }
@@ -262,12 +262,7 @@ impl ResourceAttachment {
         }
     }
 
-    fn add_to(
-        &self,
-        plan: &mut ContainerPlan,
-        (kind, name): (&str, &str),
-        resource_request: Option<&ResourceRequest>,
-    ) {
+    fn add_to(&self, plan: &mut ContainerPlan, (kind, name): (&str, &str), wanted: Option<&ResourceRequest>) {
         let driver = match self {
             Self::Device(device) => {
                 // Two GPUs can share a control device.
@@ -278,8 +273,8 @@ impl ResourceAttachment {
             }
             Self::Driver(driver) => driver,
         };
-        let requested = resource_request
-            .map(|resource_request| &resource_request.driver)
+        let requested = wanted
+            .map(|wanted| &wanted.driver)
             .filter(|driver| !driver.is_empty());
         let driver = requested.unwrap_or(driver);
         let known = plan
@@ -290,18 +285,13 @@ impl ResourceAttachment {
             request.ids.push(name.to_owned());
             return;
         }
-        let more = resource_request
-            .iter()
-            .flat_map(|resource_request| &resource_request.capabilities)
-            .cloned();
+        let more = wanted.iter().flat_map(|wanted| &wanted.capabilities).cloned();
         let capabilities: BTreeSet<String> = more.chain([kind.to_owned()]).collect();
         plan.device_requests.push(DeviceRequest {
             driver: driver.clone(),
             ids: vec![name.to_owned()],
             capabilities: capabilities.into_iter().collect(),
-            options: resource_request
-                .map(|resource_request| resource_request.options.clone())
-                .unwrap_or_default(),
+            options: wanted.map(|wanted| wanted.options.clone()).unwrap_or_default(),
         });
     }
 }

@@ -54,10 +54,7 @@ impl TaskRecord {
     ) {
         let is_known = |started: &RunEnvironment| started.boot == env.boot && started.instance == instance;
         if !self.started.as_ref().is_some_and(is_known) {
-            self.started = Some(RunEnvironment {
-                boot: env.boot.clone(),
-                instance: instance.to_owned(),
-            });
+            self.started = Some(env.run_environment());
         }
         let healthy = seen.health.as_ref().map(|health| *health == Health::Healthy);
         let status = &mut self.status;

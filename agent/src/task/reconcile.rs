@@ -64,21 +64,8 @@ pub struct ReconcilePlan {
 pub struct UnknownContainer {
     /// The task that the container was created for.
     pub task: TaskId,
-    /// The container id.
-    pub container: String,
     /// The container name.
     pub name: String,
-    /// Whether the container is running.
-    pub state: UnknownContainerState,
-}
-
-/// The coarse state of an unknown container.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum UnknownContainerState {
-    /// The container is running or being removed.
-    Running,
-    /// The container has exited or never started.
-    Ended,
 }
 
 /// Runs one reconcile pass. Updates the task records and returns the actions to execute.
@@ -287,27 +274,17 @@ fn find_unknown_containers(
     let mut leftovers = BTreeMap::new();
     for list in by_task.0.chunk_by(|one, next| one.task == next.task) {
         let task = list[0].task;
-        let known = local.assignments.tasks.contains_key(&task);
-        if known || local.assignments.removed.contains(&task) {
+        let Assignments {
+            tasks, removed, kept, ..
+        } = &local.assignments;
+        if tasks.contains_key(&task) || removed.contains(&task) || kept.contains(&task) {
             continue;
         }
         for seen in list {
             let running = matches!(seen.state, ContainerState::Running | ContainerState::Removing);
-            if !local.assignments.kept.contains(&task) {
-                let state = if running {
-                    UnknownContainerState::Running
-                } else {
-                    UnknownContainerState::Ended
-                };
-                let (container, name) = (seen.id.clone(), seen.name.clone());
-                plan.unknown.push(UnknownContainer {
-                    task,
-                    container,
-                    name,
-                    state,
-                });
-            }
-            if !running && local.has_complete_set && !local.assignments.kept.contains(&task) {
+            let name = seen.name.clone();
+            plan.unknown.push(UnknownContainer { task, name });
+            if !running && local.has_complete_set {
                 let since = local.leftover_since.get(&seen.id).copied().unwrap_or(env.now);
                 leftovers.insert(seen.id.clone(), since);
             }

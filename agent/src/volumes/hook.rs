@@ -26,7 +26,7 @@ pub(super) async fn find_container(
 ) -> Result<String, VolumeError> {
     let existing = find(engine, cluster, volume).await?;
     let existing = existing.ok_or_else(|| VolumeError::Missing(volume.to_owned()))?;
-    let runs = |maker, state| matches!(maker, ContainerOwner::Task(_)) && state == ContainerState::Running;
+    let runs = |owner, state| matches!(owner, ContainerOwner::Task(_)) && state == ContainerState::Running;
     let user = existing
         .users
         .into_iter()
@@ -36,11 +36,7 @@ pub(super) async fn find_container(
 }
 
 /// Runs a command with `sh -c` and waits for it to exit. Dropping the future terminates the command.
-pub(super) async fn run(
-    engine: &Arc<dyn Engine>,
-    find_container: &str,
-    command: &str,
-) -> Result<(), VolumeError> {
+pub(super) async fn run(engine: &Arc<dyn Engine>, container: &str, command: &str) -> Result<(), VolumeError> {
     if command.is_empty() {
         return Ok(());
     }
@@ -48,7 +44,7 @@ pub(super) async fn run(
         argv: ["sh", "-c", command].map(str::to_owned).into(),
         ..CommandSpec::default()
     };
-    let result = exec::run(engine, find_container, &spec).await?;
+    let result = exec::run(engine, container, &spec).await?;
     match result.code {
         0 => Ok(()),
         code => Err(VolumeError::Hook {

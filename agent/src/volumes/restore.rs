@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use shoal_proto::backup::BackupVerifier;
 use shoal_proto::id::ClusterId;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{VolumeError, archive, find, in_use_error};
@@ -118,11 +118,10 @@ async fn unpack(
     staged: &str,
     incoming: (Bytes, BackupChunks),
 ) -> Result<(), VolumeError> {
-    let (checksum_tx, checksum_result) = oneshot::channel();
     // The Engine stops reading at the end of the tar archive, before the trailer, so the checksum is verified
     // in a separate task.
     let (engine_tx, engine_rx) = mpsc::channel(1);
-    let checking = tokio::spawn(check(incoming, engine_tx, checksum_tx));
+    let mut checking = tokio::spawn(check(incoming, engine_tx));
     let archive = ReceiverStream::new(engine_rx).map(Ok).boxed();
     let unpacked = engine.write_volume(cluster, staged, archive).await;
     // If the Engine failed, wait only briefly. A truncated backup is the better error to report, but after an
@@ -132,7 +131,7 @@ async fn unpack(
     } else {
         TRAILER_TIMEOUT_AFTER_ERROR
     };
-    let checked = tokio::time::timeout(timeout, checksum_result).await;
+    let checked = tokio::time::timeout(timeout, &mut checking).await;
     checking.abort();
     match checked {
         Ok(checksum_result) => checksum_result.unwrap_or(Err(VolumeError::Interrupted))?,
@@ -150,8 +149,7 @@ async fn unpack(
 async fn check(
     (first, mut incoming): (Bytes, BackupChunks),
     engine_tx: mpsc::Sender<Bytes>,
-    checksum_result: oneshot::Sender<Result<(), VolumeError>>,
-) {
+) -> Result<(), VolumeError> {
     let mut check = BackupVerifier::default();
     let mut next = Some(first);
     while let Some(chunk) = next {
@@ -160,8 +158,7 @@ async fn check(
         engine_tx.send(chunk).await.ok();
         next = incoming.recv().await;
     }
-    drop(engine_tx);
-    checksum_result.send(check.finish().map_err(Into::into)).ok();
+    Ok(check.finish()?)
 }
 
 /// Swaps the content of the staging volume and the target volume.

@@ -218,11 +218,7 @@ impl Bed {
     }
 
     pub(crate) async fn output(&self, id: &str) -> String {
-        let query = LogQuery {
-            stdout: true,
-            stderr: true,
-            ..LogQuery::default()
-        };
+        let query = LogQuery::default();
         let mut chunks = self.engine.logs(id, query).await.expect("logs");
         let mut text = String::new();
         while let Some(chunk) = chunks.next().await {

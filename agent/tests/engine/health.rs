@@ -65,7 +65,12 @@ fn reports_health_and_the_last_check_output() {
                 .find(|container| container.id == id)
                 .expect("listed")
                 .health;
-            assert_eq!(summary, if healthy { "healthy" } else { "unhealthy" });
+            let expected = if healthy {
+                Health::Healthy
+            } else {
+                Health::Unhealthy(String::new())
+            };
+            assert_eq!(*summary, Some(expected));
             bed.engine.remove(&id).await.expect("remove");
         });
     }

@@ -15,9 +15,7 @@ use shoal_proto::spec::container::{LogDriver, MountKind};
 use tokio::fs;
 
 use super::{DockerEngine, create, network};
-use crate::engine::{
-    ContainerPlan, EngineError, EngineResult, LABEL_CLUSTER, LABEL_TASK, NetworkMode,
-};
+use crate::engine::{ContainerPlan, EngineError, EngineResult, LABEL_CLUSTER, LABEL_TASK, NetworkMode};
 
 /// Time added to the grace period before a stop request times out.
 const STOP_SLACK_MS: u64 = 30_000;
@@ -31,8 +29,7 @@ pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> Engin
     let body = create::body(plan, &log, engine.api().await?)?;
     create_bind_sources(plan).await?;
     let options = CreateContainerOptionsBuilder::new().name(&plan.name).build();
-    let created = engine.client()?.create_container(Some(options), body).await;
-    let id = match created.map_err(|error| engine.convert_error(error)) {
+    let id = match engine.check(engine.client()?.create_container(Some(options), body).await) {
         Ok(created) => {
             for detail in &created.warnings {
                 tracing::warn!(
@@ -76,8 +73,7 @@ async fn log_driver(engine: &DockerEngine, plan: &ContainerPlan) -> EngineResult
 /// Resolves a name conflict. Returns the existing container's id if it belongs to the same task, as after a
 /// create request that lost its response. Otherwise returns the conflict.
 async fn adopt(engine: &DockerEngine, plan: &ContainerPlan, message: String) -> EngineResult<String> {
-    let existing = engine.client()?.inspect_container(&plan.name, None).await;
-    let existing = existing.map_err(|error| engine.convert_error(error))?;
+    let existing = engine.check(engine.client()?.inspect_container(&plan.name, None).await)?;
     let labels = existing
         .config
         .and_then(|config| config.labels)
@@ -129,30 +125,17 @@ pub(super) async fn stop(engine: &DockerEngine, container: &str, grace_ms: u64) 
     let client = engine.client_with_timeout(Duration::from_millis(grace_ms + STOP_SLACK_MS))?;
     let seconds = i32::try_from(grace_ms.div_ceil(1_000)).unwrap_or(i32::MAX);
     let options = StopContainerOptionsBuilder::new().t(seconds).build();
-    match client
-        .stop_container(container, Some(options))
-        .await
-        .map_err(|error| engine.convert_error(error))
-    {
-        Err(EngineError::NotFound(_)) => Ok(()),
-        other => other,
-    }
+    let stopped = client.stop_container(container, Some(options)).await;
+    engine.if_found(stopped).map(drop)
 }
 
 pub(super) async fn remove(engine: &DockerEngine, container: &str) -> EngineResult<()> {
     let options = RemoveContainerOptionsBuilder::new().v(true).force(true).build();
-    match engine
-        .client()?
-        .remove_container(container, Some(options))
-        .await
-        .map_err(|error| engine.convert_error(error))
-    {
-        Err(EngineError::NotFound(_)) => Ok(()),
+    match engine.if_found(engine.client()?.remove_container(container, Some(options)).await) {
         Err(EngineError::Conflict(message)) if message.contains("already in progress") => Ok(()),
-        other => other,
+        other => other.map(drop),
     }
 }
-
 
 pub(super) async fn read_file(
     engine: &DockerEngine,
@@ -163,11 +146,10 @@ pub(super) async fn read_file(
     let mut stream = Box::pin(engine.client()?.download_from_container(container, Some(options)));
     let mut archive = Vec::new();
     while let Some(chunk) = stream.next().await {
-        match chunk.map_err(|error| engine.convert_error(error)) {
-            Ok(bytes) => archive.extend_from_slice(&bytes),
-            Err(EngineError::NotFound(_)) => return Ok(None),
-            Err(error) => return Err(error),
-        }
+        let Some(bytes) = engine.if_found(chunk)? else {
+            return Ok(None);
+        };
+        archive.extend_from_slice(&bytes);
         if archive.len() > FILE_BYTES_MAX {
             return Err(EngineError::Rejected(format!(
                 "{path} in the container is larger than {FILE_BYTES_MAX} bytes"

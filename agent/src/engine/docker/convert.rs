@@ -12,7 +12,6 @@ use bollard::models::{
 };
 
 use super::error_message;
-use crate::clock;
 use crate::engine::{
     ContainerState, EngineEvent, EngineInfo, Health, LABEL_BOOT, LABEL_TASK, ListedContainer, LogChunk,
     ObservedContainer,
@@ -40,7 +39,6 @@ pub(super) fn info(info: SystemInfo, api: (u32, u32)) -> EngineInfo {
             .map(move |name| format!("{kind}/{name}"))
     });
     EngineInfo {
-        hostname: info.name.unwrap_or_default(),
         os: info.os_type.unwrap_or_default(),
         arch: info.architecture.unwrap_or_default(),
         cpus: info.ncpu.and_then(|n| u64::try_from(n).ok()).unwrap_or(0),
@@ -62,14 +60,17 @@ pub(super) fn listed(summary: ContainerSummary) -> Option<ListedContainer> {
     // Only the status text has the health in every API version: `Up 2 minutes (healthy)`, `Up 1 second
     // (health: starting)`.
     let status = summary.status.unwrap_or_default();
-    let health = ["(healthy)", "(unhealthy)", "(health: starting)"]
-        .into_iter()
-        .find(|marker| status.contains(marker));
+    let markers = [
+        ("(healthy)", Health::Healthy),
+        ("(unhealthy)", Health::Unhealthy(String::new())),
+        ("(health: starting)", Health::Starting),
+    ];
+    let found = markers.into_iter().find(|(marker, _)| status.contains(marker));
     Some(ListedContainer {
         id: summary.id?,
         task,
         state,
-        health: health_label(health.unwrap_or_default()).to_owned(),
+        health: found.map(|(_, health)| health),
     })
 }
 
@@ -83,15 +84,6 @@ pub(super) const fn state(state: ContainerSummaryStateEnum) -> ContainerState {
     }
 }
 
-fn health_label(text: &str) -> &'static str {
-    match text {
-        "(healthy)" => "healthy",
-        "(unhealthy)" => "unhealthy",
-        "(health: starting)" => "starting",
-        _ => "",
-    }
-}
-
 /// Converts an inspect response. Returns `None` if the container has no valid task label.
 pub(super) fn observed(response: ContainerInspectResponse) -> Option<ObservedContainer> {
     let labels = response
@@ -99,7 +91,6 @@ pub(super) fn observed(response: ContainerInspectResponse) -> Option<ObservedCon
         .and_then(|config| config.labels)
         .unwrap_or_default();
     let task = labels.get(LABEL_TASK)?.parse().ok()?;
-    let label = |name: &str| labels.get(name).cloned().unwrap_or_default();
     let state = response.state.unwrap_or_default();
     let run_state = container_state(&state);
     let has_exited = run_state == ContainerState::Exited;
@@ -116,18 +107,13 @@ pub(super) fn observed(response: ContainerInspectResponse) -> Option<ObservedCon
             .trim_start_matches('/')
             .to_owned(),
         task,
-        service: label("com.docker.swarm.service.name"),
-        boot: label(LABEL_BOOT),
+        boot: labels.get(LABEL_BOOT).cloned().unwrap_or_default(),
         state: run_state,
         health: state.health.and_then(health).filter(|_| !has_exited),
         exit_code: state.exit_code.filter(|_| has_exited),
         oom_killed: state.oom_killed.unwrap_or(false),
         memory_limit_bytes: memory_limit_bytes.unwrap_or(0),
         error: error_message::simplify(&state.error.unwrap_or_default()),
-        finished_at: state
-            .finished_at
-            .filter(|_| has_exited)
-            .and_then(|text| clock::parse_rfc3339(&text)),
         pid,
         default_route: pid.map_or(DefaultRoute::Unknown, DefaultRoute::of_process),
         addresses: addresses(&settings),

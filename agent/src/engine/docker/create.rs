@@ -1,7 +1,7 @@
 //! Converts a `ContainerPlan` into the body of the Engine's create-container request. Rejects settings that
 //! the Engine's API version does not support.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use bollard::models::{
     ContainerCreateBody, DeviceMapping, DeviceRequest, EndpointIpamConfig, EndpointSettings, HealthConfig,
@@ -13,10 +13,8 @@ use shoal_proto::object::network::OPTION_INTERFACE;
 use shoal_proto::object::service::HostPort;
 use shoal_proto::spec::container::{BindRecursion, ContainerSpec, HealthCheck, LogDriver, Mount, MountKind};
 
-use super::options;
-use crate::engine::{
-    Attachment, ContainerPlan, EngineError, EngineResult, FileMount, IsDefaultRoute, NetworkMode,
-};
+use super::{options, volume};
+use crate::engine::{Attachment, ContainerPlan, EngineError, EngineResult, FileMount, NetworkMode};
 
 /// First API version (Engine 28) with `GwPriority`, which selects the network of the default route.
 const API_GATEWAY_PRIORITY: (u32, u32) = (1, 48);
@@ -40,7 +38,7 @@ pub(super) fn body(
     let ports = plan.host_ports.iter().map(port_key).collect::<Vec<_>>();
     Ok(ContainerCreateBody {
         hostname: spec.hostname.clone(),
-        domainname: Some(spec.engine.domain_name.clone()).filter(|name| !name.is_empty()),
+        domainname: non_empty_text(&spec.engine.domain_name),
         user: spec.user.clone(),
         tty: Some(spec.tty),
         open_stdin: Some(spec.open_stdin),
@@ -103,7 +101,7 @@ fn host_config(plan: &ContainerPlan, log: &LogDriver, api: (u32, u32)) -> Engine
         masked_paths: no_paths.clone(),
         readonly_paths: no_paths,
         shm_size: spec.shm_bytes.map(signed),
-        sysctls: (!spec.sysctls.is_empty()).then(|| spec.sysctls.clone().into_iter().collect()),
+        sysctls: non_empty_map(&spec.sysctls),
         ..HostConfig::default()
     };
     if !spec.engine.annotations.is_empty() {
@@ -187,13 +185,29 @@ fn spec_mount(mount: &Mount, api: (u32, u32)) -> EngineResult<EngineMount> {
             out.source = Some(source.clone());
             out.bind_options = bind_options(propagation, *recursion, api)?;
         }
-        MountKind::Volume { name, subpath, .. } => {
+        MountKind::Volume {
+            name,
+            driver,
+            driver_options,
+            labels,
+            no_copy,
+            subpath,
+        } => {
             if !subpath.is_empty() {
                 require_api(api, (1, 45), "subpath of a volume")?;
             }
             out.typ = Some(MountType::VOLUME);
-            out.source = (!name.is_empty()).then(|| name.clone());
-            out.volume_options = Some(volume_options(&mount.kind));
+            out.source = non_empty_text(name);
+            let has_driver = !driver.is_empty() || !driver_options.is_empty();
+            out.volume_options = Some(MountVolumeOptions {
+                no_copy: Some(*no_copy),
+                labels: non_empty_map(labels),
+                driver_config: has_driver.then(|| MountVolumeOptionsDriverConfig {
+                    name: Some(volume::driver_name(driver)),
+                    options: Some(driver_options.clone().into_iter().collect()),
+                }),
+                subpath: non_empty_text(subpath),
+            });
         }
         MountKind::Tmpfs { size_bytes, mode, .. } => {
             out.typ = Some(MountType::TMPFS);
@@ -246,35 +260,6 @@ fn bind_options(
         propagation: Some(parsed),
         ..options
     }))
-}
-
-fn volume_options(kind: &MountKind) -> MountVolumeOptions {
-    let MountKind::Volume {
-        driver,
-        driver_options,
-        labels,
-        no_copy,
-        subpath,
-        ..
-    } = kind
-    else {
-        return MountVolumeOptions::default();
-    };
-    let has_driver = !driver.is_empty() || !driver_options.is_empty();
-    let config = has_driver.then(|| MountVolumeOptionsDriverConfig {
-        name: Some(if driver.is_empty() {
-            "local".to_owned()
-        } else {
-            driver.clone()
-        }),
-        options: Some(driver_options.clone().into_iter().collect()),
-    });
-    MountVolumeOptions {
-        no_copy: Some(*no_copy),
-        labels: (!labels.is_empty()).then(|| labels.clone().into_iter().collect()),
-        driver_config: config,
-        subpath: (!subpath.is_empty()).then(|| subpath.clone()),
-    }
 }
 
 fn devices(spec: &ContainerSpec) -> Vec<DeviceMapping> {
@@ -338,8 +323,8 @@ fn networking(plan: &ContainerPlan, api: (u32, u32)) -> Option<NetworkingConfig>
 
 /// Returns the endpoint settings for one network attachment.
 pub(super) fn endpoint(attachment: &Attachment, api: (u32, u32)) -> EndpointSettings {
-    // Older Engines pick the same network by themselves, because `default_route` mirrors their ordering.
-    let is_gateway = attachment.default_route == IsDefaultRoute::Yes && api >= API_GATEWAY_PRIORITY;
+    // Older Engines pick the same network by themselves, because `is_default_route` mirrors their ordering.
+    let is_gateway = attachment.is_default_route && api >= API_GATEWAY_PRIORITY;
     EndpointSettings {
         gw_priority: is_gateway.then_some(1),
         ipam_config: attachment.address.map(|address| EndpointIpamConfig {
@@ -347,8 +332,7 @@ pub(super) fn endpoint(attachment: &Attachment, api: (u32, u32)) -> EndpointSett
             ipv6_address: attachment.ipv6_address.map(|address| address.to_string()),
             ..EndpointIpamConfig::default()
         }),
-        driver_opts: (!attachment.options.is_empty())
-            .then(|| attachment.options.clone().into_iter().collect()),
+        driver_opts: non_empty_map(&attachment.options),
         ..EndpointSettings::default()
     }
 }
@@ -415,4 +399,12 @@ pub(super) fn signed(value: u64) -> i64 {
 
 pub(super) fn non_empty<T: Clone>(list: &[T]) -> Option<Vec<T>> {
     (!list.is_empty()).then(|| list.to_vec())
+}
+
+pub(super) fn non_empty_text(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+pub(super) fn non_empty_map(map: &BTreeMap<String, String>) -> Option<HashMap<String, String>> {
+    (!map.is_empty()).then(|| map.clone().into_iter().collect())
 }

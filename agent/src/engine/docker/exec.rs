@@ -18,6 +18,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
+use super::create::non_empty_text;
 use super::{DockerEngine, error_message};
 use crate::engine::exec::{ExecOutput, Execution};
 use crate::engine::{EngineError, EngineResult};
@@ -41,7 +42,6 @@ pub(super) async fn run(
     command: &CommandSpec,
 ) -> EngineResult<Execution> {
     let attached = command.attach != AttachMode::Detached;
-    let some = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let size = command.terminal;
     let config = ExecConfig {
         attach_stdin: Some(command.attach == AttachMode::InputAndOutput),
@@ -52,21 +52,19 @@ pub(super) async fn run(
         env: Some(command.env.clone()),
         cmd: Some(command.argv.clone()),
         privileged: Some(command.privileged),
-        user: some(&command.user),
-        working_dir: some(&command.directory),
+        user: non_empty_text(&command.user),
+        working_dir: non_empty_text(&command.directory),
         ..ExecConfig::default()
     };
     let (client, api) = (engine.client()?, engine.api().await?);
-    let created = client.create_exec(container, config).await;
-    let id = created.map_err(|error| engine.convert_error(error))?.id;
+    let id = engine.check(client.create_exec(container, config).await)?.id;
     if !attached {
         let options = StartExecOptions {
             detach: true,
             tty: size.is_some(),
             output_capacity: None,
         };
-        let started = client.start_exec(&id, Some(options)).await;
-        started.map_err(|error| engine.convert_error(error))?;
+        engine.check(client.start_exec(&id, Some(options)).await)?;
         return Ok(Execution {
             id,
             output: futures::stream::empty().boxed(),
@@ -74,24 +72,16 @@ pub(super) async fn run(
         });
     }
     let body = serde_json::json!({ "Detach": false, "Tty": size.is_some() }).to_string();
-    let started = start(engine.socket(), &id, &body).await;
-    let stream = started.map_err(|error| match error {
-        StartError::Io(error) => {
-            EngineError::Unreachable(format!("{error} at {}", engine.socket().display()))
-        }
-        StartError::Rejected(message) => EngineError::Rejected(error_message::simplify(&message)),
-    })?;
+    let started = start(&engine.socket, &id, &body).await;
+    let stream = started
+        .map_err(|error| EngineError::Unreachable(format!("{error} at {}", engine.socket.display())))??;
     if let Some(size) = size.filter(|_| api < API_CONSOLE_SIZE) {
         tokio::spawn(set_initial_size(client, id.clone(), size));
     }
     let (read, write) = split(stream);
     let frames = FrameReader {
         read,
-        format: if size.is_some() {
-            OutputFormat::Raw
-        } else {
-            OutputFormat::Framed
-        },
+        framed: size.is_none(),
         stderr: false,
         remaining: 0,
     };
@@ -112,20 +102,9 @@ fn split(stream: BufReader<UnixStream>) -> (ExecReader, OwnedWriteHalf) {
 
 type ExecReader = tokio::io::Chain<std::io::Cursor<Bytes>, OwnedReadHalf>;
 
-enum StartError {
-    Io(std::io::Error),
-    /// The Engine rejected the request with this message.
-    Rejected(String),
-}
-
-impl From<std::io::Error> for StartError {
-    fn from(error: std::io::Error) -> Self {
-        Self::Io(error)
-    }
-}
-
 /// Starts an exec instance and upgrades the connection, which then carries the command's input and output.
-async fn start(socket: &Path, id: &str, body: &str) -> Result<BufReader<UnixStream>, StartError> {
+/// The outer error is a failed connection, and the inner one a rejection by the Engine.
+async fn start(socket: &Path, id: &str, body: &str) -> std::io::Result<EngineResult<BufReader<UnixStream>>> {
     let mut stream = UnixStream::connect(socket).await?;
     let request = format!(
         "POST /exec/{id}/start HTTP/1.1\r\nHost: docker\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\
@@ -154,28 +133,21 @@ async fn start(socket: &Path, id: &str, body: &str) -> Result<BufReader<UnixStre
         }
     }
     if status_line.split(' ').nth(1) == Some("101") {
-        return Ok(stream);
+        return Ok(Ok(stream));
     }
     let mut error_body = Vec::new();
     let mut rest = stream.take(RESPONSE_BYTES_MAX.min(length));
     rest.read_to_end(&mut error_body).await?;
     let json: Option<serde_json::Value> = serde_json::from_slice(&error_body).ok();
     let message = json.and_then(|json| Some(json.get("message")?.as_str()?.to_owned()));
-    Err(StartError::Rejected(message.unwrap_or(status_line)))
-}
-
-/// The encoding of a command's output.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum OutputFormat {
-    /// Raw bytes from a terminal.
-    Raw,
-    /// Stdout and stderr multiplexed into frames.
-    Framed,
+    let message = error_message::simplify(&message.unwrap_or(status_line));
+    Ok(Err(EngineError::Rejected(message)))
 }
 
 struct FrameReader {
     read: ExecReader,
-    format: OutputFormat,
+    /// Whether stdout and stderr are multiplexed into frames. A terminal's output is raw bytes.
+    framed: bool,
     /// Whether the current frame belongs to stderr.
     stderr: bool,
     /// Bytes of the current frame that have not been read yet.
@@ -192,7 +164,7 @@ impl FrameReader {
     }
 
     async fn read_chunk(&mut self) -> std::io::Result<Option<ExecOutput>> {
-        while self.format == OutputFormat::Framed && self.remaining == 0 {
+        while self.framed && self.remaining == 0 {
             let mut header = [0; FRAME_HEADER_BYTES];
             if self.read.read(&mut header[..1]).await? == 0 {
                 return Ok(None);
@@ -202,13 +174,14 @@ impl FrameReader {
             self.stderr = stream == 2;
             self.remaining = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
         }
-        let limit = match self.format {
-            OutputFormat::Raw => CHUNK_BYTES_MAX,
-            OutputFormat::Framed => self.remaining.min(CHUNK_BYTES_MAX),
+        let limit = if self.framed {
+            self.remaining.min(CHUNK_BYTES_MAX)
+        } else {
+            CHUNK_BYTES_MAX
         };
         let mut bytes = BytesMut::with_capacity(limit);
         let received = (&mut self.read).take(limit as u64).read_buf(&mut bytes).await?;
-        if received == 0 && self.format == OutputFormat::Framed {
+        if received == 0 && self.framed {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
         self.remaining = self.remaining.saturating_sub(received);
@@ -236,13 +209,11 @@ fn options(size: TerminalSize) -> ResizeExecOptions {
 }
 
 pub(super) async fn resize(engine: &DockerEngine, id: &str, size: TerminalSize) -> EngineResult<()> {
-    let resized = engine.client()?.resize_exec(id, options(size)).await;
-    resized.map_err(|error| engine.convert_error(error))
+    engine.check(engine.client()?.resize_exec(id, options(size)).await)
 }
 
 pub(super) async fn inspect(engine: &DockerEngine, id: &str) -> EngineResult<ExecInspectResponse> {
-    let response = engine.client()?.inspect_exec(id).await;
-    response.map_err(|error| engine.convert_error(error))
+    engine.check(engine.client()?.inspect_exec(id).await)
 }
 
 /// Sends SIGHUP to a command, and SIGKILL if it still runs after the grace period. The Engine has no API for

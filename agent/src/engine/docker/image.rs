@@ -5,14 +5,12 @@ use std::time::Duration;
 
 use bollard::models::{CreateImageInfo, ImageInspect};
 use bollard::query_parameters::{CreateImageOptionsBuilder, ImportImageOptionsBuilder};
-use bytes::Bytes;
 use futures::StreamExt;
-use futures::stream::BoxStream;
 use shoal_proto::object::service::Platform;
 
 use super::DockerEngine;
 use super::auth::to_engine;
-use crate::engine::{EngineError, EngineResult, RegistryCredentials, ResolvedImage};
+use crate::engine::{EngineError, EngineResult, RegistryCredentials, ResolvedImage, Upload};
 
 /// A pull fails after this long without progress.
 const PULL_STALL_S: u64 = 300;
@@ -23,15 +21,10 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// Inspects a local image. Returns `None` if the node does not have it.
 pub(super) async fn inspect(engine: &DockerEngine, reference: &str) -> EngineResult<Option<ImageInspect>> {
-    let response = match engine.client()?.inspect_image(reference).await {
+    match engine.client()?.inspect_image(reference).await {
         // The containerd store omits fields that bollard requires if an image shares its layers with a loaded one.
-        Err(bollard::errors::Error::JsonDataError { .. }) => Ok(ImageInspect::default()),
-        response => response.map_err(|error| engine.convert_error(error)),
-    };
-    match response {
-        Ok(image) => Ok(Some(image)),
-        Err(EngineError::NotFound(_)) => Ok(None),
-        Err(error) => Err(error),
+        Err(bollard::errors::Error::JsonDataError { .. }) => Ok(Some(ImageInspect::default())),
+        response => engine.if_found(response),
     }
 }
 
@@ -67,16 +60,13 @@ pub(super) async fn pull(
     }
 }
 
-pub(super) async fn load(
-    engine: &DockerEngine,
-    archive: BoxStream<'static, std::io::Result<Bytes>>,
-) -> EngineResult<()> {
+pub(super) async fn load(engine: &DockerEngine, archive: Upload) -> EngineResult<()> {
     // The Engine responds only after reading the whole archive, which may arrive over a slow link.
     let client = engine.client_with_timeout(LOAD_TIMEOUT)?;
     let options = ImportImageOptionsBuilder::new().quiet(true).build();
     let mut responses = Box::pin(client.import_image_stream(options, archive, None));
     while let Some(item) = responses.next().await {
-        item.map_err(|error| engine.convert_error(error))?;
+        engine.check(item)?;
     }
     Ok(())
 }
@@ -121,10 +111,8 @@ pub(super) async fn resolve(
     credentials: Option<&RegistryCredentials>,
 ) -> EngineResult<ResolvedImage> {
     let client = engine.client_with_timeout(Duration::from_secs(RESOLVE_TIMEOUT_S))?;
-    let manifest = client
-        .inspect_registry_image(&with_tag(reference), credentials.map(to_engine))
-        .await;
-    let manifest = manifest.map_err(|error| engine.convert_error(error))?;
+    let (tagged, credentials) = (with_tag(reference), credentials.map(to_engine));
+    let manifest = engine.check(client.inspect_registry_image(&tagged, credentials).await)?;
     let digest = manifest
         .descriptor
         .digest

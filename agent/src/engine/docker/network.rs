@@ -5,11 +5,10 @@ use std::collections::HashMap;
 use std::net::Ipv6Addr;
 
 use bollard::models::{Ipam, IpamConfig, Network, NetworkConnectRequest, NetworkCreateRequest};
-use bollard::query_parameters::ListNetworksOptionsBuilder;
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::network::OPTION_MTU;
 
-use super::{DockerEngine, cluster_filter, create};
+use super::{DockerEngine, Filters, cluster_filter, create};
 use crate::engine::{Attachment, EngineError, EngineResult, LABEL_CLUSTER, LABEL_NETWORK, NetworkPlan};
 
 /// Sets the name of the bridge device.
@@ -36,11 +35,8 @@ pub(super) async fn connect(
         container: container.to_owned(),
         endpoint_config: Some(create::endpoint(attachment, engine.api().await?)),
     };
-    let done = engine
-        .client()?
-        .connect_network(&attachment.network, request)
-        .await;
-    match done.map_err(|error| engine.convert_error(error)) {
+    let client = engine.client()?;
+    match engine.check(client.connect_network(&attachment.network, request).await) {
         Err(EngineError::Rejected(message) | EngineError::Conflict(message))
             if message.contains("already exists in network") =>
         {
@@ -81,11 +77,8 @@ async fn ensure_once(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<
         remove_leftover(engine, &plan.name, &existing.id.unwrap_or_default()).await?;
     }
     remove_overlapping(engine, plan).await?;
-    match client
-        .create_network(network_request(plan, engine.api().await?))
-        .await
-        .map_err(|error| engine.convert_error(error))
-    {
+    let request = network_request(plan, engine.api().await?);
+    match engine.check(client.create_network(request).await) {
         Ok(_) => Ok(()),
         // Another task on this node created the network first.
         Err(EngineError::Conflict(_)) => Ok(()),
@@ -104,22 +97,14 @@ pub(super) async fn remove(engine: &DockerEngine, name: &str) -> EngineResult<()
 /// Finds a network by its exact name. An inspect call is not safe here: if no network is named `db`, the
 /// Engine returns any network with an id that starts with `db`.
 async fn find_by_name(engine: &DockerEngine, name: &str) -> EngineResult<Option<Network>> {
-    let options = ListNetworksOptionsBuilder::new()
-        .filters(&HashMap::from([("name", vec![name])]))
-        .build();
-    let candidates = engine.client()?.list_networks(Some(options)).await;
-    let mut candidates = candidates
-        .map_err(|error| engine.convert_error(error))?
-        .into_iter();
+    let filters = Filters::from([("name", vec![name.to_owned()])]);
+    let mut candidates = engine.list_networks(&filters).await?.into_iter();
     Ok(candidates.find(|existing| existing.name.as_deref() == Some(name)))
 }
 
 async fn remove_by_id(engine: &DockerEngine, id: &str) -> EngineResult<()> {
     let removed = engine.client()?.remove_network(id).await;
-    match removed.map_err(|error| engine.convert_error(error)) {
-        Err(EngineError::NotFound(_)) => Ok(()),
-        other => other,
-    }
+    engine.if_found(removed).map(drop)
 }
 
 fn same_label(plan: &NetworkPlan, labels: &HashMap<String, String>, label: &str) -> bool {
@@ -132,11 +117,7 @@ async fn remove_overlapping(engine: &DockerEngine, plan: &NetworkPlan) -> Engine
     let (Some(subnet), Some(cluster)) = (plan.subnet, plan.labels.get(LABEL_CLUSTER)) else {
         return Ok(());
     };
-    let options = ListNetworksOptionsBuilder::new()
-        .filters(&cluster_filter(cluster))
-        .build();
-    let listed = engine.client()?.list_networks(Some(options)).await;
-    for existing in listed.map_err(|error| engine.convert_error(error))? {
+    for existing in engine.list_networks(&cluster_filter(cluster)).await? {
         let configs = existing.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten());
         let mut subnets = configs.filter_map(|config| config.subnet.as_ref()?.parse::<Subnet>().ok());
         if subnets.any(|other| other.overlaps(subnet)) {
@@ -165,13 +146,9 @@ fn matches_plan(plan: &NetworkPlan, existing: &Network) -> bool {
     if plan.subnet.is_none() {
         return true;
     }
-    let ipam = existing.ipam.as_ref();
-    let configs: Vec<&IpamConfig> = ipam
-        .into_iter()
-        .flat_map(|ipam| ipam.config.iter().flatten())
-        .collect();
     let is_configured = |wanted: &IpamConfig| {
-        configs.iter().any(|actual| {
+        let mut configs = existing.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten());
+        configs.any(|actual| {
             (&actual.subnet, &actual.gateway, &actual.ip_range)
                 == (&wanted.subnet, &wanted.gateway, &wanted.ip_range)
         })
@@ -218,8 +195,8 @@ fn network_request(plan: &NetworkPlan, api: (u32, u32)) -> NetworkCreateRequest 
         set(OPTION_MASQUERADE, "false".to_owned());
         if api >= API_UNPROTECTED {
             // The Engine would drop traffic from the tunnel. The agent's own rules enforce network isolation.
-            let same_families = if plan.prefix.is_some() { 2 } else { 1 };
-            for option in &OPTIONS_GATEWAY_MODE[..same_families] {
+            let families = if plan.prefix.is_some() { 2 } else { 1 };
+            for option in &OPTIONS_GATEWAY_MODE[..families] {
                 set(option, "nat-unprotected".to_owned());
             }
         }

@@ -4,11 +4,10 @@
 use bollard::models::{HostConfig, HostConfigCgroupnsModeEnum, ResourcesBlkioWeightDevice, ThrottleDevice};
 use shoal_proto::spec::engine::{BlockIo, DeviceRate, EngineOptions, NamespaceMode};
 
-use super::create::{non_empty, nonzero, signed};
+use super::create::{non_empty, non_empty_map, non_empty_text, nonzero, signed};
 
 /// Adds the options to `config`.
 pub(super) fn add(config: HostConfig, options: &EngineOptions) -> HostConfig {
-    let text = |text: &String| (!text.is_empty()).then(|| text.clone());
     // These namespaces are private by default, and the API has no explicit value for that.
     let host_mode = |mode: NamespaceMode| (mode == NamespaceMode::Host).then(|| "host".to_owned());
     let io = &options.block_io;
@@ -22,8 +21,8 @@ pub(super) fn add(config: HostConfig, options: &EngineOptions) -> HostConfig {
             NamespaceMode::Private => Some(HostConfigCgroupnsModeEnum::PRIVATE),
             NamespaceMode::Host => Some(HostConfigCgroupnsModeEnum::HOST),
         },
-        cgroup_parent: text(&options.cgroup_parent),
-        cpuset_cpus: text(&options.cpuset),
+        cgroup_parent: non_empty_text(&options.cgroup_parent),
+        cpuset_cpus: non_empty_text(&options.cpuset),
         cpu_shares: nonzero(options.cpu_shares),
         memory_swap: options.memory_swap_bytes,
         memory_swappiness: options.swappiness.map(i64::from),
@@ -35,10 +34,9 @@ pub(super) fn add(config: HostConfig, options: &EngineOptions) -> HostConfig {
         blkio_device_read_iops: rates(&io.read_iops),
         blkio_device_write_iops: rates(&io.write_iops),
         device_cgroup_rules: non_empty(&options.device_rules),
-        storage_opt: (!options.storage.is_empty()).then(|| options.storage.clone().into_iter().collect()),
-        runtime: text(&options.runtime),
-        annotations: (!options.annotations.is_empty())
-            .then(|| options.annotations.clone().into_iter().collect()),
+        storage_opt: non_empty_map(&options.storage),
+        runtime: non_empty_text(&options.runtime),
+        annotations: non_empty_map(&options.annotations),
         ..config
     }
 }
@@ -52,9 +50,9 @@ fn weights(io: &BlockIo) -> Vec<ResourcesBlkioWeightDevice> {
 }
 
 fn rates(devices: &[DeviceRate]) -> Option<Vec<ThrottleDevice>> {
-    let rates = devices.iter().map(|devices| ThrottleDevice {
-        path: Some(devices.path.clone()),
-        rate: Some(signed(devices.rate)),
+    let rates = devices.iter().map(|device| ThrottleDevice {
+        path: Some(device.path.clone()),
+        rate: Some(signed(device.rate)),
     });
     non_empty(&rates.collect::<Vec<_>>())
 }

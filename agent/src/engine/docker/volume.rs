@@ -16,7 +16,6 @@ use bollard::query_parameters::{
     ListContainersOptionsBuilder, ListVolumesOptions, RemoveVolumeOptions, UploadToContainerOptionsBuilder,
 };
 use bytes::Bytes;
-use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
@@ -25,8 +24,8 @@ use shoal_proto::time::Timestamp;
 
 use super::{DockerEngine, container, convert};
 use crate::engine::{
-    ContainerOwner, EngineError, EngineResult, LABEL_CLUSTER, LABEL_TASK, LABEL_VOLUME_HELPER,
-    ObservedVolume, VolumePlan, VolumeUser,
+    ContainerOwner, EngineError, EngineResult, EngineStream, LABEL_CLUSTER, LABEL_TASK, LABEL_VOLUME_HELPER,
+    ObservedVolume, Upload, VolumePlan, VolumeUser,
 };
 
 /// An image without files, which is enough for a container that never runs.
@@ -42,12 +41,9 @@ const FILE_OPERATION_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// Lists all volumes with the containers that mount them.
 pub(super) async fn list(engine: &DockerEngine, cluster: ClusterId) -> EngineResult<Vec<ObservedVolume>> {
-    let client = engine.client()?;
-    let options = ListContainersOptionsBuilder::new().all(true).build();
-    let containers = client.list_containers(Some(options)).await;
-    let containers = containers.map_err(|error| engine.convert_error(error))?;
-    let listed = client.list_volumes(None::<ListVolumesOptions>).await;
-    let listed = listed.map_err(|error| engine.convert_error(error))?;
+    let options = ListContainersOptionsBuilder::new().all(true);
+    let containers = engine.list_containers(options).await?;
+    let listed = engine.check(engine.client()?.list_volumes(None::<ListVolumesOptions>).await)?;
     let mut users = BTreeMap::<String, Vec<VolumeUser>>::new();
     for container in &containers {
         for (volume, user) in users_in(container, cluster) {
@@ -78,7 +74,7 @@ fn users_in(summary: &ContainerSummary, cluster: ClusterId) -> Vec<(String, Volu
     let labels = summary.labels.clone().unwrap_or_default();
     let is_managed = labels
         .get(LABEL_CLUSTER)
-        .is_some_and(|to_user| cluster.text() == **to_user);
+        .is_some_and(|label| cluster.text() == **label);
     let task = labels.get(LABEL_TASK).and_then(|task| task.parse().ok());
     let owner = match task {
         Some(task) if is_managed => ContainerOwner::Task(task),
@@ -102,15 +98,15 @@ fn users_in(summary: &ContainerSummary, cluster: ClusterId) -> Vec<(String, Volu
     volumes.filter_map(to_user).collect()
 }
 
+/// Returns the name of a volume driver, which is `local` by default.
+pub(super) fn driver_name(driver: &str) -> String {
+    if driver.is_empty() { "local" } else { driver }.to_owned()
+}
+
 pub(super) async fn ensure(engine: &DockerEngine, plan: &VolumePlan) -> EngineResult<()> {
-    let driver = if plan.driver.is_empty() {
-        "local"
-    } else {
-        &plan.driver
-    };
     let request = VolumeCreateRequest {
         name: Some(plan.name.clone()),
-        driver: Some(driver.to_owned()),
+        driver: Some(driver_name(&plan.driver)),
         driver_opts: Some(plan.options.clone().into_iter().collect()),
         labels: Some(plan.labels.clone().into_iter().collect()),
         ..VolumeCreateRequest::default()
@@ -120,14 +116,9 @@ pub(super) async fn ensure(engine: &DockerEngine, plan: &VolumePlan) -> EngineRe
 }
 
 pub(super) async fn remove(engine: &DockerEngine, name: &str) -> EngineResult<()> {
-    let removed = engine
-        .client_with_timeout(FILE_OPERATION_TIMEOUT)?
-        .remove_volume(name, None::<RemoveVolumeOptions>)
-        .await;
-    match removed.map_err(|error| engine.convert_error(error)) {
-        Err(EngineError::NotFound(_)) => Ok(()),
-        other => other,
-    }
+    let client = engine.client_with_timeout(FILE_OPERATION_TIMEOUT)?;
+    let removed = client.remove_volume(name, None::<RemoveVolumeOptions>).await;
+    engine.if_found(removed).map(drop)
 }
 
 /// A helper container that mounts a volume and never runs. Dropping it removes the container.
@@ -161,12 +152,12 @@ impl HelperContainer {
         // backup.
         engine.succeeded(client.inspect_volume(volume).await)?;
         let make = || client.create_container(None::<CreateContainerOptions>, body(cluster, volume));
-        let created = match make().await.map_err(|error| engine.convert_error(error)) {
-            Err(EngineError::NotFound(_)) => {
+        let created = match engine.if_found(make().await)? {
+            Some(created) => created,
+            None => {
                 create_empty_image(engine).await?;
-                make().await.map_err(|error| engine.convert_error(error))?
+                engine.check(make().await)?
             }
-            other => other?,
         };
         Ok(Self {
             engine: engine.detached(),
@@ -219,8 +210,7 @@ async fn create_empty_image(engine: &DockerEngine) -> EngineResult<()> {
         .build();
     let archive = bollard::body_full(Bytes::from_static(&EMPTY_ARCHIVE));
     let created = engine.client()?.create_image(Some(options), Some(archive), None);
-    let created: Result<Vec<_>, _> = created.try_collect().await;
-    created.map(drop).map_err(|error| engine.convert_error(error))
+    engine.check(created.try_collect::<Vec<_>>().await).map(drop)
 }
 
 /// Streams a volume's files as a tar archive, with their owners and modes.
@@ -228,7 +218,7 @@ pub(super) async fn read(
     engine: &DockerEngine,
     cluster: ClusterId,
     name: &str,
-) -> EngineResult<BoxStream<'static, EngineResult<Bytes>>> {
+) -> EngineResult<EngineStream<Bytes>> {
     let helper = HelperContainer::new(engine, cluster, name).await?;
     let options = DownloadFromContainerOptionsBuilder::new()
         .path(MOUNT_POINT)
@@ -237,7 +227,7 @@ pub(super) async fn read(
         .client()?
         .download_from_container(&helper.id, Some(options));
     let detached = engine.detached();
-    let files = files.map(move |chunk| chunk.map_err(|error| detached.convert_error(error)));
+    let files = files.map(move |chunk| detached.check(chunk));
     // The stream ends only after the volume is released. Dropping the stream early releases it too.
     let closing = futures::stream::once(helper.close()).filter_map(async |()| None);
     Ok(files.boxed().chain(closing).boxed())
@@ -248,7 +238,7 @@ pub(super) async fn fill(
     engine: &DockerEngine,
     cluster: ClusterId,
     name: &str,
-    archive: BoxStream<'static, std::io::Result<Bytes>>,
+    archive: Upload,
 ) -> EngineResult<()> {
     let helper = HelperContainer::new(engine, cluster, name).await?;
     let options = UploadToContainerOptionsBuilder::new().path("/").build();
@@ -256,7 +246,7 @@ pub(super) async fn fill(
     let client = engine.client_with_timeout(FILE_OPERATION_TIMEOUT)?;
     let done = client.upload_to_container(&helper.id, Some(options), body).await;
     helper.close().await;
-    done.map_err(|error| engine.convert_error(error))
+    engine.check(done)
 }
 
 pub(super) async fn is_empty(engine: &DockerEngine, name: &str) -> EngineResult<bool> {
@@ -269,7 +259,7 @@ pub(super) async fn is_empty(engine: &DockerEngine, name: &str) -> EngineResult<
 /// Returns the host directory that holds a volume's files.
 async fn folder(engine: &DockerEngine, name: &str) -> EngineResult<String> {
     let volume = engine.client()?.inspect_volume(name).await;
-    Ok(volume.map_err(|error| engine.convert_error(error))?.mountpoint)
+    Ok(engine.check(volume)?.mountpoint)
 }
 
 /// Swaps the contents of two volumes that are host directories, atomically if the file system supports it.

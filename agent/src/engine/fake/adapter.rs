@@ -1,7 +1,7 @@
 //! Implements the `Engine` trait for the fake: puts `FakeCore` behind a mutex and forwards its events to
 //! subscribers.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use futures::StreamExt;
@@ -14,9 +14,9 @@ use shoal_proto::spec::command::{CommandSpec, TerminalSize};
 use super::{FakeCall, FakeContainer, FakeCore, missing};
 use crate::engine::exec::Execution;
 use crate::engine::{
-    Attachment, ContainerPlan, ContainerState, Engine, EngineError, EngineEvent, EngineInfo, EngineResult,
-    Health, LABEL_NETWORK, ListedContainer, LogChunk, LogQuery, NetworkPlan, ObservedContainer,
-    ObservedNetwork, ObservedVolume, RegistryCredentials, ResolvedImage, Usage, VolumePlan,
+    ContainerPlan, ContainerState, Engine, EngineError, EngineEvent, EngineInfo, EngineResult, EngineStream,
+    LABEL_NETWORK, ListedContainer, LogChunk, LogQuery, NetworkPlan, ObservedContainer, ObservedNetwork,
+    ObservedVolume, RegistryCredentials, ResolvedImage, Upload, Usage, VolumePlan,
 };
 
 /// Chunk size for reading a volume, in bytes.
@@ -41,7 +41,7 @@ impl FakeEngine {
 
     /// Runs `act` on the locked core, then forwards the resulting events to subscribers.
     pub fn with<T>(&self, act: impl FnOnce(&mut FakeCore) -> T) -> T {
-        let mut core = self.lock();
+        let mut core = self.core.lock().unwrap_or_else(PoisonError::into_inner);
         let out = act(&mut core);
         let events = core.take_events();
         drop(core);
@@ -54,8 +54,9 @@ impl FakeEngine {
         out
     }
 
-    fn lock(&self) -> MutexGuard<'_, FakeCore> {
-        self.core.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Like `with`, but fails instead if a failure of this class was injected.
+    fn call<T>(&self, class: FakeCall, act: impl FnOnce(&mut FakeCore) -> T) -> EngineResult<T> {
+        self.with(|core| core.check_failure(class).map(|()| act(core)))
     }
 }
 
@@ -64,7 +65,6 @@ impl Engine for FakeEngine {
     async fn info(&self) -> EngineResult<EngineInfo> {
         self.with(|core| core.check_failure(FakeCall::Read))?;
         Ok(EngineInfo {
-            hostname: "fake".to_owned(),
             os: "linux".to_owned(),
             cpus: 4,
             ..EngineInfo::default()
@@ -72,43 +72,24 @@ impl Engine for FakeEngine {
     }
 
     async fn instance_id(&self) -> EngineResult<String> {
-        self.with(|core| {
-            core.check_failure(FakeCall::Read)
-                .map(|()| core.instance().unwrap_or_default())
-        })
+        self.call(FakeCall::Read, |core| core.instance().unwrap_or_default())
     }
 
     async fn list(&self, _cluster: ClusterId) -> EngineResult<Vec<ListedContainer>> {
-        self.with(|core| {
-            core.check_failure(FakeCall::Read)
-                .map(|()| core.containers.values().map(listed).collect())
-        })
+        self.call(FakeCall::Read, |core| core.all().map(listed).collect())
     }
 
     async fn inspect(&self, container: &str) -> EngineResult<Option<ObservedContainer>> {
-        self.with(|core| {
-            core.check_failure(FakeCall::Read)
-                .map(|()| core.containers.get(container).map(|entry| entry.observed.clone()))
-        })
+        self.call(FakeCall::Read, |core| core.container(container).cloned())
     }
 
     async fn port_publisher(&self, _protocol: Protocol, port: u16) -> EngineResult<Option<String>> {
         let publishes = |entry: &&FakeContainer| {
-            let running = entry.observed.state == ContainerState::Running;
-            running
-                && entry
-                    .plan
-                    .host_ports
-                    .iter()
-                    .any(|bound| bound.published_port == port)
+            let mut ports = entry.plan.host_ports.iter();
+            entry.observed.state == ContainerState::Running && ports.any(|bound| bound.published_port == port)
         };
-        self.with(|core| {
-            core.check_failure(FakeCall::Read).map(|()| {
-                core.containers
-                    .values()
-                    .find(publishes)
-                    .map(|entry| entry.plan.name.clone())
-            })
+        self.call(FakeCall::Read, |core| {
+            Some(core.containers.values().find(publishes)?.plan.name.clone())
         })
     }
 
@@ -122,15 +103,10 @@ impl Engine for FakeEngine {
         Ok(receiver.boxed())
     }
 
-    async fn image_present(&self, reference: &str) -> EngineResult<bool> {
-        self.with(|core| {
-            core.check_failure(FakeCall::Read)
-                .map(|()| core.images.contains(reference))
-        })
-    }
-
     async fn image_volumes(&self, reference: &str) -> EngineResult<Option<Vec<String>>> {
-        Ok(self.image_present(reference).await?.then(Vec::new))
+        self.call(FakeCall::Read, |core| {
+            core.images.contains(reference).then(Vec::new)
+        })
     }
 
     /// The fake does not record which images it pulled, so it keeps all of them.
@@ -149,20 +125,10 @@ impl Engine for FakeEngine {
     }
 
     /// In the fake, an archive contains only the image's name.
-    async fn load_images(
-        &self,
-        mut archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,
-    ) -> EngineResult<()> {
-        let mut name = Vec::new();
-        while let Some(chunk) = archive.next().await {
-            name.extend(chunk.map_err(|error| EngineError::Rejected(error.to_string()))?);
-        }
-        let name = String::from_utf8_lossy(&name).into_owned();
-        self.with(|core| {
-            core.check_failure(FakeCall::Pull)?;
-            core.images.insert(name);
-            Ok(())
-        })
+    async fn load_images(&self, archive: Upload) -> EngineResult<()> {
+        let name = String::from_utf8_lossy(&read_all(archive).await?).into_owned();
+        self.call(FakeCall::Pull, |core| core.images.insert(name))
+            .map(drop)
     }
 
     async fn resolve(
@@ -170,10 +136,7 @@ impl Engine for FakeEngine {
         reference: &str,
         _credentials: Option<&RegistryCredentials>,
     ) -> EngineResult<ResolvedImage> {
-        let resolved = self.with(|core| {
-            core.check_failure(FakeCall::Pull)
-                .map(|()| core.registry.get(reference).cloned())
-        })?;
+        let resolved = self.call(FakeCall::Pull, |core| core.registry.get(reference).cloned())?;
         resolved.ok_or_else(|| EngineError::NotFound(format!("{reference}: manifest unknown")))
     }
 
@@ -198,32 +161,21 @@ impl Engine for FakeEngine {
     }
 
     async fn ensure_network(&self, plan: &NetworkPlan) -> EngineResult<()> {
-        self.with(|core| {
-            core.check_failure(FakeCall::Other)?;
+        self.call(FakeCall::Other, |core| {
             core.networks
                 .entry(plan.name.clone())
                 .or_insert_with(|| plan.clone());
-            Ok(())
         })
     }
 
     async fn networks(&self, _cluster: ClusterId) -> EngineResult<Vec<ObservedNetwork>> {
-        self.with(|core| {
-            core.check_failure(FakeCall::Other)
-                .map(|()| core.networks.values().map(observed_network).collect())
+        self.call(FakeCall::Other, |core| {
+            core.networks.values().map(observed_network).collect()
         })
     }
 
     async fn remove_network(&self, name: &str) -> EngineResult<()> {
-        self.with(|core| {
-            core.check_failure(FakeCall::Other)
-                .map(|()| core.networks.remove(name))
-        })?;
-        Ok(())
-    }
-
-    async fn connect(&self, _container: &str, _attachment: &Attachment) -> EngineResult<()> {
-        self.with(|core| core.check_failure(FakeCall::Other))
+        self.call(FakeCall::Other, |core| drop(core.networks.remove(name)))
     }
 
     async fn ensure_volume(&self, plan: &VolumePlan) -> EngineResult<()> {
@@ -242,11 +194,7 @@ impl Engine for FakeEngine {
         self.with(|core| core.read_volume(name).map(|files| files.is_empty()))
     }
 
-    async fn read_volume(
-        &self,
-        _cluster: ClusterId,
-        name: &str,
-    ) -> EngineResult<BoxStream<'static, EngineResult<bytes::Bytes>>> {
+    async fn read_volume(&self, _cluster: ClusterId, name: &str) -> EngineResult<EngineStream<bytes::Bytes>> {
         let files = self.with(|core| core.read_volume(name))?;
         let chunks: Vec<_> = files
             .chunks(CHUNK_BYTES)
@@ -255,16 +203,8 @@ impl Engine for FakeEngine {
         Ok(futures::stream::iter(chunks).boxed())
     }
 
-    async fn write_volume(
-        &self,
-        _cluster: ClusterId,
-        name: &str,
-        mut archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,
-    ) -> EngineResult<()> {
-        let mut files = Vec::new();
-        while let Some(chunk) = archive.next().await {
-            files.extend(chunk.map_err(|error| EngineError::Rejected(error.to_string()))?);
-        }
+    async fn write_volume(&self, _cluster: ClusterId, name: &str, archive: Upload) -> EngineResult<()> {
+        let files = read_all(archive).await?;
         self.with(|core| core.put_files(name, &files));
         Ok(())
     }
@@ -273,21 +213,16 @@ impl Engine for FakeEngine {
         self.with(|core| core.exchange_volumes(one, other))
     }
 
-    async fn logs(
-        &self,
-        container: &str,
-        query: LogQuery,
-    ) -> EngineResult<BoxStream<'static, EngineResult<LogChunk>>> {
-        self.with(|core| core.check_failure(FakeCall::Read))?;
-        let written = self.with(|core| core.logs.get(container).cloned().unwrap_or_default());
+    async fn logs(&self, container: &str, query: LogQuery) -> EngineResult<EngineStream<LogChunk>> {
+        let written = self.call(FakeCall::Read, |core| core.logs.get(container).cloned())?;
+        let written = written.unwrap_or_default();
         let wanted = query.tail.and_then(|lines| usize::try_from(lines).ok());
         let older = written.len().saturating_sub(wanted.unwrap_or(usize::MAX));
         Ok(futures::stream::iter(written.into_iter().skip(older).map(Ok)).boxed())
     }
 
     async fn usage(&self, container: &str) -> EngineResult<Usage> {
-        self.with(|core| core.check_failure(FakeCall::Read))?;
-        let known = self.with(|core| core.containers.contains_key(container));
+        let known = self.call(FakeCall::Read, |core| core.containers.contains_key(container))?;
         known.then(Usage::default).ok_or_else(|| missing(container))
     }
 
@@ -311,18 +246,20 @@ impl Engine for FakeEngine {
     }
 }
 
-fn listed(entry: &FakeContainer) -> ListedContainer {
-    let health = match &entry.observed.health {
-        None => "",
-        Some(Health::Starting) => "starting",
-        Some(Health::Healthy) => "healthy",
-        Some(Health::Unhealthy(_)) => "unhealthy",
-    };
+async fn read_all(mut archive: Upload) -> EngineResult<Vec<u8>> {
+    let mut bytes = Vec::new();
+    while let Some(chunk) = archive.next().await {
+        bytes.extend(chunk.map_err(|error| EngineError::Rejected(error.to_string()))?);
+    }
+    Ok(bytes)
+}
+
+fn listed(observed: &ObservedContainer) -> ListedContainer {
     ListedContainer {
-        id: entry.observed.id.clone(),
-        task: entry.observed.task,
-        state: entry.observed.state,
-        health: health.to_owned(),
+        id: observed.id.clone(),
+        task: observed.task,
+        state: observed.state,
+        health: observed.health.clone(),
     }
 }
 

@@ -34,7 +34,10 @@ fn render_file(kind: FileKind, text: &str) -> Result<RenderedFile, String> {
         (".Task.Slot", "3"),
     ];
     let labels = [("tier", "front"), ("com.example.team", "shop")];
-    let values = PlaceholderValues::new(plain.map(own).into(), labels.map(own).into());
+    let values = PlaceholderValues {
+        fields: plain.map(own).into(),
+        labels: labels.map(own).into(),
+    };
     render(
         &file,
         &all,

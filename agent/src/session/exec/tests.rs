@@ -19,10 +19,10 @@ struct ExecFixture {
     engine: FakeEngine,
     input: mpsc::Sender<BulkInput>,
     responses: mpsc::Receiver<wire::BulkUp>,
-    running: JoinHandle<Result<(), String>>,
+    running: JoinHandle<anyhow::Result<()>>,
 }
 
-fn start_exec(args: &[&str], tie: AttachMode) -> ExecFixture {
+fn start_exec(args: &[&str], attach: AttachMode) -> ExecFixture {
     let mut bench = SimulatedNode::new();
     bench.assign(vec![assigned(1, DesiredState::Running)]);
     bench.settle();
@@ -31,16 +31,13 @@ fn start_exec(args: &[&str], tie: AttachMode) -> ExecFixture {
     let ((input, input_rx), (out, responses)) = (mpsc::channel(1), mpsc::channel(1));
     let command = CommandSpec {
         argv: args.iter().map(|arg| (*arg).to_owned()).collect(),
-        attach: tie,
+        attach,
         ..CommandSpec::default()
     };
     let shared_engine: Arc<dyn Engine> = Arc::new(engine.clone());
     let running = tokio::spawn(async move {
-        let responder = Responder {
-            out: &out,
-            request: 1,
-        };
-        run_command(&shared_engine, &container, &command, responder, input_rx).await
+        let responder = Responder { out, request: 1 };
+        run_command(&shared_engine, &container, &command, &responder, input_rx).await
     });
     ExecFixture {
         engine,
@@ -112,7 +109,10 @@ async fn separates_stdout_and_stderr_and_sends_the_exit_code_last() {
         assert_eq!((chunk.stderr, chunk.bytes.as_slice()), (stderr, bytes.as_slice()));
     }
     assert!(matches!(exec.next().await, Some(Up::CommandEnd(end)) if end.exit_code == 42));
-    assert_eq!(exec.running.await.expect("no panic"), Ok(()));
+    exec.running
+        .await
+        .expect("no panic")
+        .expect("the request succeeds");
     let hung_up = |call: &String| call.starts_with("hang up");
     assert!(!exec.engine.with(|core| core.calls.iter().any(hung_up)));
 }
@@ -143,7 +143,10 @@ async fn forwards_a_terminal_resize() {
 async fn detached_command_keeps_running() {
     let mut exec = start_exec(&["sleep", "1000"], AttachMode::Detached);
     assert!(matches!(exec.next().await, Some(Up::Open(_))));
-    assert_eq!(exec.running.await.expect("no panic"), Ok(()));
+    exec.running
+        .await
+        .expect("no panic")
+        .expect("the request succeeds");
     let calls = exec.engine.with(|core| core.calls.clone());
     assert_eq!(calls.last().map(String::as_str), Some("exec sleep 1000"));
 }

@@ -6,9 +6,10 @@ use shoal_proto::object::task::DesiredState;
 use shoal_proto::wire::{self, bulk_up::Message as Up};
 use tokio::sync::mpsc;
 
-use super::{AssembledLine, LINE_MAX, LineAssembler, read};
+use super::{LINE_MAX, LineAssembler, log_line, read};
 use crate::engine::fake::FakeEngine;
 use crate::engine::{Engine, EngineError, LogChunk};
+use crate::session::bulk::Responder;
 use crate::testing::{SimulatedNode, assigned, cluster, task_id};
 
 fn chunk(stderr: bool, text: &str) -> LogChunk {
@@ -20,22 +21,17 @@ fn chunk(stderr: bool, text: &str) -> LogChunk {
     }
 }
 
-fn line(stderr: bool, text: &str) -> AssembledLine {
-    AssembledLine {
-        stderr,
-        time_ns: 1_000_000_000,
-        bytes: text.into(),
-        continues: false,
-    }
+fn line(stderr: bool, text: &str) -> wire::LogLine {
+    log_line(stderr, 1_000_000_000, text.into(), false)
 }
 
 #[test]
 fn splits_a_long_line_and_marks_the_continuation() {
     let text = "x".repeat(2 * LINE_MAX);
     let parts = LineAssembler::default().push(chunk(false, &format!("{text}\n")));
-    let continues: Vec<bool> = parts.iter().map(|line| line.continues).collect();
+    let continues: Vec<bool> = parts.iter().map(|line| line.goes_on).collect();
     assert_eq!(continues, [true, false]);
-    let bytes: Vec<u8> = parts.into_iter().flat_map(|line| line.bytes).collect();
+    let bytes: Vec<u8> = parts.into_iter().flat_map(|line| line.line).collect();
     assert_eq!(bytes, text.as_bytes());
 }
 
@@ -75,7 +71,8 @@ async fn read_logs(written: [Vec<LogChunk>; 2], options: wire::LogOptions) -> Ve
         options: Some(options),
     };
     let (out, mut responses) = mpsc::channel(1);
-    let reader = tokio::spawn(async move { read(&engine, cluster(), &out, 7, params).await });
+    let reader =
+        tokio::spawn(async move { read(&engine, cluster(), &Responder { out, request: 7 }, params).await });
     let first = responses.recv().await.and_then(|up| up.message);
     assert!(matches!(first, Some(Up::Open(_))));
     let mut lines = Vec::new();
@@ -87,7 +84,7 @@ async fn read_logs(written: [Vec<LogChunk>; 2], options: wire::LogOptions) -> Ve
             line.missing
         });
     }
-    assert_eq!(reader.await.expect("no panic"), Ok(()));
+    reader.await.expect("no panic").expect("the request succeeds");
     lines
 }
 
@@ -160,11 +157,18 @@ async fn unresponsive_engine_fails_the_request() {
     bench.engine.set_unreachable(true);
     let engine: Arc<dyn Engine> = Arc::new(FakeEngine::new(bench.engine));
     let (out, _responses) = mpsc::channel(64);
-    let result = read(&engine, cluster(), &out, 7, wire::ReadLogs::default()).await;
+    let result = read(
+        &engine,
+        cluster(),
+        &Responder { out, request: 7 },
+        wire::ReadLogs::default(),
+    )
+    .await;
     let unresponsive = EngineError::Unreachable(String::new()).to_string();
     assert!(
         result
             .expect_err("the Engine is unreachable")
+            .to_string()
             .starts_with(&unresponsive)
     );
 }

@@ -20,7 +20,6 @@ impl Executor {
         assigned: &AssignedTask,
         plan: &mut ContainerPlan,
     ) -> Result<(), JobOutcome> {
-        let rejected = |message: String| JobOutcome::Failed(EngineError::Rejected(message));
         let mut raw = Vec::new();
         for ((version, name, kind, target), bound) in files_of(assigned).zip(&plan.files) {
             raw.push(SourceFile {
@@ -34,10 +33,8 @@ impl Executor {
         let mut rendered = Vec::new();
         for ((version, ..), file) in files_of(assigned).zip(raw.iter()) {
             let is_template = version.is_some_and(|version| assigned.templates.contains(&version));
-            rendered.push(match is_template {
-                true => Some(render(file, &raw, &plan.values, &plan.spec.env).map_err(rejected)?),
-                false => None,
-            });
+            let result = is_template.then(|| render(file, &raw, &plan.values, &plan.spec.env));
+            rendered.push(result.transpose().map_err(EngineError::Rejected)?);
         }
         let new = files_of(assigned).zip(raw.iter().zip(&rendered));
         let new = new.map(|((.., target), (raw, rendered))| NewFile {
@@ -46,7 +43,7 @@ impl Executor {
             bytes: rendered.as_ref().map_or(&raw.bytes, |rendered| &rendered.bytes),
         });
         let paths = self.files.write(assigned.task, &new.collect::<Vec<_>>());
-        let paths = paths.map_err(|error| rejected(error.to_string()))?;
+        let paths = paths.map_err(|error| EngineError::Rejected(error.to_string()))?;
         for (file, path) in plan.files.iter_mut().zip(paths) {
             file.source = path.to_string_lossy().into_owned();
         }
@@ -59,13 +56,9 @@ impl Executor {
         version: Option<VersionId>,
         name: &str,
     ) -> Result<Vec<u8>, JobOutcome> {
-        let rejected = |message: String| JobOutcome::Failed(EngineError::Rejected(message));
-        let Some(version) = version else {
-            return Err(rejected(format!("assignment has no version for {name}")));
-        };
-        let Some(digest) = assigned.contents.get(&version) else {
-            return Err(rejected(format!("assignment has no digest for {name}")));
-        };
+        let missing = |field| EngineError::Rejected(format!("assignment has no {field} for {name}"));
+        let version = version.ok_or_else(|| missing("version"))?;
+        let digest = assigned.contents.get(&version).ok_or_else(|| missing("digest"))?;
         let fetched = self.content.fetch(version).await;
         let bytes = fetched.map_err(|message| {
             JobOutcome::Deferred(format!("waiting for the content of {name}: {message}"))

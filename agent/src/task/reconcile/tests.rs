@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::{Just, Strategy, any, prop_oneof, proptest};
 use shoal_proto::object::task::{DesiredState, TaskState};
 
-use super::{LEFTOVER_GRACE_MS, UnknownContainerState, tasks_needing_files};
+use super::{LEFTOVER_GRACE_MS, tasks_needing_files};
 use crate::engine::ContainerState;
 use crate::testing::{SimulatedNode, assigned, task_id};
 
@@ -15,10 +15,7 @@ fn unassigned_container_keeps_running_and_is_reported() {
     bench.assign(vec![]);
     let plan = bench.settle();
     assert_eq!(plan.unknown.len(), 1);
-    assert_eq!(
-        (plan.unknown[0].task, plan.unknown[0].state),
-        (task_id(1), UnknownContainerState::Running)
-    );
+    assert_eq!(plan.unknown[0].task, task_id(1));
     bench.now += 10 * LEFTOVER_GRACE_MS;
     bench.settle();
     assert!(
