@@ -118,16 +118,18 @@ impl Agent {
         let executor = Executor::new(engine, network.reconciler(), files, content, events_tx);
         let outbox = Arc::new(Outbox::default());
         let (progress, progress_rx) = watch::channel(AgentProgress::default());
+        let (saver, state) = watch::channel(Arc::new(saved.clone()));
         let handle = AgentHandle {
             commands: commands_tx,
+            state,
             outbox: Arc::clone(&outbox),
             progress: progress_rx,
             probes: network.probes(),
             wireguard: network.wireguard_status(),
         };
         let local = LocalState {
-            assignments: saved.assignments.clone(),
-            records: saved.records.clone(),
+            assignments: saved.assignments,
+            records: saved.records,
             ..LocalState::default()
         };
         let agent = Self {
@@ -148,7 +150,7 @@ impl Agent {
             progress,
             commands,
             executor_events,
-            saver: watch::Sender::new(Arc::new(saved)),
+            saver,
         };
         (agent, handle)
     }

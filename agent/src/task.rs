@@ -152,27 +152,10 @@ impl NodeEnv {
 /// The desired state of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DesiredTask<'a> {
-    /// The task's assignment, and the state of the predecessor that must be gone before it starts.
-    Assigned(&'a AssignedTask, Predecessor<'a>),
+    /// The task's assignment, and a status message while another container blocks its start.
+    Assigned(&'a AssignedTask, Option<&'a str>),
     /// The managers have removed the task.
     Removed,
-}
-
-/// Whether another container blocks a task from starting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Predecessor<'a> {
-    /// The task has no predecessor, or the predecessor's container is gone.
-    Gone,
-    /// The container of this predecessor task is still running or may yet run.
-    Present(TaskId),
-    /// An unassigned container is running with one of the task's volumes. This happens after a cluster
-    /// restore.
-    HoldsVolume {
-        /// The container's name.
-        container: &'a str,
-        /// The volume's name.
-        volume: &'a str,
-    },
 }
 
 impl TaskRecord {
@@ -337,8 +320,8 @@ impl TaskRecord {
             return None;
         }
         let action = match desired {
-            DesiredTask::Assigned(assigned, predecessor) if assigned.desired.wants_to_run() => {
-                self.step_running(assigned, predecessor, container, env)
+            DesiredTask::Assigned(assigned, blocked) if assigned.desired.wants_to_run() => {
+                self.step_running(assigned, blocked, container, env)
             }
             DesiredTask::Assigned(assigned, _) => self.step_stopped(Some(assigned), container, env),
             DesiredTask::Removed => self.step_stopped(None, container, env),
@@ -358,7 +341,7 @@ impl TaskRecord {
     fn step_running(
         &mut self,
         assigned: &AssignedTask,
-        predecessor: Predecessor<'_>,
+        blocked: Option<&str>,
         container: Option<&ObservedContainer>,
         env: &NodeEnv,
     ) -> Option<TaskAction> {
@@ -373,7 +356,7 @@ impl TaskRecord {
             (ContainerState::Running, None) if self.has_pending_hooks(assigned) => {
                 Some(self.run_hooks(&seen.id))
             }
-            (ContainerState::Created, _) => self.step_created(assigned, predecessor, &seen.id, env),
+            (ContainerState::Created, _) => self.step_created(assigned, blocked, &seen.id, env),
             _ => None,
         }
     }
@@ -409,7 +392,7 @@ impl TaskRecord {
     fn step_created(
         &mut self,
         assigned: &AssignedTask,
-        predecessor: Predecessor<'_>,
+        blocked: Option<&str>,
         container: &str,
         env: &NodeEnv,
     ) -> Option<TaskAction> {
@@ -423,18 +406,8 @@ impl TaskRecord {
             self.advance(TaskState::Ready, "", env.now);
             return None;
         }
-        let waiting = match predecessor {
-            Predecessor::Gone => None,
-            Predecessor::Present(task) => {
-                Some(format!("waiting for the container of task {task} to be removed"))
-            }
-            Predecessor::HoldsVolume { container, volume } => Some(format!(
-                "waiting for volume {volume}: in use by container {container}, which is unknown to the \
-                 managers; remove it with `shoal cluster purge`"
-            )),
-        };
-        if let Some(message) = waiting {
-            self.advance(TaskState::Ready, &message, env.now);
+        if let Some(message) = blocked {
+            self.advance(TaskState::Ready, message, env.now);
             return None;
         }
         self.advance(TaskState::Starting, "", env.now);

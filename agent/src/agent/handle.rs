@@ -11,6 +11,7 @@ use crate::network::{NetworkStatus, wireguard};
 use crate::session::reporter::Reporter;
 use crate::task::ShutdownPhase;
 use crate::task::assignments::{AssignmentUpdate, AssignmentVersion};
+use crate::task::store::PersistedState;
 
 /// A command for the event loop. All but `HostShutdown` come from a manager.
 #[derive(Debug)]
@@ -69,6 +70,7 @@ pub struct AgentProgress {
 #[derive(Clone)]
 pub struct AgentHandle {
     pub(super) commands: mpsc::UnboundedSender<ManagerCommand>,
+    pub(super) state: watch::Receiver<Arc<PersistedState>>,
     /// Reports for the manager.
     pub outbox: Arc<Outbox>,
     /// The node's current progress.
@@ -84,5 +86,11 @@ impl AgentHandle {
     pub fn send(&self, command: ManagerCommand) {
         // The loop outlives every session, so the error can be ignored.
         self.commands.send(command).ok();
+    }
+
+    /// Returns a task's name for a message, or its id if the task is not assigned to this node.
+    #[must_use]
+    pub fn task_name(&self, task: TaskId) -> String {
+        self.state.borrow().assignments.task_name(task)
     }
 }

@@ -160,6 +160,18 @@ async fn a_task_survives_an_agent_restart_and_stops_on_request() {
 }
 
 #[tokio::test]
+async fn an_assigned_task_has_a_name_and_any_other_its_id() {
+    let mut node = TestNode::new();
+    node.assign(vec![assigned(1, DesiredState::Running)]);
+    node.until_state(1, TaskState::Running).await;
+    assert_eq!(
+        node.handle.task_name(task_id(1)),
+        format!("stack_web.1.{}", task_id(1))
+    );
+    assert_eq!(node.handle.task_name(task_id(2)), task_id(2).to_string());
+}
+
+#[tokio::test]
 async fn an_exit_is_seen_through_the_event_stream() {
     let mut node = TestNode::new();
     node.assign(vec![assigned(1, DesiredState::Running)]);

@@ -186,7 +186,9 @@ async fn route(
 ) -> Result<()> {
     let (engine, cluster) = (&context.engine, context.facts.cluster);
     match message {
-        Down::Logs(params) => logs::read(engine, cluster, out, params).await,
+        Down::Logs(params) => {
+            logs::read(engine, cluster, out, params, |task| context.agent.task_name(task)).await
+        }
         Down::Resolve(params) => image::resolve(&**engine, out, params).await,
         Down::Pull(params) => image::pull(&**engine, params).await,
         Down::LookAtNetwork(_) => report_network(context, out).await,

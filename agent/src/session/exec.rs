@@ -27,14 +27,15 @@ pub(super) async fn run(
 ) -> Result<()> {
     let task: TaskId = params.task_id.parse()?;
     let command = CommandSpec::try_from(params.command.unwrap_or_default())?;
+    let name = context.agent.task_name(task);
     let containers = context.engine.list(context.facts.cluster).await?;
     let container = match containers.iter().find(|listed| listed.task == task) {
         Some(listed) if listed.state == ContainerState::Running => listed,
-        Some(_) => bail!("the container of task {task} is not running"),
-        None => bail!("task {task} has no container on this node any more"),
+        Some(_) => bail!("the container of task {name} is not running"),
+        None => bail!("task {name} has no container on this node any more"),
     };
     tracing::info!(
-        operator = params.operator, %task, command = ?command.argv, user = command.user,
+        operator = params.operator, task = name, command = ?command.argv, user = command.user,
         privileged = command.privileged, "running a command in a task's container"
     );
     run_command(&context.engine, &container.id, &command, out, input).await

@@ -10,7 +10,7 @@ use anyhow::Result;
 use futures::stream;
 use futures::{FutureExt, Stream, StreamExt};
 use shoal_daemon::merge::{Merge, TimedStream};
-use shoal_proto::id::ClusterId;
+use shoal_proto::id::{ClusterId, TaskId};
 use shoal_proto::wire::{self, LogLine, bulk_up::Message as Up};
 
 use super::bulk::Responder;
@@ -30,13 +30,16 @@ pub(super) async fn read(
     cluster: ClusterId,
     out: &Responder,
     params: wire::ReadLogs,
+    task_name: impl Fn(TaskId) -> String,
 ) -> Result<()> {
     out.open().await?;
     let options = params.options.unwrap_or_default();
     let containers = engine.list(cluster).await?;
     let mut merge = Merge::new(options.follow.then_some(IDLE_TIMEOUT));
-    for task in params.task_ids {
-        let container = containers.iter().find(|listed| listed.task.text() == *task);
+    for id in params.task_ids {
+        let container = containers.iter().find(|listed| listed.task.text() == *id);
+        let name = id.parse().map_or_else(|_| id.clone(), &task_name);
+        let task = LoggedTask { id, name };
         merge.add(match container {
             Some(listed) => container_log(Arc::clone(engine), listed.id.clone(), task, options),
             None => {
@@ -52,10 +55,15 @@ pub(super) async fn read(
     Ok(())
 }
 
-fn missing(task: &str, reason: &str) -> LogLine {
+struct LoggedTask {
+    id: String,
+    name: String,
+}
+
+fn missing(task: &LoggedTask, reason: &str) -> LogLine {
     LogLine {
-        task_id: task.to_owned(),
-        missing: format!("the output of task {task} is missing: {reason}"),
+        task_id: task.id.clone(),
+        missing: format!("the output of task {} is missing: {reason}", task.name),
         ..LogLine::default()
     }
 }
@@ -65,7 +73,7 @@ fn missing(task: &str, reason: &str) -> LogLine {
 fn container_log(
     engine: Arc<dyn Engine>,
     container: String,
-    task: String,
+    task: LoggedTask,
     options: wire::LogOptions,
 ) -> TimedStream<EngineResult<LogLine>> {
     let lines = async move {
@@ -74,7 +82,7 @@ fn container_log(
     };
     let to_message = move |line: EngineResult<LogLine>| match line {
         Ok(line) => {
-            let task_id = task.clone();
+            let task_id = task.id.clone();
             (line.time_ns, Ok(LogLine { task_id, ..line }))
         }
         Err(error) if error.is_unreachable() => (0, Err(error)),

@@ -202,6 +202,14 @@ impl Assignments {
         }
     }
 
+    /// Returns a task's name for a message, or its id if the task is not assigned to this node.
+    #[must_use]
+    pub fn task_name(&self, task: TaskId) -> String {
+        self.tasks
+            .get(&task)
+            .map_or_else(|| task.to_string(), AssignedTask::task_name)
+    }
+
     /// Marks a task for removal.
     pub fn mark_removed(&mut self, task: TaskId) {
         self.tasks.remove(&task);

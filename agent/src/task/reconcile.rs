@@ -21,9 +21,7 @@ use shoal_proto::time::Timestamp;
 
 use crate::engine::{ContainerState, ObservedContainer};
 use crate::task::assignments::{AssignedTask, Assignments};
-use crate::task::{
-    DesiredTask, JobOutcome, NodeEnv, Predecessor, ShutdownPhase, TaskAction, TaskJob, TaskRecord,
-};
+use crate::task::{DesiredTask, JobOutcome, NodeEnv, ShutdownPhase, TaskAction, TaskJob, TaskRecord};
 
 /// How long a stopped container without an assignment is kept before it is removed.
 pub const LEFTOVER_GRACE_MS: u64 = 60_000;
@@ -162,12 +160,12 @@ fn step_task(
     plan: &mut ReconcilePlan,
 ) {
     let assigned = local.assignments.tasks.get(&task);
+    let blocked = assigned.and_then(|assigned| {
+        wait_for_volume(local, by_task, assigned)
+            .or_else(|| wait_for_predecessor(local, by_task, assigned.inherits?))
+    });
     let desired = match assigned {
-        Some(assigned) => Some(DesiredTask::Assigned(
-            assigned,
-            volume_holder(local, by_task, assigned)
-                .unwrap_or_else(|| predecessor(local, by_task, assigned.inherits)),
-        )),
+        Some(assigned) => Some(DesiredTask::Assigned(assigned, blocked.as_deref())),
         None => local
             .assignments
             .removed
@@ -194,14 +192,15 @@ fn step_task(
     plan.actions.extend(action);
 }
 
-/// Finds a running container that mounts a volume of a task that is about to start, and is either unassigned
-/// or a stopping task of another service. This keeps a renamed service from writing to its volume while a
-/// task under the old name still does.
-fn volume_holder<'c>(
+/// Returns a status message if a task that is about to start must wait for a volume. That is the case while a
+/// running container mounts the volume and is either unassigned, as after a cluster restore, or a stopping task
+/// of another service. This keeps a renamed service from writing to its volume while a task under the old name
+/// still does.
+fn wait_for_volume(
     local: &LocalState,
-    by_task: &ContainersByTask<'c>,
+    by_task: &ContainersByTask<'_>,
     assigned: &AssignedTask,
-) -> Option<Predecessor<'c>> {
+) -> Option<String> {
     local
         .records
         .get(&assigned.task)
@@ -221,28 +220,30 @@ fn volume_holder<'c>(
             .find(|name| mounts.iter().any(|mount| mount.volume() == Some(name)))?;
         let is_known = local.assignments.tasks.contains_key(&seen.task)
             || local.assignments.removed.contains(&seen.task);
+        let name = &seen.name;
         Some(if is_known {
-            Predecessor::Present(seen.task)
+            removal_message(name)
         } else {
-            Predecessor::HoldsVolume {
-                container: &seen.name,
-                volume,
-            }
+            format!(
+                "waiting for volume {volume}: in use by container {name}, which is unknown to the managers; \
+                 remove it with `shoal cluster purge`"
+            )
         })
     })
 }
 
-fn predecessor(
-    local: &LocalState,
-    by_task: &ContainersByTask<'_>,
-    inherits: Option<TaskId>,
-) -> Predecessor<'static> {
-    let Some(task) = inherits else {
-        return Predecessor::Gone;
-    };
+fn removal_message(task_name: &str) -> String {
+    format!("waiting for the container of task {task_name} to be removed")
+}
+
+/// Returns a status message while the container of the predecessor `task` is running or may yet run.
+fn wait_for_predecessor(local: &LocalState, by_task: &ContainersByTask<'_>, task: TaskId) -> Option<String> {
     let mut containers = by_task.get(task).iter();
-    let has_container =
-        containers.any(|seen| matches!(seen.state, ContainerState::Running | ContainerState::Removing));
+    if let Some(seen) =
+        containers.find(|seen| matches!(seen.state, ContainerState::Running | ContainerState::Removing))
+    {
+        return Some(removal_message(&seen.name));
+    }
     let record = local.records.get(&task);
     let busy = record.is_some_and(|record| {
         matches!(
@@ -256,11 +257,7 @@ fn predecessor(
         .get(&task)
         .is_some_and(|assigned| assigned.desired.wants_to_run())
         && !record.is_some_and(|record| record.status.state.is_terminal());
-    if has_container || busy || may_run {
-        Predecessor::Present(task)
-    } else {
-        Predecessor::Gone
-    }
+    (busy || may_run).then(|| removal_message(&local.assignments.task_name(task)))
 }
 
 /// Adds the unassigned containers to the plan's unknown list, and tracks the stopped ones as leftovers. Skips

@@ -268,6 +268,8 @@ fn successor_starts_only_after_its_predecessor_is_gone() {
     bench.assign(vec![assigned(1, DesiredState::Running), successor.clone()]);
     bench.settle();
     assert_eq!(bench.status(2).state, TaskState::Ready);
+    let name = assigned(1, DesiredState::Running).task_name();
+    assert!(bench.status(2).message.contains(&name), "{:?}", bench.status(2));
     assert!(
         bench.status(2).message.contains(&*task_id(1).text()),
         "{}",

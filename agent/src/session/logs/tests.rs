@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use shoal_proto::id::TaskId;
 use shoal_proto::object::task::DesiredState;
 use shoal_proto::wire::{self, bulk_up::Message as Up};
 use tokio::sync::mpsc;
@@ -71,8 +72,16 @@ async fn read_logs(written: [Vec<LogChunk>; 2], options: wire::LogOptions) -> Ve
         options: Some(options),
     };
     let (out, mut responses) = mpsc::channel(1);
-    let reader =
-        tokio::spawn(async move { read(&engine, cluster(), &Responder { out, request: 7 }, params).await });
+    let reader = tokio::spawn(async move {
+        read(
+            &engine,
+            cluster(),
+            &Responder { out, request: 7 },
+            params,
+            task_name,
+        )
+        .await
+    });
     let first = responses.recv().await.and_then(|up| up.message);
     assert!(matches!(first, Some(Up::Open(_))));
     let mut lines = Vec::new();
@@ -96,9 +105,13 @@ async fn read_sample_logs(options: wire::LogOptions) -> Vec<String> {
     read_logs(written, options).await
 }
 
+fn task_name(task: TaskId) -> String {
+    format!("web.1.{task}")
+}
+
 fn missing_notice() -> String {
     let reason = "it has no container on this node any more";
-    format!("the output of task {} is missing: {reason}", task_id(3))
+    format!("the output of task web.1.{} is missing: {reason}", task_id(3))
 }
 
 #[tokio::test]
@@ -162,6 +175,7 @@ async fn unresponsive_engine_fails_the_request() {
         cluster(),
         &Responder { out, request: 7 },
         wire::ReadLogs::default(),
+        task_name,
     )
     .await;
     let unresponsive = EngineError::Unreachable(String::new()).to_string();
