@@ -34,7 +34,7 @@ use crate::secrets::SecretFiles;
 use crate::session::reporter::EngineStatus;
 use crate::task::NodeEnv;
 use crate::task::assignments::{ApplyResult, UpdateKind};
-use crate::task::executor::{ContentSource, Executor, ExecutorEvent};
+use crate::task::executor::{ContentSource, Executor, ExecutorEvent, longest_stop_grace_ms};
 use crate::task::reconcile::{
     LocalState, accepts_connections, apply_outcome, reconcile, tasks_needing_files,
 };
@@ -425,6 +425,7 @@ impl Agent {
                 running,
                 engine_reachable,
                 cleared,
+                leave_grace_ms: self.leaving.then(|| longest_stop_grace_ms(&self.local)),
                 network,
                 shutdown: self
                     .local

@@ -34,9 +34,12 @@ pub mod store;
 pub mod sweeper;
 mod termination;
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 use shoal_proto::id::TaskId;
 use shoal_proto::object::reason::Reason;
+use shoal_proto::object::service::TaskTemplate;
 use shoal_proto::object::task::{DesiredState, Fault, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
@@ -70,6 +73,11 @@ pub struct TaskRecord {
     /// Progress of the `post_start` hooks.
     #[serde(default)]
     pub post_start: PostStartState,
+    /// The template of the task's assignment. It outlives the assignment, so that a removed task still stops
+    /// with its `pre_stop` hooks and grace period. `None` if the task has had no assignment since the agent
+    /// started.
+    #[serde(skip)]
+    pub template: Option<Arc<TaskTemplate>>,
     /// The job in progress.
     #[serde(skip)]
     pub job: Option<TaskJob>,
@@ -168,6 +176,7 @@ impl TaskRecord {
             started: None,
             stop_cause: None,
             post_start: PostStartState::Pending,
+            template: None,
             job: None,
             tries: 0,
             not_before: None,

@@ -60,6 +60,8 @@ pub struct AgentProgress {
     pub engine_reachable: bool,
     /// Whether the node is leaving and all of the cluster's containers, networks and files are removed.
     pub cleared: bool,
+    /// While the node is leaving, the longest stop grace period of its remaining tasks.
+    pub leave_grace_ms: Option<u64>,
     /// The status of the node's network.
     pub network: NetworkStatus,
     /// Set while the host shuts down.

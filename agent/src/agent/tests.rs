@@ -7,6 +7,7 @@ use shoal_proto::digest::Digest;
 use shoal_proto::id::VersionId;
 use shoal_proto::object::task::{DesiredState, TaskState};
 use shoal_proto::spec::container::{FileTarget, Mount, MountKind, SecretUse};
+use shoal_proto::spec::hook::Hook;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -294,6 +295,48 @@ async fn remove_all_deletes_every_container() {
         node.engine.with(|core| core.containers().is_empty())
     })
     .await;
+}
+
+/// Runs a task with a `pre_stop` hook and a grace period of 10 minutes, removes it with `commands`, and asserts
+/// that the stop used both.
+async fn assert_graceful_removal(commands: Vec<ManagerCommand>) {
+    let mut node = TestNode::new();
+    let mut task = assigned(1, DesiredState::Running);
+    let container = &mut Arc::make_mut(&mut task.template).container;
+    container.stop_grace_ms = Some(600_000);
+    container.hooks.pre_stop.push(Hook {
+        argv: vec!["exit".to_owned(), "0".to_owned()],
+        ..Hook::default()
+    });
+    node.assign(vec![task]);
+    node.until_state(1, TaskState::Running).await;
+    for command in commands {
+        node.handle.send(command);
+    }
+    node.until("the container to be removed", |node| node.count("remove") == 1)
+        .await;
+    assert_eq!(node.count("exec exit 0"), 1);
+    let grace_ms = node.engine.with(|core| core.last_stop_grace_ms);
+    assert!(grace_ms > Some(500_000), "{grace_ms:?}");
+}
+
+#[tokio::test]
+async fn leaving_runs_pre_stop_hooks_and_keeps_the_grace_period() {
+    assert_graceful_removal(vec![ManagerCommand::RemoveAll]).await;
+}
+
+#[tokio::test]
+async fn a_removal_runs_pre_stop_hooks_and_keeps_the_grace_period() {
+    let mut removal = update(2, Vec::new());
+    removal.kind = UpdateKind::Incremental;
+    removal.removed = vec![task_id(1)];
+    assert_graceful_removal(vec![ManagerCommand::Update(Box::new(removal))]).await;
+}
+
+#[tokio::test]
+async fn the_removal_of_an_unassigned_task_runs_pre_stop_hooks_and_keeps_the_grace_period() {
+    let unassign = ManagerCommand::Update(Box::new(update(2, Vec::new())));
+    assert_graceful_removal(vec![unassign, ManagerCommand::Remove(task_id(1))]).await;
 }
 
 #[tokio::test]

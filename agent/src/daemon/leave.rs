@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use shoal_proto::id::ClusterId;
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 
 use crate::agent::AgentProgress;
 use crate::engine::LABEL_CLUSTER;
@@ -21,8 +22,10 @@ pub enum CleanupResult {
 /// Timeouts for the cleanup when a node leaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaveTimeouts {
-    /// Total time for removing containers, networks and files. Each container stop has its own grace period.
+    /// Total time for removing containers, networks and files.
     total_ms: u64,
+    /// Whether the longest stop grace period of the node's tasks is added to the total.
+    adds_grace: bool,
     /// Time to wait while the Engine is unreachable.
     unreachable_ms: u64,
 }
@@ -30,39 +33,39 @@ pub struct LeaveTimeouts {
 /// Timeouts for a graceful leave, which fails and keeps the membership if the cleanup is incomplete.
 pub const GRACEFUL: LeaveTimeouts = LeaveTimeouts {
     total_ms: 120_000,
+    adds_grace: true,
     unreachable_ms: 15_000,
 };
 /// Timeouts for a forced leave, which succeeds even if the cleanup is incomplete.
 pub const FORCED: LeaveTimeouts = LeaveTimeouts {
     total_ms: 10_000,
+    adds_grace: false,
     unreachable_ms: 3_000,
 };
 
 impl LeaveTimeouts {
     /// Waits until the cleanup is complete or a timeout expires.
     pub async fn wait(self, mut progress: watch::Receiver<AgentProgress>) -> CleanupResult {
-        let cleanup = async {
-            loop {
-                let (reachable, cleared) = {
-                    let now = progress.borrow_and_update();
-                    (now.engine_reachable, now.cleared)
-                };
-                if reachable && cleared {
-                    return CleanupResult::Complete;
-                }
-                let max_ms = if reachable {
-                    self.total_ms
-                } else {
-                    self.unreachable_ms
-                };
-                let changed = tokio::time::timeout(Duration::from_millis(max_ms), progress.changed());
-                if !matches!(changed.await, Ok(Ok(()))) {
-                    return CleanupResult::Incomplete;
-                }
+        let base_deadline = Instant::now() + Duration::from_millis(self.total_ms);
+        let mut deadline = base_deadline;
+        loop {
+            let state = progress.borrow_and_update().clone();
+            if state.engine_reachable && state.cleared {
+                return CleanupResult::Complete;
             }
-        };
-        let cleanup = tokio::time::timeout(Duration::from_millis(self.total_ms), cleanup);
-        cleanup.await.unwrap_or(CleanupResult::Incomplete)
+            if let Some(grace_ms) = state.leave_grace_ms.filter(|_| self.adds_grace) {
+                // The deadline stays when the task with the longest grace period is gone.
+                deadline = deadline.max(base_deadline + Duration::from_millis(grace_ms));
+            }
+            let until = if state.engine_reachable {
+                deadline
+            } else {
+                deadline.min(Instant::now() + Duration::from_millis(self.unreachable_ms))
+            };
+            if !matches!(timeout_at(until, progress.changed()).await, Ok(Ok(()))) {
+                return CleanupResult::Incomplete;
+            }
+        }
     }
 }
 
@@ -85,10 +88,12 @@ pub fn leftovers_message(progress: &AgentProgress, cluster: ClusterId) -> String
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use tokio::sync::watch;
     use tokio::time::Instant;
 
-    use super::{CleanupResult, GRACEFUL, LeaveTimeouts, leftovers_message};
+    use super::{CleanupResult, FORCED, GRACEFUL, LeaveTimeouts, leftovers_message};
     use crate::agent::AgentProgress;
     use crate::testing::facts;
 
@@ -106,6 +111,7 @@ mod tests {
         let unreachable_timeouts = LeaveTimeouts {
             total_ms: 600_000,
             unreachable_ms: 50,
+            ..GRACEFUL
         };
         let (_unreachable, receiver) = watch::channel(progress(false, 3));
         assert_eq!(
@@ -116,6 +122,7 @@ mod tests {
         let slow = LeaveTimeouts {
             total_ms: 50,
             unreachable_ms: 600_000,
+            ..GRACEFUL
         };
         let (_slow, receiver) = watch::channel(progress(true, 3));
         assert_eq!(slow.wait(receiver).await, CleanupResult::Incomplete);
@@ -129,6 +136,29 @@ mod tests {
         tokio::task::yield_now().await;
         sender.send_modify(|progress| progress.cleared = true);
         assert_eq!(wait.await.unwrap(), CleanupResult::Complete);
+    }
+
+    #[tokio::test]
+    async fn only_a_graceful_leave_waits_for_the_longest_grace_period() {
+        for (timeouts, expected) in [
+            (GRACEFUL, CleanupResult::Complete),
+            (FORCED, CleanupResult::Incomplete),
+        ] {
+            let (sender, receiver) = watch::channel(AgentProgress {
+                leave_grace_ms: Some(600_000),
+                ..progress(true, 1)
+            });
+            let timeouts = LeaveTimeouts {
+                total_ms: 10,
+                ..timeouts
+            };
+            let wait = tokio::spawn(timeouts.wait(receiver));
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            sender.send_modify(|progress| progress.leave_grace_ms = Some(0));
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            sender.send_modify(|progress| progress.cleared = true);
+            assert_eq!(wait.await.unwrap(), expected);
+        }
     }
 
     #[test]

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use crate::agent::{AgentHandle, AgentProgress, ManagerCommand};
 use crate::engine::ContainerState;
 use crate::task::ShutdownPhase;
-use crate::task::executor::DEFAULT_STOP_GRACE_MS;
+use crate::task::executor::longest_stop_grace_ms;
 use crate::task::reconcile::LocalState;
 
 /// Timeout of `systemctl is-system-running`.
@@ -46,7 +46,7 @@ pub struct ShutdownProgress {
     routed: bool,
     /// Whether a container is running or an Engine call for a task is in progress.
     busy: bool,
-    /// The longest grace period of the assigned tasks, and at least the default.
+    /// The longest grace period of the node's tasks, and at least the default.
     grace_ms: u64,
 }
 
@@ -59,12 +59,10 @@ impl ShutdownProgress {
         let mut containers = local.containers.values();
         let busy = containers.any(|seen| seen.state == ContainerState::Running)
             || local.records.values().any(|record| record.job.is_some());
-        let tasks = local.assignments.tasks.values();
-        let graces = tasks.filter_map(|task| task.template.container.stop_grace_ms);
         Self {
             routed,
             busy,
-            grace_ms: graces.fold(DEFAULT_STOP_GRACE_MS, u64::max),
+            grace_ms: longest_stop_grace_ms(local),
         }
     }
 }

@@ -60,6 +60,8 @@ pub struct FakeCore {
     generation: u64,
     /// A log of the calls that changed state, such as `create web.1.…`.
     pub calls: Vec<String>,
+    /// The grace period of the latest stop call through `FakeEngine`.
+    pub last_stop_grace_ms: Option<u64>,
     events: Vec<EngineEvent>,
     /// Ids of the containers that changed since the last `take_changed`.
     changed: BTreeSet<String>,

@@ -43,7 +43,7 @@ use crate::task::{JobOutcome, TaskAction};
 /// on the task's grace period.
 const JOBS_MAX: usize = 24;
 /// Docker's default stop grace period, used if the service sets none.
-pub(crate) const DEFAULT_STOP_GRACE_MS: u64 = 10_000;
+const DEFAULT_STOP_GRACE_MS: u64 = 10_000;
 
 /// A source for the contents of secrets and configs.
 #[async_trait]
@@ -122,12 +122,12 @@ impl Executor {
     /// Starts a job for the action and returns without waiting for it.
     pub fn execute(&self, action: TaskAction, local: &LocalState, node_info: &NodeInfo) {
         let (this, task) = (self.clone(), action.task());
-        let assigned = local.assignments.tasks.get(&task);
-        let template = assigned
-            .map(|assigned| Arc::clone(&assigned.template))
+        let record = local.records.get(&task);
+        let template = record
+            .and_then(|record| record.template.clone())
             .unwrap_or_default();
         match action {
-            TaskAction::Prepare(_) => match assigned {
+            TaskAction::Prepare(_) => match local.assignments.tasks.get(&task) {
                 Some(assigned) => {
                     let plan = container_plan(assigned, local, node_info);
                     let (assigned, cluster) = (assigned.clone(), node_info.cluster);
@@ -401,8 +401,15 @@ fn container_plan(
 }
 
 /// Returns the time that a task has for its `pre_stop` hooks and its exit before it is killed.
-pub(crate) fn stop_grace_ms(template: &TaskTemplate) -> u64 {
+fn stop_grace_ms(template: &TaskTemplate) -> u64 {
     template.container.stop_grace_ms.unwrap_or(DEFAULT_STOP_GRACE_MS)
+}
+
+/// Returns the longest stop grace period of the node's tasks, and at least the default.
+pub(crate) fn longest_stop_grace_ms(local: &LocalState) -> u64 {
+    let records = local.records.values();
+    let templates = records.filter_map(|record| record.template.as_deref());
+    templates.map(stop_grace_ms).fold(DEFAULT_STOP_GRACE_MS, u64::max)
 }
 
 /// Returns whether a start failed because its network no longer exists. `docker network prune` deletes a

@@ -14,6 +14,7 @@
 //! running unknown container is reported to the managers, which decide whether to keep or remove it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use shoal_proto::id::TaskId;
 use shoal_proto::object::task::TaskState;
@@ -115,10 +116,11 @@ pub fn tasks_needing_files(local: &LocalState) -> BTreeSet<TaskId> {
 /// removed their task or the host is shutting down.
 fn create_missing_records(local: &mut LocalState, env: &NodeEnv) {
     for (task, assigned) in &local.assignments.tasks {
-        local
-            .records
-            .entry(*task)
-            .or_insert_with(|| TaskRecord::resume(*task, &assigned.status, env));
+        let record = local.records.entry(*task);
+        let record = record.or_insert_with(|| TaskRecord::resume(*task, &assigned.status, env));
+        record
+            .template
+            .get_or_insert_with(|| Arc::clone(&assigned.template));
     }
     let left = local.containers.values().map(|seen| seen.task);
     for task in left.filter(|task| local.shutdown.is_some() || local.assignments.removed.contains(task)) {

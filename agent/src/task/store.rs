@@ -221,6 +221,9 @@ mod tests {
         let bytes = std::fs::read(&path).unwrap();
         assert!(!bytes.windows(8).any(|part| part == b"pa55word"));
         saved.assignments.tasks.get_mut(&task_id(1)).unwrap().credential = None;
+        for record in saved.records.values_mut() {
+            record.template = None;
+        }
         assert_eq!(store.load().unwrap(), saved);
     }
 

@@ -152,7 +152,8 @@ impl Engine for FakeEngine {
         self.with(|core| core.start(container))
     }
 
-    async fn stop(&self, container: &str, _grace_ms: u64) -> EngineResult<()> {
+    async fn stop(&self, container: &str, grace_ms: u64) -> EngineResult<()> {
+        self.with(|core| core.last_stop_grace_ms = Some(grace_ms));
         self.with(|core| core.stop(container))
     }
 
