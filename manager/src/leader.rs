@@ -39,7 +39,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::watchdog::StepRunner;
 use crate::clock::ClusterClock;
-use crate::raft::{ProposeError, RaftHandle};
+use crate::raft::{RaftHandle, RequestError};
 use crate::state_machine::{ApplyReply, StateMachine};
 
 /// Maximum number of changes in one proposal, so that an operator's write never waits long behind a large
@@ -269,7 +269,7 @@ async fn wait(handle: &LeaderHandle, applied: &mut watch::Receiver<u64>, step: &
 }
 
 /// Commits the groups in order, in proposals of bounded size.
-async fn commit(handle: &LeaderHandle, raft: &RaftHandle, groups: Vec<Group>) -> Result<(), ProposeError> {
+async fn commit(handle: &LeaderHandle, raft: &RaftHandle, groups: Vec<Group>) -> Result<(), RequestError> {
     let cause = Cause::default();
     for chunk in chunks(groups) {
         let mut pending = vec![chunk];

@@ -40,7 +40,7 @@ use crate::leader::housekeeping;
 use crate::leader::watchdog::StepRunner;
 use crate::leader::{self, LeaderHandle};
 use crate::peers::Peers;
-use crate::raft::{self, OpenError, ProposeError, RaftConfig, RaftHandle, RaftRuntime};
+use crate::raft::{self, OpenError, RaftConfig, RaftHandle, RaftRuntime, RequestError};
 use crate::state_machine::{ApplyReply, StateMachine};
 
 /// How long shutdown waits for each server or background task before it aborts it.
@@ -87,7 +87,7 @@ pub enum StartError {
     },
     /// Raft could not be initialized, or did not commit the first entry.
     #[error("failed to initialize the cluster: {0}")]
-    Init(#[from] ProposeError),
+    Init(#[from] RequestError),
     /// The first entry could not be encoded, or the state machine rejected it.
     #[error("failed to initialize the cluster: {0}")]
     FirstEntry(String),

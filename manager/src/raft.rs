@@ -13,7 +13,7 @@
 //! ```
 //!
 //! [`RaftHandle::propose`] succeeds only on the leader. Once the entry is committed, every manager passes it
-//! to [`Machine::apply`], and the leader returns the reply to the proposer. Linearizable reads first call
+//! to [`Machine::apply_batch`], and the leader returns the reply to the proposer. Linearizable reads first call
 //! `read_barrier`, which confirms the leadership with a quorum (`ReadIndex`).
 //!
 //! The state machine is held in memory only. At startup it is rebuilt from the newest snapshot and the
@@ -63,9 +63,9 @@ pub use config::{MAX_ENTRY_BYTES, RaftConfig, SnapshotThresholds};
 pub use crypto::SealError;
 pub use crypto::keyring::Keyring;
 pub use disk::{DiskFull, DiskReserve};
-pub use error::{MembershipError, OpenError, ProposeError, ReadError};
+pub use error::{MembershipError, OpenError, RequestError};
 pub(crate) use file::{sync_parent_dir, write_atomically};
-pub use handle::{PeerMetrics, RaftHandle, RaftMetrics};
+pub use handle::{RaftHandle, RaftMetrics};
 pub use leadership::{Leadership, LocalRole};
 pub use machine::{Machine, MachineError, SnapshotEncoder};
 pub use membership::{MAX_MANAGERS, RaftMembers};

@@ -1,6 +1,7 @@
 //! The Raft state machine. Applies log entries with `State::apply`, publishes each result as an immutable
 //! snapshot for readers, and keeps the newest events in a ring buffer for watchers.
 
+use std::error::Error;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
@@ -104,17 +105,13 @@ impl StateMachine {
 }
 
 impl Machine for StateMachine {
-    fn apply(&self, index: u64, entry: &[u8]) -> Result<Vec<u8>, MachineError> {
-        Ok(self.apply_batch(&[(index, entry)])?.remove(0))
-    }
-
     /// Publishes one state for the whole batch. Each published state costs a copy of the changed tree paths,
     /// and wakes every subscriber.
     fn apply_batch(&self, entries: &[(u64, &[u8])]) -> Result<Vec<Vec<u8>>, MachineError> {
         let mut next = State::clone(&self.state.load());
         let (mut replies, mut events) = (Vec::new(), Vec::new());
         for &(index, entry) in entries {
-            let failed = |error: &dyn std::error::Error| MachineError::at(index, &error_chain(error));
+            let failed = |error: &dyn Error| MachineError(format!("entry {index}: {}", error_chain(error)));
             let proposal = Proposal::from_bytes(entry).map_err(|error| failed(&error))?;
             let applied = next.apply(index, &proposal);
             events.push((index, next.newest_time(), applied.events));
@@ -155,7 +152,7 @@ impl Machine for StateMachine {
     }
 }
 
-fn error_chain(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
@@ -191,6 +188,12 @@ mod tests {
         Proposal::new(Timestamp::from_ms(1), Cause::default(), vec![group])
             .to_bytes()
             .unwrap()
+    }
+
+    impl StateMachine {
+        fn apply(&self, index: u64, entry: &[u8]) -> Result<Vec<u8>, crate::raft::MachineError> {
+            Ok(self.apply_batch(&[(index, entry)])?.remove(0))
+        }
     }
 
     #[test]

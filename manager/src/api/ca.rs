@@ -87,7 +87,7 @@ impl CaService {
         let cluster = state
             .cluster()
             .ok_or_else(|| refusal_status(&AdmissionError::NoCluster))?;
-        Authority::from_state(&cluster.ca).map_err(|error| Status::internal(error.to_string()))
+        Authority::from_state(&cluster.ca).map_err(error::internal)
     }
 
     pub(crate) async fn propose(&self, cause: &Cause, group: Group) -> Result<(), Status> {
@@ -96,12 +96,7 @@ impl CaService {
         let bytes = state
             .encode_entry(&mut proposal)
             .map_err(|error| error::from_encode_error(&error))?;
-        let (_, reply) = self
-            .inner
-            .raft
-            .propose(bytes)
-            .await
-            .map_err(|error| error::from_propose_error(&error))?;
+        let (_, reply) = self.inner.raft.propose(bytes).await?;
         let reply: ApplyReply = rmp_serde::from_slice(&reply)
             .map_err(|error| Status::internal(format!("cannot decode the Raft response: {error}")))?;
         for result in &reply.results {

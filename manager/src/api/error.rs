@@ -13,9 +13,9 @@
 use shoal_core::ops::{ErrorKind, PlanError};
 use shoal_core::state::{Conflict, EncodeError, ObjectKey, State};
 use shoal_proto::level::{self, Addition};
-use tonic::Status;
+use tonic::{Code, Status};
 
-use crate::raft::{MembershipError, ProposeError, ReadError};
+use crate::raft::{MembershipError, RequestError};
 
 /// Converts the error of a request that the core rejected.
 pub(crate) fn from_rejection(error: impl Into<PlanError>) -> Status {
@@ -75,23 +75,44 @@ fn describe_object(state: &State, key: &ObjectKey) -> String {
     }
 }
 
-/// Converts the error of a failed Raft proposal.
-pub(crate) fn from_propose_error(error: &ProposeError) -> Status {
-    let text = error.to_string();
-    match error {
-        ProposeError::NotLeader { .. }
-        | ProposeError::NoQuorum { .. }
-        | ProposeError::OutcomeUnknown { .. }
-        | ProposeError::Stopped { .. } => Status::unavailable(text),
-        ProposeError::DiskFull { .. } | ProposeError::DisksFull { .. } | ProposeError::TooLarge { .. } => {
-            Status::resource_exhausted(text)
-        }
+/// Converts an error that no request should cause.
+pub(crate) fn internal(error: impl ToString) -> Status {
+    Status::internal(error.to_string())
+}
+
+impl From<RequestError> for Status {
+    fn from(error: RequestError) -> Self {
+        let code = match error {
+            RequestError::NotLeader { .. }
+            | RequestError::NoQuorum { .. }
+            | RequestError::OutcomeUnknown { .. }
+            | RequestError::LeaderUnconfirmed { .. }
+            | RequestError::Stopped { .. } => Code::Unavailable,
+            RequestError::DiskFull { .. }
+            | RequestError::DisksFull { .. }
+            | RequestError::TooLarge { .. } => Code::ResourceExhausted,
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
+impl From<MembershipError> for Status {
+    fn from(error: MembershipError) -> Self {
+        let code = match error {
+            MembershipError::NotLeader { .. } | MembershipError::Failed(_) => Code::Unavailable,
+            MembershipError::WouldLoseQuorum(_)
+            | MembershipError::NotCaughtUp { .. }
+            | MembershipError::TooSlow(_) => Code::FailedPrecondition,
+            MembershipError::Unknown(_) => Code::NotFound,
+            MembershipError::Conflict(_) => Code::AlreadyExists,
+        };
+        Self::new(code, error.to_string())
     }
 }
 
 /// Returns the status for a request that fails immediately, because quorum has been lost for longer than an
 /// election takes.
-pub(crate) fn quorum_lost(error: &ProposeError) -> Status {
+pub(crate) fn quorum_lost(error: &RequestError) -> Status {
     let mut status = Status::unavailable(format!(
         "{error}. Tasks keep running, but those of a dead node are not replaced and still get requests. Start \
          the other managers or, if they are lost for good, run \
@@ -101,11 +122,6 @@ pub(crate) fn quorum_lost(error: &ProposeError) -> Status {
         .metadata_mut()
         .insert(shoal_proto::wire::NO_QUORUM_METADATA, 1.into());
     status
-}
-
-/// Converts the error of a failed linearizable read.
-pub(crate) fn from_read_error(error: &ReadError) -> Status {
-    Status::unavailable(error.to_string())
 }
 
 /// Converts the error of a proposal that cannot be encoded as a log entry.
@@ -120,17 +136,4 @@ pub(crate) fn from_encode_error(error: &EncodeError) -> Status {
 /// Returns the status for a request that needs a feature above the cluster's level.
 pub(crate) fn upgrade_required(addition: &Addition) -> Status {
     Status::failed_precondition(level::upgrade_needed(addition.feature, addition.level))
-}
-
-/// Converts the error of a Raft membership change.
-pub(crate) fn from_membership_error(error: &MembershipError) -> Status {
-    let text = error.to_string();
-    match error {
-        MembershipError::NotLeader { .. } | MembershipError::Failed(_) => Status::unavailable(text),
-        MembershipError::WouldLoseQuorum(_)
-        | MembershipError::NotCaughtUp { .. }
-        | MembershipError::TooSlow(_) => Status::failed_precondition(text),
-        MembershipError::Unknown(_) => Status::not_found(text),
-        MembershipError::Conflict(_) => Status::already_exists(text),
-    }
 }

@@ -31,7 +31,7 @@ pub(super) fn rows(api: &Api, state: &State) -> Vec<wire::ManagerStatus> {
         let applied = if id == raft.id() {
             metrics.applied_index
         } else {
-            metrics.peers.get(&id).and_then(|peer| peer.matched_index)
+            metrics.matched.get(&id).copied()
         };
         let (version, level) = raft.release_of(id).unwrap_or_default();
         let reachable = raft.is_reachable(id);

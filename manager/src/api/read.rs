@@ -9,7 +9,7 @@ use shoal_core::status;
 use shoal_proto::time::Timestamp;
 use tonic::{Response, Status};
 
-use super::{Api, error};
+use super::Api;
 
 /// Response metadata key for the index of the state that the response was read from.
 pub(crate) const INDEX_METADATA: &str = "shoal-index";
@@ -50,11 +50,7 @@ impl Api {
         if consistency == ReadConsistency::Stale {
             return Ok(self.local_view());
         }
-        self.inner
-            .raft
-            .read_barrier()
-            .await
-            .map_err(|error| error::from_read_error(&error))?;
+        self.inner.raft.read_barrier().await?;
         Ok(ReadView {
             state: self.inner.machine.state(),
             age_ms: None,

@@ -151,11 +151,7 @@ impl Api {
             if !writes && freshness == StateFreshness::Assumed {
                 // Guards protect a write from stale state. An error, a no-op or a dry run has no guards, so
                 // plan it again after a read barrier.
-                self.inner
-                    .raft
-                    .read_barrier()
-                    .await
-                    .map_err(|error| error::from_read_error(&error))?;
+                self.inner.raft.read_barrier().await?;
                 freshness = StateFreshness::Confirmed;
                 continue;
             }
@@ -201,12 +197,7 @@ impl Api {
     pub(crate) async fn propose(&self, mut proposal: Proposal) -> Result<ApplyReply, Status> {
         let entry = self.inner.machine.state().encode_entry(&mut proposal);
         let entry = entry.map_err(|error| error::from_encode_error(&error))?;
-        let (_, reply) = self
-            .inner
-            .raft
-            .propose(entry)
-            .await
-            .map_err(|error| error::from_propose_error(&error))?;
+        let (_, reply) = self.inner.raft.propose(entry).await?;
         rmp_serde::from_slice(&reply).map_err(|error| {
             Status::internal(format!("failed to decode the state machine's response: {error}"))
         })

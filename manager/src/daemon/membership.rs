@@ -62,11 +62,7 @@ pub(crate) async fn request_join(
 /// Returns whether this manager is in the Raft group and knows a leader.
 pub(crate) fn is_member_with_leader(manager: &Manager) -> bool {
     let (members, me) = (manager.raft.members(), manager.raft.id());
-    let is_member = members
-        .voters
-        .iter()
-        .chain(&members.learners)
-        .any(|member| member.raft_id == me);
+    let is_member = members.all().any(|member| member.raft_id == me);
     is_member && manager.raft.leadership().borrow().leader.is_some()
 }
 

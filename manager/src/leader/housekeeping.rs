@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::ca::rotation;
 use crate::leader::LeaderHandle;
-use crate::raft::{MembershipError, RaftHandle};
+use crate::raft::RaftHandle;
 use crate::state_machine::StateMachine;
 
 /// Interval between passes while the state does not change. Blobs and tokens expire with time alone.
@@ -82,8 +82,9 @@ async fn run_pass(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Re
     let mut errors = Vec::new();
     // An interrupted join can leave a Raft member that its node object does not record.
     let members = raft.members();
-    let members = members.voters.iter().chain(&members.learners);
+
     let raft_ids: BTreeMap<NodeId, u64> = members
+        .all()
         .filter_map(|member| Some((member.node.parse().ok()?, member.raft_id)))
         .collect();
     for node in state.nodes() {
@@ -168,14 +169,10 @@ async fn demote(
     node: &Node,
     raft_id: Option<u64>,
 ) -> Result<(), String> {
-    let removed = match raft_id {
-        Some(raft_id) => raft.remove_manager(raft_id).await,
-        None => Ok(()),
-    };
-    match removed {
-        Ok(()) | Err(MembershipError::Unknown(_)) => {}
-        // Leadership was transferred, or the removal would lose quorum. The next pass retries.
-        Err(error) => return Err(format!("cannot demote node {}: {error}", node.id)),
+    if let Some(raft_id) = raft_id {
+        // This fails if leadership was transferred, or the removal would lose quorum. The next pass retries.
+        let removed = raft.ensure_removed(raft_id).await;
+        removed.map_err(|error| format!("cannot demote node {}: {error}", node.id))?;
     }
     let mut group = Group::new();
     group.put(demoted(node));

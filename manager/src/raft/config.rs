@@ -114,9 +114,6 @@ impl RaftConfig {
             api_channel_size: Some(1024),
             ..Config::default()
         };
-        config
-            .validate()
-            .map(Arc::new)
-            .map_err(|e| OpenError::Start(e.to_string()))
+        config.validate().map(Arc::new).map_err(OpenError::start)
     }
 }

@@ -1,7 +1,7 @@
 //! Raft errors. Their messages are shown to operators.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::crypto::SealError;
@@ -69,14 +69,35 @@ pub enum OpenError {
     Start(String),
 }
 
+impl OpenError {
+    /// Returns a function for `map_err` that adds the path to an I/O error.
+    pub(crate) fn io(path: &Path) -> impl FnOnce(io::Error) -> Self {
+        |source| Self::Io {
+            path: path.to_path_buf(),
+            source,
+        }
+    }
+
+    pub(crate) fn damaged(path: &Path, reason: impl ToString) -> Self {
+        Self::Damaged {
+            path: path.to_path_buf(),
+            reason: reason.to_string(),
+        }
+    }
+
+    pub(crate) fn start(error: impl ToString) -> Self {
+        Self::Start(error.to_string())
+    }
+}
+
 /// The remedy for a log that cannot be opened.
 pub(crate) const DAMAGED_LOG_REMEDY: &str = "To recover: if the cluster has other working managers, run `shoal node demote` for this node on one \
      of them, move the contents of this directory elsewhere, restart this manager and `shoal node promote` \
      it; or restore a cluster backup with `shoal-manager restore`";
 
-/// An error from proposing an entry.
+/// An error from proposing an entry or from a linearizable read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ProposeError {
+pub enum RequestError {
     /// Another manager is the leader. The entry was not written.
     #[error("this manager is not the leader{}", leader_hint(leader))]
     NotLeader {
@@ -124,6 +145,12 @@ pub enum ProposeError {
         /// The quorum size.
         needed: usize,
     },
+    /// A read could not confirm the leadership because of full disks.
+    #[error("cannot confirm the leader: {reason}; use --stale to read a manager's local state")]
+    LeaderUnconfirmed {
+        /// A message that names the managers with a full disk.
+        reason: String,
+    },
     /// The entry exceeds the size limit. It was not written.
     #[error("an entry of {size} bytes is over the limit of {limit} bytes")]
     TooLarge {
@@ -140,39 +167,12 @@ pub enum ProposeError {
     },
 }
 
-/// An error from a linearizable read.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ReadError {
-    /// Another manager is the leader.
-    #[error("this manager is not the leader{}", leader_hint(leader))]
-    NotLeader {
-        /// The leader, if known.
-        leader: Option<RaftMember>,
-    },
-    /// No quorum confirmed the leadership in time.
-    #[error("no quorum: {reachable} of {voters} managers reachable, {needed} needed{}", latency_hint(reachable >= needed, slow.as_ref()))]
-    NoQuorum {
-        /// Number of reachable voters, including this manager.
-        reachable: usize,
-        /// Total number of voters.
-        voters: usize,
-        /// The quorum size.
-        needed: usize,
-        /// A voter with a round trip over the limit, if any.
-        slow: Option<SlowPeer>,
-    },
-    /// The leadership could not be confirmed because of full disks.
-    #[error("cannot confirm the leader: {reason}; use --stale to read a manager's local state")]
-    DiskFull {
-        /// A message that names the managers with a full disk.
-        reason: String,
-    },
-    /// Raft has stopped on this manager.
-    #[error("the raft log has stopped: {reason}")]
-    Stopped {
-        /// The fatal error, or a shutdown notice.
-        reason: String,
-    },
+impl RequestError {
+    pub(crate) fn stopped(reason: impl ToString) -> Self {
+        Self::Stopped {
+            reason: reason.to_string(),
+        }
+    }
 }
 
 /// An error from changing the Raft membership.

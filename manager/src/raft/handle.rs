@@ -19,10 +19,9 @@ use tokio_util::task::TaskTracker;
 use super::config::MAX_ENTRY_BYTES;
 use super::crypto::keyring::Keyring;
 use super::disk::{DiskFull, DiskMonitor};
-use super::error::{ProposeError, ReadError};
+use super::error::RequestError;
 use super::leadership::Leadership;
 use super::log::Log;
-use super::store::ApplyProgress;
 use super::transport::NetworkFactory;
 use super::transport::latency::SlowPeer;
 use super::transport::pool::{ChannelClass, Links};
@@ -47,7 +46,7 @@ const QUORUM_POLL: Duration = Duration::from_millis(200);
 pub(crate) const REACHABLE_WITHIN: Duration = Duration::from_millis(1500);
 
 /// Maximum number of concurrent proposals.
-const MAX_PROPOSALS: usize = 1024;
+pub(super) const MAX_PROPOSALS: usize = 1024;
 
 /// A handle to the local Raft instance. Clones share the instance.
 #[derive(Clone)]
@@ -65,16 +64,12 @@ pub(crate) struct HandleInner {
     pub(crate) factory: NetworkFactory,
     pub(crate) service: RaftRpcService,
     pub(crate) leadership: watch::Receiver<Leadership>,
-    pub(crate) applied: watch::Receiver<ApplyProgress>,
+
     pub(crate) proposals: Semaphore,
     // Serializes membership changes.
     pub(crate) membership_lock: Mutex<()>,
     pub(crate) stop: CancellationToken,
     pub(crate) tasks: TaskTracker,
-}
-
-pub(crate) fn proposals() -> Semaphore {
-    Semaphore::new(MAX_PROPOSALS)
 }
 
 /// The current Raft status, for `/metrics` and `cluster status`.
@@ -92,21 +87,8 @@ pub struct RaftMetrics {
     pub snapshot_index: Option<u64>,
     /// Index of the last entry purged from the log.
     pub purged_index: Option<u64>,
-    /// The replication status of the other members, by Raft id. Empty on a follower.
-    pub peers: BTreeMap<u64, PeerMetrics>,
-}
-
-/// The leader's view of another manager.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PeerMetrics {
-    /// Index of the last entry known to be replicated to the peer.
-    pub matched_index: Option<u64>,
-    /// Time since the peer's last response, or `None` if it has never responded.
-    pub since_response_ms: Option<u64>,
-    /// The highest feature level that the peer supports, or `None` if it has never responded.
-    pub level: Option<u32>,
-    /// Whether the peer's disk was full at its last response.
-    pub disk_full: Option<bool>,
+    /// Index of the last entry known to be replicated to each member, by Raft id. Empty on a follower.
+    pub matched: BTreeMap<u64, u64>,
 }
 
 impl RaftHandle {
@@ -122,7 +104,7 @@ impl RaftHandle {
 
     /// Creates a group with this manager as its only member, unless a group already exists, and waits for a
     /// leader.
-    pub async fn initialize(&self, node: &str, address: &str) -> Result<(), ProposeError> {
+    pub async fn initialize(&self, node: &str, address: &str) -> Result<(), RequestError> {
         let me = RaftMember {
             raft_id: self.inner.me,
             node: node.to_owned(),
@@ -135,11 +117,7 @@ impl RaftHandle {
             .await
         {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-            Err(e) => {
-                return Err(ProposeError::Stopped {
-                    reason: e.to_string(),
-                });
-            }
+            Err(e) => return Err(RequestError::stopped(e)),
         }
         let mut leadership = self.leadership();
         match timeout(LEADER_WAIT, leadership.wait_for(|l| l.leader.is_some())).await {
@@ -155,19 +133,15 @@ impl RaftHandle {
 
     /// Proposes an entry and waits until it is applied locally. Returns its index and the state machine's
     /// reply.
-    pub async fn propose(&self, entry: Vec<u8>) -> Result<(u64, Vec<u8>), ProposeError> {
+    pub async fn propose(&self, entry: Vec<u8>) -> Result<(u64, Vec<u8>), RequestError> {
         if entry.len() > MAX_ENTRY_BYTES {
-            return Err(ProposeError::TooLarge {
+            return Err(RequestError::TooLarge {
                 size: entry.len(),
                 limit: MAX_ENTRY_BYTES,
             });
         }
-        let _permit = self
-            .inner
-            .proposals
-            .acquire()
-            .await
-            .map_err(|_| self.stopped_error())?;
+        let permit = self.inner.proposals.acquire().await;
+        let _permit = permit.map_err(|_| RequestError::stopped("this manager is shutting down"))?;
         let command = RaftCommand(Arc::from(entry));
         let started = Instant::now();
         let (leader_deadline, deadline) = (started + LEADER_WAIT, started + PROPOSE_TIMEOUT);
@@ -178,14 +152,14 @@ impl RaftHandle {
             let write = self.inner.raft.client_write(command.clone());
             let written = tokio::select! {
                 written = timeout_at(deadline, write) => written,
-                reason = self.wait_for_quorum_loss() => return Err(ProposeError::OutcomeUnknown { reason }),
+                reason = self.wait_for_quorum_loss() => return Err(RequestError::OutcomeUnknown { reason }),
             };
             let Ok(written) = written else {
                 let reason = format!(
                     "not committed within {PROPOSE_TIMEOUT:?}, {}",
                     self.no_quorum_error()
                 );
-                return Err(ProposeError::OutcomeUnknown { reason });
+                return Err(RequestError::OutcomeUnknown { reason });
             };
             let forward = match written {
                 Ok(done) => {
@@ -194,18 +168,14 @@ impl RaftHandle {
                 }
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => forward,
                 Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
-                    return Err(ProposeError::OutcomeUnknown {
+                    return Err(RequestError::OutcomeUnknown {
                         reason: "the leader changed".into(),
                     });
                 }
-                Err(other) => {
-                    return Err(ProposeError::Stopped {
-                        reason: other.to_string(),
-                    });
-                }
+                Err(other) => return Err(RequestError::stopped(other)),
             };
             if let Some(leader) = self.other_leader(&forward) {
-                return Err(ProposeError::NotLeader { leader: Some(leader) });
+                return Err(RequestError::NotLeader { leader: Some(leader) });
             }
             // No leader is known, or this new leader is waiting for its first responses. The entry was not
             // written, so a retry is safe.
@@ -218,7 +188,7 @@ impl RaftHandle {
 
     /// Waits until the local state includes every write that was acknowledged before the call, and returns
     /// the confirmed index. Succeeds only on the leader.
-    pub async fn read_barrier(&self) -> Result<u64, ReadError> {
+    pub async fn read_barrier(&self) -> Result<u64, RequestError> {
         let deadline = Instant::now() + LEADER_WAIT;
         loop {
             // A read can take two round trips, which may be longer than the default wait of one leader lease.
@@ -232,24 +202,18 @@ impl RaftHandle {
                     return match ready {
                         Ok(Ok(state)) => Ok(state.read_log_id().index()),
                         Ok(Err(_)) => Err(self.no_quorum_read_error()),
-                        Err(e) => Err(ReadError::Stopped {
-                            reason: e.to_string(),
-                        }),
+                        Err(e) => Err(RequestError::stopped(e)),
                     };
                 }
                 Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
                     Some(forward)
                 }
                 Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) => None,
-                Ok(Err(RaftError::Fatal(e))) => {
-                    return Err(ReadError::Stopped {
-                        reason: e.to_string(),
-                    });
-                }
+                Ok(Err(RaftError::Fatal(e))) => return Err(RequestError::stopped(e)),
                 Err(_) => return Err(self.no_quorum_read_error()),
             };
             if let Some(leader) = forward.and_then(|f| self.other_leader(&f)) {
-                return Err(ReadError::NotLeader { leader: Some(leader) });
+                return Err(RequestError::NotLeader { leader: Some(leader) });
             }
             if Instant::now() >= deadline {
                 return Err(self.no_quorum_read_error());
@@ -263,11 +227,6 @@ impl RaftHandle {
         self.inner.leadership.clone()
     }
 
-    /// Returns the index of the last entry applied locally.
-    pub fn applied_index(&self) -> Option<u64> {
-        self.inner.applied.borrow().last.map(|l| l.index)
-    }
-
     /// Subscribes to the disk status, which is `Some` while the disk is full.
     pub fn disk(&self) -> watch::Receiver<Option<DiskFull>> {
         self.inner.disk.watch()
@@ -276,21 +235,8 @@ impl RaftHandle {
     /// Returns the current Raft status.
     pub fn metrics(&self) -> RaftMetrics {
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
-        let peers = metrics
-            .replication
-            .iter()
-            .flatten()
-            .filter(|(id, _)| **id != self.inner.me);
-        let peers = peers.map(|(id, matched)| {
-            let status = self.inner.links.peer_status(*id);
-            let peer = PeerMetrics {
-                matched_index: matched.map(|m| m.index),
-                since_response_ms: status.map(|h| h.at.elapsed().as_millis() as u64),
-                level: status.map(|h| h.level),
-                disk_full: status.map(|h| h.disk_full),
-            };
-            (*id, peer)
-        });
+        let replication = metrics.replication.iter().flatten();
+        let matched = replication.filter_map(|(id, matched)| Some((*id, matched.as_ref()?.index)));
         RaftMetrics {
             term: metrics.current_term,
             last_index: metrics.last_log_index,
@@ -298,7 +244,7 @@ impl RaftHandle {
             applied_index: metrics.last_applied.map(|l| l.index),
             snapshot_index: metrics.snapshot.map(|l| l.index),
             purged_index: metrics.purged.map(|l| l.index),
-            peers: peers.collect(),
+            matched: matched.collect(),
         }
     }
 
@@ -356,49 +302,34 @@ impl RaftHandle {
 
     /// Returns the number of reachable voters, including this manager, and the total number of voters.
     pub(crate) fn voter_counts(&self) -> (usize, usize) {
-        let stored = self
-            .inner
-            .raft
-            .metrics()
-            .borrow_watched()
-            .membership_config
-            .clone();
-        let voters: Vec<u64> = stored.membership().voter_ids().collect();
-        let reachable = voters.iter().filter(|id| self.is_reachable(**id)).count();
-        (reachable, voters.len())
+        let voters = self.members().voters;
+        let reachable = voters.iter().filter(|voter| self.is_reachable(voter.raft_id));
+        (reachable.count(), voters.len())
     }
 
     pub(crate) fn is_reachable(&self, id: u64) -> bool {
-        id == self.inner.me
-            || self
-                .inner
-                .links
-                .peer_status(id)
-                .is_some_and(|h| h.at.elapsed() < REACHABLE_WITHIN)
+        let status = self.inner.links.peer_status(id);
+        id == self.inner.me || status.is_some_and(|status| status.at.elapsed() < REACHABLE_WITHIN)
     }
 
     // Returns an error if this is the leader and its disk is full or too few voters have space for a quorum.
     // Proposals check this before writing.
-    fn disk_full_error(&self) -> Option<ProposeError> {
+    fn disk_full_error(&self) -> Option<RequestError> {
         if !self.current_leadership().is_leader() {
             return None;
         }
         let members = self.members();
         if let Some(DiskFull { path, missing_bytes }) = self.inner.disk.full() {
-            let mut voters = members.voters.into_iter();
-            return Some(ProposeError::DiskFull {
-                leader: voters.find(|m| m.raft_id == self.inner.me)?,
+            return Some(RequestError::DiskFull {
+                leader: members.voter(self.inner.me)?.clone(),
                 path,
                 missing_bytes,
             });
         }
-        let is_full = |m: &&RaftMember| {
-            let status = self.inner.links.peer_status(m.raft_id);
-            m.raft_id != self.inner.me && status.is_some_and(|h| h.disk_full)
-        };
+        let is_full = |m: &&RaftMember| m.raft_id != self.inner.me && self.is_disk_full(m.raft_id);
         let full: Vec<RaftMember> = members.voters.iter().filter(is_full).cloned().collect();
         let (voters, needed) = (members.voters.len(), members.voters.len() / 2 + 1);
-        (voters - full.len() < needed).then_some(ProposeError::DisksFull { full, voters, needed })
+        (voters - full.len() < needed).then_some(RequestError::DisksFull { full, voters, needed })
     }
 
     /// Returns the commit index if this leader has uncommitted entries although a quorum with disk space is
@@ -445,9 +376,9 @@ impl RaftHandle {
         reachable.find_map(|voter| self.inner.links.round_trips.slow(voter))
     }
 
-    pub(crate) fn no_quorum_error(&self) -> ProposeError {
+    pub(crate) fn no_quorum_error(&self) -> RequestError {
         let (reachable, voters) = self.voter_counts();
-        ProposeError::NoQuorum {
+        RequestError::NoQuorum {
             reachable,
             voters,
             needed: voters / 2 + 1,
@@ -455,23 +386,12 @@ impl RaftHandle {
         }
     }
 
-    fn no_quorum_read_error(&self) -> ReadError {
-        if let Some(full) = self.disk_full_error() {
-            let reason = full.to_string();
-            return ReadError::DiskFull { reason };
-        }
-        let (reachable, voters) = self.voter_counts();
-        ReadError::NoQuorum {
-            reachable,
-            voters,
-            needed: voters / 2 + 1,
-            slow: self.slow_voter(),
-        }
-    }
-
-    fn stopped_error(&self) -> ProposeError {
-        ProposeError::Stopped {
-            reason: "this manager is shutting down".into(),
+    fn no_quorum_read_error(&self) -> RequestError {
+        match self.disk_full_error() {
+            Some(full) => RequestError::LeaderUnconfirmed {
+                reason: full.to_string(),
+            },
+            None => self.no_quorum_error(),
         }
     }
 }

@@ -124,23 +124,17 @@ impl Log {
     ) -> Result<Self, OpenError> {
         let path = log_path(&config.dir);
         let existed = path.exists();
-        let io_error = |path: &Path, source| OpenError::Io {
-            path: path.to_path_buf(),
-            source,
-        };
         let mark_path = config.dir.join("log.witness");
         // An empty high-water mark file proves no writes, because it is created before the log.
         if !existed && fs::metadata(&mark_path).is_ok_and(|m| m.len() > 0) {
-            return Err(OpenError::Damaged {
-                path,
-                reason: "the file is missing, but earlier writes to it were recorded".into(),
-            });
+            let reason = "the file is missing, but earlier writes to it were recorded";
+            return Err(OpenError::damaged(&path, reason));
         }
         if suspect_path(&config.dir).exists() && existed {
             rewrite_log(&config.dir, &sealer)?;
         }
         let (mark_file, high_water_mark) =
-            HighWaterMark::open(&mark_path, &sealer).map_err(|e| io_error(&mark_path, e))?;
+            HighWaterMark::open(&mark_path, &sealer).map_err(OpenError::io(&mark_path))?;
         let validate =
             |summary: &LogSummary| check_no_lost_writes(&path, summary, high_water_mark, config.snapshot);
         let (table, summary) = LogTable::open(
@@ -157,8 +151,8 @@ impl Log {
             disk,
             view: Mutex::new(LogView::new(&summary)),
         });
-        let (queue, _thread) =
-            WriteQueue::start(shared.clone(), mark_file, summary.writes).map_err(|e| io_error(&path, e))?;
+        let queue =
+            WriteQueue::start(shared.clone(), mark_file, summary.writes).map_err(OpenError::io(&path))?;
         Ok(Log {
             shared,
             queue: Arc::new(queue),
@@ -297,12 +291,8 @@ fn check_no_lost_writes(
 // after a failed sync.
 fn rewrite_log(dir: &Path, sealer: &Arc<Sealer>) -> Result<(), OpenError> {
     let (path, new_path) = (log_path(dir), dir.join("log.redb.new"));
-    let io_error = |path: &Path, source| OpenError::Io {
-        path: path.to_path_buf(),
-        source,
-    };
     if new_path.exists() {
-        fs::remove_file(&new_path).map_err(|e| io_error(&new_path, e))?;
+        fs::remove_file(&new_path).map_err(OpenError::io(&new_path))?;
     }
     let (old, summary) = LogTable::open(&path, sealer.clone(), None, 0, |_| Ok(()))?;
     let (new, _) = LogTable::open(&new_path, sealer.clone(), None, summary.raft_id, |_| Ok(()))?;
@@ -322,11 +312,11 @@ fn rewrite_log(dir: &Path, sealer: &Arc<Sealer>) -> Result<(), OpenError> {
     new.close();
     fs::rename(&new_path, &path)
         .and_then(|()| sync_parent_dir(&path))
-        .map_err(|e| io_error(&path, e))?;
+        .map_err(OpenError::io(&path))?;
     let mark = suspect_path(dir);
     fs::remove_file(&mark)
         .and_then(|()| sync_parent_dir(&mark))
-        .map_err(|e| io_error(&mark, e))?;
+        .map_err(OpenError::io(&mark))?;
     tracing::warn!(path = %path.display(), "rewrote the raft log after a failed sync");
     Ok(())
 }

@@ -2,7 +2,6 @@
 //!
 //! Entries are opaque to Raft. It passes their bytes to a `Machine` in log order, once per index.
 
-use std::fmt;
 use std::io::{self, Read, Write};
 
 /// Encodes a cloned state into a writer. Runs on its own thread, so entries are applied meanwhile.
@@ -14,20 +13,12 @@ pub type SnapshotEncoder = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
 /// replies on every manager. One task makes all calls, in log order. Only the closure from `snapshot` runs
 /// elsewhere.
 pub trait Machine: Send + Sync + 'static {
-    /// Applies one entry and returns the reply for the proposer.
+    /// Applies consecutive entries and returns the reply for each proposer. Readers need not see the states
+    /// in between.
     ///
     /// A rejected command, such as one with a failed guard, is a normal reply. An error means that this
     /// version cannot interpret the entry, and stops the manager.
-    fn apply(&self, index: u64, entry: &[u8]) -> Result<Vec<u8>, MachineError>;
-
-    /// Applies consecutive entries and returns their replies. Readers need not see the states in between.
-    fn apply_batch(&self, entries: &[(u64, &[u8])]) -> Result<Vec<Vec<u8>>, MachineError> {
-        let apply = |&(index, entry)| {
-            self.apply(index, entry)
-                .map_err(|error| MachineError::at(index, &error))
-        };
-        entries.iter().map(apply).collect()
-    }
+    fn apply_batch(&self, entries: &[(u64, &[u8])]) -> Result<Vec<Vec<u8>>, MachineError>;
 
     /// Takes a cheap, consistent copy of the state and returns a closure that encodes it later.
     fn snapshot(&self) -> SnapshotEncoder;
@@ -41,20 +32,6 @@ pub trait Machine: Send + Sync + 'static {
 
 /// A fatal state machine error. The manager stops and reports it rather than skip data that it cannot
 /// interpret.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct MachineError(pub String);
-
-impl MachineError {
-    /// Returns an error that names the entry at fault.
-    pub(crate) fn at(index: u64, error: &dyn fmt::Display) -> Self {
-        Self(format!("entry {index}: {error}"))
-    }
-}
-
-impl fmt::Display for MachineError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for MachineError {}

@@ -50,10 +50,18 @@ impl RaftMembers {
     /// Returns the voter or learner that runs on `node`.
     #[must_use]
     pub fn of_node(&self, node: &str) -> Option<&RaftMember> {
-        self.voters
-            .iter()
-            .chain(&self.learners)
-            .find(|member| member.node == node)
+        self.all().find(|member| member.node == node)
+    }
+
+    /// Returns the voters, then the learners.
+    pub fn all(&self) -> impl Iterator<Item = &RaftMember> {
+        self.voters.iter().chain(&self.learners)
+    }
+
+    /// Returns the voter with this Raft id.
+    #[must_use]
+    pub fn voter(&self, raft_id: u64) -> Option<&RaftMember> {
+        self.voters.iter().find(|member| member.raft_id == raft_id)
     }
 }
 
@@ -62,13 +70,8 @@ type ChangeResult = Result<(), RaftError<Types, ClientWriteError<Types>>>;
 impl RaftHandle {
     /// Returns this manager's view of the membership.
     pub fn members(&self) -> RaftMembers {
-        let stored = self
-            .inner
-            .raft
-            .metrics()
-            .borrow_watched()
-            .membership_config
-            .clone();
+        let metrics = self.inner.raft.metrics();
+        let stored = metrics.borrow_watched().membership_config.clone();
         let membership = stored.membership();
         let known = |id: u64| membership.get_node(&id).cloned();
         RaftMembers {
@@ -143,9 +146,7 @@ impl RaftHandle {
                 .change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([raft_id])))
                 .await;
         }
-        let Some(leaving) = members.voters.iter().find(|m| m.raft_id == raft_id) else {
-            return Err(MembershipError::Unknown(raft_id));
-        };
+        let leaving = members.voter(raft_id).ok_or(MembershipError::Unknown(raft_id))?;
         validate_removal(leaving, &self.probe_voters(&members).await)?;
         if raft_id == self.inner.me {
             let next = self.step_down().await;
@@ -155,10 +156,18 @@ impl RaftHandle {
             .await
     }
 
+    /// Like [`Self::remove_manager`], but succeeds if the manager is not a member.
+    pub(crate) async fn ensure_removed(&self, raft_id: u64) -> Result<(), MembershipError> {
+        match self.remove_manager(raft_id).await {
+            Err(MembershipError::Unknown(_)) => Ok(()),
+            result => result,
+        }
+    }
+
     /// Checks that removing a manager would leave a reachable quorum.
     pub async fn check_removal(&self, raft_id: u64) -> Result<(), MembershipError> {
         let members = self.members();
-        let Some(leaving) = members.voters.iter().find(|m| m.raft_id == raft_id) else {
+        let Some(leaving) = members.voter(raft_id) else {
             return Ok(());
         };
         validate_removal(leaving, &self.probe_voters(&members).await)
@@ -181,12 +190,7 @@ impl RaftHandle {
         let _guard = self.inner.membership_lock.lock().await;
         self.require_leader()?;
         let members = self.members();
-        let known = members
-            .voters
-            .iter()
-            .chain(&members.learners)
-            .find(|m| m.raft_id == manager.raft_id);
-        match known {
+        match members.all().find(|m| m.raft_id == manager.raft_id) {
             None => Err(MembershipError::Unknown(manager.raft_id)),
             Some(known) if known.node != manager.node => Err(MembershipError::Conflict(format!(
                 "manager {} is node {}, not node {}",
@@ -209,7 +213,7 @@ impl RaftHandle {
         if to == self.inner.me {
             return Ok(());
         }
-        if !self.members().voters.iter().any(|m| m.raft_id == to) {
+        if self.members().voter(to).is_none() {
             return Err(MembershipError::Unknown(to));
         }
         self.inner
@@ -232,21 +236,10 @@ impl RaftHandle {
     /// Returns the new leader.
     pub(crate) async fn step_down(&self) -> Option<RaftMember> {
         let metrics = self.metrics();
-        let mut others: Vec<RaftMember> = self
-            .members()
-            .voters
-            .into_iter()
-            .filter(|m| m.raft_id != self.inner.me)
-            .collect();
-        others.retain(|m| self.is_reachable(m.raft_id));
-        others.retain(|m| {
-            self.inner
-                .links
-                .peer_status(m.raft_id)
-                .is_some_and(|h| !h.disk_full)
-        });
-        others
-            .sort_by_key(|m| std::cmp::Reverse(metrics.peers.get(&m.raft_id).and_then(|p| p.matched_index)));
+        let mut others = self.members().voters;
+        others.retain(|m| m.raft_id != self.inner.me);
+        others.retain(|m| self.is_reachable(m.raft_id) && !self.is_disk_full(m.raft_id));
+        others.sort_by_key(|m| std::cmp::Reverse(metrics.matched.get(&m.raft_id)));
         for next in others {
             match self.transfer_leader(next.raft_id).await {
                 Ok(()) => return Some(next),
@@ -271,15 +264,9 @@ impl RaftHandle {
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
             let changing = self.inner.raft.change_membership(change.clone(), false);
-            let changed = match timeout(CHANGE_TIMEOUT, changing).await {
-                Ok(changed) => changed.map(drop),
-                Err(_) => {
-                    return Err(MembershipError::Failed(format!(
-                        "timed out after {CHANGE_TIMEOUT:?}"
-                    )));
-                }
-            };
-            match retry_reason(changed)? {
+            let timed_out = |_| MembershipError::Failed(format!("timed out after {CHANGE_TIMEOUT:?}"));
+            let changed = timeout(CHANGE_TIMEOUT, changing).await.map_err(timed_out)?;
+            match retry_reason(changed.map(drop))? {
                 None => return Ok(()),
                 Some(reason) if Instant::now() >= deadline => return Err(MembershipError::Failed(reason)),
                 Some(_) => sleep(CHANGE_RETRY_INTERVAL).await,
@@ -291,16 +278,13 @@ impl RaftHandle {
         let deadline = Instant::now() + catch_up_timeout;
         let goal = self.metrics().last_index;
         loop {
-            let matched = self.metrics().peers.get(&raft_id).and_then(|p| p.matched_index);
+            let matched = self.metrics().matched.get(&raft_id).copied();
             if matched.is_some() && matched >= goal {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                let numbers = (
-                    matched.map_or("no entry".into(), |m| format!("entry {m}")),
-                    goal.unwrap_or_default(),
-                );
-                return Err(format!("last replicated: {} of {}", numbers.0, numbers.1));
+                let matched = matched.map_or("no entry".into(), |index| format!("entry {index}"));
+                return Err(format!("last replicated: {matched} of {}", goal.unwrap_or(0)));
             }
             sleep(CATCH_UP_POLL_INTERVAL).await;
         }
@@ -330,7 +314,7 @@ fn retry_reason(changed: ChangeResult) -> Result<Option<String>, MembershipError
 }
 
 fn validate_addition(members: &RaftMembers, new: &RaftMember) -> Result<(), MembershipError> {
-    for known in members.voters.iter().chain(&members.learners) {
+    for known in members.all() {
         if known.raft_id == new.raft_id && known != new {
             return Err(MembershipError::Conflict(format!(
                 "cannot add {new}: raft id {} already belongs to {known}",

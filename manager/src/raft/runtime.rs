@@ -31,12 +31,10 @@ impl RaftRuntime {
             .thread_name("raft")
             .enable_all()
             .build()
-            .map_err(|error| OpenError::Start(error.to_string()))?;
+            .map_err(OpenError::start)?;
         let started = runtime.spawn(super::start(config, machine, dial));
         let runtime = Self(Some(runtime));
-        let handle = started
-            .await
-            .map_err(|error| OpenError::Start(error.to_string()))??;
+        let handle = started.await.map_err(OpenError::start)??;
         Ok((runtime, handle))
     }
 }

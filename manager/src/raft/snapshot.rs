@@ -27,7 +27,7 @@ const FORMAT: u32 = 1;
 /// Plaintext size of one chunk.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Maximum size of a sealed chunk. It bounds the allocation for a corrupt length prefix.
+/// Maximum size of a sealed record. It bounds the allocation for a corrupt length prefix.
 const MAX_SEALED_BYTES: usize = CHUNK_BYTES + 1024;
 
 /// Number of snapshots kept on disk.
@@ -54,15 +54,11 @@ pub(crate) struct SnapshotFile {
 impl SnapshotStore {
     /// Opens or creates the directory and deletes leftover `.part` files.
     pub(crate) fn open(dir: &Path, sealer: Arc<Sealer>) -> Result<Self, OpenError> {
-        let io_error = |path: &Path, source| OpenError::Io {
-            path: path.to_path_buf(),
-            source,
-        };
-        fs::create_dir_all(dir).map_err(|e| io_error(dir, e))?;
-        for item in fs::read_dir(dir).map_err(|e| io_error(dir, e))? {
-            let path = item.map_err(|e| io_error(dir, e))?.path();
+        fs::create_dir_all(dir).map_err(OpenError::io(dir))?;
+        for item in fs::read_dir(dir).map_err(OpenError::io(dir))? {
+            let path = item.map_err(OpenError::io(dir))?.path();
             if path.extension().is_some_and(|e| e == "part") {
-                fs::remove_file(&path).map_err(|e| io_error(&path, e))?;
+                fs::remove_file(&path).map_err(OpenError::io(&path))?;
             }
         }
         Ok(SnapshotStore {
@@ -78,15 +74,7 @@ impl SnapshotStore {
     /// has all later entries.
     pub(crate) fn newest(&self) -> Result<Option<SnapshotFile>, OpenError> {
         let mut damaged = None;
-        for path in self
-            .list()
-            .map_err(|source| OpenError::Io {
-                path: self.dir.clone(),
-                source,
-            })?
-            .iter()
-            .rev()
-        {
+        for path in self.list().map_err(OpenError::io(&self.dir))?.iter().rev() {
             match self.validate(path) {
                 Ok(stored) => return Ok(Some(stored)),
                 Err(newer @ OpenError::NewerFormat { .. }) => return Err(newer),
@@ -102,6 +90,7 @@ impl SnapshotStore {
     /// Creates a `.part` file for the snapshot that `meta` describes.
     pub(crate) fn create(&self, meta: SnapshotMeta) -> io::Result<SnapshotWriter> {
         let name = file_stem(&meta);
+        let header = encode_snapshot_meta(meta.last_log_id.as_ref(), &meta.last_membership);
         let path = self
             .dir
             .join(format!("{name}.{:08x}.part", rand::random::<u32>()));
@@ -124,10 +113,7 @@ impl SnapshotStore {
         };
         writer.out.write_all(MAGIC)?;
         writer.out.write_all(&FORMAT.to_le_bytes())?;
-        let header = encode_snapshot_meta(
-            writer.stored.meta.last_log_id.as_ref(),
-            &writer.stored.meta.last_membership,
-        );
+
         writer.seal(&context("head", 0), &header)?;
         Ok(writer)
     }
@@ -226,13 +212,9 @@ impl SnapshotStore {
     }
 
     fn validate(&self, path: &Path) -> Result<SnapshotFile, OpenError> {
-        let damaged = |reason: String| OpenError::Damaged {
-            path: path.to_path_buf(),
-            reason,
-        };
         let (mut reader, meta) = self.open_reader(path)?;
         let mut size_bytes = 0;
-        while let Some(chunk) = reader.next_chunk().map_err(|e| damaged(e.to_string()))? {
+        while let Some(chunk) = reader.next_chunk().map_err(|e| OpenError::damaged(path, e))? {
             size_bytes += chunk.len() as u64;
         }
         Ok(SnapshotFile {
@@ -244,19 +226,14 @@ impl SnapshotStore {
     }
 
     fn open_reader(&self, path: &Path) -> Result<(SnapshotReader, SnapshotMeta), OpenError> {
-        let damaged = |reason: String| OpenError::Damaged {
-            path: path.to_path_buf(),
-            reason,
-        };
-        let file = File::open(path).map_err(|source| OpenError::Io {
-            path: path.to_path_buf(),
-            source,
-        })?;
+        let file = File::open(path).map_err(OpenError::io(path))?;
         let mut input = BufReader::new(file);
         let mut head = [0u8; 12];
-        input.read_exact(&mut head).map_err(|e| damaged(e.to_string()))?;
+        input
+            .read_exact(&mut head)
+            .map_err(|e| OpenError::damaged(path, e))?;
         if &head[..8] != MAGIC {
-            return Err(damaged("invalid snapshot header".into()));
+            return Err(OpenError::damaged(path, "invalid snapshot header"));
         }
         let found = u32::from_le_bytes(head[8..].try_into().expect("four bytes"));
         if found > FORMAT {
@@ -275,9 +252,9 @@ impl SnapshotStore {
         };
         let header = reader
             .read_record(&context("head", 0))
-            .map_err(|e| damaged(e.to_string()))?;
+            .map_err(|e| OpenError::damaged(path, e))?;
         let (last_log_id, last_membership) =
-            decode_snapshot_meta(&header).map_err(|e| damaged(e.to_string()))?;
+            decode_snapshot_meta(&header).map_err(|e| OpenError::damaged(path, e))?;
         Ok((
             reader,
             SnapshotMeta {
@@ -422,7 +399,7 @@ impl SnapshotReader {
         let mut len = [0u8; 4];
         self.input.read_exact(&mut len)?;
         let len = u32::from_le_bytes(len) as usize;
-        if len > MAX_SEALED_BYTES.max(MAX_HEADER_BYTES) {
+        if len > MAX_SEALED_BYTES {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 "chunk length exceeds the limit",
@@ -433,9 +410,6 @@ impl SnapshotReader {
         Ok(sealed)
     }
 }
-
-/// Maximum size of the sealed header, which holds only a log id and the membership.
-const MAX_HEADER_BYTES: usize = 64 * 1024;
 
 fn context(part: &str, number: u64) -> Vec<u8> {
     [

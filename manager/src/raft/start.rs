@@ -7,16 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::rt::WatchReceiver;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::config::{HEARTBEAT_INTERVAL, RaftConfig};
+use super::contact::step_down_when_unreachable;
 use super::crypto::keyring::Keyring;
 use super::disk::DiskMonitor;
 use super::error::OpenError;
 use super::file::sync_parent_dir;
-use super::handle::{HandleInner, RaftHandle, proposals};
+use super::handle::{HandleInner, MAX_PROPOSALS, RaftHandle};
 use super::leadership::Leadership;
 use super::log::{Log, LogConfig};
 use super::machine::Machine;
@@ -57,12 +58,9 @@ pub async fn start(
         let config = config.clone();
         move || open(&config, machine)
     });
-    let (keyring, log, store, disk, snapshots) =
-        opened.await.map_err(|e| OpenError::Start(e.to_string()))??;
+    let (keyring, log, store, disk, snapshots) = opened.await.map_err(OpenError::start)??;
     if let Some(me) = config.sole_member.clone() {
-        log.force_sole_member(me)
-            .await
-            .map_err(|e| OpenError::Start(e.to_string()))?;
+        log.force_sole_member(me).await.map_err(OpenError::start)?;
     }
     let me = log.raft_id();
     let applied = store.watch();
@@ -73,7 +71,7 @@ pub async fn start(
     };
     let raft = Raft::new(me, settings, factory.clone(), log.clone(), store)
         .await
-        .map_err(|e| OpenError::Start(e.to_string()))?;
+        .map_err(OpenError::start)?;
     let service = RaftRpcService {
         raft: raft.clone(),
         me,
@@ -93,8 +91,7 @@ pub async fn start(
         factory,
         service,
         leadership: watched,
-        applied,
-        proposals: proposals(),
+        proposals: Semaphore::new(MAX_PROPOSALS),
         membership_lock: tokio::sync::Mutex::new(()),
         stop: CancellationToken::new(),
         tasks: TaskTracker::new(),
@@ -102,12 +99,15 @@ pub async fn start(
     let handle = RaftHandle {
         inner: Arc::new(inner),
     };
-    spawn_watchers(&handle, leadership, config.snapshot.bytes);
+    let (raft, snapshot_bytes) = (&handle.inner.raft, config.snapshot.bytes);
+    spawn(&handle, watch_leadership(raft.clone(), me, leadership));
+    spawn(&handle, compact_by_size(raft.clone(), applied, snapshot_bytes));
+    spawn(&handle, poll_disk(handle.inner.disk.clone()));
+    spawn(&handle, step_down_while_disk_full(handle.clone()));
+    spawn(&handle, noop::run(handle.clone()));
+    spawn(&handle, send_heartbeats(handle.clone()));
     spawn(&handle, greet_peers(handle.clone()));
-    spawn(
-        &handle,
-        super::contact::step_down_when_unreachable(handle.clone()),
-    );
+    spawn(&handle, step_down_when_unreachable(handle.clone()));
     elect_if_sole_voter(&handle).await;
     Ok(handle)
 }
@@ -145,46 +145,22 @@ pub(super) fn create_data_dir(dir: &Path) -> Result<(), OpenError> {
         .mode(0o700)
         .create(dir)
         .and_then(|()| sync_parent_dir(dir));
-    result.map_err(|source| OpenError::Io {
-        path: dir.to_path_buf(),
-        source,
-    })
+    result.map_err(OpenError::io(dir))
 }
 
 // Starts an election immediately if this manager is the only voter, instead of waiting for the election
 // timeout.
 async fn elect_if_sole_voter(handle: &RaftHandle) {
-    let metrics = handle.inner.raft.metrics().borrow_watched().clone();
-    let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
-    if voters == [handle.inner.me]
+    if matches!(&handle.members().voters[..], [only] if only.raft_id == handle.inner.me)
         && let Err(error) = handle.inner.raft.trigger().elect(false).await
     {
         tracing::warn!(%error, "failed to trigger an immediate election on the only manager");
     }
 }
 
-fn spawn_watchers(handle: &RaftHandle, leadership: watch::Sender<Leadership>, snapshot_bytes: u64) {
-    let inner = &handle.inner;
-    let applied = inner.applied.clone();
-    spawn(handle, watch_leadership(inner.raft.clone(), inner.me, leadership));
-    spawn(
-        handle,
-        compact_by_size(inner.raft.clone(), applied, snapshot_bytes),
-    );
-    spawn(handle, poll_disk(inner.disk.clone()));
-    spawn(handle, step_down_while_disk_full(handle.clone()));
-    spawn(handle, noop::run(handle.clone()));
-    spawn(handle, send_heartbeats(handle.clone()));
-}
-
 fn spawn(handle: &RaftHandle, task: impl Future<Output = ()> + Send + 'static) {
     let stop = handle.inner.stop.clone();
-    handle.inner.tasks.spawn(async move {
-        tokio::select! {
-            () = task => {}
-            () = stop.cancelled() => {}
-        }
-    });
+    handle.inner.tasks.spawn(stop.run_until_cancelled_owned(task));
 }
 
 async fn watch_leadership(raft: Raft, me: u64, leadership: watch::Sender<Leadership>) {

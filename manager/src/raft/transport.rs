@@ -35,8 +35,10 @@ use openraft::raft::{
     VoteResponse,
 };
 use shoal_proto::wire;
+use shoal_proto::wire::raft_client::RaftClient;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout, timeout_at};
+use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use self::convert::{
@@ -142,7 +144,10 @@ impl Network {
     }
 
     fn handle_error(&self, class: ChannelClass, status: &Status) -> TransportError {
-        handle_error(&self.links, &self.target, class, status)
+        if status.code() == tonic::Code::Unavailable {
+            self.links.disconnect(self.target.raft_id, class);
+        }
+        unreachable(format!("manager {}: {}", self.target, status.message()))
     }
 
     fn handle_stream_end(&self) -> TransportError {
@@ -152,14 +157,9 @@ impl Network {
         unreachable(format!("manager {} ended the stream", self.target))
     }
 
-    async fn client(
-        &self,
-        class: ChannelClass,
-    ) -> Result<wire::raft_client::RaftClient<tonic::transport::Channel>, Status> {
-        self.links
-            .client(&self.target, class)
-            .await
-            .map_err(|e| Status::unavailable(e.to_string()))
+    async fn client(&self, class: ChannelClass) -> Result<RaftClient<Channel>, Status> {
+        let client = self.links.client(&self.target, class).await;
+        client.map_err(|e| Status::unavailable(e.to_string()))
     }
 
     /// Sends a `Greet` request and records the peer's round trip, status and version. Returns whether the
@@ -168,12 +168,8 @@ impl Network {
         let envelope = Some(self.links.envelope(self.target.raft_id));
         let request = wire::RaftGreetRequest { envelope, disk_full };
         let greeting = async {
-            Ok(self
-                .client(ChannelClass::Heartbeat)
-                .await?
-                .greet(request)
-                .await?
-                .into_inner())
+            let mut client = self.client(ChannelClass::Heartbeat).await?;
+            Ok(client.greet(request).await?.into_inner())
         };
         let sent = Instant::now();
         match self.call(ChannelClass::Heartbeat, GREET_TIMEOUT, greeting).await {
@@ -227,12 +223,8 @@ impl Network {
         let end = futures::stream::once(async move { ended.end() }).filter_map(|()| std::future::ready(None));
         let requests = requests.chain(end);
         self.call(self.class, STREAM_SETUP_TIMEOUT, async {
-            Ok(self
-                .client(self.class)
-                .await?
-                .append(requests)
-                .await?
-                .into_inner())
+            let mut client = self.client(self.class).await?;
+            Ok(client.append(requests).await?.into_inner())
         })
         .await
     }
@@ -242,11 +234,8 @@ impl Network {
         let head = snapshot_head_to_wire(vote, &stored.meta, stored.size_bytes, envelope);
         let snapshots = self.snapshots.clone();
         let reader = tokio::task::spawn_blocking(move || snapshots.read(&stored)).await;
-        let reader = match reader {
-            Ok(Ok(reader)) => reader,
-            Ok(Err(e)) => return Err(unreachable(format!("cannot read the snapshot to send: {e}"))),
-            Err(e) => return Err(unreachable(format!("failed to read the snapshot to send: {e}"))),
-        };
+        let reader = reader.unwrap_or_else(|error| Err(error.into()));
+        let reader = reader.map_err(|e| unreachable(format!("cannot read the snapshot to send: {e}")))?;
         let (chunks, outgoing) = mpsc::channel(READ_AHEAD_CHUNKS);
         tokio::spawn(send_chunks(head, reader, chunks));
         self.call(ChannelClass::Snapshot, SNAPSHOT_TIMEOUT, async {
@@ -447,13 +436,8 @@ impl RaftNetworkV2<Types> for Network {
         let message = transfer_to_wire(&request, self.links.envelope(self.target.raft_id));
         let refused = self
             .call(ChannelClass::Heartbeat, TRANSFER_TIMEOUT, async {
-                Ok(self
-                    .client(ChannelClass::Heartbeat)
-                    .await?
-                    .transfer_leader(message)
-                    .await?
-                    .into_inner()
-                    .refused)
+                let mut client = self.client(ChannelClass::Heartbeat).await?;
+                Ok(client.transfer_leader(message).await?.into_inner().refused)
             })
             .await?;
         if refused.is_empty() {
@@ -506,13 +490,6 @@ async fn send_chunks(
             Err(_) => return,
         };
     }
-}
-
-fn handle_error(links: &Links, target: &RaftMember, class: ChannelClass, status: &Status) -> TransportError {
-    if status.code() == tonic::Code::Unavailable {
-        links.disconnect(target.raft_id, class);
-    }
-    unreachable(format!("manager {target}: {}", status.message()))
 }
 
 fn unreachable(message: String) -> TransportError {

@@ -13,7 +13,6 @@ use shoal_proto::{level, wire};
 use tonic::Status;
 
 use super::{ATTEMPTS_MAX, CaService, is_conflict, manager_addresses, now, refusal_status};
-use crate::api::error;
 use crate::ca::{
     Admission, AdmissionError, AdmissionRequest, Authority, AuthorityError, HeldCredentials, PublicKey,
     Reconnection, admit, log_position, membership_state, rotation,
@@ -35,11 +34,7 @@ impl CaService {
             if admission.group.is_empty() {
                 // Without a write, leadership must be confirmed: a deposed leader would hand out outdated
                 // root certificates.
-                self.inner
-                    .raft
-                    .read_barrier()
-                    .await
-                    .map_err(|error| error::from_read_error(&error))?;
+                self.inner.raft.read_barrier().await?;
             } else {
                 match self.propose(cause, admission.group).await {
                     Err(status) if is_conflict(&status) && attempt < ATTEMPTS_MAX => {

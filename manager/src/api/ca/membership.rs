@@ -15,7 +15,6 @@ use shoal_proto::wire;
 use tonic::Status;
 
 use super::{ATTEMPTS_MAX, CaService, is_conflict, now, refusal_status};
-use crate::api::error;
 use crate::ca::AdmissionError;
 use crate::leader::housekeeping;
 use crate::raft::{MembershipError, RaftMember};
@@ -48,9 +47,7 @@ impl CaService {
                 "node {node} is being demoted"
             )));
         }
-        self.ensure_voter(manager)
-            .await
-            .map_err(|error| error::from_membership_error(&error))?;
+        self.ensure_voter(manager).await?;
         let membership = ManagerMembership {
             raft_id: request.raft_id,
             addr: request.advertise.clone(),
@@ -70,10 +67,7 @@ impl CaService {
     async fn ensure_voter(&self, manager: RaftMember) -> Result<(), MembershipError> {
         let raft = &self.inner.raft;
         let members = raft.members();
-        let is_voter = members
-            .voters
-            .iter()
-            .any(|voter| voter.raft_id == manager.raft_id);
+        let is_voter = members.voter(manager.raft_id).is_some();
         match members.of_node(&manager.node) {
             Some(member) if member.raft_id != manager.raft_id => {
                 // The node joins with a new Raft id and an empty log, so its previous member is gone.
@@ -95,11 +89,7 @@ impl CaService {
             return Err(refusal_status(&AdmissionError::NodeRemoved(id)));
         }
         if let Some(member) = self.inner.raft.members().of_node(&id.to_string()) {
-            let removed = self.inner.raft.remove_manager(member.raft_id).await;
-            match removed {
-                Ok(()) | Err(MembershipError::Unknown(_)) => {}
-                Err(error) => return Err(error::from_membership_error(&error)),
-            }
+            self.inner.raft.ensure_removed(member.raft_id).await?;
         }
         self.write_node(caller, id, "leave of a manager", |group, state, node| {
             if node.plan.keys.agent.is_none() {

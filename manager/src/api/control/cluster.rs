@@ -24,7 +24,7 @@ use crate::api::read::{ReadConsistency, ReadView};
 use crate::api::write::{
     WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request,
 };
-use crate::api::{Api, managers};
+use crate::api::{Api, error, managers};
 use crate::ca::{
     Authority, add_one_use_token, reusable_token, rotate_token, rotation, token_for_request, token_record,
 };
@@ -320,7 +320,7 @@ async fn one_use_token(
 }
 
 fn authority(cluster: &Cluster) -> Result<Authority, Status> {
-    Authority::from_state(&cluster.ca).map_err(|error| Status::internal(error.to_string()))
+    Authority::from_state(&cluster.ca).map_err(error::internal)
 }
 
 fn token_response(api: &Api, token: &JoinToken) -> Response<wire::JoinToken> {

@@ -11,7 +11,7 @@ use tonic::{Request, Status};
 
 use super::{RpcResult, node};
 use crate::api::read::ReadConsistency;
-use crate::api::{Api, try_acquire};
+use crate::api::{Api, error, try_acquire};
 
 /// Maximum number of concurrent simulations per manager. Each occupies a thread until it finishes.
 pub(crate) const SIMULATIONS_MAX: usize = 2;
@@ -57,7 +57,7 @@ pub(super) async fn run_blocking<T: Send + 'static>(
         drop(permit);
         result
     });
-    result.await.map_err(|error| Status::internal(error.to_string()))
+    result.await.map_err(error::internal)
 }
 
 fn events(

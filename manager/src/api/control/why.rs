@@ -16,7 +16,7 @@ use tonic::{Code, Request, Status};
 
 use super::{RpcResult, node, task};
 use crate::api::read::{ReadConsistency, ReadView};
-use crate::api::{Api, refs};
+use crate::api::{Api, error, refs};
 
 /// The object to explain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,9 +43,7 @@ pub(super) async fn explain(
             ExplainTarget::Node(id) => context.explain_node(id),
         }
     });
-    let explanation = explanation
-        .await
-        .map_err(|error| Status::internal(error.to_string()))?;
+    let explanation = explanation.await.map_err(error::internal)?;
     let mut explanation =
         explanation.ok_or_else(|| Status::not_found(format!("{:?} no longer exists", request.r#ref)))?;
     explanation.facts.extend(unreplicated_facts(api, &view, target));

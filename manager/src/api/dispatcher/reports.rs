@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::leader::LeaderHandle;
-use crate::raft::{ProposeError, RaftHandle};
+use crate::raft::{RaftHandle, RequestError};
 
 /// Capacity of the queue. Sessions block while it is full.
 const QUEUE_CAPACITY: usize = 10_000;
@@ -112,7 +112,7 @@ async fn write(batch: &BTreeMap<TaskId, QueuedReport>, raft: &RaftHandle, leader
         };
         match raft.propose(entry).await {
             Ok(_) => return,
-            Err(ProposeError::NotLeader { .. } | ProposeError::Stopped { .. }) => return,
+            Err(RequestError::NotLeader { .. } | RequestError::Stopped { .. }) => return,
             Err(error) => {
                 tracing::warn!(%error, reports = batch.len(), "failed to commit task reports; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;

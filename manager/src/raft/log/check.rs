@@ -42,10 +42,7 @@ impl LogCheckError {
                 found: u32::from(found),
                 supported: u32::from(known),
             },
-            LogCheckError::Seal(other) => OpenError::Damaged {
-                path,
-                reason: other.to_string(),
-            },
+            LogCheckError::Seal(other) => OpenError::damaged(&path, other),
             LogCheckError::Damage(reason) => OpenError::Damaged { path, reason },
         }
     }
@@ -65,24 +62,21 @@ pub(super) fn validate(db: &Database, path: &Path, sealer: &Sealer) -> Result<Lo
 
 /// Returns the number of batches ever written to the file.
 pub(super) fn read_write_count(db: &Database, path: &Path) -> Result<u64, OpenError> {
-    let read = || {
-        let bytes = read_plain_meta(db, KEY_WRITES)?.ok_or_else(|| damage("its write count is missing"))?;
-        Ok(u64::from_le_bytes(
-            bytes
-                .try_into()
-                .map_err(|_| damage("its write count is invalid"))?,
-        ))
-    };
-    read().map_err(|w: LogCheckError| w.with_path(path))
+    write_count(db).map_err(|error| error.with_path(path))
+}
+
+fn write_count(db: &Database) -> Result<u64, LogCheckError> {
+    number_bytes(read_plain_meta(db, KEY_WRITES)?, "write count").map(u64::from_le_bytes)
+}
+
+/// Checks that a stored number is present and has the right length.
+fn number_bytes<const N: usize>(stored: Option<Vec<u8>>, name: &str) -> Result<[u8; N], LogCheckError> {
+    let bytes = stored.ok_or_else(|| damage(&format!("its {name} is missing")))?;
+    <[u8; N]>::try_from(bytes).map_err(|_| damage(&format!("its {name} is invalid")))
 }
 
 fn check_format(db: &Database) -> Result<(), LogCheckError> {
-    let bytes = read_plain_meta(db, KEY_FORMAT)?.ok_or_else(|| damage("its format number is missing"))?;
-    match u32::from_le_bytes(
-        bytes
-            .try_into()
-            .map_err(|_| damage("its format number is invalid"))?,
-    ) {
+    match u32::from_le_bytes(number_bytes(read_plain_meta(db, KEY_FORMAT)?, "format number")?) {
         FORMAT => Ok(()),
         newer if newer > FORMAT => Err(LogCheckError::NewerFormat(newer)),
         other => Err(damage(&format!("unknown format {other}"))),
@@ -90,14 +84,8 @@ fn check_format(db: &Database) -> Result<(), LogCheckError> {
 }
 
 fn read_summary(db: &Database, sealer: &Sealer) -> Result<LogSummary, LogCheckError> {
-    let raft_id = read_meta(db, sealer, KEY_RAFT_ID)?.ok_or_else(|| damage("its raft id is missing"))?;
-    let raft_id = u64::from_le_bytes(raft_id.try_into().map_err(|_| damage("its raft id is invalid"))?);
-    let writes = read_plain_meta(db, KEY_WRITES)?.ok_or_else(|| damage("its write count is missing"))?;
-    let writes = u64::from_le_bytes(
-        writes
-            .try_into()
-            .map_err(|_| damage("its write count is invalid"))?,
-    );
+    let raft_id = u64::from_le_bytes(number_bytes(read_meta(db, sealer, KEY_RAFT_ID)?, "raft id")?);
+    let writes = write_count(db)?;
     let vote = read_meta(db, sealer, KEY_VOTE)?
         .map(|b| decode_vote(&b))
         .transpose()

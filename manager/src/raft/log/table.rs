@@ -126,13 +126,9 @@ impl LogTable {
 
     // Creates the file under a temporary name and renames it, so that a crash never leaves a partial log.
     fn create(path: &Path, sealer: &Arc<Sealer>, raft_id: u64) -> Result<(), OpenError> {
-        let io_error = |source| OpenError::Io {
-            path: path.to_path_buf(),
-            source,
-        };
         let temp_path = path.with_extension("part");
         match fs::remove_file(&temp_path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(io_error(e)),
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(OpenError::io(path)(e)),
             _ => {}
         }
         let table = Self::open_unchecked(&temp_path, sealer.clone(), None)?;
@@ -140,7 +136,7 @@ impl LogTable {
         table.close();
         fs::rename(&temp_path, path)
             .and_then(|()| sync_parent_dir(path))
-            .map_err(io_error)
+            .map_err(OpenError::io(path))
     }
 
     fn open_unchecked(
@@ -330,10 +326,7 @@ fn open_backend(path: &Path, backend: impl StorageBackend) -> Result<Database, O
     });
     match catch_unwind(opening) {
         Ok(opened) => opened.map_err(|e| open_error(path, e.into())),
-        Err(_) => Err(OpenError::Damaged {
-            path: path.to_path_buf(),
-            reason: "its database pages are inconsistent".into(),
-        }),
+        Err(_) => Err(OpenError::damaged(path, "its database pages are inconsistent")),
     }
 }
 
@@ -344,9 +337,6 @@ fn open_error(path: &Path, error: redb::Error) -> OpenError {
         redb::Error::Io(source) if source.kind() != io::ErrorKind::InvalidData => {
             OpenError::Io { path, source }
         }
-        other => OpenError::Damaged {
-            path,
-            reason: other.to_string(),
-        },
+        other => OpenError::damaged(&path, other),
     }
 }

@@ -74,8 +74,8 @@ impl StoreBuilder<Types, Log, MachineStore, tempfile::TempDir> for Stores {
 struct NoopMachine;
 
 impl crate::raft::Machine for NoopMachine {
-    fn apply(&self, _: u64, _: &[u8]) -> Result<Vec<u8>, crate::raft::MachineError> {
-        Ok(Vec::new())
+    fn apply_batch(&self, entries: &[(u64, &[u8])]) -> Result<Vec<Vec<u8>>, crate::raft::MachineError> {
+        Ok(vec![Vec::new(); entries.len()])
     }
 
     fn snapshot(&self) -> crate::raft::SnapshotEncoder {

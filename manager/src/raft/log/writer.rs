@@ -5,7 +5,6 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use openraft::storage::IOFlushed;
@@ -67,7 +66,7 @@ impl WriteQueue {
         shared: Arc<LogShared>,
         high_water_mark: HighWaterMark,
         writes: u64,
-    ) -> io::Result<(Self, JoinHandle<()>)> {
+    ) -> io::Result<Self> {
         let (commands, receiver) = channel();
         let writer = LogWriter {
             shared,
@@ -76,16 +75,11 @@ impl WriteQueue {
             lazy: None,
             fatal_error: None,
         };
-        let thread = std::thread::Builder::new()
+        std::thread::Builder::new()
             .name("raft-log".into())
             .spawn(move || writer.run(&receiver))?;
-        Ok((
-            WriteQueue {
-                commands,
-                capacity: Arc::new(Semaphore::new(QUEUE_BYTES)),
-            },
-            thread,
-        ))
+        let capacity = Arc::new(Semaphore::new(QUEUE_BYTES));
+        Ok(WriteQueue { commands, capacity })
     }
 
     /// Queues a write. Waits while the queue is full.
@@ -152,10 +146,7 @@ struct WriteBatch {
 
 impl LogWriter {
     fn run(mut self, receiver: &Receiver<WriterCommand>) {
-        loop {
-            let Some(batch) = self.next_batch(receiver) else {
-                break;
-            };
+        while let Some(batch) = self.next_batch(receiver) {
             let result = self.write(batch.changes, batch.bytes);
             if result.is_ok() {
                 // Update the view before notifying the callers, so that a reader never misses both the cache

@@ -37,12 +37,12 @@ impl Ledger {
     }
 }
 
-impl Machine for Ledger {
+impl Ledger {
     fn apply(&self, index: u64, entry: &[u8]) -> Result<Vec<u8>, MachineError> {
         if entry == b"from the future" {
-            return Err(MachineError(
-                "the entry has level 9, but this version supports levels up to 1".into(),
-            ));
+            return Err(MachineError(format!(
+                "entry {index}: the entry has level 9, but this version supports levels up to 1"
+            )));
         }
         let mut entries = self.entries.lock().unwrap();
         assert!(
@@ -51,6 +51,15 @@ impl Machine for Ledger {
         );
         entries.push((index, entry.to_vec()));
         Ok(entries.len().to_string().into_bytes())
+    }
+}
+
+impl Machine for Ledger {
+    fn apply_batch(&self, entries: &[(u64, &[u8])]) -> Result<Vec<Vec<u8>>, MachineError> {
+        entries
+            .iter()
+            .map(|&(index, entry)| self.apply(index, entry))
+            .collect()
     }
 
     fn snapshot(&self) -> SnapshotEncoder {
@@ -354,7 +363,7 @@ impl TestGroup {
             for n in self.running() {
                 match self.hosts[n].raft().propose(text.as_bytes().to_vec()).await {
                     Ok((index, _)) => return index,
-                    Err(ProposeError::NotLeader { .. } | ProposeError::NoQuorum { .. }) => {}
+                    Err(RequestError::NotLeader { .. } | RequestError::NoQuorum { .. }) => {}
                     Err(e) => panic!("{text}: {e}"),
                 }
             }
@@ -408,4 +417,11 @@ pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() ->
         assert!(Instant::now() < deadline, "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+}
+
+/// Returns whether its disk is full, for each other voter that has responded to this manager.
+pub(crate) fn disk_reports(raft: &RaftHandle) -> Vec<bool> {
+    let voters = raft.members().voters.into_iter();
+    let statuses = voters.filter_map(|voter| raft.inner.links.peer_status(voter.raft_id));
+    statuses.map(|status| status.disk_full).collect()
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use openraft::network::{RPCOption, RaftNetworkV2 as _};
 
+use super::bed::disk_reports;
 use super::bed::*;
 use crate::raft::transport::pool::ChannelClass;
 use crate::raft::*;
@@ -69,14 +70,14 @@ async fn replicates_entries_and_redirects_to_the_leader() {
         .unwrap_err();
     assert_eq!(
         error,
-        ProposeError::NotLeader {
+        RequestError::NotLeader {
             leader: Some(group.hosts[leader].manager())
         }
     );
     let error = group.hosts[follower].raft().read_barrier().await.unwrap_err();
     assert_eq!(
         error,
-        ReadError::NotLeader {
+        RequestError::NotLeader {
             leader: Some(group.hosts[leader].manager())
         }
     );
@@ -121,7 +122,7 @@ async fn catches_up_after_a_stream_reset_without_a_new_write() {
         links.disconnect(restarted.id(), ChannelClass::Heartbeat);
         links.record_response(restarted.id(), ChannelClass::Heartbeat);
         eventually("the restarted follower has applied the last entry", || {
-            restarted.applied_index() >= written.last().copied()
+            restarted.metrics().applied_index >= written.last().copied()
         })
         .await;
     }
@@ -422,7 +423,7 @@ async fn rejects_writes_and_reads_without_a_quorum() {
     let error = raft.propose(b"lost?".to_vec()).await.unwrap_err();
     assert_eq!(
         error,
-        ProposeError::NoQuorum {
+        RequestError::NoQuorum {
             reachable: 1,
             voters: 3,
             needed: 2,
@@ -431,7 +432,7 @@ async fn rejects_writes_and_reads_without_a_quorum() {
     );
     assert_eq!(
         raft.read_barrier().await,
-        Err(ReadError::NoQuorum {
+        Err(RequestError::NoQuorum {
             reachable: 1,
             voters: 3,
             needed: 2,
@@ -512,7 +513,7 @@ async fn enforces_the_entry_size_limit() {
         .unwrap_err();
     assert_eq!(
         error,
-        ProposeError::TooLarge {
+        RequestError::TooLarge {
             size: MAX_ENTRY_BYTES + 1,
             limit: MAX_ENTRY_BYTES
         }
@@ -533,7 +534,7 @@ async fn unsupported_entry_stops_raft() {
     assert!(
         matches!(
             stopped,
-            ProposeError::Stopped { .. } | ProposeError::OutcomeUnknown { .. }
+            RequestError::Stopped { .. } | RequestError::OutcomeUnknown { .. }
         ),
         "{stopped}"
     );
@@ -620,7 +621,7 @@ async fn full_disk_rejects_writes_until_space_is_freed() {
         .unwrap()
         .unwrap();
     let error = raft.propose(b"no room".to_vec()).await.unwrap_err();
-    let ProposeError::DiskFull {
+    let RequestError::DiskFull {
         path, missing_bytes, ..
     } = &error
     else {
@@ -666,7 +667,7 @@ async fn leader_with_a_full_disk_steps_down() {
     group.write("while it is full").await;
     let error = group.hosts[full].raft().propose(b"x".to_vec()).await.unwrap_err();
     assert!(
-        matches!(error, ProposeError::NotLeader { leader: Some(_) }),
+        matches!(error, RequestError::NotLeader { leader: Some(_) }),
         "{error}"
     );
     // The full manager accepts no entries, and catches up once it has space.
@@ -692,12 +693,11 @@ async fn rejects_writes_when_most_disks_are_full() {
     }
     let raft = group.hosts[leader].raft().clone();
     eventually("the leader has both disk-full reports", || {
-        let peers = raft.metrics().peers;
-        peers.len() == 2 && peers.values().all(|peer| peer.disk_full == Some(true))
+        disk_reports(&raft) == [true, true]
     })
     .await;
     let error = raft.propose(b"no room".to_vec()).await.unwrap_err();
-    assert!(matches!(error, ProposeError::DisksFull { .. }), "{error}");
+    assert!(matches!(error, RequestError::DisksFull { .. }), "{error}");
     for n in others {
         let name = group.hosts[n].manager().to_string();
         assert!(
@@ -708,10 +708,7 @@ async fn rejects_writes_when_most_disks_are_full() {
     raft.read_barrier().await.unwrap();
     disks[others[0]].store(AMPLE_BYTES, Ordering::SeqCst);
     eventually("a follower reports free disk space to the leader", || {
-        raft.metrics()
-            .peers
-            .values()
-            .any(|peer| peer.disk_full == Some(false))
+        disk_reports(&raft).contains(&false)
     })
     .await;
     group.write("after").await;
@@ -742,13 +739,12 @@ async fn last_manager_with_disk_space_leads_and_serves_reads() {
     let raft = group.hosts[last].raft().clone();
     raft.read_barrier().await.unwrap();
     eventually("the new leader has both disk-full reports", || {
-        let peers = raft.metrics().peers;
-        peers.len() == 2 && peers.values().all(|peer| peer.disk_full == Some(true))
+        disk_reports(&raft) == [true, true]
     })
     .await;
     assert!(matches!(
         raft.propose(b"no room".to_vec()).await,
-        Err(ProposeError::DisksFull { .. })
+        Err(RequestError::DisksFull { .. })
     ));
     group.stop().await;
 }

@@ -44,12 +44,12 @@ async fn write(endpoints: Endpoints, history: Arc<History>, writer: usize) {
                 history.acknowledged.lock().unwrap().push(text);
                 count += 1;
             }
-            Err(ProposeError::NotLeader { .. } | ProposeError::NoQuorum { .. }) => {
+            Err(RequestError::NotLeader { .. } | RequestError::NoQuorum { .. }) => {
                 index += 1;
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
             // The entry may still be committed, so never retry the same text.
-            Err(ProposeError::OutcomeUnknown { .. } | ProposeError::Stopped { .. }) => {
+            Err(RequestError::OutcomeUnknown { .. } | RequestError::Stopped { .. }) => {
                 history.unknown.lock().unwrap().insert(text);
                 count += 1;
                 index += 1;
@@ -107,7 +107,7 @@ async fn time_to_first_write(group: &TestGroup, failed: usize, history: &History
     for n in (0..3).filter(|n| *n != failed).cycle() {
         match group.hosts[n].raft().propose(text.clone().into_bytes()).await {
             Ok(_) => break,
-            Err(ProposeError::NotLeader { .. } | ProposeError::NoQuorum { .. }) => {}
+            Err(RequestError::NotLeader { .. } | RequestError::NoQuorum { .. }) => {}
             Err(e) => panic!("{text}: {e}"),
         }
         assert!(

@@ -4,7 +4,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use futures::{Stream, StreamExt};
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use openraft::raft::AppendEntriesRequest;
 use openraft::rt::WatchReceiver;
 use shoal_proto::wire;
@@ -24,7 +25,8 @@ use crate::raft::types::{Raft, Types};
 const MAX_SNAPSHOT_BYTES: u64 = 4 * 1024 * 1024 * 1024;
 
 type ReceivedSnapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotFile>;
-type AppendResponses = std::pin::Pin<Box<dyn Stream<Item = Result<wire::RaftAppendResponse, Status>> + Send>>;
+type AppendResponses = BoxStream<'static, Result<wire::RaftAppendResponse, Status>>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The handler of the `shoal.v1.Raft` gRPC service.
 #[derive(Clone)]
@@ -149,7 +151,7 @@ impl RaftService for RaftRpcService {
     async fn append(
         &self,
         request: Request<Streaming<wire::RaftAppendRequest>>,
-    ) -> Result<Response<AppendResponses>, Status> {
+    ) -> RpcResult<AppendResponses> {
         let first_error: Arc<Mutex<Option<Status>>> = Arc::default();
         let (service, error_slot) = (self.clone(), first_error.clone());
         let requests = request
@@ -181,10 +183,7 @@ impl RaftService for RaftRpcService {
         Ok(Response::new(Box::pin(responses)))
     }
 
-    async fn vote(
-        &self,
-        request: Request<wire::RaftVoteRequest>,
-    ) -> Result<Response<wire::RaftVoteResponse>, Status> {
+    async fn vote(&self, request: Request<wire::RaftVoteRequest>) -> RpcResult<wire::RaftVoteResponse> {
         check_envelope(request.get_ref().envelope.as_ref(), self.me)?;
         let response = self
             .raft
@@ -194,10 +193,7 @@ impl RaftService for RaftRpcService {
         Ok(Response::new(vote_response_to_wire(&response)))
     }
 
-    async fn pre_vote(
-        &self,
-        request: Request<wire::RaftVoteRequest>,
-    ) -> Result<Response<wire::RaftVoteResponse>, Status> {
+    async fn pre_vote(&self, request: Request<wire::RaftVoteRequest>) -> RpcResult<wire::RaftVoteResponse> {
         check_envelope(request.get_ref().envelope.as_ref(), self.me)?;
         let response = self
             .raft
@@ -213,7 +209,7 @@ impl RaftService for RaftRpcService {
     async fn install_snapshot(
         &self,
         request: Request<Streaming<wire::RaftSnapshotChunk>>,
-    ) -> Result<Response<wire::RaftSnapshotResponse>, Status> {
+    ) -> RpcResult<wire::RaftSnapshotResponse> {
         let mut chunks = request.into_inner();
         let head = match chunks.message().await? {
             Some(wire::RaftSnapshotChunk {
@@ -238,10 +234,7 @@ impl RaftService for RaftRpcService {
         }))
     }
 
-    async fn greet(
-        &self,
-        request: Request<wire::RaftGreetRequest>,
-    ) -> Result<Response<wire::RaftGreetResponse>, Status> {
+    async fn greet(&self, request: Request<wire::RaftGreetRequest>) -> RpcResult<wire::RaftGreetResponse> {
         let greeting = request.get_ref();
         check_envelope(greeting.envelope.as_ref(), self.me)?;
         // A manager must not count as reachable once Raft has stopped, even if its process still responds.
@@ -265,7 +258,7 @@ impl RaftService for RaftRpcService {
     async fn transfer_leader(
         &self,
         request: Request<wire::RaftTransferLeaderRequest>,
-    ) -> Result<Response<wire::RaftTransferLeaderResponse>, Status> {
+    ) -> RpcResult<wire::RaftTransferLeaderResponse> {
         check_envelope(request.get_ref().envelope.as_ref(), self.me)?;
         let transfer = transfer_from_wire(request.get_ref())?;
         if let (true, Some(full)) = (*transfer.to_node_id() == self.me, self.disk.full()) {

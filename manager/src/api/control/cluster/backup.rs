@@ -32,7 +32,7 @@ pub(crate) async fn stream(
     tracing::info!(operator, index = state.index(), "sending a cluster backup");
     let manifest = manifest(&state, created_at)?.to_line();
     let snapshot = tokio::task::spawn_blocking(move || state.to_snapshot()).await;
-    let snapshot = snapshot.map_err(|error| Status::internal(error.to_string()))?;
+    let snapshot = snapshot.map_err(error::internal)?;
     let snapshot = snapshot.map_err(|error| error::from_encode_error(&error))?;
 
     let total_bytes = (manifest.len() + snapshot.len()) as u64;

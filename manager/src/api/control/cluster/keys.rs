@@ -11,7 +11,7 @@ use super::{modify_cluster, require_cluster};
 use crate::api::control::RpcResult;
 use crate::api::read::ReadConsistency;
 use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, managers};
+use crate::api::{Api, error, managers};
 use crate::ca::{Authority, rotation};
 use crate::clock::system_now;
 
@@ -19,9 +19,7 @@ pub(crate) async fn rotate_ca(api: &Api, request: Request<wire::RotateCaRequest>
     let (caller, request) = split_request(request)?;
     let intent = WriteContext::new(&caller, &request.request_id, "cluster ca --rotate".to_owned())?;
     let next = Authority::create(api.inner.cluster, api.inner.leader.now());
-    let next = next
-        .map_err(|error| Status::internal(error.to_string()))?
-        .to_state();
+    let next = next.map_err(error::internal)?.to_state();
     let shut_out = OperatorRevocation {
         before: system_now().max(api.inner.leader.now()),
         except: caller.key,

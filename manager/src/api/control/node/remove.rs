@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 
 use crate::api::control::RpcResult;
 use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, error, refs};
+use crate::api::{Api, refs};
 use crate::leader::housekeeping;
 
 /// Time that a request without `detach` waits for the drain.
@@ -34,11 +34,7 @@ pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
             check_volumes(&state, &node)?;
         }
         if let Some(manager) = &node.plan.manager {
-            api.inner
-                .raft
-                .check_removal(manager.raft_id)
-                .await
-                .map_err(|error| error::from_membership_error(&error))?;
+            api.inner.raft.check_removal(manager.raft_id).await?;
         }
         if request.force || is_lost(&node) {
             let mut done = force_remove(api, &intent, &node).await?;
@@ -141,11 +137,7 @@ async fn wait_for_removal(api: &Api, id: NodeId) -> Result<Option<String>, Statu
 
 async fn force_remove(api: &Api, intent: &WriteContext, node: &Node) -> Result<wire::Done, Status> {
     if let Some(manager) = &node.plan.manager {
-        let removed = api.inner.raft.remove_manager(manager.raft_id).await;
-        match removed {
-            Ok(()) | Err(crate::raft::MembershipError::Unknown(_)) => {}
-            Err(error) => return Err(error::from_membership_error(&error)),
-        }
+        api.inner.raft.ensure_removed(manager.raft_id).await?;
     }
     let id = node.id;
     let outcome = api

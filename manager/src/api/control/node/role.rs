@@ -28,12 +28,7 @@ pub(super) async fn check(api: &Api, node: &Node, role: NodeRole) -> Result<(), 
         return Ok(());
     }
     match (role, &node.plan.manager) {
-        (NodeRole::Worker, Some(manager)) => api
-            .inner
-            .raft
-            .check_removal(manager.raft_id)
-            .await
-            .map_err(|error| error::from_membership_error(&error)),
+        (NodeRole::Worker, Some(manager)) => Ok(api.inner.raft.check_removal(manager.raft_id).await?),
         (NodeRole::Worker, None) => Ok(()),
         (NodeRole::Manager, _) => check_promotion(api, node),
     }
@@ -69,8 +64,7 @@ pub(super) fn token(group: &mut Group, plan: &PlanContext<'_>, node: &Node) -> R
         .state
         .cluster()
         .ok_or_else(|| Status::unavailable("this manager has no cluster state yet"))?;
-    let authority =
-        Authority::from_state(&cluster.ca).map_err(|error| Status::internal(error.to_string()))?;
+    let authority = Authority::from_state(&cluster.ca).map_err(error::internal)?;
     let (token, stored) = one_use_token(
         &authority,
         TokenRole::Manager,

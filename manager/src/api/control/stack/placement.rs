@@ -8,7 +8,7 @@ use shoal_proto::id::ServiceId;
 use shoal_proto::wire;
 use tonic::Status;
 
-use crate::api::{Api, try_acquire};
+use crate::api::{Api, error, try_acquire};
 
 /// Adds to each changed service the nodes that its tasks would run on, and the reasons that tasks would stay
 /// pending. Adds only a warning if the manager is at its simulation limit.
@@ -39,9 +39,7 @@ pub(super) async fn add_predictions(
         drop(permit);
         (state, placements)
     });
-    let (state, placements) = placements
-        .await
-        .map_err(|error| Status::internal(error.to_string()))?;
+    let (state, placements) = placements.await.map_err(error::internal)?;
     for change in &mut response.changes {
         let id = change.id.parse::<ServiceId>().ok();
         let Some(PlacementPreview {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::raft::tests::bed::{TEST_TIMEOUT, TestGroup, TestManager, eventually};
-use crate::raft::{MembershipError, ReadError};
+use crate::raft::{MembershipError, RequestError};
 
 /// Too slow for heartbeats, but fast enough to be measured.
 const OVER_THE_LIMIT: Duration = Duration::from_millis(450);
@@ -67,7 +67,7 @@ async fn a_read_over_the_limit_fails_with_the_round_trip_and_the_limit() {
     })
     .await;
     let error = raft.read_barrier().await.unwrap_err();
-    assert!(matches!(error, ReadError::NoQuorum { .. }), "{error}");
+    assert!(matches!(error, RequestError::NoQuorum { .. }), "{error}");
     let message = error.to_string();
     assert!(message.contains(&follower.address), "{message}");
     assert!(message.ends_with("above the limit of 300 ms"), "{message}");
