@@ -42,22 +42,31 @@ mod write;
 #[cfg(test)]
 mod tests;
 
+use std::ops::Deref;
+use std::str::FromStr;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use futures::stream::BoxStream;
 use shoal_core::ids::IdSource;
+use shoal_core::state::State;
 use shoal_proto::id::{ClusterId, NodeId};
 use shoal_proto::limits::{CALL_BYTES_MAX, SESSION_BYTES_MAX};
+use shoal_proto::wire::InvalidField;
 use shoal_proto::wire::control_server::ControlServer;
 use shoal_proto::wire::dispatcher_server::DispatcherServer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
+use tonic::{Response, Status, Streaming};
 
 use crate::leader::LeaderHandle;
 use crate::raft::{Dial, RaftHandle};
 use crate::state_machine::StateMachine;
 
-pub use forward::{ForwardLayer, Forwarder};
+pub use forward::Forwarder;
+
+type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The dependencies of the API.
 #[derive(Clone)]
@@ -80,11 +89,18 @@ pub struct ApiConfig {
 
 /// The state shared by the gRPC handlers. Clones are cheap and refer to the same state.
 #[derive(Clone)]
-pub struct Api {
-    pub(crate) inner: Arc<ApiState>,
+pub struct Api(Arc<ApiState>);
+
+impl Deref for Api {
+    type Target = ApiState;
+
+    fn deref(&self) -> &ApiState {
+        &self.0
+    }
 }
 
-pub(crate) struct ApiState {
+/// The contents of an [`Api`].
+pub struct ApiState {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
     pub(crate) machine: Arc<StateMachine>,
@@ -95,14 +111,12 @@ pub(crate) struct ApiState {
     pub(crate) reports: dispatcher::ReportQueue,
     pub(crate) bulk: dispatcher::BulkConnections,
     notices: notices::Notices,
-    /// Limits on concurrent streams to operators: watches here, logs in `log_readers`.
-    pub(crate) watchers: Arc<Semaphore>,
-    pub(crate) log_readers: Arc<Semaphore>,
-    /// Limits on concurrent pipes to nodes. Log pipes are counted separately, in `log_pipes`.
-    pub(crate) pipes: Arc<Semaphore>,
-    pub(crate) log_pipes: Arc<Semaphore>,
-    pub(crate) simulations: Arc<Semaphore>,
-    pub(crate) backups: Arc<Semaphore>,
+    watchers: ConcurrencyLimit,
+    log_readers: ConcurrencyLimit,
+    pipes: ConcurrencyLimit,
+    log_pipes: ConcurrencyLimit,
+    simulations: ConcurrencyLimit,
+    backups: ConcurrencyLimit,
     pub(crate) stop: CancellationToken,
     forwarder: Forwarder,
 }
@@ -125,18 +139,16 @@ impl Api {
             reports,
             bulk: dispatcher::BulkConnections::default(),
             notices: notices::Notices::default(),
-            watchers: Arc::new(Semaphore::new(watch::WATCHERS_MAX)),
-            log_readers: Arc::new(Semaphore::new(logs::READERS_MAX)),
-            pipes: Arc::new(Semaphore::new(dispatcher::PIPES_MAX)),
-            log_pipes: Arc::new(Semaphore::new(dispatcher::LOG_PIPES_MAX)),
-            simulations: Arc::new(Semaphore::new(control::SIMULATIONS_MAX)),
-            backups: Arc::new(Semaphore::new(control::BACKUPS_MAX)),
+            watchers: ConcurrencyLimit::new(watch::WATCHERS_MAX, "watches"),
+            log_readers: ConcurrencyLimit::new(logs::READERS_MAX, "log and pull requests"),
+            pipes: ConcurrencyLimit::new(dispatcher::PIPES_MAX, "streams to nodes"),
+            log_pipes: ConcurrencyLimit::new(dispatcher::LOG_PIPES_MAX, "log streams from nodes"),
+            simulations: ConcurrencyLimit::new(control::SIMULATIONS_MAX, "simulations"),
+            backups: ConcurrencyLimit::new(control::BACKUPS_MAX, "cluster backups"),
             stop: config.stop,
             forwarder,
         };
-        let api = Self {
-            inner: Arc::new(inner),
-        };
+        let api = Self(Arc::new(inner));
         tokio::spawn(control::move_volumes(api.clone()));
         tokio::spawn(control::prune_images(api.clone()));
         tokio::spawn(notices::observe(api.clone()));
@@ -163,19 +175,76 @@ impl Api {
     /// Returns the layer that forwards leader-only requests. It must wrap all services and run after the
     /// authorization layer.
     #[must_use]
-    pub fn forward_layer(&self) -> ForwardLayer {
-        ForwardLayer::new(self.inner.forwarder.clone())
+    pub fn forward_layer(&self) -> Forwarder {
+        self.forwarder.clone()
+    }
+
+    /// Returns this manager's local state, which may be stale.
+    fn state(&self) -> Arc<State> {
+        self.machine.state()
+    }
+
+    /// Calls `check` after every state change until it returns a value.
+    async fn wait_for<T>(&self, check: impl Fn(&State) -> Option<T>) -> T {
+        let mut applied = self.machine.applied();
+        loop {
+            if let Some(value) = check(&self.state()) {
+                return value;
+            }
+            applied.changed().await.expect("the API holds the state machine");
+        }
     }
 }
 
-/// Acquires a permit without waiting, or fails with `ResourceExhausted`. The permit is released on drop.
-fn try_acquire(semaphore: &Arc<Semaphore>, kind: &str, limit: usize) -> Result<OwnedSemaphorePermit, Status> {
-    let permit = semaphore.clone().try_acquire_owned();
-    permit.map_err(|_| {
-        Status::resource_exhausted(format!(
-            "this manager has reached its limit of {limit} concurrent {kind}: try another manager"
-        ))
-    })
+/// A limit on the number of concurrent operations of one kind.
+struct ConcurrencyLimit {
+    permits: Arc<Semaphore>,
+    max: usize,
+    /// The operations as a plural noun, for the error message.
+    kind: &'static str,
+}
+
+impl ConcurrencyLimit {
+    fn new(max: usize, kind: &'static str) -> Self {
+        let permits = Arc::new(Semaphore::new(max));
+        Self { permits, max, kind }
+    }
+
+    /// Acquires a permit without waiting, or fails with `ResourceExhausted`. The permit is released on drop.
+    fn try_acquire(&self) -> Result<OwnedSemaphorePermit, Status> {
+        let Self { permits, max, kind } = self;
+        permits.clone().try_acquire_owned().map_err(|_| {
+            Status::resource_exhausted(format!(
+                "this manager has reached its limit of {max} concurrent {kind}: try another manager"
+            ))
+        })
+    }
+}
+
+/// Converts a required field of a request to its domain type.
+fn required<W, T: TryFrom<W, Error = InvalidField>>(
+    field: &str,
+    value: Option<W>,
+) -> Result<T, InvalidField> {
+    let value = value.ok_or_else(|| InvalidField::new(field, "is missing"))?;
+    T::try_from(value).map_err(|error| error.within(field))
+}
+
+/// Parses a text field of a request, such as an id.
+fn parse_field<T: FromStr<Err: ToString>>(field: &str, text: &str) -> Result<T, InvalidField> {
+    T::from_str(text).map_err(|error| InvalidField::new(field, error.to_string()))
+}
+
+/// Waits for the first message of a client's stream. `expected` names that message in the timeout error.
+async fn first_message<T>(
+    stream: &mut Streaming<T>,
+    timeout: Duration,
+    expected: &str,
+) -> Result<Option<T>, Status> {
+    let first = tokio::time::timeout(timeout, stream.message()).await;
+    first.map_err(|_| {
+        Status::deadline_exceeded(format!("timed out after {timeout:?} waiting for {expected}"))
+    })?
 }
 
 /// Maximum response size. It exceeds the request limit, because a list of all objects can be larger than any

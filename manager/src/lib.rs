@@ -6,6 +6,7 @@ pub mod clock;
 pub mod daemon;
 pub mod leader;
 pub mod manager;
+mod names;
 pub mod peers;
 pub mod raft;
 pub mod state_machine;

@@ -20,7 +20,7 @@ use shoal_identity::{
     MembershipState, accept,
 };
 use shoal_proto::id::NodeId;
-use shoal_proto::object::Cause;
+use shoal_proto::object::Actor;
 use shoal_proto::unlock_key::UnlockKey;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -29,7 +29,7 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 
 use crate::api::ca::CaService;
-use crate::api::{Api, ApiConfig, ForwardLayer};
+use crate::api::{Api, ApiConfig, Forwarder};
 use crate::ca::{StateMembership, local_membership_state};
 use crate::daemon::autolock;
 use crate::daemon::gauges;
@@ -41,7 +41,7 @@ use crate::leader::watchdog::StepRunner;
 use crate::leader::{self, LeaderHandle};
 use crate::peers::Peers;
 use crate::raft::{self, OpenError, RaftConfig, RaftHandle, RaftRuntime, RequestError};
-use crate::state_machine::{ApplyReply, StateMachine};
+use crate::state_machine::{ApplyReply, StateMachine, new_cause};
 
 /// How long shutdown waits for each server or background task before it aborts it.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -194,10 +194,7 @@ impl Manager {
             key,
             crate::clock::system_now(),
         );
-        let cause = Cause {
-            action: "recover".to_owned(),
-            ..Cause::default()
-        };
+        let cause = new_cause(Actor::Leader, "recover");
         self.ca
             .propose(&cause, group)
             .await
@@ -305,10 +302,7 @@ impl Manager {
         let node = self.identity.subject.id();
         self.raft.initialize(&node, advertise).await?;
         let now = crate::clock::system_now();
-        let cause = Cause {
-            action: "init".to_owned(),
-            ..Cause::default()
-        };
+        let cause = new_cause(Actor::Leader, "init");
         let group = new_cluster.first_group(self.raft.id(), advertise);
         let bytes = self
             .machine
@@ -355,17 +349,6 @@ impl Manager {
         no_quorum.into_iter().chain(full).collect()
     }
 
-    /// Returns the `host:port` of every manager in the state.
-    #[must_use]
-    pub fn manager_addresses(&self) -> Vec<String> {
-        let state = self.machine.state();
-        state
-            .nodes()
-            .filter_map(|node| node.plan.manager.as_ref())
-            .map(|manager| manager.addr.clone())
-            .collect()
-    }
-
     /// Returns this manager's advertised `host:port`, as recorded in the state.
     #[must_use]
     pub fn own_address(&self) -> Option<String> {
@@ -394,13 +377,13 @@ impl Manager {
 }
 
 type AuthorizationStack = tower::layer::util::Stack<AuthorizationLayer, tower::layer::util::Identity>;
-type LayeredServer = Server<tower::layer::util::Stack<ForwardLayer, AuthorizationStack>>;
+type LayeredServer = Server<tower::layer::util::Stack<Forwarder, AuthorizationStack>>;
 
 /// Returns a server builder with the middleware stack: authorization first, then forwarding to the leader.
 fn server_builder(
     members: &Arc<dyn MembershipLookup>,
     limits: AcceptLimits,
-    forward: ForwardLayer,
+    forward: Forwarder,
 ) -> LayeredServer {
     Server::builder()
         .max_connection_age(limits.max_age)

@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 use shoal_core::state::limit::WATCH_EVENTS_MAX;
-use shoal_core::state::watch::{EventBatches, EventRing, WatchFilter, WatchResult};
+use shoal_core::state::watch::EventRing;
 use shoal_core::state::{GroupResult, LEVEL, Proposal, State};
-use shoal_proto::time::Timestamp;
+use shoal_proto::object::{Actor, Cause};
 use tokio::sync::watch;
 
 use crate::raft::{Machine, MachineError, SnapshotEncoder};
@@ -24,6 +24,12 @@ pub struct ApplyReply {
     pub results: Vec<GroupResult>,
     /// Whether this is the cached result of an earlier proposal with the same request id.
     pub repeated: bool,
+}
+
+/// Returns the cause that the log records for an actor's action.
+pub(crate) fn new_cause(actor: Actor, action: impl Into<String>) -> Cause {
+    let action = action.into();
+    Cause { actor, action }
 }
 
 /// This manager's replica of the cluster state.
@@ -68,38 +74,16 @@ impl StateMachine {
         self.applied.subscribe()
     }
 
-    /// Returns the events after `index` that match `interest`.
+    /// Returns the `host:port` of every manager in the state.
     #[must_use]
-    pub fn events_since(&self, index: u64, interest: &WatchFilter) -> WatchResult {
-        self.ring().since(index, interest)
+    pub fn manager_addresses(&self) -> Vec<String> {
+        let state = self.state();
+        let managers = state.nodes().filter_map(|node| node.plan.manager.as_ref());
+        managers.map(|manager| manager.addr.clone()).collect()
     }
 
-    /// Returns the newest index and all events after `index`. Returns `None` if the buffer does not cover
-    /// `index`, in which case the caller must resync.
-    #[must_use]
-    pub fn all_events_since(&self, index: u64) -> Option<(u64, EventBatches)> {
-        self.ring().all_since(index)
-    }
-
-    /// Returns the oldest index after which the buffer still has all events.
-    #[must_use]
-    pub fn oldest_index(&self) -> u64 {
-        self.ring().oldest()
-    }
-
-    /// Returns the timestamp of the entry at `index`, if its events are still buffered.
-    #[must_use]
-    pub fn time_of(&self, index: u64) -> Option<Timestamp> {
-        self.ring().time_of(index)
-    }
-
-    /// Returns the time up to which events have been discarded, or zero if none have been.
-    #[must_use]
-    pub fn discarded_until(&self) -> Timestamp {
-        self.ring().discarded_until()
-    }
-
-    fn ring(&self) -> std::sync::MutexGuard<'_, EventRing> {
+    /// Locks the buffer of recent events. Entries cannot be applied while it is locked.
+    pub(crate) fn events(&self) -> std::sync::MutexGuard<'_, EventRing> {
         self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -124,7 +108,7 @@ impl Machine for StateMachine {
         }
         let newest = next.index();
         self.state.store(Arc::new(next));
-        let mut ring = self.ring();
+        let mut ring = self.events();
         for (index, timestamp, events) in events {
             ring.push(index, timestamp, events);
         }
@@ -141,7 +125,7 @@ impl Machine for StateMachine {
     fn restore(&self, snapshot: &mut dyn std::io::Read) -> Result<(), MachineError> {
         let state = State::read_snapshot(snapshot).map_err(|error| MachineError(error_chain(&error)))?;
         let index = state.index();
-        *self.ring() = EventRing::after(&state, WATCH_EVENTS_MAX);
+        *self.events() = EventRing::after(&state, WATCH_EVENTS_MAX);
         self.state.store(Arc::new(state));
         self.applied.send_replace(index);
         Ok(())
@@ -203,9 +187,8 @@ mod tests {
         assert_eq!(reply.index, 5);
         assert!(machine.state().network_named("ONE").is_some());
         assert_eq!(*machine.applied().borrow(), 5);
-        assert!(
-            matches!(machine.events_since(0, &WatchFilter::default()), WatchResult::Events { upto: 5, events } if events.len() == 1)
-        );
+        let result = machine.events().since(0, &WatchFilter::default());
+        assert!(matches!(result, WatchResult::Events { upto: 5, events } if events.len() == 1));
     }
 
     #[test]
@@ -217,7 +200,7 @@ mod tests {
         assert_eq!(batched.state(), single.state());
         assert_eq!(*batched.applied().borrow(), 7);
         let all = WatchFilter::default();
-        assert_eq!(batched.events_since(5, &all), single.events_since(5, &all));
+        assert_eq!(batched.events().since(5, &all), single.events().since(5, &all));
     }
 
     #[test]
@@ -229,7 +212,7 @@ mod tests {
         second.restore(&mut bytes.as_slice()).unwrap();
         assert_eq!(first.state(), second.state());
         assert_eq!(
-            second.events_since(3, &WatchFilter::default()),
+            second.events().since(3, &WatchFilter::default()),
             WatchResult::Resync { newest: 5 }
         );
     }

@@ -10,27 +10,23 @@ use shoal_proto::object::Cause;
 use shoal_proto::wire;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Api, error};
+use super::write::propose;
+use super::{Api, RpcResult};
+use crate::state_machine::new_cause;
 
 pub(super) async fn upload(
     api: &Api,
     request: Request<Streaming<wire::BlobChunk>>,
-) -> Result<Response<wire::BlobUploaded>, Status> {
+) -> RpcResult<wire::BlobUploaded> {
     let caller = Caller::from_request(&request)?.clone();
     let bytes = read_content(request.into_inner()).await?;
     let digest = Digest::of(&bytes);
-    let cause = Cause {
-        actor: caller.actor(),
-        action: "upload".to_owned(),
-    };
+    let cause = new_cause(caller.actor(), "upload");
     evict_unused(api, digest, bytes.len() as u64, &cause).await?;
     for change in chunks_to_write(api, digest, &bytes) {
         let mut group = Group::new();
         group.change(Change::BlobChunk(change));
-        let proposal = Proposal::new(api.inner.leader.now(), cause.clone(), vec![group]);
-        for result in &api.propose(proposal).await?.results {
-            result.as_ref().map_err(error::from_rejection)?;
-        }
+        api.commit(cause.clone(), group).await?;
     }
     Ok(Response::new(wire::BlobUploaded {
         digest: digest.to_string(),
@@ -39,7 +35,7 @@ pub(super) async fn upload(
 
 /// Deletes unused blobs before their one-hour grace period ends, if the new blob would not fit otherwise.
 async fn evict_unused(api: &Api, digest: Digest, size: u64, cause: &Cause) -> Result<(), Status> {
-    let state = api.inner.machine.state();
+    let state = api.state();
     if state.blob(&digest).is_some() {
         return Ok(());
     }
@@ -53,12 +49,9 @@ async fn evict_unused(api: &Api, digest: Digest, size: u64, cause: &Cause) -> Re
         };
         // The guard keeps a blob that has come into use in the meantime. The upload then fails with the limit
         // error.
-        api.propose(Proposal::new(
-            api.inner.leader.now(),
-            cause.clone(),
-            digests.iter().map(delete).collect(),
-        ))
-        .await?;
+        let groups = digests.iter().map(delete).collect();
+        let proposal = Proposal::new(api.leader.now(), cause.clone(), groups);
+        propose(&api.raft, &state, proposal).await?;
     }
     Ok(())
 }
@@ -85,17 +78,12 @@ fn chunks_to_write(api: &Api, digest: Digest, bytes: &[u8]) -> Vec<Chunk> {
         offset: offset as u64,
         bytes: BlobBytes::from(bytes.to_vec()),
     };
-    let state = api.inner.machine.state();
+    let state = api.state();
     if bytes.is_empty() || state.blob(&digest).is_some_and(|blob| blob.is_complete()) {
         return vec![chunk(bytes.len(), &[])];
     }
-    let offsets = (0..bytes.len()).step_by(BLOB_CHUNK_BYTES_MAX);
-    offsets
-        .map(|offset| {
-            chunk(
-                offset,
-                &bytes[offset..bytes.len().min(offset + BLOB_CHUNK_BYTES_MAX)],
-            )
-        })
+    let chunks = bytes.chunks(BLOB_CHUNK_BYTES_MAX).enumerate();
+    chunks
+        .map(|(number, bytes)| chunk(number * BLOB_CHUNK_BYTES_MAX, bytes))
         .collect()
 }

@@ -20,12 +20,14 @@ use shoal_proto::wire;
 use shoal_proto::wire::ca_server::{Ca, CaServer};
 use tonic::{Code, Request, Response, Status};
 
-use super::error;
-use crate::ca::{AdmissionError, Authority, RateLimiter};
+use super::RpcResult;
+use super::read::{authority, require_cluster};
+use super::write::commit;
+use crate::ca::RateLimiter;
 use crate::clock::system_now;
 use crate::peers::Peers;
 use crate::raft::RaftHandle;
-use crate::state_machine::{ApplyReply, StateMachine};
+use crate::state_machine::StateMachine;
 
 /// Maximum number of attempts for a write that conflicts with concurrent changes.
 const ATTEMPTS_MAX: usize = 5;
@@ -35,22 +37,12 @@ const MESSAGE_MAX_BYTES: usize = 64 * 1_024;
 /// Implements the `shoal.v1.Ca` gRPC service.
 #[derive(Clone)]
 pub struct CaService {
-    inner: Arc<CaServiceInner>,
-}
-
-struct CaServiceInner {
     identity: Identity,
     raft: RaftHandle,
     machine: Arc<StateMachine>,
     peers: Peers,
-    limit: RateLimiter,
-    ids: Mutex<IdSource>,
-}
-
-impl std::fmt::Debug for CaService {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("CaService")
-    }
+    limit: Arc<RateLimiter>,
+    ids: Arc<Mutex<IdSource>>,
 }
 
 impl CaService {
@@ -63,17 +55,13 @@ impl CaService {
         peers: Peers,
         join_rate: u32,
     ) -> Self {
-        let limit = RateLimiter::new(join_rate, Instant::now());
-        let ids = Mutex::new(IdSource::from_entropy(rand::random()));
         Self {
-            inner: Arc::new(CaServiceInner {
-                identity,
-                raft,
-                machine,
-                peers,
-                limit,
-                ids,
-            }),
+            identity,
+            raft,
+            machine,
+            peers,
+            limit: Arc::new(RateLimiter::new(join_rate, Instant::now())),
+            ids: Arc::new(Mutex::new(IdSource::from_entropy(rand::random()))),
         }
     }
 
@@ -83,28 +71,10 @@ impl CaService {
         CaServer::new(self).max_decoding_message_size(MESSAGE_MAX_BYTES)
     }
 
-    fn authority(state: &State) -> Result<Authority, Status> {
-        let cluster = state
-            .cluster()
-            .ok_or_else(|| refusal_status(&AdmissionError::NoCluster))?;
-        Authority::from_state(&cluster.ca).map_err(error::internal)
-    }
-
     pub(crate) async fn propose(&self, cause: &Cause, group: Group) -> Result<(), Status> {
-        let state = self.inner.machine.state();
-        let mut proposal = Proposal::new(now(&state), cause.clone(), vec![group]);
-        let bytes = state
-            .encode_entry(&mut proposal)
-            .map_err(|error| error::from_encode_error(&error))?;
-        let (_, reply) = self.inner.raft.propose(bytes).await?;
-        let reply: ApplyReply = rmp_serde::from_slice(&reply)
-            .map_err(|error| Status::internal(format!("cannot decode the Raft response: {error}")))?;
-        for result in &reply.results {
-            if let Err(conflict) = result {
-                return Err(error::from_rejection(conflict));
-            }
-        }
-        Ok(())
+        let state = self.machine.state();
+        let proposal = Proposal::new(now(&state), cause.clone(), vec![group]);
+        commit(&self.raft, &state, proposal).await
     }
 }
 
@@ -113,23 +83,19 @@ impl Ca for CaService {
     async fn get_root_ca(
         &self,
         _request: Request<wire::GetRootCaRequest>,
-    ) -> Result<Response<wire::GetRootCaResponse>, Status> {
-        let state = self.inner.machine.state();
-        let authority = Self::authority(&state)?;
-        let cluster_id = state
-            .cluster()
-            .map(|cluster| cluster.id.to_string())
-            .unwrap_or_default();
+    ) -> RpcResult<wire::GetRootCaResponse> {
+        let state = self.machine.state();
+        let cluster = require_cluster(&state)?;
         Ok(Response::new(wire::GetRootCaResponse {
-            root: authority.root().der().to_vec(),
-            cluster_id,
+            root: authority(cluster)?.root().der().to_vec(),
+            cluster_id: cluster.id.to_string(),
         }))
     }
 
     async fn issue_certificate(
         &self,
         request: Request<wire::IssueCertificateRequest>,
-    ) -> Result<Response<wire::IssueCertificateResponse>, Status> {
+    ) -> RpcResult<wire::IssueCertificateResponse> {
         let caller = Caller::from_request(&request)?.clone();
         Ok(Response::new(self.issue(&caller, request.into_inner()).await?))
     }
@@ -137,26 +103,23 @@ impl Ca for CaService {
     async fn renew_certificate(
         &self,
         request: Request<wire::RenewCertificateRequest>,
-    ) -> Result<Response<wire::RenewCertificateResponse>, Status> {
+    ) -> RpcResult<wire::RenewCertificateResponse> {
         let caller = Caller::from_request(&request)?.clone();
         Ok(Response::new(self.renew_for(&caller, request.get_ref()).await?))
     }
 
-    async fn join_raft(
-        &self,
-        request: Request<wire::JoinRaftRequest>,
-    ) -> Result<Response<wire::JoinRaftResponse>, Status> {
+    async fn join_raft(&self, request: Request<wire::JoinRaftRequest>) -> RpcResult<wire::JoinRaftResponse> {
         let caller = Caller::from_request(&request)?.clone();
         self.admit_manager(&caller, request.get_ref()).await?;
         Ok(Response::new(wire::JoinRaftResponse {
-            managers: manager_addresses(&self.inner.machine.state()),
+            managers: self.machine.manager_addresses(),
         }))
     }
 
     async fn leave_raft(
         &self,
         request: Request<wire::LeaveRaftRequest>,
-    ) -> Result<Response<wire::LeaveRaftResponse>, Status> {
+    ) -> RpcResult<wire::LeaveRaftResponse> {
         let caller = Caller::from_request(&request)?.clone();
         self.release_manager(&caller).await?;
         Ok(Response::new(wire::LeaveRaftResponse {}))
@@ -171,31 +134,4 @@ fn now(state: &State) -> Timestamp {
 
 fn is_conflict(status: &Status) -> bool {
     matches!(status.code(), Code::Aborted | Code::AlreadyExists)
-}
-
-fn refusal_status(refusal: &AdmissionError) -> Status {
-    let text = refusal.to_string();
-    match refusal {
-        AdmissionError::NoCluster => Status::unavailable(text),
-        AdmissionError::TokenRequired | AdmissionError::Token(_) | AdmissionError::OtherNode(_) => {
-            Status::permission_denied(text)
-        }
-        AdmissionError::NodeRemoved(_)
-        | AdmissionError::StaleKey(_)
-        | AdmissionError::ClockBehind { .. }
-        | AdmissionError::ManagerTooOld { .. }
-        | AdmissionError::NotReconnectable(_)
-        | AdmissionError::ClonedHost(_)
-        | AdmissionError::FormerManager => Status::failed_precondition(text),
-        AdmissionError::LimitExceeded { .. } => Status::resource_exhausted(text),
-    }
-}
-
-/// Returns the `host:port` address of every manager.
-fn manager_addresses(state: &State) -> Vec<String> {
-    state
-        .nodes()
-        .filter_map(|node| node.plan.manager.as_ref())
-        .map(|manager| manager.addr.clone())
-        .collect()
 }

@@ -1,10 +1,10 @@
 //! The `shoal.v1.Control` gRPC service: the API that operators use through the CLI.
 //!
-//! The generated trait is implemented with one delegating line per method, and the handlers are grouped by
+//! A table in `handler` routes each method of the generated trait, and the handlers are grouped by
 //! resource: cluster, node, service, stack, task, network, volume and so on. A handler takes one of three
 //! forms:
 //!
-//! - A read takes a `View` of the state, which is linearizable unless the request allows stale data, and
+//! - A read takes a `ReadView` of the state, which is linearizable unless the request allows stale data, and
 //!   converts objects to their wire types.
 //! - A write validates the request, builds a `WriteContext` from the caller and the request id, and passes a
 //!   planning closure to `Api::write`. The closure may run several times, for example after a conflict, and
@@ -31,11 +31,6 @@ mod task;
 mod volume;
 mod why;
 
-use std::pin::Pin;
-
-use futures::Stream;
-use tonic::{Response, Status};
-
 use super::Api;
 pub(crate) use cluster::backup::BACKUPS_MAX;
 pub(super) use image::prune as prune_images;
@@ -46,6 +41,3 @@ pub(super) use volume::mover::run as move_volumes;
 /// Implements the `shoal.v1.Control` gRPC service.
 #[derive(Clone)]
 pub struct ControlService(pub(crate) Api);
-
-pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-pub(crate) type RpcResult<T> = Result<Response<T>, Status>;

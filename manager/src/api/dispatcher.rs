@@ -26,18 +26,15 @@ mod reports;
 mod session;
 mod sessions;
 
-use std::pin::Pin;
-
-use futures::Stream;
 use shoal_core::seen::SeenError;
 use shoal_identity::Caller;
 use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::object::node::NodeState;
+use shoal_proto::wire;
 use shoal_proto::wire::dispatcher_server::Dispatcher;
-use shoal_proto::wire::{self, InvalidField};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Streaming};
 
-use super::Api;
+use super::{Api, ResponseStream, RpcResult, parse_field};
 pub(crate) use bulk::{AgentRequest, AgentResponse, BulkConnections, query_agent, send_request};
 pub(crate) use pipe::{LOG_PIPES_MAX, PIPES_MAX, Pipe, PipeProtocol};
 pub(crate) use reports::ReportQueue;
@@ -47,18 +44,13 @@ pub(crate) use sessions::Sessions;
 #[derive(Clone)]
 pub struct DispatcherService(pub(crate) Api);
 
-type DownStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-
 #[tonic::async_trait]
 impl Dispatcher for DispatcherService {
-    type SessionStream = DownStream<wire::SessionDown>;
-    type FetchContentStream = DownStream<wire::ContentChunk>;
-    type BulkStream = DownStream<wire::BulkDown>;
+    type SessionStream = ResponseStream<wire::SessionDown>;
+    type FetchContentStream = ResponseStream<wire::ContentChunk>;
+    type BulkStream = ResponseStream<wire::BulkDown>;
 
-    async fn session(
-        &self,
-        request: Request<Streaming<wire::SessionUp>>,
-    ) -> Result<Response<Self::SessionStream>, Status> {
+    async fn session(&self, request: Request<Streaming<wire::SessionUp>>) -> RpcResult<Self::SessionStream> {
         let caller = Caller::from_request(&request)?.clone();
         let node = caller.node()?;
         session::open(&self.0, &caller, node, request.into_inner())
@@ -69,13 +61,10 @@ impl Dispatcher for DispatcherService {
     async fn heartbeat(
         &self,
         request: Request<wire::HeartbeatRequest>,
-    ) -> Result<Response<wire::HeartbeatResponse>, Status> {
+    ) -> RpcResult<wire::HeartbeatResponse> {
         let node = Caller::from_request(&request)?.node()?;
         let message = request.into_inner();
-        let session: SessionId = message
-            .session_id
-            .parse()
-            .map_err(|error| InvalidField::new("session_id", format!("{error}")))?;
+        let session: SessionId = parse_field("session_id", &message.session_id)?;
         let period_ms = self.0.record_heartbeat(node, session, message.applied_index);
         Ok(Response::new(wire::HeartbeatResponse {
             known: period_ms.is_some(),
@@ -86,15 +75,12 @@ impl Dispatcher for DispatcherService {
     async fn fetch_content(
         &self,
         request: Request<wire::FetchContentRequest>,
-    ) -> Result<Response<Self::FetchContentStream>, Status> {
+    ) -> RpcResult<Self::FetchContentStream> {
         let node = Caller::from_request(&request)?.node()?;
         content::fetch(&self.0, node, &request.into_inner().version_id).map(Response::new)
     }
 
-    async fn bulk(
-        &self,
-        request: Request<Streaming<wire::BulkUp>>,
-    ) -> Result<Response<Self::BulkStream>, Status> {
+    async fn bulk(&self, request: Request<Streaming<wire::BulkUp>>) -> RpcResult<Self::BulkStream> {
         let node = Caller::from_request(&request)?.node()?;
         bulk::attach(&self.0, node, request.into_inner())
             .await
@@ -106,13 +92,10 @@ impl Api {
     /// Records a heartbeat and returns the heartbeat period in milliseconds. Returns `None` if the session is
     /// not the node's current one on this manager.
     fn record_heartbeat(&self, node: NodeId, session: SessionId, reported_index: u64) -> Option<u64> {
-        let applied = self
-            .inner
-            .sessions
-            .record_applied(node, session, reported_index)?;
-        let state = self.inner.machine.state();
+        let applied = self.sessions.record_applied(node, session, reported_index)?;
+        let state = self.machine.state();
         let period_ms = state.cluster_spec().heartbeat_period_ms;
-        let recorded = self.inner.leader.with_seen(|seen, now| {
+        let recorded = self.leader.with_seen(|seen, now| {
             let entry = seen.node(node);
             let advanced = entry.is_some_and(|entry| entry.applied_index < applied);
             let same_period = entry.is_some_and(|entry| entry.period_ms == Some(period_ms));
@@ -122,7 +105,7 @@ impl Api {
         });
         let (advanced, same_period) = recorded?.ok()?;
         if advanced {
-            self.inner.leader.notify_ack();
+            self.leader.notify_ack();
         }
         let ready = state
             .node(node)
@@ -130,7 +113,7 @@ impl Api {
         // Wake the leader if the node is not ready or its period changed. A new period can bring the liveness
         // deadline forward.
         if !same_period || !ready {
-            self.inner.leader.wake();
+            self.leader.wake();
         }
         Some(period_ms)
     }

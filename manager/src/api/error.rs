@@ -15,15 +15,13 @@ use shoal_core::state::{Conflict, EncodeError, ObjectKey, State};
 use shoal_proto::level::{self, Addition};
 use tonic::{Code, Status};
 
+use crate::ca::AdmissionError;
 use crate::raft::{MembershipError, RequestError};
 
 /// Converts the error of a request that the core rejected.
 pub(crate) fn from_rejection(error: impl Into<PlanError>) -> Status {
-    let PlanError {
-        kind: ground,
-        message,
-    } = error.into();
-    match ground {
+    let PlanError { kind, message } = error.into();
+    match kind {
         ErrorKind::Invalid => Status::invalid_argument(message),
         ErrorKind::NotFound => Status::not_found(message),
         ErrorKind::AlreadyInUse => Status::already_exists(message),
@@ -125,10 +123,10 @@ pub(crate) fn quorum_lost(error: &RequestError) -> Status {
 }
 
 /// Converts the error of a proposal that cannot be encoded as a log entry.
-pub(crate) fn from_encode_error(error: &EncodeError) -> Status {
-    match error {
+pub(crate) fn from_encode_error(error: EncodeError) -> Status {
+    match &error {
         EncodeError::Limit(limit) => Status::resource_exhausted(limit.to_string()),
-        EncodeError::Content(level::EncodeError::Level(addition)) => self::upgrade_required(addition),
+        EncodeError::Content(level::EncodeError::Level(addition)) => upgrade_required(addition),
         EncodeError::Content(_) | EncodeError::Io(_) => Status::internal(error.to_string()),
     }
 }
@@ -136,4 +134,24 @@ pub(crate) fn from_encode_error(error: &EncodeError) -> Status {
 /// Returns the status for a request that needs a feature above the cluster's level.
 pub(crate) fn upgrade_required(addition: &Addition) -> Status {
     Status::failed_precondition(level::upgrade_needed(addition.feature, addition.level))
+}
+
+impl From<AdmissionError> for Status {
+    fn from(error: AdmissionError) -> Self {
+        let code = match error {
+            AdmissionError::NoCluster => Code::Unavailable,
+            AdmissionError::TokenRequired | AdmissionError::Token(_) | AdmissionError::OtherNode(_) => {
+                Code::PermissionDenied
+            }
+            AdmissionError::NodeRemoved(_)
+            | AdmissionError::StaleKey(_)
+            | AdmissionError::ClockBehind { .. }
+            | AdmissionError::ManagerTooOld { .. }
+            | AdmissionError::NotReconnectable(_)
+            | AdmissionError::ClonedHost(_)
+            | AdmissionError::FormerManager => Code::FailedPrecondition,
+            AdmissionError::LimitExceeded { .. } => Code::ResourceExhausted,
+        };
+        Self::new(code, error.to_string())
+    }
 }

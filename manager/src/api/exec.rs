@@ -5,18 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::state::State;
-use shoal_identity::Caller;
-use shoal_proto::object::Actor;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::spec::command::{AttachMode, CommandSpec, TerminalSize};
 use shoal_proto::wire::{self, InvalidField, bulk_down, bulk_up, exec_down, exec_up};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::Api;
-use super::control::{ResponseStream, ServiceOrTask, service_or_task};
+use super::control::{ServiceOrTask, service_or_task};
 use super::dispatcher::{Pipe, PipeProtocol};
-use super::read::ReadConsistency;
+use super::write::operator;
+use super::{Api, ResponseStream, RpcResult, first_message};
 
 /// Time limit for the client's start message.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,11 +22,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn exec(
     api: &Api,
     request: Request<Streaming<wire::ExecUp>>,
-) -> Result<Response<ResponseStream<wire::ExecDown>>, Status> {
-    let operator = match Caller::from_request(&request)?.actor() {
-        Actor::Operator(name) => name,
-        other => return Err(Status::permission_denied(format!("{other:?} is not an operator"))),
-    };
+) -> RpcResult<ResponseStream<wire::ExecDown>> {
+    let operator = operator(&request)?;
     let mut requests = request.into_inner();
     let start = start(&mut requests).await?;
     let command: CommandSpec = start
@@ -36,7 +31,7 @@ pub(super) async fn exec(
         .unwrap_or_default()
         .try_into()
         .map_err(|error: InvalidField| error.within("command"))?;
-    let view = api.view(ReadConsistency::from_stale_flag(false)).await?;
+    let view = api.linearizable_view().await?;
     let task = resolve_task(&view.state, &start.r#ref)?;
     let node = connected_node(api, &view.state, &task)?;
     tracing::info!(
@@ -63,12 +58,7 @@ pub(super) async fn exec(
 }
 
 async fn start(requests: &mut Streaming<wire::ExecUp>) -> Result<wire::ExecStart, Status> {
-    let first = tokio::time::timeout(START_TIMEOUT, requests.message()).await;
-    let first = first.map_err(|_| {
-        Status::deadline_exceeded(format!(
-            "timed out after {START_TIMEOUT:?} waiting for the command to run"
-        ))
-    })??;
+    let first = first_message(requests, START_TIMEOUT, "the command to run").await?;
     match first.and_then(|up| up.message) {
         Some(exec_up::Message::Start(start)) => Ok(start),
         _ => Err(Status::invalid_argument(
@@ -150,7 +140,7 @@ fn connected_node(api: &Api, state: &State, task: &Task) -> Result<Arc<Node>, St
     let node = task.plan.node.and_then(|id| state.node(id)).cloned();
     let node = node
         .ok_or_else(|| Status::failed_precondition(format!("task {} is not assigned to a node", task.id)))?;
-    if api.inner.sessions.is_open(node.id) {
+    if api.sessions.is_open(node.id) {
         return Ok(node);
     }
     Err(Status::unavailable(format!(

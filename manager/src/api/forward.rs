@@ -36,7 +36,7 @@ const MANAGERS_METADATA: &str = "shoal-managers";
 /// Length of the gRPC frame header: a compression flag and the message length.
 const FRAME_HEADER_BYTES: usize = 5;
 
-/// Forwards requests to the leader. Clones share their state.
+/// A tower layer that forwards requests to the leader. Clones share their state.
 #[derive(Clone)]
 pub struct Forwarder(Arc<ForwarderState>);
 
@@ -280,23 +280,13 @@ impl ForwarderState {
     }
 }
 
-/// A tower layer that applies [`Forwarder`] to a service.
-#[derive(Clone)]
-pub struct ForwardLayer(Forwarder);
-
-impl ForwardLayer {
-    pub(super) fn new(forwarder: Forwarder) -> Self {
-        Self(forwarder)
-    }
-}
-
-impl<S> Layer<S> for ForwardLayer {
+impl<S> Layer<S> for Forwarder {
     type Service = ForwardService<S>;
 
     fn layer(&self, inner: S) -> ForwardService<S> {
         ForwardService {
             inner,
-            forwarder: self.0.clone(),
+            forwarder: self.clone(),
         }
     }
 }
@@ -346,8 +336,11 @@ where
         let started = Instant::now();
         Box::pin(async move {
             let mut response = match route(&forwarder, rule, request).await {
-                Ok(Route::Local(request)) => inner.call(request).await?,
-                Ok(Route::Forwarded(response)) => response,
+                Ok((request, None)) => inner.call(request).await?,
+                Ok((request, Some(leader))) => forwarder
+                    .forward(&leader, rule, request)
+                    .await
+                    .unwrap_or_else(Status::into_http),
                 Err(status) => status.into_http(),
             };
             forwarder.add_metadata(&mut response);
@@ -357,16 +350,12 @@ where
     }
 }
 
-enum Route {
-    Local(http::Request<Body>),
-    Forwarded(http::Response<Body>),
-}
-
+/// Returns the request with the leader to forward it to, or with `None` if this manager handles it.
 async fn route(
     forwarder: &Forwarder,
     rule: ForwardRule,
     request: http::Request<Body>,
-) -> Result<Route, Status> {
+) -> Result<(http::Request<Body>, Option<RaftMember>), Status> {
     let request = match rule {
         ForwardRule::LeaderUnlessStaleField1 | ForwardRule::LeaderUnlessStaleField2 => {
             let (head, body) = request.into_parts();
@@ -379,19 +368,13 @@ async fn route(
             let stale = allows_stale(rule, &frame);
             let request = http::Request::from_parts(head, Body::new(axum::body::Body::from(frame)));
             if stale {
-                return Ok(Route::Local(request));
+                return Ok((request, None));
             }
             request
         }
         ForwardRule::Leader | ForwardRule::LeaderDedicated | ForwardRule::Local => request,
     };
-    match forwarder.remote_leader().await? {
-        None => Ok(Route::Local(request)),
-        Some(leader) => forwarder
-            .forward(&leader, rule, request)
-            .await
-            .map(Route::Forwarded),
-    }
+    Ok((request, forwarder.remote_leader().await?))
 }
 
 #[cfg(test)]

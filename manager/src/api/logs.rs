@@ -21,9 +21,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::Api;
-use super::control::{ResponseStream, ServiceOrTask, service_or_task};
+use super::control::{ServiceOrTask, service_or_task};
 use super::dispatcher::Pipe;
+use super::{Api, ResponseStream, RpcResult};
+use crate::names::node_name;
 
 /// Number of lines buffered for a slow client.
 const BUFFERED_LINES_MAX: usize = 256;
@@ -42,11 +43,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) async fn read(
     api: &Api,
     request: Request<wire::ReadServiceLogsRequest>,
-) -> Result<Response<ResponseStream<wire::LogLine>>, Status> {
-    let permit = super::try_acquire(&api.inner.log_readers, "log and pull requests", READERS_MAX)?;
+) -> RpcResult<ResponseStream<wire::LogLine>> {
+    let permit = api.log_readers.try_acquire()?;
     let request = request.into_inner();
     let options = request.options.unwrap_or_default();
-    let selection = LogSelection::from_request(&api.inner.machine.state(), request)?;
+    let selection = LogSelection::from_request(&api.state(), request)?;
     let (out, lines) = mpsc::channel(BUFFERED_LINES_MAX);
     let reader = ServiceLogReader {
         api: api.clone(),
@@ -114,7 +115,6 @@ impl LogSelection {
 fn has_container(api: &Api, task: &Task) -> bool {
     let is_starting = || {
         let progress = api
-            .inner
             .leader
             .with_seen(|seen, _| seen.progress(task.id).map(|progress| progress.state));
         progress.flatten() == Some(TaskState::Starting)
@@ -169,7 +169,7 @@ struct ServiceLogReader {
 
 impl ServiceLogReader {
     async fn run(mut self) {
-        let (out, stop) = (self.out.clone(), self.api.inner.stop.clone());
+        let (out, stop) = (self.out.clone(), self.api.stop.clone());
         let ended = tokio::select! {
             ended = self.stream_lines() => ended,
             () = out.closed() => return,
@@ -218,7 +218,7 @@ impl ServiceLogReader {
     /// Requests the logs of all pending tasks from their nodes. `tail` applies to tasks that are new to this
     /// reader.
     async fn poll_tasks(&mut self, tail: Option<u64>) {
-        let state = self.api.inner.machine.state();
+        let state = self.api.state();
         let since_ns = self.options.since_ns;
         let mut pending: BTreeMap<(NodeId, ReadStart), Vec<TaskId>> = BTreeMap::new();
         let (mut requested, mut skipped) = (0, 0);
@@ -293,10 +293,8 @@ impl ServiceLogReader {
         let (Some(part), Err(status)) = (self.streams.remove(&number), on_stream_end) else {
             return;
         };
-        let state = self.api.inner.machine.state();
-        let name = state
-            .node(part.node)
-            .map_or_else(|| part.node.to_string(), |node| node.name().into_owned());
+        let state = self.api.state();
+        let name = node_name(&state, part.node);
         let tasks = match part.tasks.keys().next() {
             Some(one) if part.tasks.len() == 1 => format!("task {one}"),
             _ => format!("{} tasks", part.tasks.len()),
@@ -327,7 +325,7 @@ impl ServiceLogReader {
     /// Fails if this manager has lost leadership, because agents keep sessions only with the leader. Open
     /// streams of individually named tasks continue without leadership.
     fn check_leadership(&self) -> Result<(), Status> {
-        let is_leader = self.api.inner.leader.watch_term().borrow().is_some();
+        let is_leader = self.api.leader.watch_term().borrow().is_some();
         if is_leader || (self.selection.services.is_empty() && !self.streams.is_empty()) {
             return Ok(());
         }
@@ -337,7 +335,7 @@ impl ServiceLogReader {
     /// Returns whether no more output can arrive. Never true if a service is selected, because it can start
     /// new tasks.
     fn is_finished(&self) -> bool {
-        let state = self.api.inner.machine.state();
+        let state = self.api.state();
         let may_have_output = |id: &TaskId| {
             let has_ended = state.task(*id).is_none_or(|task| task.status.state.is_terminal());
             !has_ended && !matches!(self.read_states.get(id), Some(ReadState::Requested))

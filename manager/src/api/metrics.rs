@@ -30,7 +30,7 @@ pub(super) fn describe_histograms() {
 impl Api {
     /// Renders the labelled part of `/metrics` from this manager's local state.
     pub async fn metrics(self) -> String {
-        let (view, elections) = (self.local_view(), self.inner.notices.leader_changes());
+        let (view, elections) = (self.local_view(), self.notices.leader_changes());
         let reports = managers::reports(&self, &view);
         let page =
             tokio::task::spawn_blocking(move || render(&view.state, &view.status(), &reports, elections));

@@ -94,7 +94,7 @@ struct LastObservation {
 
 /// Records notices until the API stops.
 pub(super) async fn observe(api: Api) {
-    let mut leadership = api.inner.raft.leadership();
+    let mut leadership = api.raft.leadership();
     let mut observed = LastObservation::default();
     loop {
         let view = api.local_view();
@@ -110,14 +110,14 @@ pub(super) async fn observe(api: Api) {
         tokio::select! {
             () = tokio::time::sleep(INTERVAL) => {}
             Ok(()) = leadership.changed() => {}
-            () = api.inner.stop.cancelled() => return,
+            () = api.stop.cancelled() => return,
         }
     }
 }
 
 impl LastObservation {
     fn record_leader(&mut self, api: &Api, view: &ReadView) {
-        let (raft, notices) = (&api.inner.raft, &api.inner.notices);
+        let (raft, notices) = (&api.raft, &api.notices);
         let quorum_lost = raft.is_quorum_lost();
         if quorum_lost && !self.quorum_lost {
             tracing::warn!("{}", raft.no_quorum_error());
@@ -156,11 +156,11 @@ impl LastObservation {
         for Problem { kind, name, health } in problems {
             let key = (kind, name);
             if previous.remove(&key) != Some(health.state) {
-                if health.state > HealthState::Unknown && api.inner.raft.current_leadership().is_leader() {
+                if health.state > HealthState::Unknown && api.raft.current_leadership().is_leader() {
                     tracing::warn!("{} {} is {health}", key.0, key.1);
                 }
                 if key.0 == "service" {
-                    api.inner.notices.push(
+                    api.notices.push(
                         view,
                         (&key.0, &key.1),
                         health.state.as_str(),
@@ -174,8 +174,7 @@ impl LastObservation {
             .into_keys()
             .filter(|(kind, name)| kind == "service" && view.state.service_named(name).is_some())
         {
-            api.inner
-                .notices
+            api.notices
                 .push(view, (&kind, &name), "recovered", "has recovered".to_owned());
         }
     }

@@ -6,31 +6,18 @@ use std::sync::Arc;
 use shoal_core::seen::Seen;
 use shoal_core::state::State;
 use shoal_core::status;
+use shoal_proto::object::cluster::Cluster;
 use shoal_proto::time::Timestamp;
 use tonic::{Response, Status};
 
-use super::Api;
+use super::{Api, error};
+use crate::ca::{AdmissionError, Authority};
 
 /// Response metadata key for the index of the state that the response was read from.
 pub(crate) const INDEX_METADATA: &str = "shoal-index";
 /// Response metadata key for the age of a stale read: the milliseconds for which this manager has had no
 /// leader or a full disk. Zero means that the state is at most one election timeout behind.
 pub(crate) const AGE_METADATA: &str = "shoal-age-ms";
-
-/// The consistency that a read requires.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReadConsistency {
-    /// Reflects every write that was acknowledged before the request.
-    Linearizable,
-    /// Uses this manager's local state, which may lag behind.
-    Stale,
-}
-
-impl ReadConsistency {
-    pub(crate) const fn from_stale_flag(stale: bool) -> Self {
-        if stale { Self::Stale } else { Self::Linearizable }
-    }
-}
 
 /// A consistent snapshot of the state, for serving one request.
 pub(crate) struct ReadView {
@@ -44,28 +31,31 @@ pub(crate) struct ReadView {
 }
 
 impl Api {
-    /// Returns a view with the requested consistency. A linearizable read first waits for a Raft read
-    /// barrier.
-    pub(crate) async fn view(&self, consistency: ReadConsistency) -> Result<ReadView, Status> {
-        if consistency == ReadConsistency::Stale {
+    /// Returns the local view if the request allows a stale read, and a linearizable view otherwise.
+    pub(crate) async fn view(&self, stale: bool) -> Result<ReadView, Status> {
+        if stale {
             return Ok(self.local_view());
         }
-        self.inner.raft.read_barrier().await?;
-        Ok(ReadView {
-            state: self.inner.machine.state(),
-            age_ms: None,
-            now: self.inner.leader.now(),
-            seen: self.inner.leader.with_seen(|seen, _| seen.clone()),
-        })
+        self.linearizable_view().await
+    }
+
+    /// Returns a view that reflects every write that was acknowledged before the call.
+    pub(crate) async fn linearizable_view(&self) -> Result<ReadView, Status> {
+        self.raft.read_barrier().await?;
+        Ok(self.view_with_age(None))
     }
 
     /// Returns a view of this manager's local state, with its age.
     pub(crate) fn local_view(&self) -> ReadView {
+        self.view_with_age(Some(self.forwarder.behind_ms()))
+    }
+
+    fn view_with_age(&self, age_ms: Option<u64>) -> ReadView {
         ReadView {
-            state: self.inner.machine.state(),
-            age_ms: Some(self.inner.forwarder.behind_ms()),
-            now: self.inner.leader.now(),
-            seen: self.inner.leader.with_seen(|seen, _| seen.clone()),
+            state: self.state(),
+            age_ms,
+            now: self.leader.now(),
+            seen: self.leader.with_seen(|seen, _| seen.clone()),
         }
     }
 }
@@ -93,4 +83,14 @@ impl ReadView {
         }
         response
     }
+}
+
+/// Returns the cluster object, which a manager lacks only until it has applied the first log entry.
+pub(crate) fn require_cluster(state: &State) -> Result<&Cluster, Status> {
+    Ok(state.cluster().ok_or(AdmissionError::NoCluster)?)
+}
+
+/// Loads the cluster's root CA.
+pub(crate) fn authority(cluster: &Cluster) -> Result<Authority, Status> {
+    Authority::from_state(&cluster.ca).map_err(error::internal)
 }

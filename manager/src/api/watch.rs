@@ -15,9 +15,9 @@ use tokio::sync::{mpsc, watch as channel};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::Api;
-use super::control::{ResponseStream, TaskProgress, progress, task_row};
+use super::control::{TaskProgress, progress, task_row};
 use super::write::id_of;
+use super::{Api, ResponseStream, RpcResult, parse_field};
 
 /// Maximum interval between two `Current` messages, which serve as keep-alives.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -49,13 +49,13 @@ const KINDS: &[ObjectKind] = &[
 pub(super) async fn watch(
     api: &Api,
     request: Request<wire::WatchRequest>,
-) -> Result<Response<ResponseStream<wire::WatchEvent>>, Status> {
+) -> RpcResult<ResponseStream<wire::WatchEvent>> {
     let request = request.into_inner();
     let kinds = kinds(&request.kinds)?;
     let services = services(&request.service_ids)?;
-    let mut applied = api.inner.machine.applied();
+    let mut applied = api.machine.applied();
     let from = match request.since {
-        _ if request.oldest => api.inner.machine.oldest_index(),
+        _ if request.oldest => api.machine.events().oldest(),
         0 => *applied.borrow(),
         since => since,
     };
@@ -68,30 +68,26 @@ pub(super) async fn watch(
              manager"
         )));
     }
-    let permit = super::try_acquire(&api.inner.watchers, "watches", WATCHERS_MAX)?;
+    let permit = api.watchers.try_acquire()?;
     let (out, events) = mpsc::channel(BUFFERED_EVENTS_MAX);
     let watcher = Watcher {
         api: api.clone(),
         kinds,
         services,
-        detail: if request.before {
-            EventDetail::BeforeAndAfter
-        } else {
-            EventDetail::After
-        },
+        with_previous_version: request.before,
         upto: from,
         sent_progress: TaskProgress::new(),
         next_notice: request.notices.then(|| {
             if request.oldest {
                 0
             } else {
-                api.inner.notices.first_after(from)
+                api.notices.first_after(from)
             }
         }),
         out,
     };
     if request.oldest {
-        let discarded_until_ms = api.inner.machine.discarded_until().as_ms();
+        let discarded_until_ms = api.machine.events().discarded_until().as_ms();
         let first = wire::WatchEvent {
             index: from,
             what: Some(What::Current(true)),
@@ -132,32 +128,19 @@ fn services(ids: &[String]) -> Result<BTreeSet<ServiceId>, InvalidField> {
             format!("too many services ({}): the limit is {SERVICES_MAX}", ids.len()),
         ));
     }
-    ids.iter()
-        .map(|id| {
-            id.parse()
-                .map_err(|error| InvalidField::new("service_ids", format!("{error}")))
-        })
-        .collect()
+    ids.iter().map(|id| parse_field("service_ids", id)).collect()
 }
 
 /// The watch has ended, because the client disconnected or the manager is stopping.
 struct WatchClosed;
-
-/// The versions of a changed object that an event includes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum EventDetail {
-    /// Only the new version.
-    After,
-    /// The previous version and the new one.
-    BeforeAndAfter,
-}
 
 struct Watcher {
     api: Api,
     kinds: BTreeSet<ObjectKind>,
     /// The services to watch. Empty means no filter.
     services: BTreeSet<ServiceId>,
-    detail: EventDetail,
+    /// Whether an event also includes the changed object's previous version.
+    with_previous_version: bool,
     upto: u64,
     sent_progress: TaskProgress,
     /// The number of the next notice to send. `None` if the client wants no notices.
@@ -167,7 +150,7 @@ struct Watcher {
 
 impl Watcher {
     async fn run(mut self, mut applied: channel::Receiver<u64>) {
-        let stop = self.api.inner.stop.clone();
+        let stop = self.api.stop.clone();
         let mut current = tokio::time::interval(KEEPALIVE_INTERVAL);
         let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
         applied.mark_changed();
@@ -197,13 +180,14 @@ impl Watcher {
             kinds: self.kinds.clone(),
             ..WatchFilter::default()
         };
-        match self.api.inner.machine.events_since(self.upto, &interest) {
+        let result = self.api.machine.events().since(self.upto, &interest);
+        match result {
             WatchResult::Resync { newest } => {
                 self.upto = newest;
                 self.send(newest, What::Resync(true)).await
             }
             WatchResult::Events { upto, events } => {
-                let state = self.api.inner.machine.state();
+                let state = self.api.state();
                 let matching: Vec<_> = events
                     .into_iter()
                     .filter(|(_, event)| self.matches_services(event))
@@ -235,7 +219,7 @@ impl Watcher {
         let due = self
             .next_notice
             .as_mut()
-            .map(|next| self.api.inner.notices.take(next, upto));
+            .map(|next| self.api.notices.take(next, upto));
         for event in due.unwrap_or_default() {
             self.out.send(Ok(event)).await.map_err(|_| WatchClosed)?;
         }
@@ -268,9 +252,7 @@ impl Watcher {
         event: &StateEvent,
         index: u64,
     ) -> Option<Box<wire::WatchEvent>> {
-        let object = event
-            .before()
-            .filter(|_| self.detail == EventDetail::BeforeAndAfter)?;
+        let object = event.before().filter(|_| self.with_previous_version)?;
         let what = self.object_message(state, object);
         Some(Box::new(wire::WatchEvent {
             index,
@@ -298,7 +280,7 @@ impl Watcher {
     /// Sends changes in task progress, such as image pulls and container creation. Only the leader has this
     /// information, because it is not replicated.
     async fn send_progress(&mut self) -> Result<(), WatchClosed> {
-        let state = self.api.inner.machine.state();
+        let state = self.api.state();
         let tasks: Vec<_> = self
             .services
             .iter()
@@ -326,15 +308,14 @@ impl Watcher {
         what: What,
         previous_version: Option<Box<wire::WatchEvent>>,
     ) -> Result<(), WatchClosed> {
-        self.out
-            .send(Ok(wire::WatchEvent {
-                index,
-                at_ms: self.api.inner.machine.time_of(index).unwrap_or_default().as_ms(),
-                what: Some(what),
-                before: previous_version,
-                ..Default::default()
-            }))
-            .await
-            .map_err(|_| WatchClosed)
+        let at = self.api.machine.events().time_of(index);
+        let event = wire::WatchEvent {
+            index,
+            at_ms: at.unwrap_or_default().as_ms(),
+            what: Some(what),
+            before: previous_version,
+            ..Default::default()
+        };
+        self.out.send(Ok(event)).await.map_err(|_| WatchClosed)
     }
 }

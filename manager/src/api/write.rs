@@ -11,13 +11,13 @@ use shoal_core::state::{Conflict, Group, GroupResult, ObjectKey, Proposal, State
 use shoal_identity::Caller;
 use shoal_proto::id::RequestId;
 use shoal_proto::level;
-use shoal_proto::object::{Cause, ObjectKind};
-use shoal_proto::time::Timestamp;
+use shoal_proto::object::{Actor, Cause, ObjectKind};
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Status};
 
 use super::{Api, error};
-use crate::state_machine::ApplyReply;
+use crate::raft::RaftHandle;
+use crate::state_machine::{ApplyReply, new_cause};
 
 /// Maximum number of times that a write is planned when it keeps conflicting with concurrent changes.
 const ATTEMPTS_MAX: usize = 8;
@@ -27,15 +27,8 @@ const ATTEMPTS_MAX: usize = 8;
 pub(crate) struct WriteContext {
     pub(crate) request: RequestId,
     pub(crate) cause: Cause,
-    mode: WriteMode,
-}
-
-/// Whether a write is committed or only validated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WriteMode {
-    Commit,
-    /// Dry run: fails as the real write would, but proposes no entry.
-    DryRun,
+    /// A dry run fails as the real write would, but proposes no entry.
+    dry_run: bool,
 }
 
 impl WriteContext {
@@ -52,36 +45,31 @@ impl WriteContext {
                 actor: caller.actor(),
                 action,
             },
-            mode: WriteMode::Commit,
+            dry_run: false,
         })
     }
 
     /// Creates the context for a write that the leader initiates, with a new request id.
     pub(crate) fn for_leader(api: &Api, action: String) -> Self {
         Self {
-            request: api.with_ids(|ids| ids.request(api.inner.leader.now())),
-            cause: Cause {
-                action,
-                ..Cause::default()
-            },
-            mode: WriteMode::Commit,
+            request: api.with_ids(|ids| ids.request(api.leader.now())),
+            cause: new_cause(Actor::Leader, action),
+            dry_run: false,
         }
     }
 
     /// Makes the write a dry run if `dry_run` is set.
     pub(crate) const fn with_dry_run(mut self, dry_run: bool) -> Self {
-        if dry_run {
-            self.mode = WriteMode::DryRun;
-        }
+        self.dry_run = dry_run;
         self
     }
 
     /// Returns the name under which the caller is recorded as a writer.
     pub(crate) fn writer(&self) -> String {
         match &self.cause.actor {
-            shoal_proto::object::Actor::Operator(name) => name.clone(),
-            shoal_proto::object::Actor::Node(node) => format!("node {node}"),
-            shoal_proto::object::Actor::Leader => "leader".to_owned(),
+            Actor::Operator(name) => name.clone(),
+            Actor::Node(node) => format!("node {node}"),
+            Actor::Leader => "leader".to_owned(),
         }
     }
 }
@@ -114,11 +102,14 @@ pub(crate) fn split_request<T>(request: Request<T>) -> Result<(Caller, T), Statu
     Ok((caller, request.into_inner()))
 }
 
-/// Whether a read barrier has confirmed that the local state is up to date.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum StateFreshness {
-    Assumed,
-    Confirmed,
+/// Returns the name of the operator who sent the request.
+pub(crate) fn operator<T>(request: &Request<T>) -> Result<String, Status> {
+    match Caller::from_request(request)?.actor() {
+        Actor::Operator(name) => Ok(name),
+        Actor::Node(_) | Actor::Leader => Err(Status::permission_denied(
+            "only an operator can make this request",
+        )),
+    }
 }
 
 /// The result of a successful write. `written` is empty for a no-op or a dry run.
@@ -138,82 +129,67 @@ impl Api {
         mut plan: impl FnMut(&mut PlanContext<'_>) -> Result<Group, Status> + Send,
     ) -> Result<WriteOutcome, Status> {
         let mut last_conflict = None;
-        let mut freshness = StateFreshness::Assumed;
+        let mut passed_barrier = false;
         for _ in 0..ATTEMPTS_MAX {
-            let state = self.inner.machine.state();
+            let state = self.machine.state();
             if let Some(record) = state.idempotency_record(context.request) {
                 return self.outcome(record.index, &record.results);
             }
-            let now = self.inner.leader.now();
-            let run_plan = self.run_plan(&mut plan, &state, now);
-            let commits = context.mode == WriteMode::Commit;
-            let writes = commits && run_plan.as_ref().is_ok_and(|group| !group.is_empty());
-            if !writes && freshness == StateFreshness::Assumed {
+            let now = self.leader.now();
+            let planned = self.with_ids(|ids| {
+                plan(&mut PlanContext {
+                    state: &state,
+                    ids,
+                    now,
+                })
+            });
+            let commits = !context.dry_run;
+            let writes = commits && planned.as_ref().is_ok_and(|group| !group.is_empty());
+            if !writes && !passed_barrier {
                 // Guards protect a write from stale state. An error, a no-op or a dry run has no guards, so
                 // plan it again after a read barrier.
-                self.inner.raft.read_barrier().await?;
-                freshness = StateFreshness::Confirmed;
+                self.raft.read_barrier().await?;
+                passed_barrier = true;
                 continue;
             }
-            let group = run_plan?;
+            let group = planned?;
             if !commits && let Some(addition) = level::missing_at(state.level(), &group) {
                 return Err(error::upgrade_required(addition));
             }
             if group.is_empty() || !commits {
-                let (index, written) = (state.index(), Vec::new());
+                let index = state.index();
                 return Ok(WriteOutcome {
                     index,
-                    written,
+                    written: Vec::new(),
                     state,
                 });
             }
             let proposal =
                 Proposal::new(now, context.cause.clone(), vec![group]).with_request(context.request);
-            let reply = self.propose(proposal).await?;
+            let reply = propose(&self.raft, &self.state(), proposal).await?;
             match reply.results.first() {
                 Some(Err(conflict)) if is_transient(conflict) => last_conflict = Some(conflict.clone()),
                 _ => return self.outcome(reply.index, &reply.results),
             }
         }
         let conflict = last_conflict.expect("only conflicts exhaust the write attempts");
-        Err(error::from_conflict(&self.inner.machine.state(), &conflict))
+        Err(error::from_conflict(&self.machine.state(), &conflict))
     }
 
-    fn run_plan(
-        &self,
-        plan: &mut (impl FnMut(&mut PlanContext<'_>) -> Result<Group, Status> + Send),
-        state: &State,
-        now: Timestamp,
-    ) -> Result<Group, Status> {
-        let mut ids = self.inner.ids.lock().unwrap_or_else(PoisonError::into_inner);
-        plan(&mut PlanContext {
-            state,
-            ids: &mut ids,
-            now,
-        })
-    }
-
-    /// Proposes one log entry and decodes the state machine's reply.
-    pub(crate) async fn propose(&self, mut proposal: Proposal) -> Result<ApplyReply, Status> {
-        let entry = self.inner.machine.state().encode_entry(&mut proposal);
-        let entry = entry.map_err(|error| error::from_encode_error(&error))?;
-        let (_, reply) = self.inner.raft.propose(entry).await?;
-        rmp_serde::from_slice(&reply).map_err(|error| {
-            Status::internal(format!("failed to decode the state machine's response: {error}"))
-        })
+    /// Commits one group without a request id or retries.
+    pub(crate) async fn commit(&self, cause: Cause, group: Group) -> Result<(), Status> {
+        let proposal = Proposal::new(self.leader.now(), cause, vec![group]);
+        commit(&self.raft, &self.state(), proposal).await
     }
 
     fn outcome(&self, index: u64, results: &[GroupResult]) -> Result<WriteOutcome, Status> {
-        let state = self.inner.machine.state();
+        let state = self.machine.state();
         let mut written = Vec::new();
         for result in results {
-            let result = result.as_ref();
-            written.extend(
-                result
-                    .map_err(|conflict| error::from_conflict(&state, conflict))?
-                    .iter()
-                    .cloned(),
-            );
+            match result {
+                Ok(objects) => written.extend_from_slice(objects),
+                Err(conflict) => return Err(error::from_conflict(&state, conflict)),
+            }
         }
         Ok(WriteOutcome {
             index,
@@ -224,8 +200,30 @@ impl Api {
 
     /// Runs `make` with the API's id source, for ids that are needed outside a write.
     pub(crate) fn with_ids<R>(&self, make: impl FnOnce(&mut IdSource) -> R) -> R {
-        make(&mut self.inner.ids.lock().unwrap_or_else(PoisonError::into_inner))
+        make(&mut self.ids.lock().unwrap_or_else(PoisonError::into_inner))
     }
+}
+
+/// Proposes one log entry, encoded at the level of `state`, and decodes the state machine's reply.
+pub(super) async fn propose(
+    raft: &RaftHandle,
+    state: &State,
+    mut proposal: Proposal,
+) -> Result<ApplyReply, Status> {
+    let entry = state
+        .encode_entry(&mut proposal)
+        .map_err(error::from_encode_error)?;
+    let (_, reply) = raft.propose(entry).await?;
+    rmp_serde::from_slice(&reply)
+        .map_err(|error| Status::internal(format!("failed to decode the state machine's response: {error}")))
+}
+
+/// Like [`propose`], but fails if the state machine rejects a group.
+pub(super) async fn commit(raft: &RaftHandle, state: &State, proposal: Proposal) -> Result<(), Status> {
+    for result in propose(raft, state, proposal).await?.results {
+        result.as_ref().map_err(error::from_rejection)?;
+    }
+    Ok(())
 }
 
 impl WriteOutcome {

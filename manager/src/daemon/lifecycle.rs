@@ -323,9 +323,10 @@ async fn publish_running(daemon: &Daemon, manager: &Manager) -> Membership {
 
 /// Stores the managers' addresses, so that this manager can reach them after a restart.
 fn store_addresses(daemon: &Daemon, manager: &Manager) -> Membership {
-    let membership = daemon
-        .identity_store
-        .membership(&manager.live_credentials.load(), manager.manager_addresses());
+    let membership = daemon.identity_store.membership(
+        &manager.live_credentials.load(),
+        manager.machine.manager_addresses(),
+    );
     if !membership.managers.is_empty()
         && let Err(error) = daemon.identity_store.dir.write_membership(&membership)
     {
@@ -349,7 +350,7 @@ async fn watch_for_eviction(daemon: &Daemon, manager: &Manager) -> Eviction {
             MembershipState::Current => caught_up = true,
             MembershipState::Superseded | MembershipState::Unknown => {}
         }
-        let newest = manager.manager_addresses();
+        let newest = manager.machine.manager_addresses();
         if !newest.is_empty() && newest != managers {
             managers = newest;
             let membership = store_addresses(daemon, manager);
@@ -390,7 +391,7 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
     let current = manager.live_credentials.load();
     let membership = daemon
         .identity_store
-        .membership(&current, manager.manager_addresses());
+        .membership(&current, manager.machine.manager_addresses());
     let unchanged = |membership| outcome(membership, MembershipChange::Unchanged, Vec::new());
     match command {
         DaemonCommand::Init(_, responder) => {

@@ -82,9 +82,10 @@ pub(crate) async fn check_membership(daemon: &Daemon, manager: &Manager) -> Opti
             .to_string(),
         None => own_address.clone(),
     };
-    let mut membership = daemon
-        .identity_store
-        .membership(&manager.live_credentials.load(), manager.manager_addresses());
+    let mut membership = daemon.identity_store.membership(
+        &manager.live_credentials.load(),
+        manager.machine.manager_addresses(),
+    );
     membership.managers.retain(|address| *address != own_address);
     match request_join(manager, &membership, &advertise).await {
         Err(status) if is_removed(&status) => Some(Eviction::Removed),

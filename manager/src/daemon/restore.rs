@@ -10,7 +10,7 @@ use shoal_daemon::command::{RestoreCommand, RestoreOutcome};
 use shoal_daemon::data_dir::wipe_dir;
 use shoal_daemon::identity_store::{IdentityStore, Member};
 use shoal_identity::{Credentials, Identity, PrivateKey, Role, Subject, TrustedRoots};
-use shoal_proto::object::Cause;
+use shoal_proto::object::Actor;
 use shoal_proto::object::cluster::{Cluster, ClusterSpec, Recovery, Restore};
 use shoal_proto::object::node::{self, ManagerMembership, Node, NodeState, NodeStatus};
 use shoal_proto::object::reason::Reason;
@@ -21,6 +21,7 @@ use crate::clock::system_now;
 use crate::daemon::identity::first_node;
 use crate::leader::housekeeping::demoted;
 use crate::raft::{self, RaftConfig};
+use crate::state_machine::new_cause;
 
 use anyhow::{Context as _, anyhow, bail};
 use std::path::Path;
@@ -113,10 +114,7 @@ fn prepare(
 
     let mut group = replace_managers(&state, node, now);
     group.put(restored_cluster(&state, &backup, backup_at, now));
-    let cause = Cause {
-        action: "restore".to_owned(),
-        ..Cause::default()
-    };
+    let cause = new_cause(Actor::Leader, "restore");
     let applied = state.apply(state.index() + 1, &Proposal::new(now, cause, vec![group]));
     applied
         .results

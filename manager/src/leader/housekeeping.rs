@@ -16,7 +16,7 @@ use shoal_core::orchestrator::reaper::all_terminal;
 use shoal_core::scheduler::volumes::needed_on;
 use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal, State};
 use shoal_proto::id::NodeId;
-use shoal_proto::object::Cause;
+use shoal_proto::object::Actor;
 use shoal_proto::object::cluster::{Cluster, REMOVED_NODES_MAX};
 use shoal_proto::object::node::{Node, NodeRole};
 use shoal_proto::time::Timestamp;
@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::ca::rotation;
 use crate::leader::LeaderHandle;
 use crate::raft::RaftHandle;
-use crate::state_machine::StateMachine;
+use crate::state_machine::{StateMachine, new_cause};
 
 /// Interval between passes while the state does not change. Blobs and tokens expire with time alone.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
@@ -237,10 +237,7 @@ async fn propose(
     group: Group,
     action: String,
 ) -> Result<(), String> {
-    let cause = Cause {
-        action,
-        ..Cause::default()
-    };
+    let cause = new_cause(Actor::Leader, action);
     let entry = leader
         .encode(&mut Proposal::new(leader.now(), cause, vec![group]))
         .map_err(|error| error.to_string())?;

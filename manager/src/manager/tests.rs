@@ -352,7 +352,7 @@ async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
         expired(&first.authority(), &second.manager.live_credentials.load()),
     );
     eventually("the second manager has both manager addresses", || {
-        second.manager.manager_addresses().len() == 2
+        second.manager.machine.manager_addresses().len() == 2
     })
     .await;
     first.manager.stop().await;
@@ -371,7 +371,7 @@ async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
     assert_eq!(
         (
             second.cluster().incarnation,
-            second.manager.manager_addresses().len()
+            second.manager.machine.manager_addresses().len()
         ),
         (2, 1)
     );

@@ -12,11 +12,14 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::{level, wire};
 use tonic::Status;
 
-use super::{ATTEMPTS_MAX, CaService, is_conflict, manager_addresses, now, refusal_status};
+use super::{ATTEMPTS_MAX, CaService, is_conflict, now};
+use crate::api::error;
+use crate::api::read::{authority, require_cluster};
 use crate::ca::{
-    Admission, AdmissionError, AdmissionRequest, Authority, AuthorityError, HeldCredentials, PublicKey,
-    Reconnection, admit, log_position, membership_state, rotation,
+    Admission, AdmissionError, AdmissionRequest, Authority, HeldCredentials, PublicKey, Reconnection, admit,
+    log_position, membership_state, rotation,
 };
+use crate::state_machine::new_cause;
 
 impl CaService {
     /// Makes the admission decision and commits it, retrying on conflicts, then signs the certificate.
@@ -28,13 +31,12 @@ impl CaService {
     ) -> Result<(wire::Issued, Vec<String>), Status> {
         let mut attempt = 1;
         loop {
-            let state = self.inner.machine.state();
-            let authority = Self::authority(&state)?;
-            let admission = decide(&state, &authority).map_err(|refusal| refusal_status(&refusal))?;
+            let state = self.machine.state();
+            let admission = decide(&state, &authority(require_cluster(&state)?)?)?;
             if admission.group.is_empty() {
                 // Without a write, leadership must be confirmed: a deposed leader would hand out outdated
                 // root certificates.
-                self.inner.raft.read_barrier().await?;
+                self.raft.read_barrier().await?;
             } else {
                 match self.propose(cause, admission.group).await {
                     Err(status) if is_conflict(&status) && attempt < ATTEMPTS_MAX => {
@@ -46,7 +48,7 @@ impl CaService {
             }
             // Sign with the state after the commit. A CA rotation may have advanced without waiting for this
             // node.
-            let issued = sign(&self.inner.machine.state(), key, &admission.identity)?;
+            let issued = sign(&self.machine.state(), key, &admission.identity)?;
             return Ok((issued, admission.warnings));
         }
     }
@@ -57,26 +59,18 @@ impl CaService {
         key: Digest,
         request: wire::IssueCertificateRequest,
     ) -> Result<AdmissionRequest, Status> {
-        let token = match request.token.as_str() {
-            "" => None,
-            text => Some(
-                text.parse()
-                    .map_err(|error| Status::invalid_argument(format!("{error}")))?,
-            ),
-        };
+        let token = (!request.token.is_empty()).then(|| request.token.parse());
+        let token = token.transpose().map_err(invalid_argument)?;
         let reconnection = request.reconnection.map(|claim| {
-            let node = claim
+            let has_manager = claim.has_manager;
+            claim
                 .node_id
                 .parse()
-                .map_err(|error| Status::invalid_argument(format!("{error}")))?;
-            Ok::<_, Status>(Reconnection {
-                node,
-                has_manager: claim.has_manager,
-            })
+                .map(|node| Reconnection { node, has_manager })
         });
         Ok(AdmissionRequest {
             level: level::of_peer(request.level),
-            reconnection: reconnection.transpose()?,
+            reconnection: reconnection.transpose().map_err(invalid_argument)?,
             token,
             key,
             caller: self.vouching_identity(caller)?,
@@ -93,14 +87,14 @@ impl CaService {
     /// no longer valid.
     fn vouching_identity(&self, caller: &Caller) -> Result<Option<Identity>, Status> {
         if let Principal::Local { .. } = caller.principal {
-            let me = self.inner.identity;
+            let me = self.identity;
             let subject = caller.forwarded_by.map_or(me.subject, Subject::Manager);
             return Ok(Some(Identity { subject, ..me }));
         }
         let (Principal::Member(identity), Some(key)) = (&caller.principal, &caller.key) else {
             return Ok(None);
         };
-        let certificate_status = membership_state(&self.inner.machine.state(), identity, key);
+        let certificate_status = membership_state(&self.machine.state(), identity, key);
         match (certificate_status, caller.validity) {
             (MembershipState::Current, Validity::Valid) => Ok(Some(*identity)),
             (MembershipState::Current, Validity::Expired) => Err(Status::failed_precondition(format!(
@@ -114,7 +108,7 @@ impl CaService {
 
     fn check_rate_limit(&self, caller: &Caller) -> Result<(), Status> {
         let source = caller.address.map(|address| address.ip());
-        let result = self.inner.limit.try_acquire(source, Instant::now());
+        let result = self.limit.try_acquire(source, Instant::now());
         result.map_err(|limited| Status::resource_exhausted(limited.to_string()))
     }
 
@@ -124,18 +118,15 @@ impl CaService {
         request: wire::IssueCertificateRequest,
     ) -> Result<wire::IssueCertificateResponse, Status> {
         self.check_rate_limit(caller)?;
-        let key = parse_csr(&request.csr)?;
+        let key = PublicKey::from_csr(&request.csr).map_err(invalid_argument)?;
         let application = self.application(caller, key.digest(), request)?;
-        let cause = Cause {
-            actor: caller.actor(),
-            action: format!("join of {}", application.hostname),
-        };
+        let cause = new_cause(caller.actor(), format!("join of {}", application.hostname));
         let decide = |state: &State, authority: &Authority| {
-            let mut ids = self.inner.ids.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
             admit(state, authority, &application, &mut ids, now(state))
         };
         let (issued, warnings) = self.commit_and_sign(&cause, &key, decide).await?;
-        let managers = manager_addresses(&self.inner.machine.state());
+        let managers = self.machine.manager_addresses();
         Ok(wire::IssueCertificateResponse {
             issued: Some(issued),
             managers,
@@ -152,11 +143,8 @@ impl CaService {
         let identity = *caller
             .identity()
             .ok_or_else(|| Status::unauthenticated("only cluster members can renew a certificate"))?;
-        let key = parse_csr(&request.csr)?;
-        let cause = Cause {
-            actor: caller.actor(),
-            action: "renewal of a certificate".to_owned(),
-        };
+        let key = PublicKey::from_csr(&request.csr).map_err(invalid_argument)?;
+        let cause = new_cause(caller.actor(), "renewal of a certificate");
         let clock = Timestamp::from_ms(request.clock_ms);
         let held = HeldCredentials {
             key: key.digest(),
@@ -166,7 +154,7 @@ impl CaService {
         let decide =
             |state: &State, _: &Authority| crate::ca::renew(state, &identity, held, clock, now(state));
         let (issued, warnings) = self.commit_and_sign(&cause, &key, decide).await?;
-        let managers = manager_addresses(&self.inner.machine.state());
+        let managers = self.machine.manager_addresses();
         Ok(wire::RenewCertificateResponse {
             issued: Some(issued),
             managers,
@@ -175,22 +163,19 @@ impl CaService {
     }
 }
 
-fn parse_csr(csr: &[u8]) -> Result<PublicKey, Status> {
-    PublicKey::from_csr(csr).map_err(|error| Status::invalid_argument(error.to_string()))
+fn invalid_argument(error: impl ToString) -> Status {
+    Status::invalid_argument(error.to_string())
 }
 
 fn sign(state: &State, key: &PublicKey, identity: &Identity) -> Result<wire::Issued, Status> {
-    let internal_error = |error: AuthorityError| Status::internal(error.to_string());
-    let cluster = state
-        .cluster()
-        .ok_or_else(|| refusal_status(&AdmissionError::NoCluster))?;
+    let cluster = require_cluster(state)?;
     let authority = Authority::from_state(rotation::signer(cluster, identity.role()))
-        .map_err(internal_error)?
+        .map_err(error::internal)?
         .signed_at(log_position(state));
     let lifetime_ms = cluster.spec.certificate_lifetime_ms;
     let certificate = authority
         .sign(key, identity, now(state), lifetime_ms)
-        .map_err(internal_error)?;
+        .map_err(error::internal)?;
     Ok(wire::Issued {
         certificate: certificate.der().to_vec(),
         root: authority.root().der().to_vec(),

@@ -9,15 +9,15 @@ use std::time::Duration;
 use shoal_core::state::{Group, State};
 use shoal_identity::Caller;
 use shoal_proto::id::NodeId;
-use shoal_proto::object::Cause;
 use shoal_proto::object::node::{ManagerMembership, Node, NodeRole};
 use shoal_proto::wire;
 use tonic::Status;
 
-use super::{ATTEMPTS_MAX, CaService, is_conflict, now, refusal_status};
+use super::{ATTEMPTS_MAX, CaService, is_conflict, now};
 use crate::ca::AdmissionError;
 use crate::leader::housekeeping;
 use crate::raft::{MembershipError, RaftMember};
+use crate::state_machine::new_cause;
 
 /// Time limit for a new manager to catch up with the Raft log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,11 +37,11 @@ impl CaService {
         request.advertise.parse::<std::net::SocketAddr>().map_err(|_| {
             Status::invalid_argument(format!("{:?} is not an address with a port", request.advertise))
         })?;
-        let state = self.inner.machine.state();
+        let state = self.machine.state();
         let plan = state
             .node(node)
             .map(|node| node.plan.clone())
-            .ok_or_else(|| refusal_status(&AdmissionError::NodeRemoved(node)))?;
+            .ok_or(AdmissionError::NodeRemoved(node))?;
         if plan.desired_role != NodeRole::Manager {
             return Err(Status::failed_precondition(format!(
                 "node {node} is being demoted"
@@ -65,7 +65,7 @@ impl CaService {
     }
 
     async fn ensure_voter(&self, manager: RaftMember) -> Result<(), MembershipError> {
-        let raft = &self.inner.raft;
+        let raft = &self.raft;
         let members = raft.members();
         let is_voter = members.voter(manager.raft_id).is_some();
         match members.of_node(&manager.node) {
@@ -85,11 +85,11 @@ impl CaService {
 
     pub(super) async fn release_manager(&self, caller: &Caller) -> Result<(), Status> {
         let id = caller.node()?;
-        if self.inner.machine.state().node(id).is_none() {
-            return Err(refusal_status(&AdmissionError::NodeRemoved(id)));
+        if self.machine.state().node(id).is_none() {
+            return Err(AdmissionError::NodeRemoved(id).into());
         }
-        if let Some(member) = self.inner.raft.members().of_node(&id.to_string()) {
-            self.inner.raft.ensure_removed(member.raft_id).await?;
+        if let Some(member) = self.raft.members().of_node(&id.to_string()) {
+            self.raft.ensure_removed(member.raft_id).await?;
         }
         self.write_node(caller, id, "leave of a manager", |group, state, node| {
             if node.plan.keys.agent.is_none() {
@@ -109,16 +109,11 @@ impl CaService {
         action: &str,
         change: impl Fn(&mut Group, &State, &Arc<Node>),
     ) -> Result<(), Status> {
-        let cause = Cause {
-            actor: caller.actor(),
-            action: action.to_owned(),
-        };
+        let cause = new_cause(caller.actor(), action);
         let mut attempt = 1;
         loop {
-            let state = self.inner.machine.state();
-            let node = state
-                .node(id)
-                .ok_or_else(|| refusal_status(&AdmissionError::NodeRemoved(id)))?;
+            let state = self.machine.state();
+            let node = state.node(id).ok_or(AdmissionError::NodeRemoved(id))?;
             let mut group = Group::new();
             change(&mut group, &state, node);
             match self.propose(&cause, group).await {

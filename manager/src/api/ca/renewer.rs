@@ -38,7 +38,7 @@ impl Renewer for CaService {
             forwarded_by: None,
         };
         let request = wire::RenewCertificateRequest {
-            clock_ms: now(&self.inner.machine.state()).as_ms(),
+            clock_ms: now(&self.machine.state()).as_ms(),
             ..renewal_request(current, key)?
         };
         let response = self.renew_for(&caller, &request).await?;
@@ -46,8 +46,8 @@ impl Renewer for CaService {
     }
 
     fn is_renewal_needed(&self, key: Digest) -> bool {
-        let state = self.inner.machine.state();
-        let node = self.inner.identity.node().and_then(|id| state.node(id));
+        let state = self.machine.state();
+        let node = self.identity.node().and_then(|id| state.node(id));
         state.cluster().zip(node).is_some_and(|(cluster, node)| {
             node.plan.keys.manager_next == Some(key) || rotation::needs_renewal(cluster, node, Role::Manager)
         })
@@ -57,7 +57,7 @@ impl Renewer for CaService {
 impl CaService {
     /// Returns a channel to the leader, or `None` if this manager is the leader.
     async fn remote_leader(&self) -> Result<Option<Channel>, Status> {
-        let mut leadership = self.inner.raft.leadership();
+        let mut leadership = self.raft.leadership();
         let has_leader = leadership
             .wait_for(|view| view.is_ready_leader() || (!view.is_leader() && view.leader.is_some()));
         let view = match tokio::time::timeout(LEADER_TIMEOUT, has_leader).await {
@@ -66,7 +66,7 @@ impl CaService {
         };
         match view.leader {
             Some(leader) if !view.is_ready_leader() => {
-                let channel = self.inner.peers.open(&leader);
+                let channel = self.peers.open(&leader);
                 channel
                     .map(Some)
                     .map_err(|error| Status::unavailable(error.to_string()))

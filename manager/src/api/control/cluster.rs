@@ -19,15 +19,13 @@ use shoal_proto::object::node::NodeState;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::RpcResult;
-use crate::api::read::{ReadConsistency, ReadView};
+use crate::api::read::{ReadView, authority, require_cluster};
 use crate::api::write::{
     WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request,
 };
-use crate::api::{Api, error, managers};
-use crate::ca::{
-    Authority, add_one_use_token, reusable_token, rotate_token, rotation, token_for_request, token_record,
-};
+use crate::api::{Api, RpcResult, managers, parse_field};
+use crate::ca::{add_one_use_token, reusable_token, rotate_token, rotation, token_for_request, token_record};
+use crate::names::node_name;
 
 /// Maximum number of problems in a status response.
 const PROBLEMS_MAX: usize = 100;
@@ -39,7 +37,7 @@ pub(super) async fn status(
     request: Request<wire::GetClusterStatusRequest>,
 ) -> RpcResult<wire::ClusterStatus> {
     let request = request.into_inner();
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let spare = if request.brief {
         None
     } else {
@@ -58,11 +56,10 @@ pub(super) async fn status(
         )
     };
     let tolerance = Quorum::of(&reports).tolerance();
-    let running = view
-        .state
-        .tasks()
-        .filter(|task| is_running(&view.state, task))
-        .count();
+    let state = &view.state;
+    let running = state.tasks().filter(|task| is_running(state, task));
+    let ready = state.nodes().filter(|node| node.status.state == NodeState::Ready);
+    let services = state.services().filter(|service| service.removed_at.is_none());
     let message = wire::ClusterStatus {
         cluster_id: cluster.id.to_string(),
         spec: Some((&cluster.spec).into()),
@@ -70,25 +67,17 @@ pub(super) async fn status(
         incarnation: cluster.incarnation,
         index: view.index(),
         age_ms: view.age_ms.unwrap_or(0),
-        nodes_ready: view
-            .state
-            .nodes()
-            .filter(|node| node.status.state == NodeState::Ready)
-            .count() as u64,
-        nodes_total: view.state.nodes().count() as u64,
-        services: view
-            .state
-            .services()
-            .filter(|service| service.removed_at.is_none())
-            .count() as u64,
-        tasks_running: running as u64,
+        nodes_ready: ready.count() as u64,
+        nodes_total: state.nodes().count() as u64,
+        services: services.count() as u64,
+        tasks_running: running.count() as u64,
         managers_may_be_lost: tolerance.unwrap_or(0) as u64,
         quorum_lost: tolerance.is_none(),
         health,
         problems,
         warnings: warnings(api, &view, &managers),
         managers,
-        answered_by: api.inner.node.to_string(),
+        answered_by: api.node.to_string(),
         version: cluster.meta.version,
         spare,
         paused: resume::status(api, &view.state, !request.brief && !request.stale).await,
@@ -119,20 +108,15 @@ pub(super) async fn modify_cluster(
     written.await
 }
 
-pub(super) fn require_cluster(state: &State) -> Result<&Cluster, Status> {
-    let cluster = state.cluster().map(AsRef::as_ref);
-    cluster.ok_or_else(|| Status::unavailable("this manager has no cluster state yet"))
-}
-
 fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec<String> {
     let mut warnings = Vec::new();
-    if let Some(full) = api.inner.raft.disk().borrow().as_ref() {
+    if let Some(full) = api.raft.disk().borrow().as_ref() {
         let (path, missing) = (full.path.display(), full.missing_bytes);
         warnings.push(format!(
             "the disk of the responding manager is full: {path} needs {missing} more bytes free"
         ));
     }
-    let newest = api.inner.raft.metrics().last_index.unwrap_or_default();
+    let newest = api.raft.metrics().last_index.unwrap_or_default();
     for manager in managers {
         let name = if manager.hostname.is_empty() {
             &manager.node_id
@@ -162,7 +146,7 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
     }
     warnings.extend(warn::warnings(&view.state));
     warnings.extend(lag_warnings(api, view));
-    warnings.extend(api.inner.sessions.warnings());
+    warnings.extend(api.sessions.warnings());
     warnings.extend(network_warnings(&view.state));
     warnings.extend(upgrade::reminder(&view.state, managers));
     if !view.state.is_paused() {
@@ -184,7 +168,7 @@ fn network_warnings(state: &State) -> impl Iterator<Item = String> {
 
 fn stray_task_warnings(api: &Api, state: &State) -> impl Iterator<Item = String> {
     state.nodes().filter_map(|node| {
-        let tasks: Vec<_> = api.inner.sessions.strays(node.id).into_values().collect();
+        let tasks: Vec<_> = api.sessions.strays(node.id).into_values().collect();
         let remedy = "redeploy any missing services, then run `shoal cluster purge` to remove these tasks";
         let (name, tasks) = (node.name(), tasks.join(", "));
         (!tasks.is_empty()).then(|| {
@@ -209,12 +193,10 @@ pub(super) async fn purge(api: &Api, request: Request<wire::PurgeClusterRequest>
 /// acknowledgement timeout.
 fn lag_warnings(api: &Api, view: &ReadView) -> Vec<String> {
     let limit = Duration::from_millis(view.state.cluster_spec().ack_timeout_ms);
-    let nodes = api.inner.sessions.lagging(limit).into_iter();
+    let nodes = api.sessions.lagging(limit).into_iter();
     nodes
         .map(|(id, since)| {
-            let node = view.state.node(id);
-            let name = node.map_or_else(|| id.to_string(), |node| node.name().into_owned());
-            let since = since.as_secs();
+            let (name, since) = (node_name(&view.state, id), since.as_secs());
             format!("node {name} is lagging: no progress on assignments sent {since} s ago")
         })
         .collect()
@@ -226,28 +208,19 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterReques
     let spec = request
         .spec
         .ok_or_else(|| InvalidField::new("spec", "is missing"))?;
-    let spec = keep_newer_fields(&api.inner.machine.state().cluster_spec().into(), spec, level)?;
+    let spec = keep_newer_fields(&api.state().cluster_spec().into(), spec, level)?;
     let spec = ClusterSpec::try_from(spec).map_err(|error| error.within("spec"))?;
     let intent = WriteContext::new(&caller, &request.request_id, "cluster update".to_owned())?;
-    let outcome = api
-        .write(&intent, |plan| {
-            let cluster = require_cluster(plan.state)?;
-            check_version("the cluster", request.version, cluster.meta.version)?;
-            if cluster.spec.overlay_subnet != spec.overlay_subnet {
-                overlay::validate_subnet(plan.state, spec.overlay_subnet)
-                    .map_err(|error| Status::failed_precondition(error.to_string()))?;
-            }
-            let mut group = Group::new();
-            if cluster.spec != spec {
-                group.put(Cluster {
-                    spec: spec.clone(),
-                    ..cluster.clone()
-                });
-            }
-            Ok(group)
-        })
-        .await?;
-    Ok(Response::new(outcome.to_done()))
+    let outcome = modify_cluster(api, &intent, |cluster| {
+        check_version("the cluster", request.version, cluster.meta.version)?;
+        if cluster.spec.overlay_subnet != spec.overlay_subnet {
+            overlay::validate_subnet(&api.state(), spec.overlay_subnet)
+                .map_err(|error| Status::failed_precondition(error.to_string()))?;
+        }
+        cluster.spec.clone_from(&spec);
+        Ok(())
+    });
+    Ok(Response::new(outcome.await?.to_done()))
 }
 
 pub(super) async fn join_token(
@@ -255,26 +228,20 @@ pub(super) async fn join_token(
     request: Request<wire::GetJoinTokenRequest>,
 ) -> RpcResult<wire::JoinToken> {
     let (caller, request) = split_request(request)?;
-    let role: Role = request
-        .role
-        .parse()
-        .map_err(|error| InvalidField::new("role", format!("{error}")))?;
+    let role: Role = parse_field("role", &request.role)?;
     if request.one_use_ms > 0 {
         return one_use_token(api, &caller, role, &request).await;
     }
     let state = if request.rotate {
-        let intent = WriteContext::new(
-            &caller,
-            &request.request_id,
-            format!("cluster join-token --rotate {role}"),
-        )?;
+        let action = format!("cluster join-token --rotate {role}");
+        let intent = WriteContext::new(&caller, &request.request_id, action)?;
         let outcome = modify_cluster(api, &intent, |cluster| {
             rotate_token(cluster, role);
             Ok(())
         });
         outcome.await?.state
     } else {
-        api.view(ReadConsistency::Linearizable).await?.state
+        api.linearizable_view().await?.state
     };
     let cluster = require_cluster(&state)?;
     let token = reusable_token(&authority(cluster)?, cluster, role);
@@ -319,13 +286,9 @@ async fn one_use_token(
     ))
 }
 
-fn authority(cluster: &Cluster) -> Result<Authority, Status> {
-    Authority::from_state(&cluster.ca).map_err(error::internal)
-}
-
 fn token_response(api: &Api, token: &JoinToken) -> Response<wire::JoinToken> {
     Response::new(wire::JoinToken {
         token: token.reveal().to_string(),
-        managers: api.inner.raft.members().addresses(),
+        managers: api.raft.members().addresses(),
     })
 }

@@ -7,9 +7,8 @@ use shoal_proto::object::content::ContentVersion;
 use shoal_proto::wire;
 use tonic::{Request, Status};
 
-use super::{RpcResult, content};
-use crate::api::read::ReadConsistency;
-use crate::api::{Api, refs};
+use super::content;
+use crate::api::{Api, RpcResult, refs};
 
 pub(super) async fn list(
     api: &Api,
@@ -25,7 +24,7 @@ pub(super) async fn list(
 
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::ConfigDetail> {
     let request = request.into_inner();
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let config = refs::content::<ConfigId>(&view.state, &request.r#ref)?;
     let data = current_bytes(&view.state, &config.versions)?;
     Ok(view.respond(wire::ConfigDetail {

@@ -12,12 +12,11 @@ use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
 use self::users::users;
-use super::RpcResult;
 use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
-use crate::api::read::{ReadConsistency, ReadView};
+use crate::api::read::ReadView;
 use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, refs};
+use crate::api::{Api, RpcResult, refs};
 
 /// Returns the view that was read, the secrets or configs that match the filters, and the services that use
 /// them.
@@ -30,7 +29,7 @@ where
 {
     let request = request.into_inner();
     let filters = Filters::parse(&request.filters, &["id", "name", "label", "stack"])?;
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let is_match = |content: &&Arc<Content<I>>| {
         filters.matches_id(&content.id.to_string())
             && filters.matches_name("name", &content.name)

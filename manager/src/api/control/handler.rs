@@ -15,10 +15,10 @@ use super::stack::{pull, revision};
 use super::task::usage;
 use super::volume::{relocate, transfer};
 use super::{
-    ControlService, ResponseStream, RpcResult, cluster, config, content, image, network, node, rebalance,
-    registry, secret, service, simulate, stack, task, volume, why,
+    ControlService, cluster, config, content, image, network, node, rebalance, registry, secret, service,
+    simulate, stack, task, volume, why,
 };
-use crate::api::{blob, exec, logs, watch};
+use crate::api::{ResponseStream, RpcResult, blob, exec, logs, watch};
 
 /// Implements `Control` from rows of the form `method(Request) -> Response = handler;`.
 macro_rules! routes {

@@ -13,9 +13,9 @@ use shoal_proto::spec::container::MountKind;
 use shoal_proto::wire;
 use tonic::{Request, Response};
 
-use super::{RpcResult, registry, volume};
-use crate::api::Api;
+use super::{registry, volume};
 use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
+use crate::api::{Api, RpcResult};
 
 /// Interval between checks for changes to the set of images to keep.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
@@ -44,7 +44,7 @@ pub(super) async fn inspect(
     request: Request<wire::InspectImageRequest>,
 ) -> RpcResult<wire::ImageInspection> {
     let request = request.into_inner();
-    let state = api.inner.machine.state();
+    let state = api.state();
     let inspection = inspect_on_all(api, &state, &request.image).await;
     let puller = state.nodes().find(|node| is_ready(node) && is_supported(node));
     let Some(node) = puller.filter(|_| request.pull && inspection.node_ids.is_empty()) else {
@@ -98,16 +98,15 @@ async fn inspect_on_all(api: &Api, state: &State, image: &str) -> wire::ImageIns
 pub(crate) async fn prune(api: Api) {
     let (mut last, mut unchanged_checks) = (BTreeSet::new(), 0_u32);
     while api
-        .inner
         .stop
         .run_until_cancelled(tokio::time::sleep(PRUNE_INTERVAL))
         .await
         .is_some()
     {
-        let state = api.inner.machine.state();
+        let state = api.state();
         if !state.cluster_spec().prune_images
             || state.is_paused()
-            || api.inner.leader.watch_term().borrow().is_none()
+            || api.leader.watch_term().borrow().is_none()
         {
             unchanged_checks = 0;
             continue;

@@ -10,16 +10,14 @@ use shoal_core::ops;
 use shoal_core::state::{Group, Guard, ObjectKey, State};
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::network::{INGRESS_NAME, Network, NetworkSpec, OPTION_MTU, ingress_network};
-use shoal_proto::wire::{self, InvalidField};
+use shoal_proto::wire;
 use tonic::{Request, Status};
 
 use self::diagnosis::query_network;
-use super::RpcResult;
 use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
-use crate::api::read::ReadConsistency;
 use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, refs};
+use crate::api::{Api, RpcResult, refs, required};
 
 pub(super) async fn list(
     api: &Api,
@@ -27,7 +25,7 @@ pub(super) async fn list(
 ) -> RpcResult<wire::ListNetworksResponse> {
     let request = request.into_inner();
     let filters = Filters::parse(&request.filters, &["id", "name", "label", "driver", "stack"])?;
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let is_match = |network: &&std::sync::Arc<Network>| {
         filters.matches_id(&network.id.text())
             && filters.matches_name("name", &network.spec.name)
@@ -51,7 +49,7 @@ pub(super) async fn list(
 
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::Network> {
     let request = request.into_inner();
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let network = refs::network(&view.state, &request.r#ref)?;
     Ok(view.respond(to_wire(&view.state, &network)))
 }
@@ -74,15 +72,9 @@ pub(super) async fn create(
     request: Request<wire::CreateNetworkRequest>,
 ) -> RpcResult<wire::Created> {
     let (caller, request) = split_request(request)?;
-    let spec = request
-        .spec
-        .ok_or_else(|| InvalidField::new("spec", "is missing"))?;
-    let spec = NetworkSpec::try_from(spec).map_err(|error| error.within("spec"))?;
-    let intent = WriteContext::new(
-        &caller,
-        &request.request_id,
-        format!("network create {}", spec.name),
-    )?;
+    let spec: NetworkSpec = required("spec", request.spec)?;
+    let action = format!("network create {}", spec.name);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
     check_mtu(api, &[&spec]).await?;
     let outcome = api
         .write(&intent, |plan| {
@@ -106,7 +98,7 @@ pub(super) async fn check_mtu(api: &Api, new_networks: &[&NetworkSpec]) -> Resul
     if requested.is_empty() {
         return Ok(());
     }
-    let state = api.inner.machine.state();
+    let state = api.state();
     let queries = state
         .nodes()
         .map(async |node| Some((query_network(api, node).await.ok()?, node.name())));
@@ -134,11 +126,8 @@ pub(super) async fn check_mtu(api: &Api, new_networks: &[&NetworkSpec]) -> Resul
 
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(
-        &caller,
-        &request.request_id,
-        format!("network rm {}", request.r#ref),
-    )?;
+    let action = format!("network rm {}", request.r#ref);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = api
         .write(&intent, |plan| {
             let network = refs::network(plan.state, &request.r#ref)?;

@@ -14,11 +14,10 @@ use shoal_proto::object::node::{Availability, Node, NodePlan, NodeRole};
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::RpcResult;
 use crate::api::filters::Filters;
-use crate::api::read::{ReadConsistency, ReadView};
+use crate::api::read::ReadView;
 use crate::api::write::{WriteContext, check_version, split_request};
-use crate::api::{Api, managers, refs};
+use crate::api::{Api, RpcResult, managers, refs};
 
 const FILTERS: &[&str] = &[
     "id",
@@ -38,7 +37,7 @@ pub(super) async fn list(
     let filters = Filters::parse(&request.filters, FILTERS)?;
     filters.validate_values("role", &["manager", "worker"])?;
     filters.validate_values("membership", &["accepted"])?;
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let managers = managers::rows(api, &view.state);
     let nodes = view.state.nodes().filter(|node| matches_filters(&filters, node));
     let nodes = nodes.map(|node| row(api, &view, &managers, node)).collect();
@@ -73,12 +72,11 @@ fn row(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus], node: &Arc<
     wire::NodeRow {
         node: Some(node.as_ref().into()),
         manager: managers.iter().find(|manager| manager.node_id == id).cloned(),
-        self_: node.id == api.inner.node,
+        self_: node.id == api.node,
         tasks_running: running as u64,
         health: Some(view.status().node(node).into()),
         unreserved: Some((&NodeView::new(state, node).free(None)).into()),
         silent_ms: api
-            .inner
             .leader
             .with_seen(|seen, now| Some(now.ms_since(seen.node(node.id)?.last_heartbeat_at)))
             .flatten(),
@@ -87,7 +85,7 @@ fn row(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus], node: &Arc<
 
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::Node> {
     let request = request.into_inner();
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let node = resolve(api, &view.state, &request.r#ref)?;
     Ok(view.respond(node.as_ref().into()))
 }
@@ -98,38 +96,20 @@ pub(super) fn resolve(api: &Api, state: &State, reference: &str) -> Result<Arc<N
     if reference != "self" {
         return refs::node(state, reference);
     }
-    let own = state.node(api.inner.node).cloned();
+    let own = state.node(api.node).cloned();
     own.ok_or_else(|| Status::not_found("this manager's own node was not found"))
-}
-
-/// The parsed changes of an `UpdateNode` request.
-struct NodeChanges {
-    availability: Option<Availability>,
-    role: Option<NodeRole>,
-    labels_add: BTreeMap<String, String>,
-    labels_rm: Vec<String>,
-    reserved_nano_cpus: Option<u64>,
-    reserved_memory_bytes: Option<u64>,
 }
 
 pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(
-        &caller,
-        &request.request_id,
-        format!("node update {}", request.r#ref),
-    )?;
-    let changes = NodeChanges {
-        availability: availability(&request.availability)?,
-        role: role(&request.role)?,
-        labels_add: request.labels_add,
-        labels_rm: request.labels_rm,
-        reserved_nano_cpus: request.reserved_nano_cpus,
-        reserved_memory_bytes: request.reserved_memory_bytes,
-    };
-    validate_labels(&changes.labels_add)?;
-    if let Some(role) = changes.role {
-        let node = refs::node(&api.inner.machine.state(), &request.r#ref)?;
+    let action = format!("node update {}", request.r#ref);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let availabilities = [Availability::Active, Availability::Pause, Availability::Drain];
+    let availability = parse_choice("availability", &request.availability, &availabilities)?;
+    let role = parse_choice("role", &request.role, &[NodeRole::Worker, NodeRole::Manager])?;
+    validate_labels(&request.labels_add)?;
+    if let Some(role) = role {
+        let node = refs::node(&api.state(), &request.r#ref)?;
         role::check(api, &node, role).await?;
     }
     let mut promotion = None;
@@ -137,18 +117,19 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
         .write(&intent, |plan| {
             let node = refs::node(plan.state, &request.r#ref)?;
             check_version(&format!("node {}", node.id), request.version, node.meta.version)?;
-            if node.plan.removing_since.is_some() && changes.availability.is_none() {
+            if node.plan.removing_since.is_some() && availability.is_none() {
                 let name = node.name();
                 return Err(Status::failed_precondition(format!(
                     "node {name} is being removed; to keep it, run `shoal node rm --cancel {name}`"
                 )));
             }
             let mut group = Group::new();
-            let mut next = apply_changes(&node.plan, &changes)?;
-            if changes.role == Some(NodeRole::Manager) && node.plan.role == NodeRole::Worker {
+            let mut next = apply_changes(&node.plan, &request)?;
+            if role == Some(NodeRole::Manager) && node.plan.role == NodeRole::Worker {
                 promotion = Some(role::token(&mut group, plan, &node)?);
             }
-            next.desired_role = changes.role.unwrap_or(next.desired_role);
+            next.availability = availability.unwrap_or(next.availability);
+            next.desired_role = role.unwrap_or(next.desired_role);
             if next != node.plan {
                 group.put(Node {
                     plan: next,
@@ -159,20 +140,11 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
         })
         .await?;
     let mut done = outcome.to_done();
-    if let Some(role) = changes.role {
+    if let Some(role) = role {
         let node = refs::node(&outcome.state, &request.r#ref)?.id;
         done.warnings = role::wait_for_role(api, node, role, promotion).await?;
     }
     Ok(Response::new(done))
-}
-
-fn availability(text: &str) -> Result<Option<Availability>, InvalidField> {
-    let allowed = [Availability::Active, Availability::Pause, Availability::Drain];
-    parse_choice("availability", text, &allowed)
-}
-
-fn role(text: &str) -> Result<Option<NodeRole>, InvalidField> {
-    parse_choice("role", text, &[NodeRole::Worker, NodeRole::Manager])
 }
 
 fn parse_choice<T: ToString + Copy>(
@@ -206,10 +178,11 @@ fn validate_labels(labels: &BTreeMap<String, String>) -> Result<(), InvalidField
     }
 }
 
-fn apply_changes(plan: &NodePlan, changes: &NodeChanges) -> Result<NodePlan, Status> {
+/// Returns the plan with the requested labels and reservations, and without a pending removal.
+fn apply_changes(plan: &NodePlan, changes: &wire::UpdateNodeRequest) -> Result<NodePlan, Status> {
     let mut next = plan.clone();
     next.removing_since = None;
-    next.availability = changes.availability.unwrap_or(next.availability);
+
     let reserved = &mut next.reserved;
     reserved.nano_cpus = changes.reserved_nano_cpus.unwrap_or(reserved.nano_cpus);
     reserved.memory_bytes = changes.reserved_memory_bytes.unwrap_or(reserved.memory_bytes);

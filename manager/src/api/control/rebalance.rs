@@ -8,10 +8,9 @@ use shoal_core::state::State;
 use shoal_proto::wire;
 use tonic::{Request, Response};
 
-use super::{RpcResult, simulate};
-use crate::api::Api;
-use crate::api::read::ReadConsistency;
+use super::simulate;
 use crate::api::write::{WriteContext, split_request};
+use crate::api::{Api, RpcResult};
 
 pub(super) async fn rebalance(
     api: &Api,
@@ -19,8 +18,8 @@ pub(super) async fn rebalance(
 ) -> RpcResult<wire::Rebalanced> {
     let (caller, request) = split_request(request)?;
     let intent = WriteContext::new(&caller, &request.request_id, "rebalance".to_owned())?;
-    let view = api.view(ReadConsistency::Linearizable).await?;
-    let now = api.inner.leader.now();
+    let view = api.linearizable_view().await?;
+    let now = api.leader.now();
     let planned =
         simulate::run_blocking(api, &view.state, move |state| rebalance::rebalance(state, now)).await?;
     if request.dry_run {

@@ -7,12 +7,10 @@ use shoal_proto::object::registry::{Registry, registry_of};
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::RpcResult;
-use crate::api::Api;
 use crate::api::dispatcher::{AgentRequest, AgentResponse, send_request};
 use crate::api::filters::Filters;
-use crate::api::read::ReadConsistency;
 use crate::api::write::{WriteContext, split_request};
+use crate::api::{Api, RpcResult};
 
 /// Time limit for resolving a tag through one node. At most `RESOLVE_NODES_MAX` nodes are tried.
 const RESOLVE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
@@ -26,7 +24,7 @@ pub(super) async fn list(
 ) -> RpcResult<wire::ListRegistriesResponse> {
     let request = request.into_inner();
     let filters = Filters::parse(&request.filters, &["host"])?;
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let matching = view
         .state
         .registries()
@@ -46,11 +44,8 @@ pub(super) async fn login(api: &Api, request: Request<wire::LoginRegistryRequest
         .credential
         .ok_or_else(|| InvalidField::new("credential", "is missing"))?;
     let credentials = parse_credential(credential).map_err(|error| error.within("credential"))?;
-    let intent = WriteContext::new(
-        &caller,
-        &request.request_id,
-        format!("registry login {}", credentials.host),
-    )?;
+    let action = format!("registry login {}", credentials.host);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = api
         .write(&intent, |plan| {
             let mut group = Group::new();
@@ -140,12 +135,12 @@ pub(super) async fn resolve_image(
     if request.image.is_empty() {
         return Err(InvalidField::new("image", "is empty: expected a name such as nginx:1.27").into());
     }
-    let state = api.inner.machine.state();
+    let state = api.state();
     let query = with_credential(&state, &request.image, request.credential);
     let nodes = state
         .nodes()
         .map(|node| node.id)
-        .filter(|node| api.inner.sessions.is_open(*node));
+        .filter(|node| api.sessions.is_open(*node));
     let mut warning = "no connected node is available to query the registry".to_owned();
     for node in nodes.take(RESOLVE_NODES_MAX) {
         let result = tokio::time::timeout(RESOLVE_TIMEOUT, resolve_on_node(api, node, query.clone())).await;

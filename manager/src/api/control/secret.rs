@@ -5,9 +5,8 @@ use shoal_proto::id::SecretId;
 use shoal_proto::wire;
 use tonic::Request;
 
-use super::{RpcResult, content};
-use crate::api::read::ReadConsistency;
-use crate::api::{Api, refs};
+use super::content;
+use crate::api::{Api, RpcResult, refs};
 
 pub(super) async fn list(
     api: &Api,
@@ -23,7 +22,7 @@ pub(super) async fn list(
 
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::Secret> {
     let request = request.into_inner();
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let secret = refs::content::<SecretId>(&view.state, &request.r#ref)?;
     Ok(view.respond(secret.as_ref().into()))
 }

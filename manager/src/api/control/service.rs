@@ -17,15 +17,15 @@ use shoal_proto::object::update::RolloutAction;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
+use super::registry;
 use super::volume::discovery::{self, DiscoveredVolumes};
-use super::{RpcResult, registry};
 use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
-use crate::api::read::{ReadConsistency, ReadView};
+use crate::api::read::ReadView;
 use crate::api::write::{
     WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request,
 };
-use crate::api::{Api, refs};
+use crate::api::{Api, RpcResult, refs, required};
 
 /// Maximum number of services in one scale request.
 const SCALES_MAX: usize = 200;
@@ -37,7 +37,7 @@ pub(super) async fn list(
     let request = request.into_inner();
     let filters = Filters::parse(&request.filters, &["id", "name", "label", "mode", "stack"])?;
     filters.validate_values("mode", &["replicated", "global", "replicated-job", "global-job"])?;
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let is_match = |service: &&Arc<Service>| {
         service.removed_at.is_none()
             && filters.matches_id(&service.id.text())
@@ -99,7 +99,7 @@ fn row(view: &ReadView, service: &Arc<Service>) -> wire::ServiceRow {
 
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::ServiceDetail> {
     let request = request.into_inner();
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let service = refs::service_or_removed(&view.state, &request.r#ref)?;
     let revision = |id| {
         view.state
@@ -120,7 +120,7 @@ pub(super) async fn revisions(
     request: Request<wire::GetRequest>,
 ) -> RpcResult<wire::ListRevisionsResponse> {
     let request = request.into_inner();
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let service = refs::service_or_removed(&view.state, &request.r#ref)?;
     let revisions = view
         .state
@@ -130,23 +130,14 @@ pub(super) async fn revisions(
     Ok(view.respond(wire::ListRevisionsResponse { revisions }))
 }
 
-fn parse_spec(spec: Option<wire::ServiceSpec>) -> Result<ServiceSpec, InvalidField> {
-    let spec = spec.ok_or_else(|| InvalidField::new("spec", "is missing"))?;
-    ServiceSpec::try_from(spec).map_err(|error| error.within("spec"))
-}
-
 pub(super) async fn create(
     api: &Api,
     request: Request<wire::CreateServiceRequest>,
 ) -> RpcResult<wire::ServiceWritten> {
     let (caller, request) = split_request(request)?;
-    let spec = parse_spec(request.spec)?;
-    let intent = WriteContext::new(
-        &caller,
-        &request.request_id,
-        format!("service create {}", spec.name),
-    )?
-    .with_dry_run(request.dry_run);
+    let spec: ServiceSpec = required("spec", request.spec)?;
+    let action = format!("service create {}", spec.name);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let writer = intent.writer();
     let volumes = discovery::discover(api, std::slice::from_ref(&spec), &[]).await?;
     let port_warnings = match request.dry_run {
@@ -166,22 +157,15 @@ pub(super) async fn create(
     if request.dry_run {
         return Ok(Response::new(wire::ServiceWritten::default()));
     }
-    with_warnings(to_response(&outcome, None), port_warnings)
+    let mut response = to_response(&outcome, None)?;
+    response.get_mut().warnings.extend(port_warnings);
+    Ok(response)
 }
 
 /// Returns warnings for newly published ports that are already in use on a node.
 async fn port_warnings(api: &Api, spec: &ServiceSpec) -> Vec<String> {
-    let state = api.inner.machine.state();
+    let state = api.state();
     port_conflicts::warnings(api, &state, std::slice::from_ref(spec)).await
-}
-
-fn with_warnings(
-    response: RpcResult<wire::ServiceWritten>,
-    warnings: Vec<String>,
-) -> RpcResult<wire::ServiceWritten> {
-    let mut response = response?;
-    response.get_mut().warnings.extend(warnings);
-    Ok(response)
 }
 
 fn stored_spec(state: &State, reference: &str) -> Option<wire::ServiceSpec> {
@@ -200,20 +184,16 @@ pub(super) async fn update(
     let level = client_level(&request);
     let (caller, mut request) = split_request(request)?;
     if level < level::CURRENT
-        && let Some(stored) = stored_spec(&api.inner.machine.state(), &request.r#ref)
+        && let Some(stored) = stored_spec(&api.state(), &request.r#ref)
     {
         request.spec = request
             .spec
             .map(|spec| keep_newer_fields(&stored, spec, level))
             .transpose()?;
     }
-    let spec = parse_spec(request.spec)?;
-    let intent = WriteContext::new(
-        &caller,
-        &request.request_id,
-        format!("service update {}", spec.name),
-    )?
-    .with_dry_run(request.dry_run);
+    let spec: ServiceSpec = required("spec", request.spec)?;
+    let action = format!("service update {}", spec.name);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let port_warnings = port_warnings(api, &spec).await;
     let side_writes = SideWrites {
         credential: request.credential.as_ref(),
@@ -226,7 +206,9 @@ pub(super) async fn update(
         &side_writes,
         |context, id| revise::update(context, id, spec.clone()),
     );
-    with_warnings(changed.await, port_warnings)
+    let mut response = changed.await?;
+    response.get_mut().warnings.extend(port_warnings);
+    Ok(response)
 }
 
 pub(super) async fn rollback(
@@ -234,11 +216,8 @@ pub(super) async fn rollback(
     request: Request<wire::RollbackServiceRequest>,
 ) -> RpcResult<wire::ServiceWritten> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(
-        &caller,
-        &request.request_id,
-        format!("service rollback {}", request.r#ref),
-    )?;
+    let action = format!("service rollback {}", request.r#ref);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let to = (request.to_revision != 0).then_some(request.to_revision);
     let scope = scope(request.settings);
     revise_service(
@@ -284,11 +263,8 @@ pub(super) async fn steer(
 
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(
-        &caller,
-        &request.request_id,
-        format!("service rm {}", request.r#ref),
-    )?;
+    let action = format!("service rm {}", request.r#ref);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let writer = intent.writer();
     let outcome = api
         .write(&intent, |plan| {
@@ -315,11 +291,8 @@ pub(super) async fn scale(api: &Api, request: Request<wire::ScaleServicesRequest
         .iter()
         .map(|entry| format!("{}={}", entry.r#ref, entry.replicas))
         .collect();
-    let intent = WriteContext::new(
-        &caller,
-        &request.request_id,
-        format!("service scale {}", named.join(" ")),
-    )?;
+    let action = format!("service scale {}", named.join(" "));
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let writer = intent.writer();
     let outcome = api
         .write(&intent, |plan| plan_scaling(plan, &request.scales, &writer))

@@ -9,9 +9,9 @@ use shoal_proto::id::NodeId;
 use shoal_proto::wire;
 use tonic::{Request, Status};
 
-use super::{RpcResult, node};
-use crate::api::read::ReadConsistency;
-use crate::api::{Api, error, try_acquire};
+use super::node;
+use crate::api::{Api, RpcResult, error};
+use crate::names::node_name;
 
 /// Maximum number of concurrent simulations per manager. Each occupies a thread until it finishes.
 pub(crate) const SIMULATIONS_MAX: usize = 2;
@@ -21,9 +21,9 @@ pub(super) async fn simulate(
     request: Request<wire::SimulateRequest>,
 ) -> RpcResult<wire::Simulation> {
     let request = request.into_inner();
-    let view = api.view(ReadConsistency::Linearizable).await?;
+    let view = api.linearizable_view().await?;
     let events = events(api, &view.state, &request)?;
-    let now = api.inner.leader.now();
+    let now = api.leader.now();
     let outcome = run_blocking(api, &view.state, move |state| {
         shoal_core::simulate::simulate(state, &events, now)
     });
@@ -50,7 +50,7 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     state: &Arc<State>,
     compute: impl FnOnce(&State) -> T + Send + 'static,
 ) -> Result<T, Status> {
-    let permit = try_acquire(&api.inner.simulations, "simulations", SIMULATIONS_MAX)?;
+    let permit = api.simulations.try_acquire()?;
     let state = Arc::clone(state);
     let result = tokio::task::spawn_blocking(move || {
         let result = compute(&state);
@@ -88,11 +88,7 @@ fn events(
 }
 
 pub(super) fn outcome_to_wire(state: &State, outcome: TaskOutcome) -> wire::TaskFate {
-    let name = |id: NodeId| {
-        state
-            .node(id)
-            .map_or_else(|| id.to_string(), |node| node.name().into_owned())
-    };
+    let name = |id: NodeId| node_name(state, id);
     let (end, to, reason) = match outcome.result {
         SlotResult::Moved(to) => ("moves", Some(to), String::new()),
         SlotResult::Pending(reason) => ("waits", None, reason),

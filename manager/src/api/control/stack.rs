@@ -17,19 +17,18 @@ use shoal_core::ops::stack::{self, RequestMode, StackCaller, StackPlan, live_ser
 use shoal_core::ops::{ChangeKind, PlanContext};
 use shoal_core::state::{ObjectKey, State, WriteResult};
 use shoal_proto::object::stack::{Stack, StackSpec};
-use shoal_proto::wire::{self, InvalidField};
+use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
 use super::network::check_mtu;
+use super::registry;
 use super::service::port_conflicts;
 use super::service::scope;
 use super::volume::discovery;
-use super::{RpcResult, registry};
 use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
-use crate::api::read::ReadConsistency;
 use crate::api::write::{WriteContext, WriteOutcome, split_request};
-use crate::api::{Api, refs};
+use crate::api::{Api, RpcResult, refs, required};
 
 pub(super) async fn list(
     api: &Api,
@@ -37,7 +36,7 @@ pub(super) async fn list(
 ) -> RpcResult<wire::ListStacksResponse> {
     let request = request.into_inner();
     let filters = Filters::parse(&request.filters, &["id", "name"])?;
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let is_match = |stack: &&Arc<Stack>| {
         stack.removed_at.is_none()
             && filters.matches_id(&stack.id.text())
@@ -55,7 +54,7 @@ pub(super) async fn list(
 
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::Stack> {
     let request = request.into_inner();
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let stack = refs::stack_or_removed(&view.state, &request.r#ref)?;
     Ok(view.respond(stack.as_ref().into()))
 }
@@ -65,16 +64,9 @@ pub(super) async fn deploy(
     request: Request<wire::DeployStackRequest>,
 ) -> RpcResult<wire::StackDeployed> {
     let (caller, request) = split_request(request)?;
-    let spec = request
-        .spec
-        .ok_or_else(|| InvalidField::new("spec", "is missing"))?;
-    let spec = StackSpec::try_from(spec).map_err(|error| error.within("spec"))?;
-    let intent = WriteContext::new(
-        &caller,
-        &request.request_id,
-        format!("stack deploy {}", spec.name),
-    )?
-    .with_dry_run(request.dry_run);
+    let spec: StackSpec = required("spec", request.spec)?;
+    let action = format!("stack deploy {}", spec.name);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let writer = intent.writer();
     let command = DeployRequest {
         spec: &spec,
@@ -85,7 +77,7 @@ pub(super) async fn deploy(
         },
         caller: stack_caller(&intent, &writer, request.dry_run),
     };
-    let state = api.inner.machine.state();
+    let state = api.state();
     let new_networks = spec.networks.iter();
     let new_networks: Vec<_> = new_networks
         .filter(|network| state.network_named(&network.name).is_none())
@@ -108,7 +100,7 @@ pub(super) async fn deploy(
     })
     .await
     .map_err(|status| explain_deploy_race(api, &state, &spec.name, status))?;
-    let state = api.inner.machine.state();
+    let state = api.state();
     let missing = host_paths::missing_path_warnings(api, &state, &spec.services).await;
     let spec_warnings = spec.services.iter().flat_map(|service| {
         let messages = admission_warnings(&state, &service.settings, &service.template);
@@ -127,8 +119,7 @@ pub(super) async fn deploy(
 /// Replaces the name conflict of two concurrent first deploys of a stack with an error that explains the
 /// race. Returns other errors unchanged.
 fn explain_deploy_race(api: &Api, before: &State, stack: &str, status: Status) -> Status {
-    let is_new =
-        before.stack_named(stack).is_none() && api.inner.machine.state().stack_named(stack).is_some();
+    let is_new = before.stack_named(stack).is_none() && api.state().stack_named(stack).is_some();
     if !is_new || status.code() != tonic::Code::AlreadyExists {
         return status;
     }
@@ -197,11 +188,8 @@ pub(super) async fn stop(
         true => ("start", RunState::Started),
         false => ("stop", RunState::Stopped),
     };
-    let intent = WriteContext::new(
-        &caller,
-        &request.request_id,
-        format!("stack {verb} {}", request.r#ref),
-    )?;
+    let action = format!("stack {verb} {}", request.r#ref);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let writer = intent.writer();
     let stack_caller = stack_caller(&intent, &writer, false);
     commit_plan(api, &intent, &request.r#ref, |plan| {
@@ -279,11 +267,8 @@ fn rebuild_response(outcome: &WriteOutcome, stack: &str) -> Result<StackResponse
 
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(
-        &caller,
-        &request.request_id,
-        format!("stack rm {}", request.r#ref),
-    )?;
+    let action = format!("stack rm {}", request.r#ref);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let writer = intent.writer();
     let outcome = api
         .write(&intent, |plan| {

@@ -16,10 +16,11 @@ use shoal_proto::object::task::{DesiredState, Task};
 use shoal_proto::wire;
 use tonic::{Code, Request, Status};
 
-use super::{ResponseStream, RpcResult, node};
+use super::node;
 use crate::api::filters::Filters;
-use crate::api::read::{ReadConsistency, ReadView};
-use crate::api::{Api, refs};
+use crate::api::read::ReadView;
+use crate::api::{Api, ResponseStream, RpcResult, refs};
+use crate::names::node_name;
 
 const FILTERS: &[&str] = &[
     "id",
@@ -82,7 +83,7 @@ async fn select(api: &Api, request: wire::ListTasksRequest) -> Result<(ReadView,
         "desired-state",
         &["ready", "running", "complete", "shutdown", "remove"],
     )?;
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let selector = TaskSelector::resolve(api, &view.state, &filters)?;
     let tasks: Vec<Arc<Task>> = selector
         .candidates(&view.state)
@@ -93,7 +94,7 @@ async fn select(api: &Api, request: wire::ListTasksRequest) -> Result<(ReadView,
 
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::TaskDetail> {
     let request = request.into_inner();
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let task =
         by_name(&view.state, &request.r#ref).map_or_else(|| refs::task(&view.state, &request.r#ref), Ok)?;
     let task_progress = progress(api, [task.id]);
@@ -236,10 +237,7 @@ pub(super) fn name(state: &State, task: &Task) -> String {
 pub(crate) fn progress(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> TaskProgress {
     let tasks: Vec<TaskId> = tasks.into_iter().collect();
     let mut progress = reported_progress(api, tasks.iter().copied());
-    let (state, now) = (
-        api.inner.machine.state(),
-        api.inner.leader.with_seen(|_, now| now),
-    );
+    let (state, now) = (api.state(), api.leader.with_seen(|_, now| now));
     let loops = tasks.into_iter().filter_map(|id| {
         let message = crash_loop(&state, state.task(id)?, now?)?;
         Some((id, message))
@@ -250,7 +248,7 @@ pub(crate) fn progress(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> Ta
 
 /// Returns the progress that the agents last reported for these tasks.
 pub(super) fn reported_progress(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> TaskProgress {
-    let reported = api.inner.leader.with_seen(|seen, _| {
+    let reported = api.leader.with_seen(|seen, _| {
         let progress_of = |task: TaskId| {
             let progress = seen.progress(task)?;
             let text = match progress.message.as_str() {
@@ -302,10 +300,5 @@ fn unacked_node_names(state: &State, task: &Task) -> Vec<String> {
         .connection_drain
         .iter()
         .flat_map(|leaving| &leaving.unacked);
-    let name = |id| {
-        state
-            .node(id)
-            .map_or_else(|| id.to_string(), |node| node.name().into_owned())
-    };
-    unacked.map(|id| name(*id)).collect()
+    unacked.map(|id| node_name(state, *id)).collect()
 }

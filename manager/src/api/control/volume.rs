@@ -20,12 +20,10 @@ use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
 use self::rows::NodeVolumes;
-use super::RpcResult;
-use crate::api::Api;
 use crate::api::dispatcher::{AgentRequest, AgentResponse, send_request};
 use crate::api::filters::Filters;
-use crate::api::read::ReadConsistency;
 use crate::api::write::{WriteContext, split_request};
+use crate::api::{Api, RpcResult};
 
 /// Time limit for an agent to list its volumes. The agent may spend 3 s of it on computing sizes.
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -39,7 +37,7 @@ pub(super) async fn list(
 ) -> RpcResult<wire::ListVolumesResponse> {
     let request = request.into_inner();
     let filters = Filters::parse(&request.filters, &FILTERS)?;
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let node_volumes = if request.stale {
         NodeVolumes::new()
     } else {
@@ -91,7 +89,7 @@ pub(super) async fn request_with_timeout(
     (query, timeout): (AgentRequest, Duration),
     mut on_response: impl FnMut(AgentResponse),
 ) -> Result<(), String> {
-    if !api.inner.sessions.is_open(node) {
+    if !api.sessions.is_open(node) {
         return Err("its agent is not connected to the managers".to_owned());
     }
     let result = async {
@@ -124,11 +122,8 @@ fn unresponsive_nodes(state: &State, node_volumes: &NodeVolumes) -> Vec<wire::Si
 
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(
-        &caller,
-        &request.request_id,
-        format!("volume rm {}", request.name),
-    )?;
+    let action = format!("volume rm {}", request.name);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let row = resolve(api, (&request.name, &request.node), VolumeCandidates::All).await?;
     let node = node_of(&row)?;
     let check_no_task_or_move = |state: &State| match rows::mounting_task(state, &row.name, node) {
@@ -144,7 +139,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
         }
         None => Ok(()),
     };
-    check_no_task_or_move(&api.inner.machine.state())?;
+    check_no_task_or_move(&api.state())?;
     check_no_container(&row)?;
     // Delete the record first, unless a task has started to use the volume. If deleting the data then fails,
     // the volume is still listed and the removal can be retried.
@@ -196,7 +191,7 @@ pub(super) async fn resolve(
     reference: (&str, &str),
     candidates: VolumeCandidates,
 ) -> Result<wire::VolumeRow, Status> {
-    let view = api.view(ReadConsistency::Linearizable).await?;
+    let view = api.linearizable_view().await?;
     let node_volumes = list_on_all_nodes(api, &view.state, false).await;
     let unresponsive_nodes = unresponsive_nodes(&view.state, &node_volumes);
     let mut rows = rows::rows(&view.state, node_volumes);

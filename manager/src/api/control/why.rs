@@ -14,9 +14,9 @@ use shoal_proto::object::node::Node;
 use shoal_proto::{level, wire};
 use tonic::{Code, Request, Status};
 
-use super::{RpcResult, node, task};
-use crate::api::read::{ReadConsistency, ReadView};
-use crate::api::{Api, error, refs};
+use super::{node, task};
+use crate::api::read::ReadView;
+use crate::api::{Api, RpcResult, error, refs};
 
 /// The object to explain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,9 +31,9 @@ pub(super) async fn explain(
     request: Request<wire::GetExplanationRequest>,
 ) -> RpcResult<wire::Explanation> {
     let request = request.into_inner();
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let target = ExplainTarget::resolve(api, &view.state, &request)?;
-    let (state, now) = (Arc::clone(&view.state), api.inner.leader.now());
+    let (state, now) = (Arc::clone(&view.state), api.leader.now());
     // The explanation scans all nodes and tasks, which is too slow for an async worker thread.
     let explanation = tokio::task::spawn_blocking(move || {
         let context = ExplainContext::new(&state, now);
@@ -176,7 +176,7 @@ fn unreplicated_facts(api: &Api, view: &ReadView, target: ExplainTarget) -> Vec<
         }
         ExplainTarget::Node(id) => {
             let limit = std::time::Duration::from_millis(view.state.cluster_spec().ack_timeout_ms);
-            let lagging = api.inner.sessions.lagging(limit).into_iter();
+            let lagging = api.sessions.lagging(limit).into_iter();
             lagging
                 .filter(|(node, _)| *node == id)
                 .map(|(_, since)| {

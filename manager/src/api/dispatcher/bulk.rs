@@ -14,9 +14,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::DownStream;
 use super::pipe::PendingPipe;
-use crate::api::Api;
+use crate::api::{Api, ResponseStream, first_message};
 
 /// Time limit for an agent to open the connection.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -119,13 +118,13 @@ pub(crate) async fn send_request(
         .await
         .is_ok_and(|open| open.is_ok());
     if !opened {
-        api.inner.bulk.remove_unopened(node);
+        api.bulk.remove_unopened(node);
         return Err(Status::unavailable(format!(
             "node {node} did not open its bulk connection within {OPEN_TIMEOUT:?}"
         )));
     }
     let (reader, responses) = mpsc::channel(RESPONSE_BUFFER);
-    let (request_id, down) = api.inner.bulk.register(node, reader)?;
+    let (request_id, down) = api.bulk.register(node, reader)?;
     let message = match request {
         AgentRequest::Resolve(resolve) => bulk_down::Message::Resolve(resolve),
         AgentRequest::Pull(pull) => bulk_down::Message::Pull(pull),
@@ -154,7 +153,7 @@ pub(crate) async fn query_agent(
     node: NodeId,
     request: AgentRequest,
 ) -> Result<AgentResponse, String> {
-    if !api.inner.sessions.is_open(node) {
+    if !api.sessions.is_open(node) {
         return Err("its agent is not connected to the managers".to_owned());
     }
     let result = async {
@@ -178,7 +177,7 @@ pub(crate) async fn query_agent(
 /// if there is none.
 fn ensure_connection(api: &Api, node: NodeId) -> Result<watch::Receiver<bool>, Status> {
     let (bulk_id, receiver) = {
-        let mut state = api.inner.bulk.lock();
+        let mut state = api.bulk.lock();
         if let Some(connection) = state
             .connections
             .get(&node)
@@ -201,11 +200,10 @@ fn ensure_connection(api: &Api, node: NodeId) -> Result<watch::Receiver<bool>, S
         (bulk_id, receiver)
     };
     let sent = api
-        .inner
         .sessions
         .send_command(node, session_down::Message::OpenBulk(wire::OpenBulk { bulk_id }));
     if let Err(status) = sent {
-        api.inner.bulk.remove_unopened(node);
+        api.bulk.remove_unopened(node);
         return Err(status);
     }
     Ok(receiver)
@@ -216,36 +214,31 @@ pub(super) async fn attach(
     api: &Api,
     node: NodeId,
     mut inbound: Streaming<wire::BulkUp>,
-) -> Result<DownStream<wire::BulkDown>, Status> {
-    let first = tokio::time::timeout(OPEN_TIMEOUT, inbound.message()).await;
-    let first = first.map_err(|_| {
-        Status::deadline_exceeded(format!(
-            "timed out after {OPEN_TIMEOUT:?} waiting for the attach message"
-        ))
-    })??;
+) -> Result<ResponseStream<wire::BulkDown>, Status> {
+    let first = first_message(&mut inbound, OPEN_TIMEOUT, "the attach message").await?;
     let Some(bulk_up::Message::Attach(bulk_id)) = first.and_then(|up| up.message) else {
         return Err(Status::invalid_argument(
             "the first message of a bulk connection must be an attach message",
         ));
     };
-    if let Some(pipe) = api.inner.bulk.take_pending_pipe(node, bulk_id) {
+    if let Some(pipe) = api.bulk.take_pending_pipe(node, bulk_id) {
         return pipe.open(inbound);
     }
     let (down, outbound) = mpsc::channel(REQUEST_BUFFER);
-    if !api.inner.bulk.mark_open(node, bulk_id, down.clone()) {
+    if !api.bulk.mark_open(node, bulk_id, down.clone()) {
         let text = format!(
             "bulk connection {bulk_id} from node {node} was not requested, or the request has expired"
         );
         return Err(Status::failed_precondition(text));
     }
-    let (api, stop) = (api.clone(), api.inner.stop.clone());
+    let (api, stop) = (api.clone(), api.stop.clone());
     tokio::spawn(async move {
         tokio::select! {
             () = route_responses(&api, node, &mut inbound, &down) => {}
             () = down.closed() => {}
             () = stop.cancelled() => {}
         }
-        api.inner.bulk.remove_connection(node, bulk_id);
+        api.bulk.remove_connection(node, bulk_id);
     });
     Ok(Box::pin(ReceiverStream::new(outbound)))
 }
@@ -277,12 +270,12 @@ async fn route_responses(
             | None => return,
         };
         let last = matches!(response, AgentResponse::End(_));
-        let Some(reader) = api.inner.bulk.reader(node, request_id) else {
+        let Some(reader) = api.bulk.reader(node, request_id) else {
             continue;
         };
         let delivered = reader.send_timeout(response, RECEIVER_TIMEOUT).await.is_ok();
         if last || !delivered {
-            api.inner.bulk.finish_request(node, request_id);
+            api.bulk.finish_request(node, request_id);
         }
         if !delivered && !last {
             let cancel = wire::BulkDown {

@@ -4,11 +4,10 @@
 use futures::StreamExt as _;
 use shoal_core::dispatcher::content::may_fetch;
 use shoal_proto::id::{NodeId, VersionId};
-use shoal_proto::wire::{self, InvalidField};
+use shoal_proto::wire;
 use tonic::Status;
 
-use super::DownStream;
-use crate::api::Api;
+use crate::api::{Api, ResponseStream, parse_field};
 
 /// Maximum payload of one message.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -17,11 +16,9 @@ pub(super) fn fetch(
     api: &Api,
     node: NodeId,
     version: &str,
-) -> Result<DownStream<wire::ContentChunk>, Status> {
-    let version: VersionId = version
-        .parse()
-        .map_err(|error| InvalidField::new("version_id", format!("{error}")))?;
-    let state = api.inner.machine.state();
+) -> Result<ResponseStream<wire::ContentChunk>, Status> {
+    let version: VersionId = parse_field("version_id", version)?;
+    let state = api.state();
     let digest = may_fetch(&state, node, version)
         .ok_or_else(|| Status::permission_denied(format!("no task on node {node} uses version {version}")))?;
     let blob = state.blob(&digest).filter(|blob| blob.is_complete());

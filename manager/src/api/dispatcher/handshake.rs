@@ -5,17 +5,18 @@ use std::net::IpAddr;
 
 use shoal_core::dispatcher::liveness;
 use shoal_core::dispatcher::unknown_containers::AppliedVersion;
-use shoal_core::state::{Group, Guard, ObjectKey, Proposal, State};
+use shoal_core::state::{Group, Guard, ObjectKey, State};
 use shoal_identity::Caller;
 use shoal_proto::id::{NodeId, TaskId};
+use shoal_proto::object::Actor;
 use shoal_proto::object::node::NodeDescription;
 use shoal_proto::object::task::TaskStatus;
-use shoal_proto::object::{Actor, Cause};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Status, Streaming};
 
-use crate::api::{Api, error};
+use crate::api::{Api, first_message, parse_field, required};
+use crate::state_machine::new_cause;
 
 /// Clock skew above this limit produces a warning.
 const SKEW_WARN_MS: u64 = 5_000;
@@ -38,12 +39,7 @@ pub(super) async fn hello(
     caller: &Caller,
     inbound: &mut Streaming<wire::SessionUp>,
 ) -> Result<Hello, Status> {
-    let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message()).await;
-    let first = first.map_err(|_| {
-        Status::deadline_exceeded(format!(
-            "timed out after {HELLO_TIMEOUT:?} waiting for the hello message"
-        ))
-    })??;
+    let first = first_message(inbound, HELLO_TIMEOUT, "the hello message").await?;
     match first.and_then(|up| up.message) {
         Some(wire::session_up::Message::Hello(hello)) => parse_hello(caller, hello),
         _ => Err(Status::invalid_argument(
@@ -53,11 +49,7 @@ pub(super) async fn hello(
 }
 
 fn parse_hello(caller: &Caller, hello: wire::Hello) -> Result<Hello, Status> {
-    let description = hello
-        .description
-        .ok_or_else(|| InvalidField::new("hello.description", "is missing"))?;
-    let description =
-        NodeDescription::try_from(description).map_err(|error| error.within("hello.description"))?;
+    let description: NodeDescription = required("hello.description", hello.description)?;
     let reports =
         reports(hello.reports.unwrap_or_default()).map_err(|error| error.within("hello.reports"))?;
     let peer_ip = caller.address.map(|address| address.ip());
@@ -91,24 +83,25 @@ fn parse_ip(text: &str) -> Result<IpAddr, InvalidField> {
 
 /// Parses an agent's task status reports.
 pub(super) fn reports(reports: wire::TaskReports) -> Result<Vec<(TaskId, TaskStatus)>, InvalidField> {
-    let parse = |(index, report): (usize, wire::TaskReport)| {
-        let within = |error: InvalidField| error.within(&format!("reports[{index}]"));
-        let task: TaskId = report
-            .task_id
-            .parse()
-            .map_err(|error| within(InvalidField::new("task_id", format!("{error}"))))?;
-        let status = report
-            .status
-            .ok_or_else(|| within(InvalidField::new("status", "is missing")))?;
-        let status = TaskStatus::try_from(status).map_err(|error| within(error.within("status")))?;
-        Ok((task, status))
+    let parse = |report: wire::TaskReport| {
+        let task = parse_field("task_id", &report.task_id)?;
+        Ok((task, required("status", report.status)?))
     };
-    reports.reports.into_iter().enumerate().map(parse).collect()
+    let within = |(index, report): (usize, Result<_, InvalidField>)| {
+        report.map_err(|error| error.within(&format!("reports[{index}]")))
+    };
+    reports
+        .reports
+        .into_iter()
+        .map(parse)
+        .enumerate()
+        .map(within)
+        .collect()
 }
 
 /// Commits the node's arrival and returns the epoch of its new session.
 pub(super) async fn record_arrival(api: &Api, node: NodeId, hello: &Hello) -> Result<u64, Status> {
-    let state = api.inner.machine.state();
+    let state = api.state();
     let stored = state
         .node(node)
         .ok_or_else(|| Status::permission_denied(format!("node {node} is not a member")))?;
@@ -117,18 +110,11 @@ pub(super) async fn record_arrival(api: &Api, node: NodeId, hello: &Hello) -> Re
         boot_id: hello.boot_id.clone(),
         addr: hello.address.or(stored.status.addr),
     };
-    let now = api.inner.leader.now();
-    let (epoch, change) = liveness::start_session(stored, arrival, now);
+
+    let (epoch, change) = liveness::start_session(stored, arrival, api.leader.now());
     let mut group = Group::new();
     group.guard(Guard::Exists(ObjectKey::Node(node))).change(change);
-    let cause = Cause {
-        actor: Actor::Node(node),
-        action: "session".to_owned(),
-    };
-    let reply = api.propose(Proposal::new(now, cause, vec![group])).await?;
-    for result in &reply.results {
-        result.as_ref().map_err(error::from_rejection)?;
-    }
+    api.commit(new_cause(Actor::Node(node), "session"), group).await?;
     Ok(epoch)
 }
 

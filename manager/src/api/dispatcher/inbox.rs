@@ -6,19 +6,20 @@ use std::sync::Arc;
 
 use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecision, decide, is_stray};
 use shoal_core::seen::{EngineHealth, TaskProgress, is_transient};
-use shoal_core::state::State;
-use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal};
+
+use shoal_core::state::{Change, Group, Guard, ObjectKey, State};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::limits::{KEY_BYTES_MAX, LIST_ENTRIES_MAX};
+use shoal_proto::object::Actor;
 use shoal_proto::object::node::{HOST_SHUTDOWN, Node, NodeDescription};
 use shoal_proto::object::task::{TaskState, TaskStatus};
-use shoal_proto::object::{Actor, Cause};
 use shoal_proto::wire::{self, InvalidField, session_up::Message};
 use tonic::Status;
 
 use super::handshake::reports;
 use super::reports::QueuedReport;
-use crate::api::{Api, error};
+use crate::api::{Api, parse_field};
+use crate::state_machine::new_cause;
 
 /// The receiving side of one session.
 pub(super) struct Inbox {
@@ -75,7 +76,7 @@ impl Inbox {
         for (task, status) in all {
             self.handle_report(task, status).await?;
         }
-        let state = self.api.inner.machine.state();
+        let state = self.api.state();
         let judged = decide(&state, self.node, self.applied_version, &ids);
         let removed: Vec<_> = judged
             .into_iter()
@@ -87,14 +88,14 @@ impl Inbox {
     async fn handle_report(&self, task: TaskId, status: TaskStatus) -> Result<(), Status> {
         // A node may report only on its own tasks. Other reports are ignored here, though the task may still
         // get a verdict.
-        let state = self.api.inner.machine.state();
+        let state = self.api.state();
         if state
             .task(task)
             .is_none_or(|stored| stored.plan.node != Some(self.node))
         {
             return Ok(());
         }
-        let recorded = self.api.inner.leader.with_seen(|seen, now| {
+        let recorded = self.api.leader.with_seen(|seen, now| {
             let progress = TaskProgress {
                 node: self.node,
                 state: status.state,
@@ -119,15 +120,8 @@ impl Inbox {
             running_since: None,
             ..status
         };
-        self.api
-            .inner
-            .reports
-            .push(QueuedReport {
-                node: self.node,
-                task,
-                status,
-            })
-            .await
+        let node = self.node;
+        self.api.reports.push(QueuedReport { node, task, status }).await
     }
 
     fn handle_unknown(&self, list: &wire::UnknownTasks) -> Result<wire::Verdicts, Status> {
@@ -140,38 +134,33 @@ impl Inbox {
             return Err(InvalidField::new("unknown.task_ids", reason).into());
         }
         let parse = |id: &String| {
-            let task = id
-                .parse()
-                .map_err(|error| InvalidField::new("unknown.task_ids", format!("{error}")))?;
+            let task = parse_field("unknown.task_ids", id)?;
             let name = list.container_names.get(id).unwrap_or(id);
             Ok((task, name.escape_debug().take(KEY_BYTES_MAX).collect()))
         };
         let ids: Result<BTreeMap<TaskId, String>, InvalidField> = ids.iter().map(parse).collect();
-        let state = self.api.inner.machine.state();
+        let state = self.api.state();
         Ok(self.judge(&state, &ids?))
     }
 
     fn judge(&self, state: &State, unknown_tasks: &BTreeMap<TaskId, String>) -> wire::Verdicts {
         // An agent reports each unknown task only once per session, so add to the strays that are already
         // known.
-        let mut strays = self.api.inner.sessions.strays(self.node);
+        let mut strays = self.api.sessions.strays(self.node);
         strays.extend(unknown_tasks.clone());
         let strays = strays
             .into_iter()
             .filter(|(id, _)| is_stray(state, *id))
             .take(LIST_ENTRIES_MAX)
             .collect();
-        self.api
-            .inner
-            .sessions
-            .set_strays(self.node, self.session, strays);
+        self.api.sessions.set_strays(self.node, self.session, strays);
         let unknown_tasks: Vec<TaskId> = unknown_tasks.keys().copied().collect();
         verdicts(&decide(state, self.node, self.applied_version, &unknown_tasks))
     }
 
     /// Returns new verdicts for the node's stray tasks after an operator has purged them.
     pub(super) fn verdicts_after_purge(&self, state: &State) -> Option<wire::Verdicts> {
-        let strays = self.api.inner.sessions.strays(self.node);
+        let strays = self.api.sessions.strays(self.node);
         strays
             .keys()
             .any(|id| !is_stray(state, *id))
@@ -184,7 +173,7 @@ impl Inbox {
         } else {
             EngineHealth::Unresponsive
         };
-        let leader = &self.api.inner.leader;
+        let leader = &self.api.leader;
         let recorded = if engine_report.host_shutdown {
             tracing::info!(node = %self.node, "{HOST_SHUTDOWN}");
             leader.with_seen(|seen, _| seen.host_shutdown(self.node, self.session))
@@ -195,14 +184,14 @@ impl Inbox {
             leader.with_seen(|seen, now| seen.set_engine_health(self.node, self.session, engine_state, now))
         };
         if let Some(Ok(())) = recorded {
-            self.api.inner.leader.wake();
+            self.api.leader.wake();
         }
     }
 
     /// Stores the agent's description if it has changed, or if a raised cluster level can represent more of
     /// it.
     pub(super) async fn store_description(&self) -> Result<(), Status> {
-        let state = self.api.inner.machine.state();
+        let state = self.api.state();
         let description = Some(self.description.clone().for_level(state.level()));
         let is_outdated =
             |node: &&Arc<Node>| node.status.epoch == self.epoch && node.status.description != description;
@@ -222,18 +211,8 @@ impl Inbox {
         group
             .guard(Guard::Exists(ObjectKey::Node(self.node)))
             .change(change);
-        let cause = Cause {
-            actor: Actor::Node(self.node),
-            action: "description".to_owned(),
-        };
-        let reply = self
-            .api
-            .propose(Proposal::new(self.api.inner.leader.now(), cause, vec![group]))
-            .await?;
-        for result in &reply.results {
-            result.as_ref().map_err(error::from_rejection)?;
-        }
-        Ok(())
+        let cause = new_cause(Actor::Node(self.node), "description");
+        self.api.commit(cause, group).await
     }
 }
 

@@ -13,9 +13,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use super::DownStream;
 use super::bulk::{BulkConnections, OPEN_TIMEOUT};
-use crate::api::{Api, try_acquire};
+use crate::api::{Api, ResponseStream};
 
 /// Maximum number of open pipes per manager, excluding log pipes.
 pub(crate) const PIPES_MAX: usize = 200;
@@ -87,7 +86,7 @@ impl BulkConnections {
 impl PendingPipe {
     /// Hands the agent's connection to the caller that waits for the pipe, and returns the stream to the
     /// agent.
-    pub(super) fn open(self, up: Streaming<wire::BulkUp>) -> Result<DownStream<wire::BulkDown>, Status> {
+    pub(super) fn open(self, up: Streaming<wire::BulkUp>) -> Result<ResponseStream<wire::BulkDown>, Status> {
         let (down, outbound) = mpsc::channel(CHUNK_BUFFER);
         let sent = self.opened.send(PipeStreams { down, up });
         sent.map_err(|_| Status::cancelled("the request for this stream was cancelled"))?;
@@ -104,10 +103,8 @@ impl Pipe {
     /// execute the request.
     pub(crate) async fn open(api: &Api, node: NodeId, message: bulk_down::Message) -> Result<Self, Status> {
         let permit = match message {
-            bulk_down::Message::Logs(_) => {
-                try_acquire(&api.inner.log_pipes, "log streams from nodes", LOG_PIPES_MAX)?
-            }
-            _ => try_acquire(&api.inner.pipes, "streams to nodes", PIPES_MAX)?,
+            bulk_down::Message::Logs(_) => api.log_pipes.try_acquire()?,
+            _ => api.pipes.try_acquire()?,
         };
         let streams = connect(api, node).await?;
         let mut pipe = Self {
@@ -115,7 +112,7 @@ impl Pipe {
             request_id: 1,
             down: streams.down,
             up: streams.up,
-            stop: api.inner.stop.clone(),
+            stop: api.stop.clone(),
             _permit: permit,
         };
         pipe.send(message).await?;
@@ -164,7 +161,7 @@ impl Pipe {
         self,
         first: T::Response,
         requests: impl Stream<Item = Result<T::Request, Status>> + Send + Unpin + 'static,
-    ) -> DownStream<T::Response> {
+    ) -> ResponseStream<T::Response> {
         let (out, responses) = mpsc::channel(CHUNK_BUFFER);
         tokio::spawn(async move {
             let stop = self.stop.clone();
@@ -235,7 +232,7 @@ async fn forward_input<T: PipeProtocol>(
 /// Requests a dedicated connection from the node's agent and waits for it to open.
 async fn connect(api: &Api, node: NodeId) -> Result<PipeStreams, Status> {
     let (opened, streams) = oneshot::channel();
-    let bulk = &api.inner.bulk;
+    let bulk = &api.bulk;
     let id = {
         let mut state = bulk.lock();
         let id = state.next_id();
@@ -244,8 +241,7 @@ async fn connect(api: &Api, node: NodeId) -> Result<PipeStreams, Status> {
     };
     let _guard = PendingPipeGuard { bulk, id };
     let open = wire::OpenBulk { bulk_id: id };
-    api.inner
-        .sessions
+    api.sessions
         .send_command(node, session_down::Message::OpenBulk(open))?;
     match tokio::time::timeout(OPEN_TIMEOUT, streams).await {
         Ok(Ok(streams)) => Ok(streams),

@@ -16,6 +16,7 @@ use tonic::Status;
 
 use crate::leader::LeaderHandle;
 use crate::raft::{RaftHandle, RequestError};
+use crate::state_machine::new_cause;
 
 /// Capacity of the queue. Sessions block while it is full.
 const QUEUE_CAPACITY: usize = 10_000;
@@ -50,12 +51,7 @@ pub(crate) struct ReportQueue(mpsc::Sender<QueuedReport>);
 impl ReportQueue {
     pub(crate) fn start(raft: RaftHandle, leader: LeaderHandle, stop: CancellationToken) -> Self {
         let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(async move {
-            tokio::select! {
-                () = drain(receiver, &raft, &leader) => {}
-                () = stop.cancelled() => {}
-            }
-        });
+        tokio::spawn(stop.run_until_cancelled_owned(async move { drain(receiver, &raft, &leader).await }));
         Self(queue)
     }
 
@@ -133,10 +129,7 @@ fn proposal(batch: &BTreeMap<TaskId, QueuedReport>, leader: &LeaderHandle) -> Pr
             node: report.node,
             status: Box::new(report.status.clone()),
         });
-        group.caused_by(Cause {
-            actor: Actor::Node(report.node),
-            action: "report".to_owned(),
-        });
+        group.caused_by(new_cause(Actor::Node(report.node), "report"));
         group
     });
     Proposal::new(leader.now(), Cause::default(), groups.collect())

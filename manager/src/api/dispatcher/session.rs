@@ -19,12 +19,11 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::DownStream;
 use super::assignments::{complete, incremental};
 use super::handshake::{self, Hello};
 use super::inbox::Inbox;
 use super::sessions::{AgentInstance, AssignmentUpdate};
-use crate::api::Api;
+use crate::api::{Api, ResponseStream};
 use crate::ca::rotation;
 
 /// Number of outgoing messages buffered for a slow agent.
@@ -47,43 +46,40 @@ pub(super) async fn open(
     caller: &Caller,
     node: NodeId,
     mut inbound: Streaming<wire::SessionUp>,
-) -> Result<DownStream<wire::SessionDown>, Status> {
-    let leads = api.inner.leader.watch_term();
+) -> Result<ResponseStream<wire::SessionDown>, Status> {
+    let leads = api.leader.watch_term();
     if leads.borrow().is_none() {
         return Ok(redirect_stream(api).await);
     }
     let hello = handshake::hello(caller, &mut inbound).await?;
-    let state = api.inner.machine.state();
-    let session = api.with_ids(|ids| ids.session(api.inner.leader.now()));
-    let registration = AgentInstance {
+    let state = api.state();
+    let session = api.with_ids(|ids| ids.session(api.leader.now()));
+    let instance = AgentInstance {
         address: caller.address,
         machine: hello.description.machine,
         boot_id: hello.boot_id.clone(),
     };
     let liveness_timeout = Duration::from_millis(heartbeat_timeout_ms(state.cluster_spec()));
-    let commands = api
-        .inner
-        .sessions
-        .register(node, session, registration, liveness_timeout)?;
+    let commands = api.sessions.register(node, session, instance, liveness_timeout)?;
     let registration = SessionRegistration {
         api: api.clone(),
         node,
         session,
     };
     let epoch = handshake::record_arrival(api, node, &hello).await?;
-    let opened = api.inner.leader.with_seen(|seen, now| {
+    let opened = api.leader.with_seen(|seen, now| {
         seen.session_opened(node, session, epoch, now);
         now
     });
     let Some(now) = opened else {
         return Ok(redirect_stream(api).await);
     };
-    api.inner.leader.wake();
+    api.leader.wake();
     let warnings = handshake::warnings(&state, node, &hello, now);
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
-    api.inner.sessions.set_warnings(node, session, warnings.clone());
+    api.sessions.set_warnings(node, session, warnings.clone());
     let (out, down) = mpsc::channel(SEND_BUFFER);
     let inbox = Inbox {
         api: api.clone(),
@@ -132,16 +128,13 @@ struct SessionRegistration {
 
 impl Drop for SessionRegistration {
     fn drop(&mut self) {
-        self.api.inner.sessions.unregister(self.node, self.session);
-        let (node, session) = (self.node, self.session);
-        if self
-            .api
-            .inner
+        let Self { api, node, session } = &*self;
+        api.sessions.unregister(*node, *session);
+        let closed = api
             .leader
-            .with_seen(|seen, _| seen.session_closed(node, session))
-            .is_some()
-        {
-            self.api.inner.leader.wake();
+            .with_seen(|seen, _| seen.session_closed(*node, *session));
+        if closed.is_some() {
+            api.leader.wake();
         }
     }
 }
@@ -149,8 +142,8 @@ impl Drop for SessionRegistration {
 /// Builds a redirect to the leader. Waits briefly for a new leader, so that the agent does not have to search
 /// for it.
 async fn redirect(api: &Api) -> Message {
-    let mut leadership = api.inner.raft.leadership();
-    let me = api.inner.raft.id();
+    let mut leadership = api.raft.leadership();
+    let me = api.raft.id();
     let elsewhere = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|leader| leader.raft_id != me));
     let result = tokio::time::timeout(REDIRECT_TIMEOUT, elsewhere).await;
     let leader = result
@@ -162,7 +155,7 @@ async fn redirect(api: &Api) -> Message {
     })
 }
 
-async fn redirect_stream(api: &Api) -> DownStream<wire::SessionDown> {
+async fn redirect_stream(api: &Api) -> ResponseStream<wire::SessionDown> {
     futures::stream::iter([Ok(wrap(redirect(api).await))]).boxed()
 }
 
@@ -212,7 +205,7 @@ impl AgentSession {
         registration: SessionRegistration,
         leads: watch::Receiver<Option<u64>>,
     ) -> Self {
-        let state = inbox.api.inner.machine.state();
+        let state = inbox.api.state();
         let set = assignments_for(&state, inbox.node);
         let term = *leads.borrow();
         let processed_index = state.index();
@@ -265,16 +258,16 @@ impl AgentSession {
 
     async fn begin(&mut self, hello: Hello, warnings: Vec<String>) -> Result<(), SessionEnd> {
         let (node, session) = (self.inbox.node, self.inbox.session);
-        let state = self.api().inner.machine.state();
+        let state = self.api().state();
         let heartbeat_period_ms = state.cluster_spec().heartbeat_period_ms;
         let set_period = |seen: &mut Seen, _| seen.set_heartbeat_period(node, session, heartbeat_period_ms);
         // A superseded session finds out at its first heartbeat, so the error can be ignored.
-        let _superseded = self.api().inner.leader.with_seen(set_period);
+        let _superseded = self.api().leader.with_seen(set_period);
         let welcome = wire::Welcome {
             session_id: session.to_string(),
             epoch: self.inbox.epoch,
             heartbeat_period_ms,
-            cluster_id: self.api().inner.cluster.to_string(),
+            cluster_id: self.api().cluster.to_string(),
             node_id: node.to_string(),
             warnings,
         };
@@ -300,8 +293,8 @@ impl AgentSession {
         inbound: &mut Streaming<wire::SessionUp>,
         commands: &mut mpsc::Receiver<Box<Message>>,
     ) -> SessionEnd {
-        let mut applied = self.api().inner.machine.applied();
-        let stop = self.api().inner.stop.clone();
+        let mut applied = self.api().machine.applied();
+        let stop = self.api().stop.clone();
         let mut leads = self.leads.clone();
         let term = self.term;
         // Process the entries that were applied since the initial set was built.
@@ -312,7 +305,7 @@ impl AgentSession {
                 up = inbound.message() => self.handle_message(up).await,
                 changed = changed_after(not_before, &mut applied) => match changed {
                     Ok(()) => {
-                        not_before = Instant::now() + update_interval(self.api().inner.sessions.count());
+                        not_before = Instant::now() + update_interval(self.api().sessions.count());
                         self.send_updates().await
                     }
                     Err(_) => Err(SessionEnd::Disconnected),
@@ -361,8 +354,8 @@ impl AgentSession {
     async fn send_updates(&mut self) -> Result<(), SessionEnd> {
         // Read the state before the events. The events then cover the whole state, unless an entry is being
         // applied at this moment.
-        let state = self.api().inner.machine.state();
-        let since = self.api().inner.machine.all_events_since(self.processed_index);
+        let state = self.api().state();
+        let since = self.api().machine.events().all_since(self.processed_index);
         if since
             .as_ref()
             .is_some_and(|(processed_index, _)| *processed_index < state.index())
@@ -415,20 +408,20 @@ impl AgentSession {
     /// Records an assignment update, and passes the node's resulting acknowledged index to the leader.
     fn record_update(&self, update: AssignmentUpdate) {
         let (node, session) = (self.inbox.node, self.inbox.session);
-        let acknowledged = self.api().inner.sessions.record_update(node, session, update);
-        let advanced = self.api().inner.leader.with_seen(|seen, _| {
+        let acknowledged = self.api().sessions.record_update(node, session, update);
+        let advanced = self.api().leader.with_seen(|seen, _| {
             let before = seen.node(node).map(|entry| entry.applied_index);
             // This is not a real heartbeat. The zero timestamp leaves the node's last-seen time unchanged.
             let recorded = seen.heartbeat(node, session, acknowledged, shoal_proto::time::Timestamp::ZERO);
             recorded.is_ok() && before.is_some_and(|before| before < acknowledged)
         });
         if advanced == Some(true) {
-            self.api().inner.leader.notify_ack();
+            self.api().leader.notify_ack();
         }
     }
 
     async fn send_managers(&mut self) -> Result<(), SessionEnd> {
-        let managers = self.api().inner.raft.members().addresses();
+        let managers = self.api().raft.members().addresses();
         if managers == self.managers {
             return Ok(());
         }

@@ -74,23 +74,19 @@ impl Sessions {
             }
         }
         let (commands, receiver) = mpsc::channel(COMMAND_BUFFER);
-        let last_seen_at = Instant::now();
-        let warnings = Vec::new();
-        sessions.insert(
-            node,
-            SessionEntry {
-                session,
-                instance,
-                last_seen_at,
-                commands,
-                warnings,
-                strays: BTreeMap::new(),
-                sent: 0,
-                unchanged_until: 0,
-                applied: 0,
-                behind_since: None,
-            },
-        );
+        let entry = SessionEntry {
+            session,
+            instance,
+            last_seen_at: Instant::now(),
+            commands,
+            warnings: Vec::new(),
+            strays: BTreeMap::new(),
+            sent: 0,
+            unchanged_until: 0,
+            applied: 0,
+            behind_since: None,
+        };
+        sessions.insert(node, entry);
         Ok(receiver)
     }
 
@@ -102,33 +98,13 @@ impl Sessions {
         }
     }
 
-    /// Returns whether `session` is the node's current session.
-    #[cfg(test)]
-    pub(super) fn is_current(&self, node: NodeId, session: SessionId) -> bool {
-        self.lock()
-            .get(&node)
-            .is_some_and(|entry| entry.session == session)
-    }
-
     /// Stores the session's warnings for `cluster status`.
     pub(super) fn set_warnings(&self, node: NodeId, session: SessionId, warnings: Vec<String>) {
-        if let Some(entry) = self
-            .lock()
-            .get_mut(&node)
-            .filter(|entry| entry.session == session)
-        {
-            entry.warnings = warnings;
-        }
+        self.update(node, session, |entry| entry.warnings = warnings);
     }
 
     pub(super) fn set_strays(&self, node: NodeId, session: SessionId, strays: BTreeMap<TaskId, String>) {
-        if let Some(entry) = self
-            .lock()
-            .get_mut(&node)
-            .filter(|entry| entry.session == session)
-        {
-            entry.strays = strays;
-        }
+        self.update(node, session, |entry| entry.strays = strays);
     }
 
     /// Returns the container names, by task, for the node's tasks that were lost in a recovery or a restore.
@@ -221,6 +197,14 @@ impl Sessions {
             .is_some_and(|entry| !entry.commands.is_closed())
     }
 
+    /// Changes the node's entry if `session` is its current session.
+    fn update(&self, node: NodeId, session: SessionId, change: impl FnOnce(&mut SessionEntry)) {
+        let mut sessions = self.lock();
+        if let Some(entry) = sessions.get_mut(&node).filter(|entry| entry.session == session) {
+            change(entry);
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, SessionEntry>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -262,6 +246,14 @@ mod tests {
     use super::{AgentInstance, AssignmentUpdate, Sessions};
 
     const LONG: Duration = Duration::from_secs(60);
+
+    impl Sessions {
+        fn is_current(&self, node: NodeId, session: SessionId) -> bool {
+            self.lock()
+                .get(&node)
+                .is_some_and(|entry| entry.session == session)
+        }
+    }
 
     fn ids() -> (NodeId, SessionId, SessionId) {
         let now = Timestamp::from_ms(1);

@@ -9,13 +9,10 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::{level, wire};
 use tonic::{Request, Response, Status};
 
-use super::require_cluster;
 use crate::api::control::cluster;
-use crate::api::control::volume::transfer::operator;
-use crate::api::control::{ResponseStream, RpcResult};
-use crate::api::read::ReadConsistency;
-use crate::api::write::WriteContext;
-use crate::api::{Api, error, try_acquire};
+use crate::api::read::require_cluster;
+use crate::api::write::{WriteContext, operator};
+use crate::api::{Api, ResponseStream, RpcResult, error};
 
 /// Maximum number of concurrent backups. Each holds an encoded copy of the state in memory.
 pub(crate) const BACKUPS_MAX: usize = 3;
@@ -25,15 +22,15 @@ pub(crate) async fn stream(
     request: Request<wire::BackupClusterRequest>,
 ) -> RpcResult<ResponseStream<wire::BackupChunk>> {
     let operator = operator(&request)?;
-    let permit = try_acquire(&api.inner.backups, "cluster backups", BACKUPS_MAX)?;
+    let permit = api.backups.try_acquire()?;
     // Take the timestamp before reading the state, so that the backup contains every write up to that time.
-    let created_at = api.inner.leader.now();
-    let state = api.view(ReadConsistency::Linearizable).await?.state;
+    let created_at = api.leader.now();
+    let state = api.linearizable_view().await?.state;
     tracing::info!(operator, index = state.index(), "sending a cluster backup");
     let manifest = manifest(&state, created_at)?.to_line();
     let snapshot = tokio::task::spawn_blocking(move || state.to_snapshot()).await;
     let snapshot = snapshot.map_err(error::internal)?;
-    let snapshot = snapshot.map_err(|error| error::from_encode_error(&error))?;
+    let snapshot = snapshot.map_err(error::from_encode_error)?;
 
     let total_bytes = (manifest.len() + snapshot.len()) as u64;
     let snapshot_chunks = (0..snapshot.len()).step_by(CHUNK_BYTES_MAX).map(move |start| {
@@ -53,7 +50,7 @@ pub(crate) async fn stream(
 /// Records the backup time after the last chunk has been sent. A failure is only logged, because the backup
 /// is still valid.
 async fn record_backup_time(api: Api, created_at: Timestamp) {
-    if api.inner.machine.state().level() < 2 {
+    if api.state().level() < 2 {
         return;
     }
     let intent = WriteContext::for_leader(&api, "cluster backup".to_owned());
@@ -69,16 +66,11 @@ async fn record_backup_time(api: Api, created_at: Timestamp) {
 fn manifest(state: &State, created_at: Timestamp) -> Result<Manifest, Status> {
     let stacks = state.stacks().filter(|stack| stack.removed_at.is_none());
     let stacks: Vec<String> = stacks.map(|stack| stack.name.clone()).collect();
+    let services = state.services().filter(|service| service.removed_at.is_none());
     let contents = [
         ("nodes", state.nodes().count()),
         ("stacks", stacks.len()),
-        (
-            "services",
-            state
-                .services()
-                .filter(|service| service.removed_at.is_none())
-                .count(),
-        ),
+        ("services", services.count()),
         ("tasks", state.tasks().count()),
         ("networks", state.networks().count()),
         ("secrets", state.secrets().count()),

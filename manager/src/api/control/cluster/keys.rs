@@ -7,21 +7,20 @@ use shoal_proto::wire::autolock_request::Change;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::{modify_cluster, require_cluster};
-use crate::api::control::RpcResult;
-use crate::api::read::ReadConsistency;
+use super::modify_cluster;
+use crate::api::read::require_cluster;
 use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, error, managers};
+use crate::api::{Api, RpcResult, error, managers};
 use crate::ca::{Authority, rotation};
 use crate::clock::system_now;
 
 pub(crate) async fn rotate_ca(api: &Api, request: Request<wire::RotateCaRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let intent = WriteContext::new(&caller, &request.request_id, "cluster ca --rotate".to_owned())?;
-    let next = Authority::create(api.inner.cluster, api.inner.leader.now());
+    let next = Authority::create(api.cluster, api.leader.now());
     let next = next.map_err(error::internal)?.to_state();
     let shut_out = OperatorRevocation {
-        before: system_now().max(api.inner.leader.now()),
+        before: system_now().max(api.leader.now()),
         except: caller.key,
     };
     let outcome = modify_cluster(api, &intent, |cluster| {
@@ -40,7 +39,7 @@ pub(crate) async fn autolock(
         .map_err(|_| InvalidField::new("change", "is not known to this manager"))?;
     let action = match requested_change {
         Change::None => {
-            let view = api.view(ReadConsistency::Linearizable).await?;
+            let view = api.linearizable_view().await?;
             return Ok(unlock_key_response(
                 &require_cluster(&view.state)?.autolock,
                 Vec::new(),

@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use super::modify_cluster;
-use crate::api::Api;
 use crate::api::control::volume::rows::NodeVolumes;
-use crate::api::control::{RpcResult, task, volume};
+use crate::api::control::{task, volume};
 use crate::api::write::{WriteContext, split_request};
+use crate::api::{Api, RpcResult};
 
 /// Time that a resume waits for the sessions of agents that have just joined or reconnected.
 const SESSION_GRACE: Duration = Duration::from_secs(3);
@@ -65,7 +65,7 @@ fn compare_node(api: &Api, state: &State, restore: Restore, node: &Node) -> Vec<
             task::name(state, ended)
         )
     }));
-    let strays = api.inner.sessions.strays(node.id).into_values();
+    let strays = api.sessions.strays(node.id).into_values();
     descriptions.extend(strays.map(|name| {
         format!("container {name} is not in the backup; it is kept until `shoal cluster purge`")
     }));
@@ -96,17 +96,14 @@ pub(crate) async fn resume(
     let (caller, request) = split_request(request)?;
     let intent = WriteContext::new(&caller, &request.request_id, "cluster resume".to_owned())?;
     let deadline = Instant::now() + SESSION_GRACE;
-    while !request.force
-        && Instant::now() < deadline
-        && api.inner.machine.state().nodes().any(|node| is_absent(node))
-    {
+    while !request.force && Instant::now() < deadline && api.state().nodes().any(|node| is_absent(node)) {
         sleep(Duration::from_millis(100)).await;
     }
     let outcome = modify_cluster(api, &intent, |cluster| {
         let Some(restore) = cluster.restore.as_mut().filter(|restore| restore.paused) else {
             return Ok(());
         };
-        let state = api.inner.machine.state();
+        let state = api.state();
         let absent: Vec<_> = state
             .nodes()
             .filter(|node| is_absent(node))
@@ -121,7 +118,7 @@ pub(crate) async fn resume(
         }
         restore.paused = false;
         if let Some(Recovery::Gap { until, .. }) = &mut cluster.recovery {
-            *until = api.inner.leader.now();
+            *until = api.leader.now();
         }
         Ok(())
     });

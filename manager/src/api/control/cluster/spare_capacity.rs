@@ -11,7 +11,7 @@ use crate::api::read::ReadView;
 use crate::api::{Api, error};
 
 pub(super) async fn check(api: &Api, view: &ReadView) -> Result<wire::Spare, Status> {
-    let (state, now) = (Arc::clone(&view.state), api.inner.leader.now());
+    let (state, now) = (Arc::clone(&view.state), api.leader.now());
     let result = tokio::task::spawn_blocking(move || check_spare_capacity(&state, now)).await;
     let result = result.map_err(error::internal)?;
     Ok(message(view, result))

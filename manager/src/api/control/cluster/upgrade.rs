@@ -5,20 +5,16 @@ use shoal_proto::{level, wire};
 use tonic::{Request, Response, Status};
 
 use super::modify_cluster;
-use crate::api::control::RpcResult;
 use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, managers};
+use crate::api::{Api, RpcResult, managers};
 
 pub(crate) async fn finish(api: &Api, request: Request<wire::FinishUpgradeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let intent = WriteContext::new(
-        &caller,
-        &request.request_id,
-        "cluster upgrade --finish".to_owned(),
-    )?;
+    let action = "cluster upgrade --finish".to_owned();
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = modify_cluster(api, &intent, |cluster| {
         if cluster.level < level::CURRENT {
-            let blockers = blockers(&managers::rows(api, &api.inner.machine.state()));
+            let blockers = blockers(&managers::rows(api, &api.state()));
             if !blockers.is_empty() {
                 return Err(Status::failed_precondition(format!(
                     "cannot finish the upgrade: {}",

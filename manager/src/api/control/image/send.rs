@@ -4,10 +4,9 @@ use futures::StreamExt as _;
 use shoal_proto::wire::{self, bulk_down, bulk_up, send_image_up as up};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::api::control::RpcResult;
-use crate::api::control::volume::transfer::operator;
 use crate::api::dispatcher::{Pipe, PipeProtocol};
-use crate::api::{Api, refs};
+use crate::api::write::operator;
+use crate::api::{Api, RpcResult, refs};
 
 pub(crate) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp>>) -> RpcResult<wire::Done> {
     let operator = operator(&request)?;
@@ -17,7 +16,7 @@ pub(crate) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp
             "the first message must specify the image and the target node",
         ));
     };
-    let state = api.inner.machine.state();
+    let state = api.state();
     let node = refs::node(&state, &start.node)?.id;
     let load = wire::LoadImageOnNode {
         image: start.image,

@@ -13,10 +13,8 @@ use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
 use super::findings::{NodeNetworkReport, findings};
-use crate::api::Api;
-use crate::api::control::RpcResult;
 use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
-use crate::api::read::ReadConsistency;
+use crate::api::{Api, RpcResult};
 
 /// Time that a node has to apply the changes committed before the request. After that it is reported as late.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -27,7 +25,7 @@ pub(crate) async fn diagnose(
     request: Request<wire::DiagnoseNetworkRequest>,
 ) -> RpcResult<wire::NetworkDiagnosis> {
     let wire::DiagnoseNetworkRequest {} = request.into_inner();
-    let view = api.view(ReadConsistency::from_stale_flag(false)).await?;
+    let view = api.linearizable_view().await?;
     let state = &view.state;
     let mut nodes: Vec<&Node> = state.nodes().map(AsRef::as_ref).collect();
     nodes.sort_by_key(|node| (node.name(), node.id));
@@ -102,7 +100,6 @@ async fn late(api: &Api, state: &State) -> BTreeSet<NodeId> {
     loop {
         let index = state.index();
         let late = api
-            .inner
             .leader
             .with_seen(|seen, _| {
                 seen.lagging(ready.iter().copied(), index)

@@ -16,9 +16,8 @@ use shoal_proto::object::node::Node;
 use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
-use crate::api::control::RpcResult;
 use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, refs};
+use crate::api::{Api, RpcResult, refs};
 use crate::leader::housekeeping;
 
 /// Time that a request without `detach` waits for the drain.
@@ -27,14 +26,14 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let intent = WriteContext::new(&caller, &request.request_id, format!("node rm {}", request.r#ref))?;
-    let state = api.inner.machine.state();
+    let state = api.state();
     if state.idempotency_record(intent.request).is_none() {
         let node = refs::node(&state, &request.r#ref)?;
         if !request.force {
             check_volumes(&state, &node)?;
         }
         if let Some(manager) = &node.plan.manager {
-            api.inner.raft.check_removal(manager.raft_id).await?;
+            api.raft.check_removal(manager.raft_id).await?;
         }
         if request.force || is_lost(&node) {
             let mut done = force_remove(api, &intent, &node).await?;
@@ -59,15 +58,11 @@ pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
         })
         .await?;
     // A retried request skips the closure above, so resolve the node here and wait again.
-    let node_id = node_id.or_else(|| {
-        refs::node(&outcome.state, &request.r#ref)
-            .ok()
-            .map(|node| node.id)
-    });
+    let node_id = node_id.or_else(|| Some(refs::node(&outcome.state, &request.r#ref).ok()?.id));
     let mut done = outcome.to_done();
     if let Some(node_id) = node_id.filter(|_| !request.detach) {
         done.warnings.extend(wait_for_removal(api, node_id).await?);
-        done.index = api.inner.machine.state().index();
+        done.index = api.state().index();
     }
     Ok(Response::new(done))
 }
@@ -107,22 +102,17 @@ fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
 /// Waits until the node is removed. Returns a warning if leadership moves first, in which case the new leader
 /// finishes the removal.
 async fn wait_for_removal(api: &Api, id: NodeId) -> Result<Option<String>, Status> {
-    let machine = api.inner.machine.clone();
-    let (mut applied, mut leads) = (machine.applied(), api.inner.leader.watch_term());
-    let has_ended = |_: &u64| {
-        machine
-            .state()
-            .node(id)
-            .is_none_or(|node| node.plan.removing_since.is_none())
-    };
+    let mut leads = api.leader.watch_term();
+    let is_removing = |state: &State| state.node(id).and_then(|node| node.plan.removing_since).is_some();
+    let ended = api.wait_for(|state| (!is_removing(state)).then_some(()));
     tokio::select! {
-        _ = tokio::time::timeout(DRAIN_TIMEOUT, applied.wait_for(has_ended)) => {}
+        _ = tokio::time::timeout(DRAIN_TIMEOUT, ended) => {}
         // A leader that removes its own node transfers leadership first, and never sees the removal complete.
         _ = leads.wait_for(Option::is_none) => {
             return Ok(Some(format!("the leader changed; the new leader continues the removal of node {id}, see `shoal node ls`")));
         }
     }
-    match machine.state().node(id) {
+    match api.state().node(id) {
         None => Ok(None),
         Some(node) if node.plan.removing_since.is_none() => Err(Status::aborted(format!(
             "the removal of node {} was cancelled",
@@ -137,7 +127,7 @@ async fn wait_for_removal(api: &Api, id: NodeId) -> Result<Option<String>, Statu
 
 async fn force_remove(api: &Api, intent: &WriteContext, node: &Node) -> Result<wire::Done, Status> {
     if let Some(manager) = &node.plan.manager {
-        api.inner.raft.ensure_removed(manager.raft_id).await?;
+        api.raft.ensure_removed(manager.raft_id).await?;
     }
     let id = node.id;
     let outcome = api

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use shoal_core::ops::PlanContext;
-use shoal_core::state::Group;
+use shoal_core::state::{Group, State};
 use shoal_identity::Role as TokenRole;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::cluster::Cluster;
@@ -14,8 +14,9 @@ use shoal_proto::object::node::{Node, NodeRole};
 use shoal_proto::wire::{self, session_down::Message};
 use tonic::Status;
 
-use crate::api::{Api, error};
-use crate::ca::{Authority, add_one_use_token, one_use_token};
+use crate::api::Api;
+use crate::api::read::{authority, require_cluster};
+use crate::ca::{add_one_use_token, one_use_token};
 
 /// Lifetime of a promotion token.
 const TOKEN_LIFETIME_MS: u64 = 10 * 60 * 1_000;
@@ -28,7 +29,7 @@ pub(super) async fn check(api: &Api, node: &Node, role: NodeRole) -> Result<(), 
         return Ok(());
     }
     match (role, &node.plan.manager) {
-        (NodeRole::Worker, Some(manager)) => Ok(api.inner.raft.check_removal(manager.raft_id).await?),
+        (NodeRole::Worker, Some(manager)) => Ok(api.raft.check_removal(manager.raft_id).await?),
         (NodeRole::Worker, None) => Ok(()),
         (NodeRole::Manager, _) => check_promotion(api, node),
     }
@@ -36,7 +37,7 @@ pub(super) async fn check(api: &Api, node: &Node, role: NodeRole) -> Result<(), 
 
 fn check_promotion(api: &Api, node: &Node) -> Result<(), Status> {
     let name = node.name();
-    if !api.inner.sessions.is_open(node.id) {
+    if !api.sessions.is_open(node.id) {
         return Err(Status::failed_precondition(format!(
             "cannot promote node {name} ({}): its agent is not connected and cannot deliver the token; run \
              `shoal-manager join` on that host with a manager token instead",
@@ -60,16 +61,13 @@ fn check_promotion(api: &Api, node: &Node) -> Result<(), Status> {
 
 /// Creates the one-use join token for a promotion, and adds its registration to `group`.
 pub(super) fn token(group: &mut Group, plan: &PlanContext<'_>, node: &Node) -> Result<String, Status> {
-    let cluster = plan
-        .state
-        .cluster()
-        .ok_or_else(|| Status::unavailable("this manager has no cluster state yet"))?;
-    let authority = Authority::from_state(&cluster.ca).map_err(error::internal)?;
+    let cluster = require_cluster(plan.state)?;
+    let expires_at = plan.now + TOKEN_LIFETIME_MS;
     let (token, stored) = one_use_token(
-        &authority,
+        &authority(cluster)?,
         TokenRole::Manager,
         Some(node.id),
-        plan.now + TOKEN_LIFETIME_MS,
+        expires_at,
     );
     let mut next = Cluster::clone(cluster);
     add_one_use_token(&mut next, stored, plan.now)
@@ -87,23 +85,13 @@ pub(super) async fn wait_for_role(
     promotion: Option<String>,
 ) -> Result<Vec<String>, Status> {
     if let Some(token) = promotion {
-        let managers = api.inner.raft.members().addresses();
-        api.inner
-            .sessions
+        let managers = api.raft.members().addresses();
+        api.sessions
             .send_command(node, Message::Promote(wire::Promote { token, managers }))?;
     }
-    let machine = api.inner.machine.clone();
-    let mut applied = machine.applied();
-    let mut leads = api.inner.leader.watch_term();
-    let reached = async {
-        let has_role = |_: &u64| {
-            machine
-                .state()
-                .node(node)
-                .is_none_or(|node| node.plan.role == role)
-        };
-        applied.wait_for(has_role).await.is_ok()
-    };
+    let mut leads = api.leader.watch_term();
+    let has_role = |state: &State| state.node(node).is_none_or(|node| node.plan.role == role);
+    let reached = api.wait_for(|state| has_role(state).then_some(()));
     let reached = tokio::select! {
         reached = tokio::time::timeout(ROLE_CHANGE_TIMEOUT, reached) => reached,
         () = async { _ = leads.wait_for(Option::is_none).await } => {
@@ -123,7 +111,7 @@ pub(super) async fn wait_for_role(
 
 /// Returns the reason that a demotion is blocked, as a message suffix. Empty if the reason is unknown.
 async fn blocked_reason(api: &Api, node: NodeId, role: NodeRole) -> String {
-    let state = api.inner.machine.state();
+    let state = api.state();
     let Some(node) = state.node(node) else {
         return String::new();
     };

@@ -30,7 +30,7 @@ pub(crate) async fn warnings(api: &Api, state: &State, services: &[ServiceSpec])
     if new.is_empty() {
         return Vec::new();
     }
-    let nodes = state.nodes().filter(|node| api.inner.sessions.is_open(node.id));
+    let nodes = state.nodes().filter(|node| api.sessions.is_open(node.id));
     let nodes: Vec<(NodeId, String)> = nodes.map(|node| (node.id, node.name().into_owned())).collect();
     let queries = nodes.into_iter().map(async |(node, name)| {
         let query = AgentRequest::Ports(wire::LookForPorts { ports: new.clone() });

@@ -22,7 +22,7 @@ pub(super) fn eligible_nodes(api: &Api, state: &State, template: &TaskTemplate) 
     let fit = PlacementRequest::for_template(template);
     let nodes = state.nodes().filter(|node| {
         node.plan.availability == Availability::Active
-            && api.inner.sessions.is_open(node.id)
+            && api.sessions.is_open(node.id)
             && fit.suitability(node).is_none()
     });
     nodes.map(|node| node.id).collect()

@@ -16,13 +16,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::host_paths::eligible_nodes;
-use crate::api::control::{ResponseStream, RpcResult};
 use crate::api::dispatcher::{AgentRequest, AgentResponse, send_request};
 use crate::api::error::from_rejection;
-use crate::api::logs::READERS_MAX;
-use crate::api::read::ReadConsistency;
 use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, refs, try_acquire};
+use crate::api::{Api, ResponseStream, RpcResult, refs};
+use crate::names::node_name;
 
 /// Number of results buffered for a slow client.
 const RESULT_BUFFER: usize = 64;
@@ -31,7 +29,7 @@ pub(crate) async fn pull(
     api: &Api,
     request: Request<wire::PullStackRequest>,
 ) -> RpcResult<ResponseStream<wire::ImagePulled>> {
-    let permit = try_acquire(&api.inner.log_readers, "log and pull requests", READERS_MAX)?;
+    let permit = api.log_readers.try_acquire()?;
     let (caller, mut request) = split_request(request)?;
     let (state, stack) = match request.spec.take() {
         Some(spec) => {
@@ -41,7 +39,7 @@ pub(crate) async fn pull(
             (state_after_deploy(api, &intent, &spec).await?, spec.name)
         }
         None => (
-            State::clone(&api.view(ReadConsistency::from_stale_flag(false)).await?.state),
+            State::clone(&api.linearizable_view().await?.state),
             request.r#ref.clone(),
         ),
     };
@@ -50,9 +48,7 @@ pub(crate) async fn pull(
     let (out, pulled) = mpsc::channel(RESULT_BUFFER);
     let permit = std::sync::Arc::new(permit);
     for (node, images) in images_by_node {
-        let name = state
-            .node(node)
-            .map_or_else(|| node.to_string(), |known_node| known_node.name().into_owned());
+        let name = node_name(&state, node);
         let queries: Vec<_> = images
             .into_iter()
             .map(|image| pull_request(&state, &request, image))

@@ -6,17 +6,15 @@ use shoal_proto::wire;
 use tonic::Request;
 
 use super::response;
-use crate::api::control::RpcResult;
 use crate::api::error::from_rejection;
-use crate::api::read::ReadConsistency;
-use crate::api::{Api, refs};
+use crate::api::{Api, RpcResult, refs};
 
 pub(crate) async fn get(
     api: &Api,
     request: Request<wire::GetStackRevisionRequest>,
 ) -> RpcResult<wire::StackRevisionDetail> {
     let request = request.into_inner();
-    let view = api.view(ReadConsistency::from_stale_flag(request.stale)).await?;
+    let view = api.view(request.stale).await?;
     let stack = refs::stack_or_removed(&view.state, &request.r#ref)?;
     let revision = history::find(&stack, request.revision).map_err(from_rejection)?;
     let (mut services, mut lost) = (Vec::new(), Vec::new());

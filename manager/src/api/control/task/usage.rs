@@ -11,10 +11,10 @@ use shoal_proto::object::task::Task;
 use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
-use crate::api::control::{RpcResult, node, task};
+use crate::api::control::{node, task};
 use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
-use crate::api::read::ReadConsistency;
-use crate::api::{Api, refs};
+use crate::api::{Api, RpcResult, refs};
+use crate::names::node_name;
 
 /// Maximum number of services, nodes and tasks in one request.
 const REFS_MAX: usize = 1_000;
@@ -31,7 +31,7 @@ pub(crate) async fn measure(
         );
         return Err(Status::invalid_argument(text));
     }
-    let view = api.view(ReadConsistency::from_stale_flag(false)).await?;
+    let view = api.linearizable_view().await?;
     let state = &view.state;
     let selected = select_tasks(api, state, &refs)?;
     let mut by_node: BTreeMap<NodeId, BTreeMap<TaskId, Arc<Task>>> = BTreeMap::new();
@@ -48,15 +48,17 @@ pub(crate) async fn measure(
     .await;
     let mut measured = wire::TasksMeasured::default();
     for ((node, tasks), response) in by_node.iter().zip(responses) {
-        match response {
-            Ok(AgentResponse::Usage(usage)) => measured.tasks.extend(with_names(state, tasks, usage.tasks)),
-            Ok(_) => measured.missing.push(missing_node_message(
-                state,
-                *node,
-                "its agent sent an unexpected response",
-            )),
-            Err(error) => measured.missing.push(missing_node_message(state, *node, &error)),
-        }
+        let error = match response {
+            Ok(AgentResponse::Usage(usage)) => {
+                measured.tasks.extend(with_names(state, tasks, usage.tasks));
+                continue;
+            }
+            Ok(_) => "its agent sent an unexpected response".to_owned(),
+            Err(error) => error,
+        };
+        let name = node_name(state, *node);
+        let message = format!("no usage data for the tasks on node {name}: {error}");
+        measured.missing.push(message);
     }
     Ok(Response::new(measured))
 }
@@ -102,11 +104,4 @@ fn with_names(
         })
     };
     usage.into_iter().filter_map(to_row).collect()
-}
-
-fn missing_node_message(state: &State, node: NodeId, error: &str) -> String {
-    let name = state
-        .node(node)
-        .map_or_else(|| node.to_string(), |node| node.name().into_owned());
-    format!("no usage data for the tasks on node {name}: {error}")
 }

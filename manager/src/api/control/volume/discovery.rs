@@ -42,7 +42,7 @@ pub(crate) async fn discover(
     services: &[ServiceSpec],
     external: &[String],
 ) -> Result<DiscoveredVolumes, Status> {
-    let state = api.inner.machine.state();
+    let state = api.state();
     let unknown = |name: &str| !name.contains("{{") && !is_recorded(&state, name);
     let with_slots = services
         .iter()
@@ -61,7 +61,7 @@ pub(crate) async fn discover(
         return Ok(DiscoveredVolumes::default());
     }
     let inventory = query_with_retries(api).await;
-    let state = api.inner.machine.state();
+    let state = api.state();
     for mount in changed {
         inventory.check_options(&state, mount)?;
     }
@@ -96,8 +96,8 @@ pub(crate) async fn discover(
 async fn query_with_retries(api: &Api) -> VolumeInventory {
     let deadline = Instant::now() + UNRESPONSIVE_NODE_TIMEOUT;
     loop {
-        let inventory = list_on_all_nodes(api, &api.inner.machine.state(), false).await;
-        let state = api.inner.machine.state();
+        let inventory = list_on_all_nodes(api, &api.state(), false).await;
+        let state = api.state();
         let is_pending = |(id, result): (&NodeId, &Result<_, _>)| {
             result.is_err() && state.node(*id).is_some_and(|node| !is_lost(node))
         };

@@ -32,10 +32,10 @@ const OPERATOR: &str = "volume move";
 /// Runs one job for each volume that is being moved. Any change to the volume or to the leadership term
 /// restarts the job.
 pub(in crate::api) async fn run(api: Api) {
-    let (mut leads, mut applied) = (api.inner.leader.watch_term(), api.inner.machine.applied());
+    let (mut leads, mut applied) = (api.leader.watch_term(), api.machine.applied());
     let mut jobs: BTreeMap<(VolumeId, u64, u64), AbortOnDropHandle<()>> = BTreeMap::new();
     loop {
-        let state = api.inner.machine.state();
+        let state = api.state();
         let term = *leads.borrow_and_update();
         let mut previous = std::mem::take(&mut jobs);
         for (term, volume) in term
@@ -57,7 +57,7 @@ pub(in crate::api) async fn run(api: Api) {
         tokio::select! {
             Ok(()) = leads.changed() => {}
             Ok(()) = applied.changed(), if term.is_some() => {}
-            () = api.inner.stop.cancelled() => return,
+            () = api.stop.cancelled() => return,
         }
     }
 }
@@ -95,7 +95,7 @@ async fn with_retries(api: &Api, volume: &Volume, relocation: &Relocation) -> Re
     let mut attempt = 1;
     loop {
         // After a leader change, the agents need a moment to reopen their sessions.
-        while !needed_nodes(relocation).all(|node| api.inner.sessions.is_open(node)) {
+        while !needed_nodes(relocation).all(|node| api.sessions.is_open(node)) {
             tokio::time::sleep(SESSION_POLL_INTERVAL).await;
         }
         let result = match relocation.state {
@@ -120,19 +120,8 @@ fn needed_nodes(relocation: &Relocation) -> impl Iterator<Item = shoal_proto::id
     std::iter::once(relocation.from).chain(destination)
 }
 
-/// Calls `check` after every state change until it returns a value.
-async fn wait_for<T>(api: &Api, check: impl Fn(&State) -> Option<T>) -> T {
-    let mut applied = api.inner.machine.applied();
-    loop {
-        if let Some(value) = check(&api.inner.machine.state()) {
-            return value;
-        }
-        applied.changed().await.expect("the API holds the state machine");
-    }
-}
-
 async fn node_lost(api: &Api, relocation: &Relocation) -> String {
-    wait_for(api, |state| {
+    api.wait_for(|state| {
         needed_nodes(relocation).find_map(|id| match state.node(id) {
             Some(node) => is_lost(node).then(|| format!("node {} is down", node.name())),
             None => Some(format!("node {id} was removed")),
@@ -144,13 +133,14 @@ async fn node_lost(api: &Api, relocation: &Relocation) -> String {
 /// Waits until no task uses the volume, then pipes it from the source agent to the destination agent. The
 /// destination verifies the checksum, and creates the volume only after all data has arrived.
 async fn copy(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(), Status> {
-    let ended: BTreeSet<TaskId> = wait_for(api, |state| {
-        let users = relocation::users(state, volume);
-        users
-            .map(|task| task.status.state.is_terminal().then_some(task.id))
-            .collect()
-    })
-    .await;
+    let ended: BTreeSet<TaskId> = api
+        .wait_for(|state| {
+            let users = relocation::users(state, volume);
+            users
+                .map(|task| task.status.state.is_terminal().then_some(task.id))
+                .collect()
+        })
+        .await;
     let (name, operator) = (volume.name.clone(), OPERATOR.to_owned());
     let save = wire::SaveVolumeOnNode {
         name: name.clone(),
@@ -177,7 +167,7 @@ async fn copy(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(),
         .await?;
 
     // A scheduling step that began before the move may have placed one more task on the source.
-    if relocation::users(&api.inner.machine.state(), volume).any(|task| !ended.contains(&task.id)) {
+    if relocation::users(&api.state(), volume).any(|task| !ended.contains(&task.id)) {
         return Err(Status::aborted("a task used the volume during the copy"));
     }
     Ok(())

@@ -14,10 +14,9 @@ use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
 use super::rows::NodeVolumes;
-use crate::api::control::{RpcResult, volume};
-use crate::api::read::ReadConsistency;
+use crate::api::control::volume;
 use crate::api::write::{WriteContext, split_request};
-use crate::api::{Api, error, refs};
+use crate::api::{Api, RpcResult, error, refs};
 
 /// Minimum cluster level for volume moves. The write would be rejected below this level anyway, but only
 /// after the nodes have been queried.
@@ -35,7 +34,7 @@ pub(crate) async fn handle(
     }
     let action = format!("volume move {}", request.names.join(" "));
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
-    let state = api.view(ReadConsistency::Linearizable).await?.state;
+    let state = api.linearizable_view().await?.state;
     if state.level() < LEVEL_MIN {
         let message = level::upgrade_needed("`shoal volume move`", LEVEL_MIN);
         return Err(Status::failed_precondition(message));

@@ -6,17 +6,15 @@ use futures::StreamExt as _;
 use shoal_core::state::{Group, State};
 use shoal_identity::Caller;
 use shoal_proto::id::{NodeId, ServiceId};
-use shoal_proto::object::Actor;
 use shoal_proto::object::volume::Volume;
 use shoal_proto::wire::{self, bulk_down, bulk_up, restore_volume_up as up};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::node_of;
 use crate::api::control::volume;
-use crate::api::control::{ResponseStream, RpcResult};
 use crate::api::dispatcher::{Pipe, PipeProtocol};
-use crate::api::write::WriteContext;
-use crate::api::{Api, refs};
+use crate::api::write::{WriteContext, operator};
+use crate::api::{Api, ResponseStream, RpcResult, refs};
 
 pub(crate) async fn backup(
     api: &Api,
@@ -50,13 +48,6 @@ pub(crate) async fn backup(
     Ok(Response::new(
         pipe.relay::<VolumeBackup>(wire::VolumePiece::default(), no_input),
     ))
-}
-
-pub(crate) fn operator<T>(request: &Request<T>) -> Result<String, Status> {
-    match Caller::from_request(request)?.actor() {
-        Actor::Operator(name) => Ok(name),
-        other => Err(Status::permission_denied(format!("{other:?} is not an operator"))),
-    }
 }
 
 /// Pipe protocol for a volume backup.
@@ -113,11 +104,8 @@ pub(crate) async fn restore(
             "the first message must specify the volume to restore",
         ));
     };
-    let intent = WriteContext::new(
-        &caller,
-        &start.request_id,
-        format!("volume restore {}", start.name),
-    )?;
+    let action = format!("volume restore {}", start.name);
+    let intent = WriteContext::new(&caller, &start.request_id, action)?;
     let node = target_node(api, &start).await?;
     tracing::info!(operator, volume = start.name, %node, "volume restore started");
     let name = start.name.clone();
@@ -184,7 +172,7 @@ async fn target_node(api: &Api, start: &wire::RestoreVolumeStart) -> Result<Node
         Err(status) if status.code() == tonic::Code::NotFound => status,
         Err(status) => return Err(status),
     };
-    let state = api.inner.machine.state();
+    let state = api.state();
     if !start.node.is_empty() {
         return Ok(refs::node(&state, &start.node)?.id);
     }
