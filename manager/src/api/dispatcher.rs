@@ -35,10 +35,13 @@ use shoal_proto::wire::dispatcher_server::Dispatcher;
 use tonic::{Request, Response, Streaming};
 
 use super::{Api, ResponseStream, RpcResult, parse_field};
-pub(crate) use bulk::{AgentRequest, AgentResponse, BulkConnections, query_agent, send_request};
-pub(crate) use pipe::{LOG_PIPES_MAX, PIPES_MAX, Pipe, PipeProtocol};
+pub(crate) use assignments::credential;
+pub(crate) use bulk::{BulkConnections, query_agent, request_with_timeout, send_request};
+pub(crate) use pipe::{LOG_PIPES_MAX, PIPES_MAX, Pipe};
 pub(crate) use reports::ReportQueue;
 pub(crate) use sessions::Sessions;
+pub(crate) use shoal_proto::wire::bulk_down::Message as AgentRequest;
+pub(crate) use shoal_proto::wire::bulk_up::Message as AgentResponse;
 
 /// Implements the `shoal.v1.Dispatcher` gRPC service.
 #[derive(Clone)]

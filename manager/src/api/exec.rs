@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use shoal_core::state::State;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::task::{Task, TaskState};
@@ -12,7 +13,7 @@ use shoal_proto::wire::{self, InvalidField, bulk_down, bulk_up, exec_down, exec_
 use tonic::{Request, Response, Status, Streaming};
 
 use super::control::{ServiceOrTask, service_or_task};
-use super::dispatcher::{Pipe, PipeProtocol};
+use super::dispatcher::Pipe;
 use super::write::operator;
 use super::{Api, ResponseStream, RpcResult, first_message};
 
@@ -54,7 +55,8 @@ pub(super) async fn exec(
     if command.attach == AttachMode::Detached {
         return Ok(Response::new(Box::pin(futures::stream::iter([Ok(first)]))));
     }
-    Ok(Response::new(pipe.relay::<ExecProtocol>(first, requests)))
+    let input = requests.map(|request| to_node(request?)).boxed();
+    Ok(Response::new(pipe.relay(first, input, to_client)))
 }
 
 async fn start(requests: &mut Streaming<wire::ExecUp>) -> Result<wire::ExecStart, Status> {
@@ -67,40 +69,32 @@ async fn start(requests: &mut Streaming<wire::ExecUp>) -> Result<wire::ExecStart
     }
 }
 
-/// Pipe protocol for an exec call.
-struct ExecProtocol;
-
-impl PipeProtocol for ExecProtocol {
-    type Request = wire::ExecUp;
-    type Response = wire::ExecDown;
-
-    fn to_node(request: wire::ExecUp) -> Result<bulk_down::Message, Status> {
-        match request.message {
-            Some(exec_up::Message::Input(bytes)) => Ok(bulk_down::Message::Input(bytes)),
-            Some(exec_up::Message::Resize(size)) => {
-                let size = TerminalSize::try_from(size)?;
-                Ok(bulk_down::Message::Resize(size.into()))
-            }
-            Some(exec_up::Message::Start(_)) => {
-                Err(Status::invalid_argument("only one command is allowed per call"))
-            }
-            None => Err(Status::invalid_argument(
-                "unknown message: this manager may be older than the client",
-            )),
+fn to_node(request: wire::ExecUp) -> Result<bulk_down::Message, Status> {
+    match request.message {
+        Some(exec_up::Message::Input(bytes)) => Ok(bulk_down::Message::Input(bytes)),
+        Some(exec_up::Message::Resize(size)) => {
+            let size = TerminalSize::try_from(size)?;
+            Ok(bulk_down::Message::Resize(size.into()))
         }
+        Some(exec_up::Message::Start(_)) => {
+            Err(Status::invalid_argument("only one command is allowed per call"))
+        }
+        None => Err(Status::invalid_argument(
+            "unknown message: this manager may be older than the client",
+        )),
     }
+}
 
-    fn to_client(up: bulk_up::Message) -> Option<wire::ExecDown> {
-        let message = match up {
-            bulk_up::Message::Piece(chunk) if chunk.stderr => exec_down::Message::ErrorOutput(chunk.bytes),
-            bulk_up::Message::Piece(chunk) => exec_down::Message::Output(chunk.bytes),
-            bulk_up::Message::CommandEnd(end) => exec_down::Message::ExitCode(end.exit_code),
-            _ => return None,
-        };
-        Some(wire::ExecDown {
-            message: Some(message),
-        })
-    }
+fn to_client(up: bulk_up::Message) -> Option<wire::ExecDown> {
+    let message = match up {
+        bulk_up::Message::Piece(chunk) if chunk.stderr => exec_down::Message::ErrorOutput(chunk.bytes),
+        bulk_up::Message::Piece(chunk) => exec_down::Message::Output(chunk.bytes),
+        bulk_up::Message::CommandEnd(end) => exec_down::Message::ExitCode(end.exit_code),
+        _ => return None,
+    };
+    Some(wire::ExecDown {
+        message: Some(message),
+    })
 }
 
 /// Resolves a reference to a live task. For a service, prefers running tasks, and among those the lowest

@@ -13,8 +13,8 @@ use shoal_proto::spec::container::MountKind;
 use shoal_proto::wire;
 use tonic::{Request, Response};
 
-use super::{registry, volume};
-use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
+use super::registry;
+use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent, request_with_timeout};
 use crate::api::{Api, RpcResult};
 
 /// Interval between checks for changes to the set of images to keep.
@@ -50,18 +50,12 @@ pub(super) async fn inspect(
     let Some(node) = puller.filter(|_| request.pull && inspection.node_ids.is_empty()) else {
         return Ok(Response::new(inspection));
     };
-    let pull = AgentRequest::Pull(registry::with_credential(
-        &state,
-        &request.image,
-        request.credential,
-    ));
-    Ok(Response::new(
-        match volume::request_with_timeout(api, node.id, (pull, NODE_TIMEOUT), |_| {}).await {
-            Ok(()) => inspect_on_all(api, &state, &request.image).await,
-            // The task will report the failed pull.
-            Err(_) => inspection,
-        },
-    ))
+    let pull = registry::with_credential(&state, &request.image, request.credential);
+    match request_with_timeout(api, node.id, AgentRequest::Pull(pull), NODE_TIMEOUT).await {
+        Ok(_) => Ok(Response::new(inspect_on_all(api, &state, &request.image).await)),
+        // The task will report the failed pull.
+        Err(_) => Ok(Response::new(inspection)),
+    }
 }
 
 async fn inspect_on_all(api: &Api, state: &State, image: &str) -> wire::ImageInspection {
@@ -130,12 +124,8 @@ pub(crate) async fn prune(api: Api) {
             .map(|node| node.id)
             .collect();
         // Errors are ignored: the node logs the failure and receives the request again in the next round.
-        join_all(
-            nodes.into_iter().map(|node| {
-                volume::request_with_timeout(&api, node, (request.clone(), NODE_TIMEOUT), |_| {})
-            }),
-        )
-        .await;
+        let prune = |node| request_with_timeout(&api, node, request.clone(), NODE_TIMEOUT);
+        join_all(nodes.into_iter().map(prune)).await;
     }
 }
 

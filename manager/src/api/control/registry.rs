@@ -7,7 +7,7 @@ use shoal_proto::object::registry::{Registry, registry_of};
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use crate::api::dispatcher::{AgentRequest, AgentResponse, send_request};
+use crate::api::dispatcher::{AgentRequest, AgentResponse, credential, send_request};
 use crate::api::filters::Filters;
 use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, RpcResult};
@@ -167,11 +167,7 @@ pub(super) fn with_credential(
     let stored = || {
         state
             .registry(registry_of(image))
-            .map(|registry| wire::RegistryCredential {
-                host: registry.host.clone(),
-                username: registry.username.clone(),
-                password: registry.password.clone(),
-            })
+            .map(|stored| credential(stored))
     };
     wire::ResolveImageOnNode {
         image: image.to_owned(),
@@ -188,24 +184,14 @@ async fn resolve_on_node(
     node: shoal_proto::id::NodeId,
     query: wire::ResolveImageOnNode,
 ) -> Result<wire::ResolvedImage, String> {
-    let sent = send_request(api, node, AgentRequest::Resolve(query)).await;
-    let mut responses = sent.map_err(|status| status.message().to_owned())?;
-    let mut resolved = None;
-    while let Some(response) = responses.recv().await {
-        match response {
-            AgentResponse::Image(image) => resolved = Some(image),
-            AgentResponse::End(error) if error.is_empty() => break,
-            AgentResponse::End(error) => return Err(error),
-            _ => {}
-        }
+    match send_request(api, node, AgentRequest::Resolve(query)).await? {
+        Some(AgentResponse::Image(image)) if !image.digest.is_empty() => Ok(wire::ResolvedImage {
+            digest: image.digest,
+            platforms: image.platforms,
+            warning: String::new(),
+        }),
+        _ => Err(format!("node {node} failed to query the registry")),
     }
-    let resolved = resolved.filter(|image| !image.digest.is_empty());
-    let resolved = resolved.ok_or_else(|| format!("node {node} failed to query the registry"))?;
-    Ok(wire::ResolvedImage {
-        digest: resolved.digest,
-        platforms: resolved.platforms,
-        warning: String::new(),
-    })
 }
 
 #[cfg(test)]

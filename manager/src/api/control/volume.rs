@@ -20,7 +20,7 @@ use shoal_proto::wire;
 use tonic::{Request, Response, Status};
 
 use self::rows::NodeVolumes;
-use crate::api::dispatcher::{AgentRequest, AgentResponse, send_request};
+use crate::api::dispatcher::{AgentRequest, AgentResponse, request_with_timeout};
 use crate::api::filters::Filters;
 use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, RpcResult};
@@ -59,7 +59,7 @@ pub(super) async fn list_on_all_nodes(api: &Api, state: &State, sizes: bool) -> 
         .filter(|node| has_agent(node))
         .map(|node| node.id)
         .collect();
-    let query = AgentRequest::Volumes(wire::LookAtVolumes { sizes });
+    let query = AgentRequest::LookAtVolumes(wire::LookAtVolumes { sizes });
     let queries = nodes.iter().map(|node| list_on_node(api, *node, query.clone()));
     let results = join_all(queries).await;
     nodes.into_iter().zip(results).collect()
@@ -71,41 +71,10 @@ pub(super) fn has_agent(node: &Node) -> bool {
 }
 
 async fn list_on_node(api: &Api, node: NodeId, query: AgentRequest) -> Result<Vec<wire::VolumeSeen>, String> {
-    let mut volumes = None;
-    request_with_timeout(api, node, (query, LIST_TIMEOUT), |response| {
-        if let AgentResponse::Volumes(report) = response {
-            volumes = Some(report.volumes);
-        }
-    })
-    .await?;
-    volumes.ok_or_else(|| "its agent sent an empty response".to_owned())
-}
-
-/// Sends a request to a node's agent and passes each response to the callback, until the agent ends the
-/// request or the timeout expires.
-pub(super) async fn request_with_timeout(
-    api: &Api,
-    node: NodeId,
-    (query, timeout): (AgentRequest, Duration),
-    mut on_response: impl FnMut(AgentResponse),
-) -> Result<(), String> {
-    if !api.sessions.is_open(node) {
-        return Err("its agent is not connected to the managers".to_owned());
+    match request_with_timeout(api, node, query, LIST_TIMEOUT).await? {
+        Some(AgentResponse::Volumes(report)) => Ok(report.volumes),
+        _ => Err("its agent sent an empty response".to_owned()),
     }
-    let result = async {
-        let responses = send_request(api, node, query).await;
-        let mut responses = responses.map_err(|status| status.message().to_owned())?;
-        while let Some(response) = responses.recv().await {
-            match response {
-                AgentResponse::End(error) if error.is_empty() => return Ok(()),
-                AgentResponse::End(error) => return Err(error),
-                other => on_response(other),
-            }
-        }
-        Err("its agent disconnected".to_owned())
-    };
-    let result = tokio::time::timeout(timeout, result).await;
-    result.unwrap_or_else(|_| Err(format!("its agent did not respond within {timeout:?}")))
 }
 
 fn unresponsive_nodes(state: &State, node_volumes: &NodeVolumes) -> Vec<wire::SilentNode> {
@@ -173,7 +142,8 @@ pub(super) async fn remove_on_node(api: &Api, node: NodeId, name: &str) -> Resul
     let query = AgentRequest::RemoveVolume(wire::RemoveVolumeOnNode {
         name: name.to_owned(),
     });
-    request_with_timeout(api, node, (query, REMOVE_TIMEOUT), |_| {}).await
+    request_with_timeout(api, node, query, REMOVE_TIMEOUT).await?;
+    Ok(())
 }
 
 /// The volumes that a name may resolve to.

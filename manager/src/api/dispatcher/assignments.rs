@@ -3,6 +3,7 @@
 use shoal_core::dispatcher::assignment::{Assignment, AssignmentSet};
 use shoal_core::dispatcher::diff::AssignmentDiff;
 use shoal_proto::net::view::ViewChange;
+use shoal_proto::object::registry::Registry;
 use shoal_proto::{level, wire};
 
 /// Builds a complete set, which replaces all of the agent's assignments.
@@ -78,16 +79,18 @@ fn task(assignment: &Assignment) -> wire::TaskAssignment {
         stack_name: assignment.stack_name.clone().unwrap_or_default(),
         revision_number: assignment.revision_number,
         contents: contents.collect(),
-        credential: assignment
-            .credential
-            .as_ref()
-            .map(|registry| wire::RegistryCredential {
-                host: registry.host.clone(),
-                username: registry.username.clone(),
-                password: registry.password.clone(),
-            }),
+        credential: assignment.credential.as_deref().map(credential),
         default_log_driver: Some(assignment.default_log_driver.as_ref().into()),
         spares: assignment.spares.iter().map(task).collect(),
         required_volumes: assignment.required_volumes.clone(),
+    }
+}
+
+/// Converts a registry's stored credential for an agent.
+pub(crate) fn credential(registry: &Registry) -> wire::RegistryCredential {
+    wire::RegistryCredential {
+        host: registry.host.clone(),
+        username: registry.username.clone(),
+        password: registry.password.clone(),
     }
 }

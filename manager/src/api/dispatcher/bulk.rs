@@ -9,8 +9,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use shoal_proto::id::NodeId;
-use shoal_proto::wire::{self, bulk_down, bulk_up, session_down};
-use tokio::sync::{mpsc, watch};
+use shoal_proto::wire::bulk_down::Message as AgentRequest;
+use shoal_proto::wire::bulk_up::Message as AgentResponse;
+use shoal_proto::wire::{self, session_down};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -21,61 +23,18 @@ use crate::api::{Api, ResponseStream, first_message};
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for a request with a single response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A request is cancelled if its receiver stays full for this long, so that it does not block other requests
-/// on the connection.
-const RECEIVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of responses buffered per request.
-const RESPONSE_BUFFER: usize = 1_024;
 /// Number of outgoing requests buffered per connection.
 const REQUEST_BUFFER: usize = 64;
 /// Maximum number of requests in flight per node.
 const IN_FLIGHT_MAX: usize = 256;
+/// The error of a request on a connection that has closed.
+const DISCONNECTED: &str = "its agent disconnected";
 
-/// A request from the manager to an agent.
-#[derive(Debug, Clone)]
-pub(crate) enum AgentRequest {
-    /// Resolves an image tag to a digest.
-    Resolve(wire::ResolveImageOnNode),
-    /// Pulls an image.
-    Pull(wire::ResolveImageOnNode),
-    /// Returns the node's network status.
-    Network,
-    /// Returns the resource usage of the node's tasks.
-    Usage,
-    /// Lists the volumes of the node's Docker Engine.
-    Volumes(wire::LookAtVolumes),
-    /// Deletes a volume and its data.
-    RemoveVolume(wire::RemoveVolumeOnNode),
-    /// Checks which of the given paths are missing on the host.
-    Paths(wire::LookForPaths),
-    /// Checks which of the given ports are in use on the host.
-    Ports(wire::LookForPorts),
-    /// Checks whether the node has an image.
-    InspectImage(String),
-    /// Deletes the images that the agent pulled, except the listed ones.
-    PruneImages(wire::PruneImages),
-}
+/// The sending side of a bulk connection.
+pub(super) type RequestSender = mpsc::Sender<Result<wire::BulkDown, Status>>;
 
-/// One message of an agent's response.
-#[derive(Debug, Clone)]
-pub(crate) enum AgentResponse {
-    /// The digest and platforms that the registry returned.
-    Image(wire::ImageResolved),
-    /// The node's network status.
-    Network(wire::NetworkReport),
-    /// The resource usage of the node's tasks.
-    Usage(wire::NodeUsage),
-    /// The volumes of the node's Docker Engine.
-    Volumes(wire::VolumeReport),
-    /// The paths that are missing on the host.
-    Paths(wire::PathsSeen),
-    /// The ports that are in use, and their users.
-    Ports(wire::PortsSeen),
-    /// The result of an image inspection.
-    LocalImage(wire::LocalImage),
-    /// The final message. Holds the error, or an empty string on success.
-    End(String),
-}
+/// The result of a request: the agent's response, if the request has one, or an error for the operator.
+type RequestResult = Result<Option<AgentResponse>, String>;
 
 /// This manager's bulk connections.
 #[derive(Debug, Default)]
@@ -102,49 +61,42 @@ impl BulkState {
 struct BulkConnection {
     bulk_id: u64,
     open: watch::Sender<bool>,
-    down: Option<mpsc::Sender<Result<wire::BulkDown, Status>>>,
-    readers: BTreeMap<u64, mpsc::Sender<AgentResponse>>,
+    down: Option<RequestSender>,
+    requests: BTreeMap<u64, PendingRequest>,
 }
 
-/// Sends a request to a node's agent and returns a receiver for the responses. The last response is `End`,
-/// unless the connection closes first.
-pub(crate) async fn send_request(
+/// A request that the agent has not ended yet.
+#[derive(Debug)]
+struct PendingRequest {
+    response: Option<AgentResponse>,
+    result: oneshot::Sender<RequestResult>,
+}
+
+/// Sends a request to a node's agent and waits, without a time limit, until the agent ends it.
+pub(crate) async fn send_request(api: &Api, node: NodeId, request: AgentRequest) -> RequestResult {
+    let mut open = ensure_connection(api, node).map_err(|status| status.message().to_owned())?;
+    let opened = tokio::time::timeout(OPEN_TIMEOUT, open.wait_for(|open| *open));
+    if !opened.await.is_ok_and(|open| open.is_ok()) {
+        api.bulk.remove_unopened(node);
+        return Err(format!(
+            "its agent did not open a connection within {OPEN_TIMEOUT:?}"
+        ));
+    }
+    api.bulk.exchange(node, request).await
+}
+
+/// Like [`send_request`], but fails after `timeout`.
+pub(crate) async fn request_with_timeout(
     api: &Api,
     node: NodeId,
     request: AgentRequest,
-) -> Result<mpsc::Receiver<AgentResponse>, Status> {
-    let mut open = ensure_connection(api, node)?;
-    let opened = tokio::time::timeout(OPEN_TIMEOUT, open.wait_for(|open| *open))
-        .await
-        .is_ok_and(|open| open.is_ok());
-    if !opened {
-        api.bulk.remove_unopened(node);
-        return Err(Status::unavailable(format!(
-            "node {node} did not open its bulk connection within {OPEN_TIMEOUT:?}"
-        )));
+    timeout: Duration,
+) -> RequestResult {
+    if !api.sessions.is_open(node) {
+        return Err("its agent is not connected to the managers".to_owned());
     }
-    let (reader, responses) = mpsc::channel(RESPONSE_BUFFER);
-    let (request_id, down) = api.bulk.register(node, reader)?;
-    let message = match request {
-        AgentRequest::Resolve(resolve) => bulk_down::Message::Resolve(resolve),
-        AgentRequest::Pull(pull) => bulk_down::Message::Pull(pull),
-        AgentRequest::Network => bulk_down::Message::LookAtNetwork(true),
-        AgentRequest::Usage => bulk_down::Message::Measure(true),
-        AgentRequest::Volumes(volumes) => bulk_down::Message::LookAtVolumes(volumes),
-        AgentRequest::RemoveVolume(volume) => bulk_down::Message::RemoveVolume(volume),
-        AgentRequest::Paths(paths) => bulk_down::Message::LookForPaths(paths),
-        AgentRequest::Ports(ports) => bulk_down::Message::LookForPorts(ports),
-        AgentRequest::InspectImage(image) => bulk_down::Message::InspectImage(image),
-        AgentRequest::PruneImages(keep) => bulk_down::Message::PruneImages(keep),
-    };
-    let sent = down
-        .send(Ok(wire::BulkDown {
-            request: request_id,
-            message: Some(message),
-        }))
-        .await;
-    sent.map_err(|_| Status::unavailable(format!("the bulk connection to node {node} was closed")))?;
-    Ok(responses)
+    let result = tokio::time::timeout(timeout, send_request(api, node, request)).await;
+    result.unwrap_or_else(|_| Err(format!("its agent did not respond within {timeout:?}")))
 }
 
 /// Sends a request that has a single response, and waits for it. The error is a message for the operator.
@@ -153,24 +105,8 @@ pub(crate) async fn query_agent(
     node: NodeId,
     request: AgentRequest,
 ) -> Result<AgentResponse, String> {
-    if !api.sessions.is_open(node) {
-        return Err("its agent is not connected to the managers".to_owned());
-    }
-    let result = async {
-        let sent = send_request(api, node, request).await;
-        let mut responses = sent.map_err(|status| status.message().to_owned())?;
-        let mut last_response = None;
-        while let Some(response) = responses.recv().await {
-            match response {
-                AgentResponse::End(error) if error.is_empty() => break,
-                AgentResponse::End(error) => return Err(error),
-                response => last_response = Some(response),
-            }
-        }
-        last_response.ok_or_else(|| "its agent sent an empty response".to_owned())
-    };
-    let result = tokio::time::timeout(RESPONSE_TIMEOUT, result).await;
-    result.unwrap_or_else(|_| Err(format!("its agent did not respond within {RESPONSE_TIMEOUT:?}")))
+    let response = request_with_timeout(api, node, request, RESPONSE_TIMEOUT).await?;
+    response.ok_or_else(|| "its agent sent an empty response".to_owned())
 }
 
 /// Returns a watch that turns true once the node's connection is open. Requests a connection from the agent
@@ -194,7 +130,7 @@ fn ensure_connection(api: &Api, node: NodeId) -> Result<watch::Receiver<bool>, S
                 bulk_id,
                 open,
                 down: None,
-                readers: BTreeMap::new(),
+                requests: BTreeMap::new(),
             },
         );
         (bulk_id, receiver)
@@ -216,7 +152,7 @@ pub(super) async fn attach(
     mut inbound: Streaming<wire::BulkUp>,
 ) -> Result<ResponseStream<wire::BulkDown>, Status> {
     let first = first_message(&mut inbound, OPEN_TIMEOUT, "the attach message").await?;
-    let Some(bulk_up::Message::Attach(bulk_id)) = first.and_then(|up| up.message) else {
+    let Some(AgentResponse::Attach(bulk_id)) = first.and_then(|up| up.message) else {
         return Err(Status::invalid_argument(
             "the first message of a bulk connection must be an attach message",
         ));
@@ -234,7 +170,7 @@ pub(super) async fn attach(
     let (api, stop) = (api.clone(), api.stop.clone());
     tokio::spawn(async move {
         tokio::select! {
-            () = route_responses(&api, node, &mut inbound, &down) => {}
+            () = route_responses(&api, node, &mut inbound) => {}
             () = down.closed() => {}
             () = stop.cancelled() => {}
         }
@@ -243,50 +179,35 @@ pub(super) async fn attach(
     Ok(Box::pin(ReceiverStream::new(outbound)))
 }
 
-async fn route_responses(
-    api: &Api,
-    node: NodeId,
-    inbound: &mut Streaming<wire::BulkUp>,
-    down: &mpsc::Sender<Result<wire::BulkDown, Status>>,
-) {
-    while let Ok(Some(up)) = inbound.message().await {
-        let (request_id, response) = match up.message {
-            Some(bulk_up::Message::Image(image)) => (image.request, AgentResponse::Image(image)),
-            Some(bulk_up::Message::Network(report)) => (report.request, AgentResponse::Network(report)),
-            Some(bulk_up::Message::Usage(usage)) => (usage.request, AgentResponse::Usage(usage)),
-            Some(bulk_up::Message::Volumes(report)) => (report.request, AgentResponse::Volumes(report)),
-            Some(bulk_up::Message::Paths(report)) => (report.request, AgentResponse::Paths(report)),
-            Some(bulk_up::Message::Ports(report)) => (report.request, AgentResponse::Ports(report)),
-            Some(bulk_up::Message::LocalImage(image)) => (image.request, AgentResponse::LocalImage(image)),
-            Some(bulk_up::Message::End(end)) => (end.request, AgentResponse::End(end.error)),
+async fn route_responses(api: &Api, node: NodeId, inbound: &mut Streaming<wire::BulkUp>) {
+    while let Ok(Some(wire::BulkUp {
+        message: Some(response),
+    })) = inbound.message().await
+    {
+        let request_id = match &response {
+            AgentResponse::Image(image) => image.request,
+            AgentResponse::Network(report) => report.request,
+            AgentResponse::Usage(usage) => usage.request,
+            AgentResponse::Volumes(report) => report.request,
+            AgentResponse::Paths(report) => report.request,
+            AgentResponse::Ports(report) => report.request,
+            AgentResponse::LocalImage(image) => image.request,
+            AgentResponse::End(end) => end.request,
             // These messages are valid only in a pipe or as the first message, so close the connection.
-            Some(
-                bulk_up::Message::Attach(_)
-                | bulk_up::Message::Open(_)
-                | bulk_up::Message::Piece(_)
-                | bulk_up::Message::Log(_)
-                | bulk_up::Message::CommandEnd(_),
-            )
-            | None => return,
+            AgentResponse::Attach(_)
+            | AgentResponse::Open(_)
+            | AgentResponse::Piece(_)
+            | AgentResponse::Log(_)
+            | AgentResponse::CommandEnd(_) => return,
         };
-        let last = matches!(response, AgentResponse::End(_));
-        let Some(reader) = api.bulk.reader(node, request_id) else {
-            continue;
-        };
-        let delivered = reader.send_timeout(response, RECEIVER_TIMEOUT).await.is_ok();
-        if last || !delivered {
-            api.bulk.finish_request(node, request_id);
-        }
-        if !delivered && !last {
-            let cancel = wire::BulkDown {
-                request: request_id,
-                message: Some(bulk_down::Message::Cancel(true)),
-            };
-            if down.send(Ok(cancel)).await.is_err() {
-                return;
-            }
-        }
+        api.bulk.deliver(node, request_id, response);
     }
+}
+
+/// Wraps a message that belongs to the request with the given number.
+pub(super) fn envelope(request: u64, message: AgentRequest) -> wire::BulkDown {
+    let message = Some(message);
+    wire::BulkDown { request, message }
 }
 
 impl BulkConnection {
@@ -301,12 +222,7 @@ impl BulkConnections {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn mark_open(
-        &self,
-        node: NodeId,
-        bulk_id: u64,
-        down: mpsc::Sender<Result<wire::BulkDown, Status>>,
-    ) -> bool {
+    fn mark_open(&self, node: NodeId, bulk_id: u64, down: RequestSender) -> bool {
         let mut state = self.lock();
         let Some(connection) = state
             .connections
@@ -343,36 +259,53 @@ impl BulkConnections {
         }
     }
 
+    /// Sends a request on the node's open connection and waits for its result.
+    async fn exchange(&self, node: NodeId, request: AgentRequest) -> RequestResult {
+        let (result, receiver) = oneshot::channel();
+        let (request_id, down) = self.register(node, result)?;
+        let sent = down.send(Ok(envelope(request_id, request))).await;
+        sent.map_err(|_| DISCONNECTED)?;
+        // A sender that outlives the connection's entry would keep the stream to the agent open.
+        drop(down);
+        receiver.await.map_err(|_| DISCONNECTED)?
+    }
+
     fn register(
         &self,
         node: NodeId,
-        reader: mpsc::Sender<AgentResponse>,
-    ) -> Result<(u64, mpsc::Sender<Result<wire::BulkDown, Status>>), Status> {
+        result: oneshot::Sender<RequestResult>,
+    ) -> Result<(u64, RequestSender), String> {
         let mut state = self.lock();
         let request_id = state.next_id();
-        let gone = || Status::unavailable(format!("the bulk connection to node {node} was closed"));
-        let connection = state.connections.get_mut(&node).ok_or_else(gone)?;
-        if connection.readers.len() >= IN_FLIGHT_MAX {
-            let text = format!("node {node} has reached the limit of {IN_FLIGHT_MAX} concurrent requests");
-            return Err(Status::resource_exhausted(text));
+        let connection = state.connections.get_mut(&node).ok_or(DISCONNECTED)?;
+        if connection.requests.len() >= IN_FLIGHT_MAX {
+            return Err(format!(
+                "its agent has reached the limit of {IN_FLIGHT_MAX} concurrent requests"
+            ));
         }
-        let down = connection.down.clone().ok_or_else(gone)?;
-        connection.readers.insert(request_id, reader);
+        let down = connection.down.clone().ok_or(DISCONNECTED)?;
+        let pending = PendingRequest {
+            response: None,
+            result,
+        };
+        connection.requests.insert(request_id, pending);
         Ok((request_id, down))
     }
 
-    fn reader(&self, node: NodeId, request_id: u64) -> Option<mpsc::Sender<AgentResponse>> {
-        self.lock()
-            .connections
-            .get(&node)?
-            .readers
-            .get(&request_id)
-            .cloned()
-    }
-
-    fn finish_request(&self, node: NodeId, request_id: u64) {
-        if let Some(connection) = self.lock().connections.get_mut(&node) {
-            connection.readers.remove(&request_id);
-        }
+    /// Stores a response, or completes its request if it is the final message. Ignores unknown requests.
+    fn deliver(&self, node: NodeId, request_id: u64, response: AgentResponse) -> Option<()> {
+        let mut state = self.lock();
+        let requests = &mut state.connections.get_mut(&node)?.requests;
+        let AgentResponse::End(end) = response else {
+            requests.get_mut(&request_id)?.response = Some(response);
+            return Some(());
+        };
+        let PendingRequest { response, result } = requests.remove(&request_id)?;
+        let outcome = if end.error.is_empty() {
+            Ok(response)
+        } else {
+            Err(end.error)
+        };
+        result.send(outcome).ok()
     }
 }

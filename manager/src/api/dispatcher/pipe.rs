@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use futures::{Stream, StreamExt as _};
+use futures::{StreamExt as _, TryStreamExt as _};
 use shoal_proto::id::NodeId;
 use shoal_proto::wire::{self, bulk_down, bulk_up, session_down};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use super::bulk::{BulkConnections, OPEN_TIMEOUT};
+use super::bulk::{BulkConnections, OPEN_TIMEOUT, RequestSender, envelope};
 use crate::api::{Api, ResponseStream};
 
 /// Maximum number of open pipes per manager, excluding log pipes.
@@ -24,29 +24,18 @@ pub(crate) const LOG_PIPES_MAX: usize = 1_000;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of chunks buffered in each direction. The connections' flow control windows hold as many again.
 const CHUNK_BUFFER: usize = 4;
+/// The number of a pipe's only request.
+const REQUEST_ID: u64 = 1;
 
 /// An open connection to a node that is executing one request.
 #[derive(Debug)]
 pub(crate) struct Pipe {
     node: NodeId,
-    request_id: u64,
-    down: mpsc::Sender<Result<wire::BulkDown, Status>>,
+
+    down: RequestSender,
     up: Streaming<wire::BulkUp>,
     stop: CancellationToken,
     _permit: OwnedSemaphorePermit,
-}
-
-/// Translates between the messages of a client's streaming call and those of a pipe.
-pub(crate) trait PipeProtocol {
-    /// A message from the client.
-    type Request: Send + 'static;
-    /// A message to the client.
-    type Response: Send + 'static;
-
-    /// Converts a client message for the node.
-    fn to_node(request: Self::Request) -> Result<bulk_down::Message, Status>;
-    /// Converts a node message for the client. Returns `None` to drop it.
-    fn to_client(up: bulk_up::Message) -> Option<Self::Response>;
 }
 
 /// A pipe that has been requested from an agent and is not open yet.
@@ -58,7 +47,7 @@ pub(super) struct PendingPipe {
 
 #[derive(Debug)]
 struct PipeStreams {
-    down: mpsc::Sender<Result<wire::BulkDown, Status>>,
+    down: RequestSender,
     up: Streaming<wire::BulkUp>,
 }
 
@@ -109,13 +98,14 @@ impl Pipe {
         let streams = connect(api, node).await?;
         let mut pipe = Self {
             node,
-            request_id: 1,
+
             down: streams.down,
             up: streams.up,
             stop: api.stop.clone(),
             _permit: permit,
         };
-        pipe.send(message).await?;
+        let sent = pipe.down.send(Ok(envelope(REQUEST_ID, message))).await;
+        sent.map_err(|_| connection_lost(pipe.node))?;
         match tokio::time::timeout(START_TIMEOUT, pipe.recv()).await {
             Ok(Ok(Some(bulk_up::Message::Open(_)))) => Ok(pipe),
             Ok(Ok(_)) => Err(Status::internal(format!(
@@ -127,18 +117,6 @@ impl Pipe {
                  than this manager"
             ))),
         }
-    }
-
-    /// Sends a message to the node. Waits while the buffer is full.
-    pub(crate) async fn send(&mut self, message: bulk_down::Message) -> Result<(), Status> {
-        let down = wire::BulkDown {
-            request: self.request_id,
-            message: Some(message),
-        };
-        self.down
-            .send(Ok(down))
-            .await
-            .map_err(|_| connection_lost(self.node))
     }
 
     /// Receives the node's next message. Returns `None` once the request has completed successfully.
@@ -155,18 +133,19 @@ impl Pipe {
         }
     }
 
-    /// Relays messages between a client's call and the node, until the node ends the request or either side
-    /// disconnects. The returned stream yields `first` before any other message.
-    pub(crate) fn relay<T: PipeProtocol + 'static>(
+    /// Sends `input` to the node and returns the node's messages, converted by `to_client`, until the node ends
+    /// the request or either side disconnects. The returned stream yields `first` before any other message.
+    pub(crate) fn relay<T: Send + 'static>(
         self,
-        first: T::Response,
-        requests: impl Stream<Item = Result<T::Request, Status>> + Send + Unpin + 'static,
-    ) -> ResponseStream<T::Response> {
+        first: T,
+        input: ResponseStream<bulk_down::Message>,
+        to_client: fn(bulk_up::Message) -> Option<T>,
+    ) -> ResponseStream<T> {
         let (out, responses) = mpsc::channel(CHUNK_BUFFER);
         tokio::spawn(async move {
             let stop = self.stop.clone();
             let result = tokio::select! {
-                result = self.forward::<T>(requests, &out) => result,
+                result = self.forward(input, to_client, &out) => result,
                 () = out.closed() => return,
                 () = stop.cancelled() => Err(Status::unavailable("this manager is shutting down: try another manager")),
             };
@@ -179,16 +158,32 @@ impl Pipe {
         Box::pin(first.chain(ReceiverStream::new(responses)))
     }
 
-    async fn forward<T: PipeProtocol>(
+    /// Sends data to the node, and waits until the node ends the request.
+    pub(crate) async fn upload(self, chunks: ResponseStream<Vec<u8>>) -> Result<(), Status> {
+        let input = chunks.map_ok(bulk_down::Message::Input).boxed();
+        self.relay((), input, |_| None).try_collect().await
+    }
+
+    /// Returns the data that the node sends, after one empty chunk that shows that the transfer has started.
+    pub(crate) fn download(self) -> ResponseStream<wire::VolumePiece> {
+        // The input never ends, so the pipe stays open until the node has sent all data.
+        let input = futures::stream::pending().boxed();
+        self.relay(wire::VolumePiece::default(), input, |up| match up {
+            bulk_up::Message::Piece(piece) => Some(wire::VolumePiece { bytes: piece.bytes }),
+            _ => None,
+        })
+    }
+
+    async fn forward<T>(
         mut self,
-        requests: impl Stream<Item = Result<T::Request, Status>> + Send + Unpin,
-        out: &mpsc::Sender<Result<T::Response, Status>>,
+        input: ResponseStream<bulk_down::Message>,
+        to_client: fn(bulk_up::Message) -> Option<T>,
+        out: &mpsc::Sender<Result<T, Status>>,
     ) -> Result<(), Status> {
-        let (down, request_id) = (self.down.clone(), self.request_id);
-        let input = forward_input::<T>(requests, down, request_id);
+        let input = forward_input(input, self.down.clone());
         let output = async {
             while let Some(up) = self.recv().await? {
-                if let Some(response) = T::to_client(up)
+                if let Some(response) = to_client(up)
                     && out.send(Ok(response)).await.is_err()
                 {
                     break;
@@ -206,27 +201,15 @@ impl Pipe {
 }
 
 /// Forwards the client's messages to the node, followed by `InputEnd`.
-async fn forward_input<T: PipeProtocol>(
-    mut input: impl Stream<Item = Result<T::Request, Status>> + Send + Unpin,
-    down: mpsc::Sender<Result<wire::BulkDown, Status>>,
-    request_id: u64,
-) -> Result<(), Status> {
-    loop {
-        let next = input.next().await.transpose()?;
-        let last = next.is_none();
-        let message = match next {
-            Some(input) => T::to_node(input)?,
-            None => bulk_down::Message::InputEnd(true),
-        };
-        let chunk = wire::BulkDown {
-            request: request_id,
-            message: Some(message),
-        };
+async fn forward_input(input: ResponseStream<bulk_down::Message>, down: RequestSender) -> Result<(), Status> {
+    let mut input = input.chain(futures::stream::iter([Ok(bulk_down::Message::InputEnd(true))]));
+    while let Some(message) = input.next().await {
         // A lost node is reported by the receiving side.
-        if down.send(Ok(chunk)).await.is_err() || last {
-            return Ok(());
+        if down.send(Ok(envelope(REQUEST_ID, message?))).await.is_err() {
+            break;
         }
     }
+    Ok(())
 }
 
 /// Requests a dedicated connection from the node's agent and waits for it to open.

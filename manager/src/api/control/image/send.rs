@@ -1,10 +1,10 @@
 //! Handles `SendImage`: relays an image from the client to one node's Docker Engine.
 
 use futures::StreamExt as _;
-use shoal_proto::wire::{self, bulk_down, bulk_up, send_image_up as up};
+use shoal_proto::wire::{self, bulk_down, send_image_up as up};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::api::dispatcher::{Pipe, PipeProtocol};
+use crate::api::dispatcher::Pipe;
 use crate::api::write::operator;
 use crate::api::{Api, RpcResult, refs};
 
@@ -23,33 +23,15 @@ pub(crate) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp
         operator,
     };
     let pipe = Pipe::open(api, node, bulk_down::Message::LoadImage(load)).await?;
-    let mut responses = pipe.relay::<ImageUpload>((), requests);
-    while let Some(response) = responses.next().await {
-        response?;
-    }
+    let chunks = requests.map(|request| match request?.message {
+        Some(up::Message::Piece(bytes)) => Ok(bytes),
+        _ => Err(Status::invalid_argument(
+            "messages after the first must contain image data",
+        )),
+    });
+    pipe.upload(chunks.boxed()).await?;
     Ok(Response::new(wire::Done {
         index: state.index(),
         warnings: Vec::new(),
     }))
-}
-
-/// Pipe protocol for an image upload.
-struct ImageUpload;
-
-impl PipeProtocol for ImageUpload {
-    type Request = wire::SendImageUp;
-    type Response = ();
-
-    fn to_node(request: wire::SendImageUp) -> Result<bulk_down::Message, Status> {
-        match request.message {
-            Some(up::Message::Piece(bytes)) => Ok(bulk_down::Message::Input(bytes)),
-            _ => Err(Status::invalid_argument(
-                "messages after the first must contain image data",
-            )),
-        }
-    }
-
-    fn to_client(_: bulk_up::Message) -> Option<()> {
-        None
-    }
 }

@@ -115,7 +115,7 @@ async fn late(api: &Api, state: &State) -> BTreeSet<NodeId> {
 
 /// Requests a node's network report. The error is a message for the operator.
 pub(crate) async fn query_network(api: &Api, node: &Node) -> Result<wire::NetworkReport, String> {
-    match query_agent(api, node.id, AgentRequest::Network).await? {
+    match query_agent(api, node.id, AgentRequest::LookAtNetwork(true)).await? {
         AgentResponse::Network(report) => Ok(report),
         _ => Err("unexpected response from the agent".to_owned()),
     }

@@ -33,7 +33,7 @@ pub(crate) async fn warnings(api: &Api, state: &State, services: &[ServiceSpec])
     let nodes = state.nodes().filter(|node| api.sessions.is_open(node.id));
     let nodes: Vec<(NodeId, String)> = nodes.map(|node| (node.id, node.name().into_owned())).collect();
     let queries = nodes.into_iter().map(async |(node, name)| {
-        let query = AgentRequest::Ports(wire::LookForPorts { ports: new.clone() });
+        let query = AgentRequest::LookForPorts(wire::LookForPorts { ports: new.clone() });
         let taken = match query_agent(api, node, query).await {
             Ok(AgentResponse::Ports(report)) => report.taken,
             _ => Vec::new(),

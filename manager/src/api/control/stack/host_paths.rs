@@ -49,7 +49,7 @@ pub(super) async fn missing_path_warnings(api: &Api, state: &State, services: &[
     }
     let queries = paths_by_node.into_iter().map(async |(node, paths)| {
         let paths = paths.into_iter().map(str::to_owned).collect();
-        let query = AgentRequest::Paths(wire::LookForPaths { paths });
+        let query = AgentRequest::LookForPaths(wire::LookForPaths { paths });
         match query_agent(api, node, query).await {
             Ok(AgentResponse::Paths(report)) => (node, report.missing),
             _ => (node, Vec::new()),

@@ -16,7 +16,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::host_paths::eligible_nodes;
-use crate::api::dispatcher::{AgentRequest, AgentResponse, send_request};
+use crate::api::control::registry::with_credential;
+use crate::api::dispatcher::{AgentRequest, send_request};
 use crate::api::error::from_rejection;
 use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, ResponseStream, RpcResult, refs};
@@ -57,8 +58,9 @@ pub(crate) async fn pull(
         tokio::spawn(async move {
             for pull_request in queries {
                 let image = pull_request.image.clone();
+                let pulling = send_request(&api, node, AgentRequest::Pull(pull_request));
                 let error = tokio::select! {
-                    pulled = pull_one(&api, node, pull_request) => pulled.err().unwrap_or_default(),
+                    pulled = pulling => pulled.err().unwrap_or_default(),
                     () = out.closed() => return,
                 };
                 let result = wire::ImagePulled {
@@ -143,32 +145,7 @@ fn images_by_node(
 }
 
 fn pull_request(state: &State, request: &wire::PullStackRequest, image: String) -> wire::ResolveImageOnNode {
-    let registry = registry_of(&image);
-    let given = request
-        .credentials
-        .iter()
-        .find(|credential| credential.host == registry)
-        .cloned();
-    let stored = || {
-        state.registry(registry).map(|stored| wire::RegistryCredential {
-            host: stored.host.clone(),
-            username: stored.username.clone(),
-            password: stored.password.clone(),
-        })
-    };
-    let credential = given.or_else(stored);
-    wire::ResolveImageOnNode { image, credential }
-}
-
-async fn pull_one(api: &Api, node: NodeId, pull_request: wire::ResolveImageOnNode) -> Result<(), String> {
-    let sent = send_request(api, node, AgentRequest::Pull(pull_request)).await;
-    let mut responses = sent.map_err(|status| status.message().to_owned())?;
-    while let Some(response) = responses.recv().await {
-        match response {
-            AgentResponse::End(error) if error.is_empty() => return Ok(()),
-            AgentResponse::End(error) => return Err(error),
-            _ => {}
-        }
-    }
-    Err("the node disconnected during the pull".to_owned())
+    let mut given = request.credentials.iter();
+    let given = given.find(|credential| credential.host == registry_of(&image));
+    with_credential(state, &image, given.cloned())
 }

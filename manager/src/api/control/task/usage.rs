@@ -43,7 +43,7 @@ pub(crate) async fn measure(
     let responses = join_all(
         by_node
             .keys()
-            .map(|node| query_agent(api, *node, AgentRequest::Usage)),
+            .map(|node| query_agent(api, *node, AgentRequest::Measure(true))),
     )
     .await;
     let mut measured = wire::TasksMeasured::default();

@@ -7,17 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt as _, TryStreamExt as _, future};
+use futures::{StreamExt as _, TryStreamExt as _};
 use shoal_core::ops::relocation;
 use shoal_core::orchestrator::evict::is_lost;
 use shoal_core::state::{Group, State};
 use shoal_proto::id::{TaskId, VolumeId};
 use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
-use shoal_proto::wire::{self, bulk_down, restore_volume_up};
+use shoal_proto::wire::{self, bulk_down};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use super::transfer;
 use crate::api::Api;
 use crate::api::control::volume;
 use crate::api::dispatcher::Pipe;
@@ -156,15 +155,8 @@ async fn copy(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(),
     };
     let source = Pipe::open(api, relocation.from, bulk_down::Message::SaveVolume(save)).await?;
     let destination = Pipe::open(api, relocation.to, bulk_down::Message::FillVolume(fill)).await?;
-    let chunks =
-        source.relay::<transfer::VolumeBackup>(wire::VolumePiece::default(), futures::stream::pending());
-    let chunks = chunks.skip(1).map_ok(|chunk| wire::RestoreVolumeUp {
-        message: Some(restore_volume_up::Message::Piece(chunk.bytes)),
-    });
-    destination
-        .relay::<transfer::VolumeRestore>((), chunks)
-        .try_for_each(|()| future::ok(()))
-        .await?;
+    let chunks = source.download().skip(1).map_ok(|chunk| chunk.bytes);
+    destination.upload(chunks.boxed()).await?;
 
     // A scheduling step that began before the move may have placed one more task on the source.
     if relocation::users(&api.state(), volume).any(|task| !ended.contains(&task.id)) {

@@ -7,12 +7,12 @@ use shoal_core::state::{Group, State};
 use shoal_identity::Caller;
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::object::volume::Volume;
-use shoal_proto::wire::{self, bulk_down, bulk_up, restore_volume_up as up};
+use shoal_proto::wire::{self, bulk_down, restore_volume_up as up};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::node_of;
+use super::{VolumeCandidates, node_of, resolve};
 use crate::api::control::volume;
-use crate::api::dispatcher::{Pipe, PipeProtocol};
+use crate::api::dispatcher::Pipe;
 use crate::api::write::{WriteContext, operator};
 use crate::api::{Api, ResponseStream, RpcResult, refs};
 
@@ -22,10 +22,10 @@ pub(crate) async fn backup(
 ) -> RpcResult<ResponseStream<wire::VolumePiece>> {
     let operator = operator(&request)?;
     let request = request.into_inner();
-    let row = volume::resolve(
+    let row = resolve(
         api,
         (&request.name, &request.node),
-        volume::VolumeCandidates::PreferMembers,
+        VolumeCandidates::PreferMembers,
     )
     .await?;
     tracing::info!(
@@ -42,54 +42,7 @@ pub(crate) async fn backup(
         operator,
     };
     let pipe = Pipe::open(api, node_of(&row)?, bulk_down::Message::SaveVolume(save)).await?;
-    // The client sends no further messages. The input never ends, so the call lasts until the node has sent
-    // all data.
-    let no_input = futures::stream::pending();
-    Ok(Response::new(
-        pipe.relay::<VolumeBackup>(wire::VolumePiece::default(), no_input),
-    ))
-}
-
-/// Pipe protocol for a volume backup.
-pub(crate) struct VolumeBackup;
-
-impl PipeProtocol for VolumeBackup {
-    type Request = ();
-    type Response = wire::VolumePiece;
-
-    fn to_node((): ()) -> Result<bulk_down::Message, Status> {
-        Err(Status::invalid_argument(
-            "unexpected client message during a backup",
-        ))
-    }
-
-    fn to_client(up: bulk_up::Message) -> Option<wire::VolumePiece> {
-        match up {
-            bulk_up::Message::Piece(piece) => Some(wire::VolumePiece { bytes: piece.bytes }),
-            _ => None,
-        }
-    }
-}
-
-/// Pipe protocol for a volume restore.
-pub(crate) struct VolumeRestore;
-
-impl PipeProtocol for VolumeRestore {
-    type Request = wire::RestoreVolumeUp;
-    type Response = ();
-
-    fn to_node(request: wire::RestoreVolumeUp) -> Result<bulk_down::Message, Status> {
-        match request.message {
-            Some(up::Message::Piece(bytes)) => Ok(bulk_down::Message::Input(bytes)),
-            _ => Err(Status::invalid_argument(
-                "expected backup data after the first message",
-            )),
-        }
-    }
-
-    fn to_client(_: bulk_up::Message) -> Option<()> {
-        None
-    }
+    Ok(Response::new(pipe.download()))
 }
 
 pub(crate) async fn restore(
@@ -115,10 +68,13 @@ pub(crate) async fn restore(
         operator,
     };
     let pipe = Pipe::open(api, node, bulk_down::Message::FillVolume(fill)).await?;
-    let mut responses = pipe.relay::<VolumeRestore>((), requests);
-    while let Some(response) = responses.next().await {
-        response?;
-    }
+    let chunks = requests.map(|request| match request?.message {
+        Some(up::Message::Piece(bytes)) => Ok(bytes),
+        _ => Err(Status::invalid_argument(
+            "expected backup data after the first message",
+        )),
+    });
+    pipe.upload(chunks.boxed()).await?;
     // Record the volume only after all data has arrived, because a task that waits for the volume is
     // scheduled immediately.
     let outcome = api
@@ -161,13 +117,7 @@ fn user(state: &State, name: &str) -> Option<ServiceId> {
 /// Returns the node to restore to: the node that has the volume, else the requested node, else the only node
 /// with an agent.
 async fn target_node(api: &Api, start: &wire::RestoreVolumeStart) -> Result<NodeId, Status> {
-    let missing = match volume::resolve(
-        api,
-        (&start.name, &start.node),
-        volume::VolumeCandidates::PreferMembers,
-    )
-    .await
-    {
+    let missing = match resolve(api, (&start.name, &start.node), VolumeCandidates::PreferMembers).await {
         Ok(row) => return node_of(&row),
         Err(status) if status.code() == tonic::Code::NotFound => status,
         Err(status) => return Err(status),
