@@ -343,6 +343,7 @@ impl Daemon {
         }
         let advertise = self
             .advertise(command.advertise.as_deref())
+            .await
             .map_err(|error| failed_precondition(&error))?;
         // State without an identity is left over from an interrupted `init`.
         wipe_dir(&self.args.state_dir()).map_err(|error| internal(&error))?;
@@ -392,7 +393,7 @@ impl Daemon {
         responder: Responder<RestoreOutcome>,
     ) -> Option<StartMode> {
         let restoring = async {
-            let address = self.advertise(command.advertise.as_deref())?.to_string();
+            let address = self.advertise(command.advertise.as_deref()).await?.to_string();
             restore::restore(&self.identity_store, &self.args.state_dir(), address, command).await
         };
         match restoring.await {
@@ -432,6 +433,7 @@ impl Daemon {
     async fn join(&self, command: &JoinCommand) -> Result<(Member, SocketAddr, Vec<String>), Status> {
         let advertise = self
             .advertise(command.advertise.as_deref())
+            .await
             .map_err(|error| failed_precondition(&error))?;
         self.check_same_cluster(command)?;
         wipe_dir(&self.args.state_dir()).map_err(|error| internal(&error))?;
@@ -463,8 +465,8 @@ impl Daemon {
         )))
     }
 
-    fn advertise(&self, given: Option<&str>) -> Result<SocketAddr, AddressError> {
-        advertise_address(given.or(self.args.advertise.as_deref()), self.args.listen)
+    async fn advertise(&self, given: Option<&str>) -> Result<SocketAddr, AddressError> {
+        advertise_address(given.or(self.args.advertise.as_deref()), self.args.listen).await
     }
 
     /// Deletes the identity, then the Raft state. After a crash in between, the next `init` or `join` deletes the rest.

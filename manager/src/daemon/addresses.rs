@@ -4,25 +4,14 @@
 //! link-local addresses, container bridges and veth pairs.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::net::UnixDatagram;
 
-use rustix::net::netlink::SocketAddrNetlink;
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with};
+use futures::TryStreamExt as _;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
+use rustix::net::netdevice::index_to_name;
 use shoal_proto::net::overlay::DEVICE_PREFIX;
-
-/// Netlink message type that requests interface addresses.
-const RTM_GETADDR: u16 = 22;
-const RTM_NEWADDR: u16 = 20;
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-const NLM_F_REQUEST_DUMP: u16 = 0x301;
-const IFA_ADDRESS: u16 = 1;
-const IFA_LOCAL: u16 = 2;
-const IFA_LABEL: u16 = 3;
-const HEADER_LEN: usize = 16;
-const IFADDRMSG_LEN: usize = 8;
-const BUFFER_LEN: usize = 64 * 1_024;
-const AF_INET: u8 = 2;
+use tokio_util::task::AbortOnDropHandle;
 
 /// An IP address of a network interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,8 +53,8 @@ pub enum AddressError {
 ///
 /// # Errors
 /// Fails if the host's addresses cannot be read, or if not exactly one address qualifies.
-pub fn advertise_address(given: Option<&str>, listen: SocketAddr) -> Result<SocketAddr, AddressError> {
-    choose(given, listen, &host_addresses()?)
+pub async fn advertise_address(given: Option<&str>, listen: SocketAddr) -> Result<SocketAddr, AddressError> {
+    choose(given, listen, &host_addresses().await?)
 }
 
 fn choose(given: Option<&str>, listen: SocketAddr, all: &[HostAddress]) -> Result<SocketAddr, AddressError> {
@@ -134,117 +123,34 @@ fn is_usable(address: &HostAddress) -> bool {
 ///
 /// # Errors
 /// Fails if the netlink request fails or its response is malformed.
-pub fn host_addresses() -> io::Result<Vec<HostAddress>> {
-    // The default protocol, 0, is `NETLINK_ROUTE`.
-    let socket = socket_with(
-        AddressFamily::NETLINK,
-        SocketType::RAW,
-        SocketFlags::CLOEXEC,
-        None,
-    )?;
-    let mut request = Vec::with_capacity(HEADER_LEN + IFADDRMSG_LEN);
-    request.extend(
-        u32::try_from(HEADER_LEN + IFADDRMSG_LEN)
-            .expect("a small constant")
-            .to_ne_bytes(),
-    );
-    request.extend(RTM_GETADDR.to_ne_bytes());
-    request.extend(NLM_F_REQUEST_DUMP.to_ne_bytes());
-    request.extend(1_u32.to_ne_bytes());
-    request.extend(0_u32.to_ne_bytes());
-    request.extend([0; IFADDRMSG_LEN]);
-    sendto(
-        &socket,
-        &request,
-        SendFlags::empty(),
-        &SocketAddrNetlink::new(0, 0),
-    )?;
-    let mut addresses = Vec::new();
-    let mut buffer = vec![0; BUFFER_LEN];
-    loop {
-        let (received, _) = recv(&socket, &mut *buffer, RecvFlags::empty())?;
-        if received == 0 || parse_messages(&buffer[..received], &mut addresses)? == DumpProgress::Done {
-            return Ok(addresses);
-        }
-    }
+pub async fn host_addresses() -> io::Result<Vec<HostAddress>> {
+    let (connection, handle, _notifications) = rtnetlink::new_connection()?;
+    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    let messages = handle.address().get().execute().try_collect::<Vec<_>>().await;
+    // The kernel looks up interface names through a socket of any kind.
+    let socket = UnixDatagram::unbound()?;
+    let messages = messages.map_err(io::Error::other)?.into_iter();
+    Ok(messages
+        .filter_map(|message| host_address(message, &socket))
+        .collect())
 }
 
-#[derive(PartialEq, Eq)]
-enum DumpProgress {
-    More,
-    Done,
-}
-
-fn parse_messages(mut bytes: &[u8], addresses: &mut Vec<HostAddress>) -> io::Result<DumpProgress> {
-    while bytes.len() >= HEADER_LEN {
-        let length = u32::from_ne_bytes(array(bytes)) as usize;
-        let kind = u16::from_ne_bytes(array(&bytes[4..]));
-        if length < HEADER_LEN || length > bytes.len() {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-        match kind {
-            NLMSG_DONE => return Ok(DumpProgress::Done),
-            NLMSG_ERROR => return Err(io::ErrorKind::Other.into()),
-            RTM_NEWADDR => addresses.extend(parse_address(&bytes[HEADER_LEN..length])),
-            _ => {}
-        }
-        bytes = &bytes[length.next_multiple_of(4).min(bytes.len())..];
-    }
-    Ok(DumpProgress::More)
-}
-
-fn parse_address(message: &[u8]) -> Option<HostAddress> {
-    let family = *message.first()?;
-    let index = u32::from_ne_bytes(array(message.get(4..8)?));
+fn host_address(message: AddressMessage, socket: &UnixDatagram) -> Option<HostAddress> {
     let (mut address, mut local, mut label) = (None, None, None);
-    let mut rest = message.get(IFADDRMSG_LEN..)?;
-    while rest.len() >= 4 {
-        let length = u16::from_ne_bytes(array(rest)) as usize;
-        let kind = u16::from_ne_bytes(array(&rest[2..]));
-        let value = rest.get(4..length)?;
-        match kind {
-            IFA_ADDRESS => address = parse_ip(family, value),
-            IFA_LOCAL => local = parse_ip(family, value),
-            IFA_LABEL => {
-                label = std::str::from_utf8(value)
-                    .ok()
-                    .map(|text| text.trim_end_matches('\0').to_owned())
-            }
+    for attribute in message.attributes {
+        match attribute {
+            AddressAttribute::Address(ip) => address = Some(ip),
+            AddressAttribute::Local(ip) => local = Some(ip),
+            AddressAttribute::Label(name) => label = Some(name),
             _ => {}
         }
-        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
     }
-    let interface = label.or_else(|| interface_name(index))?;
     Some(HostAddress {
-        interface,
+        // Netlink sends no label with IPv6 addresses.
+        interface: label.or_else(|| index_to_name(socket, message.header.index).ok())?,
+        // On a point-to-point link, `address` is that of the peer.
         ip: local.or(address)?,
     })
-}
-
-/// Looks up an interface name by index. Netlink sends no label with IPv6 addresses.
-fn interface_name(index: u32) -> Option<String> {
-    for entry in std::fs::read_dir("/sys/class/net").ok()?.flatten() {
-        let ifindex = std::fs::read_to_string(entry.path().join("ifindex")).ok()?;
-        if ifindex.trim() == index.to_string() {
-            return entry.file_name().into_string().ok();
-        }
-    }
-    None
-}
-
-fn parse_ip(family: u8, value: &[u8]) -> Option<IpAddr> {
-    if family == AF_INET {
-        return <[u8; 4]>::try_from(value)
-            .ok()
-            .map(|bytes| Ipv4Addr::from(bytes).into());
-    }
-    <[u8; 16]>::try_from(value)
-        .ok()
-        .map(|bytes| Ipv6Addr::from(bytes).into())
-}
-
-fn array<const N: usize>(bytes: &[u8]) -> [u8; N] {
-    bytes[..N].try_into().expect("the length was checked")
 }
 
 #[cfg(test)]
@@ -314,9 +220,9 @@ mod tests {
         assert_eq!(chosen.to_string(), "10.9.9.9:4600");
     }
 
-    #[test]
-    fn host_addresses_include_loopback() {
-        let found = host_addresses().unwrap();
+    #[tokio::test]
+    async fn host_addresses_include_loopback() {
+        let found = host_addresses().await.unwrap();
         assert!(
             found
                 .iter()

@@ -188,9 +188,10 @@ async fn resume(
     if manager.raft.is_initialized() {
         return Ok((manager, None));
     }
-    let advertise =
-        crate::daemon::addresses::advertise_address(daemon.args.advertise.as_deref(), daemon.args.listen)
-            .map_err(|error| DaemonError::Failed(error.to_string()))?;
+    let advertise = daemon
+        .advertise(None)
+        .await
+        .map_err(|error| DaemonError::Failed(error.to_string()))?;
     Ok((
         manager,
         Some(JoinState {

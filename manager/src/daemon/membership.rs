@@ -77,9 +77,7 @@ pub(crate) async fn check_membership(daemon: &Daemon, manager: &Manager) -> Opti
     }
     let own_address = manager.own_address()?;
     let advertise = match &daemon.args.advertise {
-        Some(given) => crate::daemon::addresses::advertise_address(Some(given), daemon.args.listen)
-            .ok()?
-            .to_string(),
+        Some(_) => daemon.advertise(None).await.ok()?.to_string(),
         None => own_address.clone(),
     };
     let mut membership = daemon.identity_store.membership(
