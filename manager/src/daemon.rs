@@ -44,6 +44,7 @@ use shoal_identity::{
     AcceptLimits, AuthorizationLayer, Credentials, Identity, Membership, MembershipLookup, MembershipState,
     SignedAt, with_default_port,
 };
+use shoal_proto::digest::Digest;
 use shoal_proto::unlock_key::UnlockKey;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -278,7 +279,7 @@ impl Daemon {
             (command, false) => command.reject("this manager belongs to no cluster"),
             (DaemonCommand::Unlock(key, responder), true) => return self.handle_resume(Some(key), responder),
             (DaemonCommand::Leave(LeaveMode::Forced, responder), true) => {
-                let wiped = self.wipe().map_err(|error| internal(&error));
+                let wiped = self.wipe().map_err(internal);
                 self.publish_waiting();
                 respond(responder, wiped.map(|()| Vec::new()));
             }
@@ -324,8 +325,8 @@ impl Daemon {
         responder: Responder<MembershipOutcome>,
     ) -> Option<StartMode> {
         match self.prepare_init(&command).await {
-            Ok((handle_init, advertise)) => Some(StartMode::Init {
-                new_cluster: Box::new(handle_init),
+            Ok((new_cluster, advertise)) => Some(StartMode::Init {
+                new_cluster: Box::new(new_cluster),
                 advertise,
                 responder,
             }),
@@ -344,23 +345,24 @@ impl Daemon {
         let advertise = self
             .advertise(command.advertise.as_deref())
             .await
-            .map_err(|error| failed_precondition(&error))?;
+            .map_err(failed_precondition)?;
         // State without an identity is left over from an interrupted `init`.
-        wipe_dir(&self.args.state_dir()).map_err(|error| internal(&error))?;
-        let handle_init = NewCluster::new(&self.identity_store, command).map_err(|error| match error {
-            IdentityError::Network(error) => failed_precondition(&error),
-            error => internal(&error),
+        wipe_dir(&self.args.state_dir()).map_err(internal)?;
+        let new_cluster = NewCluster::new(&self.identity_store, command).map_err(|error| match error {
+            IdentityError::Network(error) => failed_precondition(error),
+            error => internal(error),
         })?;
-        Ok((handle_init, advertise))
+        Ok((new_cluster, advertise))
+    }
+
+    /// Returns the stored membership of this host, which may be that of its agent.
+    fn host_membership(&self) -> Result<Option<Membership>, Status> {
+        let store = &self.identity_store;
+        store.dir.membership(store.machine).map_err(internal)
     }
 
     fn check_no_prior_membership(&self, former: ExistingMembership) -> Result<(), Status> {
-        if let Some(membership) = self
-            .identity_store
-            .dir
-            .membership(self.identity_store.machine)
-            .map_err(|error| internal(&error))?
-        {
+        if let Some(membership) = self.host_membership()? {
             return Err(Status::failed_precondition(format!(
                 "this host is already {} of cluster {}: join that cluster with a manager token instead of \
                  initializing a new one",
@@ -370,12 +372,7 @@ impl Daemon {
                 membership.cluster
             )));
         }
-        let recorded_former = self
-            .identity_store
-            .dir
-            .previous_membership()
-            .map_err(|error| internal(&error))?;
-        match recorded_former {
+        match self.identity_store.dir.previous_membership().map_err(internal)? {
             Some(previous) if former == ExistingMembership::Keep => {
                 Err(Status::failed_precondition(format!(
                     "this host previously belonged to cluster {}; if that cluster is permanently gone, \
@@ -397,8 +394,8 @@ impl Daemon {
             restore::restore(&self.identity_store, &self.args.state_dir(), address, command).await
         };
         match restoring.await {
-            Ok((handle_restore, member)) => {
-                respond(responder, Ok(handle_restore));
+            Ok((restored, member)) => {
+                respond(responder, Ok(restored));
                 member.map(|member| StartMode::Resume {
                     member: Box::new(member),
                     unlock: None,
@@ -434,24 +431,20 @@ impl Daemon {
         let advertise = self
             .advertise(command.advertise.as_deref())
             .await
-            .map_err(|error| failed_precondition(&error))?;
+            .map_err(failed_precondition)?;
         self.check_same_cluster(command)?;
-        wipe_dir(&self.args.state_dir()).map_err(|error| internal(&error))?;
-        let handle_join = self.identity_store.join(command, advertise.to_string()).await;
-        let (member, warnings) = handle_join.map_err(|error| failed_precondition(&error))?;
+        wipe_dir(&self.args.state_dir()).map_err(internal)?;
+        let joined = self.identity_store.join(command, advertise.to_string()).await;
+        let (member, warnings) = joined.map_err(failed_precondition)?;
         Ok((member, advertise, warnings))
     }
 
     /// Rejects the join if this host's agent is a member of a different cluster than the token's.
     fn check_same_cluster(&self, command: &JoinCommand) -> Result<(), Status> {
-        let folder = &self.identity_store.dir;
-        let Some(membership) = folder
-            .membership(self.identity_store.machine)
-            .map_err(|error| internal(&error))?
-        else {
+        let Some(membership) = self.host_membership()? else {
             return Ok(());
         };
-        let roots = folder.roots().map_err(|error| internal(&error))?;
+        let roots = self.identity_store.dir.roots().map_err(internal)?;
         if roots.is_some_and(|roots| roots.contains(command.token.root())) {
             return Ok(());
         }
@@ -497,6 +490,15 @@ impl Daemon {
         Manager::start(config, credentials, self.service.clone()).await
     }
 
+    /// Returns the membership of a running manager, with the manager addresses in its state.
+    fn membership(&self, manager: &Manager) -> Membership {
+        let (credentials, managers) = (
+            manager.live_credentials.load(),
+            manager.machine.manager_addresses(),
+        );
+        self.identity_store.membership(&credentials, managers)
+    }
+
     pub(crate) fn publish_state(&self, phase: DaemonPhase, membership: Membership, message: &str) {
         let message = message.to_owned();
         self.state.send_replace(DaemonState {
@@ -510,12 +512,12 @@ impl Daemon {
 
 pub(crate) const fn outcome(
     membership: Membership,
-    before: MembershipChange,
+    change: MembershipChange,
     warnings: Vec<String>,
 ) -> MembershipOutcome {
     MembershipOutcome {
         membership,
-        change: before,
+        change,
         warnings,
     }
 }
@@ -533,12 +535,7 @@ fn waiting_state() -> DaemonState {
 struct NoMembers;
 
 impl MembershipLookup for NoMembers {
-    fn membership_status(
-        &self,
-        _identity: &Identity,
-        _key: &shoal_proto::digest::Digest,
-        _signed_at: SignedAt,
-    ) -> MembershipState {
+    fn membership_status(&self, _: &Identity, _: &Digest, _: SignedAt) -> MembershipState {
         MembershipState::Unknown
     }
 }
@@ -556,11 +553,11 @@ async fn check_no_listener(peer: &str) -> Result<(), Status> {
     }
 }
 
-fn failed_precondition(error: &dyn std::error::Error) -> Status {
+fn failed_precondition(error: impl ToString) -> Status {
     Status::failed_precondition(error.to_string())
 }
 
-fn internal(error: &dyn std::error::Error) -> Status {
+fn internal(error: impl ToString) -> Status {
     Status::internal(error.to_string())
 }
 

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _};
-use shoal_core::state::Proposal;
 use shoal_daemon::health;
 use shoal_daemon::identity_store::{IdentityStore, IdentityStoreError};
 use shoal_daemon::local::LocalService;
@@ -41,7 +40,7 @@ use crate::leader::watchdog::StepRunner;
 use crate::leader::{self, LeaderHandle};
 use crate::peers::Peers;
 use crate::raft::{self, OpenError, RaftConfig, RaftHandle, RaftRuntime, RequestError};
-use crate::state_machine::{ApplyReply, StateMachine, new_cause};
+use crate::state_machine::{StateMachine, new_cause};
 
 /// How long shutdown waits for each server or background task before it aborts it.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -85,10 +84,10 @@ pub enum StartError {
         /// The error from `bind`.
         source: std::io::Error,
     },
-    /// Raft could not be initialized, or did not commit the first entry.
+    /// Raft could not be initialized.
     #[error("failed to initialize the cluster: {0}")]
     Init(#[from] RequestError),
-    /// The first entry could not be encoded, or the state machine rejected it.
+    /// The first entry was not committed, or the state machine rejected it.
     #[error("failed to initialize the cluster: {0}")]
     FirstEntry(String),
     /// Recovery from quorum loss failed.
@@ -117,12 +116,6 @@ pub struct Manager {
     config: ManagerConfig,
     tasks: BackgroundTasks,
     _raft_runtime: RaftRuntime,
-}
-
-impl std::fmt::Debug for Manager {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Manager({})", self.identity)
-    }
 }
 
 #[derive(Default)]
@@ -301,21 +294,11 @@ impl Manager {
     pub async fn init_cluster(&self, new_cluster: &NewCluster, advertise: &str) -> Result<(), StartError> {
         let node = self.identity.subject.id();
         self.raft.initialize(&node, advertise).await?;
-        let now = crate::clock::system_now();
+
         let cause = new_cause(Actor::Leader, "init");
         let group = new_cluster.first_group(self.raft.id(), advertise);
-        let bytes = self
-            .machine
-            .state()
-            .encode_entry(&mut Proposal::new(now, cause, vec![group]))
-            .map_err(|error| StartError::FirstEntry(error.to_string()))?;
-        let (_, reply) = self.raft.propose(bytes).await?;
-        let reply: ApplyReply =
-            rmp_serde::from_slice(&reply).map_err(|error| StartError::FirstEntry(error.to_string()))?;
-        for result in reply.results {
-            result.map_err(|conflict| StartError::FirstEntry(conflict.to_string()))?;
-        }
-        Ok(())
+        let committed = self.ca.propose(&cause, group).await;
+        committed.map_err(|status| StartError::FirstEntry(status.message().to_owned()))
     }
 
     /// Returns this manager's membership state according to its local state.

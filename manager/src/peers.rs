@@ -19,12 +19,6 @@ pub struct Peers {
     machine: Arc<StateMachine>,
 }
 
-impl std::fmt::Debug for Peers {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Peers")
-    }
-}
-
 impl Peers {
     /// Creates a dialer that presents the `live` credentials and looks up peer keys in `machine`.
     #[must_use]

@@ -306,12 +306,7 @@ fn resolve_node(
     {
         return Err(AdmissionError::ClonedHost(original.name().into_owned()));
     }
-    if state.nodes().count() >= NODES_MAX {
-        return Err(AdmissionError::LimitExceeded {
-            what: "nodes in the cluster",
-            max: NODES_MAX,
-        });
-    }
+    check_limit("nodes in the cluster", state.nodes().count() + 1, NODES_MAX)?;
     Ok(new_node(id.unwrap_or_else(|| ids.node(now)), request, now))
 }
 
@@ -421,27 +416,16 @@ fn consume_token(group: &mut Group, cluster: &Arc<Cluster>, grant: &TokenGrant, 
 }
 
 fn check_sizes(request: &AdmissionRequest) -> Result<(), AdmissionError> {
-    if request.hostname.len() > HOSTNAME_MAX {
-        return Err(AdmissionError::LimitExceeded {
-            what: "bytes in the hostname",
-            max: HOSTNAME_MAX,
-        });
-    }
-    if request.labels.len() > LABELS_MAX {
-        return Err(AdmissionError::LimitExceeded {
-            what: "node labels in the join request",
-            max: LABELS_MAX,
-        });
-    }
-    if request
-        .labels
-        .iter()
-        .any(|(key, value)| key.len().max(value.len()) > LABEL_LEN_MAX)
-    {
-        return Err(AdmissionError::LimitExceeded {
-            what: "bytes in a label key or value",
-            max: LABEL_LEN_MAX,
-        });
+    let labels = &request.labels;
+    check_limit("bytes in the hostname", request.hostname.len(), HOSTNAME_MAX)?;
+    check_limit("node labels in the join request", labels.len(), LABELS_MAX)?;
+    let mut texts = labels.keys().chain(labels.values());
+    texts.try_for_each(|text| check_limit("bytes in a label key or value", text.len(), LABEL_LEN_MAX))
+}
+
+const fn check_limit(what: &'static str, count: usize, max: usize) -> Result<(), AdmissionError> {
+    if count > max {
+        return Err(AdmissionError::LimitExceeded { what, max });
     }
     Ok(())
 }

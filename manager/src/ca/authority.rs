@@ -119,19 +119,12 @@ impl Authority {
         lifetime_ms: u64,
     ) -> Result<Certificate, AuthorityError> {
         let mut params = CertificateParams::default();
-        params.distinguished_name = DistinguishedName::new();
-        params
-            .distinguished_name
-            .push(DnType::OrganizationName, identity.cluster.to_string());
-        params
-            .distinguished_name
-            .push(DnType::OrganizationalUnitName, identity.role().as_str());
-        params
-            .distinguished_name
-            .push(DnType::CommonName, identity.subject.id().to_string());
-        params
-            .distinguished_name
-            .push(DnType::from_oid(&SignedAt::ATTRIBUTE), self.signed_at.to_string());
+        let mut subject = DistinguishedName::new();
+        subject.push(DnType::OrganizationName, identity.cluster.to_string());
+        subject.push(DnType::OrganizationalUnitName, identity.role().as_str());
+        subject.push(DnType::CommonName, identity.subject.id().to_string());
+        subject.push(DnType::from_oid(&SignedAt::ATTRIBUTE), self.signed_at.to_string());
+        params.distinguished_name = subject;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         // Daemons use the same certificate as TLS server and as TLS client.

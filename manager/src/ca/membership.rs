@@ -1,7 +1,6 @@
 //! Looks up whether a certificate's holder is still a cluster member. The authorization layer checks this on
 //! every request.
 
-use std::fmt;
 use std::sync::Arc;
 
 use shoal_core::state::State;
@@ -78,12 +77,6 @@ pub fn log_position(state: &State) -> SignedAt {
 
 /// A membership lookup that applies [`local_membership_state`] to the current state, which the closure returns.
 pub struct StateMembership<F>(pub F);
-
-impl<F> fmt::Debug for StateMembership<F> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("StateMembership")
-    }
-}
 
 impl<F: Fn() -> Arc<State> + Send + Sync + 'static> MembershipLookup for StateMembership<F> {
     fn membership_status(&self, identity: &Identity, key: &Digest, signed_at: SignedAt) -> MembershipState {

@@ -209,7 +209,7 @@ pub async fn run_renewal(
             }
         }
         drop(key);
-        if sleep_or_stop(wait, &stop).await {
+        if stop.run_until_cancelled(tokio::time::sleep(wait)).await.is_none() {
             return;
         }
     }
@@ -232,12 +232,4 @@ async fn renew(
         Ok(()) => {}
     }
     Ok(next)
-}
-
-/// Sleeps for `wait`. Returns true if `stop` was cancelled first.
-async fn sleep_or_stop(wait: Duration, stop: &CancellationToken) -> bool {
-    tokio::select! {
-        () = tokio::time::sleep(wait) => false,
-        () = stop.cancelled() => true,
-    }
 }

@@ -9,16 +9,18 @@ use shoal_daemon::command::{
 };
 use shoal_daemon::identity_store::Member;
 use shoal_daemon::local::CommandReceiver;
-use shoal_identity::{Membership, MembershipState, dial_pinned, is_removed};
+use shoal_identity::{Membership, MembershipState, dial_pinned};
 use shoal_proto::unlock_key::UnlockKey;
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::daemon::identity::NewCluster;
 use crate::daemon::membership::{
-    Eviction, check_membership, is_member_with_leader, is_permanent, is_superseded, leave, request_join,
+    Eviction, check_membership, eviction_from_status, is_member_with_leader, is_permanent, leave,
+    request_join,
 };
-use crate::daemon::recovery;
 use crate::daemon::{Daemon, DaemonError, PendingJoin, StartMode, outcome};
+use crate::daemon::{internal, recovery};
 use crate::manager::{Manager, StartError};
 use crate::raft::RaftHandle;
 
@@ -76,7 +78,7 @@ pub(crate) async fn run(
                     (manager, None)
                 }
                 Err(error) => {
-                    respond(responder, Err(Status::internal(error.to_string())));
+                    respond(responder, Err(internal(&error)));
                     return Ok(MembershipEnd::InitFailed);
                 }
             }
@@ -86,26 +88,21 @@ pub(crate) async fn run(
             advertise,
             pending,
         } => {
-            let Member {
-                credentials,
-                membership,
-            } = *member;
+            let membership = member.membership;
             daemon.publish_state(DaemonPhase::Joining, membership.clone(), "joining");
-            let manager = match daemon.start(credentials, None).await {
+            let manager = match daemon.start(member.credentials, None).await {
                 Ok(manager) => manager,
                 Err(error) => {
-                    respond(pending.responder, Err(Status::internal(error.to_string())));
+                    respond(pending.responder, Err(internal(&error)));
                     return Err(error.into());
                 }
             };
-            (
-                manager,
-                Some(JoinState {
-                    membership,
-                    advertise: advertise.to_string(),
-                    pending: Some(pending),
-                }),
-            )
+            let joining = JoinState {
+                membership,
+                advertise: advertise.to_string(),
+                pending: Some(pending),
+            };
+            (manager, Some(joining))
         }
         StartMode::Resume {
             member,
@@ -115,10 +112,7 @@ pub(crate) async fn run(
             let resumed = resume(daemon, *member, unlock).await;
             if let Some(responder) = responder {
                 let result = resumed.as_ref().map(drop);
-                respond(
-                    responder,
-                    result.map_err(|error| Status::internal(error.to_string())),
-                );
+                respond(responder, result.map_err(internal));
             }
             resumed?
         }
@@ -137,19 +131,23 @@ struct JoinState {
 
 async fn init_cluster(
     daemon: &Daemon,
-    new_cluster: &crate::daemon::identity::NewCluster,
+    new_cluster: &NewCluster,
     advertise: &str,
 ) -> Result<(Manager, Membership), StartError> {
+    let managers = vec![advertise.to_owned()];
     let membership = daemon
         .identity_store
-        .membership(&new_cluster.credentials, vec![advertise.to_owned()]);
+        .membership(&new_cluster.credentials, managers.clone());
     daemon.publish_state(
         DaemonPhase::Joining,
         membership.clone(),
         "initializing the cluster",
     );
     let manager = daemon.start(new_cluster.copy_credentials()?, None).await?;
-    if let Err(error) = finish_init(daemon, &manager, new_cluster, advertise).await {
+    let initialized = manager.init_cluster(new_cluster, advertise).await;
+    // Store the identity last, so that an identity on disk implies that the cluster exists.
+    let save = |()| Ok(daemon.identity_store.save(&new_cluster.credentials, &managers)?);
+    if let Err(error) = initialized.and_then(save) {
         manager.stop().await;
         return Err(error);
     }
@@ -157,34 +155,18 @@ async fn init_cluster(
     Ok((manager, membership))
 }
 
-async fn finish_init(
-    daemon: &Daemon,
-    manager: &Manager,
-    new_cluster: &crate::daemon::identity::NewCluster,
-    advertise: &str,
-) -> Result<(), StartError> {
-    manager.init_cluster(new_cluster, advertise).await?;
-    // Store the identity last, so that an identity on disk implies that the cluster exists.
-    Ok(daemon
-        .identity_store
-        .save(&new_cluster.credentials, &[advertise.to_owned()])?)
-}
-
 async fn resume(
     daemon: &Daemon,
     member: Member,
     unlock: Option<UnlockKey>,
 ) -> Result<(Manager, Option<JoinState>), DaemonError> {
-    let Member {
-        credentials,
-        membership,
-    } = member;
+    let membership = member.membership;
     daemon.publish_state(
         DaemonPhase::Joining,
         membership.clone(),
         "resuming cluster membership",
     );
-    let manager = daemon.start(credentials, unlock).await?;
+    let manager = daemon.start(member.credentials, unlock).await?;
     if manager.raft.is_initialized() {
         return Ok((manager, None));
     }
@@ -192,14 +174,12 @@ async fn resume(
         .advertise(None)
         .await
         .map_err(|error| DaemonError::Failed(error.to_string()))?;
-    Ok((
-        manager,
-        Some(JoinState {
-            membership,
-            advertise: advertise.to_string(),
-            pending: None,
-        }),
-    ))
+    let joining = JoinState {
+        membership,
+        advertise: advertise.to_string(),
+        pending: None,
+    };
+    Ok((manager, Some(joining)))
 }
 
 async fn run_member(
@@ -301,14 +281,6 @@ async fn join_group(daemon: &Daemon, manager: &Manager, joining: Option<JoinStat
     GroupJoinResult::Joined
 }
 
-/// Returns the eviction that an error response reports, if any.
-fn eviction_from_status(status: &Status) -> Option<Eviction> {
-    if is_removed(status) {
-        return Some(Eviction::Removed);
-    }
-    is_superseded(status).then_some(Eviction::Demoted)
-}
-
 /// Waits until a leader is known, then publishes the running phase.
 async fn publish_running(daemon: &Daemon, manager: &Manager) -> Membership {
     let mut leadership = manager.raft.leadership();
@@ -324,10 +296,7 @@ async fn publish_running(daemon: &Daemon, manager: &Manager) -> Membership {
 
 /// Stores the managers' addresses, so that this manager can reach them after a restart.
 fn store_addresses(daemon: &Daemon, manager: &Manager) -> Membership {
-    let membership = daemon.identity_store.membership(
-        &manager.live_credentials.load(),
-        manager.machine.manager_addresses(),
-    );
+    let membership = daemon.membership(manager);
     if !membership.managers.is_empty()
         && let Err(error) = daemon.identity_store.dir.write_membership(&membership)
     {
@@ -390,9 +359,7 @@ fn is_evicted(manager: &Manager) -> bool {
 /// Handles a local command on a running manager. Returns `Some` if the command ends the membership.
 async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonCommand) -> Option<MembershipEnd> {
     let current = manager.live_credentials.load();
-    let membership = daemon
-        .identity_store
-        .membership(&current, manager.machine.manager_addresses());
+    let membership = daemon.membership(manager);
     let unchanged = |membership| outcome(membership, MembershipChange::Unchanged, Vec::new());
     match command {
         DaemonCommand::Init(_, responder) => {

@@ -80,23 +80,12 @@ pub(crate) async fn check_membership(daemon: &Daemon, manager: &Manager) -> Opti
         Some(_) => daemon.advertise(None).await.ok()?.to_string(),
         None => own_address.clone(),
     };
-    let mut membership = daemon.identity_store.membership(
-        &manager.live_credentials.load(),
-        manager.machine.manager_addresses(),
-    );
+    let mut membership = daemon.membership(manager);
     membership.managers.retain(|address| *address != own_address);
-    match request_join(manager, &membership, &advertise).await {
-        Err(status) if is_removed(&status) => Some(Eviction::Removed),
-        Err(status) if is_superseded(&status) => Some(Eviction::Demoted),
-        Err(status) => {
-            tracing::debug!(
-                reason = status.message(),
-                "membership check with the other managers failed"
-            );
-            None
-        }
-        Ok(()) => None,
-    }
+    let status = request_join(manager, &membership, &advertise).await.err()?;
+    let reason = status.message();
+    tracing::debug!(reason, "membership check with the other managers failed");
+    eviction_from_status(&status)
 }
 
 pub(crate) fn is_superseded(status: &Status) -> bool {
@@ -104,6 +93,14 @@ pub(crate) fn is_superseded(status: &Status) -> bool {
         .metadata()
         .get(DENIED_METADATA)
         .is_some_and(|value| value == "superseded")
+}
+
+/// Returns the eviction that an error response reports, if any.
+pub(crate) fn eviction_from_status(status: &Status) -> Option<Eviction> {
+    if is_removed(status) {
+        return Some(Eviction::Removed);
+    }
+    is_superseded(status).then_some(Eviction::Demoted)
 }
 
 /// Requests removal from the Raft group, retrying while the leader is unavailable. A leader that is leaving
