@@ -39,6 +39,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::watchdog::StepRunner;
 use crate::clock::ClusterClock;
+use crate::names::with_names;
 use crate::raft::{RaftHandle, RequestError};
 use crate::state_machine::{ApplyReply, StateMachine};
 
@@ -230,7 +231,12 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, runner: &mu
                 continue;
             }
         };
-        log_notes(&step);
+        for note in &step.notes {
+            tracing::debug!(
+                "{}",
+                with_names(&machine.state(), &format!("{}: {}", note.object, note.reason))
+            );
+        }
         if step.groups.is_empty() {
             throttle(started.elapsed()).await;
             wait(handle, &mut applied, &step).await;
@@ -327,12 +333,6 @@ fn log_conflicts(encoded_reply: &[u8]) {
             }
         }
         Err(error) => tracing::error!(%error, "cannot decode the state machine's reply"),
-    }
-}
-
-fn log_notes(step: &ReconcileStep) {
-    for note in &step.notes {
-        tracing::debug!(about = %note.object, reason = %note.reason, "decided");
     }
 }
 

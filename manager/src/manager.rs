@@ -38,6 +38,7 @@ use crate::daemon::reject_log::reject_logger;
 use crate::leader::housekeeping;
 use crate::leader::watchdog::StepRunner;
 use crate::leader::{self, LeaderHandle};
+use crate::names::with_names;
 use crate::peers::Peers;
 use crate::raft::{self, OpenError, RaftConfig, RaftHandle, RaftRuntime, RequestError};
 use crate::state_machine::{StateMachine, new_cause};
@@ -346,7 +347,8 @@ impl Manager {
         if self.raft.leadership().borrow().is_leader()
             && let Some(next) = self.raft.step_down().await
         {
-            tracing::info!(%next, "transferred leadership");
+            let next = with_names(&self.machine.state(), &next.to_string());
+            tracing::info!(next, "transferred leadership");
         }
         self.tasks.stop.cancel();
         for task in self.tasks.running {

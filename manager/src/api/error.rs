@@ -11,7 +11,7 @@
 //! | `Unavailable` | There is no leader. The client should retry. |
 
 use shoal_core::ops::{ErrorKind, PlanError};
-use shoal_core::state::{Conflict, EncodeError, ObjectKey, State};
+use shoal_core::state::{Conflict, EncodeError};
 use shoal_proto::level::{self, Addition};
 use tonic::{Code, Status};
 
@@ -32,15 +32,12 @@ pub(crate) fn from_rejection(error: impl Into<PlanError>) -> Status {
     }
 }
 
-/// Converts a failed guard. The message of an in-use conflict includes the objects' names as well as their
-/// ids.
-pub(crate) fn from_conflict(state: &State, conflict: &Conflict) -> Status {
+/// Converts a failed guard, with a remedy where there is one.
+pub(crate) fn from_conflict(conflict: &Conflict) -> Status {
     match conflict {
-        Conflict::Referenced { key, by } => Status::failed_precondition(format!(
-            "{} is in use by {}: remove or change that first",
-            describe_object(state, key),
-            describe_object(state, by)
-        )),
+        Conflict::Referenced { .. } => {
+            Status::failed_precondition(format!("{conflict}: remove or change that first"))
+        }
         Conflict::NameTaken { name, holder, .. } => {
             let text = format!(
                 "name {name:?} is already in use by {holder}: choose another name, or remove that first"
@@ -48,28 +45,6 @@ pub(crate) fn from_conflict(state: &State, conflict: &Conflict) -> Status {
             Status::already_exists(text)
         }
         other => from_rejection(other),
-    }
-}
-
-/// Formats an object as `service web (ID)`, or as `service ID` if it has no known name.
-fn describe_object(state: &State, key: &ObjectKey) -> String {
-    let name = match key {
-        ObjectKey::Node(id) => state.node(*id).map(|node| node.name().into_owned()),
-        ObjectKey::Service(id) => state.service(*id).map(|service| service.name.clone()),
-        ObjectKey::Network(id) => state.network(*id).map(|network| network.spec.name.clone()),
-        ObjectKey::Secret(id) => state.secret(*id).map(|secret| secret.name.clone()),
-        ObjectKey::Config(id) => state.config(*id).map(|config| config.name.clone()),
-        ObjectKey::Stack(id) => state.stack(*id).map(|stack| stack.name.clone()),
-        ObjectKey::Task(id) => state.task(*id).and_then(|task| {
-            let service = state.service(task.plan.service)?;
-            Some(format!("{}.{}", service.name, task.plan.slot))
-        }),
-        _ => None,
-    };
-    let text = key.to_string();
-    match (name, text.split_once(' ')) {
-        (Some(name), Some((kind, id))) => format!("{kind} {name} ({id})"),
-        _ => text,
     }
 }
 

@@ -16,6 +16,7 @@ use super::control::{ServiceOrTask, service_or_task};
 use super::dispatcher::Pipe;
 use super::write::operator;
 use super::{Api, ResponseStream, RpcResult, first_message};
+use crate::names::task_name;
 
 /// Time limit for the client's start message.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,7 +37,8 @@ pub(super) async fn exec(
     let task = resolve_task(&view.state, &start.r#ref)?;
     let node = connected_node(api, &view.state, &task)?;
     tracing::info!(
-        operator, task = %task.id, node = &*node.name(), command = ?command.argv, user = command.user,
+        operator, task = task_name(&view.state, &task), task_id = %task.id,
+        node = &*node.name(), command = ?command.argv, user = command.user,
         privileged = command.privileged, "running a command in a task's container"
     );
     let run = wire::RunInTask {

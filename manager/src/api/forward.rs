@@ -4,6 +4,8 @@
 //! The follower authorizes the request first, and the leader authorizes it again as the original caller, so
 //! forwarding never grants the follower's own permissions. A request is forwarded at most once. If it arrives
 //! at a manager that is no longer the leader, it fails with `Unavailable`.
+//!
+//! Every response passes through this layer, so it also replaces the ids in error messages with names.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -12,6 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use futures::TryFutureExt as _;
 use prost::Message as _;
 use shoal_identity::{Caller, FORWARDED_FOR};
 use shoal_proto::digest::Digest;
@@ -23,6 +26,7 @@ use tower::{Layer, Service, ServiceExt as _};
 
 use super::error;
 use super::metrics::REQUEST_DURATION;
+use crate::names::with_names;
 use crate::raft::{Dial, Leadership, RaftHandle, RaftMember};
 use crate::state_machine::StateMachine;
 
@@ -168,6 +172,18 @@ impl Forwarder {
                 tracing::warn!(%error, ?addresses, "failed to encode the manager addresses as a header")
             }
         }
+    }
+
+    /// Replaces the ids in the message of an error response with names.
+    fn name_objects(&self, mut response: http::Response<Body>) -> http::Response<Body> {
+        if let Some(status) = Status::from_header_map(response.headers()) {
+            let message = with_names(&self.0.machine.state(), status.message());
+            // If the new message cannot be encoded, the original one stays.
+            Status::new(status.code(), message)
+                .add_header(response.headers_mut())
+                .ok();
+        }
+        response
     }
 
     async fn channel(&self, leader: &RaftMember, rule: ForwardRule) -> Result<Channel, Status> {
@@ -321,10 +337,14 @@ where
         let clone = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, clone);
         let rule = rule(request.uri().path());
-        if rule == ForwardRule::Local {
-            return Box::pin(inner.call(request));
-        }
         let forwarder = self.forwarder.clone();
+        if rule == ForwardRule::Local {
+            return Box::pin(
+                inner
+                    .call(request)
+                    .map_ok(move |response| forwarder.name_objects(response)),
+            );
+        }
         // The authorization layer has checked the path, so the label has a bounded set of values.
         let method = request
             .uri()
@@ -333,6 +353,8 @@ where
             .next()
             .unwrap_or_default()
             .to_owned();
+        // Anyone can request a certificate, and an error that quotes the request must not reveal names.
+        let may_see_names = method != "IssueCertificate";
         let started = Instant::now();
         Box::pin(async move {
             let mut response = match route(&forwarder, rule, request).await {
@@ -345,6 +367,9 @@ where
             };
             forwarder.add_metadata(&mut response);
             metrics::histogram!(REQUEST_DURATION, "method" => method).record(started.elapsed());
+            if may_see_names {
+                response = forwarder.name_objects(response);
+            }
             Ok(response)
         })
     }

@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status};
 use super::control::{ServiceOrTask, service_or_task};
 use super::dispatcher::Pipe;
 use super::{Api, ResponseStream, RpcResult};
-use crate::names::node_name;
+use crate::names::{node_name, with_names};
 
 /// Number of lines buffered for a slow client.
 const BUFFERED_LINES_MAX: usize = 256;
@@ -205,8 +205,8 @@ impl ServiceLogReader {
             };
             match item {
                 LogItem::Line(part, line) => self.send_line(part, line).await,
-                LogItem::End(part, on_stream_end) => {
-                    self.on_stream_end(part, on_stream_end).await;
+                LogItem::End(part, result) => {
+                    self.on_stream_end(part, result).await;
                     if self.is_finished() {
                         return Ok(());
                     }
@@ -289,12 +289,12 @@ impl ServiceLogReader {
 
     /// Handles the end of a node's stream. If the stream failed, notifies the client and, in follow mode,
     /// schedules a retry from the last line received.
-    async fn on_stream_end(&mut self, number: u64, on_stream_end: Result<(), Status>) {
-        let (Some(part), Err(status)) = (self.streams.remove(&number), on_stream_end) else {
+    async fn on_stream_end(&mut self, number: u64, result: Result<(), Status>) {
+        let (Some(part), Err(status)) = (self.streams.remove(&number), result) else {
             return;
         };
         let state = self.api.state();
-        let name = node_name(&state, part.node);
+
         let tasks = match part.tasks.keys().next() {
             Some(one) if part.tasks.len() == 1 => format!("task {one}"),
             _ => format!("{} tasks", part.tasks.len()),
@@ -304,7 +304,11 @@ impl ServiceLogReader {
         } else {
             "is incomplete"
         };
-        let mut text = format!("the output of {tasks} on node {name} {how}: {}", status.message());
+        let (node, error) = (node_name(&state, part.node), status.message());
+        let mut text = with_names(
+            &state,
+            &format!("the output of {tasks} on node {node} {how}: {error}"),
+        );
         if self.options.follow {
             let retries = part.tasks.into_iter().map(|(task, read_to_ns)| {
                 let start = read_to_ns.map_or(part.start, |read_to_ns| ReadStart {

@@ -77,8 +77,8 @@ fn unique_match<T, I: AsRef<str>>(
         [one] => Ok(Some(one.object.clone())),
         many => {
             let show = |one: &&Candidate<'_, T, I>| match &one.name {
-                Some(name) => format!("{} ({name})", one.id.as_ref()),
-                None => one.id.as_ref().to_owned(),
+                Some(name) => format!("{name} ({})", one.id.as_ref()),
+                None => format!("{:?}", one.id.as_ref()),
             };
             let listed: Vec<String> = many.iter().take(LISTED_MAX).map(show).collect();
             let more = if many.len() > LISTED_MAX { ", …" } else { "" };
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn ambiguous_prefix_lists_the_matches() {
         let error = resolve("abc", ALL).unwrap_err();
-        assert!(error.contains("abc1 (web), abc2 (abc1)"), "{error}");
+        assert!(error.contains("web (abc1), abc1 (abc2)"), "{error}");
     }
 
     #[test]

@@ -173,7 +173,7 @@ impl Api {
             }
         }
         let conflict = last_conflict.expect("only conflicts exhaust the write attempts");
-        Err(error::from_conflict(&self.machine.state(), &conflict))
+        Err(error::from_conflict(&conflict))
     }
 
     /// Commits one group without a request id or retries.
@@ -188,7 +188,7 @@ impl Api {
         for result in results {
             match result {
                 Ok(objects) => written.extend_from_slice(objects),
-                Err(conflict) => return Err(error::from_conflict(&state, conflict)),
+                Err(conflict) => return Err(error::from_conflict(conflict)),
             }
         }
         Ok(WriteOutcome {

@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::ca::rotation;
 use crate::leader::LeaderHandle;
+use crate::names::with_names;
 use crate::raft::RaftHandle;
 use crate::state_machine::{StateMachine, new_cause};
 
@@ -99,7 +100,7 @@ async fn run_pass(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Re
     if errors.is_empty() {
         return Ok(());
     }
-    Err(errors.join("; "))
+    Err(with_names(state, &errors.join("; ")))
 }
 
 async fn reconcile_node(

@@ -341,7 +341,7 @@ fn validate_removal(leaving: &RaftMember, voters: &[(&RaftMember, bool)]) -> Res
     let reject = |message: String| Err(MembershipError::WouldLoseQuorum(message));
     let all = voters.len();
     if all == 1 {
-        return reject(format!("cannot remove {leaving}: it is the only manager"));
+        return reject(format!("cannot remove {}: it is the only manager", leaving.node));
     }
     let counts_for_quorum =
         |(manager, reachable): &&(&RaftMember, bool)| *reachable && manager.raft_id != leaving.raft_id;
@@ -351,11 +351,11 @@ fn validate_removal(leaving: &RaftMember, voters: &[(&RaftMember, bool)]) -> Res
         let unreachable: Vec<String> = voters
             .iter()
             .filter(|(_, reachable)| !reachable)
-            .map(|(m, _)| m.to_string())
+            .map(|(m, _)| m.node.clone())
             .collect();
         return reject(format!(
-            "removing {leaving} would lose quorum ({remaining} of {} remaining managers reachable, \
-             {needed} needed); restore or remove {} first",
+            "removing {} would lose quorum ({remaining} of {} managers reachable); restore or remove {} first",
+            leaving.node,
             all - 1,
             unreachable.join(", ")
         ));
@@ -386,10 +386,10 @@ mod tests {
         assert!(leave(1, &[true]).unwrap_err().contains("only manager"));
         let message = leave(2, &[true, true, false]).unwrap_err();
         assert!(
-            message.contains("would lose quorum (1 of 2 remaining managers reachable, 2 needed)"),
+            message.contains("would lose quorum (1 of 2 managers reachable)"),
             "{message}"
         );
-        assert!(message.contains("n3 at h3:1"), "{message}");
+        assert!(message.contains("restore or remove n3 first"), "{message}");
         assert!(leave(2, &[true, true, false, false, true]).is_err());
     }
 

@@ -70,6 +70,7 @@ pub struct RaftMember {
     pub address: String,
 }
 
+/// Shows the node by id. The API replaces the id with the hostname before a user sees it.
 impl fmt::Display for RaftMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}", self.node, self.address)

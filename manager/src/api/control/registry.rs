@@ -11,6 +11,7 @@ use crate::api::dispatcher::{AgentRequest, AgentResponse, credential, send_reque
 use crate::api::filters::Filters;
 use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, RpcResult};
+use crate::names::with_names;
 
 /// Time limit for resolving a tag through one node. At most `RESOLVE_NODES_MAX` nodes are tried.
 const RESOLVE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
@@ -153,7 +154,7 @@ pub(super) async fn resolve_image(
     Ok(Response::new(wire::ResolvedImage {
         digest: String::new(),
         platforms: Vec::new(),
-        warning,
+        warning: with_names(&state, &warning),
     }))
 }
 

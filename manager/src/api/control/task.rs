@@ -11,7 +11,7 @@ use shoal_core::orchestrator::evict::lost_since;
 use shoal_core::orchestrator::up_to_date::is_up_to_date;
 use shoal_core::state::{State, fold_name};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
-use shoal_proto::object::service::{Service, SlotKey};
+use shoal_proto::object::service::Service;
 use shoal_proto::object::task::{DesiredState, Task};
 use shoal_proto::wire;
 use tonic::{Code, Request, Status};
@@ -20,7 +20,7 @@ use super::node;
 use crate::api::filters::Filters;
 use crate::api::read::ReadView;
 use crate::api::{Api, ResponseStream, RpcResult, refs};
-use crate::names::node_name;
+use crate::names::{node_name, task_name};
 
 const FILTERS: &[&str] = &[
     "id",
@@ -114,7 +114,7 @@ pub(crate) fn by_name(state: &State, reference: &str) -> Option<Arc<Task>> {
     let (service, slot) = reference.split_once('.')?;
     let service = state.service_named(service)?;
     let is_match = |task: &&Arc<Task>| {
-        fold_name(&name(state, task)) == fold_name(reference) || task.plan.slot.to_string() == slot
+        fold_name(&task_name(state, task)) == fold_name(reference) || task.plan.slot.to_string() == slot
     };
     state.tasks_of_service(service.id).rev().find(is_match).cloned()
 }
@@ -200,7 +200,7 @@ impl TaskSelector {
             .map_or(&none, |template| &template.container.labels);
         self.nodes.as_ref().is_none_or(on_node)
             && filters.matches_id(&task.id.text())
-            && filters.matches_name("name", &name(state, task))
+            && filters.matches_name("name", &task_name(state, task))
             && filters.matches("desired-state", |value| {
                 matches_desired_state(value, task.plan.desired)
             })
@@ -214,22 +214,6 @@ impl TaskSelector {
 /// `ready`.
 fn matches_desired_state(value: &str, desired: DesiredState) -> bool {
     desired.to_string() == value || (value == "running" && desired == DesiredState::Ready)
-}
-
-/// Returns the task's display name: `web.1`, or `web.HOST` for a global service.
-pub(super) fn name(state: &State, task: &Task) -> String {
-    let id = task.plan.service.text();
-    let service = state
-        .service(task.plan.service)
-        .map_or(&*id, |service| &service.name);
-    let node = match task.plan.slot {
-        SlotKey::Node(id) => state.node(id),
-        SlotKey::Number(_) => None,
-    };
-    match node {
-        Some(node) => format!("{service}.{}", node.name()),
-        None => format!("{service}.{}", task.plan.slot),
-    }
 }
 
 /// Returns the unreplicated progress of tasks: the latest agent report, or a description of the crash loop

@@ -17,6 +17,7 @@ use tonic::{Code, Request, Status};
 use super::{node, task};
 use crate::api::read::ReadView;
 use crate::api::{Api, RpcResult, error, refs};
+use crate::names::with_names;
 
 /// The object to explain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -168,10 +169,12 @@ fn unreplicated_facts(api: &Api, view: &ReadView, target: ExplainTarget) -> Vec<
             let active = tasks.filter(|task| !task.status.state.is_terminal());
             let active: BTreeSet<TaskId> = active.map(|task| task.id).collect();
             let progress = task::reported_progress(api, active.into_iter().rev().take(LISTED_MAX));
-            let short = |id: &TaskId| id.text()[13..].to_owned();
+
             progress
                 .iter()
-                .map(|(id, report)| format!("the agent of task {} reports: {report}", short(id)))
+                .map(|(id, report)| {
+                    with_names(&view.state, &format!("the agent of task {id} reports: {report}"))
+                })
                 .collect()
         }
         ExplainTarget::Node(id) => {

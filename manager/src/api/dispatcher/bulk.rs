@@ -18,6 +18,7 @@ use tonic::{Status, Streaming};
 
 use super::pipe::PendingPipe;
 use crate::api::{Api, ResponseStream, first_message};
+use crate::names::with_names;
 
 /// Time limit for an agent to open the connection.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,7 +75,8 @@ struct PendingRequest {
 
 /// Sends a request to a node's agent and waits, without a time limit, until the agent ends it.
 pub(crate) async fn send_request(api: &Api, node: NodeId, request: AgentRequest) -> RequestResult {
-    let mut open = ensure_connection(api, node).map_err(|status| status.message().to_owned())?;
+    let mut open =
+        ensure_connection(api, node).map_err(|status| with_names(&api.state(), status.message()))?;
     let opened = tokio::time::timeout(OPEN_TIMEOUT, open.wait_for(|open| *open));
     if !opened.await.is_ok_and(|open| open.is_ok()) {
         api.bulk.remove_unopened(node);

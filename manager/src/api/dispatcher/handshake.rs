@@ -134,17 +134,17 @@ pub(super) fn warnings(state: &State, node: NodeId, hello: &Hello, now: Timestam
         }
         if description.machine == hello.description.machine {
             warnings.push(format!(
-                "nodes {node} ({hostname}) and {} ({}) have the same machine-id: one host is a clone of \
+                "nodes {hostname} ({node}) and {} ({}) have the same machine-id: one host is a clone of \
                  the other; generate a new machine-id on the clone",
-                other.id, description.hostname
+                description.hostname, other.id
             ));
         }
     }
-    warnings.extend(skew_warning(node, hello, now));
+    warnings.extend(skew_warning(hello, now));
     warnings
 }
 
-fn skew_warning(node: NodeId, hello: &Hello, now: Timestamp) -> Option<String> {
+fn skew_warning(hello: &Hello, now: Timestamp) -> Option<String> {
     let hostname = &hello.description.hostname;
     let (skew_ms, direction) = match hello.clock.ms_since(now) {
         0 => (now.ms_since(hello.clock), "behind"),
@@ -155,7 +155,7 @@ fn skew_warning(node: NodeId, hello: &Hello, now: Timestamp) -> Option<String> {
     }
     let seconds = skew_ms / 1_000;
     Some(format!(
-        "the clock of node {node} ({hostname}) is {seconds} s {direction} this manager's: synchronize both \
+        "the clock of node {hostname} is {seconds} s {direction} this manager's: synchronize both \
          with NTP"
     ))
 }
@@ -163,7 +163,6 @@ fn skew_warning(node: NodeId, hello: &Hello, now: Timestamp) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use shoal_core::dispatcher::unknown_containers::AppliedVersion;
-    use shoal_proto::id::NodeId;
     use shoal_proto::object::node::NodeDescription;
     use shoal_proto::time::Timestamp;
 
@@ -185,18 +184,18 @@ mod tests {
 
     #[test]
     fn skew_warning_gives_size_and_direction() {
-        let (node, now) = (NodeId::new(Timestamp::ZERO, 1), Timestamp::from_ms(1_000_000));
+        let now = Timestamp::from_ms(1_000_000);
         assert!(
-            skew_warning(node, &hello(1_012_000), now)
+            skew_warning(&hello(1_012_000), now)
                 .unwrap()
-                .contains("(one) is 12 s ahead of")
+                .contains("node one is 12 s ahead of")
         );
         assert!(
-            skew_warning(node, &hello(970_000), now)
+            skew_warning(&hello(970_000), now)
                 .unwrap()
                 .contains("is 30 s behind")
         );
-        assert_eq!(skew_warning(node, &hello(1_004_000), now), None);
+        assert_eq!(skew_warning(&hello(1_004_000), now), None);
     }
 
     #[test]

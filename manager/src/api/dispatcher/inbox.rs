@@ -175,11 +175,15 @@ impl Inbox {
         };
         let leader = &self.api.leader;
         let recorded = if engine_report.host_shutdown {
-            tracing::info!(node = %self.node, "{HOST_SHUTDOWN}");
+            tracing::info!(node = self.description.hostname, "{HOST_SHUTDOWN}");
             leader.with_seen(|seen, _| seen.host_shutdown(self.node, self.session))
         } else {
             if !engine_report.answering {
-                tracing::warn!(node = %self.node, "engine is not responding: {}", engine_report.message);
+                tracing::warn!(
+                    node = self.description.hostname,
+                    "engine is not responding: {}",
+                    engine_report.message
+                );
             }
             leader.with_seen(|seen, now| seen.set_engine_health(self.node, self.session, engine_state, now))
         };

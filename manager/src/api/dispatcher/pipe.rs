@@ -15,6 +15,7 @@ use tonic::{Status, Streaming};
 
 use super::bulk::{BulkConnections, OPEN_TIMEOUT, RequestSender, envelope};
 use crate::api::{Api, ResponseStream};
+use crate::names::node_name;
 
 /// Maximum number of open pipes per manager, excluding log pipes.
 pub(crate) const PIPES_MAX: usize = 200;
@@ -30,7 +31,8 @@ const REQUEST_ID: u64 = 1;
 /// An open connection to a node that is executing one request.
 #[derive(Debug)]
 pub(crate) struct Pipe {
-    node: NodeId,
+    /// The node's name. An error within a stream does not pass through the layer that replaces ids.
+    node: String,
 
     down: RequestSender,
     up: Streaming<wire::BulkUp>,
@@ -97,7 +99,7 @@ impl Pipe {
         };
         let streams = connect(api, node).await?;
         let mut pipe = Self {
-            node,
+            node: node_name(&api.state(), node),
 
             down: streams.down,
             up: streams.up,
@@ -105,7 +107,7 @@ impl Pipe {
             _permit: permit,
         };
         let sent = pipe.down.send(Ok(envelope(REQUEST_ID, message))).await;
-        sent.map_err(|_| connection_lost(pipe.node))?;
+        sent.map_err(|_| connection_lost(&pipe.node))?;
         match tokio::time::timeout(START_TIMEOUT, pipe.recv()).await {
             Ok(Ok(Some(bulk_up::Message::Open(_)))) => Ok(pipe),
             Ok(Ok(_)) => Err(Status::internal(format!(
@@ -129,7 +131,7 @@ impl Pipe {
                 "node {} sent an unknown message: this manager may be older than the agent",
                 self.node
             ))),
-            None => Err(connection_lost(self.node)),
+            None => Err(connection_lost(&self.node)),
         }
     }
 
@@ -235,6 +237,6 @@ async fn connect(api: &Api, node: NodeId) -> Result<PipeStreams, Status> {
 }
 
 /// Returns the error for a lost connection. Avoids `Unavailable`, which means that the cluster has no leader.
-fn connection_lost(node: NodeId) -> Status {
+fn connection_lost(node: &str) -> Status {
     Status::aborted(format!("lost the connection to node {node}"))
 }

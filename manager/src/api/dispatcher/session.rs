@@ -90,7 +90,7 @@ pub(super) async fn open(
         description: hello.description.clone(),
     };
     let running = AgentSession::new(inbox, out, registration, leads);
-    tracing::info!(%node, %session, epoch, hostname = hello.description.hostname, "session started");
+    tracing::info!(node = hello.description.hostname, node_id = %node, %session, epoch, "session started");
     tokio::spawn(running.run(Box::new(hello), warnings, inbound, commands));
     Ok(ReceiverStream::new(down).map_ok(|message| wrap(*message)).boxed())
 }
@@ -171,8 +171,8 @@ enum SessionEnd {
     Disconnected,
     /// This manager lost leadership or is shutting down. The agent receives a redirect.
     Redirect,
-    /// The agent receives this final message.
-    FinalMessage(Box<Message>),
+    /// The node was removed from the cluster. The agent receives `Removed`.
+    NodeRemoved,
     /// The agent receives this error.
     Failed(Status),
 }
@@ -234,24 +234,29 @@ impl AgentSession {
             Ok(()) => self.serve(&mut inbound, &mut commands).await,
             Err(end) => end,
         };
-        let (node, session) = (self.inbox.node, self.inbox.session);
-        let end = match end {
-            SessionEnd::Redirect => SessionEnd::FinalMessage(Box::new(redirect(self.api()).await)),
-            other => other,
-        };
-        match end {
-            SessionEnd::Disconnected | SessionEnd::Redirect => {
-                tracing::info!(%node, %session, "session ended")
-            }
-            SessionEnd::FinalMessage(message) => {
-                tracing::info!(%node, %session, "session ended: {message:?}");
-                // The send fails only if the agent has already disconnected.
-                let _gone = self.out.send(Ok(message)).await;
+        let (node, session) = (&self.inbox.description.hostname, self.inbox.session);
+        let (reason, last) = match end {
+            SessionEnd::Disconnected => ("the agent disconnected", None),
+            SessionEnd::Redirect => (
+                "redirected to another manager",
+                Some(Ok(redirect(self.api()).await)),
+            ),
+            SessionEnd::NodeRemoved => {
+                let message = format!("node {node} was removed from the cluster");
+                (
+                    "the node was removed",
+                    Some(Ok(Message::Removed(wire::Removed { message }))),
+                )
             }
             SessionEnd::Failed(status) => {
-                tracing::warn!(%node, %session, "session ended: {}", status.message());
-                let _gone = self.out.send(Err(status)).await;
+                tracing::warn!(%node, %session, "session failed: {}", status.message());
+                ("an error occurred", Some(Err(status)))
             }
+        };
+        tracing::info!(%node, %session, reason, "session ended");
+        if let Some(last) = last {
+            // The send fails only if the agent has already disconnected.
+            let _gone = self.out.send(last.map(Box::new)).await;
         }
         drop(self.registration);
     }
@@ -345,7 +350,7 @@ impl AgentSession {
             Some(command) => self.send(command).await,
             None => Err(SessionEnd::Failed(Status::already_exists(format!(
                 "this session was replaced by another session of node {}",
-                self.inbox.node
+                self.inbox.description.hostname
             )))),
         }
     }
@@ -365,11 +370,8 @@ impl AgentSession {
         }
         let entries = since.as_ref().map(|(_, entries)| entries.as_slice());
         if touches_members(entries) {
-            let node = self.inbox.node;
-            if state.node(node).is_none() {
-                let message = format!("node {node} was removed from the cluster");
-                let removed = Message::Removed(wire::Removed { message });
-                return Err(SessionEnd::FinalMessage(Box::new(removed)));
+            if state.node(self.inbox.node).is_none() {
+                return Err(SessionEnd::NodeRemoved);
             }
             self.send_managers().await?;
             self.send_renew(&state).await?;

@@ -155,14 +155,16 @@ impl Sessions {
     ) -> Result<(), Status> {
         let commands = self.lock().get(&node).map(|entry| entry.commands.clone());
         let commands = commands.ok_or_else(|| {
-            Status::failed_precondition(format!("node {node} has no session with this manager"))
+            Status::failed_precondition(format!(
+                "node {node} is not connected: check shoal-agent on that host, or run `shoal why {node}`"
+            ))
         })?;
         commands.try_send(Box::new(command)).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Status::resource_exhausted(format!(
                 "node {node}: {COMMAND_BUFFER} commands are already queued for its agent"
             )),
             mpsc::error::TrySendError::Closed(_) => {
-                Status::failed_precondition(format!("the session of node {node} has just ended"))
+                Status::failed_precondition(format!("node {node} has just disconnected: try again"))
             }
         })
     }

@@ -124,7 +124,7 @@ async fn only_a_node_that_uses_a_secret_can_fetch_it() {
     };
     let error = control.remove_secret(remove).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
-    assert!(error.message().contains("is in use by service"), "{error}");
+    assert!(error.message().contains("is in use by service web:"), "{error}");
     assert!(
         error.message().ends_with("remove or change that first"),
         "{error}"

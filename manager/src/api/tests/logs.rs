@@ -312,7 +312,7 @@ async fn reports_an_unreachable_node() {
     let output = all(lines).await;
     assert_eq!(output.len(), 1, "{output:?}");
     assert!(
-        output[0].contains(&format!("the output of task {task} on node gone is missing")),
+        output[0].contains("the output of task web.1 on node gone is missing: node gone "),
         "{output:?}"
     );
     fixture.manager.stop().await;

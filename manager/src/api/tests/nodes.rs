@@ -143,7 +143,12 @@ async fn demotes_any_manager_but_the_last() {
         .await
         .unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
-    assert!(error.message().contains("is the only manager"), "{error}");
+    assert!(
+        error
+            .message()
+            .contains("cannot remove first: it is the only manager"),
+        "{error}"
+    );
     second.manager.stop().await;
     first.manager.stop().await;
 }
@@ -234,7 +239,10 @@ async fn removal_drains_the_node_and_notifies_its_agent() {
             _ => None,
         })
         .await;
-    assert!(message.contains("was removed from the cluster"), "{message}");
+    assert!(
+        message.contains("node one was removed from the cluster"),
+        "{message}"
+    );
     removing.await.unwrap().unwrap();
     assert!(
         fixture
@@ -421,5 +429,45 @@ async fn repeated_failures_are_shown_as_a_crash_loop() {
         progress.contains(" exits in ") && progress.contains(", next start in "),
         "{progress}"
     );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn a_quorum_error_names_the_managers() {
+    let first = TestManager::init().await;
+    let (second, third) = (
+        first.add_manager("second").await,
+        first.add_manager("third").await,
+    );
+    let mut control = operator(&first).await;
+    third.manager.stop().await;
+    let error = control
+        .update_node(update_role(1, "second", "worker"))
+        .await
+        .unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition);
+    assert_eq!(
+        error.message(),
+        "removing second would lose quorum (1 of 2 managers reachable); restore or remove third first"
+    );
+    second.manager.stop().await;
+    first.manager.stop().await;
+}
+
+#[tokio::test]
+async fn a_rejected_certificate_request_reveals_no_names() {
+    let fixture = TestManager::init().await;
+    let node = fixture.manager.identity.node().unwrap();
+    let mut request = wire::IssueCertificateRequest {
+        csr: shoal_identity::PrivateKey::generate()
+            .unwrap()
+            .signing_request()
+            .unwrap(),
+        ..Default::default()
+    };
+    request.reconnection.get_or_insert_default().node_id = format!("node {node}");
+    let mut client = fixture.ca_client(&fixture.manager.live_credentials.load()).await;
+    let error = client.issue_certificate(request).await.unwrap_err();
+    assert!(error.message().contains(&node.to_string()), "{error}");
     fixture.manager.stop().await;
 }

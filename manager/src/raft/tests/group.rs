@@ -374,7 +374,7 @@ async fn removes_a_manager_only_if_a_quorum_remains() {
     assert!(
         error
             .to_string()
-            .contains("would lose quorum (1 of 2 remaining managers reachable, 2 needed)"),
+            .contains("would lose quorum (1 of 2 managers reachable)"),
         "{error}"
     );
 
@@ -761,7 +761,7 @@ async fn removal_check_detects_a_just_stopped_manager() {
     assert_eq!(raft.voter_counts().0, 3);
     let error = raft.remove_manager(leaving).await.unwrap_err().to_string();
     assert!(
-        error.contains("would lose quorum (1 of 2 remaining managers reachable, 2 needed)"),
+        error.contains("would lose quorum (1 of 2 managers reachable)"),
         "{error}"
     );
     group.write("writes go on").await;

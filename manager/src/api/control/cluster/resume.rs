@@ -11,10 +11,11 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use super::modify_cluster;
+use crate::api::control::volume;
 use crate::api::control::volume::rows::NodeVolumes;
-use crate::api::control::{task, volume};
 use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, RpcResult};
+use crate::names::task_name;
 
 /// Time that a resume waits for the sessions of agents that have just joined or reconnected.
 const SESSION_GRACE: Duration = Duration::from_secs(3);
@@ -62,7 +63,7 @@ fn compare_node(api: &Api, state: &State, restore: Restore, node: &Node) -> Vec<
     descriptions.extend(ended.map(|ended| {
         format!(
             "task {} is in the backup and no longer runs",
-            task::name(state, ended)
+            task_name(state, ended)
         )
     }));
     let strays = api.sessions.strays(node.id).into_values();

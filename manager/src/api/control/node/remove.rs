@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status};
 use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, RpcResult, refs};
 use crate::leader::housekeeping;
+use crate::names::node_name;
 
 /// Time that a request without `detach` waits for the drain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -102,6 +103,7 @@ fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
 /// Waits until the node is removed. Returns a warning if leadership moves first, in which case the new leader
 /// finishes the removal.
 async fn wait_for_removal(api: &Api, id: NodeId) -> Result<Option<String>, Status> {
+    let name = node_name(&api.state(), id);
     let mut leads = api.leader.watch_term();
     let is_removing = |state: &State| state.node(id).and_then(|node| node.plan.removing_since).is_some();
     let ended = api.wait_for(|state| (!is_removing(state)).then_some(()));
@@ -109,18 +111,16 @@ async fn wait_for_removal(api: &Api, id: NodeId) -> Result<Option<String>, Statu
         _ = tokio::time::timeout(DRAIN_TIMEOUT, ended) => {}
         // A leader that removes its own node transfers leadership first, and never sees the removal complete.
         _ = leads.wait_for(Option::is_none) => {
-            return Ok(Some(format!("the leader changed; the new leader continues the removal of node {id}, see `shoal node ls`")));
+            return Ok(Some(format!("the leader changed; the new leader continues the removal of node {name}, see `shoal node ls`")));
         }
     }
     match api.state().node(id) {
         None => Ok(None),
         Some(node) if node.plan.removing_since.is_none() => Err(Status::aborted(format!(
-            "the removal of node {} was cancelled",
-            node.name()
+            "the removal of node {name} was cancelled"
         ))),
-        Some(node) => Err(Status::deadline_exceeded(format!(
-            "node {} still has tasks after {DRAIN_TIMEOUT:?}; the removal continues",
-            node.name()
+        Some(_) => Err(Status::deadline_exceeded(format!(
+            "node {name} still has tasks after {DRAIN_TIMEOUT:?}; the removal continues"
         ))),
     }
 }

@@ -17,6 +17,7 @@ use tonic::Status;
 use crate::api::Api;
 use crate::api::read::{authority, require_cluster};
 use crate::ca::{add_one_use_token, one_use_token};
+use crate::names::{node_name, with_names};
 
 /// Lifetime of a promotion token.
 const TOKEN_LIFETIME_MS: u64 = 10 * 60 * 1_000;
@@ -39,9 +40,8 @@ fn check_promotion(api: &Api, node: &Node) -> Result<(), Status> {
     let name = node.name();
     if !api.sessions.is_open(node.id) {
         return Err(Status::failed_precondition(format!(
-            "cannot promote node {name} ({}): its agent is not connected and cannot deliver the token; run \
-             `shoal-manager join` on that host with a manager token instead",
-            node.id
+            "cannot promote node {name}: its agent is not connected and cannot deliver the token; run \
+             `shoal-manager join` on that host with a manager token instead"
         )));
     }
     if node
@@ -53,9 +53,8 @@ fn check_promotion(api: &Api, node: &Node) -> Result<(), Status> {
         return Ok(());
     }
     Err(Status::failed_precondition(format!(
-        "no standby shoal-manager is running on node {name} ({}): install it on that host and start its \
-         unit (`systemctl enable --now shoal-manager`), then promote again",
-        node.id
+        "no standby shoal-manager is running on node {name}: install it on that host and start its \
+         unit (`systemctl enable --now shoal-manager`), then promote again"
     )))
 }
 
@@ -89,13 +88,14 @@ pub(super) async fn wait_for_role(
         api.sessions
             .send_command(node, Message::Promote(wire::Promote { token, managers }))?;
     }
+    let name = node_name(&api.state(), node);
     let mut leads = api.leader.watch_term();
     let has_role = |state: &State| state.node(node).is_none_or(|node| node.plan.role == role);
     let reached = api.wait_for(|state| has_role(state).then_some(()));
     let reached = tokio::select! {
         reached = tokio::time::timeout(ROLE_CHANGE_TIMEOUT, reached) => reached,
         () = async { _ = leads.wait_for(Option::is_none).await } => {
-            return Ok(vec![format!("the leader changed; the new leader continues the role change of node {node}, see `shoal \
+            return Ok(vec![format!("the leader changed; the new leader continues the role change of node {name}, see `shoal \
                  node ls`")]);
         }
     };
@@ -104,7 +104,7 @@ pub(super) async fn wait_for_role(
     }
     let suffix = blocked_reason(api, node, role).await;
     Ok(vec![format!(
-        "node {node} is not a {role} after {ROLE_CHANGE_TIMEOUT:?}{suffix}; the role change continues in \
+        "node {name} is not a {role} after {ROLE_CHANGE_TIMEOUT:?}{suffix}; the role change continues in \
          the background, see `shoal node ls`"
     )])
 }
@@ -116,7 +116,7 @@ async fn blocked_reason(api: &Api, node: NodeId, role: NodeRole) -> String {
         return String::new();
     };
     match check(api, node, role).await {
-        Err(reason) if role == NodeRole::Worker => format!(": {}", reason.message()),
+        Err(reason) if role == NodeRole::Worker => format!(": {}", with_names(&state, reason.message())),
         _ => String::new(),
     }
 }

@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 use crate::api::control::{node, task};
 use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
 use crate::api::{Api, RpcResult, refs};
-use crate::names::node_name;
+use crate::names::{node_name, task_name};
 
 /// Maximum number of services, nodes and tasks in one request.
 const REFS_MAX: usize = 1_000;
@@ -98,7 +98,7 @@ fn with_names(
         let task = tasks.get(&usage.task_id.parse::<TaskId>().ok()?)?;
         let node = task.plan.node.and_then(|id| state.node(id));
         Some(wire::MeasuredTask {
-            name: task::name(state, task),
+            name: task_name(state, task),
             node_name: node.map(|node| node.name().into_owned()).unwrap_or_default(),
             usage: Some(usage),
         })

@@ -21,6 +21,7 @@ use crate::api::Api;
 use crate::api::control::volume;
 use crate::api::dispatcher::Pipe;
 use crate::api::write::WriteContext;
+use crate::names::with_names;
 
 const ATTEMPTS_MAX: u32 = 4;
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
@@ -100,7 +101,7 @@ async fn with_retries(api: &Api, volume: &Volume, relocation: &Relocation) -> Re
         let result = match relocation.state {
             RelocationState::Copying => copy(api, volume, relocation)
                 .await
-                .map_err(|status| status.message().to_owned()),
+                .map_err(|status| with_names(&api.state(), status.message())),
             _ => volume::remove_on_node(api, relocation.from, &volume.name).await,
         };
         match result {

@@ -11,9 +11,9 @@ use shoal_proto::suggest::did_you_mean;
 use shoal_proto::wire;
 use tonic::Status;
 
-use crate::api::control::task;
 use crate::api::filters::Filters;
 use crate::api::refs;
+use crate::names::task_name;
 
 /// The volumes that each queried node reported, or the error if it did not respond.
 pub(crate) type NodeVolumes = BTreeMap<NodeId, Result<Vec<wire::VolumeSeen>, String>>;
@@ -135,5 +135,5 @@ pub(crate) fn mounting_task(state: &State, name: &str, node: NodeId) -> Option<S
             })
     };
     let task = state.tasks_on_node(node).find(mounts)?;
-    Some(task::name(state, task))
+    Some(task_name(state, task))
 }

@@ -15,6 +15,7 @@ use crate::api::control::volume;
 use crate::api::dispatcher::Pipe;
 use crate::api::write::{WriteContext, operator};
 use crate::api::{Api, ResponseStream, RpcResult, refs};
+use crate::names::node_name;
 
 pub(crate) async fn backup(
     api: &Api,
@@ -60,7 +61,13 @@ pub(crate) async fn restore(
     let action = format!("volume restore {}", start.name);
     let intent = WriteContext::new(&caller, &start.request_id, action)?;
     let node = target_node(api, &start).await?;
-    tracing::info!(operator, volume = start.name, %node, "volume restore started");
+    let hostname = node_name(&api.state(), node);
+    tracing::info!(
+        operator,
+        volume = start.name,
+        node = hostname,
+        "volume restore started"
+    );
     let name = start.name.clone();
     let fill = wire::FillVolumeOnNode {
         name: start.name,
