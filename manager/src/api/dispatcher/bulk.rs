@@ -73,7 +73,28 @@ struct PendingRequest {
     result: oneshot::Sender<RequestResult>,
 }
 
-/// Sends a request to a node's agent and waits, without a time limit, until the agent ends it.
+/// Frees a request's slot on drop, and cancels the request on the agent unless it has ended.
+struct CancelOnDrop<'a> {
+    bulk: &'a BulkConnections,
+    node: NodeId,
+    request_id: u64,
+}
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(connection) = self.bulk.lock().connections.get_mut(&self.node)
+            && connection.requests.remove(&self.request_id).is_some()
+            && let Some(down) = &connection.down
+        {
+            // If the buffer is full, the agent finishes the request and its response is ignored.
+            down.try_send(Ok(envelope(self.request_id, AgentRequest::Cancel(true))))
+                .ok();
+        }
+    }
+}
+
+/// Sends a request to a node's agent and waits, without a time limit, until the agent ends it. Dropping the
+/// future cancels the request.
 pub(crate) async fn send_request(api: &Api, node: NodeId, request: AgentRequest) -> RequestResult {
     let mut open =
         ensure_connection(api, node).map_err(|status| with_names(&api.state(), status.message()))?;
@@ -265,6 +286,11 @@ impl BulkConnections {
     async fn exchange(&self, node: NodeId, request: AgentRequest) -> RequestResult {
         let (result, receiver) = oneshot::channel();
         let (request_id, down) = self.register(node, result)?;
+        let _cancel = CancelOnDrop {
+            bulk: self,
+            node,
+            request_id,
+        };
         let sent = down.send(Ok(envelope(request_id, request))).await;
         sent.map_err(|_| DISCONNECTED)?;
         // A sender that outlives the connection's entry would keep the stream to the agent open.
@@ -309,5 +335,39 @@ impl BulkConnections {
             Err(end.error)
         };
         result.send(outcome).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::time::Timestamp;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_timed_out_request_is_cancelled_and_frees_its_slot() {
+        let (bulk, node) = (BulkConnections::default(), NodeId::new(Timestamp::ZERO, 1));
+        let (down, mut agent) = mpsc::channel(REQUEST_BUFFER);
+        let connection = BulkConnection {
+            bulk_id: 0,
+            open: watch::Sender::new(true),
+            down: Some(down),
+            requests: BTreeMap::new(),
+        };
+        bulk.lock().connections.insert(node, connection);
+
+        let request = bulk.exchange(node, AgentRequest::Measure(true));
+        assert!(
+            tokio::time::timeout(Duration::from_millis(1), request)
+                .await
+                .is_err()
+        );
+
+        assert!(bulk.lock().connections[&node].requests.is_empty());
+        let sent = agent.try_recv().unwrap().unwrap();
+        assert_eq!(
+            agent.try_recv().unwrap().unwrap(),
+            envelope(sent.request, AgentRequest::Cancel(true))
+        );
     }
 }
