@@ -110,6 +110,7 @@ impl SnapshotStore {
             },
             pending: Vec::new(),
             chunk_count: 0,
+            finished: false,
         };
         writer.out.write_all(MAGIC)?;
         writer.out.write_all(&FORMAT.to_le_bytes())?;
@@ -178,7 +179,6 @@ impl SnapshotStore {
             failure: None,
         };
         if let Err(error) = encode(&mut sink) {
-            sink.writer.abandon();
             return Err(sink.failure.unwrap_or(error));
         }
         sink.writer.finish()
@@ -265,13 +265,14 @@ impl SnapshotStore {
     }
 }
 
-/// Writes a snapshot file. If it is dropped unfinished, the file remains until the next start.
+/// Writes a snapshot file. If it is dropped unfinished, for example after an error, it deletes the file.
 pub(crate) struct SnapshotWriter {
     out: BufWriter<File>,
     sealer: Arc<Sealer>,
     stored: SnapshotFile,
     pending: Vec<u8>,
     chunk_count: u64,
+    finished: bool,
 }
 
 impl SnapshotWriter {
@@ -298,14 +299,8 @@ impl SnapshotWriter {
         self.seal(&end, b"")?;
         self.out.flush()?;
         self.out.get_ref().sync_all()?;
-        Ok(self.stored)
-    }
-
-    /// Deletes the partial file.
-    pub(crate) fn abandon(self) {
-        if let Err(error) = fs::remove_file(&self.stored.path) {
-            tracing::warn!(path = %self.stored.path.display(), %error, "failed to remove an incomplete snapshot");
-        }
+        self.finished = true;
+        Ok(self.stored.clone())
     }
 
     fn flush_chunk(&mut self) -> io::Result<()> {
@@ -321,6 +316,16 @@ impl SnapshotWriter {
         let sealed = self.sealer.seal(context, plain);
         self.out.write_all(&(sealed.len() as u32).to_le_bytes())?;
         self.out.write_all(&sealed)
+    }
+}
+
+impl Drop for SnapshotWriter {
+    fn drop(&mut self) {
+        if !self.finished
+            && let Err(error) = fs::remove_file(&self.stored.path)
+        {
+            tracing::warn!(path = %self.stored.path.display(), %error, "failed to remove an incomplete snapshot");
+        }
     }
 }
 

@@ -43,7 +43,8 @@ fn keeps_two_snapshots_and_deletes_partial_files() {
     let dir = tempfile::tempdir().unwrap();
     let first = snapshots(dir.path());
     (1..=4).for_each(|index| drop(put(&first, index, b"state")));
-    first.create(meta(9)).unwrap().write(b"half").unwrap();
+    // A crash before the commit leaves a `.part` file.
+    first.write_all(&meta(9), b"half").unwrap();
     let names = |dir: &Path| fs::read_dir(dir.join("snapshots")).unwrap().count();
     assert_eq!(names(dir.path()), 3);
     let second = snapshots(dir.path());
@@ -119,4 +120,16 @@ fn reseals_a_snapshot_started_before_a_key_rotation() {
         after.read_all(&after.newest().unwrap().unwrap()).unwrap(),
         b"the state"
     );
+}
+
+#[test]
+fn deletes_the_partial_file_when_the_last_write_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshots = snapshots(dir.path());
+    let mut writer = snapshots.create(meta(1)).unwrap();
+    writer.write(b"state").unwrap();
+    // Every write to a read-only descriptor fails.
+    writer.out = BufWriter::new(File::open(&writer.stored.path).unwrap());
+    assert!(writer.finish().is_err());
+    assert_eq!(fs::read_dir(&snapshots.dir).unwrap().count(), 0);
 }

@@ -96,16 +96,12 @@ impl RaftRpcService {
                 Ok(Some(wire::RaftSnapshotChunk {
                     part: Some(wire::raft_snapshot_chunk::Part::Data(data)),
                 })) => data,
-                other => {
-                    writer.abandon();
-                    return Err(truncated_error(other.err(), received, head.size_bytes));
-                }
+                other => return Err(truncated_error(other.err(), received, head.size_bytes)),
             };
             received += chunk.len() as u64;
             writer = write_chunk(writer, chunk).await?;
         }
         if received > head.size_bytes {
-            writer.abandon();
             return Err(Status::invalid_argument("the snapshot exceeds its declared size"));
         }
         tokio::task::spawn_blocking(move || writer.finish())
@@ -116,13 +112,7 @@ impl RaftRpcService {
 }
 
 async fn write_chunk(mut writer: SnapshotWriter, chunk: Vec<u8>) -> Result<SnapshotWriter, Status> {
-    let written = tokio::task::spawn_blocking(move || match writer.write(&chunk) {
-        Ok(()) => Ok(writer),
-        Err(error) => {
-            writer.abandon();
-            Err(error)
-        }
-    });
+    let written = tokio::task::spawn_blocking(move || writer.write(&chunk).map(|()| writer));
     written
         .await
         .map_err(|e| Status::internal(e.to_string()))?
