@@ -17,7 +17,7 @@ use shoal_core::state::{Group, Guard, ObjectKey, State};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::Node;
 use shoal_proto::wire;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use self::rows::NodeVolumes;
 use crate::api::dispatcher::{AgentRequest, AgentResponse, request_with_timeout};
@@ -93,7 +93,25 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     let (caller, request) = split_request(request)?;
     let action = format!("volume rm {}", request.name);
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
-    let row = resolve(api, (&request.name, &request.node), VolumeCandidates::All).await?;
+    let state = api.linearizable_view().await?.state;
+    let node_volumes = list_on_all_nodes(api, &state, false).await;
+    // A retry finds no volume if the first attempt removed it. The data is known to be gone only if every node
+    // has responded.
+    let all_responded = node_volumes.values().all(Result::is_ok);
+    let is_retry = state.idempotency_record(intent.request).is_some();
+    let row = match select(
+        &state,
+        node_volumes,
+        (&request.name, &request.node),
+        VolumeCandidates::All,
+    ) {
+        Err(status) if status.code() == Code::NotFound && is_retry && all_responded => {
+            // The write returns the result of the first attempt.
+            let outcome = api.write(&intent, |_| Ok(Group::new())).await?;
+            return Ok(Response::new(outcome.to_done()));
+        }
+        row => row?,
+    };
     let node = node_of(&row)?;
     let check_no_task_or_move = |state: &State| match rows::mounting_task(state, &row.name, node) {
         Some(task) => Err(in_use(&row, &format!("task {task}"))),
@@ -148,23 +166,29 @@ pub(super) async fn remove_on_node(api: &Api, node: NodeId, name: &str) -> Resul
 
 /// The volumes that a name may resolve to.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum VolumeCandidates {
+enum VolumeCandidates {
     All,
     /// Considers the record on a removed node only if no current member has a volume of that name.
     PreferMembers,
 }
 
+/// Queries the nodes for the volume to back up or restore.
+async fn resolve(api: &Api, reference: (&str, &str)) -> Result<wire::VolumeRow, Status> {
+    let state = api.linearizable_view().await?.state;
+    let node_volumes = list_on_all_nodes(api, &state, false).await;
+    select(&state, node_volumes, reference, VolumeCandidates::PreferMembers)
+}
+
 /// Resolves a volume name and an optional node to one volume. Fails if the volume's node is a member that did
 /// not respond.
-pub(super) async fn resolve(
-    api: &Api,
+fn select(
+    state: &State,
+    node_volumes: NodeVolumes,
     reference: (&str, &str),
     candidates: VolumeCandidates,
 ) -> Result<wire::VolumeRow, Status> {
-    let view = api.linearizable_view().await?;
-    let node_volumes = list_on_all_nodes(api, &view.state, false).await;
-    let unresponsive_nodes = unresponsive_nodes(&view.state, &node_volumes);
-    let mut rows = rows::rows(&view.state, node_volumes);
+    let unresponsive_nodes = unresponsive_nodes(state, &node_volumes);
+    let mut rows = rows::rows(state, node_volumes);
     let is_on_member = |row: &wire::VolumeRow| row.name == reference.0 && !row.hostname.is_empty();
     if candidates == VolumeCandidates::PreferMembers && rows.iter().any(is_on_member) {
         rows.retain(is_on_member);

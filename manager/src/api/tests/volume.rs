@@ -351,8 +351,13 @@ async fn removes_only_unused_and_unambiguous_volumes() {
             );
             number += 1;
         }
+        number
     };
-    tokio::time::timeout(TEST_TIMEOUT, removed).await.unwrap();
+    let number = tokio::time::timeout(TEST_TIMEOUT, removed).await.unwrap();
+    let retried = remove(&mut control, number, "db", "").await;
+    assert_eq!(retried, Ok(()), "a retry returns the first result");
+    let (code, _) = remove(&mut control, number + 1, "db", "").await.unwrap_err();
+    assert_eq!(code, Code::NotFound);
     assert!(!first.lock().unwrap().contains_key("db"));
     assert!(
         list(&mut control)

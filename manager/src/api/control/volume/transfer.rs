@@ -10,7 +10,7 @@ use shoal_proto::object::volume::Volume;
 use shoal_proto::wire::{self, bulk_down, restore_volume_up as up};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{VolumeCandidates, node_of, resolve};
+use super::{node_of, resolve};
 use crate::api::control::volume;
 use crate::api::dispatcher::Pipe;
 use crate::api::write::{WriteContext, operator};
@@ -23,12 +23,7 @@ pub(crate) async fn backup(
 ) -> RpcResult<ResponseStream<wire::VolumePiece>> {
     let operator = operator(&request)?;
     let request = request.into_inner();
-    let row = resolve(
-        api,
-        (&request.name, &request.node),
-        VolumeCandidates::PreferMembers,
-    )
-    .await?;
+    let row = resolve(api, (&request.name, &request.node)).await?;
     tracing::info!(
         operator,
         volume = row.name,
@@ -124,7 +119,7 @@ fn user(state: &State, name: &str) -> Option<ServiceId> {
 /// Returns the node to restore to: the node that has the volume, else the requested node, else the only node
 /// with an agent.
 async fn target_node(api: &Api, start: &wire::RestoreVolumeStart) -> Result<NodeId, Status> {
-    let missing = match resolve(api, (&start.name, &start.node), VolumeCandidates::PreferMembers).await {
+    let missing = match resolve(api, (&start.name, &start.node)).await {
         Ok(row) => return node_of(&row),
         Err(status) if status.code() == tonic::Code::NotFound => status,
         Err(status) => return Err(status),
