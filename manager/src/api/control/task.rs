@@ -3,7 +3,7 @@
 
 pub(super) mod usage;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_core::explain::task::crash_loop;
@@ -146,47 +146,42 @@ pub(crate) fn service_or_task(state: &State, reference: &str) -> Result<ServiceO
     }
 }
 
-/// The `service` and `node` filters, resolved to ids. `None` means that the filter is absent.
+/// The `service` and `node` filters, resolved to distinct ids. An empty set means that the filter is absent.
 struct TaskSelector {
-    services: Option<Vec<ServiceId>>,
-    nodes: Option<Vec<NodeId>>,
+    services: BTreeSet<ServiceId>,
+    nodes: BTreeSet<NodeId>,
 }
 
 impl TaskSelector {
     fn resolve(api: &Api, state: &State, filters: &Filters) -> Result<Self, Status> {
-        let services: Result<Vec<_>, _> = filters
-            .values("service")
-            .iter()
-            .map(|name| refs::service_or_removed(state, name).map(|s| s.id))
-            .collect();
-        let nodes: Result<Vec<_>, _> = filters
-            .values("node")
-            .iter()
-            .map(|name| node::resolve(api, state, name).map(|node| node.id))
-            .collect();
-        let some = |ids: Vec<_>| (!ids.is_empty()).then_some(ids);
+        let service = |name: &String| refs::service_or_removed(state, name).map(|service| service.id);
+        let node = |name: &String| node::resolve(api, state, name).map(|node| node.id);
+        let (services, nodes) = (filters.values("service").iter(), filters.values("node").iter());
         Ok(Self {
-            services: some(services?),
-            nodes: Some(nodes?).filter(|ids| !ids.is_empty()),
+            services: services.map(service).collect::<Result<_, _>>()?,
+            nodes: nodes.map(node).collect::<Result<_, _>>()?,
         })
     }
 
     /// Returns a superset of the matching tasks, using the service or node index where possible.
     fn candidates<'a>(&'a self, state: &'a State) -> Box<dyn Iterator<Item = Arc<Task>> + 'a> {
-        match (&self.services, &self.nodes) {
-            (Some(services), _) => Box::new(
+        let Self { services, nodes } = self;
+        if !services.is_empty() {
+            Box::new(
                 services
                     .iter()
                     .flat_map(|id| state.tasks_of_service(*id))
                     .cloned(),
-            ),
-            (None, Some(nodes)) => Box::new(nodes.iter().flat_map(|id| state.tasks_on_node(*id)).cloned()),
-            (None, None) => Box::new(state.tasks().cloned()),
+            )
+        } else if !nodes.is_empty() {
+            Box::new(nodes.iter().flat_map(|id| state.tasks_on_node(*id)).cloned())
+        } else {
+            Box::new(state.tasks().cloned())
         }
     }
 
     fn matches(&self, state: &State, filters: &Filters, task: &Task) -> bool {
-        let on_node = |nodes: &Vec<NodeId>| task.plan.node.is_some_and(|node| nodes.contains(&node));
+        let is_on_node = task.plan.node.is_some_and(|node| self.nodes.contains(&node));
         let service = state.service(task.plan.service);
         let stack = || {
             service
@@ -198,7 +193,7 @@ impl TaskSelector {
         let labels = state
             .template_of(task)
             .map_or(&none, |template| &template.container.labels);
-        self.nodes.as_ref().is_none_or(on_node)
+        (self.nodes.is_empty() || is_on_node)
             && filters.matches_id(&task.id.text())
             && filters.matches_name("name", &task_name(state, task))
             && filters.matches("desired-state", |value| {

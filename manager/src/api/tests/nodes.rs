@@ -471,3 +471,22 @@ async fn a_rejected_certificate_request_reveals_no_names() {
     assert!(error.message().contains(&node.to_string()), "{error}");
     fixture.manager.stop().await;
 }
+
+#[tokio::test]
+async fn two_filters_for_the_same_object_list_each_task_once() {
+    let fixture = TestManager::init().await;
+    let mut control = operator(&fixture).await;
+    let mut agent = FakeAgent::join(&fixture, "one").await;
+    let created = control.create_service(create_request(1, web_spec())).await;
+    let service = created.unwrap().into_inner().id;
+    agent.next_assignments().await;
+    for (key, name, id) in [("service", "web", &service), ("node", "one", &agent.node)] {
+        let request = wire::ListTasksRequest {
+            filters: vec![format!("{key}={name}"), format!("{key}={id}")],
+            ..Default::default()
+        };
+        let listed = control.list_tasks(request).await.unwrap().into_inner();
+        assert_eq!(listed.tasks.len(), 1, "{key}");
+    }
+    fixture.manager.stop().await;
+}
