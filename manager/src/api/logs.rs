@@ -219,6 +219,8 @@ impl ServiceLogReader {
     /// reader.
     async fn poll_tasks(&mut self, tail: Option<u64>) {
         let state = self.api.state();
+        // A service that keeps crashing would otherwise add entries for as long as it is followed.
+        self.read_states.retain(|id, _| state.task(*id).is_some());
         let since_ns = self.options.since_ns;
         let mut pending: BTreeMap<(NodeId, ReadStart), Vec<TaskId>> = BTreeMap::new();
         let (mut requested, mut skipped) = (0, 0);
@@ -372,4 +374,49 @@ async fn next_item(pipe: Option<Pipe>, part: u64) -> Option<((u64, LogItem), Opt
         Err(status) => Err(status),
     };
     Some(((0, LogItem::End(part, end)), None))
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::time::Timestamp;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::api::ApiConfig;
+    use crate::leader::LeaderHandle;
+    use crate::peers::Peers;
+    use crate::tests::fixture::TestManager;
+
+    #[tokio::test]
+    async fn a_poll_drops_the_read_state_of_deleted_tasks() {
+        let fixture = TestManager::init().await;
+        let manager = &fixture.manager;
+        let api = Api::new(ApiConfig {
+            cluster: manager.identity.cluster,
+            node: manager.identity.node().unwrap(),
+            machine: manager.machine.clone(),
+            raft: manager.raft.clone(),
+            leader: LeaderHandle::new(manager.machine.clone()),
+            dial: Arc::new(Peers::new(
+                manager.live_credentials.clone(),
+                manager.machine.clone(),
+            )),
+            stop: CancellationToken::new(),
+        });
+        let deleted = TaskId::new(Timestamp::ZERO, 1);
+        let mut reader = ServiceLogReader {
+            api,
+            selection: LogSelection::default(),
+            options: wire::LogOptions::default(),
+            merge: Merge::new(None),
+            streams: BTreeMap::new(),
+            read_states: BTreeMap::from([(deleted, ReadState::Requested)]),
+            lost_nodes: BTreeSet::new(),
+            streams_opened: 0,
+            out: mpsc::channel(1).0,
+        };
+        reader.poll_tasks(None).await;
+        assert!(reader.read_states.is_empty());
+        fixture.manager.stop().await;
+    }
 }
