@@ -79,6 +79,9 @@ pub enum DaemonError {
     /// The health and metrics server failed to start.
     #[error(transparent)]
     Health(#[from] HealthError),
+    /// The manager has no address to advertise.
+    #[error(transparent)]
+    Address(#[from] AddressError),
     /// Raft stopped with a fatal error.
     #[error("Raft failed: {0}")]
     Failed(String),

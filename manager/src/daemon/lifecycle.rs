@@ -170,10 +170,7 @@ async fn resume(
     if manager.raft.is_initialized() {
         return Ok((manager, None));
     }
-    let advertise = daemon
-        .advertise(None)
-        .await
-        .map_err(|error| DaemonError::Failed(error.to_string()))?;
+    let advertise = daemon.advertise(None).await?;
     let joining = JoinState {
         membership,
         advertise: advertise.to_string(),

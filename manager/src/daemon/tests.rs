@@ -464,3 +464,23 @@ async fn a_backup_restores_on_another_host_paused_and_survives_a_restart() {
     assert!(status.paused.is_some());
     daemon.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_invalid_advertise_address_is_not_a_raft_failure() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut args = args(&temp_dir);
+    let daemon = TestDaemon::start(&args);
+    daemon.init().await.unwrap();
+    daemon.stop().await;
+    // A manager with an identity but no log needs an address to join the Raft group again.
+    std::fs::remove_dir_all(args.state_dir()).unwrap();
+    args.advertise = Some("no-such-interface".to_owned());
+    let ended = tokio::time::timeout(TIMEOUT, run(args, CancellationToken::new())).await;
+    let error = ended.unwrap().unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .starts_with("invalid --advertise no-such-interface"),
+        "{error}"
+    );
+}
