@@ -66,12 +66,7 @@ static HEALTH: &[Flag] = &[
         Both,
         "true",
         "Disable the image's health check",
-        Toggle(|s, v| {
-            container(s).health = (v == Switch::True).then(|| HealthCheck {
-                test: vec!["NONE".to_owned()],
-                ..HealthCheck::default()
-            });
-        }),
+        Toggle(no_healthcheck),
     ),
 ];
 
@@ -109,8 +104,26 @@ fn duration(field: &mut u64, value: &str) -> anyhow::Result<()> {
 
 fn health(spec: &mut ServiceSpec) -> anyhow::Result<&mut HealthCheck> {
     let health = container(spec).health.get_or_insert_with(HealthCheck::default);
-    if health.test.first().is_some_and(|t| t == "NONE") {
-        health.test.clear();
-    }
+    enable(health);
     Ok(health)
+}
+
+/// Disables the health check. `--no-healthcheck=false` only reverts that, and keeps any other health check.
+fn no_healthcheck(spec: &mut ServiceSpec, disable: Switch) {
+    let health = &mut container(spec).health;
+    if disable == Switch::True {
+        *health = Some(HealthCheck {
+            test: vec!["NONE".to_owned()],
+            ..HealthCheck::default()
+        });
+    } else if let Some(check) = health {
+        enable(check);
+        health.take_if(|check| *check == HealthCheck::default());
+    }
+}
+
+fn enable(check: &mut HealthCheck) {
+    if check.test.first().is_some_and(|test| test == "NONE") {
+        check.test.clear();
+    }
 }

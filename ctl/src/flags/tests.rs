@@ -274,3 +274,16 @@ fn parses_driver_opt_and_bind_recursive() {
         "{error}"
     );
 }
+
+#[test]
+fn no_healthcheck_false_keeps_a_health_check() {
+    let health = |args: &[&str]| {
+        let spec = parse_flags(FlagScope::Update, args).unwrap();
+        spec.template.container.health
+    };
+    let kept = health(&["--health-cmd=true", "--no-healthcheck=false"]);
+    assert_eq!(kept.unwrap().test, ["CMD-SHELL", "true"]);
+    assert_eq!(health(&["--no-healthcheck"]).unwrap().test, ["NONE"]);
+    assert_eq!(health(&["--no-healthcheck", "--no-healthcheck=false"]), None);
+    assert_eq!(health(&["--no-healthcheck=false"]), None);
+}
