@@ -103,7 +103,8 @@ fn via_common_ancestor(from: &FilePath, to: &FilePath) -> PathBuf {
 
 fn prefix_path(path: &str, prefix: &str) -> Option<String> {
     let is_remote = path.contains("://") || path.starts_with("git@");
-    if path.is_empty() || is_remote || path.starts_with(['/', '~']) || FilePath::new(path).is_absolute() {
+    let file = FilePath::new(path);
+    if path.is_empty() || is_remote || file.has_root() || file.starts_with("~") {
         return None;
     }
     let path = path.strip_prefix("./").unwrap_or(path);
@@ -111,12 +112,11 @@ fn prefix_path(path: &str, prefix: &str) -> Option<String> {
     Some(format!("{start}{prefix}/{path}"))
 }
 
-/// Relocates the source of a short mount such as `./x:/y:ro`. A source without a leading dot, such as a
-/// volume name, is left alone.
+/// Relocates the source of a short mount such as `./x:/y:ro`. A volume name is left alone.
 fn mount(text: &str, prefix: &str) -> Option<String> {
     let source = short_syntax::mount(text)?
         .source
-        .filter(|source| source.starts_with('.'))?;
+        .filter(|source| source.starts_with(['.', '~']))?;
     Some(format!(
         "{}{}",
         prefix_path(&source, prefix)?,
@@ -205,6 +205,8 @@ mod tests {
         assert_eq!(prefix_path("~/x", "sub"), None);
         assert_eq!(mount("./x:/y:ro", "sub").as_deref(), Some("./sub/x:/y:ro"));
         assert_eq!(mount("../x:/y", "sub").as_deref(), Some("./sub/../x:/y"));
+        assert_eq!(mount("~/x:/y", "sub"), None);
+        assert_eq!(mount("~ann/x:/y", "sub").as_deref(), Some("./sub/~ann/x:/y"));
         assert_eq!(mount("data:/y", "sub"), None);
         assert_eq!(mount("/y", "sub"), None);
         let relocated = relocate_security_opt("seccomp:profile.json", "sub");
