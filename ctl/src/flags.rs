@@ -18,7 +18,10 @@ mod policy;
 #[cfg(test)]
 mod tests;
 
-use anyhow::{Context as _, anyhow, bail};
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 pub(crate) use container::{set_env, set_env_from_file};
 use shoal_proto::object::service::ServiceSpec;
@@ -37,65 +40,87 @@ pub enum FlagScope {
 }
 
 /// The action that a flag performs on a spec.
-pub(crate) enum FlagAction {
+#[derive(Clone, Copy)]
+enum FlagAction {
     /// Edits the spec. Called once per value, in command-line order.
     Set(fn(&mut ServiceSpec, &str) -> anyhow::Result<()>),
     /// A boolean flag, given bare or with `=true` or `=false`.
-    Switch(fn(&mut ServiceSpec, Switch)),
+    Switch(fn(&mut ServiceSpec, bool)),
     /// An unsupported flag. The message gives the reason and an alternative.
     Unsupported(&'static str),
 }
 
-/// The value of a boolean flag.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Switch {
-    /// `--flag` or `--flag=true`.
-    True,
-    /// `--flag=false`.
-    False,
-}
-
 /// An entry of the flag table.
-pub(crate) struct Flag {
+#[derive(Clone, Copy)]
+struct Flag {
     /// Long name, without the leading dashes.
-    pub(crate) name: &'static str,
+    name: &'static str,
     /// Short name, if Docker has one.
-    pub(crate) short: Option<char>,
-    pub(crate) scope: FlagScope,
+    short: Option<char>,
+    scope: FlagScope,
+    /// The name under which `service update` accepts this `service create` flag, such as `dns-add` for `dns`.
+    update_name: Option<&'static str>,
     /// A valid value, shown in the help and used by the tests.
-    pub(crate) example: &'static str,
+    example: &'static str,
     /// One line of help text.
-    pub(crate) help: &'static str,
-    pub(crate) action: FlagAction,
+    help: &'static str,
+    action: FlagAction,
 }
 
 impl Flag {
-    pub(crate) const fn new(
-        name: &'static str,
-        scope: FlagScope,
-        example: &'static str,
-        help: &'static str,
-        action: FlagAction,
-    ) -> Self {
+    /// Creates a flag that both commands accept.
+    const fn new(name: &'static str, example: &'static str, help: &'static str, action: FlagAction) -> Self {
         Self {
             name,
             short: None,
-            scope,
+            scope: FlagScope::Both,
+            update_name: None,
             example,
             help,
             action,
         }
     }
 
-    pub(crate) const fn short(mut self, letter: char) -> Self {
+    /// Creates a flag of `service create`.
+    const fn create(
+        name: &'static str,
+        example: &'static str,
+        help: &'static str,
+        action: FlagAction,
+    ) -> Self {
+        Self {
+            scope: FlagScope::Create,
+            ..Self::new(name, example, help, action)
+        }
+    }
+
+    /// Creates a flag of `service update`.
+    const fn update(
+        name: &'static str,
+        example: &'static str,
+        help: &'static str,
+        action: FlagAction,
+    ) -> Self {
+        Self {
+            scope: FlagScope::Update,
+            ..Self::new(name, example, help, action)
+        }
+    }
+
+    const fn short(mut self, letter: char) -> Self {
         self.short = Some(letter);
+        self
+    }
+
+    const fn on_update(mut self, name: &'static str) -> Self {
+        self.update_name = Some(name);
         self
     }
 }
 
 /// Returns all flags in the order they are applied. Removals come before additions of the same kind.
-pub(crate) fn all_flags() -> impl Iterator<Item = &'static Flag> {
-    [
+fn all_flags() -> impl Iterator<Item = Flag> {
+    let tables = [
         container::FLAGS,
         health::FLAGS,
         mounts::FLAGS,
@@ -103,11 +128,11 @@ pub(crate) fn all_flags() -> impl Iterator<Item = &'static Flag> {
         placement::FLAGS,
         generic_resources::FLAGS,
         policy::FLAGS,
-    ]
-    .into_iter()
-    .flatten()
-    .copied()
-    .flatten()
+    ];
+    tables.into_iter().flatten().flat_map(|flag| {
+        let for_update = |name| Flag::update(name, flag.example, flag.help, flag.action);
+        std::iter::once(*flag).chain(flag.update_name.map(for_update))
+    })
 }
 
 /// Returns the name and scope of each supported flag, for end-to-end tests.
@@ -125,14 +150,13 @@ fn applies_to(flag: &Flag, scope: FlagScope) -> bool {
 #[must_use]
 pub fn add_to(mut command: Command, scope: FlagScope) -> Command {
     for flag in all_flags().filter(|f| applies_to(f, scope)) {
-        let mut arg = Arg::new(flag.name)
+        let arg = Arg::new(flag.name)
             .long(flag.name)
+            .short(flag.short)
             .help(flag.help)
+            .hide(matches!(flag.action, FlagAction::Unsupported(_)))
             .action(ArgAction::Append);
-        if let Some(letter) = flag.short {
-            arg = arg.short(letter);
-        }
-        arg = match flag.action {
+        command = command.arg(match flag.action {
             FlagAction::Switch(_) => arg
                 .num_args(0..=1)
                 .require_equals(true)
@@ -141,11 +165,7 @@ pub fn add_to(mut command: Command, scope: FlagScope) -> Command {
             FlagAction::Set(_) | FlagAction::Unsupported(_) => {
                 arg.num_args(1).value_name(flag.example).allow_hyphen_values(true)
             }
-        };
-        if matches!(flag.action, FlagAction::Unsupported(_)) {
-            arg = arg.hide(true);
-        }
-        command = command.arg(arg);
+        });
     }
     command
 }
@@ -156,10 +176,7 @@ pub fn add_to(mut command: Command, scope: FlagScope) -> Command {
 /// If a value is invalid or a flag is unsupported. The error names the flag.
 pub fn apply(spec: &mut ServiceSpec, matches: &ArgMatches, scope: FlagScope) -> anyhow::Result<()> {
     for flag in all_flags().filter(|f| applies_to(f, scope)) {
-        let Some(values) = matches.get_many::<String>(flag.name) else {
-            continue;
-        };
-        for value in values {
+        for value in matches.get_many::<String>(flag.name).into_iter().flatten() {
             apply_one(spec, flag, value).with_context(|| format!("--{} {value}", flag.name))?;
         }
     }
@@ -169,7 +186,7 @@ pub fn apply(spec: &mut ServiceSpec, matches: &ArgMatches, scope: FlagScope) -> 
 /// Returns true if any flag that edits the spec is present.
 #[must_use]
 pub fn any_present(matches: &ArgMatches, scope: FlagScope) -> bool {
-    all_flags().any(|f| applies_to(f, scope) && matches.contains_id(f.name))
+    all_flags().any(|f| applies_to(&f, scope) && matches.contains_id(f.name))
 }
 
 /// Returns true if any of the named flags is present.
@@ -178,22 +195,15 @@ pub fn any_of(matches: &ArgMatches, names: &[&str]) -> bool {
     names.iter().any(|name| matches.contains_id(name))
 }
 
-fn apply_one(spec: &mut ServiceSpec, flag: &Flag, value: &str) -> anyhow::Result<()> {
-    match flag.action {
-        FlagAction::Set(set) => set(spec, value),
-        FlagAction::Switch(set) => match value {
-            "true" | "1" | "yes" => {
-                set(spec, Switch::True);
-                Ok(())
-            }
-            "false" | "0" | "no" => {
-                set(spec, Switch::False);
-                Ok(())
-            }
-            other => bail!("{other:?} is neither true nor false"),
-        },
-        FlagAction::Unsupported(reason) => bail!("{reason}"),
+fn apply_one(spec: &mut ServiceSpec, flag: Flag, value: &str) -> anyhow::Result<()> {
+    match (flag.action, value) {
+        (FlagAction::Set(set), _) => set(spec, value)?,
+        (FlagAction::Switch(set), "true" | "1" | "yes") => set(spec, true),
+        (FlagAction::Switch(set), "false" | "0" | "no") => set(spec, false),
+        (FlagAction::Switch(_), _) => bail!("{value:?} is neither true nor false"),
+        (FlagAction::Unsupported(reason), _) => bail!("{reason}"),
     }
+    Ok(())
 }
 
 /// Splits `KEY=VALUE`. The value may be empty, but the key may not.
@@ -208,17 +218,51 @@ pub(crate) fn parse_key_value(text: &str) -> anyhow::Result<(String, String)> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Removes all matching items from `list`. If there are none, returns an error that names `label`.
-pub(crate) fn remove_from<T>(
+/// Stores a parsed value in a field, or in an optional field.
+fn set<T, V: Into<T>>(field: &mut T, parsed: Result<V, impl Display>) -> anyhow::Result<()> {
+    *field = parsed.map_err(|error| anyhow!("{error}"))?.into();
+    Ok(())
+}
+
+fn set_number(field: &mut u64, text: &str) -> anyhow::Result<()> {
+    set(field, text.parse::<u64>().context("expected a whole number"))
+}
+
+/// Inserts `KEY=VALUE` into a map.
+fn insert(map: &mut BTreeMap<String, String>, entry: &str) -> anyhow::Result<()> {
+    map.extend([parse_key_value(entry)?]);
+    Ok(())
+}
+
+fn push(list: &mut Vec<String>, value: &str) -> anyhow::Result<()> {
+    list.push(value.to_owned());
+    Ok(())
+}
+
+/// Removes the items of `list` whose key is `value`. If there are none, returns an error that names `kind`.
+fn remove_by<T>(list: &mut Vec<T>, kind: &str, value: &str, key: fn(&T) -> &str) -> anyhow::Result<()> {
+    remove_if(list, kind, value, |item| key(item) == value)
+}
+
+/// Like [`remove_by`], but takes a predicate.
+fn remove_if<T>(
     list: &mut Vec<T>,
-    label: &str,
+    kind: &str,
+    value: &str,
     matches: impl Fn(&T) -> bool,
 ) -> anyhow::Result<()> {
-    let before = list.len();
+    ensure!(list.iter().any(&matches), "the service has no {kind} {value}");
     list.retain(|item| !matches(item));
-    if list.len() == before {
-        Err(anyhow!("the service has no {label}"))
-    } else {
-        Ok(())
-    }
+    Ok(())
+}
+
+/// Like [`remove_by`], for a list of strings.
+fn remove(list: &mut Vec<String>, kind: &str, value: &str) -> anyhow::Result<()> {
+    remove_by(list, kind, value, String::as_str)
+}
+
+/// Like [`remove_by`], for a map.
+fn remove_key(map: &mut BTreeMap<String, String>, kind: &str, key: &str) -> anyhow::Result<()> {
+    ensure!(map.remove(key).is_some(), "the service has no {kind} {key}");
+    Ok(())
 }

@@ -1,8 +1,19 @@
-//! Parses and formats the values that operators type: durations, sizes and CPU counts.
+//! Parses and formats the values that operators type, such as durations, sizes, ports and policy names. Flags
+//! and Compose files share these parsers.
 
 use std::fmt::Write as _;
+use std::ops::RangeInclusive;
 
+use shoal_proto::object::service::{
+    EndpointMode, HostPort, IngressPort, NetworkTarget, Protocol, RestartCondition, SchedulingMode,
+};
+use shoal_proto::object::update::{FailureAction, UpdateOrder};
 use shoal_proto::spec::container::BindRecursion;
+
+/// The default mode of secret and config files: world-readable, as in Swarm.
+pub(crate) const DEFAULT_FILE_MODE: u32 = 0o444;
+/// The generic resource kind of GPUs.
+pub(crate) const GPU: &str = "gpu";
 
 /// An error from parsing a value. Each variant holds the input text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -140,10 +151,7 @@ pub fn parse_nano_cpus(text: &str) -> Result<u64, ParseValueError> {
 }
 
 /// Parses Docker's `bind-recursive` option, which controls the submounts of a bind mount.
-///
-/// # Errors
-/// If the value is unknown.
-pub fn parse_bind_recursion(text: &str) -> Result<BindRecursion, String> {
+pub(crate) fn parse_bind_recursion(text: &str) -> Result<BindRecursion, String> {
     match text {
         "enabled" => Ok(BindRecursion::Enabled),
         "disabled" => Ok(BindRecursion::Disabled),
@@ -155,9 +163,202 @@ pub fn parse_bind_recursion(text: &str) -> Result<BindRecursion, String> {
     }
 }
 
+/// Parses a service mode. A replicated service or job gets one replica.
+pub(crate) fn parse_mode(text: &str) -> Result<SchedulingMode, String> {
+    match text {
+        "replicated" => Ok(SchedulingMode::default()),
+        "global" => Ok(SchedulingMode::Global),
+        "replicated-job" => Ok(SchedulingMode::ReplicatedJob {
+            max_concurrent: 0,
+            total_completions: 1,
+        }),
+        "global-job" => Ok(SchedulingMode::GlobalJob),
+        _ => Err(format!(
+            "{text:?} is not a mode; expected replicated, global, replicated-job or global-job"
+        )),
+    }
+}
+
+pub(crate) fn parse_endpoint_mode(text: &str) -> Result<EndpointMode, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "vip" => Ok(EndpointMode::Vip),
+        "dnsrr" => Ok(EndpointMode::DnsRoundRobin),
+        _ => Err(format!("{text:?} is not an endpoint mode; expected vip or dnsrr")),
+    }
+}
+
+pub(crate) fn parse_restart_condition(text: &str) -> Result<RestartCondition, String> {
+    match text {
+        "none" => Ok(RestartCondition::None),
+        "on-failure" => Ok(RestartCondition::OnFailure),
+        "any" => Ok(RestartCondition::Any),
+        _ => Err(format!(
+            "{text:?} is not a condition; expected none, on-failure or any"
+        )),
+    }
+}
+
+pub(crate) fn parse_failure_action(text: &str) -> Result<FailureAction, String> {
+    match text {
+        "pause" => Ok(FailureAction::Pause),
+        "continue" => Ok(FailureAction::Continue),
+        "rollback" => Ok(FailureAction::Rollback),
+        _ => Err(format!(
+            "{text:?} is not an action; expected pause, continue or rollback"
+        )),
+    }
+}
+
+pub(crate) fn parse_update_order(text: &str) -> Result<UpdateOrder, String> {
+    match text {
+        "stop-first" => Ok(UpdateOrder::StopFirst),
+        "start-first" => Ok(UpdateOrder::StartFirst),
+        _ => Err(format!(
+            "{text:?} is not an order; expected stop-first or start-first"
+        )),
+    }
+}
+
+/// Parses a fraction from 0 to 1 into millionths.
+pub(crate) fn parse_ratio_ppm(text: &str) -> Result<u32, String> {
+    match text.parse::<f64>() {
+        Ok(ratio) if (0.0..=1.0).contains(&ratio) => Ok((ratio * 1e6).round() as u32),
+        _ => Err(format!("{text:?} is not a ratio; expected a number from 0 to 1")),
+    }
+}
+
+/// Parses a soft or hard ulimit. -1 means unlimited.
+pub(crate) fn parse_ulimit(text: &str) -> Result<i64, String> {
+    match text.parse() {
+        Ok(limit @ -1..) => Ok(limit),
+        _ if text == "unlimited" => Ok(-1),
+        _ => Err(format!(
+            "{text:?} is not a limit; expected a number, or -1 for none"
+        )),
+    }
+}
+
+/// Parses permission bits in the given radix.
+pub(crate) fn parse_file_mode(text: &str, radix: u32) -> Result<u32, String> {
+    match u32::from_str_radix(text.trim_start_matches("0o"), radix) {
+        Ok(mode @ ..=0o7777) => Ok(mode),
+        _ => Err(format!(
+            "{text:?} is not a file mode; expected octal bits such as 0440"
+        )),
+    }
+}
+
+pub(crate) fn parse_protocol(text: &str) -> Result<Protocol, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "tcp" => Ok(Protocol::Tcp),
+        "udp" => Ok(Protocol::Udp),
+        "sctp" => Ok(Protocol::Sctp),
+        other => Err(format!("{other:?} is not a protocol; expected tcp, udp or sctp")),
+    }
+}
+
+/// Parses a port (`80`) or a range of ports (`80-82`).
+pub(crate) fn parse_port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
+    let number = |text: &str| match text.trim().parse::<u16>() {
+        Ok(port @ 1..) => Ok(port),
+        _ => Err(format!(
+            "{text:?} is not a port; expected a number from 1 to 65535"
+        )),
+    };
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let range = number(first)?..=number(last)?;
+    if range.is_empty() {
+        return Err(format!("the range {text} ends before it begins"));
+    }
+    Ok(range)
+}
+
+/// Returns the host-mode port with the numbers, protocol and address of `port`.
+pub(crate) fn to_host_port(port: &IngressPort) -> HostPort {
+    HostPort {
+        protocol: port.protocol,
+        container_port: port.container_port,
+        published_port: port.published_port,
+        host_ip: port.host_ip,
+    }
+}
+
+/// Returns the network that a name refers to. `host` and `none` are the Engine's predefined networks.
+pub(crate) fn network_target(name: &str) -> NetworkTarget {
+    match name {
+        "host" => NetworkTarget::Host,
+        "none" => NetworkTarget::None,
+        _ => NetworkTarget::Named(name.to_owned()),
+    }
+}
+
+/// Returns `ALL`, or the upper-case name of a capability with the `CAP_` prefix.
+pub(crate) fn normalize_capability(name: &str) -> String {
+    match name.trim().to_ascii_uppercase() {
+        name if name == "ALL" || name.starts_with("CAP_") => name,
+        name => format!("CAP_{name}"),
+    }
+}
+
+/// Splits a command line into arguments by POSIX quoting rules, without any expansion. As in Docker, and
+/// unlike in a shell, `#` does not start a comment and a carriage return is whitespace.
+pub(crate) fn split_command(text: &str) -> Result<Vec<String>, String> {
+    // `shell_words` has no option for either difference. So split twice, with different substitutes for the two
+    // characters, and restore them wherever the results differ.
+    let split = |letter, blank| {
+        shell_words::split(&text.replace('#', letter).replace('\r', blank))
+            .map_err(|_| "a quote in the command is not closed")
+    };
+    let (first, second) = (split("a", " ")?, split("b", "\t")?);
+    if text.chars().rev().take_while(|c| *c == '\\').count() % 2 == 1 {
+        return Err("the command ends with a backslash".to_owned());
+    }
+    let restore = |pair| match pair {
+        ('a', 'b') => '#',
+        (' ', '\t') => '\r',
+        (same, _) => same,
+    };
+    let pairs = first.iter().zip(&second);
+    Ok(pairs
+        .map(|(a, b)| a.chars().zip(b.chars()).map(restore).collect())
+        .collect())
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{format_bytes, format_duration, parse_bytes, parse_duration_ms, parse_nano_cpus};
+    use super::{
+        format_bytes, format_duration, parse_bytes, parse_duration_ms, parse_nano_cpus, split_command,
+    };
+
+    #[test]
+    fn splits_commands_like_docker() {
+        let cases: &[(&str, &[&str])] = &[
+            ("", &[]),
+            ("echo  hi", &["echo", "hi"]),
+            ("sh -c 'a b; c'", &["sh", "-c", "a b; c"]),
+            ("a\"b c\"d ''", &["ab cd", ""]),
+            ("echo cost $5 > x", &["echo", "cost", "$5", ">", "x"]),
+            (
+                "#a join #ops b#c '#' \\# \"\\#\"",
+                &["#a", "join", "#ops", "b#c", "#", "#", "\\#"],
+            ),
+            ("\"a\\\"b\\n\" c\\ d", &["a\"b\\n", "c d"]),
+            ("'a\\' b\\\nc \\\n d\\\\", &["a\\", "bc", "d\\"]),
+            ("a\r\nb 'c\r\n\t d'\r", &["a", "b", "c\r\n\t d"]),
+        ];
+        for (text, expected) in cases {
+            assert_eq!(split_command(text).unwrap(), *expected, "{text:?}");
+        }
+        for (text, expected) in [
+            ("echo 'x", "not closed"),
+            ("echo #it's", "not closed"),
+            ("\"x\\", "not closed"),
+            ("x\\", "backslash"),
+            ("x\\\\\\", "backslash"),
+        ] {
+            assert!(split_command(text).unwrap_err().contains(expected), "{text:?}");
+        }
+    }
 
     #[test]
     fn parses_go_durations() {

@@ -32,17 +32,18 @@ impl CsvFields {
         }
     }
 
+    /// Like [`CsvFields::take`], but fails if the field is missing. `meaning` describes it in the error.
+    pub(crate) fn require(&mut self, names: &[&str], meaning: &str) -> anyhow::Result<String> {
+        let value = self.take(names)?;
+        value.ok_or_else(|| anyhow!("{}= is required: {meaning}", names[0]))
+    }
+
     /// Removes and returns all fields that match one of `names`.
     pub(crate) fn take_all(&mut self, names: &[&str]) -> Vec<String> {
-        let mut values = Vec::new();
-        self.remaining.retain(|(key, value)| {
-            let is_match = names.contains(&key.as_str());
-            if is_match {
-                values.push(value.clone());
-            }
-            !is_match
-        });
-        values
+        let taken = self
+            .remaining
+            .extract_if(.., |(key, _)| names.contains(&key.as_str()));
+        taken.map(|(_, value)| value).collect()
     }
 
     /// Removes and parses a boolean field. A bare key means true, and a missing one false.

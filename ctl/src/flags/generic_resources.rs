@@ -1,32 +1,30 @@
 //! Flags for generic resources, such as GPUs, that each task uses exclusively.
 
-use anyhow::{anyhow, bail};
+use anyhow::{bail, ensure};
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::spec::generic::{self, Quantity, ResourceRequest};
 
 use super::Flag;
 use super::FlagAction::Set;
-use super::FlagScope::{Both, Create, Update};
 use super::csv::CsvFields;
+use crate::values::GPU;
 
-const HELP: &str = "Generic resources to reserve for each task: KIND=COUNT, all, or names";
-const GPU: &str = "gpu";
-
-pub(super) static FLAGS: &[&[Flag]] = &[GENERIC_RESOURCES];
-
-static GENERIC_RESOURCES: &[Flag] = &[
-    Flag::new("generic-resource", Create, "gpu=1", HELP, Set(add)),
-    Flag::new(
+pub(super) static FLAGS: &[Flag] = &[
+    Flag::update(
         "generic-resource-rm",
-        Update,
         "gpu",
         "Remove a generic resource request",
         Set(remove),
     ),
-    Flag::new("generic-resource-add", Update, "gpu=1", HELP, Set(add)),
+    Flag::create(
+        "generic-resource",
+        "gpu=1",
+        "Generic resources to reserve for each task: KIND=COUNT, all, or names",
+        Set(add),
+    )
+    .on_update("generic-resource-add"),
     Flag::new(
         "gpus",
-        Both,
         "2",
         "GPUs to reserve for each task: a count, all, or device=NAME (0 for none)",
         Set(gpus),
@@ -48,9 +46,8 @@ fn remove(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let name = text.split('=').next().unwrap_or_default();
     let kind = generic::kind(name)?;
     let removed = spec.template.generic.remove(&kind);
-    removed
-        .map(drop)
-        .ok_or_else(|| anyhow!("the service does not request {kind}"))
+    ensure!(removed.is_some(), "the service does not request {kind}");
+    Ok(())
 }
 
 /// Applies `--gpus` in the syntax of `docker run`: `all`, `2`, `device=GPU-1`, `"device=0,1"` or
@@ -66,16 +63,10 @@ fn gpus(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     }
     // Docker requires quotes around a field that lists several devices. Here they are optional.
     let list = text.trim_matches('"').strip_prefix("device=");
-    if let Some(names) = list.filter(|names| !names.contains('=')) {
-        let names = names.split(',').map(|name| name.trim().to_owned());
-        let quantity = Quantity::Specific(names.collect());
-        quantity.validate(GPU)?;
-        spec.template
-            .generic
-            .insert(GPU.to_owned(), ResourceRequest::new(quantity));
-        return Ok(());
-    }
-    let mut fields = CsvFields::parse(text)?;
+    let mut fields = match list.filter(|names| !names.contains('=')) {
+        Some(names) => CsvFields::parse(&format!("\"device={names}\""))?,
+        None => CsvFields::parse(text)?,
+    };
     let (count, devices) = (fields.take(&["count"])?, fields.take(&["device"])?);
     let driver = fields.take(&["driver"])?.unwrap_or_default();
     let capabilities = fields.take(&["capabilities"])?.unwrap_or_default();
@@ -83,7 +74,9 @@ fn gpus(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let quantity = match (count, devices) {
         (Some(_), Some(_)) => bail!("count and device are mutually exclusive"),
         (Some(count), None) => generic::parse_request(&format!("{GPU}={count}"))?.1,
-        (None, Some(names)) => Quantity::Specific(names.split(',').map(str::to_owned).collect()),
+        (None, Some(names)) => {
+            Quantity::Specific(names.split(',').map(|name| name.trim().to_owned()).collect())
+        }
         (None, None) => Quantity::All,
     };
     quantity.validate(GPU)?;

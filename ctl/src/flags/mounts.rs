@@ -1,97 +1,61 @@
 //! Flags for mounts, secrets and configs.
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{anyhow, bail};
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::spec::container::{BindRecursion, ConfigUse, FileTarget, Mount, MountKind, SecretUse};
 
 use super::FlagAction::Set;
-use super::FlagScope::{Create, Update};
+use super::container::container;
 use super::csv::CsvFields;
-use super::{Flag, parse_key_value, remove_from};
-use crate::values;
+use super::{Flag, parse_key_value, remove_by};
+use crate::values::{self, DEFAULT_FILE_MODE};
 
-/// Default mode of secret and config files.
-const DEFAULT_FILE_MODE: u32 = 0o444;
-
-const MOUNT_EXAMPLE: &str = "type=volume,source=data,target=/data";
-const MOUNT_HELP: &str = "Mount a volume, host path, tmpfs or image";
-const SECRET_HELP: &str = "Mount a secret as a file";
-const CONFIG_HELP: &str = "Mount a config as a file";
-
-pub(super) static FLAGS: &[&[Flag]] = &[FILES];
-
-static FILES: &[Flag] = &[
-    Flag::new("mount", Create, MOUNT_EXAMPLE, MOUNT_HELP, Set(mount_add)),
-    Flag::new(
+pub(super) static FLAGS: &[Flag] = &[
+    Flag::update(
         "mount-rm",
-        Update,
         "/data",
         "Remove the mount with this target",
-        Set(|s, v| {
-            remove_from(&mut s.template.container.mounts, &format!("mount at {v}"), |m| {
-                m.destination == v
-            })
-        }),
+        Set(|s, v| remove_by(&mut container(s).mounts, "mount at", v, |m| &m.destination)),
     ),
-    Flag::new("mount-add", Update, MOUNT_EXAMPLE, MOUNT_HELP, Set(mount_add)),
-    Flag::new(
-        "secret",
-        Create,
-        "source=key,target=/run/key,mode=0400",
-        SECRET_HELP,
-        Set(secret_add),
-    ),
-    Flag::new(
+    Flag::create(
+        "mount",
+        "type=volume,source=data,target=/data",
+        "Mount a volume, host path, tmpfs or image",
+        Set(mount_add),
+    )
+    .on_update("mount-add"),
+    Flag::update(
         "secret-rm",
-        Update,
         "key",
         "Remove a secret",
-        Set(|s, v| {
-            remove_from(&mut s.template.container.secrets, &format!("secret {v}"), |u| {
-                u.name == v
-            })
-        }),
+        Set(|s, v| remove_by(&mut container(s).secrets, "secret", v, |u| &u.name)),
     ),
-    Flag::new(
-        "secret-add",
-        Update,
+    Flag::create(
+        "secret",
         "source=key,target=/run/key,mode=0400",
-        SECRET_HELP,
+        "Mount a secret as a file",
         Set(secret_add),
-    ),
-    Flag::new(
-        "config",
-        Create,
-        "source=conf,target=/etc/conf",
-        CONFIG_HELP,
-        Set(config_add),
-    ),
-    Flag::new(
+    )
+    .on_update("secret-add"),
+    Flag::update(
         "config-rm",
-        Update,
         "conf",
         "Remove a config",
-        Set(|s, v| {
-            remove_from(&mut s.template.container.configs, &format!("config {v}"), |u| {
-                u.name == v
-            })
-        }),
+        Set(|s, v| remove_by(&mut container(s).configs, "config", v, |u| &u.name)),
     ),
-    Flag::new(
-        "config-add",
-        Update,
+    Flag::create(
+        "config",
         "source=conf,target=/etc/conf",
-        CONFIG_HELP,
+        "Mount a config as a file",
         Set(config_add),
-    ),
+    )
+    .on_update("config-add"),
 ];
 
 fn mount_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let mut fields = CsvFields::parse(text)?;
     let kind = fields.take(&["type"])?.unwrap_or_else(|| "volume".to_owned());
-    let destination = fields
-        .take(&["target", "destination", "dst"])?
-        .ok_or_else(|| anyhow!("target= is required: the path in the container"))?;
+    let destination = fields.require(&["target", "destination", "dst"], "the path in the container")?;
     let read_only = fields.take_flag(&["readonly", "ro"])?;
     let source = fields.take(&["source", "src"])?.unwrap_or_default();
     let kind = match kind.as_str() {
@@ -166,13 +130,7 @@ fn tmpfs(fields: &mut CsvFields) -> anyhow::Result<MountKind> {
 }
 
 fn mode(text: &str) -> anyhow::Result<u32> {
-    let bits = u32::from_str_radix(text.trim_start_matches("0o"), 8)
-        .context("expected an octal mode, such as 0444")?;
-    if bits > 0o7777 {
-        Err(anyhow!("mode {text} is larger than 7777"))
-    } else {
-        Ok(bits)
-    }
+    values::parse_file_mode(text, 8).map_err(anyhow::Error::msg)
 }
 
 /// Parses a secret or config reference: either a bare name or `source=,target=,uid=,gid=,mode=`.
@@ -190,9 +148,7 @@ fn parse_file_reference(
         return Ok((text.to_owned(), file));
     }
     let mut fields = CsvFields::parse(text)?;
-    let name = fields
-        .take(&["source", "src"])?
-        .ok_or_else(|| anyhow!("source= is required: the name of the secret or config"))?;
+    let name = fields.require(&["source", "src"], "the name of the secret or config")?;
     let file = FileTarget {
         path: fields.take(&["target"])?.unwrap_or_else(|| default_path(&name)),
         uid: fields.take(&["uid"])?.unwrap_or_default(),

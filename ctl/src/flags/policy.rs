@@ -1,318 +1,210 @@
 //! Flags for service settings: mode, replicas, labels, dependencies, and the restart, update and rollback
 //! policies.
 
-use anyhow::{Context as _, anyhow, bail};
-use shoal_proto::object::service::{RestartCondition, SchedulingMode, ServiceSpec};
-use shoal_proto::object::update::{FailureAction, UpdateOrder, UpdatePolicy};
+use anyhow::{Context as _, bail};
+use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
+use shoal_proto::object::update::{FailureAction, PauseAfter};
 use shoal_proto::spec::dependency::{Condition, Dependency};
 
 use super::FlagAction::Set;
-use super::FlagScope::{Both, Create, Update};
-use super::{Flag, parse_key_value, remove_from};
-use crate::values;
+use super::{Flag, insert, remove_by, remove_key, set, set_number};
+use crate::values::{
+    parse_duration_ms, parse_failure_action, parse_mode, parse_ratio_ppm, parse_restart_condition,
+    parse_update_order,
+};
 
-pub(super) static FLAGS: &[&[Flag]] = &[SCALE, DEPENDS, RESTART, UPDATE, ROLLBACK];
-
-static SCALE: &[Flag] = &[
-    Flag::new(
+pub(super) static FLAGS: &[Flag] = &[
+    Flag::create(
         "mode",
-        Create,
         "global",
         "Service mode: replicated, global, replicated-job or global-job (default replicated)",
-        Set(mode),
+        Set(|s, v| set(&mut s.settings.mode, parse_mode(v))),
     ),
     Flag::new(
         "replicas",
-        Both,
         "3",
         "Number of tasks, or of completions for a job (default 1)",
         Set(replicas),
     ),
     Flag::new(
         "drain",
-        Both,
         "3s",
         "Time for a task to finish its open connections before it is stopped (default 2s)",
-        Set(|s, v| {
-            let mut drain_ms = 0;
-            set_duration(&mut drain_ms, v)?;
-            s.settings.drain_ms = Some(drain_ms);
-            Ok(())
-        }),
+        Set(|s, v| set(&mut s.settings.drain_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "min-available",
-        Both,
         "2",
         "Minimum number of tasks to keep running during updates and moves (default 0)",
-        Set(|s, v| number(&mut s.settings.min_available, v)),
+        Set(|s, v| set_number(&mut s.settings.min_available, v)),
     ),
     Flag::new(
         "max-concurrent",
-        Both,
         "2",
         "Maximum number of concurrent tasks of a replicated job (default all)",
-        Set(max_concurrent),
+        Set(|s, v| match &mut s.settings.mode {
+            SchedulingMode::ReplicatedJob { max_concurrent, .. } => set_number(max_concurrent, v),
+            _ => bail!("applies only to replicated jobs"),
+        }),
     ),
-    Flag::new(
-        "label",
-        Create,
-        "team=blue",
-        "Set a service label",
-        Set(label_add),
-    )
-    .short('l'),
-    Flag::new(
+    Flag::update(
         "label-rm",
-        Update,
         "team",
         "Remove a service label",
-        Set(|s, v| {
-            s.settings
-                .labels
-                .remove(v)
-                .map(drop)
-                .ok_or_else(|| anyhow!("the service has no label {v}"))
-        }),
+        Set(|s, v| remove_key(&mut s.settings.labels, "label", v)),
     ),
-    Flag::new(
-        "label-add",
-        Update,
+    Flag::create(
+        "label",
         "team=blue",
         "Set a service label",
-        Set(label_add),
-    ),
-];
-
-static DEPENDS: &[Flag] = &[
-    Flag::new("depends-on", Create, "db:healthy", DEPENDS_HELP, Set(depends_on)),
-    Flag::new(
+        Set(|s, v| insert(&mut s.settings.labels, v)),
+    )
+    .short('l')
+    .on_update("label-add"),
+    Flag::update(
         "depends-on-rm",
-        Update,
         "db",
         "Remove a dependency on a service",
-        Set(|s, v| {
-            remove_from(
-                &mut s.settings.depends_on,
-                &format!("dependency on {v}"),
-                |dependency| dependency.service == v,
-            )
-        }),
+        Set(|s, v| remove_by(&mut s.settings.depends_on, "dependency on", v, |d| &d.service)),
     ),
-    Flag::new(
-        "depends-on-add",
-        Update,
+    Flag::create(
+        "depends-on",
         "db:healthy",
-        DEPENDS_HELP,
+        "Start only once another service has started, is healthy or has completed",
         Set(depends_on),
-    ),
-];
-
-const DEPENDS_HELP: &str = "Start only once another service has started, is healthy or has completed";
-
-static RESTART: &[Flag] = &[
+    )
+    .on_update("depends-on-add"),
     Flag::new(
         "restart-condition",
-        Both,
         "on-failure",
         "When to restart a task that exits: none, on-failure or any (default any)",
-        Set(|s, v| {
-            s.settings.restart.condition = match v {
-                "none" => RestartCondition::None,
-                "on-failure" => RestartCondition::OnFailure,
-                "any" => RestartCondition::Any,
-                other => bail!("{other:?} is not a restart condition: use none, on-failure or any"),
-            };
-            Ok(())
-        }),
+        Set(|s, v| set(&mut s.settings.restart.condition, parse_restart_condition(v))),
     ),
     Flag::new(
         "restart-delay",
-        Both,
         "1s",
         "Delay before a task is restarted (default 5s)",
-        Set(|s, v| set_duration(&mut s.settings.restart.delay_ms, v)),
+        Set(|s, v| set(&mut s.settings.restart.delay_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "restart-max-attempts",
-        Both,
         "3",
         "Maximum number of restarts before giving up (0 for unlimited)",
-        Set(|s, v| number(&mut s.settings.restart.max_attempts, v)),
+        Set(|s, v| set_number(&mut s.settings.restart.max_attempts, v)),
     ),
     Flag::new(
         "restart-window",
-        Both,
         "60s",
         "Window in which restart attempts are counted (0 for unlimited)",
-        Set(|s, v| set_duration(&mut s.settings.restart.window_ms, v)),
+        Set(|s, v| set(&mut s.settings.restart.window_ms, parse_duration_ms(v))),
     ),
-];
-
-static UPDATE: &[Flag] = &[
     Flag::new(
         "update-parallelism",
-        Both,
         "2",
         "Maximum number of tasks updated at once (0 for all; default 1)",
-        Set(|s, v| number(&mut s.settings.update.parallelism, v)),
+        Set(|s, v| set_number(&mut s.settings.update.parallelism, v)),
     ),
     Flag::new(
         "update-delay",
-        Both,
         "1s",
         "Delay between update batches (default 0s)",
-        Set(|s, v| set_duration(&mut s.settings.update.delay_ms, v)),
+        Set(|s, v| set(&mut s.settings.update.delay_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "update-monitor",
-        Both,
         "3s",
         "Time to monitor each new task for failure (default 5s)",
-        Set(|s, v| set_duration(&mut s.settings.update.monitor_ms, v)),
+        Set(|s, v| set(&mut s.settings.update.monitor_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "update-failure-action",
-        Both,
         "rollback",
         "Action when too many tasks fail: pause, continue or rollback (default pause)",
-        Set(|s, v| {
-            s.settings.update.failure_action = parse_failure_action(v)?;
-            Ok(())
-        }),
+        Set(|s, v| set(&mut s.settings.update.failure_action, parse_failure_action(v))),
     ),
     Flag::new(
         "update-max-failure-ratio",
-        Both,
         "0.25",
         "Fraction of tasks that may fail during an update (default 0)",
-        Set(|s, v| set_failure_ratio(&mut s.settings.update, v)),
+        Set(|s, v| set(&mut s.settings.update.max_failure_ratio_ppm, parse_ratio_ppm(v))),
     ),
     Flag::new(
         "update-order",
-        Both,
         "start-first",
         "Update order: stop-first or start-first (default stop-first)",
-        Set(|s, v| set_order(&mut s.settings.update, v)),
+        Set(|s, v| set(&mut s.settings.update.order, parse_update_order(v))),
     ),
     Flag::new(
         "update-progress-deadline",
-        Both,
         "20m",
         "Maximum time for a new task to start running (0 for unlimited; default 10m)",
-        Set(|s, v| set_duration(&mut s.settings.update.progress_deadline_ms, v)),
+        Set(|s, v| set(&mut s.settings.update.progress_deadline_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "update-pause-after",
-        Both,
         "first-batch",
         "When to pause until --resume: first-batch, each-batch or never (default never)",
-        Set(|s, v| {
-            s.settings.update.pause_after = v.parse().map_err(anyhow::Error::msg)?;
-            Ok(())
-        }),
+        Set(|s, v| set(&mut s.settings.update.pause_after, v.parse::<PauseAfter>())),
     ),
-];
-
-static ROLLBACK: &[Flag] = &[
     Flag::new(
         "rollback-parallelism",
-        Both,
         "2",
         "Maximum number of tasks rolled back at once (0 for all; default 1)",
-        Set(|s, v| number(&mut s.settings.rollback.parallelism, v)),
+        Set(|s, v| set_number(&mut s.settings.rollback.parallelism, v)),
     ),
     Flag::new(
         "rollback-delay",
-        Both,
         "1s",
         "Delay between rollback batches (default 0s)",
-        Set(|s, v| set_duration(&mut s.settings.rollback.delay_ms, v)),
+        Set(|s, v| set(&mut s.settings.rollback.delay_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "rollback-monitor",
-        Both,
         "3s",
         "Time to monitor each new task for failure (default 5s)",
-        Set(|s, v| set_duration(&mut s.settings.rollback.monitor_ms, v)),
+        Set(|s, v| set(&mut s.settings.rollback.monitor_ms, parse_duration_ms(v))),
     ),
     Flag::new(
         "rollback-failure-action",
-        Both,
         "continue",
         "Action when too many tasks fail: pause or continue (default pause)",
-        Set(|s, v| {
-            s.settings.rollback.failure_action = match parse_failure_action(v)? {
-                FailureAction::Rollback => {
-                    bail!("a rollback cannot be rolled back automatically: use pause or continue")
-                }
-                other => other,
-            };
-            Ok(())
+        Set(|s, v| match parse_failure_action(v) {
+            Ok(FailureAction::Rollback) => {
+                bail!("a rollback cannot be rolled back automatically: use pause or continue")
+            }
+            action => set(&mut s.settings.rollback.failure_action, action),
         }),
     ),
     Flag::new(
         "rollback-max-failure-ratio",
-        Both,
         "0.25",
         "Fraction of tasks that may fail during a rollback (default 0)",
-        Set(|s, v| set_failure_ratio(&mut s.settings.rollback, v)),
+        Set(|s, v| set(&mut s.settings.rollback.max_failure_ratio_ppm, parse_ratio_ppm(v))),
     ),
     Flag::new(
         "rollback-order",
-        Both,
         "start-first",
         "Rollback order: stop-first or start-first (default stop-first)",
-        Set(|s, v| set_order(&mut s.settings.rollback, v)),
+        Set(|s, v| set(&mut s.settings.rollback.order, parse_update_order(v))),
     ),
     Flag::new(
         "rollback-progress-deadline",
-        Both,
         "20m",
         "Maximum time for a new task to start running (0 for unlimited; default 10m)",
-        Set(|s, v| set_duration(&mut s.settings.rollback.progress_deadline_ms, v)),
+        Set(|s, v| {
+            set(
+                &mut s.settings.rollback.progress_deadline_ms,
+                parse_duration_ms(v),
+            )
+        }),
     ),
 ];
 
-fn mode(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
-    spec.settings.mode = match text {
-        "replicated" => SchedulingMode::Replicated { replicas: 1 },
-        "global" => SchedulingMode::Global,
-        "replicated-job" => SchedulingMode::ReplicatedJob {
-            max_concurrent: 0,
-            total_completions: 1,
-        },
-        "global-job" => SchedulingMode::GlobalJob,
-        other => bail!("{other:?} is not a mode: use replicated, global, replicated-job or global-job"),
-    };
-    Ok(())
-}
-
 fn replicas(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
-    let wanted: u64 = text.parse().context("expected a whole number")?;
-    match &mut spec.settings.mode {
-        SchedulingMode::Replicated { replicas: number }
-        | SchedulingMode::ReplicatedJob {
-            total_completions: number,
-            ..
-        } => *number = wanted,
-        SchedulingMode::Global | SchedulingMode::GlobalJob => {
-            bail!(
-                "replicas apply only to replicated services and jobs: a global service has one task per \
-                 node"
-            )
-        }
-    }
-    Ok(())
-}
-
-fn max_concurrent(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
-    match &mut spec.settings.mode {
-        SchedulingMode::ReplicatedJob { max_concurrent, .. } => {
-            *max_concurrent = text.parse().context("expected a whole number")?
-        }
-        _ => bail!("applies only to replicated jobs"),
-    }
+    let count = text.parse().context("expected a whole number")?;
+    spec.settings.mode = spec.settings.mode.scaled(count).context(
+        "replicas apply only to replicated services and jobs: a global service has one task per node",
+    )?;
     Ok(())
 }
 
@@ -329,48 +221,5 @@ fn depends_on(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         Some(existing) => existing.condition = condition,
         None => list.push(Dependency::on(service, condition)),
     }
-    Ok(())
-}
-
-fn label_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
-    let (key, value) = parse_key_value(text)?;
-    spec.settings.labels.insert(key, value);
-    Ok(())
-}
-
-fn number(field: &mut u64, text: &str) -> anyhow::Result<()> {
-    *field = text.parse().context("expected a whole number")?;
-    Ok(())
-}
-
-fn set_duration(field: &mut u64, text: &str) -> anyhow::Result<()> {
-    *field = values::parse_duration_ms(text)?;
-    Ok(())
-}
-
-fn parse_failure_action(text: &str) -> anyhow::Result<FailureAction> {
-    Ok(match text {
-        "pause" => FailureAction::Pause,
-        "continue" => FailureAction::Continue,
-        "rollback" => FailureAction::Rollback,
-        other => bail!("{other:?} is not a failure action: use pause, continue or rollback"),
-    })
-}
-
-fn set_failure_ratio(policy: &mut UpdatePolicy, text: &str) -> anyhow::Result<()> {
-    let share: f64 = text.parse().context("expected a number from 0 to 1")?;
-    if !(0.0..=1.0).contains(&share) {
-        bail!("ratio {text} is out of range: expected a number from 0 to 1");
-    }
-    policy.max_failure_ratio_ppm = (share * 1e6).round() as u32;
-    Ok(())
-}
-
-fn set_order(policy: &mut UpdatePolicy, text: &str) -> anyhow::Result<()> {
-    policy.order = match text {
-        "stop-first" => UpdateOrder::StopFirst,
-        "start-first" => UpdateOrder::StartFirst,
-        other => bail!("{other:?} is not an order: use stop-first or start-first"),
-    };
     Ok(())
 }
