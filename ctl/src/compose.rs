@@ -13,7 +13,7 @@
 //! | 4 | `include`, `extends` | References to other files and services expanded |
 //! | 5 | `merge` | One tree for all files |
 //! | 6 | `check` | Every key looked up in the `keys` table |
-//! | 7 | `read` | The typed `model` |
+//! | 7 | `read` | The typed `model`, with each value validated |
 //! | 8 | `check` | Rules that involve several keys or services validated |
 //! | 9 | `convert` | The specs and blobs to send to the cluster |
 //!

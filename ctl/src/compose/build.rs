@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::object::service::Platform;
 
-use super::finding::{Finding, Findings};
-use super::model::{ComposeModel, Spanned};
+use super::finding::Findings;
+use super::model::ComposeModel;
 use super::source::SourceSpan;
 
 /// Whether service images are built before the deploy.
@@ -71,10 +71,7 @@ pub(super) fn assign_image_names(
         let Some(span) = service.build.take() else {
             continue;
         };
-        service.image.get_or_insert_with(|| Spanned {
-            value: default_name(name),
-            span,
-        });
+        service.image.get_or_insert_with(|| span.wrap(default_name(name)));
     }
     let image = |(name, build): (&String, &ImageBuild)| {
         let image = build.image.clone().unwrap_or_else(|| default_name(name));
@@ -102,7 +99,7 @@ fn reject_cycles(builds: &BTreeMap<String, ImageBuild>, findings: &mut Findings)
     let mut done = BTreeSet::new();
     for (name, build) in builds {
         if let Err(message) = build_order(builds, name, &mut done) {
-            findings.push(Finding::error("services", message).at(build.span));
+            findings.error(build.span, "services", message);
             return;
         }
     }

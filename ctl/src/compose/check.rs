@@ -114,7 +114,7 @@ pub fn model(model: &mut ComposeModel, stack: &str, findings: &mut Findings) {
 pub fn check_specs(model: &ComposeModel, spec: &StackSpec, findings: &mut Findings) {
     for ((name, service), spec) in model.services.iter().zip(&spec.services) {
         if let Err(message) = validate::validate_request(spec) {
-            findings.push(Finding::error(format!("services.{name}"), message).at(service.span));
+            findings.error(service.span, format!("services.{name}"), message);
         }
     }
     // This is only a warning: the limit applies to the objects that one deploy changes, so an existing stack

@@ -2,6 +2,7 @@
 //! every problem.
 
 use std::collections::HashSet;
+use std::fmt::Display;
 
 use super::source::SourceSpan;
 
@@ -124,6 +125,16 @@ impl Findings {
         }
         self.errors += usize::from(finding.level == Severity::Error);
         self.list.push(finding);
+    }
+
+    /// Adds an error about the key path `key`, located at `span`.
+    pub fn error(&mut self, span: SourceSpan, key: impl Display, message: impl Into<String>) {
+        self.push(Finding::error(key.to_string(), message).at(span));
+    }
+
+    /// Adds a warning about the key path `key`, located at `span`.
+    pub fn warning(&mut self, span: SourceSpan, key: impl Display, message: impl Into<String>) {
+        self.push(Finding::warning(key.to_string(), message).at(span));
     }
 
     /// Promotes all warnings to errors.

@@ -22,7 +22,6 @@ mod pull;
 mod reference;
 mod security;
 mod service;
-mod shell_words;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -31,8 +30,9 @@ use std::str::FromStr;
 
 use shoal_proto::object::stack::StackFailureAction;
 
+use self::content::SecretOrConfig::{Config, Secret};
 use super::build::{ImageBuild, ImageSource};
-use super::finding::{Finding, Findings};
+use super::finding::Findings;
 use super::load::interpolate::Lookup;
 use super::load::state::Scopes;
 use super::model::{ComposeModel, Spanned};
@@ -70,7 +70,7 @@ pub struct ModelReader<'a> {
 pub fn model(tree: &Node, reader: &mut ModelReader<'_>) -> ComposeModel {
     let Some(map) = tree.as_map() else {
         let message = format!("expected a mapping with services:, found {}", tree.type_name());
-        reader.findings.push(Finding::error("", message).at(tree.span));
+        reader.findings.error(tree.span, "", message);
         return ComposeModel::default();
     };
     let root = Section {
@@ -80,35 +80,21 @@ pub fn model(tree: &Node, reader: &mut ModelReader<'_>) -> ComposeModel {
     let mut model = ComposeModel {
         name: reader.spanned_text(&root, "name"),
         on_failure: on_failure(reader, &root),
-        ..ComposeModel::default()
+        services: objects(reader, &root, "services", service::read),
+        networks: objects(reader, &root, "networks", |reader, entry, path| {
+            Some(network::read(reader, entry, path))
+        }),
+        volumes: objects(reader, &root, "volumes", |reader, entry, path| {
+            Some(network::read_volume(reader, entry, path))
+        }),
+        secrets: objects(reader, &root, "secrets", |reader, entry, path| {
+            Some(content::read(reader, Secret, entry, path))
+        }),
+        configs: objects(reader, &root, "configs", |reader, entry, path| {
+            Some(content::read(reader, Config, entry, path))
+        }),
+        inactive: BTreeMap::new(),
     };
-    for_each(reader, &root, "services", |reader, name, span, node, path| {
-        if let Some(service) = service::read(reader, span, node, path) {
-            model.services.insert(name.to_owned(), service);
-        }
-    });
-    for_each(reader, &root, "networks", |reader, name, span, node, path| {
-        model
-            .networks
-            .insert(name.to_owned(), network::read(reader, span, node, path));
-    });
-    for_each(reader, &root, "volumes", |reader, name, span, node, path| {
-        model
-            .volumes
-            .insert(name.to_owned(), network::read_volume(reader, span, node, path));
-    });
-    for_each(reader, &root, "secrets", |reader, name, span, node, path| {
-        model.secrets.insert(
-            name.to_owned(),
-            content::read(reader, content::SecretOrConfig::Secret, span, node, path),
-        );
-    });
-    for_each(reader, &root, "configs", |reader, name, span, node, path| {
-        model.configs.insert(
-            name.to_owned(),
-            content::read(reader, content::SecretOrConfig::Config, span, node, path),
-        );
-    });
     remove_inactive(&mut model, reader.profiles);
     links::apply(reader, &root, &mut model);
     model
@@ -116,31 +102,26 @@ pub fn model(tree: &Node, reader: &mut ModelReader<'_>) -> ComposeModel {
 
 /// Reads the `build:` sections, by service key. Returns an empty map if building is disabled.
 pub fn builds(tree: &Node, reader: &mut ModelReader<'_>) -> BTreeMap<String, ImageBuild> {
-    let mut out = BTreeMap::new();
     let Some(map) = tree.as_map().filter(|_| reader.images == ImageSource::Built) else {
-        return out;
+        return BTreeMap::new();
     };
-    let root = Section {
-        map,
-        path: KeyPath::Root,
-    };
-    for_each(reader, &root, "services", |reader, name, _, node, path| {
-        if let Some(build) = build::read(reader, map, node, path) {
-            out.insert(name.to_owned(), build);
-        }
-    });
-    out
+    let path = KeyPath::Root;
+    objects(
+        reader,
+        &Section { map, path },
+        "services",
+        |reader, entry, path| build::read(reader, map, &entry.value, path),
+    )
 }
 
 /// Reads the top-level `x-shoal.on_failure`.
 fn on_failure(reader: &mut ModelReader<'_>, root: &Section<'_, '_>) -> Option<StackFailureAction> {
     let extension = reader.section(root, "x-shoal")?;
-    let action = reader.parse_key(&extension, "on_failure", |text| match text {
+    reader.parse(&extension, "on_failure", |text| match text {
         "pause" => Ok(StackFailureAction::Pause),
         "rollback" => Ok(StackFailureAction::Rollback),
         _ => Err(format!("invalid value {text:?}; expected pause or rollback")),
-    });
-    action.map(|at| at.value)
+    })
 }
 
 /// Returns whether the `active` profiles enable a service that has `profiles`.
@@ -162,38 +143,43 @@ fn remove_inactive(model: &mut ComposeModel, active: &[String]) {
     }
 }
 
-/// Calls `each` for every entry of the top-level mapping `key`.
-fn for_each(
+/// Reads each entry of the top-level mapping `key`.
+fn objects<T>(
     reader: &mut ModelReader<'_>,
     root: &Section<'_, '_>,
     key: &str,
-    mut each: impl FnMut(&mut ModelReader<'_>, &str, SourceSpan, &Node, KeyPath<'_>),
-) {
-    let Some((node, path)) = root.get(key) else { return };
-    if node.is_null() {
-        return;
-    }
+    read: impl Fn(&mut ModelReader<'_>, &Entry, KeyPath<'_>) -> Option<T>,
+) -> BTreeMap<String, T> {
+    let Some((node, path)) = root.get(key) else {
+        return BTreeMap::new();
+    };
     let Some(map) = node.as_map() else {
         reader.type_error(node, path, "a mapping of names");
-        return;
+        return BTreeMap::new();
     };
-    for entry in &map.entries {
-        each(reader, &entry.key, entry.span, &entry.value, path.key(&entry.key));
-    }
+    let object = |entry: &Entry| Some((entry.key.clone(), read(reader, entry, path.key(&entry.key))?));
+    map.entries.iter().filter_map(object).collect()
 }
 
 /// A YAML mapping with its key path.
-pub struct Section<'t, 'p> {
+struct Section<'t, 'p> {
     /// The mapping's entries.
-    pub map: &'t Map,
+    map: &'t Map,
     /// The key path, for diagnostics.
-    pub path: KeyPath<'p>,
+    path: KeyPath<'p>,
 }
 
 impl<'t> Section<'t, '_> {
-    /// Returns the value and path of `key`, even if the value is null.
-    pub fn get<'s>(&'s self, key: &'s str) -> Option<(&'t Node, KeyPath<'s>)> {
-        self.map.get(key).map(|node| (node, self.path.key(key)))
+    /// Returns the value and path of `key`. Null is treated as absent.
+    fn get<'s>(&'s self, key: &'s str) -> Option<(&'t Node, KeyPath<'s>)> {
+        let node = self.map.get(key).filter(|node| !node.is_null())?;
+        Some((node, self.path.key(key)))
+    }
+
+    /// Returns the location of `key` itself. Null is treated as absent.
+    fn key_span(&self, key: &str) -> Option<SourceSpan> {
+        let entry = self.map.entry(key).filter(|entry| !entry.value.is_null())?;
+        Some(entry.span)
     }
 }
 
@@ -211,7 +197,7 @@ impl ModelReader<'_> {
     /// Resolves a path from a Compose file: expands a leading `~` component to the caller's home directory,
     /// and joins relative paths to the project directory. `~user` is an ordinary file name.
     #[must_use]
-    pub fn resolve_path(&self, path: &str) -> PathBuf {
+    fn resolve_path(&self, path: &str) -> PathBuf {
         match (FilePath::new(path).strip_prefix("~"), (self.lookup)("HOME")) {
             (Ok(rest), Some(home)) => FilePath::new(&home).join(rest),
             _ => self.base.join(path),
@@ -219,7 +205,7 @@ impl ModelReader<'_> {
     }
 
     /// Reports a value of the wrong type.
-    pub fn type_error(&mut self, node: &Node, path: KeyPath<'_>, expected: &str) {
+    fn type_error(&mut self, node: &Node, path: KeyPath<'_>, expected: &str) {
         let message = match node.as_scalar() {
             Some(scalar) => format!("{} is not {expected}", describe_scalar(scalar)),
             None => format!("expected {expected}, found {}", node.type_name()),
@@ -228,47 +214,61 @@ impl ModelReader<'_> {
     }
 
     /// Reports an error.
-    pub fn error(&mut self, span: SourceSpan, path: KeyPath<'_>, message: impl Into<String>) {
-        self.findings
-            .push(Finding::error(path.to_string(), message).at(span));
+    fn error(&mut self, span: SourceSpan, path: KeyPath<'_>, message: impl Into<String>) {
+        self.findings.error(span, path, message);
+    }
+
+    /// Reports an error and returns `None`.
+    fn reject<T>(&mut self, span: SourceSpan, path: KeyPath<'_>, message: impl Into<String>) -> Option<T> {
+        self.error(span, path, message);
+        None
     }
 
     /// Reports a warning.
-    pub fn warning(&mut self, span: SourceSpan, path: KeyPath<'_>, message: impl Into<String>) {
-        self.findings
-            .push(Finding::warning(path.to_string(), message).at(span));
+    fn warning(&mut self, span: SourceSpan, path: KeyPath<'_>, message: impl Into<String>) {
+        self.findings.warning(span, path, message);
     }
 
     /// Reads the mapping at `key`. Null is treated as absent.
-    pub fn section<'t, 's>(&mut self, parent: &'s Section<'t, '_>, key: &'s str) -> Option<Section<'t, 's>> {
-        let (node, path) = parent.get(key).filter(|(node, _)| !node.is_null())?;
+    fn section<'t, 's>(&mut self, parent: &'s Section<'t, '_>, key: &'s str) -> Option<Section<'t, 's>> {
+        let (node, path) = parent.get(key)?;
         self.as_section(node, path)
     }
 
-    /// Like [`ModelReader::section`], but takes the entry instead of looking it up.
-    pub fn entry_section<'t, 's>(
-        &mut self,
-        parent: &'s Section<'t, '_>,
-        entry: &'t Entry,
-    ) -> Option<Section<'t, 's>> {
-        let node = Some(&entry.value).filter(|node| !node.is_null())?;
-        self.as_section(node, parent.path.key(&entry.key))
+    /// Like [`ModelReader::section`], but returns an empty section in place of a missing or invalid one.
+    fn section_or_empty<'t, 's>(&mut self, parent: &'s Section<'t, '_>, key: &'s str) -> Section<'t, 's> {
+        self.as_section_or_empty(parent.map.get(key), parent.path.key(key))
+    }
+
+    /// Like [`ModelReader::section_or_empty`], but takes the node instead of looking it up.
+    fn as_section_or_empty<'t, 's>(&mut self, node: Option<&'t Node>, path: KeyPath<'s>) -> Section<'t, 's> {
+        static EMPTY: Map = Map { entries: Vec::new() };
+        let node = node.filter(|node| !node.is_null());
+        let section = node.and_then(|node| self.as_section(node, path));
+        section.unwrap_or(Section { map: &EMPTY, path })
     }
 
     /// Returns `node` as a section, or reports that it is not a mapping.
-    pub fn as_section<'t, 's>(&mut self, node: &'t Node, path: KeyPath<'s>) -> Option<Section<'t, 's>> {
-        match node.as_map() {
-            Some(map) => Some(Section { map, path }),
-            None => {
-                self.type_error(node, path, "a mapping");
-                None
-            }
+    fn as_section<'t, 's>(&mut self, node: &'t Node, path: KeyPath<'s>) -> Option<Section<'t, 's>> {
+        if node.as_map().is_none() {
+            self.type_error(node, path, "a mapping");
         }
+        node.as_map().map(|map| Section { map, path })
+    }
+
+    /// Like [`ModelReader::parse_spanned`], but without the location.
+    fn parse<T, E: Display>(
+        &mut self,
+        parent: &Section<'_, '_>,
+        key: &str,
+        read: impl FnOnce(&str) -> Result<T, E>,
+    ) -> Option<T> {
+        self.parse_spanned(parent, key, read).map(|at| at.value)
     }
 
     /// Parses the scalar at `key` with `read`. A parse error is reported as the finding's message, so it
     /// should state the expected format.
-    pub fn parse_key<T, E: Display>(
+    fn parse_spanned<T, E: Display>(
         &mut self,
         parent: &Section<'_, '_>,
         key: &str,
@@ -278,9 +278,9 @@ impl ModelReader<'_> {
         self.value(node, path, read)
     }
 
-    /// Like [`ModelReader::parse_key`], but takes the node instead of looking it up. An empty string that `read`
+    /// Like [`ModelReader::parse_spanned`], but takes the node instead of looking it up. An empty string that `read`
     /// rejects is treated as absent.
-    pub fn value<T, E: Display>(
+    fn value<T, E: Display>(
         &mut self,
         node: &Node,
         path: KeyPath<'_>,
@@ -294,10 +294,7 @@ impl ModelReader<'_> {
             return None;
         };
         match read(&scalar.text) {
-            Ok(value) => Some(Spanned {
-                value,
-                span: node.span,
-            }),
+            Ok(value) => Some(node.span.wrap(value)),
             // Empty strings typically come from `${NAME:-}`.
             Err(_) if scalar.text.is_empty() => None,
             Err(error) => {
@@ -305,130 +302,144 @@ impl ModelReader<'_> {
                     Some(template) => format!("{error} (from {template})"),
                     None => error.to_string(),
                 };
-                self.error(node.span, path, message);
-                None
+                self.reject(node.span, path, message)
             }
         }
     }
 
     /// Reads a string with its location.
-    pub fn spanned_text(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<Spanned<String>> {
-        self.parse_key(parent, key, |text| Ok::<_, String>(text.to_owned()))
+    fn spanned_text(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<Spanned<String>> {
+        self.parse_spanned(parent, key, |text| Ok::<_, String>(text.to_owned()))
     }
 
     /// Reads a string.
-    pub fn text(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<String> {
+    fn text(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<String> {
         self.spanned_text(parent, key).map(|at| at.value)
     }
 
     /// Reads a boolean. Also accepts the YAML 1.1 forms, such as `yes` and `off`.
-    pub fn flag(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<bool> {
-        self.parse_key(parent, key, |text| match text.to_ascii_lowercase().as_str() {
+    fn flag(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<bool> {
+        self.parse(parent, key, |text| match text.to_ascii_lowercase().as_str() {
             "true" | "yes" | "y" | "on" => Ok(true),
             "false" | "no" | "n" | "off" => Ok(false),
             _ => Err(format!("{text:?} is not true or false")),
         })
-        .map(|at| at.value)
+    }
+
+    /// Reads a boolean that defaults to false.
+    fn is_true(&mut self, parent: &Section<'_, '_>, key: &str) -> bool {
+        self.flag(parent, key) == Some(true)
     }
 
     /// Reads an integer with its location.
-    pub fn spanned_number<T: FromStr>(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<Spanned<T>> {
-        self.parse_key(parent, key, |text| {
+    fn spanned_number<T: FromStr>(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<Spanned<T>> {
+        self.parse_spanned(parent, key, |text| {
             text.parse()
                 .map_err(|_| format!("{text:?} is not a non-negative integer"))
         })
     }
 
     /// Reads an integer.
-    pub fn number<T: FromStr>(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<T> {
+    fn number<T: FromStr>(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<T> {
         self.spanned_number(parent, key).map(|at| at.value)
     }
 
     /// Reads a duration, in milliseconds.
-    pub fn duration_ms(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<u64> {
-        self.parse_key(parent, key, crate::values::parse_duration_ms)
-            .map(|at| at.value)
+    fn duration_ms(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<u64> {
+        self.parse(parent, key, crate::values::parse_duration_ms)
     }
 
     /// Reads a size, in bytes.
-    pub fn bytes(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<u64> {
-        self.parse_key(parent, key, crate::values::parse_bytes)
-            .map(|at| at.value)
+    fn bytes(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<u64> {
+        self.parse(parent, key, crate::values::parse_bytes)
     }
 
-    /// Returns the items of the list at `key`. A null or absent value is an empty list.
-    pub fn items<'t>(&mut self, parent: &Section<'t, '_>, key: &str) -> &'t [Node] {
-        let Some((node, path)) = parent.get(key) else {
-            return &[];
-        };
-        self.list(node, path)
+    /// Reads each item of the list at `key`, and keeps those that `read` accepts. A null or absent value is an
+    /// empty list.
+    fn list<T>(
+        &mut self,
+        parent: &Section<'_, '_>,
+        key: &str,
+        read: impl FnMut(&mut Self, &Node, KeyPath<'_>) -> Option<T>,
+    ) -> Vec<T> {
+        let list = parent.get(key).map(|(node, path)| self.list_of(node, path, read));
+        list.unwrap_or_default()
     }
 
-    fn list<'t>(&mut self, node: &'t Node, path: KeyPath<'_>) -> &'t [Node] {
-        match node.as_list() {
-            Some(items) => items,
-            None if node.is_null() => &[],
-            None => {
-                self.type_error(node, path, "a list");
-                &[]
-            }
-        }
-    }
-
-    /// Reads a list of strings with their locations.
-    pub fn spanned_texts(&mut self, parent: &Section<'_, '_>, key: &str) -> Vec<Spanned<String>> {
-        parent
-            .get(key)
-            .map_or_else(Vec::new, |(node, path)| self.spanned_texts_of(node, path))
-    }
-
-    /// Like [`ModelReader::spanned_texts`], but takes the node instead of looking it up.
-    pub fn spanned_texts_of(&mut self, node: &Node, path: KeyPath<'_>) -> Vec<Spanned<String>> {
-        let items = self.list(node, path);
-        let mut texts = Vec::with_capacity(items.len());
-        for (index, item) in items.iter().enumerate() {
-            match item.as_scalar() {
-                Some(scalar) => texts.push(Spanned {
-                    value: scalar.text.clone(),
-                    span: item.span,
-                }),
-                None => self.type_error(item, path.item(index), "a single value"),
-            }
-        }
-        texts
-    }
-
-    /// Reads a list of strings.
-    pub fn texts(&mut self, parent: &Section<'_, '_>, key: &str) -> Vec<String> {
-        self.spanned_texts(parent, key)
-            .into_iter()
-            .map(|at| at.value)
+    /// Like [`ModelReader::list`], but takes the node instead of looking it up.
+    fn list_of<T>(
+        &mut self,
+        node: &Node,
+        path: KeyPath<'_>,
+        mut read: impl FnMut(&mut Self, &Node, KeyPath<'_>) -> Option<T>,
+    ) -> Vec<T> {
+        let items = self.items(node, path).iter().enumerate();
+        items
+            .filter_map(|(index, item)| read(self, item, path.item(index)))
             .collect()
     }
 
+    /// Returns the items of a list, or reports that `node` is neither a list nor null.
+    fn items<'t>(&mut self, node: &'t Node, path: KeyPath<'_>) -> &'t [Node] {
+        if node.as_list().is_none() && !node.is_null() {
+            self.type_error(node, path, "a list");
+        }
+        node.as_list().unwrap_or_default()
+    }
+
+    /// Returns the text of a scalar with its location, or reports that `node` is not a scalar.
+    fn as_text(&mut self, node: &Node, path: KeyPath<'_>) -> Option<Spanned<String>> {
+        if node.as_scalar().is_none() {
+            self.type_error(node, path, "a single value");
+        }
+        node.as_scalar().map(|scalar| node.span.wrap(scalar.text.clone()))
+    }
+
+    /// Reads a list of strings with their locations.
+    fn spanned_texts(&mut self, parent: &Section<'_, '_>, key: &str) -> Vec<Spanned<String>> {
+        self.list(parent, key, Self::as_text)
+    }
+
+    /// Reads a list of strings.
+    fn texts(&mut self, parent: &Section<'_, '_>, key: &str) -> Vec<String> {
+        self.list(parent, key, |reader, item, path| {
+            Some(reader.as_text(item, path)?.value)
+        })
+    }
+
+    /// Reads a list of strings and parses each with `read`. A parse error is reported as the finding's
+    /// message, under the key path of the list.
+    fn parse_texts<T>(
+        &mut self,
+        parent: &Section<'_, '_>,
+        key: &str,
+        read: impl Fn(&Self, &str) -> Result<T, String>,
+    ) -> Vec<T> {
+        self.list(parent, key, |reader, item, path| {
+            match reader.as_text(item, path).map(|text| read(reader, &text.value))? {
+                Ok(value) => Some(value),
+                Err(message) => reader.reject(item.span, parent.path.key(key), message),
+            }
+        })
+    }
+
     /// Reads a mapping of strings. Null values become empty strings.
-    pub fn text_map(&mut self, parent: &Section<'_, '_>, key: &str) -> BTreeMap<String, String> {
-        let Some(section) = self.section(parent, key) else {
-            return BTreeMap::new();
-        };
+    fn text_map(&mut self, parent: &Section<'_, '_>, key: &str) -> BTreeMap<String, String> {
+        let section = self.section_or_empty(parent, key);
         let mut out = BTreeMap::new();
-        for entry in &section.map.entries {
-            let value = match entry.value.as_scalar() {
-                Some(scalar) => scalar.text.clone(),
-                None if entry.value.is_null() => String::new(),
-                None => {
-                    self.type_error(&entry.value, section.path.key(&entry.key), "a single value");
-                    continue;
-                }
-            };
-            out.insert(entry.key.clone(), value);
+        for Entry { key, value, .. } in &section.map.entries {
+            if value.is_null() {
+                out.insert(key.clone(), String::new());
+            } else if let Some(text) = self.as_text(value, section.path.key(key)) {
+                out.insert(key.clone(), text.value);
+            }
         }
         out
     }
 
     /// Reads permission bits. As in Docker, an unquoted number without a leading zero is decimal, and any
     /// other value is octal.
-    pub fn file_mode(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<u32> {
+    fn file_mode(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<u32> {
         /// Common modes. Written in decimal, they are almost certainly missing the leading zero.
         const COMMON_OCTAL_MODES: [u32; 14] = [
             400, 440, 444, 500, 550, 555, 600, 640, 644, 660, 700, 755, 777, 1777,
@@ -437,20 +448,11 @@ impl ModelReader<'_> {
         let is_decimal = node
             .as_scalar()
             .is_some_and(|scalar| scalar.style == QuoteStyle::Plain && !scalar.text.starts_with('0'));
-        let mode = self
-            .value(node, path, |text| {
-                let mode =
-                    u32::from_str_radix(text.trim_start_matches("0o"), if is_decimal { 10 } else { 8 });
-                let mode = mode.ok().filter(|mode| *mode <= 0o7777);
-                mode.ok_or_else(|| format!("{text:?} is not a file mode; expected octal bits such as 0440"))
-            })?
-            .value;
+        let radix = if is_decimal { 10 } else { 8 };
+        let mode = self.parse(parent, key, |text| crate::values::parse_file_mode(text, radix))?;
         if is_decimal && COMMON_OCTAL_MODES.contains(&mode) {
-            self.warning(
-                node.span,
-                path,
-                format!("{mode} is decimal and means 0{mode:o}; write 0{mode} for octal mode bits"),
-            );
+            let message = format!("{mode} is decimal and means 0{mode:o}; write 0{mode} for octal mode bits");
+            self.warning(node.span, path, message);
         }
         Some(mode)
     }

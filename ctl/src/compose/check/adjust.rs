@@ -4,91 +4,69 @@
 use std::collections::HashSet;
 
 use shoal_proto::object::service::SLOT_ATTEMPTS_MAX;
+use shoal_proto::spec::resources::ResourceSpec;
 
 use super::ports;
-use crate::compose::finding::{Finding, Findings};
-use crate::compose::model::{ComposeModel, Service, ServiceMode};
+use crate::compose::finding::Findings;
+use crate::compose::model::{ComposeModel, Service};
 
 pub(super) fn apply(model: &mut ComposeModel, findings: &mut Findings) {
     for (name, service) in &mut model.services {
-        for (key, message) in clamp_limits(service) {
-            findings
-                .push(Finding::warning(format!("services.{name}.deploy.{key}"), message).at(service.span));
-        }
+        clamp_limits(name, service, findings);
     }
     ports::drop_unreachable(model, findings);
     for (name, other) in find_cycle_edges(model) {
-        let dependency = model
-            .services
-            .get_mut(&name)
-            .and_then(|service| service.depends_on.remove(&other));
+        let service = model.services.get_mut(&name);
+        let dependency = service.and_then(|service| service.depends_on.remove(&other));
         if let Some(dependency) = dependency {
             let message =
                 format!("{name} and {other} form a dependency cycle, so this dependency is ignored");
-            findings.push(
-                Finding::warning(format!("services.{name}.depends_on.{other}"), message).at(dependency.span),
+            findings.warning(
+                dependency.span,
+                format!("services.{name}.depends_on.{other}"),
+                message,
             );
         }
     }
 }
 
-/// Clamps or clears out-of-range `deploy` settings. Returns the key and a warning for each adjustment.
-fn clamp_limits(service: &mut Service) -> Vec<(&'static str, String)> {
-    let deploy = &mut service.deploy;
-    let mut adjusted = Vec::new();
+/// Clamps or clears out-of-range `deploy` settings.
+fn clamp_limits(name: &str, service: &mut Service, findings: &mut Findings) {
+    let span = service.span;
+    let mut warn =
+        |key: &str, message: &str| findings.warning(span, format!("services.{name}.deploy.{key}"), message);
+    let ResourceSpec { reservations, limits } = &mut service.template.resources;
     for (key, reserved, limit) in [
-        (
-            "resources.reservations.memory",
-            &mut deploy.reservations.memory_bytes,
-            deploy.limits.memory_bytes,
-        ),
-        (
-            "resources.reservations.cpus",
-            &mut deploy.reservations.nano_cpus,
-            deploy.limits.nano_cpus,
-        ),
+        ("memory", &mut reservations.memory_bytes, limits.memory_bytes),
+        ("cpus", &mut reservations.nano_cpus, limits.nano_cpus),
     ] {
         if limit > 0 && *reserved > limit {
             *reserved = limit;
-            adjusted.push((
-                key,
-                "is above the limit, so only the limit is reserved".to_owned(),
-            ));
+            let message = "is above the limit, so only the limit is reserved";
+            warn(&format!("resources.reservations.{key}"), message);
         }
     }
-    let is_global = deploy
-        .mode
-        .as_ref()
-        .is_some_and(|mode| matches!(mode.value, ServiceMode::Global | ServiceMode::GlobalJob));
-    if is_global && std::mem::take(&mut deploy.max_per_node) > 0 {
-        adjusted.push((
-            "placement.max_replicas_per_node",
-            "is ignored: a global service runs once on every node".to_owned(),
-        ));
+    let is_global = service.settings.mode.scale().is_none();
+    if is_global && std::mem::take(&mut service.template.placement.max_replicas_per_node) > 0 {
+        let message = "is ignored: a global service runs once on every node";
+        warn("placement.max_replicas_per_node", message);
     }
     let attempts_max = SLOT_ATTEMPTS_MAX as u64 - 1;
-    if let Some(restart) = deploy
-        .restart
-        .as_mut()
-        .filter(|restart| restart.window_ms > 0 && restart.max_attempts > attempts_max)
+    if let Some(restart) = &mut service.restart
+        && restart.window_ms > 0
+        && restart.max_attempts > attempts_max
     {
         restart.max_attempts = attempts_max;
-        adjusted.push((
-            "restart_policy.max_attempts",
-            format!("is reduced to {attempts_max}, the maximum when a window is set"),
-        ));
+        let message = format!("is reduced to {attempts_max}, the maximum when a window is set");
+        warn("restart_policy.max_attempts", &message);
     }
-    adjusted
 }
 
 /// Returns the `depends_on` edges that close a cycle, as `(service, dependency)` pairs.
 fn find_cycle_edges(model: &ComposeModel) -> Vec<(String, String)> {
     let dependencies = |name: &str| {
-        model
-            .services
-            .get(name)
-            .into_iter()
-            .flat_map(|service| service.depends_on.keys())
+        let service = model.services.get(name).into_iter();
+        service.flat_map(|service| service.depends_on.keys())
     };
     let (mut back_edges, mut visited, mut on_path) = (Vec::new(), HashSet::new(), HashSet::new());
     for start in model.services.keys() {

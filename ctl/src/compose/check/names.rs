@@ -1,14 +1,11 @@
 //! Validates the names of stacks, services, secrets, configs and images.
 
-use crate::compose::finding::{Finding, Findings};
-use crate::compose::model::{ComposeModel, Ownership};
+use shoal_proto::limits::SERVICE_NAME_MAX;
+
+use crate::compose::finding::Findings;
+use crate::compose::model::{CONTENT_NAME_MAX, ComposeModel, Service, full_name};
 use crate::compose::source::SourceSpan;
 use crate::image;
-
-/// Maximum length of a service name including the stack prefix. The name is used as a DNS label.
-const SERVICE_NAME_MAX: usize = 63;
-/// Maximum length of a secret or config name, as in Swarm.
-const CONTENT_NAME_MAX: usize = 64;
 
 /// The error for an invalid stack name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -46,23 +43,19 @@ pub(super) fn check(model: &ComposeModel, stack: &str, findings: &mut Findings) 
         let key = format!("services.{name}");
         if !is_dns_name(name) {
             let message = format!("invalid service name {name:?}; expected letters, digits, _ and -");
-            findings.push(Finding::error(&key, message).at(service.span));
+            findings.error(service.span, &key, message);
         } else if full_name.len() > SERVICE_NAME_MAX {
             let message = format!(
                 "{full_name} has {} characters, the limit is {SERVICE_NAME_MAX}",
                 full_name.len()
             );
-            findings.push(Finding::error(&key, message).at(service.span));
+            findings.error(service.span, &key, message);
         }
         check_image(name, service, findings);
     }
     for (kind, contents) in [("secrets", &model.secrets), ("configs", &model.configs)] {
         for (name, content) in contents {
-            let full_name = match (&content.name, content.owner) {
-                (Some(name), _) => name.clone(),
-                (None, Ownership::External) => name.clone(),
-                (None, Ownership::Stack) => format!("{stack}_{name}"),
-            };
+            let full_name = full_name(stack, name, content.name.as_deref(), content.owner);
             check_content_name(&full_name, &format!("{kind}.{name}"), content.span, findings);
         }
     }
@@ -74,29 +67,26 @@ fn check_content_name(full_name: &str, key: &str, span: SourceSpan, findings: &m
         let message = format!(
             "invalid name {full_name:?}; expected up to {CONTENT_NAME_MAX} letters, digits, - _ and ."
         );
-        findings.push(Finding::error(key, message).at(span));
+        findings.error(span, key, message);
     }
 }
 
-fn check_image(name: &str, service: &crate::compose::model::Service, findings: &mut Findings) {
-    let key = format!("services.{name}.image");
-    let Some(image) = &service.image else {
-        let finding = match service.build {
-            Some(span) => {
-                let message = "the cluster does not build images; set image: to an image in a registry, or deploy \
+fn check_image(name: &str, service: &Service, findings: &mut Findings) {
+    match (&service.image, service.build) {
+        (None, None) => findings.error(service.span, format!("services.{name}"), "image: is missing"),
+        (None, Some(span)) => {
+            let message = "the cluster does not build images; set image: to an image in a registry, or deploy \
                  with --build --push (or --build --ship if there is no registry)";
-                Finding::error(format!("services.{name}.build"), message).at(span)
+            findings.error(span, format!("services.{name}.build"), message);
+        }
+        (Some(image), build) => {
+            if let Some(span) = build {
+                let message = format!("build: is ignored without --build, {} is used", image.value);
+                findings.warning(span, format!("services.{name}.build"), message);
             }
-            None => Finding::error(format!("services.{name}"), "image: is missing").at(service.span),
-        };
-        findings.push(finding);
-        return;
-    };
-    if let Some(span) = service.build {
-        let message = format!("build: is ignored without --build, {} is used", image.value);
-        findings.push(Finding::warning(format!("services.{name}.build"), message).at(span));
-    }
-    if let Err(message) = image::validate(&image.value) {
-        findings.push(Finding::error(key, message).at(image.span));
+            if let Err(message) = image::validate(&image.value) {
+                findings.error(image.span, format!("services.{name}.image"), message);
+            }
+        }
     }
 }

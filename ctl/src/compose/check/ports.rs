@@ -3,36 +3,32 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::object::service::{EndpointMode, addresses_overlap};
+use shoal_proto::object::service::{NetworkTarget, addresses_overlap};
 
 use crate::compose::finding::{Finding, Findings};
-use crate::compose::model::{ComposeModel, NetworkMode, Ownership, Port, PortMode, Service, Spanned};
-use crate::compose::source::SourceSpan;
+use crate::compose::model::{ComposeModel, Ownership, Port, PortMode, Service, Spanned};
+use crate::values::network_target;
 
 /// A service name and one of its published ports.
 type PublishedPort<'a> = (&'a str, &'a Spanned<Port>);
 
 /// Reports unusable ingress ports and conflicts between published ports.
 pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
-    let mut seen: BTreeMap<(u16, String), Vec<PublishedPort<'_>>> = BTreeMap::new();
+    let mut seen: BTreeMap<_, Vec<PublishedPort<'_>>> = BTreeMap::new();
     for (name, service) in &model.services {
         reject_dnsrr_ingress(name, service, findings);
         for port in &service.ports {
-            let Some(published) = port.value.published else {
+            let (published, protocol) = (port.value.spec.published_port, port.value.spec.protocol);
+            if published == 0 {
                 continue;
-            };
-            let others = seen
-                .entry((published, port.value.protocol.to_string()))
-                .or_default();
+            }
+            let others = seen.entry((published, protocol)).or_default();
             if let Some((other, first)) = others
                 .iter()
                 .find(|(other, first)| conflicts(name, port, other, first))
             {
-                let message = format!(
-                    "port {published}/{} is already published by {}",
-                    port.value.protocol,
-                    if *other == name { "this service" } else { other }
-                );
+                let owner = if *other == name { "this service" } else { other };
+                let message = format!("port {published}/{protocol} is already published by {owner}");
                 let finding = Finding::error(format!("services.{name}.ports"), message).at(port.span);
                 findings.push(finding.with_related(first.span, "published here"));
             }
@@ -44,14 +40,7 @@ pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
 /// Rejects the ingress ports of a `dnsrr` service. The routing mesh forwards to the service's virtual IP, and
 /// such a service has none.
 fn reject_dnsrr_ingress(name: &str, service: &Service, findings: &mut Findings) {
-    let Some(dnsrr) = service
-        .deploy
-        .endpoint
-        .as_ref()
-        .filter(|mode| mode.value == EndpointMode::DnsRoundRobin)
-    else {
-        return;
-    };
+    let Some(dnsrr) = service.dnsrr else { return };
     for port in service
         .ports
         .iter()
@@ -59,7 +48,7 @@ fn reject_dnsrr_ingress(name: &str, service: &Service, findings: &mut Findings) 
     {
         let message = "a dnsrr service has no virtual IP, so it cannot publish ingress ports; use mode: host";
         let finding = Finding::error(format!("services.{name}.ports"), message).at(port.span);
-        findings.push(finding.with_related(dnsrr.span, "dnsrr is set here"));
+        findings.push(finding.with_related(dnsrr, "dnsrr is set here"));
     }
 }
 
@@ -71,12 +60,14 @@ pub(super) fn drop_unreachable(model: &mut ComposeModel, findings: &mut Findings
         .map(|service| special_network_mode(model, service))
         .collect();
     for ((name, service), mode) in model.services.iter_mut().zip(modes) {
-        let Some((mode, span)) = mode else { continue };
-        let message = match mode {
-            NetworkMode::Host => {
+        let Some(Spanned { value, span }) = mode else {
+            continue;
+        };
+        let message = match value {
+            NetworkTarget::Host => {
                 "is ignored: the tasks use the host network and listen directly on their own ports"
             }
-            NetworkMode::None => "is ignored: the tasks have no network",
+            _ => "is ignored: the tasks have no network",
         };
         for port in service
             .ports
@@ -90,26 +81,21 @@ pub(super) fn drop_unreachable(model: &mut ComposeModel, findings: &mut Findings
 
 /// Returns the service's `host` or `none` network mode, if any. It is set by `network_mode:` or by an
 /// external network of that name.
-fn special_network_mode(model: &ComposeModel, service: &Service) -> Option<(NetworkMode, SourceSpan)> {
-    if let Some(mode) = &service.network_mode {
-        return Some((mode.value, mode.span));
-    }
-    service.networks.iter().find_map(|(key, attachment)| {
+fn special_network_mode(model: &ComposeModel, service: &Service) -> Option<Spanned<NetworkTarget>> {
+    let external = service.networks.iter().find_map(|(key, attachment)| {
         let network = model.networks.get(key)?;
-        let name = network.name.as_deref().unwrap_or(key);
-        let mode = match name {
-            "host" => NetworkMode::Host,
-            "none" => NetworkMode::None,
-            _ => return None,
-        };
-        (network.owner == Ownership::External).then_some((mode, attachment.span))
-    })
+        let target = network_target(network.name.as_deref().unwrap_or(key));
+        let is_predefined =
+            network.owner == Ownership::External && !matches!(target, NetworkTarget::Named(_));
+        is_predefined.then(|| attachment.span.wrap(target))
+    });
+    service.network_mode.clone().or(external)
 }
 
 /// Returns whether two entries with the same published port and protocol conflict. Host-mode ports of
 /// different services do not, because the scheduler places those tasks on different nodes.
 fn conflicts(name: &str, port: &Spanned<Port>, other: &str, first: &Spanned<Port>) -> bool {
-    let same_address = addresses_overlap(port.value.host_ip, first.value.host_ip);
+    let same_address = addresses_overlap(port.value.spec.host_ip, first.value.spec.host_ip);
     let both_host = port.value.mode == PortMode::Host && first.value.mode == PortMode::Host;
     let is_repeated = name == other && port.value == first.value;
     same_address && !is_repeated && (name == other || !both_host)

@@ -9,10 +9,9 @@ use shoal_proto::object::stack::{ContentSpec, StackSpec};
 use shoal_proto::spec::container::{ConfigUse, FileTarget, SecretUse};
 
 use super::{Converter, WritableDirectory};
-use crate::compose::model::{Content, ContentReference, LocalFile, MountSource, Ownership, Service, Spanned};
-
-/// Maximum length of a config or secret name.
-const NAME_MAX: usize = 64;
+use crate::compose::model::{
+    CONTENT_NAME_MAX, Content, ContentReference, LocalFile, MountSource, Service, Spanned, full_name,
+};
 
 impl Converter<'_> {
     /// Returns the specs of the stack's own secrets or configs, and the names of the external ones. Adds the
@@ -23,21 +22,25 @@ impl Converter<'_> {
         blobs: &mut BTreeMap<Digest, Vec<u8>>,
     ) -> (Vec<ContentSpec>, Vec<String>) {
         let (mut specs, mut external) = (Vec::new(), Vec::new());
-        for (key, content_name) in contents {
-            let name = self.full_name(key, content_name.name.as_ref(), content_name.owner);
-            match &content_name.bytes {
-                None => external.push(name),
-                Some(bytes) => {
-                    let digest = Digest::of(bytes);
-                    specs.push(ContentSpec {
-                        name,
-                        labels: self.with_stack_label(&content_name.labels),
-                        digest,
-                        form: content_name.form,
-                    });
-                    blobs.entry(digest).or_insert_with(|| bytes.to_vec());
-                }
-            }
+        for (key, content) in contents {
+            let name = full_name(self.stack, key, content.name.as_deref(), content.owner);
+            let Some(bytes) = &content.bytes else {
+                external.push(name);
+                continue;
+            };
+            let digest = Digest::of(bytes);
+            specs.push(ContentSpec {
+                name,
+                labels: content
+                    .labels
+                    .clone()
+                    .into_iter()
+                    .chain(self.stack_label())
+                    .collect(),
+                digest,
+                form: content.form,
+            });
+            blobs.entry(digest).or_insert_with(|| bytes.to_vec());
         }
         (specs, external)
     }
@@ -57,7 +60,7 @@ impl Converter<'_> {
             let digest = Digest::of(&local.bytes);
             specs.push(ContentSpec {
                 name,
-                labels: self.with_stack_label(&BTreeMap::new()),
+                labels: self.stack_label().into(),
                 digest,
                 form: ContentForm::Plain,
             });
@@ -73,7 +76,7 @@ impl Converter<'_> {
             .flat_map(|(key, service)| service.mounts.iter().map(move |mount| (key, &mount.value)));
         let writable = mounts.filter_map(|(key, mount)| match &mount.source {
             MountSource::Directory(directory) if !mount.read_only => Some(WritableDirectory {
-                service: format!("{}_{key}", self.stack),
+                service: self.prefixed(key),
                 source: directory.source.clone(),
                 target: mount.target.clone(),
             }),
@@ -91,130 +94,81 @@ impl Converter<'_> {
         let path = Digest::of(local.source.as_bytes());
         let short = data_encoding::HEXLOWER.encode(&path.as_bytes()[..4]);
         let mut name = format!("{}_file_{short}_{base}", self.stack);
-        name.truncate(NAME_MAX);
+        name.truncate(CONTENT_NAME_MAX);
         name
     }
 
     /// Returns a service's secret references, including mounted local files that only their owner may read.
     pub(super) fn secrets(&self, service: &Service) -> Vec<SecretUse> {
-        let to_use = |reference: &Spanned<ContentReference>| {
-            let declared = self.model.secrets.get(&reference.value.source);
-            let name = self.content_name(&reference.value.source, declared);
-            SecretUse {
-                name,
-                secret: None,
-                version: None,
-                file: reference_target(&reference.value),
-            }
-        };
         let private = local_files(service).filter(|(_, local)| local.owner.is_some());
-        let shipped = private.map(|(target, local)| SecretUse {
-            name: self.local_file_name(local),
+        let files = self.files(&service.secrets, &self.model.secrets, private);
+        let to_use = |(name, file)| SecretUse {
+            name,
             secret: None,
             version: None,
-            file: local_file_target(target, local),
-        });
-        let mut uses: Vec<SecretUse> = service.secrets.iter().map(to_use).chain(shipped).collect();
-        // Sort, so that reordering the entries in the Compose file does not restart the tasks.
-        uses.sort_by(|a, b| (&a.name, &a.file.path).cmp(&(&b.name, &b.file.path)));
-        uses
+            file,
+        };
+        files.into_iter().map(to_use).collect()
     }
 
     /// Returns a service's config references, including mounted local files that are not shipped as secrets.
     pub(super) fn configs(&self, service: &Service) -> Vec<ConfigUse> {
-        let to_use = |reference: &Spanned<ContentReference>| {
-            let declared = self.model.configs.get(&reference.value.source);
-            let name = self.content_name(&reference.value.source, declared);
-            ConfigUse {
-                name,
-                config: None,
-                version: None,
-                file: reference_target(&reference.value),
-            }
-        };
         let public = local_files(service).filter(|(_, local)| local.owner.is_none());
-        let shipped = public.map(|(target, local)| ConfigUse {
-            name: self.local_file_name(local),
+        let files = self.files(&service.configs, &self.model.configs, public);
+        let to_use = |(name, file)| ConfigUse {
+            name,
             config: None,
             version: None,
-            file: local_file_target(target, local),
-        });
-        let mut uses: Vec<ConfigUse> = service.configs.iter().map(to_use).chain(shipped).collect();
-        uses.sort_by(|a, b| (&a.name, &a.file.path).cmp(&(&b.name, &b.file.path)));
-        uses
+            file,
+        };
+        files.into_iter().map(to_use).collect()
     }
 
-    fn content_name(&self, key: &str, declared: Option<&Content>) -> String {
-        let owner = declared.map_or(Ownership::Stack, |content_name| content_name.owner);
-        self.full_name(
-            key,
-            declared.and_then(|content_name| content_name.name.as_ref()),
-            owner,
-        )
+    /// Returns the full name and the file of each reference and each shipped file. They are sorted, so that
+    /// reordering the entries in the Compose file does not restart the tasks.
+    fn files<'f>(
+        &self,
+        references: &[Spanned<ContentReference>],
+        declared: &BTreeMap<String, Content>,
+        shipped: impl Iterator<Item = (String, &'f LocalFile)>,
+    ) -> Vec<(String, FileTarget)> {
+        let mut files = Vec::new();
+        for ContentReference { source, file } in references.iter().map(|at| &at.value) {
+            let name = match declared.get(source) {
+                Some(content) => full_name(self.stack, source, content.name.as_deref(), content.owner),
+                None => self.prefixed(source),
+            };
+            files.push((name, file.clone()));
+        }
+        for (path, local) in shipped {
+            let owner = local.owner.map(|(uid, gid)| (uid.to_string(), gid.to_string()));
+            let ((uid, gid), mode) = (owner.unwrap_or_default(), local.mode);
+            files.push((self.local_file_name(local), FileTarget { path, uid, gid, mode }));
+        }
+        files.sort_by(|a, b| (&a.0, &a.1.path).cmp(&(&b.0, &b.1.path)));
+        files
     }
 }
 
 /// Returns the local files that a service mounts, each with its path in the container. A nested mount hides
 /// the files of a directory at and below its target.
 fn local_files(service: &Service) -> impl Iterator<Item = (String, &LocalFile)> {
-    let mounts = || service.mounts.iter().map(|mount| &mount.value);
-    let references = || {
-        service
-            .secrets
-            .iter()
-            .chain(&service.configs)
-            .filter_map(|reference| reference.value.target.as_deref())
-    };
-    mounts().flat_map(move |mount| match &mount.source {
-        MountSource::File(local) => vec![(mount.target.clone(), local)],
+    service.mounts.iter().flat_map(|mount| match &mount.value.source {
+        MountSource::Node(_) => Vec::new(),
+        MountSource::File(local) => vec![(mount.value.target.clone(), local)],
         MountSource::Directory(directory) => {
-            let root = mount.target.trim_end_matches('/');
-            let targets = mounts()
-                .map(|other| other.target.as_str())
-                .chain(references())
+            let root = mount.value.target.trim_end_matches('/');
+            let references = service.secrets.iter().chain(&service.configs);
+            let mounts = service.mounts.iter().map(|other| &other.value.target);
+            let targets = mounts
+                .chain(references.map(|at| &at.value.file.path))
                 .map(Path::new);
-            let nested_targets: Vec<&Path> = targets
-                .filter(|target| target.starts_with(root) && *target != Path::new(root))
-                .collect();
-            let files = directory
-                .files
-                .iter()
-                .map(|(relative, local)| (format!("{root}/{relative}"), local));
-            files
-                .filter(|(path, _)| {
-                    !nested_targets
-                        .iter()
-                        .any(|target| Path::new(path).starts_with(target))
-                })
-                .collect()
+            let is_nested = |target: &&Path| target.starts_with(root) && *target != Path::new(root);
+            let nested: Vec<&Path> = targets.filter(is_nested).collect();
+            let is_hidden = |path: &str| nested.iter().any(|target| Path::new(path).starts_with(target));
+            let files = directory.files.iter();
+            let files = files.map(|(relative, local)| (format!("{root}/{relative}"), local));
+            files.filter(|(path, _)| !is_hidden(path)).collect()
         }
-        MountSource::Bind { .. }
-        | MountSource::Volume { .. }
-        | MountSource::Tmpfs { .. }
-        | MountSource::Image { .. } => Vec::new(),
     })
-}
-
-/// Returns the path, owner and mode of a shipped file in the container.
-fn local_file_target(target: String, local: &LocalFile) -> FileTarget {
-    let owner = local.owner.map(|(uid, gid)| (uid.to_string(), gid.to_string()));
-    let (uid, gid) = owner.unwrap_or_default();
-    FileTarget {
-        path: target,
-        uid,
-        gid,
-        mode: local.mode,
-    }
-}
-
-fn reference_target(reference: &ContentReference) -> FileTarget {
-    FileTarget {
-        path: reference
-            .target
-            .clone()
-            .unwrap_or_else(|| reference.source.clone()),
-        uid: reference.uid.clone(),
-        gid: reference.gid.clone(),
-        mode: reference.mode,
-    }
 }

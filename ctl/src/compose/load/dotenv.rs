@@ -46,7 +46,7 @@ pub fn parse(sources: &Sources, file: FileId, lookup: Lookup<'_>, findings: &mut
                 if bytes > MAX_TOTAL_BYTES {
                     let message =
                         format!("the values in this file exceed the limit of {MAX_TOTAL_BYTES} bytes");
-                    findings.push(Finding::error("", message).at(variable.span));
+                    findings.error(variable.span, "", message);
                     break;
                 }
                 defined.insert(variable.name.clone(), variable.value.clone());
@@ -82,7 +82,7 @@ pub fn parse_raw(sources: &Sources, file: FileId, findings: &mut Findings) -> Ve
         };
         if name.is_empty() || name.contains(char::is_whitespace) {
             let message = "expected NAME=value, without whitespace in the name";
-            findings.push(Finding::error("", message).at(span));
+            findings.error(span, "", message);
             continue;
         }
         out.push(EnvEntry {
@@ -165,7 +165,7 @@ impl DotenvParser {
         })?;
         for unset in &expanded.unset {
             let message = format!("variable {unset} is not set; defaulting to an empty string");
-            findings.push(Finding::warning("", message).at(span));
+            findings.warning(span, "", message);
         }
         Ok(EnvEntry {
             name,

@@ -47,9 +47,7 @@ pub(super) fn expand(run: &mut LoadState<'_>, project: &Project, tree: &mut Node
             Ok(Some(included)) => import(run, map, included, node),
             // The errors in the included file have already been reported.
             Ok(None) => {}
-            Err(message) => run
-                .findings
-                .push(Finding::error(path.to_string(), message).at(node.span)),
+            Err(message) => run.findings.error(node.span, path, message),
         }
     }
 }

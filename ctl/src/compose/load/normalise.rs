@@ -162,7 +162,7 @@ fn list_to_map(node: &mut Node, shape: LongForm, path: KeyPath<'_>, findings: &m
     for (index, item) in items.iter().enumerate() {
         let Some(scalar) = item.as_scalar() else {
             let message = format!("expected a string, found {}", item.type_name());
-            findings.push(Finding::error(path.item(index).to_string(), message).at(item.span));
+            findings.error(item.span, path.item(index), message);
             continue;
         };
         let (key, mut value) = match scalar.text.split_once('=') {
@@ -216,7 +216,7 @@ fn normalise_hosts(node: &mut Node, path: KeyPath<'_>, findings: &mut Findings) 
             .and_then(|scalar| short_syntax::host(&scalar.text))
         else {
             let message = "expected name:address or name=address";
-            findings.push(Finding::error(path.item(index).to_string(), message).at(item.span));
+            findings.error(item.span, path.item(index), message);
             continue;
         };
         let address = with_tag_of(item, Node::text_at(item.span, address));

@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use super::file;
 use super::interpolate::UnsetPolicy;
-use crate::compose::finding::{Finding, Findings};
+use crate::compose::finding::Findings;
 use crate::compose::source::{FileId, MAX_FILE_BYTES, Sources};
 use crate::compose::yaml::parse;
 use crate::compose::yaml::tree::Node;
@@ -122,7 +122,7 @@ impl<'a> LoadState<'a> {
     fn accept(&mut self, tree: Node) -> Option<Node> {
         if tree.as_map().is_none() {
             let message = format!("expected a mapping with services:, found {}", tree.type_name());
-            self.findings.push(Finding::error("", message).at(tree.span));
+            self.findings.error(tree.span, "", message);
             return None;
         }
         self.count(&tree).then_some(tree)
@@ -146,7 +146,7 @@ impl<'a> LoadState<'a> {
                 format!("{MAX_BYTES} bytes")
             };
             let message = format!("the files exceed the combined limit of {excess}");
-            self.findings.push(Finding::error("", message).at(tree.span));
+            self.findings.error(tree.span, "", message);
         }
         fits
     }

@@ -229,7 +229,7 @@ fn shared_env_file_is_read_and_reported_once() {
     let loaded = loaded.unwrap();
     assert_eq!(loaded.report.sources.names().count(), 2);
     assert_eq!(loaded.report.findings.sorted().len(), 1);
-    assert_eq!(loaded.model.services["s9"].environment["A"], Some(String::new()));
+    assert_eq!(loaded.model.services["s9"].template.container.env[0], "A=");
 }
 
 #[test]

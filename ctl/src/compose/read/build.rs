@@ -54,12 +54,9 @@ pub(super) fn read(
     let entry = map.entry("build").filter(|entry| !entry.value.is_null())?;
     let section = &reader.as_section(&entry.value, path.key("build"))?;
     for key in ["privileged", "isolation"] {
-        if let Some(entry) = section.map.entry(key).filter(|entry| !entry.value.is_null()) {
-            reader.error(
-                entry.span,
-                section.path.key(key),
-                "`docker build` has no such option; remove it",
-            );
+        if let Some(span) = section.key_span(key) {
+            let message = "`docker build` has no such option; remove it";
+            reader.error(span, section.path.key(key), message);
         }
     }
     let context = reader.text(section, "context").unwrap_or_else(|| ".".to_owned());
@@ -107,16 +104,9 @@ fn platforms(
     service: &Section<'_, '_>,
     section: &Section<'_, '_>,
 ) -> (Vec<String>, Vec<Platform>) {
-    let (mut names, mut platforms) = (Vec::new(), Vec::new());
-    for platform in reader.spanned_texts(section, "platforms") {
-        match super::service::parse_platform(&platform.value) {
-            Ok(parsed) => {
-                names.push(platform.value);
-                platforms.push(parsed);
-            }
-            Err(message) => reader.error(platform.span, section.path.key("platforms"), message),
-        }
-    }
+    let parse = |name: &str| Ok((name.to_owned(), super::service::parse_platform(name)?));
+    let listed = reader.parse_texts(section, "platforms", |_, name| parse(name));
+    let (names, platforms): (Vec<_>, Vec<_>) = listed.into_iter().unzip();
     let service_platform = reader.spanned_text(service, "platform");
     // An invalid `platform:` is reported when the service itself is read.
     let service_platform =
@@ -150,7 +140,7 @@ fn options(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> Vec<Strin
         }
     }
     for (key, option) in [("no_cache", "--no-cache"), ("pull", "--pull")] {
-        if reader.flag(section, key) == Some(true) {
+        if reader.is_true(section, key) {
             out.push(option.to_owned());
         }
     }
@@ -169,9 +159,7 @@ fn build_args(
     environment: &mut BTreeMap<String, String>,
 ) -> Vec<String> {
     let mut out = Vec::new();
-    let Some(args) = reader.section(section, "args") else {
-        return out;
-    };
+    let args = reader.section_or_empty(section, "args");
     for entry in &args.map.entries {
         let name = &entry.key;
         let given = match entry.value.as_scalar() {
@@ -229,9 +217,7 @@ fn contexts(
     bases: &mut BTreeMap<String, String>,
 ) -> Vec<String> {
     let mut out = Vec::new();
-    let Some(contexts) = reader.section(section, "additional_contexts") else {
-        return out;
-    };
+    let contexts = reader.section_or_empty(section, "additional_contexts");
     let services = root.get("services").and_then(Node::as_map);
     for entry in &contexts.map.entries {
         let (name, path) = (&entry.key, contexts.path.key(&entry.key));
@@ -252,11 +238,8 @@ fn contexts(
         } else if let Some(image) = given("image").and_then(Node::as_scalar) {
             out.push(format!("--build-context={name}=docker-image://{}", image.text));
         } else {
-            reader.error(
-                value.span,
-                path,
-                format!("service {service} does not exist or has no image"),
-            );
+            let message = format!("service {service} does not exist or has no image");
+            reader.error(value.span, path, message);
         }
     }
     out
@@ -271,8 +254,10 @@ fn secrets(
 ) -> Vec<String> {
     let declared = root.get("secrets").and_then(Node::as_map);
     let mut out = Vec::new();
-    for item in reader.items(section, "secrets") {
-        let path = section.path.key("secrets");
+    let Some((node, path)) = section.get("secrets") else {
+        return out;
+    };
+    for item in reader.items(node, path) {
         let text = |key: &str| {
             item.as_map()
                 .and_then(|map| map.get(key))

@@ -12,7 +12,7 @@ use super::{ModelReader, Section};
 use crate::compose::model::{Content, Ownership, Spanned};
 use crate::compose::source::SourceSpan;
 use crate::compose::yaml::key_path::KeyPath;
-use crate::compose::yaml::tree::Node;
+use crate::compose::yaml::tree::Entry;
 use crate::content_template;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,10 +40,10 @@ impl SecretOrConfig {
 pub(super) fn read(
     reader: &mut ModelReader<'_>,
     kind: SecretOrConfig,
-    span: SourceSpan,
-    node: &Node,
+    entry: &Entry,
     path: KeyPath<'_>,
 ) -> Content {
+    let (span, node) = (entry.span, &entry.value);
     let mut content = Content {
         span,
         name: None,
@@ -95,8 +95,7 @@ fn bytes(
         (None, Some(variable), None) => {
             let Some(value) = reader.variable(variable.span, &variable.value) else {
                 let message = format!("variable {} is not set", variable.value);
-                reader.error(variable.span, section.path.key("environment"), message);
-                return None;
+                return reader.reject(variable.span, section.path.key("environment"), message);
             };
             (value.into_bytes().into(), variable.span)
         }
@@ -112,22 +111,16 @@ fn bytes(
             return None;
         }
         _ => {
-            reader.error(
-                span,
-                section.path,
-                format!("has several sources; keep one of {}", kind.allowed_sources()),
-            );
-            return None;
+            let message = format!("has several sources; keep one of {}", kind.allowed_sources());
+            return reader.reject(span, section.path, message);
         }
     };
     if bytes.len() > kind.limit_bytes() {
         let message = format!("has {} bytes, the limit is {}", bytes.len(), kind.limit_bytes());
-        reader.error(from, section.path, message);
-        return None;
+        return reader.reject(from, section.path, message);
     }
     if bytes.is_empty() && kind == SecretOrConfig::Secret {
-        reader.error(from, section.path, "the secret is empty");
-        return None;
+        return reader.reject(from, section.path, "the secret is empty");
     }
     Some(bytes)
 }
@@ -139,16 +132,11 @@ fn from_file(
     file: &Spanned<String>,
 ) -> Option<Arc<[u8]>> {
     let full = reader.resolve_path(&file.value);
-    let path = section.path.key("file");
     match reader.files.read(&full, kind.limit_bytes()) {
         Ok(bytes) => Some(bytes),
         Err(error) => {
-            reader.error(
-                file.span,
-                path,
-                format!("cannot read {}: {error}", full.display()),
-            );
-            None
+            let message = format!("cannot read {}: {error}", full.display());
+            reader.reject(file.span, section.path.key("file"), message)
         }
     }
 }

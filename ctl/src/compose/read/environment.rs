@@ -67,15 +67,23 @@ pub(super) fn variables(
     out
 }
 
+/// Formats variables for the Engine as `NAME=value`. A variable without a value becomes `NAME`, which unsets
+/// the image's variable.
+pub(super) fn entries(variables: BTreeMap<String, Option<String>>) -> Vec<String> {
+    let entry = |(name, value)| match value {
+        Some(value) => format!("{name}={value}"),
+        None => name,
+    };
+    variables.into_iter().map(entry).collect()
+}
+
 /// Reads the inline `environment:` of a service or hook.
 pub(super) fn inline_variables(
     reader: &mut ModelReader<'_>,
     parent: &Section<'_, '_>,
 ) -> BTreeMap<String, Option<String>> {
     let mut out = BTreeMap::new();
-    let Some(section) = reader.section(parent, "environment") else {
-        return out;
-    };
+    let section = reader.section_or_empty(parent, "environment");
     for entry in &section.map.entries {
         let path = section.path.key(&entry.key);
         if let Some(value) = variable(reader, &entry.key, &entry.value, path) {
@@ -92,8 +100,7 @@ fn variable(
     path: KeyPath<'_>,
 ) -> Option<Option<String>> {
     if name.is_empty() || name.contains('=') || name.contains('\0') {
-        reader.error(node.span, path, format!("invalid variable name {name:?}"));
-        return None;
+        return reader.reject(node.span, path, format!("invalid variable name {name:?}"));
     }
     if let Some(scalar) = node.as_scalar() {
         if is_ambiguous_yaml(scalar) {
@@ -152,9 +159,10 @@ pub(super) fn labels(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) ->
 /// Returns the entries of all files listed under `key`, in order.
 fn files(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, key: &str) -> Vec<EnvEntry> {
     let mut out = Vec::new();
-    let items = reader.items(service, key);
-    for (index, item) in items.iter().enumerate() {
-        let list = service.path.key(key);
+    let Some((node, list)) = service.get(key) else {
+        return out;
+    };
+    for (index, item) in reader.items(node, list).iter().enumerate() {
         let Some(file) = file(reader, item, list.item(index)) else {
             continue;
         };
@@ -190,11 +198,10 @@ fn file(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<
     }
     let section = reader.as_section(item, path)?;
     let Some(file) = reader.spanned_text(&section, "path") else {
-        reader.error(item.span, path, "expected path: and the name of a file");
-        return None;
+        return reader.reject(item.span, path, "expected path: and the name of a file");
     };
     let required = reader.flag(&section, "required").unwrap_or(true);
-    let format = reader.parse_key(&section, "format", |text| match text {
+    let format = reader.parse_spanned(&section, "format", |text| match text {
         "raw" => Ok(()),
         _ => Err(format!("invalid format {text:?}; expected raw")),
     });
@@ -225,11 +232,8 @@ fn lines(reader: &mut ModelReader<'_>, file: &EnvFileRef, path: KeyPath<'_>) -> 
     let lines: Rc<[EnvEntry]> = if file.raw {
         dotenv::parse_raw(reader.sources, id, reader.findings).into()
     } else {
-        let (scopes, lookup) = (reader.scopes, reader.lookup);
-        let resolve = |name: &str| match scopes.get(&file.span.file) {
-            Some(resolve) => resolve.get(name).cloned(),
-            None => lookup(name),
-        };
+        let (scope, lookup) = (reader.scopes.get(&file.span.file), reader.lookup);
+        let resolve = |name: &str| scope.map_or_else(|| lookup(name), |scope| scope.get(name).cloned());
         dotenv::parse(reader.sources, id, &resolve, reader.findings).into()
     };
     reader.env_files.lines.insert(key, Rc::clone(&lines));

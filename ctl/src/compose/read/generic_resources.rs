@@ -1,15 +1,12 @@
 //! Reads requests for generic resources, such as GPUs, that each task uses exclusively: `gpus:`, and
 //! `devices:` and `generic_resources:` under `reservations:`.
 
-use std::collections::BTreeMap;
-
 use shoal_proto::spec::generic::{self, Quantity, ResourceRequest, ResourceRequests};
 
 use super::{ModelReader, Section};
 use crate::compose::yaml::key_path::KeyPath;
 use crate::compose::yaml::tree::Node;
-
-const GPU: &str = "gpu";
+use crate::values::GPU;
 
 /// GPU driver capabilities. Nodes advertise all of them as the resource kind `gpu`.
 const GPU_CAPABILITIES: [&str; 9] = [
@@ -24,52 +21,37 @@ const GPU_CAPABILITIES: [&str; 9] = [
     "video",
 ];
 
-/// Reads `devices:` and `generic_resources:` under `reservations:`.
-pub(super) fn read_reservations(
-    reader: &mut ModelReader<'_>,
-    reservations: &Section<'_, '_>,
-    requests: &mut ResourceRequests,
-) {
-    let devices = reader.items(reservations, "devices");
-    for (index, item) in devices.iter().enumerate() {
-        read_device(
-            reader,
-            item,
-            reservations.path.key("devices").item(index),
-            requests,
-        );
-    }
-    let resources = reader.items(reservations, "generic_resources");
-    for (index, item) in resources.iter().enumerate() {
-        let path = reservations.path.key("generic_resources");
-        read_discrete_resource(reader, item, path.item(index), requests);
-    }
-}
+/// A resource kind and the request for it.
+type Request = (String, ResourceRequest);
 
-/// Reads `gpus: all`, `gpus: 2`, or a list in the syntax of `devices:`.
-pub(super) fn read_gpus(
+/// Reads all requests of a service. `gpus:` is `all`, a count, or a list in the syntax of `devices:`.
+pub(super) fn read(
     reader: &mut ModelReader<'_>,
     service: &Section<'_, '_>,
-    requests: &mut ResourceRequests,
-) {
-    let Some((node, path)) = service.get("gpus").filter(|(node, _)| !node.is_null()) else {
-        return;
+    reservations: &Section<'_, '_>,
+) -> ResourceRequests {
+    let mut requests = ResourceRequests::new();
+    reader.list(reservations, "devices", |reader, item, path| {
+        let request = read_device(reader, item, path)?;
+        add(reader, item, path, &mut requests, request)
+    });
+    reader.list(reservations, "generic_resources", |reader, item, path| {
+        let request = read_discrete_resource(reader, item, path)?;
+        add(reader, item, path, &mut requests, request)
+    });
+    let Some((node, path)) = service.get("gpus") else {
+        return requests;
     };
-    if let Some(items) = node.as_list() {
-        for (index, item) in items.iter().enumerate() {
-            read_device(reader, item, path.item(index), requests);
-        }
-        return;
+    if node.as_list().is_some() {
+        reader.list_of(node, path, |reader, item, path| {
+            let request = read_device(reader, item, path)?;
+            add(reader, item, path, &mut requests, request)
+        });
+    } else if let Some(count) = reader.parse(service, "gpus", quantity) {
+        let request = (GPU.to_owned(), ResourceRequest::new(count));
+        add(reader, node, path, &mut requests, request);
     }
-    let count = reader.parse_key(service, "gpus", quantity);
-    if let Some(count) = count {
-        add_request(
-            reader,
-            (node, path),
-            requests,
-            (GPU.to_owned(), ResourceRequest::new(count.value)),
-        );
-    }
+    requests
 }
 
 fn quantity(text: &str) -> Result<Quantity, String> {
@@ -84,16 +66,9 @@ fn quantity(text: &str) -> Result<Quantity, String> {
     }
 }
 
-fn read_device(
-    reader: &mut ModelReader<'_>,
-    item: &Node,
-    path: KeyPath<'_>,
-    requests: &mut ResourceRequests,
-) {
-    let Some(section) = reader.as_section(item, path) else {
-        return;
-    };
-    let count = reader.parse_key(&section, "count", quantity);
+fn read_device(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<Request> {
+    let section = reader.as_section(item, path)?;
+    let count = reader.parse_spanned(&section, "count", quantity);
     let names = reader.texts(&section, "device_ids");
     let capabilities = reader.texts(&section, "capabilities");
     let options = reader.text_map(&section, "options");
@@ -101,7 +76,7 @@ fn read_device(
     let quantity = match count {
         Some(count) if !names.is_empty() => {
             let message = "count and device_ids are mutually exclusive; keep one of them";
-            return reader.error(count.span, path, message);
+            return reader.reject(count.span, path, message);
         }
         Some(count) => count.value,
         None if names.is_empty() => Quantity::All,
@@ -109,7 +84,7 @@ fn read_device(
     };
     let Some(kind) = kind_of(&capabilities) else {
         let message = "capabilities must name one kind of generic resource, such as [gpu]";
-        return reader.error(item.span, path, message);
+        return reader.reject(item.span, path, message);
     };
     let others = capabilities
         .into_iter()
@@ -120,7 +95,7 @@ fn read_device(
         capabilities: others.collect(),
         options,
     };
-    add_request(reader, (item, path), requests, (kind, request));
+    Some((kind, request))
 }
 
 /// Returns the resource kind that the capabilities imply, or `None` if they are ambiguous. An empty list
@@ -136,55 +111,40 @@ fn kind_of(capabilities: &[String]) -> Option<String> {
     }
 }
 
-fn read_discrete_resource(
-    reader: &mut ModelReader<'_>,
-    item: &Node,
-    path: KeyPath<'_>,
-    requests: &mut ResourceRequests,
-) {
-    let Some(section) = reader.as_section(item, path) else {
-        return;
-    };
+fn read_discrete_resource(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<Request> {
+    let section = reader.as_section(item, path)?;
     let Some(spec) = reader.section(&section, "discrete_resource_spec") else {
-        return reader.error(
-            item.span,
-            path,
-            "expected discrete_resource_spec: with kind: and value:",
-        );
+        let message = "expected discrete_resource_spec: with kind: and value:";
+        return reader.reject(item.span, path, message);
     };
-    let count = reader.parse_key(&spec, "value", quantity);
-    let kind = reader.text(&spec, "kind");
-    match (kind, count) {
-        (Some(kind), Some(count)) => add_request(
-            reader,
-            (item, path),
-            requests,
-            (kind, ResourceRequest::new(count.value)),
-        ),
-        (None, _) => reader.error(item.span, path, "expected kind:, such as gpu"),
-        // `parse_key` reports an invalid value, but not a missing one.
-        (_, None) if spec.get("value").is_none() => {
-            reader.error(item.span, path, "expected value: with a count");
-        }
-        (_, None) => {}
+    let count = reader.parse(&spec, "value", quantity);
+    let Some(kind) = reader.text(&spec, "kind") else {
+        return reader.reject(item.span, path, "expected kind:, such as gpu");
+    };
+    // `parse` reports an invalid value, but not a missing one.
+    if spec.map.get("value").is_none() {
+        reader.error(item.span, path, "expected value: with a count");
     }
+    Some((kind, ResourceRequest::new(count?)))
 }
 
 /// Validates and records a request. A second request for the same kind is an error, because it is unclear
 /// whether the counts should be added or compared.
-fn add_request(
+fn add(
     reader: &mut ModelReader<'_>,
-    (node, path): (&Node, KeyPath<'_>),
-    requests: &mut BTreeMap<String, ResourceRequest>,
-    (kind, request): (String, ResourceRequest),
-) {
+    node: &Node,
+    path: KeyPath<'_>,
+    requests: &mut ResourceRequests,
+    (kind, request): Request,
+) -> Option<()> {
     let checked = generic::kind(&kind).and_then(|kind| request.quantity.validate(&kind).map(|()| kind));
-    match checked {
-        Ok(kind) if requests.contains_key(&kind) => {
-            let message = format!("{kind} is requested twice; keep one entry");
-            reader.error(node.span, path, message);
+    let message = match checked {
+        Ok(kind) if requests.contains_key(&kind) => format!("{kind} is requested twice; keep one entry"),
+        Ok(kind) => {
+            requests.insert(kind, request);
+            return Some(());
         }
-        Ok(kind) => drop(requests.insert(kind, request)),
-        Err(error) => reader.error(node.span, path, error.to_string()),
-    }
+        Err(error) => error.to_string(),
+    };
+    reader.reject(node.span, path, message)
 }

@@ -3,20 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use super::{ModelReader, Section};
-use crate::compose::model::{
-    ComposeModel, Dependency, DependencyCondition, NetworkAttachment, Requirement, Service, Spanned,
-};
-use crate::compose::source::SourceSpan;
+use shoal_proto::spec::dependency::{Condition, Dependency};
 
-/// The network for services without a `networks:` key.
-const DEFAULT_NETWORK: &str = "default";
+use super::{ModelReader, Section};
+use crate::compose::model::{ComposeModel, NetworkAttachment, Service};
+use crate::compose::source::SourceSpan;
 
 /// Converts each link into a dependency and network aliases.
 pub(super) fn apply(reader: &mut ModelReader<'_>, root: &Section<'_, '_>, model: &mut ComposeModel) {
-    let Some(services) = reader.section(root, "services") else {
-        return;
-    };
+    let services = reader.section_or_empty(root, "services");
     for entry in &services.map.entries {
         let Some(map) = entry.value.as_map().filter(|map| map.get("links").is_some()) else {
             continue;
@@ -30,23 +25,17 @@ pub(super) fn apply(reader: &mut ModelReader<'_>, root: &Section<'_, '_>, model:
             }
             let name = link.value.split(':').next().unwrap_or_default();
             add_start_dependency(model, &entry.key, name, link.span);
-            match link.value.split_once(':').filter(|(name, alias)| name != alias) {
-                None => reader.warning(
-                    link.span,
-                    path,
-                    "links are not needed: services on the same network can reach each other by name",
-                ),
+            let message = match link.value.split_once(':').filter(|(name, alias)| name != alias) {
+                None => "links are not needed: services on the same network can reach each other by name"
+                    .to_owned(),
                 Some((name, alias)) => match add_alias(model, &entry.key, name, alias) {
                     Ok(networks) => {
-                        let message =
-                            format!("the alias {alias} for {name} is visible to every service on {networks}");
-                        reader.warning(link.span, path, message);
+                        format!("the alias {alias} for {name} is visible to every service on {networks}")
                     }
-                    Err(message) => {
-                        reader.warning(link.span, path, format!("{message}; the link is ignored"))
-                    }
+                    Err(message) => format!("{message}; the link is ignored"),
                 },
-            }
+            };
+            reader.warning(link.span, path, message);
         }
     }
 }
@@ -58,16 +47,10 @@ fn add_start_dependency(model: &mut ComposeModel, from: &str, name: &str, span: 
         return;
     }
     if let Some(service) = model.services.get_mut(from) {
-        let dependency = Dependency {
-            condition: DependencyCondition::Started,
-            requirement: Requirement::Optional,
-            restart: false,
-        };
+        let mut dependency = Dependency::on(name, Condition::Started);
+        dependency.required = false;
         let entry = service.depends_on.entry(name.to_owned());
-        entry.or_insert(Spanned {
-            value: dependency,
-            span,
-        });
+        entry.or_insert(span.wrap(dependency));
     }
 }
 
@@ -101,21 +84,13 @@ fn add_alias(model: &mut ComposeModel, from: &str, name: &str, alias: &str) -> R
         return Err(format!("{from} and {name} do not share a network"));
     }
     for network in &shared {
-        let attachment = linked.networks.entry(network.clone()).or_insert_with(|| Spanned {
-            value: NetworkAttachment::default(),
-            span,
-        });
+        let entry = linked.networks.entry(network.clone());
+        let attachment = entry.or_insert(span.wrap(NetworkAttachment::default()));
         attachment.value.aliases.push(alias.to_owned());
     }
     Ok(shared.join(" and "))
 }
 
 fn networks(service: &Service) -> BTreeSet<String> {
-    if service.network_mode.is_some() {
-        return BTreeSet::new();
-    }
-    if service.networks.is_empty() {
-        return BTreeSet::from([DEFAULT_NETWORK.to_owned()]);
-    }
-    service.networks.keys().cloned().collect()
+    service.network_keys().map(str::to_owned).collect()
 }

@@ -58,12 +58,8 @@ pub(super) fn read(
             volume_advice(source, target)
         ),
         Err(reason) => {
-            reader.error(
-                span,
-                path,
-                format!("{source} {reason}. {}", volume_advice(source, target)),
-            );
-            return None;
+            let message = format!("{source} {reason}. {}", volume_advice(source, target));
+            return reader.reject(span, path, message);
         }
     };
     if !read_only {

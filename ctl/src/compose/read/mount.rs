@@ -1,6 +1,8 @@
 //! Reads a service's `volumes:`, in short and long syntax, and its `tmpfs:`.
 
-use shoal_proto::spec::container::BindRecursion;
+use std::collections::BTreeMap;
+
+use shoal_proto::spec::container::{BindRecursion, MountKind};
 
 use super::{ModelReader, Section, local};
 use crate::compose::model::{Mount, MountSource, Spanned};
@@ -16,33 +18,19 @@ const SELINUX_RELABEL_WARNING: &str = "SELinux labels are not changed; on nodes 
 const PROPAGATIONS: &[&str] = &["private", "rprivate", "shared", "rshared", "slave", "rslave"];
 
 pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> Vec<Spanned<Mount>> {
-    let mut out = Vec::new();
-    for (key, read) in [
-        (
-            "volumes",
-            volume as fn(&mut ModelReader<'_>, &Node, KeyPath<'_>) -> Option<Mount>,
-        ),
-        ("tmpfs", tmpfs),
-    ] {
-        let items = reader.items(service, key);
-        let list = service.path.key(key);
-        for (index, item) in items.iter().enumerate() {
-            let path = list.item(index);
-            let Some(mount) = read(reader, item, path) else {
-                continue;
-            };
+    let mut mounts = Vec::new();
+    for key in ["volumes", "tmpfs"] {
+        let read = if key == "volumes" { volume } else { tmpfs };
+        mounts.extend(reader.list(service, key, |reader, item, path| {
+            let mount = read(reader, item, path)?;
             if !mount.target.starts_with('/') {
                 let message = format!("{:?} is not an absolute path in the container", mount.target);
-                reader.error(item.span, path, message);
-                continue;
+                return reader.reject(item.span, path, message);
             }
-            out.push(Spanned {
-                value: mount,
-                span: item.span,
-            });
-        }
+            Some(item.span.wrap(mount))
+        }));
     }
-    out
+    mounts
 }
 
 fn volume(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<Mount> {
@@ -51,8 +39,7 @@ fn volume(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Optio
         return from_long(reader, item, &section);
     };
     let Some(short) = short_syntax::mount(&scalar.text) else {
-        reader.error(item.span, path, "expected [source:]target[:options]");
-        return None;
+        return reader.reject(item.span, path, "expected [source:]target[:options]");
     };
     from_short(reader, item, path, short)
 }
@@ -81,33 +68,32 @@ fn from_short(
         }
     }
     let source = match short.source {
-        Some(source) if is_path(&source) => {
-            if source.starts_with('/') {
-                // Warn only for paths on the node. Volumes and shipped files already have the correct SELinux
-                // labels.
-                if relabel {
-                    reader.warning(item.span, path, SELINUX_RELABEL_WARNING);
-                }
-                MountSource::Bind {
-                    path: source,
-                    propagation,
-                    create: false,
-                    recursion: BindRecursion::default(),
-                }
-            } else {
-                local::read(reader, (item.span, path), &source, (&short.target, read_only))?
+        Some(source) if source.starts_with('/') => {
+            // Warn only for paths on the node. Volumes and shipped files already have the correct SELinux labels.
+            if relabel {
+                reader.warning(item.span, path, SELINUX_RELABEL_WARNING);
             }
+            MountSource::Node(MountKind::Bind {
+                source,
+                propagation,
+                create: false,
+                recursion: BindRecursion::default(),
+            })
+        }
+        Some(source) if source.starts_with(['.', '~']) || source.contains('\\') => {
+            local::read(reader, (item.span, path), &source, (&short.target, read_only))?
         }
         Some(source) if source.is_empty() => {
-            reader.error(item.span, path, "the source before the colon is empty");
-            return None;
+            return reader.reject(item.span, path, "the source before the colon is empty");
         }
-        name => MountSource::Volume {
-            name,
+        key => MountSource::Node(MountKind::Volume {
+            name: key.unwrap_or_default(),
+            driver: String::new(),
+            driver_options: BTreeMap::new(),
+            labels: BTreeMap::new(),
             no_copy,
             subpath: String::new(),
-            labels: Default::default(),
-        },
+        }),
     };
     Some(Mount {
         target: short.target,
@@ -116,45 +102,29 @@ fn from_short(
     })
 }
 
-fn is_path(source: &str) -> bool {
-    source.starts_with(['.', '/', '~']) || source.contains('\\')
-}
-
 fn from_long(reader: &mut ModelReader<'_>, item: &Node, section: &Section<'_, '_>) -> Option<Mount> {
     let path = section.path;
     let kind = reader
         .text(section, "type")
         .unwrap_or_else(|| "volume".to_owned());
     let Some(target) = reader.text(section, "target") else {
-        reader.error(item.span, path, "expected target: and a path in the container");
-        return None;
+        return reader.reject(item.span, path, "expected target: and a path in the container");
     };
-    let source = reader.text(section, "source");
     for block in ["bind", "volume", "tmpfs", "image"] {
-        if block != kind && section.get(block).is_some_and(|(node, _)| !node.is_null()) {
-            reader.error(
-                item.span,
-                path,
-                format!("options under {block}: are not valid for a mount of type {kind}"),
-            );
+        if block != kind && section.get(block).is_some() {
+            let message = format!("options under {block}: are not valid for a mount of type {kind}");
+            reader.error(item.span, path, message);
         }
     }
-    let read_only = reader.flag(section, "read_only").unwrap_or_default();
-    let local = source.as_ref().filter(|source| !source.starts_with('/'));
-    let source = match kind.as_str() {
-        "bind" if local.is_some() => local::read(reader, (item.span, path), local?, (&target, read_only))?,
-        "bind" => bind(reader, item, section, source)?,
-        "volume" => volume_source(reader, section, source),
-        "tmpfs" => tmpfs_source(reader, item, section, source)?,
-        "image" => image(reader, item, section, source)?,
-        other => {
-            reader.error(
-                item.span,
-                path,
-                format!("{other:?} is not a type; expected volume, bind, tmpfs or image"),
-            );
-            return None;
+    let read_only = reader.is_true(section, "read_only");
+    let source = match reader.text(section, "source") {
+        Some(local) if kind == "bind" && !local.starts_with('/') => {
+            local::read(reader, (item.span, path), &local, (&target, read_only))?
         }
+        source => match node_source(reader, section, &kind, source) {
+            Ok(kind) => MountSource::Node(kind),
+            Err(message) => return reader.reject(item.span, path, message),
+        },
     };
     Some(Mount {
         target,
@@ -163,114 +133,61 @@ fn from_long(reader: &mut ModelReader<'_>, item: &Node, section: &Section<'_, '_
     })
 }
 
-fn bind(
+/// Reads a mount of type `kind` whose source is on the node. Its options are under the key `kind`.
+fn node_source(
     reader: &mut ModelReader<'_>,
-    item: &Node,
     section: &Section<'_, '_>,
+    kind: &str,
     source: Option<String>,
-) -> Option<MountSource> {
-    let Some(source) = source else {
-        reader.error(
-            item.span,
-            section.path,
-            "a bind mount requires source: with an absolute path on the node",
-        );
-        return None;
-    };
-
-    let mut bind = (String::new(), false, BindRecursion::default());
-    if let Some(options) = reader.section(section, "bind") {
-        let propagation = reader.parse_key(&options, "propagation", |text| {
-            match PROPAGATIONS.contains(&text) {
-                true => Ok(text.to_owned()),
-                false => Err(format!(
-                    "invalid propagation mode {text:?}; expected one of {}",
-                    PROPAGATIONS.join(", ")
-                )),
-            }
-        });
-        bind.0 = propagation.map(|at| at.value).unwrap_or_default();
-        bind.1 = reader.flag(&options, "create_host_path").unwrap_or_default();
-        let recursion = reader.parse_key(&options, "recursive", crate::values::parse_bind_recursion);
-        bind.2 = recursion.map(|at| at.value).unwrap_or_default();
+) -> Result<MountKind, String> {
+    if !matches!(kind, "bind" | "volume" | "image" | "tmpfs") {
+        return Err(format!(
+            "{kind:?} is not a type; expected volume, bind, tmpfs or image"
+        ));
     }
-    Some(MountSource::Bind {
-        path: source,
-        propagation: bind.0,
-        create: bind.1,
-        recursion: bind.2,
-    })
-}
-
-fn volume_source(
-    reader: &mut ModelReader<'_>,
-    section: &Section<'_, '_>,
-    name: Option<String>,
-) -> MountSource {
-    let name = name.filter(|name| !name.is_empty());
-    let Some(options) = reader.section(section, "volume") else {
-        return MountSource::Volume {
-            name,
-            no_copy: false,
-            subpath: String::new(),
-            labels: Default::default(),
-        };
-    };
-    MountSource::Volume {
-        name,
-        no_copy: reader.flag(&options, "nocopy").unwrap_or_default(),
-        subpath: reader.text(&options, "subpath").unwrap_or_default(),
-        labels: reader.text_map(&options, "labels"),
-    }
-}
-
-fn image(
-    reader: &mut ModelReader<'_>,
-    item: &Node,
-    section: &Section<'_, '_>,
-    source: Option<String>,
-) -> Option<MountSource> {
-    let Some(image) = source else {
-        reader.error(
-            item.span,
-            section.path,
-            "an image mount requires source: with the image name",
-        );
-        return None;
-    };
-    if let Err(message) = crate::image::validate(&image) {
-        reader.error(item.span, section.path, message);
-    }
-    let options = reader.section(section, "image");
-    let subpath = options.and_then(|options| reader.text(&options, "subpath"));
-    Some(MountSource::Image {
-        image,
-        subpath: subpath.unwrap_or_default(),
-    })
-}
-
-fn tmpfs_source(
-    reader: &mut ModelReader<'_>,
-    item: &Node,
-    section: &Section<'_, '_>,
-    source: Option<String>,
-) -> Option<MountSource> {
-    if source.is_some() {
-        reader.error(item.span, section.path, "a tmpfs mount cannot have a source");
-        return None;
-    }
-    let Some(options) = reader.section(section, "tmpfs") else {
-        return Some(MountSource::Tmpfs {
-            size_bytes: 0,
-            mode: 0,
+    let options = &reader.section_or_empty(section, kind);
+    Ok(match kind {
+        "bind" => MountKind::Bind {
+            source: source.ok_or("a bind mount requires source: with an absolute path on the node")?,
+            propagation: reader
+                .parse(options, "propagation", parse_propagation)
+                .unwrap_or_default(),
+            create: reader.is_true(options, "create_host_path"),
+            recursion: reader
+                .parse(options, "recursive", crate::values::parse_bind_recursion)
+                .unwrap_or_default(),
+        },
+        "volume" => MountKind::Volume {
+            name: source.unwrap_or_default(),
+            driver: String::new(),
+            driver_options: BTreeMap::new(),
+            labels: reader.text_map(options, "labels"),
+            no_copy: reader.is_true(options, "nocopy"),
+            subpath: reader.text(options, "subpath").unwrap_or_default(),
+        },
+        "image" => {
+            let image = source.ok_or("an image mount requires source: with the image name")?;
+            let subpath = reader.text(options, "subpath").unwrap_or_default();
+            crate::image::validate(&image)?;
+            MountKind::Image { image, subpath }
+        }
+        _ if source.is_some() => return Err("a tmpfs mount cannot have a source".to_owned()),
+        _ => MountKind::Tmpfs {
+            size_bytes: reader.bytes(options, "size").unwrap_or_default(),
+            mode: reader.file_mode(options, "mode").unwrap_or_default(),
             options: String::new(),
-        });
-    };
-    Some(MountSource::Tmpfs {
-        size_bytes: reader.bytes(&options, "size").unwrap_or_default(),
-        mode: reader.file_mode(&options, "mode").unwrap_or_default(),
-        options: String::new(),
+        },
     })
+}
+
+fn parse_propagation(text: &str) -> Result<String, String> {
+    if PROPAGATIONS.contains(&text) {
+        return Ok(text.to_owned());
+    }
+    let expected = PROPAGATIONS.join(", ");
+    Err(format!(
+        "invalid propagation mode {text:?}; expected one of {expected}"
+    ))
 }
 
 /// Parses a `tmpfs:` item such as `/run:size=64m,mode=1777`.
@@ -319,11 +236,11 @@ fn tmpfs(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option
         }
     }
     let options = others.join(",");
-    let source = MountSource::Tmpfs {
+    let source = MountSource::Node(MountKind::Tmpfs {
         size_bytes,
         mode,
         options,
-    };
+    });
     Some(Mount {
         target: target.to_owned(),
         read_only,

@@ -1,74 +1,68 @@
 //! Reads the top-level `networks:` and `volumes:`.
 
-use shoal_proto::object::network::{ENCRYPTED_OPTION, OPTION_MTU, is_truthy};
+use shoal_proto::object::network::{ENCRYPTED_OPTION, NetworkSpec, OPTION_MTU, is_truthy};
 
 use super::{ModelReader, Section};
 use crate::compose::model::{Network, Ownership, Volume};
-use crate::compose::source::SourceSpan;
 use crate::compose::yaml::key_path::KeyPath;
-use crate::compose::yaml::tree::Node;
+use crate::compose::yaml::tree::Entry;
 
-pub(super) fn read(
-    reader: &mut ModelReader<'_>,
-    span: SourceSpan,
-    node: &Node,
-    path: KeyPath<'_>,
-) -> Network {
-    let mut network = Network {
-        span: Some(span),
-        name: None,
-        owner: Ownership::Stack,
-        driver: String::new(),
-        driver_options: Default::default(),
-        labels: Default::default(),
-        internal: false,
-        attachable: false,
-        subnet: String::new(),
-        gateway: String::new(),
-        ipv6: false,
+/// The keys that have no effect on an external network.
+const NETWORK_SETTINGS: &[&str] = &[
+    "driver",
+    "driver_opts",
+    "enable_ipv6",
+    "encrypted",
+    "ipam",
+    "internal",
+    "labels",
+];
+
+pub(super) fn read(reader: &mut ModelReader<'_>, entry: &Entry, path: KeyPath<'_>) -> Network {
+    let section = reader.as_section_or_empty(Some(&entry.value), path);
+    let (owner, name) = owner(reader, &section, NETWORK_SETTINGS);
+    let spec = match owner {
+        Ownership::Stack => read_spec(reader, &section),
+        Ownership::External => NetworkSpec::default(),
     };
-    if node.is_null() {
-        return network;
+    Network {
+        span: entry.span,
+        name,
+        owner,
+        spec,
     }
-    let Some(section) = reader.as_section(node, path) else {
-        return network;
-    };
-    (network.owner, network.name) = owner(
-        reader,
-        &section,
-        &[
-            "driver",
-            "driver_opts",
-            "enable_ipv6",
-            "encrypted",
-            "ipam",
-            "internal",
-            "labels",
-        ],
-    );
-    if network.owner == Ownership::External {
-        return network;
-    }
-    let driver = reader.parse_key(&section, "driver", |text| match text {
-        "overlay" | "bridge" | "default" | "" => Ok(text.to_owned()),
+}
+
+fn read_spec(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> NetworkSpec {
+    let driver = reader.parse(section, "driver", |text| match text {
+        "overlay" | "bridge" => Ok(text.to_owned()),
+        "default" => Ok(String::new()),
         "host" | "none" => Err(format!(
             "cannot create a network with driver {text}; set network_mode: {text} on the service instead"
         )),
         _ => Err(format!("{text:?} is not a driver; expected overlay or bridge")),
     });
-    network.driver = driver
-        .map(|at| at.value)
-        .filter(|driver| driver != "default")
-        .unwrap_or_default();
-    network.driver_options = reader.text_map(&section, "driver_opts");
-    warn_overlay_options(reader, &section, &network);
-    encrypted(reader, &section, &mut network);
-    network.labels = reader.text_map(&section, "labels");
-    network.internal = reader.flag(&section, "internal").unwrap_or_default();
-    network.attachable = reader.flag(&section, "attachable").unwrap_or_default();
-    network.ipv6 = reader.flag(&section, "enable_ipv6").unwrap_or_default();
-    warn_ipv4_disabled(reader, &section);
-    ipam(reader, &section, &mut network);
+    let mut network = NetworkSpec {
+        driver: driver.unwrap_or_default(),
+        driver_options: reader.text_map(section, "driver_opts"),
+        labels: reader.text_map(section, "labels"),
+        internal: reader.is_true(section, "internal"),
+        attachable: reader.is_true(section, "attachable"),
+        ipv6: reader.is_true(section, "enable_ipv6"),
+        ..NetworkSpec::default()
+    };
+    if network.driver != "bridge" {
+        warn_overlay_options(reader, section);
+    }
+    if let (Some(span), Some(false)) = (
+        section.key_span("enable_ipv4"),
+        reader.flag(section, "enable_ipv4"),
+    ) {
+        let message = "is ignored: every network has IPv4 addresses, and enable_ipv6: true adds IPv6 ones";
+        reader.warning(span, section.path.key("enable_ipv4"), message);
+    }
+    encrypted(reader, section, &mut network);
+    ipam(reader, section, &mut network);
     network
 }
 
@@ -78,32 +72,21 @@ const IPV6_SUBNET_WARNING: &str = "is ignored: IPv6 addresses come from the clus
 
 /// Warns about overlay driver options that have no effect. Every network is implemented as a bridge on each
 /// node, so only bridge options can be passed on.
-fn warn_overlay_options(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &Network) {
-    let Some(options) = reader.section(section, "driver_opts") else {
-        return;
-    };
+fn warn_overlay_options(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) {
+    let options = reader.section_or_empty(section, "driver_opts");
     for entry in &options.map.entries {
-        let path = options.path.key(&entry.key);
-        match entry.key.as_str() {
-            ENCRYPTED_OPTION | OPTION_MTU => {}
-            _ if network.driver == "bridge" => {}
-            _ => reader.warning(
-                entry.span,
-                path,
-                "this option has no effect on an overlay network; with driver: bridge it is passed to the \
-                 node's bridge",
-            ),
+        if !matches!(entry.key.as_str(), ENCRYPTED_OPTION | OPTION_MTU) {
+            let message = "this option has no effect on an overlay network; with driver: bridge it is passed to \
+                 the node's bridge";
+            reader.warning(entry.span, options.path.key(&entry.key), message);
         }
     }
 }
 
 /// Reads `encrypted:`, a shorthand for `driver_opts.encrypted`. It is an error if the two disagree.
-fn encrypted(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &mut Network) {
-    let Some(entry) = section.map.entries.iter().find(|entry| entry.key == "encrypted") else {
-        return;
-    };
-    let span = entry.span;
-    let Some(enabled) = reader.flag(section, "encrypted") else {
+fn encrypted(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &mut NetworkSpec) {
+    let (Some(span), Some(enabled)) = (section.key_span("encrypted"), reader.flag(section, "encrypted"))
+    else {
         return;
     };
     let option = network.driver_options.get(ENCRYPTED_OPTION);
@@ -116,40 +99,16 @@ fn encrypted(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &
     }
 }
 
-/// Warns about `enable_ipv4: false`. Every network has IPv4 addresses, and IPv6 is only added to them.
-fn warn_ipv4_disabled(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) {
-    let Some(entry) = section
-        .map
-        .entries
-        .iter()
-        .find(|entry| entry.key == "enable_ipv4")
-    else {
-        return;
-    };
-    let span = entry.span;
-    if reader.flag(section, "enable_ipv4") == Some(false) {
-        let message = "is ignored: every network has IPv4 addresses, and enable_ipv6: true adds IPv6 ones";
-        reader.warning(span, section.path.key("enable_ipv4"), message);
-    }
-}
-
-fn ipam(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &mut Network) {
-    let Some(ipam) = reader.section(section, "ipam") else {
-        return;
-    };
-    reader.parse_key(&ipam, "driver", |text| match text {
+fn ipam(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &mut NetworkSpec) {
+    let ipam = reader.section_or_empty(section, "ipam");
+    reader.parse(&ipam, "driver", |text| match text {
         "default" | "" => Ok(()),
         _ => Err(format!("unsupported IPAM driver {text:?}; expected default")),
     });
-    let items = reader.items(&ipam, "config");
-    let list = ipam.path.key("config");
-    for (index, item) in items.iter().enumerate() {
-        let path = list.item(index);
-        let Some(config) = reader.as_section(item, path) else {
-            continue;
-        };
-        let subnet = reader.parse_key(&config, "subnet", subnet);
-        let gateway = reader.parse_key(&config, "gateway", |text| {
+    reader.list(&ipam, "config", |reader, item, path| {
+        let config = reader.as_section(item, path)?;
+        let subnet = reader.parse_spanned(&config, "subnet", subnet);
+        let gateway = reader.parse_spanned(&config, "gateway", |text| {
             match text.parse::<std::net::IpAddr>() {
                 Ok(_) => Ok(text.to_owned()),
                 Err(_) => Err(format!("{text:?} is not an address")),
@@ -160,7 +119,7 @@ fn ipam(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &mut N
                 let message = "is ignored without subnet:";
                 reader.warning(gateway.span, config.path.key("gateway"), message);
             }
-            continue;
+            return None;
         };
         if subnet.value.contains(':') {
             reader.warning(subnet.span, config.path.key("subnet"), IPV6_SUBNET_WARNING);
@@ -168,13 +127,11 @@ fn ipam(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &mut N
             network.subnet = subnet.value;
             network.gateway = gateway.map(|at| at.value).unwrap_or_default();
         } else {
-            reader.warning(
-                subnet.span,
-                path,
-                "is ignored: a network has one subnet, so make the first one larger",
-            );
+            let message = "is ignored: a network has one subnet, so make the first one larger";
+            reader.warning(subnet.span, path, message);
         }
-    }
+        Some(())
+    });
 }
 
 /// Validates a subnet in CIDR notation, such as `10.1.0.0/24`.
@@ -190,31 +147,17 @@ fn subnet(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-pub(super) fn read_volume(
-    reader: &mut ModelReader<'_>,
-    span: SourceSpan,
-    node: &Node,
-    path: KeyPath<'_>,
-) -> Volume {
-    let mut volume = Volume {
-        span,
-        name: None,
-        owner: Ownership::Stack,
-        driver: String::new(),
-        driver_options: Default::default(),
-        labels: Default::default(),
-    };
-    if node.is_null() {
-        return volume;
+pub(super) fn read_volume(reader: &mut ModelReader<'_>, entry: &Entry, path: KeyPath<'_>) -> Volume {
+    let section = &reader.as_section_or_empty(Some(&entry.value), path);
+    let (owner, name) = owner(reader, section, &["driver", "driver_opts", "labels"]);
+    Volume {
+        span: entry.span,
+        name,
+        owner,
+        driver: reader.text(section, "driver").unwrap_or_default(),
+        driver_options: reader.text_map(section, "driver_opts"),
+        labels: reader.text_map(section, "labels"),
     }
-    let Some(section) = reader.as_section(node, path) else {
-        return volume;
-    };
-    (volume.owner, volume.name) = owner(reader, &section, &["driver", "driver_opts", "labels"]);
-    volume.driver = reader.text(&section, "driver").unwrap_or_default();
-    volume.driver_options = reader.text_map(&section, "driver_opts");
-    volume.labels = reader.text_map(&section, "labels");
-    volume
 }
 
 /// Reads an object's `external:` and `name:`. `conflicts` lists the keys that have no effect on an external
@@ -227,34 +170,26 @@ pub(super) fn owner(
     let name = reader
         .spanned_text(section, "name")
         .filter(|name| !name.value.is_empty());
-    let legacy = section
-        .get("external")
-        .filter(|(node, _)| node.as_map().is_some());
+    let legacy = section.map.get("external").and_then(|node| node.as_map());
+    let path = section.path.key("external");
     let (owner, legacy_name) = match legacy {
-        Some((node, path)) => {
-            let external = reader.as_section(node, path);
-            (
-                Ownership::External,
-                external.and_then(|external| reader.spanned_text(&external, "name")),
-            )
-        }
-        None if reader.flag(section, "external") == Some(true) => (Ownership::External, None),
+        Some(map) => (
+            Ownership::External,
+            reader.spanned_text(&Section { map, path }, "name"),
+        ),
+        None if reader.is_true(section, "external") => (Ownership::External, None),
         None => (Ownership::Stack, None),
     };
     if let (Some(name), Some(legacy)) = (&name, &legacy_name)
         && name.value != legacy.value
     {
-        reader.error(
-            legacy.span,
-            section.path.key("external"),
-            "name and external.name differ; keep name:",
-        );
+        reader.error(legacy.span, path, "name and external.name differ; keep name:");
     }
     if owner == Ownership::External {
         for key in conflicts {
-            if let Some(entry) = section.map.entry(key).filter(|entry| !entry.value.is_null()) {
+            if let Some(span) = section.key_span(key) {
                 let message = format!("{key}: has no effect on an external object");
-                reader.warning(entry.span, section.path.key(key), message);
+                reader.warning(span, section.path.key(key), message);
             }
         }
     }

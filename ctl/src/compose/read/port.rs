@@ -2,13 +2,14 @@
 
 use std::net::IpAddr;
 
-use shoal_proto::object::service::{Protocol, RoutingPreference};
+use shoal_proto::object::service::{IngressPort, RoutingPreference};
 
 use super::{ModelReader, Section};
 use crate::compose::model::{Port, PortMode, Spanned};
 use crate::compose::short_syntax::{self, ShortPort};
 use crate::compose::yaml::key_path::KeyPath;
 use crate::compose::yaml::tree::Node;
+use crate::values;
 
 /// Maximum number of published ports per service.
 const MAX_PORTS: usize = 1_000;
@@ -22,37 +23,29 @@ struct RawPort {
 }
 
 pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> Vec<Spanned<Port>> {
-    let items = reader.items(service, "ports");
-    let list = service.path.key("ports");
     let mut out = Vec::new();
-    for (index, item) in items.iter().enumerate() {
+    let Some((node, list)) = service.get("ports") else {
+        return out;
+    };
+    for (index, item) in reader.items(node, list).iter().enumerate() {
         let path = list.item(index);
         let Some(raw) = read_raw_port(reader, item, path) else {
             continue;
         };
         match expand(&raw) {
             Ok(ports) => {
-                if ports.len() > 1 && !raw.parts.target.contains('-') {
-                    let message = format!(
-                        "all {} ports in the range map to target port {}",
-                        ports.len(),
-                        raw.parts.target
-                    );
+                let (count, target) = (ports.len(), &raw.parts.target);
+                if count > 1 && !target.contains('-') {
+                    let message = format!("all {count} ports in the range map to target port {target}");
                     reader.warning(item.span, path, message);
                 }
-                out.extend(ports.into_iter().map(|value| Spanned {
-                    value,
-                    span: item.span,
-                }));
+                out.extend(ports.into_iter().map(|port| item.span.wrap(port)));
             }
             Err(message) => reader.error(item.span, path, message),
         }
         if out.len() > MAX_PORTS {
-            reader.error(
-                item.span,
-                path,
-                format!("more than {MAX_PORTS} ports in one service"),
-            );
+            let message = format!("more than {MAX_PORTS} ports in one service");
+            reader.error(item.span, path, message);
             break;
         }
     }
@@ -70,15 +63,14 @@ fn read_raw_port(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -
     }
     let section = reader.as_section(item, path)?;
     let Some(target) = reader.text(&section, "target") else {
-        reader.error(item.span, path, "expected target: and the port of the container");
-        return None;
+        return reader.reject(item.span, path, "expected target: and the port of the container");
     };
-    let mode = reader.parse_key(&section, "mode", |text| match text {
+    let mode = reader.parse(&section, "mode", |text| match text {
         "ingress" => Ok(PortMode::Ingress),
         "host" => Ok(PortMode::Host),
         _ => Err(format!("{text:?} is not a mode; expected ingress or host")),
     });
-    let mode = mode.map_or_else(PortMode::default, |at| at.value);
+    let mode = mode.unwrap_or_default();
     let prefer = prefer(reader, &section, mode);
     Some(RawPort {
         name: reader.text(&section, "name").unwrap_or_default(),
@@ -98,24 +90,18 @@ fn read_raw_port(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -
 /// Reads `x-shoal: {prefer: local}`, which is valid only for ingress ports.
 fn prefer(reader: &mut ModelReader<'_>, port: &Section<'_, '_>, mode: PortMode) -> Option<RoutingPreference> {
     let extension = reader.section(port, "x-shoal")?;
-    let prefer = reader.parse_key(&extension, "prefer", |text| match (text, mode) {
+    reader.parse(&extension, "prefer", |text| match (text, mode) {
         ("local", PortMode::Ingress) => Ok(RoutingPreference::Local),
         ("local", PortMode::Host) => {
             Err("requires mode: ingress; a host-mode port is served only by its own node".to_owned())
         }
         _ => Err(format!("{text:?} is not a preference; expected local")),
-    });
-    prefer.map(|at| at.value)
+    })
 }
 
 fn expand(raw: &RawPort) -> Result<Vec<Port>, String> {
     let parts = &raw.parts;
-    let protocol = match parts.protocol.to_ascii_lowercase().as_str() {
-        "tcp" => Protocol::Tcp,
-        "udp" => Protocol::Udp,
-        "sctp" => Protocol::Sctp,
-        other => return Err(format!("{other:?} is not a protocol; expected tcp, udp or sctp")),
-    };
+    let protocol = values::parse_protocol(&parts.protocol)?;
     let host_ip = match parts.host_ip.as_str() {
         "" => None,
         text => Some(text.parse::<IpAddr>().map_err(|_| {
@@ -123,51 +109,36 @@ fn expand(raw: &RawPort) -> Result<Vec<Port>, String> {
         })?),
     };
     let targets = parse_range(&parts.target, parts)?;
-    let published: Vec<Option<u16>> = match parts.published.as_str() {
-        "" | "0" => vec![None; targets.len()],
-        text => parse_range(text, parts)?.into_iter().map(Some).collect(),
+    let published = match parts.published.as_str() {
+        "" | "0" => vec![0; targets.len()],
+        text => parse_range(text, parts)?,
     };
-    let targets = match (targets.as_slice(), published.len()) {
-        ([target], count) => vec![*target; count],
-        (targets, count) if targets.len() == count => targets.to_vec(),
-        (targets, count) => {
-            return Err(format!(
-                "cannot map a range of {count} ports to a range of {}",
-                targets.len()
-            ));
-        }
-    };
-    let port = |(target, published)| Port {
-        name: raw.name.clone(),
-        host_ip,
-        published,
-        target,
-        protocol,
+    let (from, to) = (published.len(), targets.len());
+    if to != 1 && to != from {
+        return Err(format!("cannot map a range of {from} ports to a range of {to}"));
+    }
+    let port = |(published_port, container_port)| Port {
         mode: raw.mode,
-        prefer: raw.prefer,
+        spec: IngressPort {
+            name: raw.name.clone(),
+            protocol,
+            container_port,
+            published_port,
+            host_ip,
+            prefer: raw.prefer,
+        },
     };
-    Ok(targets.into_iter().zip(published).map(port).collect())
+    let pairs = published.into_iter().zip(targets.into_iter().cycle());
+    Ok(pairs.map(port).collect())
 }
 
 /// Parses a port (`80`) or a range (`80-82`). `port` is only used for the error message.
 fn parse_range(text: &str, port: &ShortPort) -> Result<Vec<u16>, String> {
-    let number = |text: &str| match text.trim().parse::<u16>() {
-        Ok(port) if port > 0 => Ok(port),
-        _ => Err(format!(
-            "{text:?} is not a port; expected a number from 1 to 65535"
-        )),
-    };
-    let Some((first, last)) = text.split_once('-') else {
-        return Ok(vec![number(text)?]);
-    };
-    let (first, last) = (number(first)?, number(last)?);
-    if first > last {
-        return Err(format!("the range {text} ends before it begins"));
-    }
-    if usize::from(last - first) >= MAX_PORTS {
+    let range = values::parse_port_range(text)?;
+    if range.len() > MAX_PORTS {
         return Err(range_too_large(text, port));
     }
-    Ok((first..=last).collect())
+    Ok(range.collect())
 }
 
 fn range_too_large(range_text: &str, port: &ShortPort) -> String {

@@ -6,25 +6,22 @@ use super::{ModelReader, Section};
 use crate::compose::build::ImageSource;
 
 pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> PullPolicy {
-    let policy = reader.spanned_text(s, "pull_policy");
-    if let Some(policy) = policy
-        .as_ref()
-        .filter(|policy| policy.value == "build" && reader.images != ImageSource::Built)
-    {
-        reader.warning(
-            policy.span,
-            s.path.key("pull_policy"),
-            "treated as missing, because images are built only with --build",
-        );
-    }
-    if let Some(policy) = policy.filter(|policy| is_age_based(&policy.value)) {
+    let Some(policy) = reader.spanned_text(s, "pull_policy") else {
+        return PullPolicy::Missing;
+    };
+    let path = s.path.key("pull_policy");
+    if is_age_based(&policy.value) {
         let message = "treated as always, because the age of a node's image is not checked";
-        reader.warning(policy.span, s.path.key("pull_policy"), message);
+        reader.warning(policy.span, path, message);
         return PullPolicy::Always;
     }
+    if policy.value == "build" && reader.images != ImageSource::Built {
+        let message = "treated as missing, because images are built only with --build";
+        reader.warning(policy.span, path, message);
+    }
     reader
-        .parse_key(s, "pull_policy", parse_pull_policy)
-        .map_or(PullPolicy::Missing, |at| at.value)
+        .parse(s, "pull_policy", parse_pull_policy)
+        .unwrap_or_default()
 }
 
 /// Returns true for policies that depend on the image's age: `daily`, `weekly`, `every_12h`, and `refresh`,

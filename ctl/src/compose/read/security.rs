@@ -6,7 +6,7 @@
 use shoal_proto::limits::TEXT_BYTES_MAX;
 use shoal_proto::suggest::did_you_mean;
 
-use super::{ModelReader, Section};
+use super::ModelReader;
 use crate::compose::load::file;
 use crate::compose::short_syntax;
 
@@ -21,18 +21,8 @@ const OPTION_NAMES: [&str; 6] = [
 /// The `label=` settings that take a value.
 const LABEL_PREFIXES: [&str; 5] = ["user:", "role:", "type:", "level:", "filetype:"];
 
-pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<String> {
-    let mut out = Vec::new();
-    for option in reader.spanned_texts(s, "security_opt") {
-        match normalize(reader, &option.value) {
-            Ok(option) => out.push(option),
-            Err(message) => reader.error(option.span, s.path.key("security_opt"), message),
-        }
-    }
-    out
-}
-
-fn normalize(reader: &ModelReader<'_>, option: &str) -> Result<String, String> {
+/// Validates an option and returns its normal form.
+pub(super) fn normalize(reader: &ModelReader<'_>, option: &str) -> Result<String, String> {
     if let Some(path) = short_syntax::seccomp_profile(option) {
         return profile(reader, path);
     }

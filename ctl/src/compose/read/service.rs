@@ -1,97 +1,111 @@
 //! Reads the container-level keys of a service. Replicas, placement and update settings are read in `deploy`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use shoal_proto::object::network::OPTION_INTERFACE;
-use shoal_proto::object::service::Platform;
-use shoal_proto::spec::container::{Device, DnsConfig, HealthCheck, LogDriver, Ulimit};
+use shoal_proto::object::service::{NetworkTarget, Platform, ServiceSettings, TaskTemplate};
+use shoal_proto::spec::container::{ContainerSpec, Device, DnsConfig, HealthCheck, LogDriver, Ulimit};
+use shoal_proto::spec::dependency::{Condition, Dependency};
 
 use super::{
     ModelReader, Section, deploy, engine, environment, hook, mount, port, pull, reference, security,
-    shell_words,
 };
-use crate::compose::model::{
-    ContainerFlags, Dependency, DependencyCondition, NetworkAttachment, NetworkMode, Requirement, Service,
-    Spanned,
-};
+use crate::compose::model::{NetworkAttachment, Service, Spanned};
 use crate::compose::short_syntax;
-use crate::compose::source::SourceSpan;
 use crate::compose::yaml::key_path::KeyPath;
-use crate::compose::yaml::tree::{Node, Value};
+use crate::compose::yaml::tree::{Entry, Node, Value};
+use crate::values::{normalize_capability, parse_ulimit, split_command};
 
-pub(super) fn read(
-    reader: &mut ModelReader<'_>,
-    place: SourceSpan,
-    node: &Node,
-    path: KeyPath<'_>,
-) -> Option<Service> {
-    if node.is_null() {
-        reader.error(place, path, "the service has no body; expected at least image:");
-        return None;
+pub(super) fn read(reader: &mut ModelReader<'_>, entry: &Entry, path: KeyPath<'_>) -> Option<Service> {
+    let span = entry.span;
+    if entry.value.is_null() {
+        return reader.reject(span, path, "the service has no body; expected at least image:");
     }
-    let s = &reader.as_section(node, path)?;
-    let mut labels = environment::labels(reader, s);
-    labels.extend(reader.text_map(s, "labels"));
-    let (network_mode, networks) = (network_mode(reader, s), networks(reader, s));
-    let service = Service {
-        span: place,
+    let s = &reader.as_section(&entry.value, path)?;
+    let mut service = Service {
+        span,
+        settings: ServiceSettings::default(),
+        template: TaskTemplate {
+            container: container(reader, s),
+            log_driver: logging(reader, s),
+            ..TaskTemplate::default()
+        },
         image: reader.spanned_text(s, "image"),
-        build: s
-            .map
-            .entry("build")
-            .filter(|entry| !entry.value.is_null())
-            .map(|entry| entry.span),
-        command: command(reader, s, "command"),
-        entrypoint: command(reader, s, "entrypoint").map(normalize_entrypoint),
-        environment: environment::variables(reader, s),
-        labels,
-        hostname: hostname(reader, s),
-        working_dir: reader.text(s, "working_dir"),
-        user: reader.text(s, "user").filter(|user| !user.is_empty()),
-        groups: reader.texts(s, "group_add"),
-        flags: switches(reader, s),
-        stop_signal: reader
-            .parse_key(s, "stop_signal", parse_signal)
-            .map(|at| at.value),
-        stop_grace_ms: reader.duration_ms(s, "stop_grace_period"),
-        health: health(reader, s),
+        build: s.key_span("build"),
+        dnsrr: None,
+        restart: None,
         mounts: mount::read(reader, s),
-        secrets: reference::read(reader, s, "secrets"),
-        configs: reference::read(reader, s, "configs"),
-        extra_hosts: hosts(reader, s),
-        dns: dns(reader, s),
-        cap_add: reader.texts(s, "cap_add"),
-        cap_drop: reader.texts(s, "cap_drop"),
-        security_opt: security::read(reader, s),
-        sysctls: reader.text_map(s, "sysctls"),
-        ulimits: ulimits(reader, s),
-        devices: devices(reader, s),
-        shm_bytes: reader.bytes(s, "shm_size"),
-        oom_score_adj: reader
-            .parse_key(s, "oom_score_adj", parse_oom_score)
-            .map(|at| at.value),
-        engine: engine::read(reader, s),
-        hooks: hook::read(reader, s),
-        pull: pull::read(reader, s),
-        platform: reader.parse_key(s, "platform", parse_platform).map(|at| at.value),
-        logging: logging(reader, s),
+        secrets: reader.list(s, "secrets", reference::read),
+        configs: reader.list(s, "configs", reference::read),
         ports: port::read(reader, s),
-        networks,
-        network_mode,
-        depends_on: depends_on(reader, s),
+        network_mode: network_mode(reader, s),
+        networks: by_name(reader, s, "networks", attachment),
+        depends_on: by_name(reader, s, "depends_on", dependency),
         container_name: reader.text(s, "container_name").filter(|name| !name.is_empty()),
         profiles: reader.texts(s, "profiles"),
-        deploy: deploy::read(reader, s),
     };
+    deploy::read(reader, s, &mut service);
     engine::check(reader, s, &service);
     Some(service)
 }
 
+/// Reads the container spec. `convert` adds the image, mounts, secrets and configs.
+fn container(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> ContainerSpec {
+    let mut labels = environment::labels(reader, s);
+    labels.extend(reader.text_map(s, "labels"));
+    let hosts = hosts(reader, s).into_iter();
+    let cap_add = capabilities(reader, s, "cap_add");
+    // A capability in both lists is added.
+    let cap_drop = &capabilities(reader, s, "cap_drop") - &cap_add;
+    ContainerSpec {
+        entrypoint: command(reader, s, "entrypoint").map(normalize_entrypoint),
+        command: command(reader, s, "command"),
+        env: environment::entries(environment::variables(reader, s)),
+        labels,
+        hostname: hostname(reader, s),
+        dir: reader.text(s, "working_dir"),
+        user: reader.text(s, "user").filter(|user| !user.is_empty()),
+        groups: reader.texts(s, "group_add"),
+        tty: reader.is_true(s, "tty"),
+        open_stdin: reader.is_true(s, "stdin_open"),
+        read_only: reader.is_true(s, "read_only"),
+        init: reader.flag(s, "init"),
+        stop_signal: reader.parse(s, "stop_signal", parse_signal),
+        stop_grace_ms: reader.duration_ms(s, "stop_grace_period"),
+        health: health(reader, s),
+        hosts: hosts.map(|(name, address)| format!("{address} {name}")).collect(),
+        dns: dns(reader, s),
+        cap_add: cap_add.into_iter().collect(),
+        cap_drop: cap_drop.into_iter().collect(),
+        privileged: reader.is_true(s, "privileged"),
+        security_opt: reader.parse_texts(s, "security_opt", security::normalize),
+        sysctls: reader.text_map(s, "sysctls"),
+        ulimits: ulimits(reader, s),
+        devices: reader.list(s, "devices", device),
+        shm_bytes: reader.bytes(s, "shm_size"),
+        oom_score_adj: reader.parse(s, "oom_score_adj", parse_oom_score),
+        pull: pull::read(reader, s),
+        engine: engine::read(reader, s),
+        hooks: hook::read(reader, s),
+        ..ContainerSpec::default()
+    }
+}
+
+/// Reads a list of capabilities as normalised names. `ALL` replaces the rest of the list.
+fn capabilities(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, key: &str) -> BTreeSet<String> {
+    let names = reader.texts(s, key);
+    let mut names: BTreeSet<String> = names.iter().map(|name| normalize_capability(name)).collect();
+    if names.contains("ALL") {
+        names.retain(|name| name == "ALL");
+    }
+    names
+}
+
 /// Reads a command. A list is used as is; a string is split by shell quoting rules.
 pub(super) fn command(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, key: &str) -> Option<Vec<String>> {
-    let (node, _) = s.get(key).filter(|(node, _)| !node.is_null())?;
-    match &node.value {
-        Value::Scalar(_) => reader.parse_key(s, key, shell_words::split).map(|at| at.value),
+    match s.get(key)?.0.value {
+        Value::Scalar(_) => reader.parse(s, key, split_command),
         Value::List(_) | Value::Map(_) => Some(reader.texts(s, key)),
     }
 }
@@ -113,16 +127,6 @@ fn hostname(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<String>
         Some(domain) => format!("{hostname}.{domain}"),
         None => hostname,
     })
-}
-
-fn switches(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> ContainerFlags {
-    ContainerFlags {
-        tty: reader.flag(s, "tty").unwrap_or_default(),
-        stdin_open: reader.flag(s, "stdin_open").unwrap_or_default(),
-        read_only: reader.flag(s, "read_only").unwrap_or_default(),
-        privileged: reader.flag(s, "privileged").unwrap_or_default(),
-        init: reader.flag(s, "init"),
-    }
 }
 
 fn parse_signal(text: &str) -> Result<String, String> {
@@ -167,54 +171,18 @@ pub(super) fn parse_platform(text: &str) -> Result<Platform, String> {
 
 fn health(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<HealthCheck> {
     let section = reader.section(s, "healthcheck")?;
-    let disabled = reader.flag(&section, "disable").unwrap_or_default();
-    let test = section
-        .get("test")
-        .filter(|(node, _)| !node.is_null())
-        .and_then(|(node, path)| match &node.value {
-            Value::Scalar(scalar) => Some(vec!["CMD-SHELL".to_owned(), scalar.text.clone()]),
-            Value::List(_) => {
-                let args = reader.texts(&section, "test");
-                let is_valid = matches!(
-                    args.first().map(String::as_str),
-                    None | Some("NONE" | "CMD" | "CMD-SHELL")
-                );
-                if !is_valid {
-                    reader.error(
-                        node.span,
-                        path,
-                        "the list must begin with NONE, CMD or CMD-SHELL; or give the command as a string",
-                    );
-                }
-                Some(normalize_health_test(args))
-            }
-            Value::Map(_) => {
-                reader.type_error(node, path, "a command");
-                None
-            }
-        });
-    if disabled
-        && test
-            .as_ref()
-            .and_then(|test| test.first())
-            .is_some_and(|first| first != "NONE")
+    let mut test = health_test(reader, &section).unwrap_or_default();
+    if let Some(span) = section.key_span("disable")
+        && reader.is_true(&section, "disable")
     {
-        let place = section
-            .map
-            .entry("disable")
-            .map_or(s.map.entries[0].span, |entry| entry.span);
-        reader.error(
-            place,
-            section.path.key("disable"),
-            "a disabled health check cannot have a test; remove disable or test",
-        );
+        if test.first().is_some_and(|first| first != "NONE") {
+            let message = "a disabled health check cannot have a test; remove disable or test";
+            reader.error(span, section.path.key("disable"), message);
+        }
+        test = vec!["NONE".to_owned()];
     }
     Some(HealthCheck {
-        test: if disabled {
-            vec!["NONE".to_owned()]
-        } else {
-            test.unwrap_or_default()
-        },
+        test,
         interval_ms: reader.duration_ms(&section, "interval").unwrap_or_default(),
         timeout_ms: reader.duration_ms(&section, "timeout").unwrap_or_default(),
         start_period_ms: reader.duration_ms(&section, "start_period").unwrap_or_default(),
@@ -223,54 +191,55 @@ fn health(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<HealthChe
     })
 }
 
-/// Normalises a health check command to match the Engine, which ignores the arguments after `NONE` and passes
-/// extra arguments after a `CMD-SHELL` script to the shell.
-fn normalize_health_test(mut args: Vec<String>) -> Vec<String> {
-    match args.first().map(String::as_str) {
-        Some("NONE") => args.truncate(1),
-        Some("CMD-SHELL") if args.len() > 2 => {
-            drop(args.splice(..1, ["CMD", "/bin/sh", "-c"].map(str::to_owned)))
+/// Reads a health check command and normalises it to match the Engine, which ignores the arguments after `NONE`
+/// and passes extra arguments after a `CMD-SHELL` script to the shell.
+fn health_test(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> Option<Vec<String>> {
+    let (node, path) = section.get("test")?;
+    let mut args = match &node.value {
+        Value::Scalar(scalar) => vec!["CMD-SHELL".to_owned(), scalar.text.clone()],
+        Value::List(_) => reader.texts(section, "test"),
+        Value::Map(_) => {
+            reader.type_error(node, path, "a command");
+            return None;
         }
-        _ => {}
+    };
+    match args.first()?.as_str() {
+        "NONE" => args.truncate(1),
+        "CMD-SHELL" if args.len() > 2 => drop(args.splice(..1, ["CMD", "/bin/sh", "-c"].map(str::to_owned))),
+        "CMD" | "CMD-SHELL" => {}
+        _ => {
+            let message = "the list must begin with NONE, CMD or CMD-SHELL; or give the command as a string";
+            reader.error(node.span, path, message);
+        }
     }
-    args
+    Some(args)
 }
 
+/// Reads `extra_hosts:` as `(name, address)` pairs.
 pub(super) fn hosts(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<(String, String)> {
-    let Some(section) = reader.section(s, "extra_hosts") else {
-        return Vec::new();
-    };
+    let section = reader.section_or_empty(s, "extra_hosts");
     let mut out = Vec::new();
     for entry in &section.map.entries {
-        for address in reader.spanned_texts_of(&entry.value, section.path.key(&entry.key)) {
+        let path = section.path.key(&entry.key);
+        for address in reader.list_of(&entry.value, path, ModelReader::as_text) {
             let text = address.value.trim_start_matches('[').trim_end_matches(']');
-            if text != "host-gateway" && text.parse::<std::net::IpAddr>().is_err() {
+            if text == "host-gateway" || text.parse::<IpAddr>().is_ok() {
+                out.push((entry.key.clone(), text.to_owned()));
+            } else {
                 let message = format!("{text:?} is not an address; expected an IP address or host-gateway");
-                reader.error(address.span, section.path.key(&entry.key), message);
-                continue;
+                reader.error(address.span, path, message);
             }
-            out.push((entry.key.clone(), text.to_owned()));
         }
     }
     out
 }
 
 fn dns(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> DnsConfig {
-    let mut nameservers = Vec::new();
-    for server in reader
-        .spanned_texts(s, "dns")
-        .into_iter()
-        .filter(|server| !server.value.is_empty())
-    {
-        match server.value.parse::<std::net::IpAddr>() {
-            Ok(_) => nameservers.push(server.value),
-            Err(_) => reader.error(
-                server.span,
-                s.path.key("dns"),
-                format!("{:?} is not an address", server.value),
-            ),
-        }
-    }
+    let mut nameservers = reader.parse_texts(s, "dns", |_, text| match text.parse::<IpAddr>() {
+        Err(_) if !text.is_empty() => Err(format!("{text:?} is not an address")),
+        _ => Ok(text.to_owned()),
+    });
+    nameservers.retain(|server| !server.is_empty());
     DnsConfig {
         nameservers,
         search: reader.texts(s, "dns_search"),
@@ -279,94 +248,49 @@ fn dns(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> DnsConfig {
 }
 
 pub(super) fn ulimits(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<Ulimit> {
-    let Some(section) = reader.section(s, "ulimits") else {
-        return Vec::new();
-    };
-    let read = |text: &str| match text {
-        "unlimited" => Ok(-1),
-        _ => text
-            .parse::<i64>()
-            .ok()
-            .filter(|number| *number >= -1)
-            .ok_or_else(|| format!("{text:?} is not a limit; expected a number, or -1 for none")),
-    };
-    let mut out = Vec::new();
-    for entry in &section.map.entries {
-        let name = entry.key.clone();
-        let limit = match entry.value.as_map() {
-            None => reader
-                .value(&entry.value, section.path.key(&entry.key), read)
-                .map(|at| (at.value, at.value)),
-            Some(map) => {
-                let limits = Section {
-                    map,
-                    path: section.path.key(&entry.key),
-                };
-                let soft = reader.parse_key(&limits, "soft", read).map(|at| at.value);
-                let hard = reader.parse_key(&limits, "hard", read).map(|at| at.value);
-                match (soft, hard) {
-                    (Some(soft), hard) => Some((soft, hard.unwrap_or(soft))),
-                    (None, Some(hard)) => Some((hard, hard)),
-                    (None, None) => None,
-                }
-            }
+    let section = reader.section_or_empty(s, "ulimits");
+    let ulimit = |entry: &Entry| {
+        let (name, path) = (entry.key.clone(), section.path.key(&entry.key));
+        let (soft, hard) = match entry.value.as_map() {
+            None => (Some(reader.value(&entry.value, path, parse_ulimit)?.value), None),
+            Some(map) => (
+                reader.parse(&Section { map, path }, "soft", parse_ulimit),
+                reader.parse(&Section { map, path }, "hard", parse_ulimit),
+            ),
         };
-        match limit {
-            Some((soft, hard)) if hard != -1 && (soft == -1 || soft > hard) => {
-                reader.error(
-                    entry.span,
-                    section.path.key(&entry.key),
-                    "the soft limit is above the hard one",
-                );
-            }
-            Some((soft, hard)) => out.push(Ulimit { name, soft, hard }),
-            None => {}
+        let (soft, hard) = (soft.or(hard)?, hard.or(soft)?);
+        if hard != -1 && (soft == -1 || soft > hard) {
+            return reader.reject(entry.span, path, "the soft limit is above the hard one");
         }
-    }
-    out
+        Some(Ulimit { name, soft, hard })
+    };
+    section.map.entries.iter().filter_map(ulimit).collect()
 }
 
-fn devices(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<Device> {
-    let items = reader.items(s, "devices");
-    let list = s.path.key("devices");
-    let mut out = Vec::new();
-    for (index, item) in items.iter().enumerate() {
-        let device = match item.as_scalar() {
-            Some(scalar) => short_syntax::device(&scalar.text).map(|(host, container, permissions)| Device {
-                host: host.to_owned(),
-                container: container.to_owned(),
-                permissions: permissions.to_owned(),
-            }),
-            None => reader.as_section(item, list.item(index)).and_then(|section| {
-                let host = reader.text(&section, "source")?;
-                let container = reader.text(&section, "target").unwrap_or_else(|| host.clone());
-                let permissions = reader
-                    .text(&section, "permissions")
-                    .unwrap_or_else(|| "rwm".to_owned());
-                Some(Device {
-                    host,
-                    container,
-                    permissions,
-                })
-            }),
-        };
-        match device {
-            Some(device) if device.host.starts_with('/') => out.push(device),
-            Some(device) => {
-                let message = format!(
-                    "{:?} is not a host path; named devices are not supported yet",
-                    device.host
-                );
-                reader.error(item.span, list.item(index), message);
-            }
-            None => reader.error(
-                item.span,
-                list.item(index),
-                "expected host[:container[:permissions]]",
-            ),
+fn device(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<Device> {
+    let device = match item.as_scalar() {
+        Some(scalar) => short_syntax::device(&scalar.text).map(|(host, container, permissions)| Device {
+            host: host.to_owned(),
+            container: container.to_owned(),
+            permissions: permissions.to_owned(),
+        }),
+        None => reader.as_section(item, path).and_then(|s| {
+            let host = reader.text(&s, "source")?;
+            Some(Device {
+                container: reader.text(&s, "target").unwrap_or_else(|| host.clone()),
+                permissions: reader.text(&s, "permissions").unwrap_or_else(|| "rwm".to_owned()),
+                host,
+            })
+        }),
+    };
+    let message = match device {
+        Some(device) if device.host.starts_with('/') => return Some(device),
+        Some(Device { host, .. }) => {
+            format!("{host:?} is not a host path; named devices are not supported yet")
         }
-    }
-    out
+        None => "expected host[:container[:permissions]]".to_owned(),
+    };
+    reader.reject(item.span, path, message)
 }
 
 fn logging(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<LogDriver> {
@@ -377,73 +301,53 @@ fn logging(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<LogDrive
     })
 }
 
-fn network_mode(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<Spanned<NetworkMode>> {
-    let (node, path) = s.get("network_mode").filter(|(node, _)| !node.is_null())?;
+fn network_mode(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<Spanned<NetworkTarget>> {
+    let (node, path) = s.get("network_mode")?;
     let mode = match node.as_scalar().map(|scalar| scalar.text.as_str()) {
-        Some("host") => NetworkMode::Host,
-        Some("none") => NetworkMode::None,
+        Some("host") => NetworkTarget::Host,
+        Some("none") => NetworkTarget::None,
         Some("") => return None,
         Some(mode) if !mode.contains(':') => {
-            reader.warning(
-                node.span,
-                path,
-                format!(
-                    "{mode} is ignored, as in Swarm; the service uses the networks under networks:, or the \
+            let message = format!(
+                "{mode} is ignored, as in Swarm; the service uses the networks under networks:, or the \
                  stack's default network"
-                ),
             );
+            reader.warning(node.span, path, message);
             return None;
         }
         _ => {
-            reader.type_error(
-                node,
-                path,
-                "a supported network mode; expected host or none, or use networks:",
-            );
+            let expected = "a supported network mode; expected host or none, or use networks:";
+            reader.type_error(node, path, expected);
             return None;
         }
     };
-    if let Some(networks) = s.map.entry("networks").filter(|entry| !entry.value.is_null()) {
-        reader.warning(
-            networks.span,
-            s.path.key("networks"),
-            "network_mode: is ignored when networks: is set, as in Swarm",
-        );
+    if let Some(span) = s.key_span("networks") {
+        let message = "network_mode: is ignored when networks: is set, as in Swarm";
+        reader.warning(span, s.path.key("networks"), message);
         return None;
     }
-    Some(Spanned {
-        value: mode,
-        span: node.span,
-    })
+    Some(node.span.wrap(mode))
 }
 
-fn networks(
+/// Reads a mapping from names to optional settings, such as `networks:`.
+fn by_name<T>(
     reader: &mut ModelReader<'_>,
     s: &Section<'_, '_>,
-) -> BTreeMap<String, Spanned<NetworkAttachment>> {
+    key: &str,
+    read: fn(&mut ModelReader<'_>, &str, &Section<'_, '_>) -> T,
+) -> BTreeMap<String, Spanned<T>> {
+    let section = reader.section_or_empty(s, key);
     let mut out = BTreeMap::new();
-    let Some(section) = reader.section(s, "networks") else {
-        return out;
-    };
-    for entry in &section.map.entries {
-        let value = match reader.entry_section(&section, entry) {
-            Some(attachment) => self::attachment(reader, &attachment),
-            None => NetworkAttachment::default(),
-        };
-        out.insert(
-            entry.key.clone(),
-            Spanned {
-                value,
-                span: entry.span,
-            },
-        );
+    for Entry { key, span, value } in &section.map.entries {
+        let settings = reader.as_section_or_empty(Some(value), section.path.key(key));
+        out.insert(key.clone(), span.wrap(read(reader, key, &settings)));
     }
     out
 }
 
-fn attachment(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> NetworkAttachment {
+fn attachment(reader: &mut ModelReader<'_>, _network: &str, section: &Section<'_, '_>) -> NetworkAttachment {
     let mut driver_options = reader.text_map(section, "driver_opts");
-    let name = reader.parse_key(section, "interface_name", |text| {
+    let name = reader.parse(section, "interface_name", |text| {
         let is_allowed = |c: char| !c.is_whitespace() && !matches!(c, '/' | ':');
         match (1..=15).contains(&text.len()) && text.chars().all(is_allowed) {
             true => Ok(text.to_owned()),
@@ -453,7 +357,7 @@ fn attachment(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> Networ
         }
     });
     if let Some(name) = name {
-        driver_options.insert(OPTION_INTERFACE.to_owned(), name.value);
+        driver_options.insert(OPTION_INTERFACE.to_owned(), name);
     }
     NetworkAttachment {
         aliases: reader.texts(section, "aliases"),
@@ -462,40 +366,20 @@ fn attachment(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> Networ
     }
 }
 
-fn depends_on(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> BTreeMap<String, Spanned<Dependency>> {
-    let mut out = BTreeMap::new();
-    let Some(section) = reader.section(s, "depends_on") else {
-        return out;
-    };
-    for entry in &section.map.entries {
-        let mut dependency = Dependency {
-            condition: DependencyCondition::Started,
-            requirement: Requirement::Required,
-            restart: false,
-        };
-        if let Some(details) = reader.entry_section(&section, entry) {
-            let condition = reader.parse_key(&details, "condition", |text| match text {
-                "service_started" => Ok(DependencyCondition::Started),
-                "service_healthy" => Ok(DependencyCondition::Healthy),
-                "service_completed_successfully" => Ok(DependencyCondition::Completed),
-                _ => Err(format!(
-                    "{text:?} is not a condition; expected service_started, service_healthy or \
-                     service_completed_successfully"
-                )),
-            });
-            dependency.condition = condition.map(|at| at.value).unwrap_or_default();
-            if reader.flag(&details, "required") == Some(false) {
-                dependency.requirement = Requirement::Optional;
-            }
-            dependency.restart = reader.flag(&details, "restart") == Some(true);
-        }
-        out.insert(
-            entry.key.clone(),
-            Spanned {
-                value: dependency,
-                span: entry.span,
-            },
-        );
+fn dependency(reader: &mut ModelReader<'_>, service: &str, section: &Section<'_, '_>) -> Dependency {
+    let condition = reader.parse(section, "condition", |text| match text {
+        "service_started" => Ok(Condition::Started),
+        "service_healthy" => Ok(Condition::Healthy),
+        "service_completed_successfully" => Ok(Condition::Completed),
+        _ => Err(format!(
+            "{text:?} is not a condition; expected service_started, service_healthy or \
+             service_completed_successfully"
+        )),
+    });
+    Dependency {
+        service: service.to_owned(),
+        condition: condition.unwrap_or_default(),
+        required: reader.flag(section, "required").unwrap_or(true),
+        restart: reader.is_true(section, "restart"),
     }
-    out
 }

@@ -34,7 +34,7 @@ fn chain(length: usize) -> String {
 #[test]
 fn limits_the_chain_length() {
     let loaded = load_text(&chain(20)).unwrap();
-    assert_eq!(loaded.model.services["s0"].environment.len(), 20);
+    assert_eq!(loaded.model.services["s0"].template.container.env.len(), 20);
     let report = load_text(&chain(200)).unwrap_err();
     let findings = report.findings.sorted();
     assert!(

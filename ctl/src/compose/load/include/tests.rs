@@ -82,7 +82,7 @@ fn files_outside_the_project_require_opt_in() {
         "{errors:?}"
     );
     let loaded = load_in(&inside, ExternalIncludes::Allow).unwrap();
-    assert_eq!(loaded.model.services["s"].environment["A"].as_deref(), Some("1"));
+    assert_eq!(loaded.model.services["s"].template.container.env, ["A=1"]);
 }
 
 #[test]
