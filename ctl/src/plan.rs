@@ -8,7 +8,6 @@
 //! This module does no I/O. It works on the managers' responses, and `render::plan` prints the result.
 
 mod container;
-mod engine;
 mod fields;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,12 +1,13 @@
 //! Flattens a service spec into comparable fields named after Compose keys.
 //!
-//! Structs are destructured exhaustively, so a new spec field fails to compile until it is handled here.
+//! Structs are destructured exhaustively, so a new spec field fails to compile until it is handled here. For the
+//! two large structs, `ContainerSpec` and `EngineOptions`, a test checks that each field appears in a plan.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use shoal_proto::object::service::{
-    EndpointMode, HostPort, IngressPort, NetworkTarget, Placement, RestartCondition, RestartPolicy,
+    EndpointMode, HostPort, IngressPort, NetworkTarget, Placement, Platform, RestartCondition, RestartPolicy,
     RoutingPreference, SchedulingMode, ServiceSettings, ServiceSpec, TaskNetwork, TaskTemplate,
 };
 use shoal_proto::object::update::{FailureAction, UpdateOrder, UpdatePolicy};
@@ -15,12 +16,13 @@ use shoal_proto::spec::resources::Resources;
 
 use super::container;
 use crate::client::SpecNames;
-use crate::values::format_duration;
+use crate::values::{format_duration, to_host_port};
 
 /// The effect that changing a field has on the service's tasks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TaskImpact {
     /// Tasks keep running.
+    #[default]
     InPlace,
     /// Only tasks that violate the new placement rules are replaced.
     ReplacesMisplaced,
@@ -34,7 +36,8 @@ pub(super) type FieldKey = (String, String);
 /// The flattened fields of a spec. Unset and empty fields are omitted.
 #[derive(Debug, Default)]
 pub(super) struct SpecFields {
-    effect: Option<TaskImpact>,
+    /// The impact of the fields that are added next.
+    effect: TaskImpact,
     pub(super) values: BTreeMap<FieldKey, (String, TaskImpact)>,
 }
 
@@ -69,16 +72,20 @@ impl SpecFields {
         self.optional(field, is_on.then_some("true"));
     }
 
-    /// Adds a numeric field unless it is zero, which means unset.
-    pub(super) fn number(&mut self, field: &str, number: u64) {
-        self.optional(field, (number != 0).then_some(number));
+    /// Adds a number or string unless it is zero or empty, which means unset.
+    pub(super) fn nonzero<T: Display + Default + PartialEq>(&mut self, field: &str, value: &T) {
+        self.optional(field, (*value != T::default()).then_some(value));
+    }
+
+    /// Adds a duration unless it is zero, which means unset.
+    pub(super) fn duration(&mut self, field: &str, ms: u64) {
+        self.optional(field, (ms != 0).then(|| format_duration(ms)));
     }
 
     /// Adds a list entry. `entry` identifies it across specs, and `value` is compared.
     pub(super) fn entry(&mut self, field: &str, entry: &str, value: impl Display) {
-        let effect = self.effect.unwrap_or(TaskImpact::InPlace);
         let key = (field.to_owned(), entry.to_owned());
-        self.values.insert(key, (value.to_string(), effect));
+        self.values.insert(key, (value.to_string(), self.effect));
     }
 
     /// Adds a list of entries that are identified by their full text.
@@ -109,7 +116,6 @@ impl SpecFields {
             depends_on,
             min_available,
         } = settings;
-        self.effect = Some(TaskImpact::InPlace);
         self.mode(mode);
         self.map("deploy.labels", labels);
         self.policy("deploy.update_config", update);
@@ -121,32 +127,22 @@ impl SpecFields {
         }
         self.list("ports", ingress_ports.iter().map(ingress_port));
         self.optional("drain", drain_ms.map(format_duration));
-        self.number("deploy.x-shoal.min_available", *min_available);
+        self.nonzero("deploy.x-shoal.min_available", min_available);
         for dependency in depends_on {
             self.entry("depends_on", &dependency.service, dependency);
         }
     }
 
     fn mode(&mut self, mode: &SchedulingMode) {
-        match mode {
-            SchedulingMode::Replicated { replicas } => {
-                self.scalar("deploy.mode", "replicated");
-                self.scalar("deploy.replicas", replicas);
-            }
-            SchedulingMode::Global => self.scalar("deploy.mode", "global"),
-            SchedulingMode::ReplicatedJob {
-                max_concurrent,
-                total_completions,
-            } => {
-                self.scalar("deploy.mode", "replicated-job");
-                self.scalar("deploy.replicas", total_completions);
-                self.optional(
-                    "deploy.max_concurrent",
-                    (*max_concurrent > 0).then_some(max_concurrent),
-                );
-            }
-            SchedulingMode::GlobalJob => self.scalar("deploy.mode", "global-job"),
-        }
+        let (name, max_concurrent) = match *mode {
+            SchedulingMode::Replicated { replicas: _ } => ("replicated", 0),
+            SchedulingMode::Global => ("global", 0),
+            SchedulingMode::ReplicatedJob { max_concurrent, .. } => ("replicated-job", max_concurrent),
+            SchedulingMode::GlobalJob => ("global-job", 0),
+        };
+        self.scalar("deploy.mode", name);
+        self.optional("deploy.replicas", mode.scale());
+        self.nonzero("deploy.max_concurrent", &max_concurrent);
     }
 
     fn policy(&mut self, field: &str, policy: &UpdatePolicy) {
@@ -195,9 +191,8 @@ impl SpecFields {
         };
         self.scalar("deploy.restart_policy.condition", condition);
         self.scalar("deploy.restart_policy.delay", format_duration(*delay_ms));
-        self.number("deploy.restart_policy.max_attempts", *max_attempts);
-        let window = (*window_ms != 0).then(|| format_duration(*window_ms));
-        self.optional("deploy.restart_policy.window", window);
+        self.nonzero("deploy.restart_policy.max_attempts", max_attempts);
+        self.duration("deploy.restart_policy.window", *window_ms);
     }
 
     fn template(&mut self, template: &TaskTemplate, names: &SpecNames) {
@@ -211,29 +206,28 @@ impl SpecFields {
             force_update,
             generic,
         } = template;
-        self.effect = Some(TaskImpact::ReplacesAll);
+        self.effect = TaskImpact::ReplacesAll;
         container::add(self, container, names);
         self.resources("deploy.resources.limits", &resources.limits);
         self.resources("deploy.resources.reservations", &resources.reservations);
         for (kind, request) in generic {
-            self.entry(
-                "deploy.resources.reservations.devices",
-                kind,
-                format_resource_request(request),
-            );
+            let request = format_resource_request(request);
+            self.entry("deploy.resources.reservations.devices", kind, request);
         }
-        self.effect = Some(TaskImpact::ReplacesMisplaced);
-        self.placement(placement);
-        self.effect = Some(TaskImpact::ReplacesAll);
         for attachment in networks {
             self.network(attachment, names);
         }
-        self.list("ports", host_ports.iter().map(host_port));
+        self.list(
+            "ports",
+            host_ports.iter().map(|port| format_port(port) + " (host mode)"),
+        );
         if let Some(log) = log_driver {
-            self.optional("logging.driver", (!log.name.is_empty()).then_some(&log.name));
+            self.nonzero("logging.driver", &log.name);
             self.map("logging.options", &log.options);
         }
-        self.number("restarts asked for", *force_update);
+        self.nonzero("restarts asked for", force_update);
+        self.effect = TaskImpact::ReplacesMisplaced;
+        self.placement(placement);
     }
 
     fn resources(&mut self, field: &str, resources: &Resources) {
@@ -242,11 +236,10 @@ impl SpecFields {
             memory_bytes,
             pids,
         } = resources;
-        let cpus = (*nano_cpus != 0).then(|| *nano_cpus as f64 / 1e9);
-        self.optional(&format!("{field}.cpus"), cpus);
+        self.nonzero(&format!("{field}.cpus"), &(*nano_cpus as f64 / 1e9));
         let memory = (*memory_bytes != 0).then(|| container::format_size(*memory_bytes));
         self.optional(&format!("{field}.memory"), memory);
-        self.number(&format!("{field}.pids"), *pids);
+        self.nonzero(&format!("{field}.pids"), pids);
     }
 
     fn placement(&mut self, placement: &Placement) {
@@ -256,22 +249,20 @@ impl SpecFields {
             max_replicas_per_node,
             platforms,
             max_skew,
-            platforms_explicit: platforms_asked,
+            platforms_explicit,
         } = placement;
         self.list("deploy.placement.constraints", constraints);
-        self.list(
-            "deploy.placement.preferences",
-            spread.iter().map(|by| format!("spread={by}")),
-        );
-        self.number("deploy.placement.max_replicas_per_node", *max_replicas_per_node);
-        self.number("deploy.placement.x-shoal.max_skew", *max_skew);
-        let origin = if *platforms_asked { "" } else { " (from the image)" };
-        self.list(
-            "platform",
-            platforms
-                .iter()
-                .map(|platform| format!("{}/{}{origin}", platform.os, platform.arch)),
-        );
+        let preferences = spread.iter().map(|by| format!("spread={by}"));
+        self.list("deploy.placement.preferences", preferences);
+        self.nonzero("deploy.placement.max_replicas_per_node", max_replicas_per_node);
+        self.nonzero("deploy.placement.x-shoal.max_skew", max_skew);
+        let origin = if *platforms_explicit {
+            ""
+        } else {
+            " (from the image)"
+        };
+        let describe = |platform: &Platform| format!("{}/{}{origin}", platform.os, platform.arch);
+        self.list("platform", platforms.iter().map(describe));
     }
 
     fn network(&mut self, attachment: &TaskNetwork, names: &SpecNames) {
@@ -318,18 +309,13 @@ fn format_resource_request(request: &ResourceRequest) -> String {
 fn ingress_port(port: &IngressPort) -> String {
     let IngressPort {
         name,
-        protocol,
-        container_port,
-        published_port,
-        host_ip,
         prefer,
+        protocol: _,
+        container_port: _,
+        published_port: _,
+        host_ip: _,
     } = port;
-    let published = match published_port {
-        0 => "any".to_owned(),
-        number => number.to_string(),
-    };
-    let ip = host_ip.map(|ip| format!("{ip}:")).unwrap_or_default();
-    let mut text = format!("{ip}{published}:{container_port}/{protocol}");
+    let mut text = format_port(&to_host_port(port));
     if *prefer == Some(RoutingPreference::Local) {
         text.push_str(" preferring local tasks");
     }
@@ -339,7 +325,7 @@ fn ingress_port(port: &IngressPort) -> String {
     text
 }
 
-fn host_port(port: &HostPort) -> String {
+fn format_port(port: &HostPort) -> String {
     let HostPort {
         protocol,
         container_port,
@@ -351,5 +337,5 @@ fn host_port(port: &HostPort) -> String {
         number => number.to_string(),
     };
     let ip = host_ip.map(|ip| format!("{ip}:")).unwrap_or_default();
-    format!("{ip}{published}:{container_port}/{protocol} (host mode)")
+    format!("{ip}{published}:{container_port}/{protocol}")
 }
