@@ -2,6 +2,9 @@
 //!
 //! The sources are tried in the docker CLI's order: `DOCKER_AUTH_CONFIG`, the registry's entry in `credHelpers` or else
 //! `credsStore`, and then `auths` in `config.json`.
+//!
+//! The `docker_credential` crate does not fit: it prefers `auths` to `credsStore`, has no fallback from a helper to
+//! the file, and fails if a helper exits without reading its input.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write as _};
