@@ -5,8 +5,8 @@
 //! how to count it.
 
 use shoal_core::dispatcher::unknown_containers::ContainerDecision;
-use shoal_core::orchestrator::context::policy_of;
 use shoal_core::orchestrator::crash_loop;
+use shoal_core::state::predicates::policy_of;
 use shoal_core::state::{Applied, Object, StateEvent};
 use shoal_proto::id::TaskId;
 use shoal_proto::object::job::{JobState, JobStatus};

@@ -108,13 +108,13 @@ pub(crate) static MUTANTS: [Mutant; 16] = [
     },
     Mutant {
         name: "a task on a dead node counts as running",
-        file: "manager/core/src/orchestrator/evict.rs",
-        from: "node.is_some_and(|node| !is_lost(node))",
-        to: "node.is_some()",
+        file: "manager/core/src/state/predicates.rs",
+        from: "TaskState::Running && is_reachable(state, task)",
+        to: "TaskState::Running && node_of(state, task).is_some()",
     },
     Mutant {
         name: "a deploy waits for the global task of a dead node",
-        file: "manager/core/src/orchestrator/deploy_progress.rs",
+        file: "manager/core/src/ops/stack/progress.rs",
         from: "(last.is_some() || has_lost_node)",
         to: "(last.is_some() || (has_lost_node && false))",
     },

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_agent::task::{StopCause, TaskAction};
 use shoal_core::dispatcher::liveness::heartbeat_timeout_ms;
+use shoal_core::draft::EvictionBudget;
 use shoal_core::invariants::{self, Transition};
-use shoal_core::orchestrator::evict::EvictionBudget;
 use shoal_core::state::{Applied, Change, GroupResult, Object, Proposal, State, StateEvent};
 use shoal_proto::id::{RequestId, TaskId};
 use shoal_proto::object::node::NodeState;

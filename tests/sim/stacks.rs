@@ -9,7 +9,7 @@ use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
 use shoal_core::ops::stack::outcome::reconcile_stack;
 use shoal_core::ops::stack::remove::remove;
 use shoal_core::ops::stack::rollback::{RollbackCause, StackRollbackRequest, rollback};
-use shoal_core::ops::stack::{RequestMode, StackCaller, live_services};
+use shoal_core::ops::stack::{RequestMode, StackCaller};
 use shoal_core::ops::{PlanContext, PlanError};
 use shoal_core::state::{Applied, Group, Object, ObjectKey, Proposal, State};
 use shoal_proto::id::RevisionId;
@@ -160,7 +160,8 @@ impl World {
         let state = self.committed_state();
         for stack in state.stacks() {
             let is_stuck = match outcome(newest(stack)) {
-                DeployState::Going => !live_services(state, stack.id)
+                DeployState::Going => !state
+                    .live_services(stack.id)
                     .iter()
                     .any(|service| is_pending(state, service)),
                 other => other == DeployState::TurnsBack,
@@ -209,7 +210,7 @@ fn classify_transition(state: &State, old: &Stack, new: &Stack) -> Result<Covera
 /// spec.
 fn matches_revision(state: &State, stack: &Stack, revision: &StackRevision) -> bool {
     let container = |id: RevisionId| state.revision(id).map(|revision| &revision.template.container);
-    let live = live_services(state, stack.id);
+    let live = state.live_services(stack.id);
     let actual = live
         .iter()
         .map(|service| (&service.name, container(service.revision)));

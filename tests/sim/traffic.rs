@@ -1,8 +1,9 @@
 //! Checks connection draining against the agents' actual routing state. No task may be stopped while an agent
 //! would still route to it, unless the wait for that agent's acknowledgement has timed out.
 
-use shoal_core::dispatcher::view::{accepts_connections, routes_to};
+use shoal_core::dispatcher::view::routes_to;
 use shoal_core::state::State;
+use shoal_core::state::predicates::accepts_connections;
 use shoal_proto::object::node::NodeState;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::Task;

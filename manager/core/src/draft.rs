@@ -4,10 +4,8 @@
 //! changes from it, so a step writes each object at most once. `Draft::into_groups` converts the result into
 //! groups for a Raft proposal.
 
-mod capacity;
 mod groups;
 
-use std::cell::{OnceCell, RefCell};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,10 +20,6 @@ use shoal_proto::time::Timestamp;
 
 use crate::allocator::pools::AddressPools;
 use crate::ids::IdSource;
-use crate::orchestrator::depends;
-use crate::orchestrator::evict::EvictionBudget;
-use crate::orchestrator::job;
-use crate::scheduler::NodeCache;
 use crate::seen::Seen;
 use crate::state::{ObjectKey, State};
 
@@ -70,16 +64,44 @@ pub struct Draft<'a> {
     pub(crate) unacked: BTreeSet<TaskId>,
     /// Network address pools, including this step's allocations and releases.
     pub(crate) pools: AddressPools,
-    /// Lazily built node cache. See [`Draft::nodes`].
-    pub(super) nodes: OnceCell<NodeCache>,
-    /// The node of each tentative reservation in `nodes`, one entry per reservation.
-    pub(super) claimed: Vec<NodeId>,
+
     stopped: Vec<(TaskId, NodeId)>,
     /// Cache of the reason why each service waits for a dependency.
-    dependency_wait: RefCell<BTreeMap<ServiceId, Option<Reason>>>,
+    pub(super) dependency_waits: BTreeMap<ServiceId, Option<Reason>>,
     wake_at: Option<Timestamp>,
     /// Maximum number of objects that this step may change.
     pub(super) budget: usize,
+}
+
+/// The evictions that the rate limit still allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EvictionBudget {
+    /// No limit applies, or no node is lost.
+    Unlimited,
+    /// A limit applies.
+    Limited {
+        /// Number of evictions still allowed.
+        left: u32,
+        /// The time at which the oldest eviction leaves the window.
+        next_at: Timestamp,
+    },
+}
+
+impl EvictionBudget {
+    /// Consumes one eviction from the budget.
+    ///
+    /// # Errors
+    /// If the budget is exhausted, returns the time at which the next eviction is allowed.
+    pub fn take(&mut self) -> Result<(), Timestamp> {
+        match self {
+            Self::Unlimited => Ok(()),
+            Self::Limited { left: 0, next_at } => Err(*next_at),
+            Self::Limited { left, .. } => {
+                *left -= 1;
+                Ok(())
+            }
+        }
+    }
 }
 
 /// Parameters for creating a task.
@@ -91,7 +113,7 @@ pub struct NewTask {
     pub slot: SlotKey,
     /// The revision that provides the task's template.
     pub revision: RevisionId,
-    /// The initial desired state. Overridden with `Ready` while the service waits for a dependency.
+    /// The initial desired state.
     pub desired: DesiredState,
     /// The task to replace, and the reason.
     pub replaces: Option<(TaskId, Reason)>,
@@ -121,10 +143,8 @@ impl<'a> Draft<'a> {
             draining: BTreeSet::new(),
             unacked: BTreeSet::new(),
             pools: AddressPools::default(),
-            nodes: OnceCell::new(),
-            claimed: Vec::new(),
             stopped: Vec::new(),
-            dependency_wait: RefCell::default(),
+            dependency_waits: BTreeMap::new(),
             wake_at: None,
             budget: STEP_OBJECTS_MAX,
         }
@@ -255,20 +275,14 @@ impl<'a> Draft<'a> {
         id
     }
 
-    /// Creates a task. If its service waits for a dependency, the task is held in desired state `Ready`.
+    /// Creates a task without a node.
     pub fn create(&mut self, new: NewTask) -> TaskId {
         let id = self.ids.task(self.now);
-        let dependency_wait = self.dependency_wait_reason(new.service, new.revision);
-        let desired = if dependency_wait.is_some() {
-            DesiredState::Ready
-        } else {
-            new.desired
-        };
+
         let plan = TaskPlan {
             replaces: new.replaces.map(Box::new),
             start_after: new.start_after.map(Box::new),
-            pending: dependency_wait.map(Box::new),
-            ..TaskPlan::new(new.service, new.slot, new.revision, desired)
+            ..TaskPlan::new(new.service, new.slot, new.revision, new.desired)
         };
         let status = TaskStatus {
             since: self.now,
@@ -282,16 +296,6 @@ impl<'a> Draft<'a> {
         };
         self.tasks.insert(id, Arc::new(task));
         id
-    }
-
-    /// Stops a task gracefully by raising its desired state.
-    ///
-    /// The task keeps running while `min_available` requires it and while its connections drain, so the
-    /// caller must repeat the call in every step. A task without a node becomes terminal immediately.
-    pub fn stop(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
-        if !self.is_needed(id, &reason) && self.advance_drain(id) {
-            self.stop_immediately(id, desired, reason);
-        }
     }
 
     /// Stops a task without checking `min_available` or draining its connections.
@@ -315,34 +319,6 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Returns the dependency that holds tasks of this revision in desired state `Ready`, if any.
-    #[must_use]
-    pub fn dependency_wait_reason(&self, service: ServiceId, revision: RevisionId) -> Option<Reason> {
-        if !depends::blocks_revision(self.state, service, revision) {
-            return None;
-        }
-        let stored_service = self.state.service(service)?;
-        let mut cache = self.dependency_wait.borrow_mut();
-        let reason = cache
-            .entry(service)
-            .or_insert_with(|| depends::reason(self.state, stored_service));
-        reason.clone()
-    }
-
-    /// Raises a task's desired state from `Ready` so that it starts, unless it waits for a dependency.
-    pub fn promote(&mut self, id: TaskId) {
-        let state = self.state;
-        let is_unblocked =
-            |task: &Task| !depends::blocks_revision(state, task.plan.service, task.plan.revision);
-        if self
-            .task(id)
-            .is_some_and(|task| task.plan.desired == DesiredState::Ready && is_unblocked(task))
-            && let Some(task) = self.task_mut(id)
-        {
-            task.plan.desired = job::started_state(state, task.plan.service);
-        }
-    }
-
     /// Marks a task as orphaned. Used when its node was removed, because no agent will report on it again.
     pub fn orphan(&mut self, id: TaskId, reason: Reason) {
         let now = self.now;
@@ -356,11 +332,6 @@ impl<'a> Draft<'a> {
     /// Marks an object for deletion.
     pub fn delete(&mut self, key: ObjectKey) {
         self.deleted.insert(key);
-    }
-
-    /// Records that this step assigned `task` to `node`.
-    pub(crate) fn placed(&mut self, task: TaskId, node: NodeId) {
-        self.placed.push((task, node));
     }
 
     /// Returns the tasks that were stopped since the last call, each with its node.
@@ -473,6 +444,3 @@ fn empty_slot(service: ServiceId, key: SlotKey, revision: RevisionId) -> Slot {
         crashes: None,
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -28,11 +28,12 @@ use crate::allocator::overlay;
 use crate::dispatcher::liveness::LivenessCache;
 use crate::draft::Draft;
 use crate::ids::IdSource;
-use crate::orchestrator::evict::is_lost;
+use crate::orchestrator::capacity::TentativeCapacity;
 use crate::orchestrator::{connection_drain, promote_placed, reconcile};
 use crate::scheduler::retry::{self, RetryTriggers};
 use crate::scheduler::{self, NodeCache};
 use crate::seen::Seen;
+use crate::state::predicates::is_lost;
 use crate::state::{ObjectKey, State};
 use crate::step::ReconcileStep;
 
@@ -85,13 +86,6 @@ enum RetryScope {
     Unblocked,
     /// All pending tasks.
     All,
-}
-
-/// Whether a step left dirty services for the next step.
-#[derive(Debug, PartialEq, Eq)]
-enum Backlog {
-    Empty,
-    Remaining,
 }
 
 /// Returns whether a node is unchanged in every field that affects placement or eviction. A new session, for
@@ -194,11 +188,10 @@ impl Leader {
         draft.seen = Some(seen);
         draft.retries_pending = retry_scope != RetryScope::New || !self.newly_unplaced.is_empty();
         let reconciled = self.dirty_services.clone();
-        draft.attach_nodes(std::mem::take(&mut self.nodes));
-        if self.orchestrate(&mut draft) == Backlog::Remaining {
+        self.orchestrate(&mut draft);
+        if !self.dirty_services.is_empty() {
             step.wake_by(now);
         }
-        self.nodes = draft.detach_nodes();
         self.schedule(&mut draft, retry_scope, &reconciled);
         promote_placed(&mut draft);
         self.reconcile_blocks(&mut draft);
@@ -375,19 +368,19 @@ impl Leader {
         self.dirty_services.extend(acked.map(|(_, service)| service));
     }
 
-    fn orchestrate(&mut self, draft: &mut Draft<'_>) -> Backlog {
-        while let Some(service) = self.dirty_services.pop_first() {
-            if draft.is_full() {
-                self.dirty_services.insert(service);
-                return Backlog::Remaining;
-            }
-            reconcile(draft, service);
+    /// Reconciles dirty services until the step is full. The others stay dirty.
+    fn orchestrate(&mut self, draft: &mut Draft<'_>) {
+        let mut capacity = TentativeCapacity::new(std::mem::take(&mut self.nodes));
+        while !draft.is_full()
+            && let Some(service) = self.dirty_services.pop_first()
+        {
+            reconcile(draft, &mut capacity, service);
             match draft.take_wake_time() {
                 Some(at) => self.service_timers.insert(service, at),
                 None => self.service_timers.remove(&service),
             };
         }
-        Backlog::Empty
+        self.nodes = capacity.into_nodes(draft.state);
     }
 
     /// Returns which pending tasks this step should retry.

@@ -15,7 +15,7 @@
 //!   |
 //! update                     choose the outdated slots to replace now (not for jobs)
 //!   |
-//! act                        create, start and stop the tasks of each slot
+//! slot_reconciler            create, start and stop the tasks of each slot
 //!   |
 //! reaper                     delete old tasks, slots and revisions
 //! ```
@@ -23,11 +23,11 @@
 //! Every stage writes to the step's `Draft`, which limits the number of changes. When it is full, the service
 //! requests another step. New tasks have no node: the scheduler assigns one later in the same step.
 
+pub mod capacity;
 pub mod connection_drain;
 pub mod context;
 pub mod crash_loop;
 pub mod depends;
-pub mod deploy_progress;
 pub mod evict;
 mod global;
 pub mod job;
@@ -38,11 +38,12 @@ mod replicated;
 pub mod restart;
 pub mod slot;
 pub mod slot_reconciler;
+mod stop;
 pub mod surge;
 pub mod up_to_date;
 pub mod update;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_proto::id::{ServiceId, TaskId};
@@ -52,11 +53,13 @@ use shoal_proto::object::task::{DesiredState, Task};
 use shoal_proto::object::update::RolloutState;
 
 use crate::draft::Draft;
+use capacity::TentativeCapacity;
 use context::ServiceContext;
 use slot::SlotTasks;
 use slot_reconciler::SlotReconciler;
 
-use crate::state::{ObjectKey, State};
+use crate::state::ObjectKey;
+use crate::state::predicates::{is_running, is_unfinished};
 
 /// Interval at which a removed service checks whether its dependents have stopped.
 const DEPENDENTS_POLL_MS: u64 = 250;
@@ -86,12 +89,12 @@ enum SlotRemoval {
 }
 
 /// Reconciles one service and writes the resulting changes to `draft`.
-pub fn reconcile(draft: &mut Draft<'_>, id: ServiceId) {
+pub fn reconcile(draft: &mut Draft<'_>, capacity: &mut TentativeCapacity, id: ServiceId) {
     let state = draft.state;
     let tasks = slot::tasks_by_slot(state, id);
     draft.grow_budget(tasks.len());
     let kept = match state.service(id) {
-        Some(service) if service.removed_at.is_none() => reconcile_live(draft, state, service, &tasks),
+        Some(service) if service.removed_at.is_none() => reconcile_live(draft, capacity, service, &tasks),
         _ => {
             remove_all_tasks(draft, id);
             BTreeSet::new()
@@ -102,10 +105,11 @@ pub fn reconcile(draft: &mut Draft<'_>, id: ServiceId) {
 
 fn reconcile_live(
     draft: &mut Draft<'_>,
-    state: &State,
+    capacity: &mut TentativeCapacity,
     service: &Arc<Service>,
     tasks: &[&Arc<Task>],
 ) -> BTreeSet<SlotKey> {
+    let state = draft.state;
     let Some(scope) = ServiceContext::new(state, service) else {
         return state.slots_of(service.id).map(|slot| slot.key).collect();
     };
@@ -143,27 +147,11 @@ fn reconcile_live(
             slots.entry(*key).or_insert_with(|| SlotTasks::empty(*key));
         }
     }
-    reconcile_slots(draft, &scope, &slots, &desired_slots);
+    let plan = update::plan(draft, capacity, &scope, &slots);
+    if !plan.service_changed {
+        SlotReconciler::new(draft, &scope, &plan).reconcile_all(slots.values(), desired_slots.truncated);
+    }
     wanted
-}
-
-fn reconcile_slots<'a>(
-    draft: &mut Draft<'_>,
-    scope: &ServiceContext<'a>,
-    slots: &BTreeMap<SlotKey, SlotTasks<'a>>,
-    desired_slots: &DesiredSlots,
-) {
-    let plan = update::plan(draft, scope, slots);
-    if plan.service_changed {
-        return;
-    }
-    let mut actor = SlotReconciler::new(draft, scope, &plan);
-    let full = !slots
-        .values()
-        .all(|slot_tasks| actor.reconcile_within_limit(slot_tasks));
-    if full || desired_slots.truncated {
-        draft.wake_by(draft.now);
-    }
 }
 
 /// Starts the replacement tasks that were assigned a node in this step, unless they have to wait.
@@ -202,7 +190,7 @@ fn may_start(draft: &Draft<'_>, id: TaskId) -> bool {
         .rollout
         .as_ref()
         .is_some_and(|rollout| rollout.state == RolloutState::Paused);
-    surge::may_start_first(draft.state, service, task, reason) && !paused && slot::is_unfinished(old)
+    surge::may_start_first(draft.state, service, task, reason) && !paused && is_unfinished(old)
 }
 
 fn remove_slot(draft: &mut Draft<'_>, slot_tasks: &SlotTasks<'_>, surplus: &SlotRemoval) {
@@ -266,6 +254,6 @@ fn dependents_are_stopping(draft: &Draft<'_>, id: ServiceId) -> bool {
                 .plan
                 .stop_since
                 .is_some_and(|since| since + slot::stop_timeout_ms(state, task) <= draft.now);
-            evict::is_running(state, task) && !is_overdue
+            is_running(state, task) && !is_overdue
         })
 }

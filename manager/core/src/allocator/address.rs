@@ -10,7 +10,9 @@ use shoal_proto::id::NetworkId;
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::network::{Network, QuarantinedAddress, ingress_network, quarantine_max};
 use shoal_proto::object::reason::NetworkPart;
-use shoal_proto::object::service::{EndpointMode, NetworkTarget, Service, TaskTemplate};
+use shoal_proto::object::service::{
+    EndpointMode, NetworkTarget, Service, ServiceSettings, TaskNetwork, TaskTemplate,
+};
 use shoal_proto::time::Timestamp;
 
 use super::{NetworkFull, QUARANTINE_MS};
@@ -188,6 +190,29 @@ pub fn quarantine(network: &mut Network, address: Ipv4Addr, until: Timestamp, no
         .sort_by_key(|entry| (entry.until, entry.address));
     let surplus = network.quarantined.len().saturating_sub(quarantine_max(subnet));
     network.quarantined.drain(..surplus);
+}
+
+/// Attaches a template to the ingress network if it has no other network, or if it publishes ports and has
+/// only internal networks. Detaches it otherwise. Templates with network mode `host` or `none` are never
+/// attached.
+pub fn update_ingress_attachment(state: &State, template: &mut TaskTemplate, settings: &ServiceSettings) {
+    let ingress = NetworkTarget::Cluster(ingress_network());
+    template.networks.retain(|used| used.network != ingress);
+    let is_host_or_none =
+        |used: &TaskNetwork| matches!(used.network, NetworkTarget::Host | NetworkTarget::None);
+    if template.networks.iter().any(is_host_or_none) || state.network(ingress_network()).is_none() {
+        return;
+    }
+    let networks = networks_of(template);
+    let internal = |id: &NetworkId| state.network(*id).is_some_and(|network| network.spec.internal);
+    let publishes = !settings.ingress_ports.is_empty();
+    if networks.is_empty() || (publishes && networks.iter().all(internal)) {
+        template.networks.push(TaskNetwork {
+            network: ingress,
+            aliases: Vec::new(),
+            driver_options: Default::default(),
+        });
+    }
 }
 
 #[cfg(test)]

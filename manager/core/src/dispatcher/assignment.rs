@@ -17,9 +17,9 @@ use shoal_proto::spec::container::LogDriver;
 use super::content::{ContentRef, contents_of};
 use super::view::view_for;
 use crate::allocator::address::attached_networks;
-use crate::orchestrator::slot::is_unfinished;
 use crate::scheduler::volumes::node_bound;
 use crate::state::State;
+use crate::state::predicates::is_unfinished;
 
 /// The complete assignments of one node at one log index.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::net::view::View;
 
 use super::view::may_change_views;
-use crate::orchestrator::slot::is_unfinished;
+use crate::state::predicates::is_unfinished;
 use crate::state::{EventBatch, Object, StateEvent};
 
 /// The events between two states, grouped by the part of an assignment set that they affect.

@@ -12,7 +12,7 @@ use shoal_proto::spec::container::LogDriver;
 use super::assignment::{Assignment, AssignmentSet, assignment, assignments_for, networks_used};
 use super::change_set::ChangeSet;
 use super::view::{self, view_for};
-use crate::orchestrator::slot::is_unfinished;
+use crate::state::predicates::is_unfinished;
 use crate::state::{Object, State, StateEvent};
 
 /// The changes between a node's assignment sets at two log indexes.

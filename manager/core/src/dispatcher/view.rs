@@ -17,12 +17,11 @@ use shoal_proto::net::view::{
 };
 use shoal_proto::object::network::{Network, default_route_network, ingress_network};
 use shoal_proto::object::service::{EndpointMode, NetworkTarget, Service, SlotKey, TaskTemplate};
-use shoal_proto::object::task::{DesiredState, Task, TaskState};
+use shoal_proto::object::task::Task;
 use shoal_proto::spec::placeholder::{Segment, parse_segments};
 
 use crate::allocator::address::attached_networks;
-use crate::orchestrator::evict::is_lost;
-use crate::orchestrator::slot::is_unfinished;
+use crate::state::predicates::{accepts_connections, is_lost, is_unfinished};
 use crate::state::{Object, ObjectKey, State, StateEvent};
 
 /// The length of a container's default hostname.
@@ -78,20 +77,6 @@ pub fn receives_traffic(state: &State, task: &Task) -> bool {
 fn is_routable(endpoint: &Endpoint) -> bool {
     let is_usable = |network: &NetworkId| *network != ingress_network() || endpoint.mesh == Some(*network);
     endpoint.state == EndpointState::Ready && endpoint.addresses.keys().any(is_usable)
-}
-
-/// Returns whether `task` should receive new connections, regardless of the state of its node.
-#[must_use]
-pub fn accepts_connections(task: &Task) -> bool {
-    task.plan.connection_drain.is_none() && would_accept_connections(task)
-}
-
-/// Returns whether `task` would receive new connections if it were not draining.
-#[must_use]
-pub fn would_accept_connections(task: &Task) -> bool {
-    task.status.state == TaskState::Running
-        && task.status.healthy != Some(false)
-        && matches!(task.plan.desired, DesiredState::Running | DesiredState::Complete)
 }
 
 fn overlay(state: &State) -> Overlay {

@@ -12,8 +12,7 @@ use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::{DesiredState, Task};
 
 use super::Draft;
-use crate::orchestrator::evict::is_lost;
-use crate::orchestrator::slot::is_unfinished;
+use crate::state::predicates::{is_lost, is_unfinished};
 use crate::state::{Group, Guard, ObjectKey};
 
 /// A group and the slot that it changes.

@@ -11,7 +11,6 @@
 //! No operation here touches tasks. The orchestrator reconciles them once the change is committed.
 
 pub mod depends;
-mod digest;
 mod error;
 mod job;
 mod privilege;
@@ -27,7 +26,7 @@ pub use shoal_proto::spec::validate;
 
 use crate::state::Group;
 
-pub use digest::template_digest;
+pub use crate::state::template_digest;
 pub use warnings::admission_warnings;
 
 /// A planned change to a service, ready to be proposed.

@@ -15,6 +15,7 @@ mod drift;
 mod fixture;
 pub mod history;
 pub mod outcome;
+mod progress;
 pub mod remove;
 pub mod response;
 pub mod rollback;
@@ -22,4 +23,13 @@ mod settings;
 pub mod stop;
 mod transaction;
 
-pub use transaction::{RequestMode, StackCaller, StackPlan, live_services};
+pub use transaction::{RequestMode, StackCaller, StackPlan};
+
+/// Returns the services of a stack that have not been removed.
+#[must_use]
+pub fn live_services(
+    state: &crate::state::State,
+    stack: shoal_proto::id::StackId,
+) -> Vec<std::sync::Arc<shoal_proto::object::service::Service>> {
+    state.live_services(stack)
+}

@@ -18,11 +18,10 @@ use shoal_proto::object::service::{DEFAULT_DRAIN_MS, Service};
 use shoal_proto::object::task::{ConnectionDrain, Task};
 use shoal_proto::time::Timestamp;
 
-use super::evict::is_lost;
-use crate::dispatcher::view::{accepts_connections, would_accept_connections};
 use crate::draft::Draft;
 use crate::seen::Seen;
 use crate::state::State;
+use crate::state::predicates::{accepts_connections, is_lost, is_reachable, would_accept_connections};
 
 /// Maximum number of unacknowledged nodes that are recorded on a task.
 pub const UNACKED_MAX: usize = 100;
@@ -122,12 +121,6 @@ pub fn senders(state: &State, task: &Task) -> BTreeSet<NodeId> {
 
 fn has_senders(state: &State, task: &Task) -> bool {
     !senders(state, task).is_empty()
-}
-
-/// Returns whether a task is on a node that exists and is not lost.
-pub(crate) fn is_reachable(state: &State, task: &Task) -> bool {
-    let node = task.plan.node.and_then(|node| state.node(node));
-    node.is_some_and(|node| !is_lost(node))
 }
 
 /// Returns whether another task of the service can take the connections. If not, draining would only extend

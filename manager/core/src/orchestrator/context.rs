@@ -10,13 +10,14 @@ use shoal_proto::object::node::Availability;
 use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::service::{Revision, SchedulingMode, Service};
 use shoal_proto::object::task::Task;
-use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, UpdatePolicy};
+use shoal_proto::object::update::{Rollout, RolloutState, UpdatePolicy};
 
-use super::evict::is_lost;
 use super::up_to_date;
 use crate::scheduler::filter::{PlacementRequest, availability};
 use crate::scheduler::{generic, volumes};
 use crate::state::State;
+use crate::state::predicates::is_lost;
+pub use crate::state::predicates::policy_of;
 
 /// A service and its desired revision, with caches that last for one step.
 #[derive(Debug)]
@@ -235,16 +236,6 @@ impl<'a> ServiceContext<'a> {
             obstacles.insert(0, (elsewhere, u32::try_from(others).unwrap_or(u32::MAX)));
         }
         Some(Reason::NoSuitableNode(obstacles))
-    }
-}
-
-/// Returns the rollback policy if the service's latest rollout is a rollback, and the update policy
-/// otherwise.
-#[must_use]
-pub fn policy_of(service: &Service) -> &UpdatePolicy {
-    match service.rollout.as_ref().map(|rollout| rollout.direction) {
-        Some(RolloutDirection::Rollback) => &service.settings.rollback,
-        Some(RolloutDirection::Update) | None => &service.settings.update,
     }
 }
 

@@ -7,20 +7,20 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_proto::id::{RevisionId, ServiceId};
+use shoal_proto::id::{RevisionId, ServiceId, TaskId};
 use shoal_proto::object::job::JobState;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{SchedulingMode, Service, Slot, SlotKey};
-use shoal_proto::object::task::{Task, TaskState};
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 use shoal_proto::spec::dependency::{Condition, Dependency};
 use shoal_proto::time::Timestamp;
 
 use super::context::ServiceContext;
-use super::evict::is_running;
 use super::{job, restart};
 use crate::draft::Draft;
 use crate::state::State;
+use crate::state::predicates::is_running;
 
 /// Whether a dependency meets its condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,6 +66,37 @@ pub fn blocks_revision(state: &State, service: ServiceId, revision: RevisionId) 
         .filter(|service| !service.waits_for.is_empty());
     let digest = |id| state.revision(id).map(|revision| revision.digest);
     waiting.is_some_and(|waiting| digest(revision) == digest(waiting.revision) || !has_run(state, waiting.id))
+}
+
+impl Draft<'_> {
+    /// Returns the dependency that holds tasks of this revision in desired state `Ready`, if any.
+    pub(super) fn dependency_wait_reason(
+        &mut self,
+        service: ServiceId,
+        revision: RevisionId,
+    ) -> Option<Reason> {
+        let state = self.state;
+        if !blocks_revision(state, service, revision) {
+            return None;
+        }
+        let cached = self.dependency_waits.entry(service);
+        cached
+            .or_insert_with(|| reason(state, state.service(service)?))
+            .clone()
+    }
+
+    /// Raises a task's desired state from `Ready` so that it starts, unless it waits for a dependency.
+    pub(super) fn promote(&mut self, id: TaskId) {
+        let state = self.state;
+        let is_unblocked = |task: &Task| !blocks_revision(state, task.plan.service, task.plan.revision);
+        if self
+            .task(id)
+            .is_some_and(|task| task.plan.desired == DesiredState::Ready && is_unblocked(task))
+            && let Some(task) = self.task_mut(id)
+        {
+            task.plan.desired = job::started_state(state, task.plan.service);
+        }
+    }
 }
 
 /// Returns whether the rollout must wait for the service's dependencies. If so, records that as the rollout's
@@ -162,7 +193,7 @@ fn rollout_state(waiting: &Service, target: &Service) -> Option<DependencyState>
 }
 
 /// Returns whether `condition` holds for all the desired slots of the service.
-pub(super) fn is_condition_met(scope: &ServiceContext<'_>, condition: Condition) -> bool {
+pub(crate) fn is_condition_met(scope: &ServiceContext<'_>, condition: Condition) -> bool {
     if let (Some(job), Condition::Completed) = (&scope.service.job, condition) {
         return job.iteration == scope.desired.id && job.state == JobState::Complete;
     }
@@ -170,12 +201,12 @@ pub(super) fn is_condition_met(scope: &ServiceContext<'_>, condition: Condition)
 }
 
 /// Returns whether `task` is up to date and meets `condition`.
-pub(super) fn is_current_and_meets(scope: &ServiceContext<'_>, task: &Task, condition: Condition) -> bool {
+pub(crate) fn is_current_and_meets(scope: &ServiceContext<'_>, task: &Task, condition: Condition) -> bool {
     scope.is_up_to_date(task) && meets_condition(scope.state, task, condition)
 }
 
 /// Returns whether all the desired slots of the service have a task for which `fits` is true.
-pub(super) fn all_slots_match(scope: &ServiceContext<'_>, fits: impl Fn(&Task) -> bool) -> bool {
+pub(crate) fn all_slots_match(scope: &ServiceContext<'_>, fits: impl Fn(&Task) -> bool) -> bool {
     let mut slots = BTreeMap::<SlotKey, bool>::new();
     for task in scope.state.tasks_of_service(scope.service.id) {
         *slots.entry(task.plan.slot).or_default() |= fits(task);
@@ -204,7 +235,7 @@ fn meets_condition(state: &State, task: &Task, condition: Condition) -> bool {
 
 /// Returns the last task of a slot that has exhausted its restart attempts. Prefers a task that did not
 /// complete successfully.
-pub(super) fn last_exhausted_task<'a>(scope: &ServiceContext<'a>) -> Option<&'a Arc<Task>> {
+pub(crate) fn last_exhausted_task<'a>(scope: &ServiceContext<'a>) -> Option<&'a Arc<Task>> {
     let (state, id) = (scope.state, scope.service.id);
     let policy = &scope.service.settings.restart;
     let is_exhausted =

@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 
 use shoal_proto::id::TaskId;
-use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::task::{DesiredState, Task, TaskState};
+use shoal_proto::object::task::{DesiredState, Task};
 use shoal_proto::time::Timestamp;
 
-use super::slot::is_unfinished;
+use crate::draft::EvictionBudget;
 use crate::state::State;
+use crate::state::predicates::is_unfinished;
+pub use crate::state::predicates::{is_lost, is_running, lost_since};
 
 /// Length of the sliding window in which evictions are counted.
 pub const EVICTION_WINDOW_MS: u64 = 60_000;
@@ -35,20 +36,6 @@ fn limit(state: &State) -> Option<u32> {
     }
 }
 
-/// The evictions that the rate limit still allows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EvictionBudget {
-    /// No limit applies, or no node is lost.
-    Unlimited,
-    /// A limit applies.
-    Limited {
-        /// Number of evictions still allowed.
-        left: u32,
-        /// The time at which the oldest eviction leaves the window.
-        next_at: Timestamp,
-    },
-}
-
 impl EvictionBudget {
     /// Computes the remaining budget from the evictions in the current window.
     #[must_use]
@@ -68,21 +55,6 @@ impl EvictionBudget {
         Self::Limited {
             left: limit.saturating_sub(used),
             next_at,
-        }
-    }
-
-    /// Consumes one eviction from the budget.
-    ///
-    /// # Errors
-    /// If the budget is exhausted, returns the time at which the next eviction is allowed.
-    pub fn take(&mut self) -> Result<(), Timestamp> {
-        match self {
-            Self::Unlimited => Ok(()),
-            Self::Limited { left: 0, next_at } => Err(*next_at),
-            Self::Limited { left, .. } => {
-                *left -= 1;
-                Ok(())
-            }
         }
     }
 }
@@ -112,30 +84,6 @@ fn eviction_by(state: &State, task: &Task) -> Option<(TaskId, Timestamp)> {
         }
         _ => None,
     }
-}
-
-/// Returns whether a task is running on a node that is not lost.
-#[must_use]
-pub fn is_running(state: &State, task: &Task) -> bool {
-    let node = task
-        .plan
-        .node
-        .filter(|_| task.status.state == TaskState::Running)
-        .and_then(|node| state.node(node));
-    node.is_some_and(|node| !is_lost(node))
-}
-
-/// Returns the time when the node of an unfinished task was lost. The task's state is unknown from then on.
-#[must_use]
-pub fn lost_since(state: &State, task: &Task) -> Option<Timestamp> {
-    let node = state.node(task.plan.node?)?;
-    (is_lost(node) && !task.status.state.is_terminal()).then_some(node.status.since)
-}
-
-/// Returns whether a node or its Docker Engine is down.
-#[must_use]
-pub fn is_lost(node: &Node) -> bool {
-    matches!(node.status.state, NodeState::Down | NodeState::EngineDown)
 }
 
 #[cfg(test)]

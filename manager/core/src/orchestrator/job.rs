@@ -267,16 +267,10 @@ fn reconcile_slots<'a>(
         .kept
         .iter()
         .filter(|key| stages.get(key) == Some(&JobSlotStage::Active));
-    let keys: Vec<SlotKey> = active.chain(&desired.create).copied().collect();
-    let mut actor = SlotReconciler::new(draft, scope, &plan);
-    let mut full = false;
-    for key in keys {
-        let empty = SlotTasks::empty(key);
-        full |= !actor.reconcile_within_limit(slots.get(&key).unwrap_or(&empty));
-    }
-    if full || desired.truncated {
-        draft.wake_by(draft.now);
-    }
+    let empty: Vec<SlotTasks<'_>> = desired.create.iter().copied().map(SlotTasks::empty).collect();
+    let created = empty.iter().map(|empty| slots.get(&empty.key).unwrap_or(empty));
+    let all = active.filter_map(|key| slots.get(key)).chain(created);
+    SlotReconciler::new(draft, scope, &plan).reconcile_all(all, desired.truncated);
 }
 
 /// Stops leftover tasks in completed slots and updates the job status.

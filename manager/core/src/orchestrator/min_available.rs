@@ -8,9 +8,9 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::SchedulingMode;
 use shoal_proto::object::task::Task;
 
-use super::evict::{is_lost, is_running};
 use super::moves::is_move;
 use crate::draft::Draft;
+use crate::state::predicates::{is_lost, is_running};
 
 impl Draft<'_> {
     /// Returns whether stopping a task for an update or a move would violate `min_available`. If so, records

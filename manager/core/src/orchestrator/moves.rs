@@ -8,8 +8,8 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
-use super::slot::is_unfinished;
 use crate::draft::Draft;
+use crate::state::predicates::is_unfinished;
 
 /// Maximum number of concurrent moves in the cluster.
 pub const MOVES_MAX: u64 = 20;

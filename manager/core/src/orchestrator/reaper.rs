@@ -10,9 +10,10 @@ use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task};
 
 use super::job;
-use super::slot::{is_unfinished, tasks_in};
+use super::slot::tasks_in;
 use crate::draft::Draft;
 use crate::state::ObjectKey;
+use crate::state::predicates::is_unfinished;
 
 /// Garbage-collects one service. `tasks` must hold all of its tasks, sorted by slot. `slots` holds the
 /// desired slots.

@@ -8,10 +8,11 @@ use shoal_proto::id::{ServiceId, TaskId};
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::{Task, TaskState};
 
-use super::connection_drain::is_reachable;
 use super::context::ServiceContext;
 use crate::draft::Draft;
 use crate::state::State;
+use crate::state::predicates::is_reachable;
+pub use crate::state::predicates::is_unfinished;
 
 /// Time that a replacement waits for its predecessor to stop, in addition to the stop grace period. Same as
 /// in Swarm.
@@ -129,6 +130,11 @@ impl<'a> SlotTasks<'a> {
         }
     }
 
+    /// Returns the main task and its replacement.
+    pub fn live(&self) -> impl Iterator<Item = &'a Arc<Task>> + use<'a> {
+        self.main.into_iter().chain(self.next)
+    }
+
     /// Returns whether the main task is running.
     #[must_use]
     pub fn is_running(&self) -> bool {
@@ -142,12 +148,6 @@ impl<'a> SlotTasks<'a> {
         let stopping = |task: &&&Arc<Task>| !task.plan.desired.wants_to_run() && is_unfinished(task);
         self.all.iter().rev().find(stopping).copied()
     }
-}
-
-/// Returns whether a task is in a non-terminal state.
-#[must_use]
-pub fn is_unfinished(task: &Task) -> bool {
-    !task.status.state.is_terminal()
 }
 
 /// Returns the predecessor that must stop before `task` may start.

@@ -18,15 +18,15 @@ use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 use super::context::{ServiceContext, TaskNodeState};
-use super::evict::EvictionBudget;
 use super::job;
 use super::restart;
-use super::slot::{SlotTasks, is_unfinished, unfinished_predecessor};
+use super::slot::{SlotTasks, unfinished_predecessor};
 use super::surge;
 use super::update::{self, RolloutPlan};
-use crate::draft::{Draft, NewTask};
+use crate::draft::{Draft, EvictionBudget, NewTask};
 use crate::scheduler::volumes::{moving, node_bound};
 use crate::state::State;
+use crate::state::predicates::is_unfinished;
 
 /// Pending reason of a task that must leave its node but waits for its turn in the update.
 const WAITS_FOR_UPDATE: &str = "the service's rolling update will move the task";
@@ -60,24 +60,30 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         Self { draft, scope, plan }
     }
 
-    /// Reconciles one slot, and cancels the connection drain of its tasks that no longer have to stop.
-    /// Returns `false` if the step is already full, which leaves the slot to the next step.
-    pub fn reconcile_within_limit(&mut self, slot_tasks: &SlotTasks<'a>) -> bool {
-        let has_capacity = !self.draft.is_full();
-        if has_capacity {
+    /// Reconciles slots until the step is full, and cancels the connection drain of their tasks that no longer
+    /// have to stop. Requests another step if slots are left, or if the caller has `truncated` the list.
+    pub fn reconcile_all<'s>(mut self, slots: impl Iterator<Item = &'s SlotTasks<'a>>, truncated: bool)
+    where
+        'a: 's,
+    {
+        for slot_tasks in slots {
+            if self.draft.is_full() {
+                return self.draft.wake_by(self.draft.now);
+            }
             self.reconcile(slot_tasks);
-            let live = slot_tasks.main.into_iter().chain(slot_tasks.next);
-            for task in live.chain(slot_tasks.extra.iter().copied()) {
+            for task in slot_tasks.live().chain(slot_tasks.extra.iter().copied()) {
                 if self.draft.latest_task(task).plan.connection_drain.is_some() {
                     self.draft.cancel_drain(task.id);
                 }
             }
         }
-        has_capacity
+        if truncated {
+            self.draft.wake_by(self.draft.now);
+        }
     }
 
     /// Reconciles one desired slot.
-    pub fn reconcile(&mut self, slot_tasks: &SlotTasks<'a>) {
+    fn reconcile(&mut self, slot_tasks: &SlotTasks<'a>) {
         for extra in &slot_tasks.extra {
             let kept = slot_tasks.main.map_or(extra.id, |main| main.id);
             self.draft
@@ -132,7 +138,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
     }
 
     /// Creates a task for an empty slot, unless the slot's restart attempts are exhausted.
-    pub fn fill(&mut self, slot_tasks: &SlotTasks<'a>) {
+    fn fill(&mut self, slot_tasks: &SlotTasks<'a>) {
         let policy = &self.scope.service.settings.restart;
         let slot = self.slot(slot_tasks.key);
         let exhausted = slot.is_some_and(|slot| restart::is_exhausted(policy, slot));
@@ -429,6 +435,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         state.slot(self.scope.service.id, key).map(Arc::as_ref)
     }
 
+    /// Creates a task. While its service waits for a dependency, the task is held in desired state `Ready`.
     fn create(
         &mut self,
         slot: SlotKey,
@@ -438,13 +445,15 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
     ) {
         let service = self.scope.service.id;
         let old = replaces.as_ref().map(|(old, _)| *old);
-        let waits = old.is_some_and(|old| unfinished_predecessor(self.draft, old, None).is_some());
+        let dependency = self.draft.dependency_wait_reason(service, revision);
+        let waits = dependency.is_some()
+            || old.is_some_and(|old| unfinished_predecessor(self.draft, old, None).is_some());
         let (desired, start_after) = match start {
             StartMode::Now if !waits => (job::started_state(self.scope.state, service), None),
             StartMode::Now | StartMode::Prepared => (DesiredState::Ready, None),
             StartMode::Delayed(since, delay_ms) => (DesiredState::Ready, Some((since, delay_ms))),
         };
-        self.draft.create(NewTask {
+        let id = self.draft.create(NewTask {
             service,
             slot,
             revision,
@@ -452,6 +461,9 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             replaces,
             start_after,
         });
+        if dependency.is_some() {
+            self.draft.set_pending(id, dependency);
+        }
     }
 }
 

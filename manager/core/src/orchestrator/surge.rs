@@ -7,8 +7,8 @@ use shoal_proto::object::update::UpdateOrder;
 use shoal_proto::spec::container::MountKind;
 
 use super::moves::is_move;
-use super::update::update_order;
 use crate::state::State;
+use crate::state::predicates::update_order;
 
 /// Returns whether `next` may start before its predecessor has stopped. `reason` is the reason for the
 /// replacement.

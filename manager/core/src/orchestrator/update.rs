@@ -30,17 +30,18 @@ use std::sync::Arc;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{RestartCondition, Service, Slot, SlotKey};
 use shoal_proto::object::task::{Fault, Task, TaskState};
-use shoal_proto::object::update::{Rollout, RolloutState, UpdateOrder};
+use shoal_proto::object::update::{Rollout, RolloutState};
 use shoal_proto::time::Timestamp;
 
-use super::context::{ServiceContext, TaskNodeState, policy_of};
+use super::capacity::TentativeCapacity;
+use super::context::{ServiceContext, TaskNodeState};
 use super::depends;
-use super::evict::is_lost;
 use super::restart;
-use super::slot::{SlotTasks, is_unfinished, stop_timeout_ms};
+use super::slot::{SlotTasks, stop_timeout_ms};
 use crate::draft::Draft;
 use crate::scheduler::filter::{PlacementRequest, availability};
 use crate::state::State;
+use crate::state::predicates::{is_lost, is_unfinished};
 
 /// The actions that the rollout allows in this step.
 #[derive(Debug, Default)]
@@ -53,17 +54,6 @@ pub struct RolloutPlan {
     pub retry: BTreeSet<SlotKey>,
     /// Whether a failure action changed the service. If so, its slots are reconciled in the next step.
     pub service_changed: bool,
-}
-
-/// Returns the update order of the unfinished rollout, or of the next update if there is none.
-#[must_use]
-pub fn update_order(service: &Service) -> UpdateOrder {
-    let rollout = service.rollout.as_ref();
-    if rollout.is_some_and(|rollout| rollout.state != RolloutState::Completed) {
-        policy_of(service).order
-    } else {
-        service.settings.update.order
-    }
 }
 
 /// Returns whether an ended task counts as a failure of the running rollout.
@@ -100,6 +90,7 @@ fn existed_at_resume(rollout: &Rollout, task: &Task) -> bool {
 /// slots.
 pub fn plan<'a>(
     draft: &mut Draft<'_>,
+    capacity: &mut TentativeCapacity,
     scope: &ServiceContext<'a>,
     slots: &BTreeMap<SlotKey, SlotTasks<'a>>,
 ) -> RolloutPlan {
@@ -107,7 +98,7 @@ pub fn plan<'a>(
     if scope.is_paused() || depends::blocks_rollout(draft, scope) {
         return plan;
     }
-    let progress = RolloutProgress::compute(draft, scope, slots);
+    let progress = RolloutProgress::compute(draft, capacity, scope, slots);
     if let Some(rollout) = scope.running_rollout()
         && progress.too_many_failures()
         && let Some(updated) = progress.apply_failure_action(draft, rollout)
@@ -140,6 +131,7 @@ pub fn plan<'a>(
 
 /// The rollout progress of a service's slots, computed in each step.
 struct RolloutProgress<'r, 'a> {
+    capacity: &'r mut TentativeCapacity,
     scope: &'r ServiceContext<'a>,
     slots: &'r BTreeMap<SlotKey, SlotTasks<'a>>,
     /// Outdated slots that have not been started, in replacement order.
@@ -173,11 +165,13 @@ struct RolloutProgress<'r, 'a> {
 
 impl<'r, 'a> RolloutProgress<'r, 'a> {
     fn compute(
-        draft: &mut Draft<'_>,
+        draft: &Draft<'_>,
+        capacity: &'r mut TentativeCapacity,
         scope: &'r ServiceContext<'a>,
         slots: &'r BTreeMap<SlotKey, SlotTasks<'a>>,
     ) -> Self {
         let mut progress = Self {
+            capacity,
             scope,
             slots,
             outdated: Vec::new(),
@@ -202,7 +196,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         progress
     }
 
-    fn classify_slot(&mut self, slot_tasks: &SlotTasks<'a>, draft: &mut Draft<'_>) {
+    fn classify_slot(&mut self, slot_tasks: &SlotTasks<'a>, draft: &Draft<'_>) {
         let (slot, now) = (draft.slot(self.scope.service.id, slot_tasks.key), draft.now);
         let overdue = self.check_deadline(slot_tasks, draft);
         let started = self.scope.running_rollout().map(|rollout| rollout.started_at);

@@ -307,7 +307,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             self.request.add_replica(&view.node);
         });
         let id = task.id;
-        self.draft.placed(id, node);
+        self.draft.placed.push((id, node));
     }
 
     /// Returns the generic resources for a task on `node`. The filters have already checked that they are

@@ -8,7 +8,7 @@ use shoal_proto::object::task::Task;
 
 use super::node_view::NodeView;
 use crate::draft::Draft;
-use crate::orchestrator::slot::is_unfinished;
+use crate::state::predicates::is_unfinished;
 
 /// The number of a service's tasks on each node that are being replaced.
 #[derive(Debug, Clone, Default)]

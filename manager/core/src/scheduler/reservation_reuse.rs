@@ -9,7 +9,7 @@ use shoal_proto::object::update::UpdateOrder;
 
 use super::volumes;
 use crate::draft::Draft;
-use crate::orchestrator::update::update_order;
+use crate::state::predicates::update_order;
 
 /// Whether a replacement may reuse the reservation of the given task on the given node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

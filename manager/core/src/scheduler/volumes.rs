@@ -12,8 +12,8 @@ use shoal_proto::spec::container::MountKind;
 
 use super::filter::{VolumeBinding, VolumeLocation};
 use crate::draft::Draft;
-use crate::orchestrator::evict::is_lost;
 use crate::state::State;
+use crate::state::predicates::is_lost;
 
 /// File system types with which a `local` volume mounts remote storage. Such volumes do not pin a task.
 const REMOTE_FS_TYPES: [&str; 8] = [

@@ -314,6 +314,19 @@ impl State {
         self.indexes.stack_members.get(&stack)
     }
 
+    /// Returns the services of a stack that have not been removed.
+    #[must_use]
+    pub fn live_services(&self, stack: StackId) -> Vec<Arc<Service>> {
+        let services = self.stack_members(stack).filter_map(|key| match key {
+            ObjectKey::Service(id) => self.service(*id),
+            _ => None,
+        });
+        services
+            .filter(|service| service.removed_at.is_none())
+            .cloned()
+            .collect()
+    }
+
     /// Returns the stack that retains this service revision in its history for rollback.
     #[must_use]
     pub fn stack_retaining(&self, revision: RevisionId) -> Option<StackId> {

@@ -7,7 +7,7 @@ use shoal_proto::id::{NetworkId, ServiceId, TaskId};
 use shoal_proto::net::view::{Endpoint, MapDiff, View, ViewChange};
 
 use super::{ViewBuilder, is_placed_and_active};
-use crate::orchestrator::evict::is_lost;
+use crate::state::predicates::is_lost;
 use crate::state::{Object, State, StateEvent};
 
 /// Applies `events` to `view` and returns the changes. The caller passes only the events that can change a

@@ -4,13 +4,13 @@
 //! References that already have an id are kept. This lets a template refer to objects created in the same
 //! transaction.
 
-use shoal_proto::id::{NetworkId, VersionId};
+use shoal_proto::id::VersionId;
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::content::ContentVersion;
-use shoal_proto::object::network::{INGRESS_NAME, ingress_network};
-use shoal_proto::object::service::{NetworkTarget, ServiceSettings, TaskNetwork, TaskTemplate};
+use shoal_proto::object::network::INGRESS_NAME;
+use shoal_proto::object::service::{NetworkTarget, ServiceSettings, TaskTemplate};
 
-use crate::allocator::address::networks_of;
+use crate::allocator::address::update_ingress_attachment;
 use crate::state::{Group, Guard, ObjectKey, State, fold_name};
 
 /// A reference in a template that cannot be resolved.
@@ -80,29 +80,6 @@ pub fn resolve(
         used.version = current_version(&found.versions);
     }
     Ok(())
-}
-
-/// Attaches a template to the ingress network if it has no other network, or if it publishes ports and has
-/// only internal networks. Detaches it otherwise. Templates with network mode `host` or `none` are never
-/// attached.
-pub fn update_ingress_attachment(state: &State, template: &mut TaskTemplate, settings: &ServiceSettings) {
-    let ingress = NetworkTarget::Cluster(ingress_network());
-    template.networks.retain(|used| used.network != ingress);
-    let is_host_or_none =
-        |used: &TaskNetwork| matches!(used.network, NetworkTarget::Host | NetworkTarget::None);
-    if template.networks.iter().any(is_host_or_none) || state.network(ingress_network()).is_none() {
-        return;
-    }
-    let networks = networks_of(template);
-    let internal = |id: &NetworkId| state.network(*id).is_some_and(|network| network.spec.internal);
-    let publishes = !settings.ingress_ports.is_empty();
-    if networks.is_empty() || (publishes && networks.iter().all(internal)) {
-        template.networks.push(TaskNetwork {
-            network: ingress,
-            aliases: Vec::new(),
-            driver_options: Default::default(),
-        });
-    }
 }
 
 /// Adds guards that every network, secret and config in the template still exists when the group is applied.

@@ -15,13 +15,14 @@ use shoal_proto::time::Timestamp;
 use super::depends;
 pub use super::error::ReviseError;
 use super::job;
-use super::resolve::{guard_references, is_name_free, resolve, update_ingress_attachment};
+use super::resolve::{guard_references, is_name_free, resolve};
 use super::rollout_action::resumed_without_failures;
-use super::{ServiceEffect, ServicePlan, privilege, template_digest};
+use super::{ServiceEffect, ServicePlan, privilege};
+use crate::allocator::address::update_ingress_attachment;
 use crate::allocator::{address, port};
 use crate::ids::IdSource;
 use crate::orchestrator::depends::has_run;
-use crate::state::{Group, State};
+use crate::state::{Group, State, template_digest};
 use shoal_proto::spec::validate::{validate, validate_change};
 
 /// The context of a request to change a service.

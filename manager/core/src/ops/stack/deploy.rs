@@ -19,8 +19,8 @@ use crate::ops::content::{BlobCheck, ContentId, put_changed, put_new};
 use crate::ops::network;
 use crate::ops::service::{depends, revise};
 use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
-use crate::orchestrator::evict::lost_since;
 use crate::state::limit::TRANSACTION_OBJECTS_MAX;
+use crate::state::predicates::lost_since;
 use crate::state::{Group, Guard, ObjectKey, State, fold_name};
 
 /// A request to deploy a stack.
@@ -377,7 +377,7 @@ fn declared_settings(
         let from_file = by_file.get(&fold_name(&stored.name)).copied();
         from_file.or_else(|| last?.settings.get(&stored.id)).cloned()
     };
-    let live = draft.live_services();
+    let live = draft.scratch.live_services(draft.stack);
     let declared = live
         .iter()
         .filter_map(|stored| Some((stored.id, settings_of(stored)?)));

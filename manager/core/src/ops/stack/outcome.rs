@@ -15,12 +15,12 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::stack::{DeployOutcome, DeployState, Stack, StackFailureAction};
 use shoal_proto::time::Timestamp;
 
+use super::progress::{DeployProgress, evaluate, is_converged_unmonitored};
 use super::remove::clean_up;
 use super::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use super::transaction::{RequestMode, StackCaller};
 use crate::ids::IdSource;
 use crate::ops::PlanContext;
-use crate::orchestrator::deploy_progress::{DeployProgress, evaluate, is_converged_unmonitored};
 use crate::state::{Group, State};
 
 /// The writer name recorded for automatic changes.

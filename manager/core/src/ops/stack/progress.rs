@@ -14,17 +14,18 @@ use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutSt
 use shoal_proto::spec::dependency::Condition;
 use shoal_proto::time::Timestamp;
 
-use super::context::ServiceContext;
-use super::depends::{self, all_slots_match, is_condition_met, is_current_and_meets, last_exhausted_task};
-use super::evict::lost_since;
-use super::slot::is_unfinished;
-use super::{crash_loop, restart};
+use crate::orchestrator::context::ServiceContext;
+use crate::orchestrator::depends::{
+    self, all_slots_match, is_condition_met, is_current_and_meets, last_exhausted_task,
+};
+use crate::orchestrator::{crash_loop, restart};
 use crate::state::State;
+use crate::state::predicates::{is_starting, is_unfinished, lost_since};
 use crate::status::StatusEvaluator;
 
 /// The status of a stack deployment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DeployProgress {
+pub(super) enum DeployProgress {
     /// At least one service has not converged yet.
     InProgress,
     /// All services match their specs and have passed the monitoring period.
@@ -44,7 +45,7 @@ enum ConvergenceRule {
 
 /// Evaluates the newest revision of a stack. Services that were removed since the deployment are ignored.
 #[must_use]
-pub fn evaluate(state: &State, revision: &StackRevision, now: Timestamp) -> DeployProgress {
+pub(super) fn evaluate(state: &State, revision: &StackRevision, now: Timestamp) -> DeployProgress {
     evaluate_stack(state, revision, now, ConvergenceRule::Monitored)
 }
 
@@ -53,7 +54,7 @@ pub fn evaluate(state: &State, revision: &StackRevision, now: Timestamp) -> Depl
 /// Used when a newer deployment supersedes this one: monitoring cannot continue, and the operator has already
 /// seen the services run.
 #[must_use]
-pub fn is_converged_unmonitored(state: &State, revision: &StackRevision, now: Timestamp) -> bool {
+pub(super) fn is_converged_unmonitored(state: &State, revision: &StackRevision, now: Timestamp) -> bool {
     evaluate_stack(state, revision, now, ConvergenceRule::Immediate) == DeployProgress::Converged
 }
 
@@ -245,11 +246,6 @@ impl PreexistingProblems<'_, '_> {
         };
         tasks.any(|task| self.affects_task(task)) && all_slots_match(self.scope, fits)
     }
-}
-
-/// Returns whether a task has neither started running nor ended.
-fn is_starting(task: &Task) -> bool {
-    is_unfinished(task) && task.status.running_since.is_none()
 }
 
 /// Returns the reason why a service is stuck, if a slot has been crashing or not running for longer than the

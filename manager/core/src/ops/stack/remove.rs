@@ -4,7 +4,6 @@
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::stack::Stack;
 
-use super::transaction::live_services;
 use crate::ops::service::revise;
 use crate::ops::{PlanContext, PlanError};
 use crate::state::{Group, Guard, ObjectKey, State};
@@ -18,7 +17,7 @@ const DELETE_BATCH_MAX: usize = 100;
 /// Fails if a service cannot be removed.
 pub fn remove(plan: &mut PlanContext<'_>, stack: &Stack, writer: &str) -> Result<Group, PlanError> {
     let mut group = Group::new();
-    for service in live_services(plan.state, stack.id) {
+    for service in plan.state.live_services(stack.id) {
         let planned = revise::remove(&mut plan.revise_as(writer), service.id)?;
         group.guards.extend(planned.group.guards);
         group.changes.extend(planned.group.changes);

@@ -12,7 +12,7 @@ use shoal_proto::object::stack::{DeployState, Stack, StackFailureAction, StackRe
 
 use super::deploy::sort_by_dependencies;
 use super::settings::revert;
-use super::transaction::{StackCaller, StackPlan, StackTransaction, live_services, plan_services};
+use super::transaction::{StackCaller, StackPlan, StackTransaction, plan_services};
 use super::{detail, history, outcome};
 use crate::ids::IdSource;
 use crate::ops::service::revise::{self, RollbackScope};
@@ -232,7 +232,7 @@ pub fn restart(
     (stack, services): (&Stack, &[String]),
     caller: StackCaller<'_>,
 ) -> Result<StackPlan, PlanError> {
-    let live = live_services(plan.state, stack.id);
+    let live = plan.state.live_services(stack.id);
     let selected = select_services(&stack.name, &live, services)?;
     let mut draft = StackTransaction::new(plan, caller, stack.id);
     let nodes: Vec<depends::DependencyNode<'_>> = live

@@ -6,7 +6,7 @@ use shoal_proto::object::stack::Stack;
 
 use super::history;
 use super::rollback::select_services;
-use super::transaction::{StackCaller, StackPlan, StackTransaction, live_services};
+use super::transaction::{StackCaller, StackPlan, StackTransaction};
 use crate::ops::service::stop::{self, RunState};
 use crate::ops::{ChangeKind, PlanContext, PlanError};
 
@@ -21,7 +21,7 @@ pub fn stop(
     presence: RunState,
     caller: StackCaller<'_>,
 ) -> Result<StackPlan, PlanError> {
-    let live = live_services(plan.state, stack.id);
+    let live = plan.state.live_services(stack.id);
     let selected = select_services(&stack.name, &live, services)?;
     let mut draft = StackTransaction::new(plan, caller, stack.id);
     let action = match presence {

@@ -212,7 +212,7 @@ impl<'a> StackTransaction<'a> {
         ids: &mut IdSource,
         named: &BTreeSet<String>,
     ) -> Result<(), PlanError> {
-        for service in self.live_services() {
+        for service in self.scratch.live_services(self.stack) {
             if named.contains(&fold_name(&service.name)) {
                 continue;
             }
@@ -223,13 +223,9 @@ impl<'a> StackTransaction<'a> {
         Ok(())
     }
 
-    pub(super) fn live_services(&self) -> Vec<Arc<Service>> {
-        live_services(&self.scratch, self.stack)
-    }
-
     /// Returns the desired revision and the name of each service in the stack.
     pub(super) fn services(&self) -> (BTreeMap<ServiceId, RevisionId>, BTreeMap<ServiceId, String>) {
-        let live = self.live_services();
+        let live = self.scratch.live_services(self.stack);
         let revisions = live.iter().map(|service| (service.id, service.revision));
         let named = live.iter().map(|service| (service.id, service.name.clone()));
         (revisions.collect(), named.collect())
@@ -323,17 +319,4 @@ pub(super) fn plan_services<'a, T: Copy>(
     conflict
         .filter(|_| port::has_conflict(&draft.scratch))
         .map_or(Ok(()), Err)
-}
-
-/// Returns the services of a stack that have not been removed.
-#[must_use]
-pub fn live_services(state: &State, stack: StackId) -> Vec<Arc<Service>> {
-    let services = state.stack_members(stack).filter_map(|key| match key {
-        ObjectKey::Service(id) => state.service(*id),
-        _ => None,
-    });
-    services
-        .filter(|service| service.removed_at.is_none())
-        .cloned()
-        .collect()
 }

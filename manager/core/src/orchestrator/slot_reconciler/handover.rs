@@ -7,10 +7,11 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
 
 use super::super::restart::{self, RestartDecision};
-use super::super::slot::{SlotTasks, blocking_predecessor, is_unfinished, stop_timeout_ms};
+use super::super::slot::{SlotTasks, blocking_predecessor, stop_timeout_ms};
 use super::super::surge;
 use super::SlotReconciler;
 use crate::orchestrator::context::TaskNodeState;
+use crate::state::predicates::is_unfinished;
 
 impl<'a> SlotReconciler<'_, '_, 'a> {
     pub(super) fn reconcile_pair(

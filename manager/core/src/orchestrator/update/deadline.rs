@@ -8,10 +8,11 @@ use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
 use super::super::depends;
-use super::super::slot::{SlotTasks, is_unfinished};
+use super::super::slot::SlotTasks;
 use super::RolloutProgress;
 use crate::draft::Draft;
-use crate::explain::duration;
+use crate::state::predicates::is_unfinished;
+use crate::text::duration;
 
 impl<'a> RolloutProgress<'_, 'a> {
     /// Returns whether the slot has missed its deadline. Records the slot if so, and otherwise records the

@@ -10,12 +10,12 @@ use shoal_proto::object::task::Fault;
 use shoal_proto::object::update::{Approval, FailureAction, Rollout, RolloutDirection, RolloutState};
 
 use super::super::restart;
-use super::super::slot::is_unfinished;
 use super::RolloutProgress;
+use crate::allocator::address::update_ingress_attachment;
 use crate::draft::Draft;
-use crate::ops::service::resolve::update_ingress_attachment;
-use crate::ops::service::template_digest;
 use crate::orchestrator::context::ServiceContext;
+use crate::state::predicates::is_unfinished;
+use crate::state::template_digest;
 
 /// 100% in parts per million, the unit of `max_failure_ratio_ppm`.
 const WHOLE_PPM: u64 = 1_000_000;

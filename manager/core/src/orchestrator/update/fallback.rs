@@ -9,14 +9,15 @@ use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan};
 
-use super::super::slot::{SlotTasks, is_unfinished};
+use super::super::slot::SlotTasks;
 use super::RolloutProgress;
 use crate::draft::Draft;
 use crate::orchestrator::context::TaskNodeState;
 use crate::scheduler::filter::{PlacementRequest, VolumeBinding};
 use crate::scheduler::node_view::NodeView;
 use crate::scheduler::replacements::PendingReplacements;
-use crate::scheduler::{generic, volumes};
+use crate::scheduler::{NodeCache, generic, volumes};
+use crate::state::predicates::is_unfinished;
 
 /// Interval for checking whether the new template fits. Polling is needed because no pending task triggers a
 /// retry.
@@ -24,7 +25,7 @@ pub(super) const CAPACITY_POLL_MS: u64 = 5_000;
 
 impl<'a> RolloutProgress<'_, 'a> {
     /// Returns whether the rollout must skip an outdated slot in this step.
-    pub(super) fn should_skip(&mut self, slot_tasks: &SlotTasks<'a>, draft: &mut Draft<'_>) -> bool {
+    pub(super) fn should_skip(&mut self, slot_tasks: &SlotTasks<'a>, draft: &Draft<'_>) -> bool {
         let Some(main) = slot_tasks.main else {
             return false;
         };
@@ -60,18 +61,13 @@ impl<'a> RolloutProgress<'_, 'a> {
     /// tentatively.
     ///
     /// The check must agree with the scheduler's, or the two would keep undoing each other's work.
-    fn try_reserve(
-        &mut self,
-        slot_tasks: &SlotTasks<'a>,
-        main: &'a Arc<Task>,
-        draft: &mut Draft<'_>,
-    ) -> bool {
+    fn try_reserve(&mut self, slot_tasks: &SlotTasks<'a>, main: &'a Arc<Task>, draft: &Draft<'_>) -> bool {
         let Some(mut request) = self.request(draft) else {
             return true;
         };
         let newest = slot_tasks.next.unwrap_or(main);
         let mut live = [newest, main].into_iter();
-        if let Some(counted) = live.find_map(|task| reserved_node(draft, task)) {
+        if let Some(counted) = live.find_map(|task| reserved_node(&self.capacity.nodes, task)) {
             request.remove_replica(&counted.node);
         }
         // If the main task is lost, the update replaces its substitute as well, so that reservation can be
@@ -80,7 +76,7 @@ impl<'a> RolloutProgress<'_, 'a> {
         let Some((node, inherits)) = self.find_node(&request, (slot_tasks.key, old), draft) else {
             return false;
         };
-        if let Some(view) = draft.nodes().get(node) {
+        if let Some(view) = self.capacity.nodes.get(node) {
             request.add_replica(&view.node);
             let plan = TaskPlan {
                 inherits_from: inherits,
@@ -93,7 +89,7 @@ impl<'a> RolloutProgress<'_, 'a> {
                     DesiredState::Ready,
                 )
             };
-            draft.reserve_tentatively(node, plan, &request.demand);
+            self.capacity.reserve(node, plan, &request.demand, draft.now);
         }
         self.request = Some(request);
         true
@@ -107,10 +103,10 @@ impl<'a> RolloutProgress<'_, 'a> {
     ) -> Option<(NodeId, Option<TaskId>)> {
         let binding = volumes::binding(draft, request.template, old);
         let fits = |view: &&NodeView, old| request.obstacle(view, &binding, old).is_none();
-        if let Some(own) = reserved_node(draft, old).filter(|own| fits(own, Some(old.id))) {
+        if let Some(own) = reserved_node(&self.capacity.nodes, old).filter(|own| fits(own, Some(old.id))) {
             return Some((own.id(), Some(old.id)));
         }
-        let nodes = draft.nodes();
+        let nodes = &self.capacity.nodes;
         if let SlotKey::Node(node) = slot {
             let own = nodes.get(node).filter(|view| fits(view, None));
             return own.map(|view| (view.id(), None));
@@ -128,14 +124,14 @@ impl<'a> RolloutProgress<'_, 'a> {
         let scope = self.scope;
         self.request.clone().or_else(|| {
             let request = scope.request(scope.desired.id)?;
-            let succession = PendingReplacements::for_service(draft, scope.service.id, &[]);
-            Some(PlacementRequest::clone(&request).with_skew(draft.nodes().iter(), &succession))
+            let replacements = PendingReplacements::for_service(draft, scope.service.id, &[]);
+            Some(PlacementRequest::clone(&request).with_skew(self.capacity.nodes.iter(), &replacements))
         })
     }
 }
 
 /// Returns the node on which the task's reservation counts as an active replica.
-fn reserved_node<'d>(draft: &'d Draft<'_>, task: &Task) -> Option<&'d NodeView> {
-    let view = draft.nodes().get(task.plan.node?)?;
+fn reserved_node<'n>(nodes: &'n NodeCache, task: &Task) -> Option<&'n NodeView> {
+    let view = nodes.get(task.plan.node?)?;
     view.has_active_reservation(task.id).then_some(view)
 }

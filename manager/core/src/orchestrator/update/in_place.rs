@@ -8,14 +8,13 @@ use shoal_proto::object::task::Task;
 use shoal_proto::object::update::{Rollout, UpdateOrder};
 
 use super::RolloutProgress;
-use crate::draft::Draft;
 use crate::scheduler::filter::VolumeBinding;
 use crate::scheduler::node_view::NodeView;
 use crate::scheduler::{explain, volumes};
 
 impl RolloutProgress<'_, '_> {
     /// Records the reason for the first slot that fell back to stop-first. Does so once per rollout.
-    pub(super) fn record_stop_first_reason(&self, draft: &Draft<'_>, rollout: &mut Rollout) {
+    pub(super) fn record_stop_first_reason(&self, rollout: &mut Rollout) {
         if self.scope.policy().order != UpdateOrder::StartFirst || rollout.stop_first.is_some() {
             return;
         }
@@ -29,11 +28,11 @@ impl RolloutProgress<'_, '_> {
                 task.meta.created_at >= rollout.started_at && self.scope.is_up_to_date(task);
             created_by_rollout && old.is_some_and(|old| old.status.running_since.is_some())
         });
-        rollout.stop_first = replacement.and_then(|replacement| self.stop_first_reason(draft, replacement));
+        rollout.stop_first = replacement.and_then(|replacement| self.stop_first_reason(replacement));
     }
 
     /// Returns the reason why no node could run `replacement` alongside its predecessor.
-    fn stop_first_reason(&self, draft: &Draft<'_>, replacement: &Task) -> Option<Reason> {
+    fn stop_first_reason(&self, replacement: &Task) -> Option<Reason> {
         let revision = self.scope.state.revision(replacement.plan.revision)?;
         if volumes::is_exclusive(&revision.template) {
             let volume = volumes::node_bound(&revision.template).next()?;
@@ -43,7 +42,7 @@ impl RolloutProgress<'_, '_> {
         let request = self.scope.request(replacement.plan.revision)?;
         let is_candidate =
             |view: &&NodeView| !self.scope.is_global() || Some(view.node.id) == replacement.plan.node;
-        let nodes = draft.nodes().iter().filter(is_candidate);
+        let nodes = self.capacity.nodes.iter().filter(is_candidate);
         let reason = explain::no_suitable_node(&request, &VolumeBinding::Free, None, nodes);
         // The obstacle may have disappeared since placement. Another slot may provide a reason later.
         (reason != Reason::NoSuitableNode(Vec::new())).then_some(reason)

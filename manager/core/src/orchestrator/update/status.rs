@@ -21,7 +21,7 @@ impl RolloutProgress<'_, '_> {
         if let Some(rollout) = rollout.filter(|rollout| rollout.state == RolloutState::Running) {
             rollout.failed_slots = self.failed.len() as u64;
             self.update_wait_reason(rollout);
-            self.record_stop_first_reason(draft, rollout);
+            self.record_stop_first_reason(rollout);
             let monitoring = self.monitored_until.filter(|until| *until > draft.now);
             let is_done = no_slots_started && self.outdated.is_empty() && self.in_progress == 0;
             let is_done = is_done && self.retry.is_empty() && !self.lagging;
