@@ -5,11 +5,11 @@
 //! one empty value, so different values never share an encoding. `Some` is never empty: an empty command
 //! differs from the image's default command.
 
-use std::fmt::Display;
+use std::fmt::Error;
 
 use serde::ser::{
-    Error as _, Serialize, SerializeMap, SerializeSeq, SerializeStruct, SerializeStructVariant,
-    SerializeTuple, SerializeTupleStruct, SerializeTupleVariant, Serializer,
+    Serialize, SerializeMap, SerializeSeq, SerializeStruct, SerializeStructVariant, SerializeTuple,
+    SerializeTupleStruct, SerializeTupleVariant, Serializer,
 };
 
 /// Returns the canonical encoding of a value. Panics if the value contains a float.
@@ -17,7 +17,7 @@ pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
     let mut out = Vec::new();
     value
         .serialize(CanonicalEncoder(&mut out))
-        .expect("plain data always serializes to memory");
+        .expect("templates contain no floats");
     out
 }
 
@@ -34,18 +34,8 @@ impl Emptiness {
     }
 }
 
-/// The error for a value that has no canonical encoding.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct CanonicalEncodeError(String);
-
-impl serde::ser::Error for CanonicalEncodeError {
-    fn custom<T: Display>(message: T) -> Self {
-        Self(message.to_string())
-    }
-}
-
-type EncodeResult = Result<Emptiness, CanonicalEncodeError>;
+type Result<T> = std::result::Result<T, Error>;
+type EncodeResult = Result<Emptiness>;
 
 /// The serializer. Each value starts with a type tag and has a fixed size, a length prefix or a terminator,
 /// so adjacent values are unambiguous.
@@ -74,7 +64,7 @@ impl<'a> CanonicalEncoder<'a> {
     }
 
     /// Starts an enum variant with data. Such a variant is never empty.
-    fn variant(self, name: &str) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
+    fn variant(self, name: &str) -> Result<CompoundEncoder<'a>> {
         let CanonicalEncoder(out) = self;
         CanonicalEncoder(out).text(b'v', name.as_bytes())?;
         out.push(b'(');
@@ -94,13 +84,13 @@ struct CompoundEncoder<'a> {
 }
 
 impl CompoundEncoder<'_> {
-    fn item<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), CanonicalEncodeError> {
+    fn item<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
         value.serialize(CanonicalEncoder(self.out))?;
         self.emptiness = Emptiness::NonEmpty;
         Ok(())
     }
 
-    fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), CanonicalEncodeError> {
+    fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<()> {
         let before = self.out.len();
         CanonicalEncoder(self.out).text(b'f', name.as_bytes())?;
         match value.serialize(CanonicalEncoder(self.out))? {
@@ -118,7 +108,7 @@ impl CompoundEncoder<'_> {
 
 impl<'a> Serializer for CanonicalEncoder<'a> {
     type Ok = Emptiness;
-    type Error = CanonicalEncodeError;
+    type Error = Error;
     type SerializeSeq = CompoundEncoder<'a>;
     type SerializeTuple = CompoundEncoder<'a>;
     type SerializeTupleStruct = CompoundEncoder<'a>;
@@ -155,15 +145,11 @@ impl<'a> Serializer for CanonicalEncoder<'a> {
         self.number(b'u', v.to_le_bytes())
     }
     /// Floats are rejected, because they have two zeros and no total equality.
-    fn serialize_f32(self, v: f32) -> EncodeResult {
-        Err(CanonicalEncodeError::custom(format!(
-            "cannot encode floating-point value {v}"
-        )))
+    fn serialize_f32(self, _: f32) -> EncodeResult {
+        Err(Error)
     }
-    fn serialize_f64(self, v: f64) -> EncodeResult {
-        Err(CanonicalEncodeError::custom(format!(
-            "cannot encode floating-point value {v}"
-        )))
+    fn serialize_f64(self, _: f64) -> EncodeResult {
+        Err(Error)
     }
     fn serialize_char(self, v: char) -> EncodeResult {
         self.serialize_u64(u32::from(v).into())
@@ -207,18 +193,14 @@ impl<'a> Serializer for CanonicalEncoder<'a> {
         compound.item(value)?;
         compound.close()
     }
-    fn serialize_seq(self, _: Option<usize>) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<CompoundEncoder<'a>> {
         self.0.push(b'[');
         Ok(self.compound(b']'))
     }
-    fn serialize_tuple(self, _: usize) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
+    fn serialize_tuple(self, _: usize) -> Result<CompoundEncoder<'a>> {
         self.serialize_seq(None)
     }
-    fn serialize_tuple_struct(
-        self,
-        _: &'static str,
-        _: usize,
-    ) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
+    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<CompoundEncoder<'a>> {
         self.serialize_seq(None)
     }
     fn serialize_tuple_variant(
@@ -227,18 +209,14 @@ impl<'a> Serializer for CanonicalEncoder<'a> {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
+    ) -> Result<CompoundEncoder<'a>> {
         self.variant(variant)
     }
-    fn serialize_map(self, _: Option<usize>) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
+    fn serialize_map(self, _: Option<usize>) -> Result<CompoundEncoder<'a>> {
         self.0.push(b'{');
         Ok(self.compound(b'}'))
     }
-    fn serialize_struct(
-        self,
-        _: &'static str,
-        _: usize,
-    ) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
+    fn serialize_struct(self, _: &'static str, _: usize) -> Result<CompoundEncoder<'a>> {
         self.0.push(b'(');
         Ok(self.compound(b')'))
     }
@@ -248,77 +226,37 @@ impl<'a> Serializer for CanonicalEncoder<'a> {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<CompoundEncoder<'a>, CanonicalEncodeError> {
+    ) -> Result<CompoundEncoder<'a>> {
         self.variant(variant)
     }
 }
 
-impl SerializeSeq for CompoundEncoder<'_> {
-    type Ok = Emptiness;
-    type Error = CanonicalEncodeError;
-    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), CanonicalEncodeError> {
-        self.item(value)
-    }
-    fn end(self) -> EncodeResult {
-        self.close()
-    }
+/// Implements one of serde's traits for compound values with unnamed elements.
+macro_rules! impl_unnamed {
+    ($trait:ident: $($method:ident),+) => {
+        impl $trait for CompoundEncoder<'_> {
+            type Ok = Emptiness;
+            type Error = Error;
+            $(fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+                self.item(value)
+            })+
+            fn end(self) -> EncodeResult {
+                self.close()
+            }
+        }
+    };
 }
 
-impl SerializeTuple for CompoundEncoder<'_> {
-    type Ok = Emptiness;
-    type Error = CanonicalEncodeError;
-    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), CanonicalEncodeError> {
-        self.item(value)
-    }
-    fn end(self) -> EncodeResult {
-        self.close()
-    }
-}
-
-impl SerializeTupleStruct for CompoundEncoder<'_> {
-    type Ok = Emptiness;
-    type Error = CanonicalEncodeError;
-    fn serialize_field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), CanonicalEncodeError> {
-        self.item(value)
-    }
-    fn end(self) -> EncodeResult {
-        self.close()
-    }
-}
-
-impl SerializeTupleVariant for CompoundEncoder<'_> {
-    type Ok = Emptiness;
-    type Error = CanonicalEncodeError;
-    fn serialize_field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), CanonicalEncodeError> {
-        self.item(value)
-    }
-    fn end(self) -> EncodeResult {
-        self.close()
-    }
-}
-
-impl SerializeMap for CompoundEncoder<'_> {
-    type Ok = Emptiness;
-    type Error = CanonicalEncodeError;
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), CanonicalEncodeError> {
-        self.item(key)
-    }
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), CanonicalEncodeError> {
-        self.item(value)
-    }
-    fn end(self) -> EncodeResult {
-        self.close()
-    }
-}
+impl_unnamed!(SerializeSeq: serialize_element);
+impl_unnamed!(SerializeTuple: serialize_element);
+impl_unnamed!(SerializeTupleStruct: serialize_field);
+impl_unnamed!(SerializeTupleVariant: serialize_field);
+impl_unnamed!(SerializeMap: serialize_key, serialize_value);
 
 impl SerializeStruct for CompoundEncoder<'_> {
     type Ok = Emptiness;
-    type Error = CanonicalEncodeError;
-    fn serialize_field<T: Serialize + ?Sized>(
-        &mut self,
-        name: &'static str,
-        value: &T,
-    ) -> Result<(), CanonicalEncodeError> {
+    type Error = Error;
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<()> {
         self.field(name, value)
     }
     fn end(self) -> EncodeResult {
@@ -328,12 +266,8 @@ impl SerializeStruct for CompoundEncoder<'_> {
 
 impl SerializeStructVariant for CompoundEncoder<'_> {
     type Ok = Emptiness;
-    type Error = CanonicalEncodeError;
-    fn serialize_field<T: Serialize + ?Sized>(
-        &mut self,
-        name: &'static str,
-        value: &T,
-    ) -> Result<(), CanonicalEncodeError> {
+    type Error = Error;
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<()> {
         self.field(name, value)
     }
     fn end(self) -> EncodeResult {
