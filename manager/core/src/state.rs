@@ -82,9 +82,10 @@ use idempotency::IdempotencyCache;
 pub use idempotency::{GroupResult, IdempotencyRecord, WriteEffect, WriteResult};
 use index::Indexes;
 pub use index::fold_name;
+pub(crate) use index::used_by;
 pub use object::{Object, ObjectKey};
 pub use shoal_proto::level::CURRENT as LEVEL;
-pub use table::Table;
+use table::Table;
 
 /// The cluster state on which all managers agree. Clone it to read a consistent view without holding a lock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -2,7 +2,6 @@
 //! guards hold, and the result is the same on every manager.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use shoal_proto::id::NetworkId;
@@ -156,100 +155,70 @@ impl State {
     }
 
     fn check_guard(&self, guard: &Guard) -> Result<(), Conflict> {
-        match guard {
-            Guard::At { key, version } => self.check_version(key, *version),
-            Guard::StatusAt { key, version } => self.check_status_version(key, *version),
-            Guard::Absent(key) => match self.version(key) {
-                None => Ok(()),
-                Some(_) => Err(Conflict::Exists(key.clone())),
-            },
-            Guard::Exists(key) => match self.version(key) {
-                Some(_) => Ok(()),
-                None => Err(Conflict::Missing(key.clone())),
-            },
-            Guard::NameFree { kind, name } => match self.named(*kind, name) {
-                None => Ok(()),
-                Some(holder) => Err(Conflict::NameTaken {
-                    kind: *kind,
-                    name: name.clone(),
-                    holder: holder.clone(),
-                }),
-            },
+        let conflict = match guard {
+            Guard::At { key, version } => return self.check_version(key, *version),
+            Guard::StatusAt { key, version } => return self.check_status_version(key, *version),
+            Guard::Absent(key) => self.version(key).map(|_| Conflict::Exists(key.clone())),
+            Guard::Exists(key) => self
+                .version(key)
+                .is_none()
+                .then(|| Conflict::Missing(key.clone())),
+            Guard::NameFree { kind, name } => self.named(*kind, name).map(|holder| Conflict::NameTaken {
+                kind: *kind,
+                name: name.clone(),
+                holder: holder.clone(),
+            }),
             Guard::PortFree {
                 service,
                 protocol,
                 port,
             } => {
-                match self
-                    .port_holders(*protocol, *port)
-                    .find(|holder| holder != service)
-                {
-                    None => Ok(()),
-                    Some(holder) => Err(Conflict::PortTaken {
-                        protocol: *protocol,
-                        port: *port,
-                        holder,
-                    }),
-                }
+                let other = self.port_holders(*protocol, *port).find(|other| other != service);
+                other.map(|holder| Conflict::PortTaken {
+                    protocol: *protocol,
+                    port: *port,
+                    holder,
+                })
             }
-            Guard::Unreferenced(key) => match self.referrer(key) {
-                None => Ok(()),
-                Some(by) => Err(Conflict::Referenced {
-                    key: key.clone(),
-                    by: Box::new(by),
-                }),
-            },
+            Guard::Unreferenced(key) => self.referrer(key).map(|by| Conflict::Referenced {
+                key: key.clone(),
+                by: Box::new(by),
+            }),
             Guard::AddressFree {
                 network,
                 address,
                 holder,
-            } => self.check_address(*network, *address, holder),
-            Guard::SubnetFree { network, subnet } => self.check_subnet(*network, *subnet),
-            Guard::HasBlob(digest) => match self.blob(digest) {
-                Some(blob) if blob.is_complete() => Ok(()),
-                _ => Err(Conflict::BlobMissing(*digest)),
-            },
-            Guard::BlobUnused(digest) => match self.blob_holder(digest) {
-                None => Ok(()),
-                Some(by) => Err(Conflict::BlobUsed {
-                    digest: *digest,
-                    by: by.clone(),
-                }),
-            },
-        }
-    }
-
-    fn check_address(
-        &self,
-        network: NetworkId,
-        address: Ipv4Addr,
-        holder: &ObjectKey,
-    ) -> Result<(), Conflict> {
-        let other = self
-            .address_holders(network, address)
-            .find(|found| *found != holder);
-        match other {
-            None => Ok(()),
-            Some(holder) => Err(Conflict::AddressTaken {
-                network,
-                address,
-                holder: holder.clone(),
-            }),
-        }
-    }
-
-    fn check_subnet(&self, network: NetworkId, subnet: Subnet) -> Result<(), Conflict> {
-        let others = self.networks().filter(|other| other.id != network);
-        for other in others {
-            if let Some(other_subnet) = other.subnet.filter(|other_subnet| other_subnet.overlaps(subnet)) {
-                return Err(Conflict::SubnetTaken {
-                    subnet,
-                    theirs: other_subnet,
-                    holder: other.id,
-                });
+            } => {
+                let mut holders = self.address_holders(*network, *address);
+                let other = holders.find(|other| *other != holder);
+                other.map(|holder| Conflict::AddressTaken {
+                    network: *network,
+                    address: *address,
+                    holder: holder.clone(),
+                })
             }
-        }
-        Ok(())
+            Guard::SubnetFree { network, subnet } => self.subnet_conflict(*network, *subnet),
+            Guard::HasBlob(digest) => {
+                let is_complete = self.blob(digest).is_some_and(|blob| blob.is_complete());
+                (!is_complete).then_some(Conflict::BlobMissing(*digest))
+            }
+            Guard::BlobUnused(digest) => self.blob_holder(digest).map(|by| Conflict::BlobUsed {
+                digest: *digest,
+                by: by.clone(),
+            }),
+        };
+        conflict.map_or(Ok(()), Err)
+    }
+
+    fn subnet_conflict(&self, network: NetworkId, subnet: Subnet) -> Option<Conflict> {
+        let mut others = self.networks().filter(|other| other.id != network);
+        others.find_map(|other| {
+            Some(Conflict::SubnetTaken {
+                subnet,
+                theirs: other.subnet.filter(|theirs| theirs.overlaps(subnet))?,
+                holder: other.id,
+            })
+        })
     }
 
     fn check_status_version(&self, key: &ObjectKey, expected: u64) -> Result<(), Conflict> {

@@ -10,7 +10,7 @@ use shoal_proto::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId, TaskId,
 use shoal_proto::net::view::Peer;
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::node::Node;
-use shoal_proto::object::service::{NetworkTarget, Protocol, Revision, SlotKey};
+use shoal_proto::object::service::{NetworkTarget, Protocol, SlotKey, TaskTemplate};
 use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
@@ -76,9 +76,7 @@ impl Indexes {
             self.names
                 .insert((object.key().kind(), fold_name(name)), object.key());
         }
-        if let (Some(stack), false) = (object.stack(), matches!(object, Object::Stack(_))) {
-            self.stack_members.insert(stack, object.key());
-        }
+
         self.update_entries(object, IndexEdit::Insert);
     }
 
@@ -89,9 +87,7 @@ impl Indexes {
                 self.names.remove(&entry);
             }
         }
-        if let (Some(stack), false) = (object.stack(), matches!(object, Object::Stack(_))) {
-            self.stack_members.remove(stack, object.key());
-        }
+
         self.update_entries(object, IndexEdit::Remove);
     }
 
@@ -123,6 +119,12 @@ impl Indexes {
     }
 
     fn update_entries(&mut self, object: &Object, edit: IndexEdit) {
+        if let (Some(stack), false) = (object.stack(), matches!(object, Object::Stack(_))) {
+            edit.on_multi(&mut self.stack_members, stack, object.key());
+        }
+        for version in object.versions() {
+            edit.on_multi(&mut self.blob_holders, version.digest, object.key());
+        }
         match object {
             Object::Task(task) => {
                 let plan = &task.plan;
@@ -141,7 +143,7 @@ impl Indexes {
                     revision.service,
                     (revision.number, revision.id),
                 );
-                for used in used_by(revision) {
+                for used in used_by(&revision.template) {
                     edit.on_multi(&mut self.uses, used, revision.id);
                 }
             }
@@ -167,16 +169,6 @@ impl Indexes {
                 );
                 edit.on_multi(&mut self.volumes_by_node, volume.node, volume.id);
                 edit.on_multi(&mut self.volumes_by_service, volume.service, volume.id);
-            }
-            Object::Secret(secret) => {
-                for version in &secret.versions {
-                    edit.on_multi(&mut self.blob_holders, version.digest, object.key());
-                }
-            }
-            Object::Config(config) => {
-                for version in &config.versions {
-                    edit.on_multi(&mut self.blob_holders, version.digest, object.key());
-                }
             }
             Object::Stack(stack) if stack.removed_at.is_none() => {
                 let referenced = stack.revisions.iter().flat_map(|one| one.services.values());
@@ -270,24 +262,15 @@ impl IndexEdit {
     }
 }
 
-/// Returns the secrets, configs and networks that a revision refers to.
-pub(crate) fn used_by(revision: &Revision) -> impl Iterator<Item = ObjectKey> {
-    let template = &revision.template;
-    let secrets = template
-        .container
-        .secrets
-        .iter()
-        .filter_map(|used| used.secret)
-        .map(ObjectKey::Secret);
-    let configs = template
-        .container
-        .configs
-        .iter()
-        .filter_map(|used| used.config)
-        .map(ObjectKey::Config);
+/// Returns the networks, secrets and configs that a template refers to.
+pub(crate) fn used_by(template: &TaskTemplate) -> impl Iterator<Item = ObjectKey> {
     let networks = template.networks.iter().filter_map(|used| match used.network {
         NetworkTarget::Cluster(id) => Some(ObjectKey::Network(id)),
         NetworkTarget::Named(_) | NetworkTarget::Host | NetworkTarget::None => None,
     });
-    secrets.chain(configs).chain(networks)
+    let secrets = template.container.secrets.iter().filter_map(|used| used.secret);
+    let configs = template.container.configs.iter().filter_map(|used| used.config);
+    networks
+        .chain(secrets.map(ObjectKey::Secret))
+        .chain(configs.map(ObjectKey::Config))
 }

@@ -6,9 +6,6 @@ use super::change::{Change, Proposal};
 /// Maximum encoded size of a log entry.
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
 
-/// Maximum size of an RPC request.
-pub const CALL_BYTES_MAX: usize = 4 * 1024 * 1024;
-
 /// Maximum number of changes in one proposal.
 pub const TRANSACTION_OBJECTS_MAX: usize = 1_000;
 
@@ -30,20 +27,20 @@ pub const WATCH_EVENTS_MAX: usize = 20_000;
 /// A value exceeds its limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} ({found}) exceeds the limit of {limit}")]
-pub struct LimitError {
+pub struct LimitError<N = usize> {
     /// A description of the limited quantity.
     pub what: &'static str,
     /// The requested amount.
-    pub found: usize,
+    pub found: N,
     /// The maximum amount.
-    pub limit: usize,
+    pub limit: N,
 }
 
 /// Checks a value against a limit.
 ///
 /// # Errors
 /// Fails if `found` exceeds `limit`.
-pub fn check_limit(what: &'static str, found: usize, limit: usize) -> Result<(), LimitError> {
+pub fn check_limit<N: Ord>(what: &'static str, found: N, limit: N) -> Result<(), LimitError<N>> {
     if found > limit {
         return Err(LimitError { what, found, limit });
     }
@@ -62,7 +59,7 @@ impl Proposal {
             self.groups.len(),
             PROPOSAL_GROUPS_MAX,
         )?;
-        let objects = self.groups.iter().map(|group| group.changes.len()).sum();
+        let objects: usize = self.groups.iter().map(|group| group.changes.len()).sum();
         check_limit(
             "number of objects in a transaction",
             objects,

@@ -9,6 +9,7 @@ use shoal_proto::id::{
 };
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::config::Config;
+use shoal_proto::object::content::ContentVersion;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::registry::Registry;
@@ -161,6 +162,15 @@ impl Object {
             Self::Config(config) => Some(&config.name),
             Self::Stack(stack) if stack.removed_at.is_none() => Some(&stack.name),
             _ => None,
+        }
+    }
+
+    /// Returns the versions of a secret or config. Other objects have none.
+    pub(crate) fn versions(&self) -> &[ContentVersion] {
+        match self {
+            Self::Secret(secret) => &secret.versions,
+            Self::Config(config) => &config.versions,
+            _ => &[],
         }
     }
 

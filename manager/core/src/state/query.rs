@@ -222,14 +222,6 @@ impl State {
             .filter_map(|(_, id)| self.revisions.get(id))
     }
 
-    /// Returns the service's newest revision with this template digest.
-    #[must_use]
-    pub fn revision_with_digest(&self, service: ServiceId, digest: Digest) -> Option<&Arc<Revision>> {
-        self.revisions_of(service)
-            .rev()
-            .find(|revision| revision.digest == digest)
-    }
-
     /// Builds the spec of a service from its settings and its desired revision.
     #[must_use]
     pub fn spec_of(&self, service: &Service) -> Option<ServiceSpec> {

@@ -10,22 +10,17 @@ use std::sync::Arc;
 use equivalent::{Comparable, Equivalent};
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
-use serde::{Deserialize, Serialize};
 
+use super::diff::ObjectDiff;
 use crate::vec_map::insert_compact;
 
 /// The objects of one kind, by key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-#[serde(bound(
-    serialize = "K: Ord + Serialize, V: Serialize",
-    deserialize = "K: Ord + Clone + Deserialize<'de>, V: Deserialize<'de>"
-))]
-pub struct Table<K: Ord, V>(OrdMap<K, Arc<V>>);
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Table<K: Ord, V>(OrdMap<K, Arc<V>>);
 
 impl<K: Ord + Clone, V> Table<K, V> {
     /// Returns the object with this key.
-    pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&Arc<V>>
+    pub(crate) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&Arc<V>>
     where
         K: Borrow<Q>,
     {
@@ -33,25 +28,22 @@ impl<K: Ord + Clone, V> Table<K, V> {
     }
 
     /// Iterates over the objects in key order.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Arc<V>> {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &Arc<V>> {
         self.0.iter().map(|(_, value)| value)
     }
 
     /// Iterates over the keys and objects in key order.
-    pub fn entries(&self) -> impl DoubleEndedIterator<Item = (&K, &Arc<V>)> {
+    pub(crate) fn entries(&self) -> impl DoubleEndedIterator<Item = (&K, &Arc<V>)> {
         self.0.iter()
     }
 
     /// Iterates over the keys and objects, starting at `key`.
-    pub fn from_key(&self, key: K) -> impl Iterator<Item = (&K, &Arc<V>)> {
+    pub(crate) fn from_key(&self, key: K) -> impl Iterator<Item = (&K, &Arc<V>)> {
         self.0.range(key..)
     }
 
     /// Returns the old and new value of every entry that differs from `older`.
-    pub fn differences<'a>(
-        &'a self,
-        older: &'a Self,
-    ) -> impl Iterator<Item = (Option<&'a Arc<V>>, Option<&'a Arc<V>>)>
+    pub(crate) fn differences<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = ObjectDiff<'a, V>>
     where
         V: Eq,
     {
@@ -60,18 +52,6 @@ impl<K: Ord + Clone, V> Table<K, V> {
             DiffItem::Update { old, new } => (Some(old.1), Some(new.1)),
             DiffItem::Remove(_, old) => (Some(old), None),
         })
-    }
-
-    /// Returns the number of objects.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    /// Returns whether the table has no objects.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
     }
 
     /// Inserts an object and returns the previous value.

@@ -10,6 +10,7 @@ use super::blob::{
     BLOB_BYTES_MAX, BLOB_CHUNK_BYTES_MAX, BLOB_RETENTION_MS, BLOB_STORE_BYTES_MAX, Blob, BlobBytes, Chunk,
 };
 use super::conflict::Conflict;
+use super::limit::{LimitError, check_limit};
 
 impl State {
     /// Returns the blobs that have been unreferenced for an hour at `now`, and the time at which the next one
@@ -124,15 +125,11 @@ impl State {
     }
 }
 
-fn check_limit(what: &str, found: u64, limit: u64) -> Result<(), Conflict> {
-    if found > limit {
-        return Err(Conflict::Limit {
-            what: what.to_owned(),
-            found,
-            limit,
-        });
+impl From<LimitError<u64>> for Conflict {
+    fn from(LimitError { what, found, limit }: LimitError<u64>) -> Self {
+        let what = what.to_owned();
+        Self::Limit { what, found, limit }
     }
-    Ok(())
 }
 
 #[cfg(test)]

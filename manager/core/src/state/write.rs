@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::node::{Node, NodeStatus};
@@ -63,13 +62,8 @@ impl State {
         let after = as_stored(before.as_ref(), object, meta);
         self.touch_blobs(before.as_ref(), entry.now);
         self.touch_blobs(Some(&after), entry.now);
-        self.replace(before.as_ref(), after.clone());
-        events.push(StateEvent::Put { before, after });
-        WriteResult {
-            key,
-            version,
-            effect: WriteEffect::Applied,
-        }
+        self.replace(before, after, events);
+        applied(key, version)
     }
 
     fn write_delete(
@@ -84,11 +78,7 @@ impl State {
             self.remove_row(key);
             events.push(StateEvent::Delete { before });
         }
-        WriteResult {
-            key: key.clone(),
-            version: 0,
-            effect: WriteEffect::Applied,
-        }
+        applied(key.clone(), 0)
     }
 
     fn write_task_status(
@@ -100,29 +90,17 @@ impl State {
     ) -> WriteResult {
         let key = ObjectKey::Task(id);
         let Some(task) = self.task(id).cloned() else {
-            return WriteResult {
-                key,
-                version: 0,
-                effect: WriteEffect::Ignored,
-            };
+            return ignored(key, 0);
         };
         let node_epoch = self.node(node).map_or(0, |node| node.status.epoch);
         let Some(status) = merge::task_report(&task, node, node_epoch, report) else {
-            return WriteResult {
-                key,
-                version: task.status.version,
-                effect: WriteEffect::Ignored,
-            };
+            return ignored(key, task.status.version);
         };
         let version = status.version;
-        let mut after = Arc::unwrap_or_clone(task.clone());
+        let mut after = Task::clone(&task);
         after.status = status;
-        self.replace_and_emit(Object::Task(task), after.into(), events);
-        WriteResult {
-            key,
-            version,
-            effect: WriteEffect::Applied,
-        }
+        self.replace(Some(task.into()), after.into(), events);
+        applied(key, version)
     }
 
     fn write_node_status(
@@ -133,44 +111,26 @@ impl State {
     ) -> WriteResult {
         let key = ObjectKey::Node(id);
         let Some(node) = self.node(id).cloned() else {
-            return WriteResult {
-                key,
-                version: 0,
-                effect: WriteEffect::Ignored,
-            };
+            return ignored(key, 0);
         };
         let Some(status) = merge::node_report(&node, report) else {
-            return WriteResult {
-                key,
-                version: node.status.version,
-                effect: WriteEffect::Ignored,
-            };
+            return ignored(key, node.status.version);
         };
         let version = status.version;
-        let mut after = Arc::unwrap_or_clone(node.clone());
+        let mut after = Node::clone(&node);
         after.status = status;
-        self.replace_and_emit(Object::Node(node), after.into(), events);
-        WriteResult {
-            key,
-            version,
-            effect: WriteEffect::Applied,
-        }
+        self.replace(Some(node.into()), after.into(), events);
+        applied(key, version)
     }
 
-    fn replace_and_emit(&mut self, before: Object, after: Object, events: &mut Vec<StateEvent>) {
-        self.replace(Some(&before), after.clone());
-        events.push(StateEvent::Put {
-            before: Some(before),
-            after,
-        });
-    }
-
-    fn replace(&mut self, before: Option<&Object>, after: Object) {
-        match before {
+    /// Stores and indexes an object, and emits the event.
+    fn replace(&mut self, before: Option<Object>, after: Object, events: &mut Vec<StateEvent>) {
+        match &before {
             Some(before) => self.indexes.replace(before, &after),
             None => self.indexes.insert(&after),
         }
-        self.put_row(after);
+        self.put_row(after.clone());
+        events.push(StateEvent::Put { before, after });
     }
 
     /// Inserts and indexes an object without changing its metadata. Used to load a snapshot.
@@ -215,21 +175,11 @@ impl State {
 
     /// Restarts the retention period of the blobs that a secret or config refers to.
     fn touch_blobs(&mut self, object: Option<&Object>, now: Timestamp) {
-        let versions = match object {
-            Some(Object::Secret(secret)) => &secret.versions,
-            Some(Object::Config(config)) => &config.versions,
-            _ => return,
-        };
-        for version in versions {
-            self.touch_blob(&version.digest, now);
-        }
-    }
-
-    fn touch_blob(&mut self, digest: &Digest, now: Timestamp) {
-        if let Some(blob) = self.blobs.get(digest).cloned() {
-            let mut blob = Arc::unwrap_or_clone(blob);
-            blob.touched_at = now;
-            self.blobs.put(*digest, Arc::new(blob));
+        for version in object.into_iter().flat_map(Object::versions) {
+            if let Some(mut blob) = self.blobs.get(&version.digest).cloned() {
+                Arc::make_mut(&mut blob).touched_at = now;
+                self.blobs.put(version.digest, blob);
+            }
         }
     }
 }
@@ -271,4 +221,14 @@ fn as_stored(before: Option<&Object>, object: &Object, meta: Meta) -> Object {
         }
         other => other.clone().with_meta(meta),
     }
+}
+
+fn applied(key: ObjectKey, version: u64) -> WriteResult {
+    let effect = WriteEffect::Applied;
+    WriteResult { key, version, effect }
+}
+
+fn ignored(key: ObjectKey, version: u64) -> WriteResult {
+    let effect = WriteEffect::Ignored;
+    WriteResult { key, version, effect }
 }

@@ -4,14 +4,11 @@
 //! References that already have an id are kept. This lets a template refer to objects created in the same
 //! transaction.
 
-use shoal_proto::id::VersionId;
-use shoal_proto::object::ObjectKind;
-use shoal_proto::object::content::ContentVersion;
 use shoal_proto::object::network::INGRESS_NAME;
 use shoal_proto::object::service::{NetworkTarget, ServiceSettings, TaskTemplate};
 
 use crate::allocator::address::update_ingress_attachment;
-use crate::state::{Group, Guard, ObjectKey, State, fold_name};
+use crate::state::{Group, Guard, State, fold_name, used_by};
 
 /// A reference in a template that cannot be resolved.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -55,56 +52,27 @@ pub fn resolve(
         }
     }
     update_ingress_attachment(state, template, settings);
-    for used in template
-        .container
-        .secrets
-        .iter_mut()
-        .filter(|used| used.version.is_none())
-    {
+    let container = &mut template.container;
+    for used in container.secrets.iter_mut().filter(|used| used.version.is_none()) {
         let found = state
             .secret_named(&used.name)
             .ok_or_else(|| ResolveError::Secret(used.name.clone()))?;
         used.secret = Some(found.id);
-        used.version = current_version(&found.versions);
+        used.version = found.versions.last().map(|version| version.id);
     }
-    for used in template
-        .container
-        .configs
-        .iter_mut()
-        .filter(|used| used.version.is_none())
-    {
+    for used in container.configs.iter_mut().filter(|used| used.version.is_none()) {
         let found = state
             .config_named(&used.name)
             .ok_or_else(|| ResolveError::Config(used.name.clone()))?;
         used.config = Some(found.id);
-        used.version = current_version(&found.versions);
+        used.version = found.versions.last().map(|version| version.id);
     }
     Ok(())
 }
 
 /// Adds guards that every network, secret and config in the template still exists when the group is applied.
 pub fn guard_references(group: &mut Group, template: &TaskTemplate) {
-    for used in &template.networks {
-        if let NetworkTarget::Cluster(id) = &used.network {
-            group.guard(Guard::Exists(ObjectKey::Network(*id)));
-        }
-    }
-    for id in template.container.secrets.iter().filter_map(|used| used.secret) {
-        group.guard(Guard::Exists(ObjectKey::Secret(id)));
-    }
-    for id in template.container.configs.iter().filter_map(|used| used.config) {
-        group.guard(Guard::Exists(ObjectKey::Config(id)));
-    }
-}
-
-/// Returns whether no service has this name, ignoring case.
-#[must_use]
-pub fn is_name_free(state: &State, name: &str) -> bool {
-    state.named(ObjectKind::Service, &fold_name(name)).is_none()
-}
-
-fn current_version(versions: &[ContentVersion]) -> Option<VersionId> {
-    versions.last().map(|version| version.id)
+    group.guards.extend(used_by(template).map(Guard::Exists));
 }
 
 #[cfg(test)]
