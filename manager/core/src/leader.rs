@@ -20,7 +20,6 @@ use std::sync::Arc;
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::service::SchedulingMode;
 use shoal_proto::object::task::{Task, TaskStatus};
 use shoal_proto::time::Timestamp;
 
@@ -33,7 +32,7 @@ use crate::orchestrator::{connection_drain, promote_placed, reconcile};
 use crate::scheduler::retry::{self, RetryTriggers};
 use crate::scheduler::{self, NodeCache};
 use crate::seen::Seen;
-use crate::state::predicates::is_lost;
+use crate::state::predicates::{is_global, is_lost};
 use crate::state::{ObjectKey, State};
 use crate::step::ReconcileStep;
 
@@ -275,12 +274,7 @@ impl Leader {
         }
         self.retry_all = true;
         // Do this once rather than per node, because a new leader sees every node as changed.
-        let global = state.services().filter(|service| {
-            matches!(
-                service.settings.mode,
-                SchedulingMode::Global | SchedulingMode::GlobalJob
-            )
-        });
+        let global = state.services().filter(|service| is_global(service));
         self.dirty_services.extend(global.map(|service| service.id));
         for node in changed {
             self.mark_node(state, node);

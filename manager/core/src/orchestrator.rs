@@ -58,8 +58,7 @@ use context::ServiceContext;
 use slot::SlotTasks;
 use slot_reconciler::SlotReconciler;
 
-use crate::state::ObjectKey;
-use crate::state::predicates::{is_running, is_unfinished};
+use crate::state::predicates::{is_running, is_unfinished, rollout_state};
 
 /// Interval at which a removed service checks whether its dependents have stopped.
 const DEPENDENTS_POLL_MS: u64 = 250;
@@ -124,7 +123,7 @@ fn reconcile_live(
         SchedulingMode::Replicated { replicas } => {
             replicated::desired_slots(draft, &scope, &slots, *replicas)
         }
-        SchedulingMode::Global => global::desired_slots(draft, &scope, &slots),
+        SchedulingMode::Global => global::desired_slots(&scope, &slots),
         SchedulingMode::ReplicatedJob { .. } | SchedulingMode::GlobalJob => {
             return job::reconcile(draft, &scope, &slots);
         }
@@ -186,10 +185,7 @@ fn may_start(draft: &Draft<'_>, id: TaskId) -> bool {
     let Some(service) = draft.state.service(task.plan.service) else {
         return false;
     };
-    let paused = service
-        .rollout
-        .as_ref()
-        .is_some_and(|rollout| rollout.state == RolloutState::Paused);
+    let paused = rollout_state(service) == RolloutState::Paused;
     surge::may_start_first(draft.state, service, task, reason) && !paused && is_unfinished(old)
 }
 
@@ -233,11 +229,8 @@ fn dependents_are_stopping(draft: &Draft<'_>, id: ServiceId) -> bool {
     let members = service
         .stack
         .into_iter()
-        .flat_map(|stack| state.stack_members(stack));
-    let others = members.filter_map(|key| match key {
-        ObjectKey::Service(other) if *other != id => state.service(*other),
-        _ => None,
-    });
+        .flat_map(|stack| state.stack_services(stack));
+    let others = members.filter(|other| other.id != id);
     let is_dependent = |other: &&Arc<Service>| {
         other.removed_at == service.removed_at
             && other

@@ -64,7 +64,7 @@ impl AddressPools {
                 Ok(Some(address)) => addresses.push((*id, address)),
                 Ok(None) => {}
                 Err(full) => {
-                    self.lower_frees_at(full.frees_at);
+                    self.frees_at = self.frees_at.into_iter().chain(full.frees_at).min();
                     return Err(full);
                 }
             }
@@ -108,14 +108,10 @@ impl AddressPools {
             return None;
         }
         let pool = self.open(state, network)?;
-        let NetworkPool {
-            network,
-            new_task_nodes,
-            ..
-        } = pool;
+        let has_new_task = |node| pool.new_task_nodes.contains(&node);
         // The error is ignored: a node without a block waits until one is released, which changes the network
         // and triggers another pass.
-        block::reconcile(state, network, |node| new_task_nodes.contains(&node), now)
+        block::reconcile(state, &mut pool.network, has_new_task, now)
             .ok()
             .flatten()
     }
@@ -178,10 +174,6 @@ impl AddressPools {
                 }))
             }
         }
-    }
-
-    fn lower_frees_at(&mut self, at: Option<Timestamp>) {
-        self.frees_at = self.frees_at.into_iter().chain(at).min();
     }
 }
 

@@ -197,28 +197,6 @@ impl AssignmentSet {
             }
         }
     }
-
-    /// Applies a diff as an agent would. Returns `None` if the diff is not based on this set.
-    #[must_use]
-    pub fn apply_diff(mut self, diff: AssignmentDiff) -> Option<Self> {
-        if diff.from_index != self.index || diff.cluster != self.cluster {
-            return None;
-        }
-        self.index = diff.index;
-        self.incarnation = diff.incarnation;
-        self.tasks
-            .extend(diff.tasks.into_iter().map(|task| (task.task.id, task)));
-        self.networks
-            .extend(diff.networks.into_iter().map(|network| (network.id, network)));
-        for task in diff.removed_tasks {
-            self.tasks.remove(&task);
-        }
-        for network in diff.removed_networks {
-            self.networks.remove(&network);
-        }
-        self.view.apply(diff.view);
-        Some(self)
-    }
 }
 
 /// Returns whether `event` creates or deletes a network, or changes the node's gateway on one. A network's

@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use shoal_proto::id::NodeId;
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::node::{HOST_SHUTDOWN, Node, NodeDescription, NodeState, NodeStatus};
 use shoal_proto::object::reason::Reason;
@@ -56,13 +55,8 @@ pub fn start_session(node: &Node, start: SessionStart, now: Timestamp) -> (u64, 
         addr: start.addr,
         description: Some(start.description),
     };
-    (
-        epoch,
-        Change::NodeStatus {
-            node: node.id,
-            status: Box::new(status),
-        },
-    )
+    let (node, status) = (node.id, Box::new(status));
+    (epoch, Change::NodeStatus { node, status })
 }
 
 /// Checks every node. Returns the node state changes and the earliest deadline.
@@ -112,12 +106,8 @@ impl LivenessCache {
                 ..ReconcileStep::default()
             };
             for node in &scan.not_ready {
-                record(
-                    &mut step,
-                    node,
-                    evaluate(node, seen.node(node.id), (state, seen, now)),
-                    now,
-                );
+                let liveness = evaluate(node, seen.node(node.id), (state, seen, now));
+                record(&mut step, node, liveness, now);
             }
             return step;
         }
@@ -263,14 +253,6 @@ fn down(node: &Node, timeout_ms: u64) -> Liveness {
 
 fn seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
-}
-
-/// Returns the ready nodes that have connected to this leader.
-pub fn ready_with_session<'a>(state: &'a State, seen: &'a Seen) -> impl Iterator<Item = NodeId> + 'a {
-    state
-        .nodes()
-        .filter(|node| node.status.state == NodeState::Ready && seen.node(node.id).is_some())
-        .map(|node| node.id)
 }
 
 #[cfg(test)]

@@ -24,6 +24,7 @@ use crate::scheduler::node_view::{NodeView, TaskDemand};
 use crate::scheduler::replacements::PendingReplacements;
 use crate::scheduler::spread::label_value;
 use crate::scheduler::{NodeCache, generic};
+use crate::state::predicates::rollout_state;
 use crate::state::{Group, State};
 
 /// Maximum number of moves in one plan. Each move starts one container and stops another.
@@ -287,11 +288,7 @@ struct MovableTasks<'a> {
 impl<'a> MovableTasks<'a> {
     /// Returns `None` if the service has no movable task.
     fn for_service(state: &'a State, service: &'a Arc<Service>, now: Timestamp) -> Option<Self> {
-        let is_unfinished = |state: RolloutState| state != RolloutState::Completed;
-        let is_settled = !service
-            .rollout
-            .as_ref()
-            .is_some_and(|rollout| is_unfinished(rollout.state));
+        let is_settled = rollout_state(service) == RolloutState::Completed;
         let replicated = matches!(service.settings.mode, SchedulingMode::Replicated { .. });
         let is_live = service.removed_at.is_none() && service.waits_for.is_empty();
         let scope = ServiceContext::new(state, service).filter(|_| is_settled && replicated && is_live)?;

@@ -13,15 +13,15 @@ use std::sync::Arc;
 
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::Node;
-use shoal_proto::object::service::{SchedulingMode, Service, Slot, TaskTemplate};
+use shoal_proto::object::service::{Service, Slot, TaskTemplate};
 use shoal_proto::object::task::Task;
 use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
 use shoal_proto::spec::constraint;
 
 use crate::ops::{ErrorKind, PlanError};
-use crate::scheduler::filter;
 use crate::scheduler::filter::{PlacementRequest, availability};
 use crate::scheduler::volumes::node_bound;
+use crate::state::predicates::is_global;
 use crate::state::{Group, State};
 use crate::text;
 
@@ -102,7 +102,7 @@ pub fn begin(
 pub fn suggest_destination(state: &State, from: NodeId, services: &[&Service]) -> (String, Vec<String>) {
     let candidates = state
         .nodes()
-        .filter(|node| node.id != from && filter::availability(node).is_none());
+        .filter(|node| node.id != from && availability(node).is_none());
     let suggestions = candidates.map(|node| {
         let commands = services
             .iter()
@@ -137,10 +137,7 @@ fn validate_service(
     to: &Node,
 ) -> Result<(), String> {
     let (service_name, volume_name) = (&service.name, &volume.name);
-    if matches!(
-        service.settings.mode,
-        SchedulingMode::Global | SchedulingMode::GlobalJob
-    ) {
+    if is_global(service) {
         return Err(format!(
             "the global service {service_name} has its own volume {volume_name} on every node, so it cannot be moved"
         ));

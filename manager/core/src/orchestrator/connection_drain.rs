@@ -21,66 +21,10 @@ use shoal_proto::time::Timestamp;
 use crate::draft::Draft;
 use crate::seen::Seen;
 use crate::state::State;
-use crate::state::predicates::{accepts_connections, is_lost, is_reachable, would_accept_connections};
+use crate::state::predicates::{accepts_connections, is_reachable, would_accept_connections};
 
 /// Maximum number of unacknowledged nodes that are recorded on a task.
 pub const UNACKED_MAX: usize = 100;
-
-/// The next action in draining a task.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DrainAction {
-    /// The task may be stopped now.
-    Stop,
-    /// Mark the task as draining.
-    Mark,
-    /// Wait for acknowledgements, at most until the given time.
-    AwaitAcks(Timestamp),
-    /// Start the drain period. All nodes have acknowledged, except the listed ones, which timed out.
-    StartDrainPeriod(Vec<NodeId>),
-    /// Let open connections finish until the given time.
-    AwaitConnections(Timestamp),
-}
-
-/// Returns the next action in draining a task that should stop.
-#[must_use]
-pub fn next_drain_action(draft: &Draft<'_>, task: &Task) -> DrainAction {
-    let state = draft.state;
-    let Some(drain) = &task.plan.connection_drain else {
-        let needs_drain = accepts_connections(task) && is_reachable(state, task) && has_senders(state, task);
-        return if needs_drain && has_other_endpoint(draft, task) {
-            DrainAction::Mark
-        } else {
-            DrainAction::Stop
-        };
-    };
-    let still_runs = would_accept_connections(task) && is_reachable(state, task);
-    if !still_runs {
-        return DrainAction::Stop;
-    }
-    let service = state.service(task.plan.service);
-    let drain_ms = service
-        .and_then(|service| service.settings.drain_ms)
-        .unwrap_or(DEFAULT_DRAIN_MS);
-    let until = drain.since + state.cluster_spec().ack_timeout_ms;
-    let mut unacked = unacked(state, draft.seen, task);
-    let Some(acked_at) = drain.acked_at else {
-        return if unacked.is_empty() || until <= draft.now {
-            DrainAction::StartDrainPeriod(unacked)
-        } else {
-            DrainAction::AwaitAcks(until)
-        };
-    };
-    if acked_at + drain_ms > draft.now {
-        return DrainAction::AwaitConnections(acked_at + drain_ms);
-    }
-    // A node may have reconnected with an outdated view during the drain period. Wait for it too.
-    unacked.retain(|node| !drain.unacked.contains(node));
-    if unacked.is_empty() || until <= draft.now {
-        DrainAction::Stop
-    } else {
-        DrainAction::AwaitAcks(until)
-    }
-}
 
 /// Returns whether every node that could send traffic to a draining task has acknowledged the drain.
 #[must_use]
@@ -119,10 +63,6 @@ pub fn senders(state: &State, task: &Task) -> BTreeSet<NodeId> {
         .collect()
 }
 
-fn has_senders(state: &State, task: &Task) -> bool {
-    !senders(state, task).is_empty()
-}
-
 /// Returns whether another task of the service can take the connections. If not, draining would only extend
 /// the outage.
 fn has_other_endpoint(draft: &Draft<'_>, task: &Task) -> bool {
@@ -153,39 +93,71 @@ fn unacked(state: &State, seen: Option<&Seen>, task: &Task) -> Vec<NodeId> {
 
 impl Draft<'_> {
     /// Advances the drain of a task, and returns whether the task may be stopped now.
-    pub(crate) fn advance_drain(&mut self, id: TaskId) -> bool {
-        let Some(task) = self.task(id) else {
+    pub(super) fn advance_drain(&mut self, id: TaskId) -> bool {
+        let Some(task) = self.shared_task(id).cloned() else {
             return true;
         };
-        let action = next_drain_action(self, task);
-        if action != DrainAction::Stop {
+        let must_wait = match &task.plan.connection_drain {
+            None => self.begin_drain(&task),
+            Some(drain) => self.continue_drain(&task, drain),
+        };
+        if must_wait {
             self.draining.insert(id);
         }
-        match action {
-            DrainAction::Stop => return true,
-            DrainAction::Mark => {
-                let since = self.now;
-                self.update_drain(id, |_| ConnectionDrain {
-                    since,
-                    acked_at: None,
-                    unacked: Vec::new(),
-                });
-            }
-            DrainAction::AwaitAcks(until) => {
-                self.unacked.insert(id);
-                self.wake_by(until);
-            }
-            DrainAction::StartDrainPeriod(unacked) => {
-                let acked_at = Some(self.now);
-                self.update_drain(id, |before| ConnectionDrain {
-                    acked_at,
-                    unacked,
-                    ..before
-                });
-            }
-            DrainAction::AwaitConnections(until) => self.wake_by(until),
+        !must_wait
+    }
+
+    /// Marks a task as draining if it needs a drain, and returns whether it does.
+    fn begin_drain(&mut self, task: &Task) -> bool {
+        let needs_drain = accepts_connections(task)
+            && is_reachable(self.state, task)
+            && !senders(self.state, task).is_empty()
+            && has_other_endpoint(self, task);
+        if needs_drain {
+            self.set_drain(task.id, self.now, None, Vec::new());
         }
-        false
+        needs_drain
+    }
+
+    /// Waits for the acknowledgements and then for the drain period. Returns whether the drain is unfinished.
+    fn continue_drain(&mut self, task: &Task, drain: &ConnectionDrain) -> bool {
+        let (state, now) = (self.state, self.now);
+        if !would_accept_connections(task) || !is_reachable(state, task) {
+            return false;
+        }
+        let mut unacked = unacked(state, self.seen, task);
+        if let Some(acked_at) = drain.acked_at {
+            let service = state.service(task.plan.service);
+            let drain_ms = service.and_then(|service| service.settings.drain_ms);
+            let drained_at = acked_at + drain_ms.unwrap_or(DEFAULT_DRAIN_MS);
+            if drained_at > now {
+                self.wake_by(drained_at);
+                return true;
+            }
+            // A node may have reconnected with an outdated view during the drain period. Wait for it too.
+            unacked.retain(|node| !drain.unacked.contains(node));
+        }
+        let ack_deadline = drain.since + state.cluster_spec().ack_timeout_ms;
+        if !unacked.is_empty() && ack_deadline > now {
+            self.unacked.insert(task.id);
+            self.wake_by(ack_deadline);
+            return true;
+        }
+        if drain.acked_at.is_none() {
+            // Start the drain period, and record the nodes that timed out.
+            self.set_drain(task.id, drain.since, Some(now), unacked);
+        }
+        drain.acked_at.is_none()
+    }
+
+    fn set_drain(&mut self, id: TaskId, since: Timestamp, acked_at: Option<Timestamp>, unacked: Vec<NodeId>) {
+        if let Some(task) = self.task_mut(id) {
+            task.plan.connection_drain = Some(Box::new(ConnectionDrain {
+                since,
+                acked_at,
+                unacked,
+            }));
+        }
     }
 
     /// Cancels the drain of a task that this step has not tried to stop, so that it receives connections
@@ -200,19 +172,6 @@ impl Draft<'_> {
             && let Some(task) = self.task_mut(id).filter(|task| task.plan.desired.wants_to_run())
         {
             task.plan.connection_drain = None;
-        }
-    }
-
-    fn update_drain(&mut self, id: TaskId, update: impl FnOnce(ConnectionDrain) -> ConnectionDrain) {
-        let since = self.now;
-        if let Some(task) = self.task_mut(id) {
-            let unmarked = ConnectionDrain {
-                since,
-                acked_at: None,
-                unacked: Vec::new(),
-            };
-            let before = task.plan.connection_drain.take().map_or(unmarked, |drain| *drain);
-            task.plan.connection_drain = Some(Box::new(update(before)));
         }
     }
 }

@@ -6,18 +6,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, RevisionId};
-use shoal_proto::object::node::Availability;
 use shoal_proto::object::reason::{Obstacle, Reason};
-use shoal_proto::object::service::{Revision, SchedulingMode, Service};
+use shoal_proto::object::service::{Revision, Service, Slot, SlotKey};
 use shoal_proto::object::task::Task;
 use shoal_proto::object::update::{Rollout, RolloutState, UpdatePolicy};
 
-use super::up_to_date;
+use super::{restart, up_to_date};
 use crate::scheduler::filter::{PlacementRequest, availability};
 use crate::scheduler::{generic, volumes};
 use crate::state::State;
-use crate::state::predicates::is_lost;
 pub use crate::state::predicates::policy_of;
+use crate::state::predicates::{is_drained, is_global, is_lost, rollout_state};
 
 /// A service and its desired revision, with caches that last for one step.
 #[derive(Debug)]
@@ -83,7 +82,7 @@ impl<'a> ServiceContext<'a> {
             return false;
         };
         let request = self.request(self.desired.id);
-        request.is_some_and(|request| up_to_date::may_stay(&request, node))
+        request.is_some_and(|request| request.suitability(node).is_none())
     }
 
     fn differs_only_in_placement(&self, revision: RevisionId) -> bool {
@@ -106,13 +105,17 @@ impl<'a> ServiceContext<'a> {
                 .is_some_and(|stored| stored.digest == self.desired.digest)
     }
 
+    /// Returns the stored record of a slot if it must stay empty under the restart policy.
+    #[must_use]
+    pub fn exhausted_slot(&self, key: SlotKey) -> Option<&'a Arc<Slot>> {
+        let slot = self.state.slot(self.service.id, key);
+        slot.filter(|slot| restart::is_exhausted(&self.service.settings.restart, slot))
+    }
+
     /// Returns whether the service has one task per node.
     #[must_use]
     pub fn is_global(&self) -> bool {
-        matches!(
-            self.service.settings.mode,
-            SchedulingMode::Global | SchedulingMode::GlobalJob
-        )
+        is_global(self.service)
     }
 
     /// Returns the service's rollout if it is running.
@@ -127,10 +130,7 @@ impl<'a> ServiceContext<'a> {
     /// Returns whether the service's rollout is paused.
     #[must_use]
     pub fn is_paused(&self) -> bool {
-        self.service
-            .rollout
-            .as_ref()
-            .is_some_and(|rollout| rollout.state == RolloutState::Paused)
+        rollout_state(self.service) == RolloutState::Paused
     }
 
     /// Returns the update or rollback policy, according to the direction of the latest rollout.
@@ -184,7 +184,7 @@ impl<'a> ServiceContext<'a> {
                 TaskNodeState::Lost(Reason::NodeDown(id))
             };
         }
-        if node.plan.availability == Availability::Drain || node.plan.removing_since.is_some() {
+        if is_drained(node) {
             return TaskNodeState::MustLeave(Reason::NodeDrained(id));
         }
         let unmet = self

@@ -149,8 +149,7 @@ pub fn reason(state: &State, service: &Service) -> Option<Reason> {
 }
 
 fn evaluate(state: &State, waiting: &Service, dependency: &Dependency) -> DependencyState {
-    let target = state.service_named(&dependency.service);
-    let Some(target) = target.filter(|target| target.removed_at.is_none()) else {
+    let Some(target) = state.service_named(&dependency.service) else {
         return if dependency.required {
             DependencyState::Stuck(Reason::ServiceRemoved)
         } else {

@@ -3,16 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use shoal_proto::object::node::Availability;
+use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::SlotKey;
 
 use super::context::ServiceContext;
-use super::restart;
 use super::slot::SlotTasks;
 use super::{DesiredSlots, SlotRemoval};
-use crate::draft::Draft;
 use crate::scheduler::filter;
+use crate::state::State;
+use crate::state::predicates::is_drained;
 
 /// Returns the desired slots of a global service.
 ///
@@ -20,49 +20,52 @@ use crate::scheduler::filter;
 /// node.
 #[must_use]
 pub(super) fn desired_slots(
-    draft: &Draft<'_>,
     scope: &ServiceContext<'_>,
     slots: &BTreeMap<SlotKey, SlotTasks<'_>>,
 ) -> DesiredSlots {
     let mut desired = DesiredSlots::default();
-    let request = scope.request(scope.desired.id);
     for node in scope.state.nodes() {
         let key = SlotKey::Node(node.id);
         let slot_tasks = slots.get(&key);
-        let has_history = slot_tasks.is_some();
-        let unsuitable = request.as_ref().and_then(|request| request.suitability(node));
-        if node.plan.removing_since.is_some() || node.plan.availability == Availability::Drain {
-            if has_history {
-                desired
-                    .surplus
-                    .push((key, SlotRemoval::Stopped(Reason::NodeDrained(node.id))));
-            }
-        } else if let Some(obstacle) = unsuitable {
-            if has_history {
-                let reason = Reason::NodeUnsuitable(node.id, Box::new(obstacle));
-                desired.surplus.push((key, SlotRemoval::Stopped(reason)));
-            }
-        } else if slot_tasks.is_some_and(|slot_tasks| slot_tasks.main.is_some())
-            || is_exhausted(draft, scope, key)
-        {
+        let is_active = slot_tasks.is_some_and(|slot_tasks| slot_tasks.main.is_some());
+        if let Some(reason) = ineligible_reason(scope, node) {
+            desired
+                .surplus
+                .extend(slot_tasks.map(|_| (key, SlotRemoval::Stopped(reason))));
+        } else if is_active || scope.exhausted_slot(key).is_some() {
             desired.kept.insert(key);
         } else if filter::availability(node).is_none() {
             desired.create.push(key);
         }
     }
-    let removed = slots.keys().filter_map(|key| match key {
-        SlotKey::Node(node) if scope.state.node(*node).is_none() => {
-            Some((*key, SlotRemoval::NodeRemoved(Reason::NodeRemoved(*node))))
-        }
-        _ => None,
-    });
-    desired.surplus.extend(removed);
+    desired.remove_slots_of_removed_nodes(scope.state, slots.keys());
     desired
 }
 
-fn is_exhausted(draft: &Draft<'_>, scope: &ServiceContext<'_>, key: SlotKey) -> bool {
-    let policy = &scope.service.settings.restart;
-    draft
-        .slot(scope.service.id, key)
-        .is_some_and(|slot| restart::is_exhausted(policy, slot))
+/// Returns the reason why a node must not run a task of a global service or job.
+pub(super) fn ineligible_reason(scope: &ServiceContext<'_>, node: &Node) -> Option<Reason> {
+    if is_drained(node) {
+        return Some(Reason::NodeDrained(node.id));
+    }
+    let request = scope.request(scope.desired.id)?;
+    let obstacle = request.suitability(node)?;
+    Some(Reason::NodeUnsuitable(node.id, Box::new(obstacle)))
+}
+
+impl DesiredSlots {
+    /// Marks those of `keys` as surplus whose node was removed from the cluster.
+    pub(super) fn remove_slots_of_removed_nodes<'k>(
+        &mut self,
+        state: &State,
+        keys: impl Iterator<Item = &'k SlotKey>,
+    ) {
+        for key in keys {
+            if let SlotKey::Node(node) = *key
+                && state.node(node).is_none()
+            {
+                let reason = Reason::NodeRemoved(node);
+                self.surplus.push((*key, SlotRemoval::NodeRemoved(reason)));
+            }
+        }
+    }
 }

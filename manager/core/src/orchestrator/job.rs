@@ -9,13 +9,14 @@ use std::sync::Arc;
 
 use shoal_proto::id::{RevisionId, ServiceId};
 use shoal_proto::object::job::{JobState, JobStatus};
-use shoal_proto::object::node::{Availability, Node};
+use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{SchedulingMode, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 use super::context::{ServiceContext, TaskNodeState};
+use super::global::ineligible_reason;
 use super::slot::{SlotTasks, stop_timeout_ms};
 use super::slot_reconciler::SlotReconciler;
 use super::update::RolloutPlan;
@@ -81,9 +82,8 @@ pub fn stage(scope: &ServiceContext<'_>, slot_tasks: &SlotTasks<'_>, now: Timest
     if slot_tasks.main.is_some() {
         return JobSlotStage::Active;
     }
-    let policy = &scope.service.settings.restart;
-    let slot = scope.state.slot(scope.service.id, slot_tasks.key);
-    if slot.is_some_and(|slot| slot.revision == iteration && restart::is_exhausted(policy, slot)) {
+    let exhausted = scope.exhausted_slot(slot_tasks.key);
+    if exhausted.is_some_and(|slot| slot.revision == iteration) {
         return JobSlotStage::Exhausted;
     }
     match stop_deadline(scope, slot_tasks) {
@@ -222,13 +222,7 @@ fn plan_global(scope: &ServiceContext<'_>, stages: &BTreeMap<SlotKey, JobSlotSta
             (JobSlotStage::Stopping | JobSlotStage::Empty, _) => {}
         }
     }
-    let gone = stages.keys().filter_map(|key| match key {
-        SlotKey::Node(node) if scope.state.node(*node).is_none() => {
-            Some((*key, SlotRemoval::NodeRemoved(Reason::NodeRemoved(*node))))
-        }
-        _ => None,
-    });
-    desired.surplus.extend(gone);
+    desired.remove_slots_of_removed_nodes(scope.state, stages.keys());
     JobPlan { desired, deferred: 0 }
 }
 
@@ -236,16 +230,6 @@ fn plan_global(scope: &ServiceContext<'_>, stages: &BTreeMap<SlotKey, JobSlotSta
 pub fn eligible_nodes<'a>(scope: &ServiceContext<'a>) -> impl Iterator<Item = &'a Arc<Node>> {
     let nodes = scope.state.nodes();
     nodes.filter(move |node| filter::availability(node).is_none() && ineligible_reason(scope, node).is_none())
-}
-
-/// Returns the reason why a node must not run a task of a global service or job.
-pub(super) fn ineligible_reason(scope: &ServiceContext<'_>, node: &Node) -> Option<Reason> {
-    if node.plan.removing_since.is_some() || node.plan.availability == Availability::Drain {
-        return Some(Reason::NodeDrained(node.id));
-    }
-    let request = scope.request(scope.desired.id)?;
-    let obstacle = request.suitability(node)?;
-    Some(Reason::NodeUnsuitable(node.id, Box::new(obstacle)))
 }
 
 fn reconcile_slots<'a>(

@@ -10,7 +10,7 @@ use shoal_proto::object::task::Task;
 
 use super::moves::is_move;
 use crate::draft::Draft;
-use crate::state::predicates::{is_lost, is_running};
+use crate::state::predicates::{is_lost, is_running, node_of};
 
 impl Draft<'_> {
     /// Returns whether stopping a task for an update or a move would violate `min_available`. If so, records
@@ -52,21 +52,16 @@ fn shortage(draft: &Draft<'_>, task: &Task) -> Option<Reason> {
         return None;
     }
     let running = others.len() as u64;
+    let is_on_down_node = |task: &Task| node_of(draft.state, task).is_some_and(|node| is_lost(node));
     let slots = match service.settings.mode {
         SchedulingMode::Replicated { replicas } => replicas,
         // Exclude global tasks on down nodes. They cannot be replaced, so the other tasks must not wait for
         // them.
-        _ => slots_where(&|other| other.plan.desired.wants_to_run() && !is_on_down_node(draft, other)).len()
-            as u64,
+        _ => slots_where(&|other| other.plan.desired.wants_to_run() && !is_on_down_node(other)).len() as u64,
     };
     // Always allow one slot to be down, or no task could ever be replaced.
     let required = min_available.min(slots.saturating_sub(1));
     (running < required).then_some(Reason::MinAvailable { running, required })
-}
-
-fn is_on_down_node(draft: &Draft<'_>, task: &Task) -> bool {
-    let node = task.plan.node.and_then(|node| draft.state.node(node));
-    node.is_some_and(|node| is_lost(node))
 }
 
 fn is_available(draft: &Draft<'_>, task: &Task) -> bool {

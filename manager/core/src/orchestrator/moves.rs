@@ -9,7 +9,7 @@ use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
 use crate::draft::Draft;
-use crate::state::predicates::is_unfinished;
+use crate::state::predicates::is_starting;
 
 /// Maximum number of concurrent moves in the cluster.
 pub const MOVES_MAX: u64 = 20;
@@ -54,9 +54,8 @@ pub(super) const fn is_move(reason: &Reason) -> bool {
 fn is_moving(task: &Task, now: Timestamp) -> bool {
     let is_recent = task.plan.start_after.is_none() && now.ms_since(task.meta.created_at) < MOVE_TIMEOUT_MS;
     let replaces_moved_task = task.plan.replaces().is_some_and(|(_, reason)| is_move(reason));
-    let is_starting = is_unfinished(task) && task.status.running_since.is_none();
     replaces_moved_task
-        && is_starting
+        && is_starting(task)
         && is_recent
         && task.plan.node.is_some()
         && task.plan.desired.wants_to_run()

@@ -7,7 +7,6 @@ use shoal_proto::id::NodeId;
 use shoal_proto::object::service::SlotKey;
 
 use super::context::ServiceContext;
-use super::restart;
 use super::slot::SlotTasks;
 use super::{DesiredSlots, SlotRemoval};
 use crate::draft::Draft;
@@ -31,10 +30,12 @@ pub(super) fn desired_slots(
     slots: &BTreeMap<SlotKey, SlotTasks<'_>>,
     replicas: u64,
 ) -> DesiredSlots {
-    let mut kept: Vec<SlotKey> = occupied_slots(draft, scope, slots);
+    let is_occupied = |slot: &&SlotTasks<'_>| slot.main.is_some() || scope.exhausted_slot(slot.key).is_some();
+    let occupied = slots.values().filter(is_occupied);
+    let mut kept: Vec<SlotKey> = occupied.clone().map(|slot_tasks| slot_tasks.key).collect();
     let wanted = usize::try_from(replicas).unwrap_or(usize::MAX);
     if kept.len() > wanted {
-        kept = rank_for_keeping(scope, slots, kept);
+        kept = rank_for_keeping(scope, occupied);
         kept.truncate(wanted);
     }
     let missing = wanted - kept.len();
@@ -51,52 +52,23 @@ pub(super) fn desired_slots(
     }
 }
 
-/// Returns the slots that have an active task or have exhausted their restarts.
-fn occupied_slots(
-    draft: &Draft<'_>,
-    scope: &ServiceContext<'_>,
-    slots: &BTreeMap<SlotKey, SlotTasks<'_>>,
-) -> Vec<SlotKey> {
-    let policy = &scope.service.settings.restart;
-    let is_exhausted = |key: SlotKey| {
-        draft
-            .slot(scope.service.id, key)
-            .is_some_and(|slot| restart::is_exhausted(policy, slot))
-    };
-    let occupied = slots
-        .values()
-        .filter(|slot_tasks| slot_tasks.main.is_some() || is_exhausted(slot_tasks.key));
-    occupied.map(|slot_tasks| slot_tasks.key).collect()
-}
-
 /// Sorts slots so that those to keep come first: by task state, then by fewest replicas on the same node,
 /// then by lowest number. The primary of a stateful service tends to have a low slot number.
-fn rank_for_keeping(
+fn rank_for_keeping<'s, 'a: 's>(
     scope: &ServiceContext<'_>,
-    slots: &BTreeMap<SlotKey, SlotTasks<'_>>,
-    kept: Vec<SlotKey>,
+    slots: impl Iterator<Item = &'s SlotTasks<'a>>,
 ) -> Vec<SlotKey> {
+    let mut by_priority: Vec<_> = slots.map(|slot| (removal_priority(scope, slot), slot)).collect();
+    by_priority.sort_by_key(|(priority, slot)| (*priority, slot.key));
     let mut replicas_by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
-    let mut ranked: Vec<(RemovalPriority, u64, SlotKey)> = Vec::new();
-    let mut order = kept;
-    order.sort_by_cached_key(|key| {
-        (
-            slots
-                .get(key)
-                .map(|slot_tasks| removal_priority(scope, slot_tasks)),
-            *key,
-        )
-    });
-    for key in order {
-        let Some(slot_tasks) = slots.get(&key) else {
-            continue;
-        };
-        let nth = slot_tasks.main.and_then(|main| main.plan.node).map_or(0, |node| {
+    let mut ranked = Vec::new();
+    for (priority, slot) in by_priority {
+        let nth = slot.main.and_then(|main| main.plan.node).map_or(0, |node| {
             let nth = replicas_by_node.entry(node).or_default();
             *nth += 1;
             *nth
         });
-        ranked.push((removal_priority(scope, slot_tasks), nth, key));
+        ranked.push((priority, nth, slot.key));
     }
     ranked.sort_unstable();
     ranked.into_iter().map(|(_, _, key)| key).collect()

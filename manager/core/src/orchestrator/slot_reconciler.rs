@@ -98,7 +98,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             (Some(main), Some(next)) if self.is_stranded(main, next) => {
                 self.draft.stop(next.id, DesiredState::Shutdown, Reason::Updated);
             }
-            (Some(main), Some(next)) => self.reconcile_pair(slot_tasks, main, next),
+            (Some(main), Some(next)) => self.reconcile_pair(main, next),
         }
     }
 
@@ -118,19 +118,11 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
     fn stop_for_volume_move(&mut self, slot_tasks: &SlotTasks<'a>) -> bool {
         let state = self.scope.state;
         let mut stopped_any = false;
-        for task in slot_tasks
-            .main
-            .into_iter()
-            .chain(slot_tasks.next)
-            .filter(|task| task.plan.node.is_some())
-        {
+        for task in slot_tasks.live().filter(|task| task.plan.node.is_some()) {
             let template = state.template_of(task);
             if let Some(volume) = template.and_then(|template| moving(state, template, task.plan.node)) {
-                self.draft.stop(
-                    task.id,
-                    DesiredState::Shutdown,
-                    Reason::VolumeMoving(volume.to_owned()),
-                );
+                let reason = Reason::VolumeMoving(volume.to_owned());
+                self.draft.stop(task.id, DesiredState::Shutdown, reason);
                 stopped_any = true;
             }
         }
@@ -139,9 +131,8 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
 
     /// Creates a task for an empty slot, unless the slot's restart attempts are exhausted.
     fn fill(&mut self, slot_tasks: &SlotTasks<'a>) {
-        let policy = &self.scope.service.settings.restart;
         let slot = self.slot(slot_tasks.key);
-        let exhausted = slot.is_some_and(|slot| restart::is_exhausted(policy, slot));
+        let exhausted = self.scope.exhausted_slot(slot_tasks.key).is_some();
         // Include `retry`: a slot that failed in the rollout never appears in `begin` again, and the rollout
         // waits for it.
         let begins = self.plan.begin.contains(&slot_tasks.key) || self.plan.retry.contains(&slot_tasks.key);
@@ -169,16 +160,11 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             TaskNodeState::Lost(_) | TaskNodeState::NodeRemoved(_) => false,
         };
         let leaving = slot_tasks.stopping_task().filter(is_blocking);
-        let before = leaving
-            .or(slot_tasks.all.last().copied().filter(|_| begins))
-            .map(|task| {
-                let reason = if begins {
-                    Some(Reason::Updated)
-                } else {
-                    task.plan.stop_reason.as_deref().cloned()
-                };
-                (task.id, reason.unwrap_or(Reason::Updated))
-            });
+        let before = leaving.or(slot_tasks.all.last().copied().filter(|_| begins));
+        let before = before.map(|task| {
+            let stop_reason = task.plan.stop_reason.as_deref().filter(|_| !begins);
+            (task.id, stop_reason.cloned().unwrap_or(Reason::Updated))
+        });
         let start = StartMode::new(leaving.is_some(), start_after);
         self.create(slot_tasks.key, self.scope.desired.id, before, start);
     }
@@ -186,7 +172,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
     fn reconcile_single(&mut self, slot_tasks: &SlotTasks<'a>, main: &'a Arc<Task>) {
         self.pin_volumes(main);
         if !is_unfinished(main) {
-            return self.handle_termination(slot_tasks, main);
+            return self.handle_termination(main);
         }
         match self.scope.task_node_state(main) {
             TaskNodeState::NodeRemoved(reason) => {
@@ -279,23 +265,15 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
 
     /// Returns whether the slot has exhausted its restart attempts for `revision`.
     fn is_exhausted_for(&self, key: SlotKey, revision: RevisionId) -> bool {
-        let policy = &self.scope.service.settings.restart;
-        let own = self.slot(key).filter(|slot| slot.revision == revision);
-        own.is_some_and(|slot| restart::is_exhausted(policy, slot))
+        let exhausted = self.scope.exhausted_slot(key);
+        exhausted.is_some_and(|slot| slot.revision == revision)
     }
 
     fn update_or_promote(&mut self, slot_tasks: &SlotTasks<'a>, main: &'a Arc<Task>) {
         if self.plan.begin.contains(&slot_tasks.key) {
             self.begin_update(main);
         } else if self.plan.retry.contains(&slot_tasks.key) {
-            let restart_delay = self.restart_delay(slot_tasks.key, self.scope.desired.id);
-            let before = Some((main.id, Reason::Updated));
-            self.create(
-                slot_tasks.key,
-                self.scope.desired.id,
-                before,
-                StartMode::new(true, restart_delay),
-            );
+            self.prepare_replacement(main, Reason::Updated, self.scope.desired.id);
         } else if main.plan.desired == DesiredState::Ready {
             self.promote_when_due(main);
         }
@@ -308,14 +286,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             return self.replace_now_with(main, Reason::Updated, self.scope.desired.id);
         }
         self.draft.set_pending(main.id, None);
-        let restart_delay = self.restart_delay(main.plan.slot, self.scope.desired.id);
-        let before = Some((main.id, Reason::Updated));
-        self.create(
-            main.plan.slot,
-            self.scope.desired.id,
-            before,
-            StartMode::new(true, restart_delay),
-        );
+        self.prepare_replacement(main, Reason::Updated, self.scope.desired.id);
     }
 
     /// Starts to move a task off its node. The task keeps running until its replacement can take over. A task
@@ -334,14 +305,13 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             return self.draft.defer_move(main.id);
         }
         self.draft.set_pending(main.id, None);
-        let start_after = self.restart_delay(main.plan.slot, self.revision_for(main));
-        let before = Some((main.id, reason));
-        self.create(
-            main.plan.slot,
-            self.revision_for(main),
-            before,
-            StartMode::new(true, start_after),
-        );
+        self.prepare_replacement(main, reason, self.revision_for(main));
+    }
+
+    /// Creates a replacement that stays prepared until a later step promotes it.
+    fn prepare_replacement(&mut self, main: &Task, reason: Reason, revision: RevisionId) {
+        let start = StartMode::new(true, self.restart_delay(main.plan.slot, revision));
+        self.create(main.plan.slot, revision, Some((main.id, reason)), start);
     }
 
     fn replace_now(&mut self, main: &'a Arc<Task>, reason: Reason) {

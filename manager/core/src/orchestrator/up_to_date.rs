@@ -3,39 +3,19 @@
 //! A task is up to date if it has the desired template, or if only the placement rules differ and its node
 //! satisfies the new ones.
 
-use shoal_proto::object::node::Node;
 use shoal_proto::object::service::{Placement, TaskTemplate};
 use shoal_proto::object::task::Task;
 
-use crate::scheduler::filter::PlacementRequest;
+use super::context::ServiceContext;
 use crate::state::State;
 
 /// Returns whether `task` has its service's desired template, or differs only in placement rules that its
 /// node satisfies.
 #[must_use]
 pub fn is_up_to_date(state: &State, task: &Task) -> bool {
-    let desired = state
-        .service(task.plan.service)
-        .and_then(|service| state.revision(service.revision));
-    let actual = state.revision(task.plan.revision);
-    let Some((desired, actual)) = desired.zip(actual) else {
-        return false;
-    };
-    if desired.digest == actual.digest {
-        return true;
-    }
-    let node = task.plan.node.and_then(|node| state.node(node));
-    differs_only_in_placement(&actual.template, &desired.template)
-        && node.is_some_and(|node| {
-            let request = PlacementRequest::new(desired.service, desired.digest, &desired.template);
-            may_stay(&request, node)
-        })
-}
-
-/// Returns whether `node` is eligible for the desired template, ignoring the other tasks on it.
-#[must_use]
-pub fn may_stay(desired: &PlacementRequest<'_>, node: &Node) -> bool {
-    desired.suitability(node).is_none()
+    let service = state.service(task.plan.service);
+    let scope = service.and_then(|service| ServiceContext::new(state, service));
+    scope.is_some_and(|scope| scope.is_up_to_date(task))
 }
 
 /// Returns whether two templates differ only in constraints, platforms, spread preferences or a raised

@@ -27,10 +27,11 @@ mod status;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use shoal_proto::id::RevisionId;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{RestartCondition, Service, Slot, SlotKey};
 use shoal_proto::object::task::{Fault, Task, TaskState};
-use shoal_proto::object::update::{Rollout, RolloutState};
+use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
 
 use super::capacity::TentativeCapacity;
@@ -41,7 +42,7 @@ use super::slot::{SlotTasks, stop_timeout_ms};
 use crate::draft::Draft;
 use crate::scheduler::filter::{PlacementRequest, availability};
 use crate::state::State;
-use crate::state::predicates::{is_lost, is_unfinished};
+use crate::state::predicates::{is_reachable, is_starting, is_unfinished, node_of};
 
 /// The actions that the rollout allows in this step.
 #[derive(Debug, Default)]
@@ -201,16 +202,13 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         let overdue = self.check_deadline(slot_tasks, draft);
         let started = self.scope.running_rollout().map(|rollout| rollout.started_at);
         let recorded = started.is_some() && slot.and_then(|slot| slot.update_failed_at) >= started;
-        let mut live = [slot_tasks.main, slot_tasks.next].into_iter().flatten();
-        let failed = overdue
-            || recorded
-            || live.any(|task| !is_unfinished(task) && counts_as_failure(self.scope, task));
+        let has_failed = |task: &Arc<Task>| !is_unfinished(task) && counts_as_failure(self.scope, task);
+        let failed = overdue || recorded || slot_tasks.live().any(has_failed);
         if failed {
             self.failed.push(slot_tasks.key);
         }
-        let fresh = [slot_tasks.main, slot_tasks.next].into_iter().flatten();
-        let mut fresh = fresh.filter(|task| is_update_replacement(task) && self.scope.is_up_to_date(task));
-        let fresh = fresh.next();
+        let is_fresh = |task: &&Arc<Task>| is_update_replacement(task) && self.scope.is_up_to_date(task);
+        let fresh = slot_tasks.live().find(is_fresh);
         self.begun |= failed || fresh.is_some_and(|task| Some(task.meta.created_at) >= started);
         if !failed {
             self.extend_monitoring(slot_tasks);
@@ -222,9 +220,9 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
                 .or(self.old_task_deadline(slot_tasks).filter(|until| *until > now));
             return;
         }
-        self.may_be_placed += u64::from(fresh.is_some() && is_only_pending(self.scope.state, slot_tasks));
-        // A slot that missed the deadline delays completion only while its old task is still active.
         let only_pending = fresh.is_some() && is_only_pending(self.scope.state, slot_tasks);
+        self.may_be_placed += u64::from(only_pending);
+        // A slot that missed the deadline delays completion only while its old task is still active.
         self.lagging |= !overdue && (only_pending || self.is_restarting(slot_tasks));
         self.lagging |= (failed && slot_tasks.next.is_some()) || self.is_outdated_pair(slot_tasks);
         if !self.is_outdated(slot_tasks, slot) {
@@ -247,7 +245,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
             let is_resumed_task = rollout.is_some_and(|rollout| existed_at_resume(rollout, task));
             scope.is_up_to_date(task) && (is_update_replacement(task) || is_resumed_task)
         };
-        let live = [slot_tasks.main, slot_tasks.next].into_iter().flatten();
+        let live = slot_tasks.live();
         let since = live
             .filter(is_monitored)
             .filter_map(|task| task.status.running_since);
@@ -261,15 +259,15 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         let scope = self.scope;
         // A replacement for another reason, such as a node drain, is not part of the rollout.
         let pair = slot_tasks.next.is_some_and(|next| is_update_replacement(next));
-        let mut live = [slot_tasks.main, slot_tasks.next].into_iter().flatten();
-        let is_starting = live.any(|task| {
+        let mut live = slot_tasks.live();
+        let is_replacing = live.any(|task| {
             let fresh = is_update_replacement(task)
                 && scope.is_up_to_date(task)
                 && is_unfinished(task)
                 && !is_only_pending(self.scope.state, slot_tasks);
             fresh && (task.status.running_since.is_none() || pair) && !self.on_lost_node(task)
         });
-        is_starting
+        is_replacing
             || self
                 .old_task_deadline(slot_tasks)
                 .is_some_and(|until| until > now)
@@ -283,8 +281,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
             .next
             .filter(|_| slot_tasks.main.is_some_and(|main| self.on_lost_node(main)));
         main.or(substitute).is_some_and(|task| {
-            let is_starting = is_unfinished(task) && task.status.running_since.is_none();
-            is_starting && self.scope.is_up_to_date(task) && !self.on_lost_node(task)
+            is_starting(task) && self.scope.is_up_to_date(task) && !self.on_lost_node(task)
         })
     }
 
@@ -333,8 +330,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
     /// Returns whether a task can be replaced now. A global or volume-pinned task can only be replaced while
     /// its node is available.
     fn can_replace(&self, task: &Task) -> bool {
-        let node = task.plan.node.and_then(|node| self.scope.state.node(node));
-        let Some(node) = node else {
+        let Some(node) = node_of(self.scope.state, task) else {
             return true;
         };
         let must_stay = self.scope.is_global() || self.scope.pinning_volume(task).is_some();
@@ -342,9 +338,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
     }
 
     fn on_lost_node(&self, task: &Task) -> bool {
-        task.plan
-            .node
-            .is_some_and(|node| self.scope.state.node(node).is_none_or(|node| is_lost(node)))
+        task.plan.node.is_some() && !is_reachable(self.scope.state, task)
     }
 
     /// Returns the slots to start replacing now. With a delay, a batch starts only after the previous batch
@@ -451,4 +445,28 @@ pub(super) fn replaces_lost_outdated(scope: &ServiceContext<'_>, task: &Task) ->
 /// Returns whether a rollout created the task.
 fn is_update_replacement(task: &Task) -> bool {
     matches!(task.plan.replaces(), Some((_, Reason::Updated)))
+}
+
+/// Returns a rollout that starts at `now`.
+pub(crate) fn new_rollout(
+    direction: RolloutDirection,
+    from: RevisionId,
+    to: RevisionId,
+    now: Timestamp,
+) -> Rollout {
+    Rollout {
+        direction,
+        state: RolloutState::Running,
+        from,
+        to,
+        started_at: now,
+        ended_at: None,
+        batch_done_at: None,
+        failed_slots: 0,
+        reason: None,
+        reason_before_pause: None,
+        resumed_at: None,
+        approval: Approval::NotRequested,
+        stop_first: None,
+    }
 }

@@ -2,7 +2,6 @@
 //! informational and never affects placement.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 use shoal_proto::id::TaskId;
 use shoal_proto::object::reason::{Obstacle, Reason};
@@ -36,16 +35,10 @@ pub fn tally(obstacles: impl Iterator<Item = Obstacle>) -> Vec<(Obstacle, u32)> 
 pub(super) fn tally_counted(obstacles: impl Iterator<Item = (Obstacle, u32)>) -> Vec<(Obstacle, u32)> {
     let mut kinds: BTreeMap<(u8, String), (Obstacle, u32)> = BTreeMap::new();
     for (obstacle, count) in obstacles {
-        match kinds.entry(grouping_key(&obstacle)) {
-            Entry::Occupied(mut entry) => {
-                let (kept, nodes) = entry.get_mut();
-                *nodes += count;
-                merge_obstacle(kept, obstacle);
-            }
-            Entry::Vacant(new) => {
-                new.insert((obstacle, count));
-            }
-        }
+        let entry = kinds.entry(grouping_key(&obstacle));
+        let (kept, nodes) = entry.or_insert_with(|| (obstacle.clone(), 0));
+        *nodes += count;
+        merge_obstacle(kept, obstacle);
     }
     let mut all: Vec<(Obstacle, u32)> = kinds.into_values().collect();
     all.sort_by_key(|(_, nodes)| std::cmp::Reverse(*nodes));
@@ -68,19 +61,10 @@ fn grouping_key(obstacle: &Obstacle) -> (u8, String) {
         Obstacle::Pids { .. } => (10, String::new()),
         Obstacle::HostPort { port, .. } => (11, port.to_string()),
         Obstacle::MaxReplicas { .. } => (12, String::new()),
-        Obstacle::GenericResources {
-            kind: resource_kind, ..
-        } => (13, resource_kind.clone()),
-        Obstacle::NamedResource {
-            kind: resource_kind,
-            name,
-            holder: Some(_),
-        } => (14, format!("{resource_kind} {name}")),
-        Obstacle::NamedResource {
-            kind: resource_kind,
-            name,
-            ..
-        } => (15, format!("{resource_kind} {name}")),
+        Obstacle::GenericResources { kind, .. } => (13, kind.clone()),
+        Obstacle::NamedResource { kind, name, holder } => {
+            (if holder.is_some() { 14 } else { 15 }, format!("{kind} {name}"))
+        }
         Obstacle::Skew { value, .. } => (16, value.clone()),
         Obstacle::AgentTooOld { .. } => (17, String::new()),
         Obstacle::VolumeMoving(volume) => (18, volume.clone()),

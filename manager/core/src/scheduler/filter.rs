@@ -23,6 +23,7 @@ use super::node_cache::RequestKey;
 use super::node_view::{NodeView, TaskDemand};
 use super::replacements::PendingReplacements;
 use super::skew::SkewCounter;
+use crate::state::predicates::is_drained;
 
 /// The placement requirements of one revision's tasks.
 #[derive(Debug, Clone)]
@@ -74,7 +75,7 @@ impl<'a> PlacementRequest<'a> {
     #[must_use]
     pub fn new(service: ServiceId, digest: Digest, template: &'a TaskTemplate) -> Self {
         let mut request = Self::without_constraints(service, digest, template);
-        request.parse_constraints(parsed);
+        request.parse_constraints(parse_constraint);
         request
     }
 
@@ -87,7 +88,12 @@ impl<'a> PlacementRequest<'a> {
         let mut requests: Vec<Self> = revisions.iter().map(without_constraints).collect();
         let mut cache = BTreeMap::new();
         for request in &mut requests {
-            request.parse_constraints(|text| cache.entry(text).or_insert_with(|| parsed(text)).clone());
+            request.parse_constraints(|text| {
+                cache
+                    .entry(text)
+                    .or_insert_with(|| parse_constraint(text))
+                    .clone()
+            });
         }
         requests
     }
@@ -162,9 +168,9 @@ impl<'a> PlacementRequest<'a> {
         availability(&view.node)
             .or_else(|| self.suitability(&view.node))
             .or_else(|| volume_obstacle(binding, view.id()))
-            .or_else(|| self.resources(view, inherits))
+            .or_else(|| shortages(view.shortfall(&self.demand, inherits)).next())
             .or_else(|| self.generic_resources(view, inherits).into_iter().next())
-            .or_else(|| self.host_ports(view, inherits))
+            .or_else(|| view.taken_ports(&self.demand, inherits).next().map(port_obstacle))
             .or_else(|| self.max_replicas(view, inherits))
             .or_else(|| self.skew_obstacle(view))
     }
@@ -202,7 +208,7 @@ impl<'a> PlacementRequest<'a> {
     pub fn suitability(&self, node: &Node) -> Option<Obstacle> {
         self.constraint(node)
             .or_else(|| self.platform(node))
-            .or_else(|| self.plugin(node))
+            .or_else(|| self.missing_plugins(node).next())
             .or_else(|| self.agent_level(node))
     }
 
@@ -256,7 +262,7 @@ impl<'a> PlacementRequest<'a> {
         let mut constraints = self.constraints.iter();
         constraints.all(|(parsed, _)| holds(parsed))
             && self.platform(node).is_none()
-            && self.plugin(node).is_none()
+            && self.missing_plugins(node).next().is_none()
     }
 
     /// Returns the first constraint that fails. An unparsable constraint always fails, so that it cannot
@@ -297,10 +303,6 @@ impl<'a> PlacementRequest<'a> {
         Some(Obstacle::Platform(names.join(" or ")))
     }
 
-    fn plugin(&self, node: &Node) -> Option<Obstacle> {
-        self.missing_plugins(node).next()
-    }
-
     /// Returns the required plugins that the node lacks. Skips a plugin type if the node lists none of that
     /// type, because older agents do not report all types.
     fn missing_plugins<'s>(&'s self, node: &'s Node) -> impl Iterator<Item = Obstacle> + 's {
@@ -322,10 +324,6 @@ impl<'a> PlacementRequest<'a> {
         missing_plugins.map(|(kind, name)| Obstacle::Plugin(format!("{kind}/{name}")))
     }
 
-    fn resources(&self, view: &NodeView, inherits: Option<TaskId>) -> Option<Obstacle> {
-        shortages(view.shortfall(&self.demand, inherits)).next()
-    }
-
     /// Returns the obstacles for unavailable generic resources. Most tasks request none.
     fn generic_resources(&self, view: &NodeView, inherits: Option<TaskId>) -> Vec<Obstacle> {
         let requests = &self.template.generic;
@@ -335,10 +333,6 @@ impl<'a> PlacementRequest<'a> {
         generic::allocate(view, requests, inherits)
             .err()
             .unwrap_or_default()
-    }
-
-    fn host_ports(&self, view: &NodeView, inherits: Option<TaskId>) -> Option<Obstacle> {
-        view.taken_ports(&self.demand, inherits).next().map(port_obstacle)
     }
 
     fn max_replicas(&self, view: &NodeView, inherits: Option<TaskId>) -> Option<Obstacle> {
@@ -359,7 +353,7 @@ pub fn availability(node: &Node) -> Option<Obstacle> {
     if node.status.description.is_none() {
         return Some(Obstacle::NoAgent);
     }
-    if node.plan.removing_since.is_some() || node.plan.availability == Availability::Drain {
+    if is_drained(node) {
         return Some(Obstacle::Drained);
     }
     if node.status.state != NodeState::Ready || node.full_disk().is_some() {
@@ -397,7 +391,7 @@ fn required_level(template: &TaskTemplate) -> u32 {
     level::required(template).max(by_names)
 }
 
-fn parsed(text: &str) -> ParsedConstraint {
+fn parse_constraint(text: &str) -> ParsedConstraint {
     parse(text).map(Arc::new).map_err(|error| error.to_string())
 }
 

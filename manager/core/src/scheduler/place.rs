@@ -148,11 +148,10 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
     ) -> Option<(NodeId, Option<TaskId>)> {
         if let SlotKey::Node(node) = task.plan.slot {
             return match reuse {
-                ReservationReuse::Never => self.try_node(node, binding, None),
-                ReservationReuse::Preferred(old, _) => self.try_node(node, binding, Some(old)),
                 ReservationReuse::Fallback(old, _) => self
                     .try_node(node, binding, None)
                     .or_else(|| self.try_node(node, binding, Some(old))),
+                _ => self.try_node(node, binding, reuse.old()),
             };
         }
         if let Some((_, Reason::Rebalanced(to))) = task.plan.replaces() {
@@ -261,8 +260,8 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
     /// Allocates an address on each of the task's networks and assigns the node. The task stays pending if a
     /// network is full.
     fn allocate_and_assign(&mut self, task: Arc<Task>, (node, inherits): (NodeId, Option<TaskId>)) {
-        let state_and_time = (self.draft.state, self.draft.now);
-        match self.draft.pools.allocate(state_and_time, &self.networks, node) {
+        let (state, now) = (self.draft.state, self.draft.now);
+        match self.draft.pools.allocate((state, now), &self.networks, node) {
             Ok(addresses) => self.assign(task, node, inherits, addresses),
             Err(full) => {
                 // The tree has counted a placement that did not happen.
@@ -330,11 +329,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             reason,
             Reason::HostRebooted | Reason::EngineRestarted | Reason::ContainerGone
         );
-        prefers_same_node
-            .then(|| self.draft.task(old))
-            .flatten()?
-            .plan
-            .node
+        self.draft.task(old).filter(|_| prefers_same_node)?.plan.node
     }
 
     fn explain(&self, task: &Task, binding: &VolumeBinding, reuse: ReservationReuse) -> Reason {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::object::service::{Slot, SlotKey, TaskTemplate};
 use shoal_proto::object::task::Task;
-use shoal_proto::spec::container::MountKind;
+use shoal_proto::spec::container::{Mount, MountKind};
 
 use super::filter::{VolumeBinding, VolumeLocation};
 use crate::draft::Draft;
@@ -29,25 +29,23 @@ const REMOTE_FS_TYPES: [&str; 8] = [
 
 /// Returns the names of the template's volumes that store their data on the task's node.
 pub fn node_bound(template: &TaskTemplate) -> impl Iterator<Item = &str> {
-    template
-        .container
-        .mounts
-        .iter()
-        .filter_map(|mount| match &mount.kind {
-            MountKind::Volume {
-                name,
-                driver,
-                driver_options,
-                ..
-            } => {
-                let local = driver.is_empty() || driver == "local";
-                let remote = driver_options
-                    .get("type")
-                    .is_some_and(|kind| REMOTE_FS_TYPES.contains(&kind.as_str()));
-                (local && !remote && !name.is_empty()).then_some(name.as_str())
-            }
-            MountKind::Bind { .. } | MountKind::Tmpfs { .. } | MountKind::Image { .. } => None,
-        })
+    template.container.mounts.iter().filter_map(node_bound_name)
+}
+
+fn node_bound_name(mount: &Mount) -> Option<&str> {
+    let MountKind::Volume {
+        name,
+        driver,
+        driver_options,
+        ..
+    } = &mount.kind
+    else {
+        return None;
+    };
+    let local = driver.is_empty() || driver == "local";
+    let fs_type = driver_options.get("type");
+    let remote = fs_type.is_some_and(|kind| REMOTE_FS_TYPES.contains(&kind.as_str()));
+    (local && !remote && !name.is_empty()).then_some(name.as_str())
 }
 
 /// Returns whether two tasks of this template must not run at once: it has a node-bound volume and any

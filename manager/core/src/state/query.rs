@@ -309,14 +309,18 @@ impl State {
     /// Returns the services of a stack that have not been removed.
     #[must_use]
     pub fn live_services(&self, stack: StackId) -> Vec<Arc<Service>> {
-        let services = self.stack_members(stack).filter_map(|key| match key {
+        let live = self
+            .stack_services(stack)
+            .filter(|service| service.removed_at.is_none());
+        live.cloned().collect()
+    }
+
+    /// Returns the services of a stack, including removed ones.
+    pub(crate) fn stack_services(&self, stack: StackId) -> impl Iterator<Item = &Arc<Service>> {
+        self.stack_members(stack).filter_map(|key| match key {
             ObjectKey::Service(id) => self.service(*id),
             _ => None,
-        });
-        services
-            .filter(|service| service.removed_at.is_none())
-            .cloned()
-            .collect()
+        })
     }
 
     /// Returns the stack that retains this service revision in its history for rollback.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use shoal_core::ops::PlanContext;
 use shoal_core::ops::rebalance;
 use shoal_core::ops::service::revise::{self, RollbackScope};
-use shoal_core::ops::service::rollout_action;
+use shoal_core::ops::service::{ServiceEffect, ServicePlan, rollout_action};
 use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
 use shoal_core::ops::stack::{RequestMode, StackCaller};
 use shoal_core::state::Group;
@@ -14,7 +14,8 @@ use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::node::{Availability, NodeRole};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{
-    HostPort, Placement, Platform, Protocol, RestartCondition, SchedulingMode, ServiceSpec, TaskTemplate,
+    HostPort, Placement, Platform, Protocol, RestartCondition, SchedulingMode, Service, ServiceSpec, Slot,
+    TaskTemplate,
 };
 use shoal_proto::object::stack::StackSpec;
 use shoal_proto::object::task::{Fault, Task, TaskState};
@@ -98,11 +99,7 @@ impl Scenario {
             }
             "rollback" => self.rollback(first, &rest[1..]),
             "steer" => self.steer(first, rest[1]),
-            "rehome" => {
-                let id = self.id(first);
-                self.world
-                    .operator(|request| revise::abandon_volumes(request, id));
-            }
+            "rehome" => self.abandon_volumes(first),
             "restore" => self.restore(first, &rest[1..]),
             "remove" => {
                 let id = self.id(first);
@@ -324,6 +321,29 @@ impl Scenario {
             .map(|(_, to)| to.parse().expect("a number"));
         self.world
             .operator(|request| revise::rollback(request, id, to, RollbackScope::Template));
+    }
+
+    /// Abandons the data in a service's volumes, so that its tasks can start on other nodes with empty ones.
+    fn abandon_volumes(&mut self, name: &str) {
+        let id = self.id(name);
+        self.world.operator(|request| {
+            let state = request.state;
+            let mut group = Group::new();
+            for volume in state.volumes_of_service(id) {
+                group.delete(volume.clone());
+            }
+            for slot in state.slots_of(id).filter(|slot| slot.volume_node.is_some()) {
+                group.put(Slot {
+                    volume_node: None,
+                    ..Slot::clone(slot)
+                });
+            }
+            Ok(ServicePlan {
+                service: Service::clone(state.service(id).expect("the service exists")),
+                group,
+                effect: ServiceEffect::Settings,
+            })
+        });
     }
 
     fn steer(&mut self, name: &str, action: &str) {

@@ -5,7 +5,7 @@ use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::object::node::{NodeDescription, NodeState};
 use shoal_proto::time::Timestamp;
 
-use super::{LivenessCache, SessionStart, decide, heartbeat_timeout_ms, ready_with_session, start_session};
+use super::{LivenessCache, SessionStart, decide, heartbeat_timeout_ms, start_session};
 use crate::fixture::Fixture;
 use crate::seen::{EngineHealth, Seen};
 use crate::state::Change;
@@ -185,19 +185,6 @@ fn a_new_session_updates_the_epoch_and_description() {
     let status = &fixture.state.node(node).unwrap().status;
     assert_eq!((epoch, status.epoch, status.boot_id.as_str()), (2, 2, "b2"));
     assert_eq!(fixture.state.node(node).unwrap().name(), "new");
-}
-
-#[test]
-fn lists_only_ready_nodes_with_a_session() {
-    let (mut fixture, node, mut seen) = one_node();
-    let unconnected = fixture.node();
-    let session = session(&mut fixture);
-    seen.session_opened(node, session, 1, fixture.now);
-    assert_eq!(
-        ready_with_session(&fixture.state, &seen).collect::<Vec<_>>(),
-        [node]
-    );
-    assert!(seen.node(unconnected).is_none());
 }
 
 #[test]

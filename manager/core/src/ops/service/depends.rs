@@ -48,7 +48,7 @@ pub fn validate(state: &State, before: Option<&Service>, spec: &ServiceSpec) -> 
         if dependency.required
             && !existing
             && !same_name(&dependency.service, name)
-            && live_service(state, &dependency.service).is_none()
+            && state.service_named(&dependency.service).is_none()
         {
             return Err(DependencyError::Missing(dependency.service.clone()));
         }
@@ -97,7 +97,7 @@ pub(super) fn waits_after_update(
     settings: &ServiceSettings,
 ) -> Vec<Dependency> {
     let is_deploying = |dependency: &Dependency| {
-        let other = live_service(state, &dependency.service);
+        let other = state.service_named(&dependency.service);
         other.is_some_and(|other| {
             let is_rolling_out = other.rollout.as_ref().is_some_and(|rollout| {
                 rollout.state == RolloutState::Running || rollout.approval == Approval::Pending
@@ -133,11 +133,6 @@ fn same_name(first: &str, other: &str) -> bool {
     fold_name(first) == fold_name(other)
 }
 
-fn live_service<'a>(state: &'a State, name: &str) -> Option<&'a Service> {
-    let service = state.service_named(name).map(AsRef::as_ref);
-    service.filter(|service| service.removed_at.is_none())
-}
-
 /// Returns a dependency path from the service `name` back to itself, if one exists.
 fn find_cycle_through(state: &State, name: &str, dependencies: &[Dependency]) -> Option<Vec<String>> {
     let next = |path: &[String], all: &[Dependency]| -> Vec<Vec<String>> {
@@ -153,7 +148,7 @@ fn find_cycle_through(state: &State, name: &str, dependencies: &[Dependency]) ->
         if same_name(last, name) {
             return Some(path);
         }
-        if let Some(other) = live_service(state, last).filter(|other| seen.insert(other.id)) {
+        if let Some(other) = state.service_named(last).filter(|other| seen.insert(other.id)) {
             stack.extend(next(&path, &other.settings.depends_on));
         }
     }

@@ -9,19 +9,21 @@ use shoal_proto::id::{RevisionId, ServiceId, StackId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Revision, Service, ServiceSettings, ServiceSpec, TaskTemplate};
-use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
 
 use super::depends;
 pub use super::error::ReviseError;
 use super::job;
-use super::resolve::{guard_references, is_name_free, resolve};
+use super::resolve::{guard_references, resolve};
 use super::rollout_action::resumed_without_failures;
 use super::{ServiceEffect, ServicePlan, privilege};
 use crate::allocator::address::update_ingress_attachment;
+use crate::allocator::port::PortError;
 use crate::allocator::{address, port};
 use crate::ids::IdSource;
 use crate::orchestrator::depends::has_run;
+use crate::orchestrator::update::new_rollout;
 use crate::state::{Group, State, template_digest};
 use shoal_proto::spec::validate::{validate, validate_change};
 
@@ -57,7 +59,7 @@ pub fn create(
     stack: Option<StackId>,
 ) -> Result<ServicePlan, ReviseError> {
     validate(&spec)?;
-    if !is_name_free(request.state, &spec.name) {
+    if request.state.service_named(&spec.name).is_some() {
         return Err(ReviseError::NameInUse(spec.name));
     }
     privilege::validate(request.state, &spec.name, &spec.template)?;
@@ -67,7 +69,7 @@ pub fn create(
     let mut settings = spec.settings;
     settings.ingress_ports = port::allocate(request.state, id, &settings.ingress_ports, &[])?;
     port::validate_host_mode(request.state, id, &settings.ingress_ports, &spec.template)?;
-    let revision = revision(request, id, 1, spec.template);
+    let revision = new_revision(request, id, 1, spec.template);
     let names = super::settings::names(&settings);
     let waits_for = settings.depends_on.clone();
     let mut service = Service {
@@ -118,12 +120,7 @@ pub fn update(
     validate_change(before, &spec)?;
     depends::validate(request.state, Some(before), &spec)?;
     resolve(request.state, &mut spec.template, &spec.settings)?;
-    let mut service = Service::clone(before);
-    let mut settings = spec.settings;
-    let (requested, allocated) = (&settings.ingress_ports, &before.settings.ingress_ports);
-    settings.ingress_ports = port::allocate(request.state, id, requested, allocated)?;
-    port::validate_host_mode(request.state, id, &settings.ingress_ports, &spec.template)?;
-    change_settings(request, &mut service, settings);
+    let mut service = with_settings(request, before, spec.settings, &spec.template)?;
     service.addresses = address::virtual_ips(request.state, &service, &spec.template, request.now)?;
     let mut group = Group::new();
     let current = request.state.revision(before.revision);
@@ -131,13 +128,18 @@ pub fn update(
     if !same {
         privilege::validate(request.state, &spec.name, &spec.template)?;
         let number = before.last_revision_number + 1;
-        let revision = revision(request, id, number, spec.template);
+        let revision = new_revision(request, id, number, spec.template);
         guard_references(&mut group, &revision.template);
         let from = update_origin(before);
         set_revision(&mut service, &revision);
         service.previous_revision = Some(from);
         service.waits_for = depends::waits_after_update(request.state, before, &service.settings);
-        service.rollout = Some(rollout(RolloutDirection::Update, from, revision.id, request.now));
+        service.rollout = Some(new_rollout(
+            RolloutDirection::Update,
+            from,
+            revision.id,
+            request.now,
+        ));
         group.put(revision);
     } else if let Some(failed_rollout) =
         failed_rollout(before).filter(|_| service.settings == before.settings)
@@ -170,12 +172,7 @@ pub fn rollback(
         change_settings(request, &mut service, *settings);
     }
     let template = TaskTemplate::clone(&older.template);
-    plan_rollback(
-        request,
-        before,
-        service,
-        (template, ServiceRollbackCause::Requested),
-    )
+    plan_rollback(request, before, service, template, RollbackTrigger::Requested)
 }
 
 /// Plans a rollback to `template`, and to `settings` if given. Creates no revision if the template is
@@ -190,7 +187,6 @@ pub fn restore(
     settings: Option<ServiceSettings>,
 ) -> Result<ServicePlan, ReviseError> {
     let before = live_service(request.state, id)?;
-    let mut service = Service::clone(before);
     let spec = ServiceSpec {
         name: before.name.clone(),
         settings: settings.unwrap_or_else(|| before.settings.clone()),
@@ -199,11 +195,7 @@ pub fn restore(
     validate(&spec)?;
     validate_change(before, &spec)?;
     depends::validate(request.state, Some(before), &spec)?;
-    let mut settings = spec.settings;
-    let (requested, allocated) = (&settings.ingress_ports, &before.settings.ingress_ports);
-    settings.ingress_ports = port::allocate(request.state, id, requested, allocated)?;
-    port::validate_host_mode(request.state, id, &settings.ingress_ports, &template)?;
-    change_settings(request, &mut service, settings);
+    let mut service = with_settings(request, before, spec.settings, &template)?;
     update_ingress_attachment(request.state, &mut template, &service.settings);
     let current = request.state.revision(before.revision);
     if current.is_some_and(|current| current.digest == template_digest(&template)) {
@@ -211,17 +203,12 @@ pub fn restore(
         job::reset_status(&mut service, Some(before), request.now);
         return Ok(finish_plan(before, service, Group::new()));
     }
-    plan_rollback(
-        request,
-        before,
-        service,
-        (template, ServiceRollbackCause::Requested),
-    )
+    plan_rollback(request, before, service, template, RollbackTrigger::Requested)
 }
 
 /// The cause of an operator's rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ServiceRollbackCause {
+pub(super) enum RollbackTrigger {
     /// The operator requested a rollback. A second rollback can return to the current template.
     Requested,
     /// The operator aborted an update. A later rollback does not return to the aborted template.
@@ -233,39 +220,40 @@ pub(super) fn plan_rollback(
     request: &mut ReviseRequest<'_>,
     before: &Arc<Service>,
     mut service: Service,
-    (mut template, cause): (TaskTemplate, ServiceRollbackCause),
+    mut template: TaskTemplate,
+    cause: RollbackTrigger,
 ) -> Result<ServicePlan, ReviseError> {
     let number = before.last_revision_number + 1;
     update_ingress_attachment(request.state, &mut template, &service.settings);
-    let new_revision_copy = revision(request, before.id, number, template);
-    service.addresses =
-        address::virtual_ips(request.state, &service, &new_revision_copy.template, request.now)?;
+    let revision = new_revision(request, before.id, number, template);
+    service.addresses = address::virtual_ips(request.state, &service, &revision.template, request.now)?;
     let mut group = Group::new();
-    guard_references(&mut group, &new_revision_copy.template);
-    set_revision(&mut service, &new_revision_copy);
+    guard_references(&mut group, &revision.template);
+    set_revision(&mut service, &revision);
     if has_run(request.state, before.id) {
         // Once the service has run, a rollback never waits for dependencies.
         service.waits_for.clear();
     }
     let prefix = match cause {
-        ServiceRollbackCause::Requested => "rollback requested by",
-        ServiceRollbackCause::Aborted => "update aborted by",
+        RollbackTrigger::Requested => "rollback requested by",
+        RollbackTrigger::Aborted => "update aborted by",
     };
-    if cause == ServiceRollbackCause::Aborted {
+    if cause == RollbackTrigger::Aborted {
         let digest_of = |id| request.state.revision(id).map(|revision| revision.digest);
         let before_that = before.previous_revision;
-        service.previous_revision = before_that.filter(|id| digest_of(*id) != Some(new_revision_copy.digest));
+        service.previous_revision = before_that.filter(|id| digest_of(*id) != Some(revision.digest));
     }
-    let mut rollback = rollout(
-        RolloutDirection::Rollback,
-        before.revision,
-        new_revision_copy.id,
-        request.now,
-    );
-    rollback.reason = Some(Reason::Operator(format!("{prefix} {}", request.writer)));
-    service.rollout = Some(rollback);
+    service.rollout = Some(Rollout {
+        reason: Some(Reason::Operator(format!("{prefix} {}", request.writer))),
+        ..new_rollout(
+            RolloutDirection::Rollback,
+            before.revision,
+            revision.id,
+            request.now,
+        )
+    });
     job::reset_status(&mut service, Some(before), request.now);
-    group.put(new_revision_copy);
+    group.put(revision);
     Ok(finish_plan(before, service, group))
 }
 
@@ -306,40 +294,12 @@ pub fn remove(request: &mut ReviseRequest<'_>, id: ServiceId) -> Result<ServiceP
     Ok(finish_plan(before, service, Group::new()))
 }
 
-/// Abandons the data in the service's node-bound volumes, so that its tasks can start on other nodes with
-/// empty volumes.
-///
-/// # Errors
-/// Fails if the service does not exist or was removed.
-pub fn abandon_volumes(request: &mut ReviseRequest<'_>, id: ServiceId) -> Result<ServicePlan, ReviseError> {
-    let before = live_service(request.state, id)?;
-    let mut group = Group::new();
-    for volume in request.state.volumes_of_service(id) {
-        group.delete(volume.clone());
-    }
-    for slot in request
-        .state
-        .slots_of(id)
-        .filter(|slot| slot.volume_node.is_some())
-    {
-        group.put(shoal_proto::object::service::Slot {
-            volume_node: None,
-            ..(**slot).clone()
-        });
-    }
-    Ok(ServicePlan {
-        service: Service::clone(before),
-        group,
-        effect: ServiceEffect::Settings,
-    })
-}
-
 pub(super) fn live_service(state: &State, id: ServiceId) -> Result<&Arc<Service>, ReviseError> {
     let service = state.service(id).filter(|service| service.removed_at.is_none());
     service.ok_or(ReviseError::NotFound(id))
 }
 
-fn revision(
+fn new_revision(
     request: &mut ReviseRequest<'_>,
     service: ServiceId,
     number: u64,
@@ -411,22 +371,19 @@ fn set_revision(service: &mut Service, revision: &Revision) {
     service.last_revision_number = revision.number;
 }
 
-fn rollout(direction: RolloutDirection, from: RevisionId, to: RevisionId, now: Timestamp) -> Rollout {
-    Rollout {
-        direction,
-        state: RolloutState::Running,
-        from,
-        to,
-        started_at: now,
-        ended_at: None,
-        batch_done_at: None,
-        failed_slots: 0,
-        reason: None,
-        reason_before_pause: None,
-        resumed_at: None,
-        approval: Approval::NotRequested,
-        stop_first: None,
-    }
+/// Returns the service with new settings, after allocating their published ports.
+fn with_settings(
+    request: &ReviseRequest<'_>,
+    before: &Service,
+    mut settings: ServiceSettings,
+    template: &TaskTemplate,
+) -> Result<Service, PortError> {
+    let (requested, allocated) = (&settings.ingress_ports, &before.settings.ingress_ports);
+    settings.ingress_ports = port::allocate(request.state, before.id, requested, allocated)?;
+    port::validate_host_mode(request.state, before.id, &settings.ingress_ports, template)?;
+    let mut service = before.clone();
+    change_settings(request, &mut service, settings);
+    Ok(service)
 }
 
 /// Applies new settings, and records the writer and the time of each setting that changed.

@@ -9,9 +9,7 @@ use shoal_proto::object::update::{Approval, Rollout, RolloutAction, RolloutDirec
 use shoal_proto::time::Timestamp;
 
 use super::ServicePlan;
-use super::revise::{
-    ReviseError, ReviseRequest, ServiceRollbackCause, finish_plan, live_service, plan_rollback,
-};
+use super::revise::{ReviseError, ReviseRequest, RollbackTrigger, finish_plan, live_service, plan_rollback};
 use crate::state::Group;
 
 /// The reason why a rollout action was rejected.
@@ -162,12 +160,7 @@ fn abort(
     let older: &Arc<Revision> = older.ok_or_else(|| ReviseError::NoPreviousRevision(name()))?;
     let template = TaskTemplate::clone(&older.template);
     let service = Service::clone(before);
-    plan_rollback(
-        request,
-        before,
-        service,
-        (template, ServiceRollbackCause::Aborted),
-    )
+    plan_rollback(request, before, service, template, RollbackTrigger::Aborted)
 }
 
 #[cfg(test)]

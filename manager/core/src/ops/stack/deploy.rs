@@ -68,7 +68,12 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
     outcome::finalize_newest(&mut stack, plan.state, plan.now);
     let mut draft = StackTransaction::new(plan, request.caller, stack.id);
     plan_networks(&mut draft, plan, spec)?;
-    plan_secrets_and_configs(&mut draft, plan, spec)?;
+    for desired in &spec.secrets {
+        plan_content::<SecretId>(&mut draft, plan, desired)?;
+    }
+    for desired in &spec.configs {
+        plan_content::<ConfigId>(&mut draft, plan, desired)?;
+    }
     let last = stack.revisions.last();
     if request.prune == Prune::Services {
         // Remove services first, to free their ports.
@@ -116,11 +121,10 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
 /// return.
 fn held_by_lost_nodes<'s>(state: &'s State, name: &str) -> Option<&'s Arc<Stack>> {
     state.stacks().find(|stack| {
-        let tasks = state.stack_members(stack.id).filter_map(|key| match key {
-            ObjectKey::Service(id) => Some(state.tasks_of_service(*id)),
-            _ => None,
-        });
-        let mut tasks = tasks.flatten().peekable();
+        let services = state.stack_services(stack.id);
+        let mut tasks = services
+            .flat_map(|service| state.tasks_of_service(service.id))
+            .peekable();
         stack.removed_at.is_some()
             && stack.name.eq_ignore_ascii_case(name)
             && tasks.peek().is_some()
@@ -158,33 +162,22 @@ fn default_failure_action(draft: &StackTransaction<'_>) -> StackFailureAction {
 
 /// Rejects duplicate names, which would change the same object twice.
 fn validate_unique_names(spec: &StackSpec) -> Result<(), PlanError> {
-    let kinds: [(&str, Vec<&str>); 4] = [
-        (
-            "service",
-            spec.services.iter().map(|item| item.name.as_str()).collect(),
-        ),
-        (
-            "network",
-            spec.networks.iter().map(|item| item.name.as_str()).collect(),
-        ),
-        (
-            "secret",
-            spec.secrets.iter().map(|item| item.name.as_str()).collect(),
-        ),
-        (
-            "config",
-            spec.configs.iter().map(|item| item.name.as_str()).collect(),
-        ),
-    ];
-    for (kind, names) in kinds {
-        let mut seen = BTreeSet::new();
-        if let Some(duplicate) = names.iter().find(|name| !seen.insert(fold_name(name))) {
-            return Err(
-                ErrorKind::Invalid.error(format!("{kind} {duplicate:?} is defined twice in the stack"))
-            );
+    let mut seen = BTreeSet::new();
+    match declared_names(spec).find(|(kind, name)| !seen.insert((*kind, fold_name(name)))) {
+        Some((kind, name)) => {
+            Err(ErrorKind::Invalid.error(format!("{kind} {name:?} is defined twice in the stack")))
         }
+        None => Ok(()),
     }
-    Ok(())
+}
+
+/// Returns the kind and the name of each object in the file.
+fn declared_names(spec: &StackSpec) -> impl Iterator<Item = (&'static str, &String)> {
+    let services = spec.services.iter().map(|item| ("service", &item.name));
+    let networks = spec.networks.iter().map(|item| ("network", &item.name));
+    let secrets = spec.secrets.iter().map(|item| ("secret", &item.name));
+    let configs = spec.configs.iter().map(|item| ("config", &item.name));
+    services.chain(networks).chain(secrets).chain(configs)
 }
 
 /// Sorts services so that dependencies come first. Planning a service depends on the planned changes to its
@@ -225,37 +218,16 @@ fn plan_networks(
                     network::differences(&stored.spec, desired).join(", ")
                 )));
             }
-            draft.record_change(
-                ObjectKey::Network(stored.id),
-                &desired.name,
-                ChangeKind::Unchanged,
-            );
+            let key = ObjectKey::Network(stored.id);
+            draft.record_change(key, &desired.name, ChangeKind::Unchanged);
             continue;
         }
         let id = plan.ids.network(plan.now);
+        let created = network::create(&draft.scratch, id, Some(draft.stack), desired.clone())?;
         let mut group = Group::new();
-        group.put(network::create(
-            &draft.scratch,
-            id,
-            Some(draft.stack),
-            desired.clone(),
-        )?);
+        group.put(created);
         draft.add_part(group)?;
         draft.record_change(ObjectKey::Network(id), &desired.name, ChangeKind::Created);
-    }
-    Ok(())
-}
-
-fn plan_secrets_and_configs(
-    draft: &mut StackTransaction<'_>,
-    plan: &mut PlanContext<'_>,
-    spec: &StackSpec,
-) -> Result<(), PlanError> {
-    for desired in &spec.secrets {
-        plan_content::<SecretId>(draft, plan, desired)?;
-    }
-    for desired in &spec.configs {
-        plan_content::<ConfigId>(draft, plan, desired)?;
     }
     Ok(())
 }
@@ -270,18 +242,13 @@ fn plan_content<I: ContentId>(
         RequestMode::DryRun => BlobCheck::Skipped,
     };
     let mut group = Group::new();
-    let (id, kind) = match I::named(&draft.scratch, &desired.name).cloned() {
-        None => (
-            put_new::<I>(&mut group, plan, (desired, bytes), Some(draft.stack))?,
-            ChangeKind::Created,
-        ),
-        Some(stored) => {
-            draft.check_owner(I::NAME, &desired.name, stored.stack)?;
-            (
-                stored.id,
-                put_changed(&mut group, plan, &stored, (desired, bytes))?,
-            )
-        }
+    let (id, kind) = if let Some(stored) = I::named(&draft.scratch, &desired.name) {
+        draft.check_owner(I::NAME, &desired.name, stored.stack)?;
+        let kind = put_changed(&mut group, plan, stored, (desired, bytes))?;
+        (stored.id, kind)
+    } else {
+        let id = put_new::<I>(&mut group, plan, (desired, bytes), Some(draft.stack))?;
+        (id, ChangeKind::Created)
     };
     draft.add_part(group)?;
     draft.record_change(id.key(), &desired.name, kind);
@@ -291,10 +258,7 @@ fn plan_content<I: ContentId>(
 /// Removes the stack's networks, secrets and configs that are neither in the file nor used by a revision. A
 /// dry run warns about those that are kept for a rollback.
 fn remove_unused(draft: &mut StackTransaction<'_>, spec: &StackSpec) -> Result<(), PlanError> {
-    let network_names = spec.networks.iter().map(|item| ("network", &item.name));
-    let secrets = spec.secrets.iter().map(|item| ("secret", &item.name));
-    let configs = spec.configs.iter().map(|item| ("config", &item.name));
-    let named = network_names.chain(secrets).chain(configs);
+    let named = declared_names(spec);
     let named: BTreeSet<(&str, String)> = named.map(|(kind, name)| (kind, fold_name(name))).collect();
     let members: Vec<ObjectKey> = draft.scratch.stack_members(draft.stack).cloned().collect();
     let mut kept = Vec::new();

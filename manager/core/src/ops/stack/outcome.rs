@@ -39,16 +39,7 @@ pub fn reconcile_stack(
     }
     let newest = stack.revisions.last()?;
     let outcome = newest.outcome.as_ref()?;
-    let transition = |state, failure| {
-        set_outcome(
-            stack,
-            DeployOutcome {
-                state,
-                since: now,
-                failure,
-            },
-        )
-    };
+    let transition = |state, failure| set_outcome(stack, state, failure, now);
     match outcome.state {
         DeployState::Going => match evaluate(state, newest, now) {
             DeployProgress::InProgress => None,
@@ -133,11 +124,20 @@ fn roll_back(plan: &mut PlanContext<'_>, stack: &Stack) -> Result<(Group, String
     Ok((planned.group, format!("stack rollback --to {to} {}", stack.name)))
 }
 
-fn set_outcome(stack: &Stack, outcome: DeployOutcome) -> (Group, String) {
-    let action = format!("stack {} {}", stack.name, outcome.state);
+fn set_outcome(
+    stack: &Stack,
+    state: DeployState,
+    failure: Option<(String, Reason)>,
+    since: Timestamp,
+) -> (Group, String) {
+    let action = format!("stack {} {state}", stack.name);
     let mut next = stack.clone();
     if let Some(newest) = next.revisions.last_mut() {
-        newest.outcome = Some(outcome);
+        newest.outcome = Some(DeployOutcome {
+            state,
+            since,
+            failure,
+        });
     }
     let mut group = Group::new();
     group.put(next);

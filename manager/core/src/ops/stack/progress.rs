@@ -136,7 +136,7 @@ fn evaluate_service(
     }
     let monitored = service
         .good_revision
-        .is_some_and(|rule| scope.has_desired_template(rule));
+        .is_some_and(|good| scope.has_desired_template(good));
     let crashed = |slot: &Arc<Slot>| slot.crashes.is_some() && scope.has_desired_template(slot.revision);
     let immediate = rule == ConvergenceRule::Immediate && !state.slots_of(service.id).any(crashed);
     if (monitored || immediate) && StatusEvaluator::new(state, now).is_converged(service) {
@@ -169,8 +169,7 @@ fn rolled_back_by<'s>(state: &'s State, revision: &StackRevision, service: &Serv
 fn is_complete_or_monitored(scope: &ServiceContext<'_>, now: Timestamp) -> bool {
     let settings = &scope.service.settings;
     let fits = |task: &Task| {
-        let slot = scope.state.slot(task.plan.service, task.plan.slot);
-        let is_exhausted = slot.is_some_and(|slot| restart::is_exhausted(&settings.restart, slot));
+        let is_exhausted = scope.exhausted_slot(task.plan.slot).is_some();
         let monitored = task
             .status
             .running_since
@@ -274,14 +273,8 @@ fn stuck_reason(preexisting: &PreexistingProblems<'_, '_>, now: Timestamp) -> Op
     let waiting = state.tasks_of_service(service.id).filter(is_stalled);
     let waiting = waiting.min_by_key(|task| task.id)?;
     let default_reason = || Reason::Other(format!("a task has been {} for too long", waiting.status.state));
-    Some(
-        waiting
-            .plan
-            .pending
-            .as_deref()
-            .cloned()
-            .unwrap_or_else(default_reason),
-    )
+    let pending = waiting.plan.pending.as_deref().cloned();
+    Some(pending.unwrap_or_else(default_reason))
 }
 
 #[cfg(test)]

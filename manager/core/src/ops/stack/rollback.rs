@@ -142,11 +142,7 @@ impl StackRestorer<'_> {
                 self.cannot_roll_back(&format!("service {name} used {missing}, which no longer exists"))
             );
         }
-        let ServiceSpec {
-            settings,
-            mut template,
-            ..
-        } = target_spec.clone();
+        let (settings, mut template) = (target_spec.settings.clone(), target_spec.template.clone());
         let Some(live) = draft.scratch.service_named(name).cloned() else {
             draft.revise(plan.ids, (name, ChangeKind::Created), |request| {
                 revise::create(request, target_spec.clone(), Some(self.stack.id))
@@ -260,25 +256,20 @@ pub(super) fn select_services(
     if services.is_empty() {
         return Ok(live.iter().map(|service| service.id).collect());
     }
-    let mut selected = Vec::new();
-    for wanted in services {
-        let full = fold_name(&format!("{stack}_{wanted}"));
-        let matches_name = |name: &str| fold_name(name) == fold_name(wanted) || fold_name(name) == full;
+    let find = |wanted: &String| {
+        let accepted = [fold_name(wanted), fold_name(&format!("{stack}_{wanted}"))];
         let found = live
             .iter()
-            .find(|service| matches_name(&service.name))
-            .ok_or_else(|| {
-                let names: Vec<&str> = live.iter().map(|service| service.name.as_str()).collect();
-                ErrorKind::NotFound.error(format!(
-                    "stack {stack} has no service {wanted:?}; available services: {}",
-                    names.join(", ")
-                ))
-            })?;
-        if selected.iter().all(|one: &ServiceId| *one != found.id) {
-            selected.push(found.id);
-        }
-    }
-    Ok(selected)
+            .find(|service| accepted.contains(&fold_name(&service.name)));
+        found.map(|service| service.id).ok_or_else(|| {
+            let names: Vec<&str> = live.iter().map(|service| service.name.as_str()).collect();
+            let names = names.join(", ");
+            ErrorKind::NotFound.error(format!(
+                "stack {stack} has no service {wanted:?}; available services: {names}"
+            ))
+        })
+    };
+    services.iter().map(find).collect()
 }
 
 fn restart_one(

@@ -7,19 +7,14 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
 
 use super::super::restart::{self, RestartDecision};
-use super::super::slot::{SlotTasks, blocking_predecessor, stop_timeout_ms};
+use super::super::slot::{blocking_predecessor, stop_timeout_ms};
 use super::super::surge;
 use super::SlotReconciler;
 use crate::orchestrator::context::TaskNodeState;
 use crate::state::predicates::is_unfinished;
 
 impl<'a> SlotReconciler<'_, '_, 'a> {
-    pub(super) fn reconcile_pair(
-        &mut self,
-        slot_tasks: &SlotTasks<'a>,
-        main: &'a Arc<Task>,
-        next: &'a Arc<Task>,
-    ) {
+    pub(super) fn reconcile_pair(&mut self, main: &'a Arc<Task>, next: &'a Arc<Task>) {
         let cause = next
             .plan
             .replaces()
@@ -36,7 +31,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
             let pending_reason = next.plan.pending.as_deref().cloned();
             return self.abandon_replacement(main, next, pending_reason.unwrap_or(cause));
         }
-        let is_update = cause == Reason::Updated || self.plan.begin.contains(&slot_tasks.key);
+        let is_update = cause == Reason::Updated || self.plan.begin.contains(&main.plan.slot);
         if is_update && !self.scope.is_up_to_date(next) {
             if let TaskNodeState::Lost(lost) = self.scope.task_node_state(main) {
                 // No task of the slot is known to be running, so switch to the desired revision immediately.
@@ -60,7 +55,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         if !is_unfinished(main) {
             return self.main_ended(main, next);
         }
-        self.choose_active_task(slot_tasks, main, next, cause);
+        self.choose_active_task(main, next, cause);
     }
 
     /// Returns whether the old task needs a replacement that the update cannot provide, because the new task
@@ -82,13 +77,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
     }
 
     /// Decides which task should run when neither has ended and the replacement's node is usable.
-    fn choose_active_task(
-        &mut self,
-        slot_tasks: &SlotTasks<'a>,
-        main: &'a Arc<Task>,
-        next: &'a Arc<Task>,
-        cause: Reason,
-    ) {
+    fn choose_active_task(&mut self, main: &'a Arc<Task>, next: &'a Arc<Task>, cause: Reason) {
         let updates = cause == Reason::Updated;
         let is_running = is_running(next);
         let moves = matches!(cause, Reason::Rebalanced(_)) && self.scope.move_target(main).is_some();
@@ -110,7 +99,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
                 self.draft.stop(main.id, DesiredState::Shutdown, reason);
                 self.promote_after_delay(next);
             }
-            TaskNodeState::Valid if moves => self.hand_over(slot_tasks, main, next, cause),
+            TaskNodeState::Valid if moves => self.hand_over(main, next, cause),
             TaskNodeState::Valid if !is_running && (!updates || self.was_promoted_early(next, &cause)) => {
                 self.abandon_replacement(main, next, Reason::Superseded(main.id));
             }
@@ -121,11 +110,9 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
             }
             // The old task's node has recovered, but the task must leave it anyway.
             TaskNodeState::MustLeave(reason) if matches!(cause, Reason::NodeDown(_)) => {
-                self.hand_over(slot_tasks, main, next, reason);
+                self.hand_over(main, next, reason);
             }
-            TaskNodeState::Valid | TaskNodeState::MustLeave(_) => {
-                self.hand_over(slot_tasks, main, next, cause)
-            }
+            TaskNodeState::Valid | TaskNodeState::MustLeave(_) => self.hand_over(main, next, cause),
         }
     }
 
@@ -161,13 +148,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         self.promote_after_delay(next);
     }
 
-    fn hand_over(
-        &mut self,
-        slot_tasks: &SlotTasks<'a>,
-        main: &'a Arc<Task>,
-        next: &'a Arc<Task>,
-        cause: Reason,
-    ) {
+    fn hand_over(&mut self, main: &'a Arc<Task>, next: &'a Arc<Task>, cause: Reason) {
         let is_running = is_running(next);
         let paused = cause == Reason::Updated && self.scope.is_paused() && !is_running;
         let delayed_until = restart::delayed_until(next, self.draft.now);
@@ -197,9 +178,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         {
             return;
         }
-        if next.plan.inherits_from == Some(main.id)
-            || slot_tasks.main.is_none_or(|main| main.plan.node.is_none())
-        {
+        if next.plan.inherits_from == Some(main.id) || main.plan.node.is_none() {
             self.draft.promote(next.id);
         }
     }

@@ -7,16 +7,15 @@ use shoal_proto::object::task::{DesiredState, Fault, Task};
 
 use super::super::crash_loop;
 use super::super::restart::{self, RestartDecision};
-use super::super::slot::SlotTasks;
 use super::super::update;
 use super::{SlotReconciler, StartMode};
 
 impl<'a> SlotReconciler<'_, '_, 'a> {
-    pub(super) fn handle_termination(&mut self, slot_tasks: &SlotTasks<'a>, main: &'a Arc<Task>) {
+    pub(super) fn handle_termination(&mut self, main: &'a Arc<Task>) {
         if self.defer_until_delay_ends(main) {
             return;
         }
-        if self.plan.begin.contains(&slot_tasks.key) {
+        if self.plan.begin.contains(&main.plan.slot) {
             return self.replace_now_with(main, Reason::Updated, self.scope.desired.id);
         }
         let reason = restart::end_reason(main);
@@ -30,12 +29,8 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         let delayed = slot.filter(|_| main.status.fault == Fault::Own);
         let start_after = restart::restart_delay(policy, delayed, self.draft.now);
         let before = Some((main.id, reason));
-        self.create(
-            slot_tasks.key,
-            self.revision_for(main),
-            before,
-            StartMode::new(false, start_after),
-        );
+        let start = StartMode::new(false, start_after);
+        self.create(main.plan.slot, self.revision_for(main), before, start);
     }
 
     /// Returns whether `task` failed before its own restart delay ended, and if so schedules a wake-up for

@@ -11,7 +11,7 @@ use super::super::depends;
 use super::super::slot::SlotTasks;
 use super::RolloutProgress;
 use crate::draft::Draft;
-use crate::state::predicates::is_unfinished;
+use crate::state::predicates::{is_starting, is_unfinished};
 use crate::text::duration;
 
 impl<'a> RolloutProgress<'_, 'a> {
@@ -59,8 +59,8 @@ impl<'a> RolloutProgress<'_, 'a> {
     /// Returns the slot's up-to-date replacement task if it has yet to start and is not on a lost node.
     fn starting_task(&self, slot_tasks: &SlotTasks<'a>) -> Option<&'a Task> {
         let newest = slot_tasks.next.or(slot_tasks.main)?;
-        let is_starting = is_unfinished(newest) && newest.status.running_since.is_none();
-        let is_new_task = is_starting && newest.plan.replaces.is_some() && self.scope.is_up_to_date(newest);
+        let is_new_task =
+            is_starting(newest) && newest.plan.replaces.is_some() && self.scope.is_up_to_date(newest);
         (is_new_task && !self.on_lost_node(newest)).then_some(newest)
     }
 

@@ -7,10 +7,10 @@ use shoal_proto::id::RevisionId;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
 use shoal_proto::object::task::Fault;
-use shoal_proto::object::update::{Approval, FailureAction, Rollout, RolloutDirection, RolloutState};
+use shoal_proto::object::update::{FailureAction, Rollout, RolloutDirection, RolloutState};
 
 use super::super::restart;
-use super::RolloutProgress;
+use super::{RolloutProgress, new_rollout};
 use crate::allocator::address::update_ingress_attachment;
 use crate::draft::Draft;
 use crate::orchestrator::context::ServiceContext;
@@ -96,19 +96,8 @@ fn start_rollback(
     let older = others.find(|older| older.digest != scope.desired.digest)?;
     let to = draft.copy_revision(&older, scope.service.last_revision_number + 1);
     Some(Rollout {
-        direction: RolloutDirection::Rollback,
-        state: RolloutState::Running,
-        from: scope.service.revision,
-        to,
-        started_at: draft.now,
-        ended_at: None,
-        batch_done_at: None,
-        failed_slots: 0,
         reason: Some(reason.clone()),
-        reason_before_pause: None,
-        resumed_at: None,
-        approval: Approval::NotRequested,
-        stop_first: None,
+        ..new_rollout(RolloutDirection::Rollback, scope.service.revision, to, draft.now)
     })
 }
 
