@@ -30,6 +30,7 @@ mod placement;
 mod reference;
 mod revision;
 mod rollback;
+mod rules;
 mod settings;
 mod settled;
 mod slot;
@@ -45,14 +46,15 @@ mod volume;
 use std::fmt;
 
 use shoal_proto::object::Actor;
-use shoal_proto::object::service::Service;
+use shoal_proto::object::service::{Service, Slot};
 use shoal_proto::object::stack::DeployState;
+use shoal_proto::object::task::Task;
 
 pub use container::check_containers;
 pub use guard::check_guards;
 pub use untouched::check_untouched;
 
-use crate::state::{State, StateEvent};
+use crate::state::{Object, State, StateEvent};
 
 /// One applied log entry: the states before and after it, and its events.
 #[derive(Debug, Clone, Copy)]
@@ -89,24 +91,25 @@ impl fmt::Display for Violation {
 type TransitionCheck = fn(&Transition<'_>, &mut Vec<String>);
 
 /// Checked after every entry.
-const ENTRY_CHECKS: [(u8, &str, TransitionCheck); 17] = [
+const ENTRY_CHECKS: [(u8, &str, TransitionCheck); 18] = [
     (5, "version", version::check),
     (9, "slot", slot::check),
-    (10, "forward", monotonic::check),
-    (11, "fixed", immutable::check),
-    (12, "forgotten", deletion::check),
+    (10, "monotonic", monotonic::check),
+    (11, "immutable", immutable::check),
+    (12, "deletion", deletion::check),
     (17, "churn", churn::check),
     (17, "attempts", attempts::check),
     (19, "capacity", capacity::check),
     (20, "placement", placement::check_suitable),
     (22, "placement", placement::check_available),
     (26, "rollback", rollback::check),
-    (26, "watched", monitor::check),
+    (26, "monitor", monitor::check),
     (27, "revision", revision::check),
     (28, "evicted", evicted::check),
     (33, "reference", reference::check),
     (34, "unique", unique::check),
     (34, "address", address::check),
+    (0, "settings", settings::check),
 ];
 
 type SettledCheck = fn(&State, &mut Vec<String>);
@@ -136,15 +139,7 @@ const DECISION_CHECKS: [(u8, &str, TransitionCheck); 9] = [
 /// Returns the invariants that one log entry violates.
 #[must_use]
 pub fn check(transition: &Transition<'_>) -> Vec<Violation> {
-    let mut violations = run(&ENTRY_CHECKS, transition);
-    let mut messages = Vec::new();
-    settings::check(transition, &mut messages);
-    violations.extend(messages.into_iter().map(|message| Violation {
-        number: 0,
-        property: "settings",
-        message,
-    }));
-    violations
+    run(&ENTRY_CHECKS, transition)
 }
 
 /// Returns the decision rules that a leader step violates. `transition` must lead from the state that the
@@ -154,94 +149,62 @@ pub fn check_decisions(transition: &Transition<'_>) -> Vec<Violation> {
     run(&DECISION_CHECKS, transition)
 }
 
-fn run(rules: &[(u8, &'static str, TransitionCheck)], transition: &Transition<'_>) -> Vec<Violation> {
-    let mut violations = Vec::new();
+fn run<T>(rules: &[(u8, &'static str, impl Fn(&T, &mut Vec<String>))], subject: &T) -> Vec<Violation> {
+    let mut all = Vec::new();
     for (number, property, rule) in rules {
         let mut messages = Vec::new();
-        rule(transition, &mut messages);
-        violations.extend(messages.into_iter().map(|message| Violation {
-            number: *number,
-            property,
-            message,
-        }));
+        rule(subject, &mut messages);
+        all.extend(violations(*number, property, messages));
     }
-    violations
+    all
+}
+
+fn violations(number: u8, property: &'static str, messages: Vec<String>) -> Vec<Violation> {
+    let violation = |message| Violation {
+        number,
+        property,
+        message,
+    };
+    messages.into_iter().map(violation).collect()
 }
 
 /// Returns the convergence invariants that a settled cluster violates.
 #[must_use]
 pub fn check_settled(state: &State) -> Vec<Violation> {
-    let mut violations = Vec::new();
-    for (number, property, rule) in SETTLED_CHECKS {
-        let mut messages = Vec::new();
-        rule(state, &mut messages);
-        violations.extend(messages.into_iter().map(|message| Violation {
-            number,
-            property,
-            message,
-        }));
-    }
-    violations
+    run(&SETTLED_CHECKS, state)
 }
 
 /// Returns the old and new versions of the tasks that an entry created or changed.
-fn changed_tasks<'a>(
-    transition: &Transition<'a>,
-) -> impl Iterator<
-    Item = (
-        Option<&'a shoal_proto::object::task::Task>,
-        &'a shoal_proto::object::task::Task,
-    ),
-> {
-    use crate::state::Object::Task;
-    transition
-        .events
-        .iter()
-        .filter_map(|event| match (event.before(), event.after()) {
-            (Some(Task(before)), Some(Task(after))) => Some((Some(before.as_ref()), after.as_ref())),
-            (None, Some(Task(after))) => Some((None, after.as_ref())),
-            _ => None,
-        })
+fn changed_tasks<'a>(transition: &Transition<'a>) -> impl Iterator<Item = (Option<&'a Task>, &'a Task)> {
+    let events = transition.events.iter();
+    events.filter_map(|event| match (event.before(), event.after()) {
+        (Some(Object::Task(before)), Some(Object::Task(after))) => Some((Some(&**before), &**after)),
+        (None, Some(Object::Task(after))) => Some((None, &**after)),
+        _ => None,
+    })
 }
 
 /// Returns the old and new versions of the slots that an entry created or changed.
-fn changed_slots<'a>(
-    transition: &Transition<'a>,
-) -> impl Iterator<
-    Item = (
-        Option<&'a shoal_proto::object::service::Slot>,
-        &'a shoal_proto::object::service::Slot,
-    ),
-> {
-    use crate::state::Object::Slot;
-    transition
-        .events
-        .iter()
-        .filter_map(|event| match (event.before(), event.after()) {
-            (Some(Slot(before)), Some(Slot(after))) => Some((Some(before.as_ref()), after.as_ref())),
-            (None, Some(Slot(after))) => Some((None, after.as_ref())),
-            _ => None,
-        })
+fn changed_slots<'a>(transition: &Transition<'a>) -> impl Iterator<Item = (Option<&'a Slot>, &'a Slot)> {
+    let events = transition.events.iter();
+    events.filter_map(|event| match (event.before(), event.after()) {
+        (Some(Object::Slot(before)), Some(Object::Slot(after))) => Some((Some(&**before), &**after)),
+        (None, Some(Object::Slot(after))) => Some((None, &**after)),
+        _ => None,
+    })
 }
 
 /// Returns the old and new versions of the services that an entry changed.
 fn changed_services<'a>(transition: &Transition<'a>) -> impl Iterator<Item = (&'a Service, &'a Service)> {
-    use crate::state::Object;
-    transition
-        .events
-        .iter()
-        .filter_map(|event| match (event.before(), event.after()) {
-            (Some(Object::Service(before)), Some(Object::Service(after))) => {
-                Some((before.as_ref(), after.as_ref()))
-            }
-            _ => None,
-        })
+    let events = transition.events.iter();
+    events.filter_map(|event| match (event.before(), event.after()) {
+        (Some(Object::Service(before)), Some(Object::Service(after))) => Some((&**before, &**after)),
+        _ => None,
+    })
 }
 
 /// Returns the tasks that an entry assigned to a node.
-fn newly_placed<'a>(
-    transition: &Transition<'a>,
-) -> impl Iterator<Item = &'a shoal_proto::object::task::Task> {
+fn newly_placed<'a>(transition: &Transition<'a>) -> impl Iterator<Item = &'a Task> {
     changed_tasks(transition)
         .filter(|(before, after)| {
             after.plan.node.is_some() && before.is_none_or(|task| task.plan.node.is_none())

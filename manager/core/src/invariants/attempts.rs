@@ -7,6 +7,7 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::Slot;
 use shoal_proto::object::task::{Fault, Task};
 
+use super::rules::is_stop_requested;
 use super::{Transition, changed_slots, changed_tasks};
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
@@ -86,10 +87,6 @@ fn check_exhausted(before: &Task, after: &Task, violations: &mut Vec<String>) {
             after.id
         ));
     }
-}
-
-fn is_stop_requested(before: &Task, after: &Task) -> bool {
-    before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run()
 }
 
 fn ended_by_own_fault(task: &Task) -> bool {

@@ -4,8 +4,9 @@
 
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::RestartPolicy;
-use shoal_proto::object::task::{DesiredState, Fault, Task};
+use shoal_proto::object::task::{Fault, Task};
 
+use super::rules::is_promoted;
 use super::{Transition, changed_tasks};
 
 /// Upper limit of the crash loop backoff.
@@ -16,10 +17,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         if before.is_none() {
             check_new(transition, after, violations);
         }
-        let was_waiting = before.is_none_or(|task| task.plan.desired == DesiredState::Ready);
-        let promoted =
-            was_waiting && matches!(after.plan.desired, DesiredState::Running | DesiredState::Complete);
-        if let (true, Some((since, delay_ms))) = (promoted, after.plan.start_after())
+        if let Some((since, delay_ms)) = after.plan.start_after()
+            && is_promoted(before, after)
             && after.meta.updated_at < since + delay_ms
         {
             violations.push(format!(

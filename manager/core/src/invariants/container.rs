@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use shoal_proto::id::{NodeId, TaskId};
 
-use super::Violation;
+use super::{Violation, violations};
 use crate::state::State;
 
 /// Checks the containers running on `node`. `running` maps each task to its containers.
@@ -30,12 +30,7 @@ pub fn check_containers(
             ));
         }
     }
-    let violation = |message| Violation {
-        number: 13,
-        property: "container",
-        message,
-    };
-    messages.into_iter().map(violation).collect()
+    violations(13, "container", messages)
 }
 
 #[cfg(test)]

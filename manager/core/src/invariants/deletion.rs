@@ -45,6 +45,6 @@ mod tests {
                 group.delete(read);
             })
             .unwrap();
-        assert_eq!(fixture.violations(), ["forgotten"]);
+        assert_eq!(fixture.violations(), ["deletion"]);
     }
 }

@@ -11,17 +11,16 @@ use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{HostPort, SlotKey, TaskTemplate};
 use shoal_proto::object::task::Task;
-use shoal_proto::spec::constraint::parse;
 use shoal_proto::spec::generic::{Quantity, ResourceAmount, ResourceRequest};
 
 use super::capacity::{RESOURCE_KINDS, ResourceAccessor, active_tasks, limit, total_reserved};
 use super::placement::{is_schedulable, matches_platform};
+use super::rules::{is_active, meets_constraints};
 use crate::state::State;
 
 pub(super) fn check_unschedulable(state: &State, violations: &mut Vec<String>) {
     let is_pending = |task: &&Arc<Task>| {
-        let active = task.plan.desired.wants_to_run() && !task.status.state.is_terminal();
-        active
+        is_active(task)
             && task.plan.node.is_none()
             && matches!(task.plan.pending.as_deref(), Some(Reason::NoSuitableNode(_)))
     };
@@ -51,11 +50,10 @@ pub(super) fn is_feasible(state: &State, task: &Task, node: &Node) -> bool {
 pub(super) fn is_eligible(template: &TaskTemplate, node: &Node) -> bool {
     let mut mounts = template.container.mounts.iter();
     let needs_drivers = template.log_driver.is_some() || mounts.any(|mount| mount.volume().is_some());
-    let (constraints, platforms) = (&template.placement.constraints, &template.placement.platforms);
-    let is_satisfied = |text: &String| parse(text).is_ok_and(|constraint| constraint.matches(node));
+    let platforms = &template.placement.platforms;
     let has_platform =
         platforms.is_empty() || platforms.iter().any(|platform| matches_platform(platform, node));
-    is_schedulable(node) && !needs_drivers && has_platform && constraints.iter().all(is_satisfied)
+    is_schedulable(node) && !needs_drivers && has_platform && meets_constraints(template, node)
 }
 
 fn has_capacity(state: &State, task: &Task, template: &TaskTemplate, node: &Node) -> bool {

@@ -78,7 +78,7 @@ mod tests {
         let web = fixture.service("web", 1);
         let task = fixture.task(web, 1, Some(node), TaskState::Running);
         fixture.edit_task(task, |task| task.plan.node = Some(other));
-        assert_eq!(fixture.violations(), ["fixed"]);
+        assert_eq!(fixture.violations(), ["immutable"]);
     }
 
     #[test]
@@ -89,7 +89,7 @@ mod tests {
         let address = |last| (network, Ipv4Addr::new(10, 1, 0, last));
         let task = fixture.task_with(web, 1, Some(node), |task| task.plan.addresses = vec![address(7)]);
         fixture.edit_task(task, |task| task.plan.addresses = vec![address(8)]);
-        assert_eq!(fixture.violations(), ["fixed"]);
+        assert_eq!(fixture.violations(), ["immutable"]);
     }
 
     #[test]
@@ -97,12 +97,12 @@ mod tests {
         let mut fixture = Fixture::new();
         let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/24"));
         fixture.edit_network(network, |network| network.subnet = None);
-        assert_eq!(fixture.violations(), ["fixed"]);
+        assert_eq!(fixture.violations(), ["immutable"]);
         let number = |number| OverlayNumber::new(number).ok();
         fixture.edit_node(node, |node| node.plan.overlay = number(1));
         assert!(fixture.violations().is_empty());
         fixture.edit_node(node, |node| node.plan.overlay = number(2));
-        assert_eq!(fixture.violations(), ["fixed"]);
+        assert_eq!(fixture.violations(), ["immutable"]);
     }
 
     #[test]
@@ -111,6 +111,6 @@ mod tests {
         let (_, revision) = fixture.service("web", 1);
         let again = fixture.state.revision(revision).unwrap().clone();
         fixture.put(again);
-        assert_eq!(fixture.violations(), ["fixed"]);
+        assert_eq!(fixture.violations(), ["immutable"]);
     }
 }

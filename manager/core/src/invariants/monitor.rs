@@ -4,16 +4,16 @@
 //! period. A failure counts against the update if and only if the task had not run yet or was still being
 //! monitored.
 
-use shoal_proto::digest::Digest;
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::Actor;
 use shoal_proto::object::node::NodeState;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{RestartCondition, Service, Slot};
 use shoal_proto::object::task::{Fault, Task, TaskState};
-use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
+use shoal_proto::object::update::{Rollout, RolloutState};
 use shoal_proto::time::Timestamp;
 
+use super::rules::{digest, is_stop_requested, policy, replaces, running_rollout};
 use super::{Transition, changed_services, changed_slots, changed_tasks};
 use crate::orchestrator::up_to_date::differs_only_in_placement;
 use crate::state::State;
@@ -59,7 +59,7 @@ fn check_completed(state: &State, service: &Service, rollout: &Rollout, violatio
         let Some(since) = task.status.running_since.filter(|_| applies) else {
             continue;
         };
-        if since + monitor_ms(service, rollout) > ended_at {
+        if since + policy(service, rollout).monitor_ms > ended_at {
             violations.push(format!(
                 "the update of service {} completed before the monitor period of task {} ended",
                 service.id, task.id
@@ -75,7 +75,7 @@ fn is_monitored(task: &Task) -> bool {
 
 fn check_good(state: &State, service: &Service, violations: &mut Vec<String>) {
     let monitor_ms = match &service.rollout {
-        Some(rollout) => monitor_ms(service, rollout),
+        Some(rollout) => policy(service, rollout).monitor_ms,
         None => service.settings.update.monitor_ms,
     };
     let decided_at = service.meta.updated_at;
@@ -118,18 +118,13 @@ fn check_not_missed(transition: &Transition<'_>, task: &Task, violations: &mut V
         task.plan.stop_reason.as_deref(),
         Some(Reason::TaskEnded { .. } | Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired)
     );
-    let Some(rollout) = running_rollout(transition, task).filter(|_| applies) else {
+    let service = transition.before.service(task.plan.service).filter(|_| applies);
+    let Some(rollout) = service.and_then(|service| running_rollout(service)) else {
         return;
     };
     let state = transition.before;
-    let replaced = state
-        .tasks_of_slot(task.plan.service, task.plan.slot)
-        .any(|replacement| {
-            replacement
-                .plan
-                .replaces()
-                .is_some_and(|(older, _)| older == task.id)
-        });
+    let mut others = state.tasks_of_slot(task.plan.service, task.plan.slot);
+    let replaced = others.any(|other| replaces(other, task));
     let slot = transition.after.slot(task.plan.service, task.plan.slot);
     let counted = slot.and_then(|slot| slot.update_failed_at) >= Some(rollout.started_at);
     if !replaced && !counted && is_created_by(state, rollout, task) && failed_early(transition, task) {
@@ -144,7 +139,7 @@ fn failed_early(transition: &Transition<'_>, task: &Task) -> bool {
     let Some(service) = transition.before.service(task.plan.service) else {
         return false;
     };
-    let monitor_ms = running_rollout(transition, task).map_or(0, |rollout| monitor_ms(service, rollout));
+    let monitor_ms = running_rollout(service).map_or(0, |rollout| policy(service, rollout).monitor_ms);
     let early = match task.status.running_since {
         None => true,
         Some(since) => monitor_ms > 0 && task.status.since <= since + monitor_ms,
@@ -153,11 +148,6 @@ fn failed_early(transition: &Transition<'_>, task: &Task) -> bool {
     let completed = task.status.state == TaskState::Complete
         && service.settings.restart.condition != RestartCondition::Any;
     early && task.status.state.is_terminal() && task.status.fault == Fault::Own && !completed
-}
-
-fn running_rollout<'a>(transition: &Transition<'a>, task: &Task) -> Option<&'a Rollout> {
-    let rollout = transition.before.service(task.plan.service)?.rollout.as_ref();
-    rollout.filter(|rollout| rollout.state == RolloutState::Running)
 }
 
 /// Returns whether `rollout` created `task` with its target template.
@@ -181,24 +171,9 @@ fn is_equivalent(state: &State, actual: RevisionId, desired: RevisionId) -> bool
     })
 }
 
-fn digest(state: &State, revision: RevisionId) -> Option<Digest> {
-    state.revision(revision).map(|revision| revision.digest)
-}
-
-fn monitor_ms(service: &Service, rollout: &Rollout) -> u64 {
-    match rollout.direction {
-        RolloutDirection::Update => service.settings.update.monitor_ms,
-        RolloutDirection::Rollback => service.settings.rollback.monitor_ms,
-    }
-}
-
 fn is_node_stable(state: &State, task: &Task, at: Timestamp) -> bool {
     let node = task.plan.node.and_then(|node| state.node(node));
     node.is_some_and(|node| node.status.state == NodeState::Ready && node.status.since + RECENT_MS <= at)
-}
-
-fn is_stop_requested(before: &Task, after: &Task) -> bool {
-    before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run()
 }
 
 #[cfg(test)]

@@ -79,7 +79,7 @@ mod tests {
         fixture.edit_task(task, |task| task.plan.desired = DesiredState::Shutdown);
         assert!(fixture.violations().is_empty());
         fixture.edit_task(task, |task| task.plan.desired = DesiredState::Running);
-        assert_eq!(fixture.violations(), ["forward"]);
+        assert_eq!(fixture.violations(), ["monotonic"]);
     }
 
     /// Returns the violations of an entry that merges a status without validating it.
@@ -109,13 +109,13 @@ mod tests {
     fn detects_an_accepted_report_from_an_old_epoch() {
         assert!(merged(|task| task.status.state = TaskState::Ready).is_empty());
         let violations = merged(|task| task.status.epoch = 0);
-        assert_eq!(violations[0].property, "forward");
+        assert_eq!(violations[0].property, "monotonic");
     }
 
     #[test]
     fn detects_an_inconsistent_running_since() {
         let violations = merged(|task| task.status.running_since = Some(task.status.since));
-        assert_eq!(violations[0].property, "forward");
+        assert_eq!(violations[0].property, "monotonic");
         let runs = |running_since_ms: u64| {
             merged(move |task| {
                 task.status.state = TaskState::Running;
@@ -124,6 +124,6 @@ mod tests {
             })
         };
         assert!(runs(2_000_000).is_empty());
-        assert_eq!(runs(1_999_999)[0].property, "forward");
+        assert_eq!(runs(1_999_999)[0].property, "monotonic");
     }
 }

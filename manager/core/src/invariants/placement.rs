@@ -2,10 +2,11 @@
 //! per-node replica limit. The node is also ready, active and not being removed.
 
 use shoal_proto::id::NodeId;
-use shoal_proto::object::node::{Availability, Node, NodeState};
+use shoal_proto::object::node::Node;
 use shoal_proto::object::service::{Platform, TaskTemplate};
 use shoal_proto::object::task::Task;
 
+use super::rules::{is_active, is_available};
 use super::{Transition, newly_placed};
 use shoal_proto::spec::constraint::{normalize_arch, parse};
 
@@ -71,10 +72,7 @@ fn copies(transition: &Transition<'_>, task: &Task, node: NodeId) -> u64 {
                 .is_none_or(|before| before.plan.node.is_none())
     };
     let wanted = |other: &&std::sync::Arc<Task>| {
-        other.plan.node == Some(node)
-            && !came_later(other)
-            && other.plan.desired.wants_to_run()
-            && !other.status.state.is_terminal()
+        other.plan.node == Some(node) && !came_later(other) && is_active(other)
     };
     let all: Vec<_> = state.tasks_of_service(task.plan.service).filter(wanted).collect();
     let is_not_inherited = |other: &&&std::sync::Arc<Task>| {
@@ -101,10 +99,7 @@ pub(super) fn check_available(transition: &Transition<'_>, violations: &mut Vec<
 
 /// Returns whether `node` accepts new tasks.
 pub(super) fn is_schedulable(node: &Node) -> bool {
-    node.status.state == NodeState::Ready
-        && node.plan.availability == Availability::Active
-        && node.plan.removing_since.is_none()
-        && node.status.description.is_some()
+    is_available(node) && node.status.description.is_some()
 }
 
 #[cfg(test)]

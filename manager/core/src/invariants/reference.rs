@@ -13,12 +13,11 @@ use crate::state::{Object, State, StateEvent};
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for event in transition.events {
-        let versions = [event.before(), event.after()].map(|object| object.and_then(versions));
-        if let [Some(before), Some(after)] = versions {
-            let changed = |old: &&ContentVersion| after.iter().any(|new| new.id == old.id && new != *old);
-            if before.iter().any(|old| changed(&old)) {
-                violations.push(format!("a version of {} was changed", event.key()));
-            }
+        let [before, after] =
+            [event.before(), event.after()].map(|side| side.map_or(&[][..], Object::versions));
+        let changed = |old: &ContentVersion| after.iter().any(|new| new.id == old.id && new != old);
+        if before.iter().any(changed) {
+            violations.push(format!("a version of {} was changed", event.key()));
         }
         if may_break_references(event) {
             check_uses(transition.after, event.object(), violations);
@@ -34,14 +33,6 @@ fn may_break_references(event: &StateEvent) -> bool {
         Object::Network(_) => event.after().is_none(),
         Object::Secret(_) | Object::Config(_) | Object::Service(_) | Object::Revision(_) => true,
         _ => false,
-    }
-}
-
-fn versions(object: &Object) -> Option<&[ContentVersion]> {
-    match object {
-        Object::Secret(secret) => Some(&secret.versions),
-        Object::Config(config) => Some(&config.versions),
-        _ => None,
     }
 }
 

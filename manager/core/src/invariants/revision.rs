@@ -1,11 +1,11 @@
 //! Invariant 27: revision references are valid. A service's desired revision is one of its own, a running
 //! rollout targets that revision, and every task's revision exists.
 
+use super::rules::running_rollout;
 use super::{Transition, changed_tasks};
 use crate::state::{Object, State};
 use shoal_proto::id::{RevisionId, ServiceId};
 use shoal_proto::object::service::Service;
-use shoal_proto::object::update::RolloutState;
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let state = transition.after;
@@ -42,11 +42,7 @@ fn check_service(state: &State, service: &Service, violations: &mut Vec<String>)
             service.id
         ));
     }
-    let running = service
-        .rollout
-        .as_ref()
-        .filter(|rollout| rollout.state == RolloutState::Running);
-    if running.is_some_and(|rollout| rollout.to != service.revision) {
+    if running_rollout(service).is_some_and(|rollout| rollout.to != service.revision) {
         violations.push(format!(
             "the rollout of service {} does not target its desired revision",
             service.id

@@ -10,6 +10,7 @@ use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::object::update::RolloutState;
 
 use super::job::is_completion_record;
+use super::rules::{digest, is_available, meets_constraints, replaces, running_rollout};
 use crate::state::State;
 
 /// Invariants 16 and 23: each desired slot runs or has a stored reason.
@@ -23,10 +24,7 @@ pub(super) fn check_converged(state: &State, violations: &mut Vec<String>) {
             super::job::check_converged(state, service, violations);
             continue;
         }
-        let is_rolling = service
-            .rollout
-            .as_ref()
-            .is_some_and(|rollout| rollout.state == RolloutState::Running);
+        let is_rolling = running_rollout(service).is_some();
         if is_rolling && is_blocked_with_reason(state, service) {
             // The rollout is blocked with a reason, so its slots need not have converged.
             continue;
@@ -79,20 +77,8 @@ fn needs_global_task(state: &State, service: &Service, node: &Node) -> bool {
     let has_task = state
         .tasks_of_slot(service.id, SlotKey::Node(node.id))
         .any(|task| task.plan.desired.wants_to_run());
-    has_task
-        || (node.status.state == NodeState::Ready
-            && node.plan.availability == Availability::Active
-            && node.plan.removing_since.is_none()
-            && meets_constraints(state, service, node))
-}
-
-fn meets_constraints(state: &State, service: &Service, node: &Node) -> bool {
-    use shoal_proto::spec::constraint::parse;
-    let Some(revision) = state.revision(service.revision) else {
-        return false;
-    };
-    let is_satisfied = |text: &String| parse(text).is_ok_and(|constraint| constraint.matches(node));
-    revision.template.placement.constraints.iter().all(is_satisfied)
+    let revision = state.revision(service.revision);
+    has_task || (is_available(node) && revision.is_some_and(|of| meets_constraints(&of.template, node)))
 }
 
 /// Counts the slots that run, that wait with a reason, or that the restart policy leaves empty.
@@ -206,27 +192,20 @@ pub(super) fn check_drained_nodes(state: &State, violations: &mut Vec<String>) {
 /// Returns whether `task` is outdated and its rollout is blocked on placement. The rollout's reason then
 /// covers all the tasks that it has yet to replace.
 fn waits_for_rollout(state: &State, task: &Task) -> bool {
-    let digest = |revision| state.revision(revision).map(|revision| revision.digest);
     let service = state.service(task.plan.service);
     service.is_some_and(|service| {
-        let waits = service.rollout.as_ref().is_some_and(|rollout| {
-            rollout.state == RolloutState::Running
-                && matches!(
-                    rollout.reason,
-                    Some(Reason::NoSuitableNode(_) | Reason::NetworkFull { .. })
-                )
-        });
-        waits && digest(task.plan.revision) != digest(service.revision)
+        let reason = running_rollout(service).and_then(|rollout| rollout.reason.as_ref());
+        let waits = matches!(
+            reason,
+            Some(Reason::NoSuitableNode(_) | Reason::NetworkFull { .. })
+        );
+        waits && digest(state, task.plan.revision) != digest(state, service.revision)
     })
 }
 
 fn has_pending_replacement(state: &State, task: &Task) -> bool {
-    state
-        .tasks_of_slot(task.plan.service, task.plan.slot)
-        .any(|replacement| {
-            let replaces = replacement.plan.replaces().is_some_and(|(old, _)| old == task.id);
-            replaces && replacement.plan.desired.wants_to_run() && replacement.plan.pending.is_some()
-        })
+    let mut others = state.tasks_of_slot(task.plan.service, task.plan.slot);
+    others.any(|next| replaces(next, task) && next.plan.desired.wants_to_run() && next.plan.pending.is_some())
 }
 
 fn is_node_ready(state: &State, task: &Task) -> bool {

@@ -8,12 +8,12 @@
 use std::collections::BTreeSet;
 
 use shoal_proto::id::ServiceId;
-use shoal_proto::object::node::NodeState;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Service, SlotKey};
-use shoal_proto::object::task::{DesiredState, Task};
-use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, UpdateOrder};
+use shoal_proto::object::task::Task;
+use shoal_proto::object::update::{RolloutState, UpdateOrder};
 
+use super::rules::{is_active, is_on_ready_node, is_promoted, policy, replaces};
 use super::{Transition, changed_tasks};
 use crate::orchestrator::surge::writes_data;
 use crate::state::State;
@@ -25,7 +25,7 @@ const STOP_TIMEOUT_MS: u64 = 60_000;
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     // Only a task that starts to occupy its slot can exceed the limit.
     let entering = changed_tasks(transition)
-        .filter(|(before, after)| occupies_slot(after) && !before.is_some_and(occupies_slot));
+        .filter(|(before, after)| is_active(after) && !before.is_some_and(is_active));
     let slots: BTreeSet<(ServiceId, SlotKey)> = entering
         .map(|(_, task)| (task.plan.service, task.plan.slot))
         .collect();
@@ -33,10 +33,9 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         check_slot(transition.after, service, slot, violations);
     }
     for (before, after) in changed_tasks(transition) {
-        let was_waiting = before.is_none_or(|task| task.plan.desired == DesiredState::Ready);
-        let promoted =
-            was_waiting && matches!(after.plan.desired, DesiredState::Running | DesiredState::Complete);
-        if let (true, Some(older)) = (promoted, overlapping_predecessor(transition, after)) {
+        if is_promoted(before, after)
+            && let Some(older) = overlapping_predecessor(transition, after)
+        {
             violations.push(format!(
                 "task {} was started before task {} stopped",
                 after.id, older.id
@@ -46,9 +45,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
 }
 
 fn check_slot(state: &State, service: ServiceId, slot: SlotKey, violations: &mut Vec<String>) {
-    let tasks = state
-        .tasks_of_slot(service, slot)
-        .filter(|task| occupies_slot(task));
+    let tasks = state.tasks_of_slot(service, slot).filter(|task| is_active(task));
     let wanted: Vec<&Task> = tasks.map(AsRef::as_ref).collect();
     if wanted.len() > 2 {
         violations.push(format!(
@@ -65,15 +62,6 @@ fn check_slot(state: &State, service: ServiceId, slot: SlotKey, violations: &mut
             "tasks {one} and {other} both fill slot {slot} of service {service}"
         ));
     }
-}
-
-/// Returns whether `task` should run and is not terminal.
-fn occupies_slot(task: &Task) -> bool {
-    task.plan.desired.wants_to_run() && !task.status.state.is_terminal()
-}
-
-fn replaces(younger: &Task, older: &Task) -> bool {
-    younger.plan.replaces().is_some_and(|(task, _)| task == older.id)
 }
 
 /// Returns the predecessor of `younger` if it may still be running on a ready node although the two must not
@@ -96,8 +84,7 @@ fn overlapping_predecessor<'a>(transition: &Transition<'a>, younger: &Task) -> O
     if younger.plan.inherits_from == Some(id) || order(service) == UpdateOrder::StartFirst {
         return None;
     }
-    let node = older.plan.node.and_then(|node| state.node(node));
-    let node_ready = node.is_some_and(|node| node.status.state == NodeState::Ready);
+    let node_ready = is_on_ready_node(state, older);
     // Between ready and running, only the agent knows whether the container has started.
     let may_run = older.plan.node.is_some() && !older.status.state.is_terminal();
     let stop_since = older.plan.stop_since;
@@ -110,14 +97,9 @@ fn overlapping_predecessor<'a>(transition: &Transition<'a>, younger: &Task) -> O
 
 /// Returns the update order in effect. A rollback uses its own order until it completes.
 pub(super) fn order(service: &Service) -> UpdateOrder {
-    let rollout = service.rollout.as_ref();
-    let is_rolling_back = |rollout: &Rollout| {
-        rollout.direction == RolloutDirection::Rollback && rollout.state != RolloutState::Completed
-    };
-    if rollout.is_some_and(is_rolling_back) {
-        service.settings.rollback.order
-    } else {
-        service.settings.update.order
+    match &service.rollout {
+        Some(rollout) if rollout.state != RolloutState::Completed => policy(service, rollout).order,
+        _ => service.settings.update.order,
     }
 }
 

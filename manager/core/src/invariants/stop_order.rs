@@ -9,18 +9,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_proto::object::node::{Availability, NodeState};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::UpdateOrder;
 
+use super::rules::{is_available, is_stop_requested, meets_constraints};
 use super::slot::order;
 use super::{Transition, changed_tasks};
 use crate::orchestrator::surge::writes_data;
 use crate::orchestrator::up_to_date::is_up_to_date;
 use crate::state::State;
-use shoal_proto::spec::constraint::parse;
+use crate::state::predicates::node_of;
 
 pub(super) fn check_surge(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for task in stopped_running_tasks(transition) {
@@ -115,8 +115,7 @@ fn stopped_running_tasks<'a>(transition: &Transition<'a>) -> impl Iterator<Item 
         service.is_none_or(|service| !service.settings.mode.is_job())
     };
     let is_stopped = move |before: &Task, after: &Task| {
-        let stops = before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run();
-        stops && is_running(before) && is_not_job(before)
+        is_stop_requested(before, after) && is_running(before) && is_not_job(before)
     };
     changed_tasks(transition)
         .filter(move |(before, after)| before.is_some_and(|before| is_stopped(before, after)))
@@ -140,17 +139,8 @@ fn slots<'a>(state: &'a State, service: &Service) -> BTreeMap<SlotKey, Vec<&'a A
 /// Returns whether the task's node is ready and active, is not being removed, and meets the task's
 /// constraints.
 fn is_on_eligible_node(state: &State, task: &Task) -> bool {
-    let Some(node) = task.plan.node.and_then(|node| state.node(node)) else {
-        return false;
-    };
-    let Some(template) = state.template_of(task) else {
-        return false;
-    };
-    let is_satisfied = |text: &String| parse(text).is_ok_and(|constraint| constraint.matches(node));
-    node.status.state == NodeState::Ready
-        && node.plan.availability == Availability::Active
-        && node.plan.removing_since.is_none()
-        && template.placement.constraints.iter().all(is_satisfied)
+    let both = node_of(state, task).zip(state.template_of(task));
+    both.is_some_and(|(node, template)| is_available(node) && meets_constraints(template, node))
 }
 
 /// Returns whether `task` is outdated and not running, but has no other problem and could be replaced

@@ -9,6 +9,7 @@ use shoal_proto::object::node::NodeState;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::task::Task;
 
+use super::rules::{is_on_ready_node, is_stop_requested};
 use super::{Transition, changed_tasks};
 use crate::dispatcher::view::{receives_traffic, routes_to, view_for};
 
@@ -25,9 +26,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     };
     let mut views: Vec<View> = Vec::new();
     for (before, stopped) in changed_tasks(transition).filter_map(|(before, after)| Some((before?, after))) {
-        let is_stopped = before.plan.desired.wants_to_run() && !stopped.plan.desired.wants_to_run();
         let removed = stopped.plan.stop_reason.as_deref() == Some(&Reason::ServiceRemoved);
-        if !is_stopped || removed || before.plan.addresses.is_empty() {
+        if !is_stop_requested(before, stopped) || removed || before.plan.addresses.is_empty() {
             continue;
         }
         // Computing every node's view is expensive, and rarely needed because most tasks have already
@@ -36,12 +36,9 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             views = ready().map(|node| view_for(observed, node.id)).collect();
         }
         let sender = views.iter().find(|view| routes_to(view, before.id));
-        let others = after.tasks_of_service(before.plan.service);
-        let last = !others.into_iter().any(|other| {
-            let node = other.plan.node.and_then(|node| after.node(node));
-            let node_ready = node.is_some_and(|node| node.status.state == NodeState::Ready);
-            other.id != before.id && node_ready && is_ready(other)
-        });
+        let mut others = after.tasks_of_service(before.plan.service);
+        let last =
+            !others.any(|other| other.id != before.id && is_on_ready_node(after, other) && is_ready(other));
         if let Some(view) = sender.filter(|_| !last) {
             let (task, node) = (before.id, view.node);
             violations.push(format!(
@@ -61,23 +58,17 @@ fn is_ready(task: &Task) -> bool {
 }
 
 fn check_drained(transition: &Transition<'_>, task: &Task, violations: &mut Vec<String>) {
-    let Some(leaving) = task
-        .plan
-        .connection_drain
-        .as_deref()
-        .filter(|_| !task.status.state.is_terminal())
-    else {
+    let drain = task.plan.connection_drain.as_deref();
+    let Some(drain) = drain.filter(|_| !task.status.state.is_terminal()) else {
         return;
     };
-    let node = task.plan.node.and_then(|node| transition.before.node(node));
-    let healthy = task.status.healthy != Some(false);
-    let healthy = healthy && node.is_some_and(|node| node.status.state == NodeState::Ready);
+    let healthy = task.status.healthy != Some(false) && is_on_ready_node(transition.before, task);
     let now = transition.after.newest_time();
     let service = transition.before.service(task.plan.service);
     let drain_ms = service
         .and_then(|service| service.settings.drain_ms)
         .unwrap_or(DRAIN_MS);
-    let drained = leaving
+    let drained = drain
         .acked_at
         .is_some_and(|since| now.ms_since(since) >= drain_ms);
     if healthy && !drained {

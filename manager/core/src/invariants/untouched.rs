@@ -5,7 +5,7 @@
 
 use shoal_proto::object::task::Task;
 
-use super::Violation;
+use super::{Violation, violations};
 use crate::state::State;
 
 /// Returns a violation for each task that differs between two states that should have the same tasks.
@@ -24,12 +24,7 @@ pub fn check_untouched(before: &State, after: &State) -> Vec<Violation> {
             (None, None) => {}
         }
     }
-    let violation = |message| Violation {
-        number: 31,
-        property: "untouched",
-        message,
-    };
-    messages.into_iter().map(violation).collect()
+    violations(31, "untouched", messages)
 }
 
 /// Returns the name of the first field that differs. Ignores the epoch, which increases with every new

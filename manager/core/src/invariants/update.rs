@@ -11,8 +11,9 @@ use shoal_proto::object::node::NodeState;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
-use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, UpdateOrder};
+use shoal_proto::object::update::{Rollout, UpdateOrder};
 
+use super::rules::{digest, is_active, is_stop_requested, policy, running_rollout};
 use super::slot::order;
 use super::{Transition, changed_tasks};
 use crate::state::State;
@@ -34,14 +35,10 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         let Some(service) = transition.after.service(id) else {
             continue;
         };
-        let rollout = service
-            .rollout
-            .as_ref()
-            .filter(|rollout| rollout.state == RolloutState::Running);
-        let Some(rollout) = rollout else {
+        let Some(rollout) = running_rollout(service) else {
             continue;
         };
-        let allowed = parallelism(service, rollout);
+        let allowed = policy(service, rollout).parallelism;
         let slots = in_progress(transition.after, service, rollout);
         let count = (slots.len() as u64).saturating_sub(surplus_slots(transition.after, service));
         if allowed > 0 && count > allowed {
@@ -53,8 +50,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
 }
 
 fn stopped_too_early(transition: &Transition<'_>, before: &Task, after: &Task) -> bool {
-    let is_stopped = before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run();
-    let for_update = is_stopped && after.plan.stop_reason.as_deref() == Some(&Reason::Updated);
+    let for_update =
+        is_stop_requested(before, after) && after.plan.stop_reason.as_deref() == Some(&Reason::Updated);
     if !for_update || before.status.state != TaskState::Running {
         return false;
     }
@@ -75,28 +72,19 @@ fn is_update(task: &Task) -> bool {
     matches!(task.plan.replaces(), Some((_, Reason::Updated)))
 }
 
-fn parallelism(service: &Service, rollout: &Rollout) -> u64 {
-    match rollout.direction {
-        RolloutDirection::Update => service.settings.update.parallelism,
-        RolloutDirection::Rollback => service.settings.rollback.parallelism,
-    }
-}
-
 /// Returns the slots with a replacement from this rollout that has not run yet, excluding those on nodes that
 /// are not ready.
 fn in_progress(state: &State, service: &Service, rollout: &Rollout) -> BTreeSet<SlotKey> {
-    let digest = |revision| state.revision(revision).map(|revision| revision.digest);
     let is_in_progress = |task: &&std::sync::Arc<Task>| {
         let node = task.plan.node.and_then(|node| state.node(node));
         let slot = state.slot(service.id, task.plan.slot);
         is_update(task)
-            && task.plan.desired.wants_to_run()
-            && !task.status.state.is_terminal()
+            && is_active(task)
             && task.status.running_since.is_none()
             && task.meta.created_at >= rollout.started_at
             && had_run(state, task)
             && !waits_alone(state, task)
-            && digest(task.plan.revision) == digest(rollout.to)
+            && digest(state, task.plan.revision) == digest(state, rollout.to)
             && node.is_none_or(|node| node.status.state == NodeState::Ready)
             && slot
                 .and_then(|slot| slot.update_failed_at)
@@ -125,10 +113,7 @@ fn surplus_slots(state: &State, service: &Service) -> u64 {
 /// Returns whether `task` has exceeded the rollout's progress deadline. It then counts as failed, and the
 /// next slots may proceed.
 fn missed_deadline(state: &State, service: &Service, rollout: &Rollout, task: &Task) -> bool {
-    let deadline_ms = match rollout.direction {
-        RolloutDirection::Update => service.settings.update.progress_deadline_ms,
-        RolloutDirection::Rollback => service.settings.rollback.progress_deadline_ms,
-    };
+    let deadline_ms = policy(service, rollout).progress_deadline_ms;
     deadline_ms > 0 && task.meta.created_at + deadline_ms <= state.newest_time()
 }
 
@@ -148,9 +133,8 @@ fn had_run(state: &State, task: &Task) -> bool {
 /// Returns whether `task` is unassigned and the only non-terminal task of its slot. Such a task does not
 /// block the rollout.
 fn waits_alone(state: &State, task: &Task) -> bool {
-    let is_active = |other: &&std::sync::Arc<Task>| other.id != task.id && !other.status.state.is_terminal();
     let mut others = state.tasks_of_slot(task.plan.service, task.plan.slot);
-    task.plan.node.is_none() && !others.any(|other| is_active(&other))
+    task.plan.node.is_none() && others.all(|other| other.id == task.id || other.status.state.is_terminal())
 }
 
 #[cfg(test)]

@@ -103,7 +103,7 @@ fn detects_completion_during_the_monitor_period() {
     let mut bed = bed();
     bed.fixture.report(bed.task, bed.node, TaskState::Running, 1);
     bed.fixture.now = bed.fixture.now + (MONITOR_MS - 1);
-    assert_eq!(bed.complete_rollout(), ["watched"]);
+    assert_eq!(bed.complete_rollout(), ["monitor"]);
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn detects_a_good_revision_that_never_ran() {
     let mut bed = bed();
     bed.fixture.report(bed.task, bed.node, TaskState::Ready, 1);
     bed.fixture.now = bed.fixture.now + 10 * MONITOR_MS;
-    assert_eq!(bed.mark_good(), ["watched"]);
+    assert_eq!(bed.mark_good(), ["monitor"]);
 }
 
 #[test]
@@ -132,12 +132,12 @@ fn accepts_a_good_revision_after_the_monitor_period() {
 
 #[test]
 fn detects_a_counted_late_failure() {
-    assert_eq!(bed().fail_after(MONITOR_MS + 1, Some(())), ["watched"]);
+    assert_eq!(bed().fail_after(MONITOR_MS + 1, Some(())), ["monitor"]);
     assert!(bed().fail_after(MONITOR_MS + 1, None).is_empty());
 }
 
 #[test]
 fn detects_an_uncounted_early_failure() {
-    assert_eq!(bed().fail_after(MONITOR_MS, None), ["watched"]);
+    assert_eq!(bed().fail_after(MONITOR_MS, None), ["monitor"]);
     assert!(bed().fail_after(MONITOR_MS, Some(())).is_empty());
 }

@@ -1,0 +1,67 @@
+//! Predicates that several checks share. They restate the rules of the deciding code on purpose, so that a bug
+//! there cannot hide itself.
+
+use shoal_proto::digest::Digest;
+use shoal_proto::id::RevisionId;
+use shoal_proto::object::node::{Availability, Node, NodeState};
+use shoal_proto::object::service::{Service, TaskTemplate};
+use shoal_proto::object::task::{DesiredState, Task};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, UpdatePolicy};
+use shoal_proto::spec::constraint::parse;
+
+use crate::state::State;
+use crate::state::predicates::node_of;
+
+/// Returns whether a task should run and is not terminal.
+pub(super) fn is_active(task: &Task) -> bool {
+    task.plan.desired.wants_to_run() && !task.status.state.is_terminal()
+}
+
+/// Returns whether a change requests a task to stop.
+pub(super) fn is_stop_requested(before: &Task, after: &Task) -> bool {
+    before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run()
+}
+
+/// Returns whether a change allows a new or prepared task to start.
+pub(super) fn is_promoted(before: Option<&Task>, after: &Task) -> bool {
+    before.is_none_or(|task| task.plan.desired == DesiredState::Ready)
+        && matches!(after.plan.desired, DesiredState::Running | DesiredState::Complete)
+}
+
+/// Returns whether `younger` was created to replace `older`.
+pub(super) fn replaces(younger: &Task, older: &Task) -> bool {
+    younger.plan.replaces().is_some_and(|(task, _)| task == older.id)
+}
+
+pub(super) fn is_on_ready_node(state: &State, task: &Task) -> bool {
+    node_of(state, task).is_some_and(|node| node.status.state == NodeState::Ready)
+}
+
+/// Returns whether a node is ready and active, and is not being removed.
+pub(super) fn is_available(node: &Node) -> bool {
+    node.status.state == NodeState::Ready
+        && node.plan.availability == Availability::Active
+        && node.plan.removing_since.is_none()
+}
+
+pub(super) fn meets_constraints(template: &TaskTemplate, node: &Node) -> bool {
+    let is_satisfied = |text: &String| parse(text).is_ok_and(|constraint| constraint.matches(node));
+    template.placement.constraints.iter().all(is_satisfied)
+}
+
+pub(super) fn digest(state: &State, revision: RevisionId) -> Option<Digest> {
+    state.revision(revision).map(|revision| revision.digest)
+}
+
+pub(super) fn running_rollout(service: &Service) -> Option<&Rollout> {
+    let rollout = service.rollout.as_ref();
+    rollout.filter(|rollout| rollout.state == RolloutState::Running)
+}
+
+/// Returns the policy that governs a rollout.
+pub(super) fn policy<'s>(service: &'s Service, rollout: &Rollout) -> &'s UpdatePolicy {
+    match rollout.direction {
+        RolloutDirection::Update => &service.settings.update,
+        RolloutDirection::Rollback => &service.settings.rollback,
+    }
+}
