@@ -48,11 +48,12 @@ fn node_bound_name(mount: &Mount) -> Option<&str> {
     (local && !remote && !name.is_empty()).then_some(name.as_str())
 }
 
-/// Returns whether two tasks of this template must not run at once: it has a node-bound volume and any
-/// writable mount.
+/// Returns the first node-bound volume that the template mounts writable. If there is one, two tasks of the
+/// template must not run at once.
 #[must_use]
-pub fn is_exclusive(template: &TaskTemplate) -> bool {
-    template.container.mounts.iter().any(|mount| !mount.read_only) && node_bound(template).next().is_some()
+pub fn exclusive_volume(template: &TaskTemplate) -> Option<&str> {
+    let mounts = template.container.mounts.iter();
+    mounts.filter(|mount| !mount.read_only).find_map(node_bound_name)
 }
 
 /// Returns the node that holds a slot's data.

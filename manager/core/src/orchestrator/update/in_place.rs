@@ -34,8 +34,7 @@ impl RolloutProgress<'_, '_> {
     /// Returns the reason why no node could run `replacement` alongside its predecessor.
     fn stop_first_reason(&self, replacement: &Task) -> Option<Reason> {
         let revision = self.scope.state.revision(replacement.plan.revision)?;
-        if volumes::is_exclusive(&revision.template) {
-            let volume = volumes::node_bound(&revision.template).next()?;
+        if let Some(volume) = volumes::exclusive_volume(&revision.template) {
             let reason = format!("two tasks must not write to volume {volume} at once");
             return Some(Reason::Other(reason));
         }

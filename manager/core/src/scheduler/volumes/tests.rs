@@ -5,8 +5,9 @@ use shoal_proto::object::node::Node;
 use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
 use shoal_proto::object::task::TaskState;
 use shoal_proto::object::volume::Volume;
+use shoal_proto::spec::container::{Mount, MountKind};
 
-use super::binding;
+use super::{binding, exclusive_volume};
 use crate::draft::Draft;
 use crate::fixture::{Fixture, volume_mount};
 use crate::ids::IdSource;
@@ -130,4 +131,26 @@ fn waits_for_a_restore_after_node_removal() {
     assert_eq!(candidate_nodes(&fixture, task).len(), 0);
     restore(&mut fixture, db, "data", other);
     assert_eq!(candidate_nodes(&fixture, task), [other]);
+}
+
+#[test]
+fn only_a_writable_volume_is_exclusive() {
+    let read_only = Mount {
+        read_only: true,
+        ..volume_mount("assets")
+    };
+    let tmpfs = Mount {
+        destination: "/tmp".to_owned(),
+        read_only: false,
+        kind: MountKind::Tmpfs {
+            size_bytes: Default::default(),
+            mode: Default::default(),
+            options: Default::default(),
+        },
+    };
+    let mut template = TaskTemplate::default();
+    template.container.mounts = vec![read_only, tmpfs];
+    assert_eq!(exclusive_volume(&template), None);
+    template.container.mounts.push(volume_mount("data"));
+    assert_eq!(exclusive_volume(&template), Some("data"));
 }
