@@ -156,7 +156,8 @@ pub fn update(
 /// template gets a new revision number.
 ///
 /// # Errors
-/// Fails if the revision does not exist or has the same template as the current one.
+/// Fails if the revision does not exist or has the same template as the current one, or if the restored
+/// settings have an invalid dependency or publish a port that is in use.
 pub fn rollback(
     request: &mut ReviseRequest<'_>,
     id: ServiceId,
@@ -165,13 +166,19 @@ pub fn rollback(
 ) -> Result<ServicePlan, ReviseError> {
     let before = live_service(request.state, id)?;
     let older = older_revision(request.state, before, to)?;
-    let mut service = Service::clone(before);
-    if scope == RollbackScope::TemplateAndSettings
-        && let Some(settings) = before.previous_settings.clone()
-    {
-        change_settings(request, &mut service, *settings);
-    }
     let template = TaskTemplate::clone(&older.template);
+    let service = match (scope, before.previous_settings.as_deref()) {
+        (RollbackScope::TemplateAndSettings, Some(settings)) => {
+            let spec = ServiceSpec {
+                name: before.name.clone(),
+                settings: settings.clone(),
+                template: template.clone(),
+            };
+            depends::validate(request.state, Some(before), &spec)?;
+            with_settings(request, before, spec.settings, &template)?
+        }
+        _ => Service::clone(before),
+    };
     plan_rollback(request, before, service, template, RollbackTrigger::Requested)
 }
 

@@ -1,11 +1,16 @@
 //! Tests that service operations produce the expected settings, revisions and rollouts.
 
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::service::{SchedulingMode, Service, ServiceSpec, TaskTemplate};
+use shoal_proto::object::service::{
+    IngressPort, Protocol, SchedulingMode, Service, ServiceSpec, TaskTemplate,
+};
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
+use shoal_proto::spec::dependency::{Condition, Dependency};
 
 use super::{ReviseError, ReviseRequest, RollbackScope, create, remove, restore, rollback, scale, update};
+use crate::allocator::port::PortError;
 use crate::fixture::Fixture;
+use crate::ops::service::depends::DependencyError;
 use crate::ops::service::{ServiceEffect, ServicePlan};
 
 fn spec(image: &str, replicas: u64) -> ServiceSpec {
@@ -267,4 +272,68 @@ fn settings_change_does_not_continue_a_failed_rollout() {
         let rollout = again();
         assert_eq!((rollout.state, rollout.from), (expected, first.revision));
     }
+}
+
+/// Creates `web` from `first`, updates it to default settings, updates `db` to `other`, and rolls `web` back with
+/// its settings.
+fn roll_back_settings(first: ServiceSpec, other: ServiceSpec) -> ReviseError {
+    let mut fixture = Fixture::new();
+    let named_db = |spec| ServiceSpec {
+        name: "db".to_owned(),
+        ..spec
+    };
+    let (db, _) = submit(&mut fixture, "ann", |request| {
+        create(request, named_db(spec("db:1", 1)), None)
+    })
+    .unwrap();
+    let (web, _) = submit(&mut fixture, "ann", |request| create(request, first, None)).unwrap();
+    submit(&mut fixture, "ann", |request| {
+        update(request, web.id, spec("app:2", 2))
+    })
+    .unwrap();
+    submit(&mut fixture, "ann", |request| {
+        update(request, db.id, named_db(other))
+    })
+    .unwrap();
+    submit(&mut fixture, "ann", |request| {
+        rollback(request, web.id, None, RollbackScope::TemplateAndSettings)
+    })
+    .unwrap_err()
+}
+
+#[test]
+fn rollback_rejects_a_port_that_another_service_has_taken() {
+    let mut published = spec("app:1", 2);
+    published.settings.ingress_ports = vec![IngressPort {
+        name: String::new(),
+        protocol: Protocol::Tcp,
+        container_port: 80,
+        published_port: 8080,
+        host_ip: None,
+        prefer: None,
+    }];
+    let error = roll_back_settings(published.clone(), published);
+    assert!(
+        matches!(error, ReviseError::Port(PortError::InUse { port: 8080, .. })),
+        "{error}"
+    );
+}
+
+#[test]
+fn rollback_rejects_a_dependency_cycle() {
+    let depending_on = |service: &str| {
+        let mut spec = spec("app:1", 2);
+        spec.settings.depends_on = vec![Dependency {
+            service: service.to_owned(),
+            condition: Condition::Started,
+            required: true,
+            restart: false,
+        }];
+        spec
+    };
+    let error = roll_back_settings(depending_on("db"), depending_on("web"));
+    assert!(
+        matches!(error, ReviseError::Dependency(DependencyError::Cycle(_))),
+        "{error}"
+    );
 }
