@@ -14,7 +14,7 @@ use crate::state::{Group, State};
 /// The overlay subnet has no free number for a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "overlay subnet {subnet} has no free address for node {node} (all {size} are in use): remove nodes, or \
+    "overlay subnet {subnet} has no free address for node {name} (all {size} are in use): remove nodes, or \
      enlarge the cluster's overlay subnet"
 )]
 pub struct OverlayFull {
@@ -22,6 +22,8 @@ pub struct OverlayFull {
     pub subnet: Subnet,
     /// The node that got no number.
     pub node: NodeId,
+    /// That node's name.
+    pub name: String,
     /// Total count of numbers in the subnet.
     pub size: u16,
 }
@@ -48,9 +50,10 @@ pub fn allocate(state: &State, nodes: &BTreeSet<NodeId>) -> Result<Group, Overla
         if node.plan.overlay.is_some() {
             continue;
         }
-        let number = next_free(&taken, last, size).ok_or(OverlayFull {
+        let number = next_free(&taken, last, size).ok_or_else(|| OverlayFull {
             subnet,
             node: node.id,
+            name: node.name().into_owned(),
             size,
         })?;
         last = number.get();
@@ -91,8 +94,8 @@ pub enum OverlayError {
         subnet: Subnet,
         /// Number of usable addresses in the subnet.
         size: u16,
-        /// The node that does not fit.
-        node: NodeId,
+        /// The name of the node that does not fit.
+        node: String,
         /// The node's overlay number.
         number: OverlayNumber,
     },
@@ -150,7 +153,7 @@ pub fn validate_subnet(state: &State, subnet: Subnet) -> Result<(), OverlayError
             return Err(OverlayError::TooSmall {
                 subnet,
                 size: size(subnet),
-                node: node.id,
+                node: node.name().into_owned(),
                 number,
             });
         }

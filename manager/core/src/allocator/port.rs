@@ -21,15 +21,13 @@ pub const AUTOMATIC_LAST: u16 = 32_767;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PortError {
     /// Another service already publishes the port.
-    #[error("port {port}/{protocol} is already published by service {name} ({holder}): choose another port")]
+    #[error("port {port}/{protocol} is already published by service {name}: choose another port")]
     InUse {
         /// The published port.
         port: u16,
         /// The port's protocol.
         protocol: Protocol,
-        /// The service that publishes the port.
-        holder: ServiceId,
-        /// That service's name.
+        /// The name of the service that publishes the port.
         name: String,
     },
     /// The service lists the port twice.
@@ -95,7 +93,6 @@ pub fn allocate(
             return Err(PortError::InUse {
                 port: number,
                 protocol,
-                holder,
                 name,
             });
         }

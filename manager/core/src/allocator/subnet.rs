@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use shoal_proto::id::NodeId;
 use shoal_proto::net::subnet::{InvalidSubnet, Subnet};
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::network::{INGRESS_NAME, Network, NetworkSpec, ingress_network};
@@ -122,9 +121,7 @@ pub enum UsedRange {
     Overlay(Subnet),
     /// A route on a host.
     Route {
-        /// The node that has the route.
-        node: NodeId,
-        /// The node's hostname.
+        /// The hostname of the node that has the route.
         hostname: String,
         /// The route's destination.
         route: Subnet,
@@ -136,11 +133,7 @@ impl std::fmt::Display for UsedRange {
         match self {
             Self::Network { name, subnet } => write!(f, "{subnet} of network {name}"),
             Self::Overlay(subnet) => write!(f, "the cluster's overlay subnet {subnet}"),
-            Self::Route {
-                node,
-                hostname,
-                route,
-            } => write!(f, "the route to {route} on node {hostname} ({node})"),
+            Self::Route { hostname, route } => write!(f, "the route to {route} on node {hostname}"),
         }
     }
 }
@@ -304,7 +297,6 @@ fn used_ranges(state: &State) -> BTreeMap<Subnet, UsedRange> {
         let routes = description.map_or(&[][..], |description| &description.routes);
         for route in routes.iter().filter(|route| route.prefix() > 0) {
             taken.entry(*route).or_insert_with(|| UsedRange::Route {
-                node: node.id,
                 hostname: node.name().into_owned(),
                 route: *route,
             });

@@ -12,6 +12,21 @@ use super::blob::{
 use super::conflict::Conflict;
 use super::limit::{LimitError, check_limit};
 
+// These labels are stored in conflicts, so they must not change. Messages use `limit_label`.
+const CHUNK_SIZE: &str = "bytes of a piece of content";
+const BLOB_SIZE: &str = "bytes of content";
+const STORE_SIZE: &str = "bytes of all content";
+
+/// Returns the wording for messages of a label that is stored in [`Conflict::Limit`].
+pub(super) fn limit_label(stored: &str) -> &str {
+    match stored {
+        CHUNK_SIZE => "chunk size in bytes",
+        BLOB_SIZE => "size of the secret or config in bytes",
+        STORE_SIZE => "total size of all secrets and configs in bytes",
+        other => other,
+    }
+}
+
 impl State {
     /// Returns the blobs that have been unreferenced for an hour at `now`, and the time at which the next one
     /// expires. The caller deletes each with `BlobDelete`, guarded by `BlobUnused`.
@@ -57,16 +72,16 @@ impl State {
     /// Validates a chunk's size and offset. For the last chunk, also verifies the blob's digest.
     pub(super) fn check_chunk(&self, chunk: &Chunk) -> Result<(), Conflict> {
         let length = chunk.bytes.0.len() as u64;
-        check_limit("bytes of a piece of content", length, BLOB_CHUNK_BYTES_MAX as u64)?;
+        check_limit(CHUNK_SIZE, length, BLOB_CHUNK_BYTES_MAX as u64)?;
         check_limit(
-            "bytes of content",
+            BLOB_SIZE,
             chunk.total_bytes.max(chunk.offset + length),
             BLOB_BYTES_MAX as u64,
         )?;
         let stored = self.blob(&chunk.digest);
         if stored.is_none() {
             let all = self.blobs_bytes() + chunk.total_bytes;
-            check_limit("bytes of all content", all, BLOB_STORE_BYTES_MAX)?;
+            check_limit(STORE_SIZE, all, BLOB_STORE_BYTES_MAX)?;
         }
         let uploaded = stored.map_or(0, |blob| blob.bytes.0.len() as u64);
         if stored.is_some_and(|blob| blob.is_complete() || chunk.offset + length <= uploaded) {

@@ -18,7 +18,7 @@ use crate::ids::IdSource;
 use crate::ops::service::revise::{self, RollbackScope};
 use crate::ops::service::{ServiceEffect, depends};
 use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
-use crate::state::{ObjectKey, State, fold_name};
+use crate::state::{State, fold_name};
 
 /// The trigger of a stack rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -200,7 +200,7 @@ fn missing(state: &State, template: &TaskTemplate) -> Option<String> {
             && *id != ingress_network()
             && state.network(*id).is_none()
         {
-            return Some(ObjectKey::Network(*id).to_string());
+            return Some(format!("a network with id {id}"));
         }
     }
     for used in &template.container.secrets {
