@@ -4,6 +4,8 @@
 
 #[path = "tidy/conformance.rs"]
 mod conformance;
+#[path = "tidy/layers.rs"]
+mod layers;
 #[path = "tidy/mutants.rs"]
 mod mutants;
 
