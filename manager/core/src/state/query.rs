@@ -249,7 +249,7 @@ impl State {
     /// Returns a service's slot records: numbered slots first, then per-node slots.
     pub fn slots_of(&self, service: ServiceId) -> impl Iterator<Item = &Arc<Slot>> {
         self.slots
-            .from_key((service, SlotKey::Number(0)))
+            .entries_from((service, SlotKey::Number(0)))
             .take_while(move |(key, _)| key.0 == service)
             .map(|(_, slot)| slot)
     }

@@ -38,7 +38,7 @@ impl<K: Ord + Clone, V> Table<K, V> {
     }
 
     /// Iterates over the keys and objects, starting at `key`.
-    pub(crate) fn from_key(&self, key: K) -> impl Iterator<Item = (&K, &Arc<V>)> {
+    pub(crate) fn entries_from(&self, key: K) -> impl Iterator<Item = (&K, &Arc<V>)> {
         self.0.range(key..)
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use shoal_core::ops::PlanContext;
 use shoal_core::ops::rebalance;
-use shoal_core::ops::service::revise::{self, RollbackScope};
+use shoal_core::ops::service::revise::{self, ReviseError, RollbackScope};
 use shoal_core::ops::service::{ServiceEffect, ServicePlan, rollout_action};
 use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
 use shoal_core::ops::stack::{RequestMode, StackCaller};
@@ -338,7 +338,7 @@ impl Scenario {
                     ..Slot::clone(slot)
                 });
             }
-            Ok(ServicePlan {
+            Ok::<_, ReviseError>(ServicePlan {
                 service: Service::clone(state.service(id).expect("the service exists")),
                 group,
                 effect: ServiceEffect::Settings,

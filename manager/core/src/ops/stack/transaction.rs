@@ -2,7 +2,6 @@
 //! parts see the names, ports and networks that earlier parts created.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use shoal_proto::id::{RevisionId, ServiceId, StackId};
 use shoal_proto::object::Cause;
