@@ -121,14 +121,6 @@ impl fmt::Display for ChangeKind {
 
 impl From<&Conflict> for PlanError {
     fn from(conflict: &Conflict) -> Self {
-        Self::from_conflict(&State::default(), conflict)
-    }
-}
-
-impl PlanError {
-    /// Converts a rejected group's conflict. The message takes the names of objects from `state`.
-    #[must_use]
-    pub fn from_conflict(state: &State, conflict: &Conflict) -> Self {
         let kind = match conflict {
             Conflict::Version { .. } | Conflict::Status { .. } | Conflict::BlobGap { .. } => {
                 ErrorKind::Transient
@@ -145,7 +137,7 @@ impl PlanError {
             Conflict::BlobDigest(_) | Conflict::ChangedTwice(_) => ErrorKind::Invalid,
             Conflict::Limit { .. } => ErrorKind::LimitExceeded,
         };
-        kind.error(conflict.describe(state))
+        kind.error(conflict.to_string())
     }
 }
 

@@ -9,8 +9,7 @@ use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::service::Protocol;
 
-use super::State;
-use super::object::{Object, ObjectKey};
+use super::object::ObjectKey;
 use super::upload::limit_label;
 
 /// The reason why a group was rejected: a guard failed or a change is invalid.
@@ -95,7 +94,7 @@ pub enum Conflict {
     #[error("content does not match its declared digest {0}")]
     BlobDigest(Digest),
     /// A limit is exceeded.
-    #[error("{what} ({found}) exceeds the limit of {limit}")]
+    #[error("{} ({found}) exceeds the limit of {limit}", limit_label(.what))]
     Limit {
         /// A description of the limited quantity.
         what: String,
@@ -127,118 +126,4 @@ pub enum Conflict {
         /// The other network.
         holder: NetworkId,
     },
-}
-
-impl Conflict {
-    /// Formats the conflict for an operator, with names from `state` instead of ids.
-    #[must_use]
-    pub fn describe(&self, state: &State) -> String {
-        let named = |key: &ObjectKey| state.describe(key);
-        match self {
-            Self::Version { key, .. } | Self::Status { key, .. } => {
-                format!("{} was changed by another request: try again", named(key))
-            }
-            Self::Exists(key) => format!("{} already exists", named(key)),
-            Self::NameTaken { name, holder, .. } => format!(
-                "name {name:?} is already in use by {}: choose another name, or remove that first",
-                named(holder)
-            ),
-            Self::PortTaken {
-                protocol,
-                port,
-                holder,
-            } => {
-                let holder = named(&ObjectKey::Service(*holder));
-                format!("port {port}/{protocol} is already published by {holder}: choose another port")
-            }
-            Self::Referenced { key, by } => format!(
-                "{} is in use by {}: remove or change that first",
-                named(key),
-                named(by)
-            ),
-            Self::Limit { what, found, limit } => {
-                format!("{} ({found}) exceeds the limit of {limit}", limit_label(what))
-            }
-            Self::AddressTaken {
-                network,
-                address,
-                holder,
-            } => {
-                let (network, holder) = (named(&ObjectKey::Network(*network)), named(holder));
-                format!("address {address} on {network} is already in use by {holder}")
-            }
-            Self::SubnetTaken {
-                subnet,
-                theirs,
-                holder,
-            } => {
-                let holder = named(&ObjectKey::Network(*holder));
-                format!("subnet {subnet} overlaps {theirs} of {holder}")
-            }
-            _ => self.to_string(),
-        }
-    }
-}
-
-impl State {
-    /// Formats an object as `service web`, or with its id if it has no name or no longer exists.
-    #[must_use]
-    pub fn describe(&self, key: &ObjectKey) -> String {
-        let named = self.object(key).and_then(|object| {
-            Some(match object {
-                Object::Node(node) => format!("node {}", node.name()),
-                Object::Service(service) => format!("service {}", service.name),
-                Object::Task(task) => format!(
-                    "task {}.{}",
-                    self.service(task.plan.service)?.name,
-                    task.plan.slot
-                ),
-                Object::Network(network) => format!("network {}", network.spec.name),
-                Object::Secret(secret) => format!("secret {}", secret.name),
-                Object::Config(config) => format!("config {}", config.name),
-                Object::Volume(volume) => format!("volume {}", volume.name),
-                Object::Stack(stack) => format!("stack {}", stack.name),
-                _ => return None,
-            })
-        });
-        named.unwrap_or_else(|| key.to_string())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{Conflict, ObjectKey};
-    use crate::fixture::Fixture;
-    use shoal_proto::object::task::TaskState;
-
-    #[test]
-    fn describes_objects_by_name() {
-        let mut fixture = Fixture::new();
-        let (node, web) = (fixture.node(), fixture.service("web", 1));
-        let by = Box::new(ObjectKey::Task(fixture.task(
-            web,
-            1,
-            Some(node),
-            TaskState::Running,
-        )));
-        let key = ObjectKey::Node(node);
-        assert_eq!(
-            Conflict::Referenced { key, by }.describe(&fixture.state),
-            "node n1 is in use by task web.1: remove or change that first"
-        );
-    }
-
-    #[test]
-    fn rewords_stored_limit_labels() {
-        let what = "bytes of a piece of content".to_owned();
-        let conflict = Conflict::Limit {
-            what,
-            found: 2,
-            limit: 1,
-        };
-        assert_eq!(
-            conflict.describe(&Fixture::new().state),
-            "chunk size in bytes (2) exceeds the limit of 1"
-        );
-    }
 }

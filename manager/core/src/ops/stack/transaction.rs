@@ -84,8 +84,8 @@ impl<'a> StackTransaction<'a> {
         }
         let proposal = Proposal::new(self.now, self.caller.cause.clone(), vec![part.clone()]);
         let applied = self.scratch.apply(self.scratch.index() + 1, &proposal);
-        if let Some(Err(conflict)) = applied.results.first() {
-            return Err(PlanError::from_conflict(&self.scratch, conflict));
+        for result in &applied.results {
+            result.as_ref()?;
         }
         self.group.guards.extend(part.guards);
         self.group.changes.extend(part.changes);

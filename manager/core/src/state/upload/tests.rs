@@ -74,7 +74,7 @@ fn rejects_an_oversized_blob() {
     let error = upload(&mut fixture, large).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "bytes of content (1024001) exceeds the limit of 1024000"
+        "size of the secret or config in bytes (1024001) exceeds the limit of 1024000"
     );
 }
 
