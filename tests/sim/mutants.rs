@@ -109,8 +109,8 @@ pub(crate) static MUTANTS: [Mutant; 16] = [
     Mutant {
         name: "a task on a dead node counts as running",
         file: "manager/core/src/state/predicates.rs",
-        from: "TaskState::Running && is_reachable(state, task)",
-        to: "TaskState::Running && node_of(state, task).is_some()",
+        from: "task.status.state == TaskState::Running && is_reachable(state, task)",
+        to: "task.status.state == TaskState::Running && node_of(state, task).is_some()",
     },
     Mutant {
         name: "a deploy waits for the global task of a dead node",
