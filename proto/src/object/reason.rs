@@ -201,50 +201,62 @@ pub enum Obstacle {
     VolumeMoving(String),
 }
 
-impl fmt::Display for Obstacle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+/// Returns the suffix of a task id that tables display.
+#[must_use]
+pub fn short_id(task: TaskId) -> String {
+    task.text()[13..].to_owned()
+}
+
+impl Obstacle {
+    /// Describes the obstacle in a sentence about `count` nodes, which `nodes` names: `2 nodes are not ready`.
+    fn sentence(&self, nodes: &str, count: u32) -> String {
+        // For several nodes, a shortfall is the smallest one.
+        let (is, has, does, needs) = match count {
+            1 => ("is", "has", "does", "needs"),
+            _ => ("are", "have", "do", "need at least"),
+        };
+        let in_use = |resource: String, holder: &Option<TaskId>| match holder.filter(|_| count == 1) {
+            Some(task) => format!("{resource} is in use by task {} on {nodes}", short_id(task)),
+            None => format!("{resource} is in use on {nodes}"),
+        };
         match self {
-            Self::NotReady => write!(f, "not ready"),
-            Self::Paused => write!(f, "paused"),
-            Self::Drained => write!(f, "drained"),
-            Self::Constraint(text) => write!(f, "constraint {text} not satisfied"),
-            Self::Platform(text) => write!(f, "platform is not {text}"),
+            Self::NotReady => format!("{nodes} {is} not ready"),
+            Self::Paused => format!("{nodes} {is} paused"),
+            Self::Drained => format!("{nodes} {is} drained"),
+            Self::Constraint(text) => format!("{nodes} {does} not satisfy the constraint {text}"),
+            Self::Platform(text) => format!("{nodes} {does} not match the platform {text}"),
             Self::Cpu { missing_nano_cpus } => {
-                write!(f, "{:.2} CPUs missing", *missing_nano_cpus as f64 / 1e9)
+                format!("{nodes} {needs} {:.2} more CPUs", *missing_nano_cpus as f64 / 1e9)
             }
             Self::Memory { missing_bytes } => {
-                write!(f, "{} MiB memory missing", missing_bytes.div_ceil(1 << 20))
-            }
-            Self::Pids { missing } => write!(f, "{missing} pids missing"),
-            Self::HostPort {
-                port,
-                holder: Some(task),
-            } => write!(f, "host port {port} taken by task {task}"),
-            Self::HostPort { port, holder: None } => write!(f, "host port {port} taken"),
-            Self::MaxReplicas { limit } => write!(f, "max_replicas_per_node {limit} reached"),
-            Self::VolumeElsewhere { volume, node } => write!(f, "volume {volume} is on node {node}"),
-            Self::Plugin(name) => write!(f, "plugin {name} missing"),
-            Self::NoAgent => write!(f, "no agent"),
-            Self::AgentTooOld { level } => write!(f, "agent older than level {level}"),
-            Self::VolumeMoving(volume) => write!(f, "volume {volume} is being moved"),
-            Self::GenericResources { kind, missing } => write!(f, "{missing} {kind} missing"),
-            Self::Skew { value, skew, limit } => {
-                write!(
-                    f,
-                    "{value:?} would have a skew of {skew} tasks, max_skew is {limit}"
+                format!(
+                    "{nodes} {needs} {} MiB more memory",
+                    missing_bytes.div_ceil(1 << 20)
                 )
             }
-            Self::NamedResource {
-                kind,
-                name,
-                holder: Some(task),
-            } => write!(f, "{kind} {name} taken by task {task}"),
-            Self::NamedResource {
-                kind,
-                name,
-                holder: None,
-            } => write!(f, "{kind} {name} not found"),
+            Self::Pids { missing } => format!("{nodes} {needs} {missing} more pids"),
+            Self::HostPort { port, holder } => in_use(format!("host port {port}"), holder),
+            Self::MaxReplicas { limit } => format!("{nodes} {has} reached max_replicas_per_node {limit}"),
+            Self::VolumeElsewhere { volume, node } => format!("volume {volume} is on node {node}"),
+            Self::Plugin(name) => format!("{nodes} {does} not have the plugin {name}"),
+            Self::NoAgent => format!("{nodes} {has} no agent"),
+            Self::AgentTooOld { level } => format!("{nodes} {has} an agent older than level {level}"),
+            Self::VolumeMoving(volume) => format!("volume {volume} is being moved"),
+            Self::GenericResources { kind, missing } => format!("{nodes} {needs} {missing} more {kind}"),
+            Self::Skew { value, skew, limit } => {
+                format!("{nodes} would raise the skew of {value:?} to {skew}, above max_skew {limit}")
+            }
+            Self::NamedResource { kind, name, holder } => match holder {
+                Some(_) => in_use(format!("{kind} {name}"), holder),
+                None => format!("{nodes} {does} not have {kind} {name}"),
+            },
         }
+    }
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.sentence("the node", 1))
     }
 }
 
@@ -258,13 +270,23 @@ impl fmt::Display for NetworkPart {
 }
 
 fn no_suitable_node(f: &mut fmt::Formatter<'_>, obstacles: &[(Obstacle, u32)]) -> fmt::Result {
-    write!(f, "no suitable node (")?;
-    for (index, (obstacle, nodes)) in obstacles.iter().enumerate() {
-        let separator = if index == 0 { "" } else { "; " };
-        let plural = if *nodes == 1 { "node" } else { "nodes" };
-        write!(f, "{separator}{obstacle} on {nodes} {plural}")?;
+    let sentences = obstacles.iter().map(|(obstacle, count)| match count {
+        1 => obstacle.sentence("1 node", 1),
+        _ => obstacle.sentence(&format!("{count} nodes"), *count),
+    });
+    write!(
+        f,
+        "no suitable node ({})",
+        sentences.collect::<Vec<_>>().join("; ")
+    )
+}
+
+const fn goal(condition: Condition) -> &'static str {
+    match condition {
+        Condition::Started => "to run",
+        Condition::Healthy => "to be healthy",
+        Condition::Completed => "to complete",
     }
-    write!(f, ")")
 }
 
 impl Reason {
@@ -308,7 +330,11 @@ impl fmt::Display for Reason {
             Self::NodeDrained(node) => write!(f, "node {node} is drained"),
             Self::Rebalanced(node) => write!(f, "moving to node {node} to rebalance load"),
             Self::NodeUnsuitable(node, obstacle) => {
-                write!(f, "node {node} is no longer suitable: {obstacle}")
+                write!(
+                    f,
+                    "node {node} is no longer suitable: {}",
+                    obstacle.sentence("it", 1)
+                )
             }
             Self::HostRebooted => write!(f, "host was rebooted"),
             Self::EngineRestarted => write!(f, "engine restarted without live-restore"),
@@ -317,7 +343,7 @@ impl fmt::Display for Reason {
             Self::ScaledDown => write!(f, "service was scaled down"),
             Self::ServiceRemoved => write!(f, "service was removed"),
             Self::VolumeMoving(volume) => write!(f, "stopped to move volume {volume}"),
-            Self::Superseded(task) => write!(f, "superseded by task {task}"),
+            Self::Superseded(task) => write!(f, "superseded by task {}", short_id(*task)),
             Self::TooManyFailures { failed, total, last } => {
                 write!(f, "{failed} of {total} slots failed: {last}")
             }
@@ -341,16 +367,50 @@ impl fmt::Display for Reason {
                 condition,
                 obstacle,
             } => {
-                let goal = match condition {
-                    Condition::Started => "to run",
-                    Condition::Healthy => "to be healthy",
-                    Condition::Completed => "to complete",
-                };
-                write!(f, "waiting for {service} {goal}")?;
+                write!(f, "waiting for {service} {}", goal(*condition))?;
                 obstacle.as_ref().map_or(Ok(()), |cause| {
                     write!(f, ", which requires intervention: {cause}")
                 })
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Obstacle, Reason, short_id};
+    use crate::id::{NodeId, TaskId};
+    use crate::time::Timestamp;
+
+    #[test]
+    fn each_obstacle_is_a_sentence_with_its_node_count() {
+        let node = NodeId::new(Timestamp::from_ms(1), 1);
+        let volume = "data".to_owned();
+        let reason = Reason::NoSuitableNode(vec![
+            (Obstacle::VolumeElsewhere { volume, node }, 3),
+            (Obstacle::NotReady, 2),
+            (
+                Obstacle::Memory {
+                    missing_bytes: 1 << 20,
+                },
+                2,
+            ),
+            (Obstacle::Paused, 1),
+        ]);
+        assert_eq!(
+            reason.describe(|id| (id == node).then(|| "h3".to_owned())),
+            "no suitable node (volume data is on node h3; 2 nodes are not ready; 2 nodes need at least 1 MiB \
+             more memory; 1 node is paused)"
+        );
+    }
+
+    #[test]
+    fn task_ids_are_short() {
+        let task = TaskId::new(Timestamp::from_ms(1), 1);
+        assert_eq!(short_id(task), "000000000001");
+        assert_eq!(
+            Reason::Superseded(task).to_string(),
+            "superseded by task 000000000001"
+        );
     }
 }
