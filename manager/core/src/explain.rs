@@ -6,35 +6,38 @@
 //!
 //! This module is read-only and never influences a scheduling decision.
 
-pub mod fix;
+mod fix;
 mod generic;
 mod job;
-pub mod node;
-pub mod placement;
+mod node;
+mod placement;
+mod recovery;
 pub mod remedy;
 pub mod resource;
-pub mod service;
+mod service;
 pub mod task;
-pub mod timeline;
+mod timeline;
 
-use std::sync::Arc;
-
-use shoal_proto::id::{NodeId, TaskId};
+use shoal_proto::id::{NodeId, RevisionId, TaskId};
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
 use crate::scheduler::NodeCache;
 use crate::state::State;
+use crate::status::StatusEvaluator;
 use crate::text;
 
-pub use fix::Fix;
 pub use placement::NodeFilterResult;
+pub use remedy::Fix;
 pub(crate) use text::duration;
 pub use timeline::TimelineEntry;
 
 /// Maximum number of slots, tasks or other items of one kind in an explanation.
 pub const LISTED_MAX: usize = 100;
+
+/// Maximum number of task names in one sentence.
+const TASK_NAMES_MAX: usize = 5;
 
 /// A read-only view of the cluster at one point in time, from which explanations are built.
 #[derive(Debug)]
@@ -76,8 +79,22 @@ pub struct Issue {
     pub node: Option<NodeId>,
     /// A short state label, such as `pending`.
     pub status: String,
-    /// The explanation for the operator.
+    /// The explanation for the operator. It does not repeat the state, which is printed beside it.
     pub reason: String,
+}
+
+impl Explanation {
+    /// Stores the first `LISTED_MAX` issues, and a fact that counts the rest.
+    fn set_issues(&mut self, mut issues: Vec<Issue>) {
+        if issues.len() > LISTED_MAX {
+            let total = issues.len();
+            self.facts.push(format!(
+                "only {LISTED_MAX} of the {total} affected tasks are listed"
+            ));
+            issues.truncate(LISTED_MAX);
+        }
+        self.issues = issues;
+    }
 }
 
 impl<'a> ExplainContext<'a> {
@@ -95,37 +112,36 @@ impl<'a> ExplainContext<'a> {
         text::node_name(self.state, id)
     }
 
-    /// Returns `web.1`, or `web.HOST` for a global service.
-    fn slot_name(&self, service: &str, slot: SlotKey) -> String {
-        match slot {
-            SlotKey::Number(number) => format!("{service}.{number}"),
-            SlotKey::Node(node) => format!("{service}.{}", self.node_name(node)),
-        }
-    }
-
     /// Returns a task's display name: `web.2`, or `log.h3` for a global service.
     #[must_use]
-    pub fn task_name(&self, task: &shoal_proto::object::task::Task) -> String {
-        let service = self.state.service(task.plan.service);
-        let name = service.map_or_else(|| task.plan.service.to_string(), |service| service.name.clone());
-        self.slot_name(&name, task.plan.slot)
+    pub fn task_name(&self, task: &Task) -> String {
+        text::task_name(self.state, task)
     }
 
-    pub(crate) fn state(&self) -> &'a State {
-        self.state
+    /// Lists tasks by name. Beyond `TASK_NAMES_MAX`, the rest are counted.
+    fn task_names(&self, tasks: &[TaskId]) -> String {
+        let name = |id: &TaskId| {
+            let task = self.state.task(*id);
+            task.map_or_else(|| text::short_id(*id), |task| self.task_name(task))
+        };
+        let mut names: Vec<String> = tasks.iter().take(TASK_NAMES_MAX).map(name).collect();
+        if tasks.len() > TASK_NAMES_MAX {
+            names.push(format!("{} more", tasks.len() - TASK_NAMES_MAX));
+        }
+        text::list(&names)
     }
 
-    pub(crate) const fn now(&self) -> Timestamp {
-        self.now
+    /// Returns a revision's number, or 0 if the revision was pruned.
+    fn revision_number(&self, id: RevisionId) -> u64 {
+        self.state.revision(id).map_or(0, |revision| revision.number)
     }
 
-    /// Formats a reason with node names instead of ids.
-    pub(crate) fn reason(&self, reason: &Reason) -> String {
+    fn reason(&self, reason: &Reason) -> String {
         text::reason(self.state, reason)
     }
 
-    fn task(&self, id: TaskId) -> Option<&'a Arc<shoal_proto::object::task::Task>> {
-        self.state.task(id)
+    const fn status(&self) -> StatusEvaluator<'a> {
+        StatusEvaluator::new(self.state, self.now)
     }
 }
 

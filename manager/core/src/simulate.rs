@@ -16,7 +16,7 @@ pub mod spare;
 use std::collections::BTreeSet;
 
 use shoal_proto::id::{NodeId, TaskId};
-use shoal_proto::object::node::{Availability, Node, NodeRole, NodeState};
+use shoal_proto::object::node::{Availability, NodeRole, NodeState};
 use shoal_proto::time::Timestamp;
 
 use crate::ids::IdSource;
@@ -119,7 +119,7 @@ pub fn simulate(state: &State, events: &BTreeSet<SimulatedEvent>, now: Timestamp
     }
     outcome.duration_ms = cluster.settled_at.ms_since(started_at);
     let touched: BTreeSet<NodeId> = events.iter().map(SimulatedEvent::node).collect();
-    outcome.tasks = compare::task_outcomes(&before, &cluster.state, &touched, cluster.now);
+    outcome.tasks = compare::task_outcomes(&before, &cluster.state, &touched);
     outcome
 }
 
@@ -150,16 +150,12 @@ fn warnings(state: &State, events: &BTreeSet<SimulatedEvent>) -> Vec<String> {
             managers.len()
         ));
     }
-    for event in events {
-        let Some(node) = state.node(event.node()) else {
-            continue;
-        };
-        warnings.extend(no_op_warning(node, event));
-    }
+    warnings.extend(events.iter().filter_map(|event| no_op_warning(state, event)));
     warnings
 }
 
-fn no_op_warning(node: &Node, event: &SimulatedEvent) -> Option<String> {
+fn no_op_warning(state: &State, event: &SimulatedEvent) -> Option<String> {
+    let node = state.node(event.node())?;
     let (name, state) = (node.name(), node.status.state);
     match event {
         SimulatedEvent::Kill(_) if state != NodeState::Ready => {

@@ -6,7 +6,7 @@
 //!                          └──► cluster ◄── node, manager
 //! ```
 //!
-//! - A task on a node that is down is `unknown` and never counts as running.
+//! - A task on a node that is down or removed is `unknown` and never counts as running.
 //! - A slot is available while one of its tasks runs. An unavailable slot is `updating` if its task is
 //!   starting normally. It is `down` after a lost node, a crash, a failure to find a suitable node, or a
 //!   missed progress deadline.
@@ -17,7 +17,8 @@ mod cluster;
 mod service;
 mod slot;
 
-use shoal_proto::object::health::{Health, HealthState};
+use shoal_proto::object::health::Health;
+use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Unknown, Updating};
 use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::stack::Stack;
 use shoal_proto::time::Timestamp;
@@ -69,7 +70,7 @@ impl<'a> StatusEvaluator<'a> {
     /// Replaces `health` with `unknown` if the state cannot be confirmed.
     fn confirmed(&self, health: Health) -> Health {
         self.unconfirmed_since.map_or(health, |since| {
-            HealthState::Unknown.with_reason("this manager's copy of the state may be out of date", since)
+            Unknown.with_reason("this manager's copy of the state may be out of date", since)
         })
     }
 
@@ -82,10 +83,8 @@ impl<'a> StatusEvaluator<'a> {
             && status.state == NodeState::Ready
             && seen.node(node.id).is_none()
         {
-            return HealthState::Unknown.with_reason(
-                "its agent has not connected to the new leader yet",
-                seen.leader_since(),
-            );
+            let reason = "its agent has not connected to the new leader yet";
+            return Unknown.with_reason(reason, seen.leader_since());
         }
         let network = status
             .description
@@ -97,21 +96,21 @@ impl<'a> StatusEvaluator<'a> {
                     .reason
                     .as_ref()
                     .map(|reason| text::reason(self.state, reason));
-                HealthState::Down.with_reason(reason.unwrap_or_default(), since)
+                Down.with_reason(reason.unwrap_or_default(), since)
             }
             (NodeState::Unknown, ..) if node.plan.keys.agent.is_some() => {
-                HealthState::Unknown.with_reason("its agent has not connected yet", since)
+                Unknown.with_reason("its agent has not connected yet", since)
             }
-            (_, Some(path), _) => HealthState::Degraded.with_reason(
+            (_, Some(path), _) => Degraded.with_reason(
                 format!("the disk containing {path} is full, so the node accepts no new tasks"),
                 since,
             ),
             (_, _, Some(problem)) => {
-                HealthState::Degraded.with_reason(format!("its tasks may be unreachable: {problem}"), since)
+                Degraded.with_reason(format!("its tasks may be unreachable: {problem}"), since)
             }
             _ => match node.plan.removing_since {
-                Some(since) => HealthState::Updating.with_reason("it is being removed", since),
-                None => HealthState::Healthy.with_reason("", since),
+                Some(since) => Updating.with_reason("it is being removed", since),
+                None => Healthy.with_reason("", since),
             },
         })
     }
@@ -125,26 +124,18 @@ impl<'a> StatusEvaluator<'a> {
             .iter()
             .map(|service| (&service.name, self.service(service).health.health))
             .collect();
-        let all_down = all.iter().all(|(_, health)| health.state == HealthState::Down);
-        self.confirmed(
-            match all
-                .into_iter()
-                .max_by_key(|(_, health)| (health.state, health.since))
-            {
-                None => HealthState::Healthy.with_reason("", stack.meta.updated_at),
-                Some((_, worst)) if worst.state == HealthState::Healthy => {
-                    HealthState::Healthy.with_reason("", worst.since)
-                }
-                Some((name, worst)) => {
-                    let state = if all_down {
-                        worst.state
-                    } else {
-                        worst.state.min(HealthState::Degraded)
-                    };
-                    state.with_reason(format!("service {name} is {worst}"), worst.since)
-                }
-            },
-        )
+        let all_down = all.iter().all(|(_, health)| health.state == Down);
+        let worst = all
+            .into_iter()
+            .max_by_key(|(_, health)| (health.state, health.since));
+        self.confirmed(match worst {
+            None => Healthy.with_reason("", stack.meta.updated_at),
+            Some((_, worst)) if worst.state == Healthy => Healthy.with_reason("", worst.since),
+            Some((name, worst)) => {
+                let state = if all_down { Down } else { worst.state.min(Degraded) };
+                state.with_reason(format!("service {name} is {worst}"), worst.since)
+            }
+        })
     }
 }
 

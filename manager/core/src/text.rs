@@ -1,7 +1,13 @@
 //! Formatting for operator-facing text: names instead of ids, durations, and shell quoting.
 
-use shoal_proto::id::{NodeId, TaskId};
-use shoal_proto::object::reason::Reason;
+use std::fmt::Display;
+
+use shoal_proto::id::{NodeId, ServiceId};
+pub(crate) use shoal_proto::object::reason::short_id;
+use shoal_proto::object::reason::{Obstacle, Reason};
+use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::task::Task;
+use shoal_proto::object::update::RolloutDirection;
 use shoal_proto::object::{Actor, Cause};
 use shoal_proto::time::Timestamp;
 
@@ -21,26 +27,84 @@ pub(crate) fn node_for_command(state: &State, id: NodeId) -> String {
     if same > 1 { id.to_string() } else { name }
 }
 
-/// Returns the suffix of a task id that tables display.
-pub(crate) fn short_id(id: TaskId) -> String {
-    id.text()[13..].to_owned()
+/// Returns a service's name, or its id if the service was deleted.
+pub(crate) fn service_name(state: &State, id: ServiceId) -> String {
+    let service = state.service(id);
+    service.map_or_else(|| id.to_string(), |service| service.name.clone())
 }
 
-/// Formats a reason with node names instead of ids.
+/// Returns `web.1`, or `web.HOST` for a global service.
+pub(crate) fn slot_name(state: &State, service: ServiceId, slot: SlotKey) -> String {
+    let service = service_name(state, service);
+    match slot {
+        SlotKey::Number(number) => format!("{service}.{number}"),
+        SlotKey::Node(node) => format!("{service}.{}", node_name(state, node)),
+    }
+}
+
+/// Returns a task's display name, which is the name of its slot.
+pub(crate) fn task_name(state: &State, task: &Task) -> String {
+    slot_name(state, task.plan.service, task.plan.slot)
+}
+
+/// Formats a reason with the names of nodes, and of tasks that hold a port or a resource, instead of ids.
 pub(crate) fn reason(state: &State, reason: &Reason) -> String {
-    reason.describe(|id| Some(node_name(state, id)))
+    let text = reason.describe(|id| Some(node_name(state, id)));
+    let Reason::NoSuitableNode(obstacles) = reason else {
+        return text;
+    };
+    let holders = obstacles.iter().filter_map(|(obstacle, _)| match obstacle {
+        Obstacle::HostPort { holder, .. } | Obstacle::NamedResource { holder, .. } => state.task((*holder)?),
+        _ => None,
+    });
+    holders.fold(text, |text, task| {
+        text.replace(&short_id(task.id), &task_name(state, task))
+    })
 }
 
-/// Formats an action and its actor, such as `stack deploy shop by ann`.
-pub(crate) fn cause(cause: &Cause) -> String {
-    let action = cause.action.as_str();
-    let by = match &cause.actor {
-        Actor::Leader => String::new(),
-        Actor::Operator(name) => format!("by {name}"),
-        Actor::Node(id) => format!("by node {id}"),
+/// Formats `: REASON` for the end of a sentence. Empty if there is no reason.
+pub(crate) fn because(state: &State, cause: Option<&Reason>) -> String {
+    cause.map_or_else(String::new, |cause| format!(": {}", reason(state, cause)))
+}
+
+/// Formats an action and its actor, such as `stack deploy shop by ann`. Returns `None` if both are empty.
+pub(crate) fn cause(state: &State, cause: &Cause) -> Option<String> {
+    let text = match &cause.actor {
+        Actor::Leader => cause.action.clone(),
+        Actor::Operator(name) => format!("{} by {name}", cause.action),
+        Actor::Node(id) => format!("{} by node {}", cause.action, node_name(state, *id)),
     };
-    let parts = [action, &by].into_iter().filter(|word| !word.is_empty());
-    parts.collect::<Vec<_>>().join(" ")
+    (!text.is_empty()).then(|| text.trim_start().to_owned())
+}
+
+/// Returns the noun for a rollout.
+pub(crate) const fn rollout_kind(direction: RolloutDirection) -> &'static str {
+    match direction {
+        RolloutDirection::Update => "update",
+        RolloutDirection::Rollback => "rollback",
+    }
+}
+
+/// Formats a number with a noun that has a regular plural: `1 task` or `2 tasks`.
+pub(crate) fn count(number: impl Display, noun: &str) -> String {
+    match number.to_string().as_str() {
+        "1" => format!("1 {noun}"),
+        number => format!("{number} {noun}s"),
+    }
+}
+
+/// Joins items as `a, b and c`.
+pub(crate) fn list(items: &[String]) -> String {
+    match items {
+        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        _ => items.concat(),
+    }
+}
+
+/// Formats `volume a` or `volumes a and b`.
+pub(crate) fn volumes(names: &[String]) -> String {
+    let noun = if names.len() == 1 { "volume" } else { "volumes" };
+    format!("{noun} {}", list(names))
 }
 
 /// Formats the time elapsed since `at`.
@@ -71,7 +135,15 @@ pub(crate) fn shell_quote(word: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{duration, shell_quote};
+    use super::{count, duration, shell_quote, volumes};
+
+    #[test]
+    fn nouns_agree_with_their_number() {
+        assert_eq!([count(1, "task"), count(0, "task")], ["1 task", "0 tasks"]);
+        let names = ["a", "b", "c"].map(str::to_owned);
+        assert_eq!(volumes(&names[..1]), "volume a");
+        assert_eq!(volumes(&names), "volumes a, b and c");
+    }
 
     #[test]
     fn formats_durations_in_one_unit() {

@@ -5,42 +5,36 @@ use shoal_proto::id::NodeId;
 use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::task::Task;
 
-use super::fix::Fix;
 use super::placement::PlacementQuery;
 use super::remedy::{NodeEdit, Remedy};
 use super::resource::RESOURCE_KINDS;
-use super::{ExplainContext, Explanation, Issue, LISTED_MAX, TimelineEntry, generic, task};
+use super::{ExplainContext, Explanation, Fix, Issue, LISTED_MAX, generic, task, timeline};
 use crate::orchestrator::slot::is_unfinished;
 use crate::scheduler::needs_node;
 use crate::text;
 
-impl<'a> ExplainContext<'a> {
+impl ExplainContext<'_> {
     /// Explains a node. Returns `None` if it does not exist.
     #[must_use]
     pub fn explain_node(&self, id: NodeId) -> Option<Explanation> {
-        let node: &'a Node = self.state.node(id)?;
+        let node = self.state.node(id)?;
         let mut explanation = Explanation {
             name: node.name().into_owned(),
             summary: summary(self, node),
             facts: facts(self, node),
             fixes: fixes(self, node),
+            causes: timeline::of_node(self, node),
             ..Explanation::default()
         };
-        for task in self.state.tasks_on_node(id).filter(|task| is_unfinished(task)) {
-            explanation.issues.extend(stuck_task_issue(self, node, task));
-        }
-        let waiting = self.state.tasks().filter(|task| needs_node(task));
-        for task in waiting.take(LISTED_MAX) {
-            explanation.issues.extend(rejected_task_issue(self, id, task));
-        }
-        let omitted = explanation.issues.len().saturating_sub(LISTED_MAX);
-        if omitted > 0 {
-            explanation
-                .facts
-                .push(format!("{omitted} more affected tasks are not shown"));
-            explanation.issues.truncate(LISTED_MAX);
-        }
-        explanation.causes.extend(timeline(node));
+        let stuck = self.state.tasks_on_node(id).filter(|task| is_stuck(node, task));
+        let stuck = stuck.map(|task| task::issue(self, task));
+        let pending = self
+            .state
+            .tasks()
+            .filter(|task| needs_node(task))
+            .take(LISTED_MAX);
+        let rejected = pending.filter_map(|task| rejected_task_issue(self, id, task));
+        explanation.set_issues(stuck.chain(rejected).collect());
         Some(explanation)
     }
 }
@@ -48,42 +42,38 @@ impl<'a> ExplainContext<'a> {
 fn summary(ctx: &ExplainContext<'_>, node: &Node) -> String {
     let status = &node.status;
     let since = text::since(ctx.now, status.since);
-    let reason = status
-        .reason
-        .as_ref()
-        .map(|reason| format!(": {}", text::reason(ctx.state, reason)));
-    let reason = reason.unwrap_or_default();
+    let reason = text::because(ctx.state, status.reason.as_ref());
     let availability = match (node.plan.removing_since, node.plan.availability) {
-        (Some(at), _) => format!("removal started {} ago", text::since(ctx.now, at)),
-        (None, Availability::Active) => "accepts tasks".to_owned(),
-        (None, Availability::Pause) => "paused: keeps its tasks and accepts no new ones".to_owned(),
-        (None, Availability::Drain) => "drained: its tasks move elsewhere".to_owned(),
+        (Some(at), _) => format!("its removal started {} ago", text::since(ctx.now, at)),
+        (None, Availability::Active) => "it accepts tasks".to_owned(),
+        (None, Availability::Pause) => "it is paused, so it keeps its tasks but gets no new ones".to_owned(),
+        (None, Availability::Drain) => "it is drained, so its tasks move elsewhere".to_owned(),
     };
     if status.description.is_none() {
         return "its agent has never connected, so it accepts no tasks".to_owned();
     }
     match status.state {
-        NodeState::Ready => format!("ready for {since}, {availability}"),
+        NodeState::Ready => format!("ready for {since}; {availability}"),
         state if node.plan.availability == Availability::Active => format!("{state} for {since}{reason}"),
         state => format!("{state} for {since}{reason}; {availability}"),
     }
 }
 
 fn facts(ctx: &ExplainContext<'_>, node: &Node) -> Vec<String> {
-    let mut facts = Vec::new();
-    let tasks: Vec<&std::sync::Arc<Task>> = ctx
+    let (mut assigned, mut stopping) = (0, 0);
+    for task in ctx
         .state
         .tasks_on_node(node.id)
         .filter(|task| is_unfinished(task))
-        .collect();
-    let leaving = tasks
-        .iter()
-        .filter(|task| !task.plan.desired.wants_to_run())
-        .count();
-    facts.push(match leaving {
-        0 => format!("{} tasks assigned", tasks.len()),
-        leaving => format!("{} tasks assigned, {leaving} of them stopping", tasks.len()),
-    });
+    {
+        assigned += 1;
+        stopping += usize::from(!task.plan.desired.wants_to_run());
+    }
+    let assigned = text::count(assigned, "assigned task");
+    let mut facts = vec![match stopping {
+        0 => format!("it has {assigned}"),
+        _ => format!("it has {assigned}, of which {stopping} should stop"),
+    }];
     if let Some(view) = ctx.nodes.get(node.id) {
         let (free, capacity) = (view.free(None), view.capacity());
         let amounts = RESOURCE_KINDS.into_iter().filter(|kind| kind.get(&capacity) > 0);
@@ -95,92 +85,46 @@ fn facts(ctx: &ExplainContext<'_>, node: &Node) -> Vec<String> {
             .collect();
         amounts.extend(generic::free_summary(view));
         if !amounts.is_empty() {
-            facts.push(format!("not reserved: {}", amounts.join(", ")));
+            facts.push(format!("its unreserved capacity is {}", text::list(&amounts)));
         }
     }
-    let volumes: Vec<&str> = ctx
-        .state
-        .volumes_on_node(node.id)
-        .map(|volume| volume.name.as_str())
-        .take(LISTED_MAX)
-        .collect();
-    if !volumes.is_empty() {
-        facts.push(format!("holds the data of volumes {}", volumes.join(", ")));
+    let volumes = ctx.state.volumes_on_node(node.id).take(LISTED_MAX);
+    let names: Vec<String> = volumes.map(|volume| volume.name.clone()).collect();
+    if !names.is_empty() {
+        facts.push(format!("it holds the data of {}", text::volumes(&names)));
     }
     facts
 }
 
-/// Returns an issue for a task that should leave the node or is waiting for it to recover.
-fn stuck_task_issue(ctx: &ExplainContext<'_>, node: &Node, task: &Task) -> Option<Issue> {
-    let lost = node.status.state != NodeState::Ready && task.plan.desired.wants_to_run();
+/// Returns whether a task should leave its node, or is waiting for the node to recover or for another reason.
+fn is_stuck(node: &Node, task: &Task) -> bool {
+    let awaits_node = node.status.state != NodeState::Ready && task.plan.desired.wants_to_run();
     let should_leave = node.plan.availability == Availability::Drain || node.plan.removing_since.is_some();
-    let reason = match &task.plan.pending {
-        Some(_) => task::status_line(ctx, task),
-        None if lost => "waiting for the node to return".to_owned(),
-        None if should_leave => task::status_line(ctx, task),
-        None => return None,
-    };
-    Some(Issue {
-        name: ctx.task_name(task),
-        task: Some(task.id),
-        node: Some(node.id),
-        status: task.status.state.to_string(),
-        reason,
-    })
+    is_unfinished(task) && (awaits_node || should_leave || task.plan.pending.is_some())
 }
 
 /// Returns an issue for a pending task that this node rejects.
-fn rejected_task_issue<'a>(ctx: &ExplainContext<'a>, id: NodeId, task: &'a Task) -> Option<Issue> {
+fn rejected_task_issue(ctx: &ExplainContext<'_>, id: NodeId, task: &Task) -> Option<Issue> {
     let query = PlacementQuery::of(ctx, task)?;
-    let result = query.node_result(ctx, id)?;
-    if result.obstacles.is_empty() {
-        return None;
-    }
-    Some(Issue {
-        name: ctx.task_name(task),
-        task: Some(task.id),
-        node: None,
-        status: task.status.state.to_string(),
-        reason: format!("pending; cannot run on this node: {}", result.messages.join("; ")),
+    let view = query.candidate_nodes().find(|view| view.id() == id)?;
+    let messages = query.node_result(view).messages;
+    (!messages.is_empty()).then(|| Issue {
+        reason: format!("it cannot run here: {}", messages.join("; ")),
+        ..task::issue(ctx, task)
     })
 }
 
 fn fixes(ctx: &ExplainContext<'_>, node: &Node) -> Vec<Fix> {
-    let mut changes = Vec::new();
+    let mut fixes = Vec::new();
     if node.status.state != NodeState::Ready && node.status.description.is_some() {
-        changes.push(Remedy::RecoverNode(node.id));
+        fixes.push(Fix::of_node(ctx, Remedy::RecoverNode(node.id)));
     }
     if node.plan.availability != Availability::Active && node.plan.removing_since.is_none() {
-        changes.push(Remedy::Node(NodeEdit {
-            availability: Some(Availability::Active),
-            ..NodeEdit::empty(node.id)
-        }));
+        let edit = NodeEdit {
+            activate: true,
+            ..NodeEdit::default()
+        };
+        fixes.push(Fix::of_node(ctx, Remedy::Node(node.id, edit)));
     }
-    changes
-        .into_iter()
-        .map(|change| Fix::of_node(ctx, change))
-        .collect()
-}
-
-/// Returns the node's timeline: when it joined, the last change to its plan, and when it stopped being ready.
-fn timeline(node: &Node) -> Vec<TimelineEntry> {
-    let mut all = vec![TimelineEntry {
-        at: node.meta.created_at,
-        description: "joined".to_owned(),
-    }];
-    let origin = text::cause(&node.meta.cause);
-    if node.meta.version > 1 && !origin.is_empty() {
-        all.push(TimelineEntry {
-            at: node.meta.updated_at,
-            description: format!("last updated: {origin}"),
-        });
-    }
-    if node.status.state != NodeState::Ready {
-        all.push(TimelineEntry {
-            at: node.status.since,
-            description: format!("is {}", node.status.state),
-        });
-    }
-    all.sort();
-    all
+    fixes
 }

@@ -1,67 +1,56 @@
-//! The individual changes that can unblock a pending task, with their descriptions and CLI commands. The
-//! `fix` module selects among them.
+//! Suggested fixes and the changes that they consist of, with their descriptions and CLI commands. The `fix`
+//! module selects the changes that unblock a pending task.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
-use shoal_proto::object::node::Availability;
+use shoal_proto::object::node::{Availability, NodePlan};
 use shoal_proto::object::reason::Obstacle;
 use shoal_proto::object::service::{Platform, TaskTemplate};
 use shoal_proto::spec::generic::{GenericResources, Quantity};
 use shoal_proto::spec::resources::Resources;
 
-use super::resource::{RESOURCE_KINDS, ResourceKind};
+use super::resource::{RESOURCE_KINDS, ResourceKind, format_amounts};
 use super::{ExplainContext, generic};
-use crate::text;
+use crate::text::{self, shell_quote};
+
+/// A set of changes that resolves a problem.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Fix {
+    /// The changes, which must all be made. Empty for a fix that moves, restores or discards volumes.
+    pub changes: Vec<Remedy>,
+    /// A description for the operator.
+    pub description: String,
+    /// The CLI commands for those changes that have one.
+    pub commands: Vec<String>,
+}
 
 /// One suggested change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Remedy {
     /// Change a node's availability or labels.
-    Node(NodeEdit),
-    /// Change the service's template.
-    Service(ServiceEdit),
+    Node(NodeId, NodeEdit),
+    /// Change a service's template.
+    Service(ServiceId, ServiceEdit),
     /// Recover a node that is down.
     RecoverNode(NodeId),
-    /// Free CPU, memory or PIDs on a node.
-    FreeCapacity {
-        /// The node that lacks capacity.
-        node: NodeId,
-        /// The amounts to free.
-        missing: Resources,
-    },
-    /// Free host ports that other tasks hold.
-    FreePorts {
-        /// The node on which the ports are taken.
-        node: NodeId,
-        /// Each port and the task that holds it.
-        taken: Vec<(u16, TaskId)>,
-    },
-    /// Free generic resources that other tasks hold.
-    FreeGenericResources {
-        /// The node that has the resources.
-        node: NodeId,
-        /// Each shortage and the tasks that hold the resource.
-        held: Vec<(Obstacle, Vec<TaskId>)>,
-    },
-    /// Install missing plugins on a node.
-    InstallPlugins {
-        /// The node that lacks the plugins.
-        node: NodeId,
-        /// The plugins, as `kind/name`.
-        names: Vec<String>,
-    },
+    /// Free these amounts of CPU, memory or PIDs on a node.
+    FreeCapacity(NodeId, Resources),
+    /// Free a host port that a task holds on a node.
+    FreePort(NodeId, u16, TaskId),
+    /// Resolve a node's shortage of a generic resource by stopping the tasks that hold the resource.
+    FreeGenericResource(NodeId, Obstacle, Vec<TaskId>),
+    /// Install a plugin, given as `kind/name`, on a node.
+    InstallPlugin(NodeId, String),
     /// Add a node to the cluster.
     NewNode(SuggestedNode),
 }
 
 /// A suggested change to a node's plan.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeEdit {
-    /// The node to change.
-    pub node: NodeId,
-    /// The new availability, if it changes.
-    pub availability: Option<Availability>,
+    /// Whether to set the availability to active.
+    pub activate: bool,
     /// Labels to set.
     pub labels_add: BTreeMap<String, String>,
     /// Labels to remove.
@@ -69,10 +58,8 @@ pub struct NodeEdit {
 }
 
 /// A suggested change to a service's template.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServiceEdit {
-    /// The service to change.
-    pub service: ServiceId,
     /// Constraints to remove, spelled as in the spec.
     pub constraints_rm: Vec<String>,
     /// The new reservations, if they change.
@@ -81,8 +68,8 @@ pub struct ServiceEdit {
     pub max_replicas: Option<u64>,
     /// The new `max_skew`, if it changes.
     pub max_skew: Option<u64>,
-    /// Additional platforms that the image must support.
-    pub platforms_add: Vec<Platform>,
+    /// An additional platform that the image must support.
+    pub platform: Option<Platform>,
     /// The new count to request of each generic resource kind.
     pub generic_resources: BTreeMap<String, u64>,
 }
@@ -100,92 +87,142 @@ pub struct SuggestedNode {
     pub generic_resources: GenericResources,
 }
 
-impl NodeEdit {
-    /// Creates an edit with no changes.
-    #[must_use]
-    pub const fn empty(node: NodeId) -> Self {
+/// The operator's instructions for one change.
+#[derive(Debug)]
+struct Instructions {
+    /// Imperative clauses, such as `raise max_skew of web to 2`.
+    steps: Vec<String>,
+    /// The command that performs all steps, if there is one.
+    command: Option<String>,
+}
+
+impl Instructions {
+    /// Starts instructions whose steps are flags of `command`.
+    fn for_command(command: &str) -> Self {
         Self {
-            node,
-            availability: None,
-            labels_add: BTreeMap::new(),
-            labels_rm: BTreeSet::new(),
+            steps: Vec::new(),
+            command: Some(command.to_owned()),
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        *self == Self::empty(self.node)
+    /// Adds a step and its flag. A step without a flag leaves the instructions without a command.
+    fn add(&mut self, step: String, flag: Option<String>) {
+        self.steps.push(step);
+        self.add_argument(flag);
     }
 
+    fn add_argument(&mut self, argument: Option<String>) {
+        let both = self.command.take().zip(argument);
+        self.command = both.map(|(command, argument)| format!("{command} {argument}"));
+    }
+}
+
+impl Fix {
+    /// Describes a change that is independent of any service's template.
+    pub(super) fn of_node(ctx: &ExplainContext<'_>, change: Remedy) -> Self {
+        Self::of(ctx, &TaskTemplate::default(), vec![change])
+    }
+
+    /// Describes changes, given the service's template before them.
+    pub(super) fn of(ctx: &ExplainContext<'_>, template: &TaskTemplate, changes: Vec<Remedy>) -> Self {
+        let (mut steps, mut commands) = (Vec::new(), Vec::new());
+        for change in &changes {
+            let instructions = change.instructions(ctx, template);
+            steps.extend(instructions.steps);
+            commands.extend(instructions.command);
+        }
+        Self {
+            changes,
+            description: text::list(&steps),
+            commands,
+        }
+    }
+}
+
+impl Remedy {
+    fn instructions(&self, ctx: &ExplainContext<'_>, template: &TaskTemplate) -> Instructions {
+        let name = |node: &NodeId| ctx.node_name(*node);
+        let mut command = None;
+        let step = match self {
+            Self::Node(node, edit) => return edit.instructions(ctx, *node),
+            Self::Service(id, edit) => {
+                return edit.instructions(text::service_name(ctx.state, *id), template);
+            }
+            Self::RecoverNode(node) => {
+                format!(
+                    "bring node {} back (check its host, shoal-agent and Docker Engine)",
+                    name(node)
+                )
+            }
+            Self::FreeCapacity(node, amounts) => {
+                format!(
+                    "free {} on node {}",
+                    text::list(&format_amounts(amounts)),
+                    name(node)
+                )
+            }
+            Self::FreePort(node, port, holder) => {
+                let holder = ctx.task_names(&[*holder]);
+                format!("free host port {port} on node {} (used by {holder})", name(node))
+            }
+            Self::FreeGenericResource(node, shortage, holders) => {
+                let (amount, holders) = (format_shortage(shortage), ctx.task_names(holders));
+                format!("free {amount} on node {} (held by {holders})", name(node))
+            }
+            Self::InstallPlugin(node, plugin) => {
+                format!("install the plugin {plugin} on node {}", name(node))
+            }
+            Self::NewNode(suggested) => {
+                command = Some("shoal cluster join-token worker".to_owned());
+                suggested.describe()
+            }
+        };
+        let steps = vec![step];
+        Instructions { steps, command }
+    }
+}
+
+impl NodeEdit {
     /// Applies the edit to a copy of the node's plan.
-    pub fn apply(&self, plan: &mut shoal_proto::object::node::NodePlan) {
-        plan.availability = self.availability.unwrap_or(plan.availability);
+    pub fn apply(&self, plan: &mut NodePlan) {
+        if self.activate {
+            plan.availability = Availability::Active;
+        }
         plan.labels.extend(self.labels_add.clone());
         plan.labels.retain(|name, _| !self.labels_rm.contains(name));
     }
 
-    fn describe(&self, ctx: &ExplainContext<'_>) -> String {
-        let name = ctx.node_name(self.node);
-        let add = self
-            .labels_add
-            .iter()
-            .map(|(key, value)| format!("label node {name} {key}={value}"));
-        let rm = self
-            .labels_rm
-            .iter()
-            .map(|key| format!("remove the label {key} from node {name}"));
-        let activate = self.availability.map(|to| match ctx.state.node(self.node) {
-            Some(node) => format!("set node {name} to {to} (currently {})", node.plan.availability),
-            None => format!("set node {name} to {to}"),
-        });
-        activate
-            .into_iter()
-            .chain(add)
-            .chain(rm)
-            .collect::<Vec<_>>()
-            .join(", ")
-    }
-
-    fn command(&self, ctx: &ExplainContext<'_>) -> String {
-        let mut line = "shoal node update".to_owned();
-        if let Some(to) = self.availability {
-            line += &format!(" --availability {to}");
+    fn instructions(&self, ctx: &ExplainContext<'_>, id: NodeId) -> Instructions {
+        let name = ctx.node_name(id);
+        let mut all = Instructions::for_command("shoal node update");
+        if let Some(node) = ctx.state.node(id).filter(|_| self.activate) {
+            let step = format!(
+                "change the availability of node {name} from {} to active",
+                node.plan.availability
+            );
+            all.add(step, Some("--availability active".to_owned()));
         }
         for (key, value) in &self.labels_add {
-            line += &format!(" --label-add {}", text::shell_quote(&format!("{key}={value}")));
+            let flag = format!("--label-add {}", shell_quote(&format!("{key}={value}")));
+            all.add(format!("set the label {key}={value} on node {name}"), Some(flag));
         }
         for key in &self.labels_rm {
-            line += &format!(" --label-rm {}", text::shell_quote(key));
+            let flag = format!("--label-rm {}", shell_quote(key));
+            all.add(format!("remove the label {key} from node {name}"), Some(flag));
         }
-        format!("{line} {}", text::node_for_command(ctx.state, self.node))
+        all.add_argument(Some(text::node_for_command(ctx.state, id)));
+        all
     }
 }
 
 impl ServiceEdit {
-    /// Creates an edit with no changes.
-    #[must_use]
-    pub const fn empty(service: ServiceId) -> Self {
-        Self {
-            service,
-            constraints_rm: Vec::new(),
-            reservations: None,
-            max_replicas: None,
-            max_skew: None,
-            platforms_add: Vec::new(),
-            generic_resources: BTreeMap::new(),
-        }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        *self == Self::empty(self.service)
-    }
-
     /// Applies the edit to a copy of the service's template.
     pub fn apply(&self, template: &mut TaskTemplate) {
         let placement = &mut template.placement;
         placement
             .constraints
             .retain(|text| !self.constraints_rm.contains(text));
-        placement.platforms.extend(self.platforms_add.iter().cloned());
+        placement.platforms.extend(self.platform.clone());
         placement.max_replicas_per_node = self.max_replicas.unwrap_or(placement.max_replicas_per_node);
         placement.max_skew = self.max_skew.unwrap_or(placement.max_skew);
         let current = &mut template.resources.reservations;
@@ -197,183 +234,75 @@ impl ServiceEdit {
         }
     }
 
-    /// Returns the kind, old amount and new amount of each reservation that changes.
-    fn changed_reservations(&self, before: &Resources) -> Vec<(ResourceKind, u64, u64)> {
-        let Some(after) = self.reservations else {
-            return Vec::new();
-        };
-        let both = RESOURCE_KINDS
+    fn instructions(&self, name: String, template: &TaskTemplate) -> Instructions {
+        let mut all = Instructions::for_command("shoal service update");
+        let old = template.resources.reservations;
+        let new = self.reservations.unwrap_or(old);
+        for kind in RESOURCE_KINDS
             .into_iter()
-            .map(|resource| (resource, resource.get(before), resource.get(&after)));
-        both.filter(|(_, before, after)| before != after).collect()
-    }
-
-    fn describe(&self, ctx: &ExplainContext<'_>, template: &TaskTemplate) -> String {
-        let mut all: Vec<String> = Vec::new();
-        for (resource, before, after) in self.changed_reservations(&template.resources.reservations) {
-            let (before, after) = (resource.format(before), resource.format(after));
-            all.push(format!("reserve {after} {resource} instead of {before}"));
-        }
-        for (kind, count) in &self.generic_resources {
-            let before = template
-                .generic
-                .get(kind)
-                .map(|request| request.quantity.to_string());
-            let before = before.unwrap_or_default();
-            all.push(format!("request {count} {kind} instead of {before}"));
-        }
-        all.extend(
-            self.constraints_rm
-                .iter()
-                .map(|text| format!("remove the constraint {text}")),
-        );
-        all.extend(
-            self.max_replicas
-                .map(|to| format!("raise max_replicas_per_node to {to}")),
-        );
-        all.extend(self.max_skew.map(|to| format!("raise max_skew to {to}")));
-        for platform in &self.platforms_add {
-            all.push(format!(
-                "use an image that is available for {}/{}",
-                platform.os, platform.arch
-            ));
-        }
-        let service = ctx.state.service(self.service);
-        let name = service.map_or_else(|| self.service.to_string(), |service| service.name.clone());
-        format!("service {name}: {}", all.join(", "))
-    }
-
-    /// Returns the `shoal service update` command, or `None` if part of the edit has no flag.
-    fn command(&self, ctx: &ExplainContext<'_>, template: &TaskTemplate) -> Option<String> {
-        let mut line = "shoal service update".to_owned();
-        for (resource, _, after) in self.changed_reservations(&template.resources.reservations) {
-            line += &match resource {
-                ResourceKind::Cpus => format!(" --reserve-cpu {}", resource.format(after)),
-                ResourceKind::Memory if after.is_multiple_of(1 << 20) => {
-                    format!(" --reserve-memory {}m", after >> 20)
+            .filter(|kind| kind.get(&old) != kind.get(&new))
+        {
+            let (before, after) = (kind.format(kind.get(&old)), kind.format(kind.get(&new)));
+            let flag = match (kind, new.memory_bytes) {
+                (ResourceKind::Cpus, _) => Some(format!("--reserve-cpu {after}")),
+                (ResourceKind::Memory, bytes) if bytes.is_multiple_of(1 << 20) => {
+                    Some(format!("--reserve-memory {}m", bytes >> 20))
                 }
-                ResourceKind::Memory => format!(" --reserve-memory {after}"),
-                ResourceKind::Pids => return None,
+                (ResourceKind::Memory, bytes) => Some(format!("--reserve-memory {bytes}")),
+                (ResourceKind::Pids, _) => None,
             };
+            all.add(
+                format!("reserve {after} {kind} for {name} instead of {before}"),
+                flag,
+            );
         }
-        for (kind, count) in &self.generic_resources {
-            line += &format!(" --generic-resource-add {kind}={count}");
+        for (kind, request) in &template.generic {
+            if let Some(count) = self.generic_resources.get(kind) {
+                let step = format!(
+                    "request {count} {kind} for {name} instead of {}",
+                    request.quantity
+                );
+                all.add(step, Some(format!("--generic-resource-add {kind}={count}")));
+            }
         }
         for text in &self.constraints_rm {
-            line += &format!(" --constraint-rm {}", text::shell_quote(text));
+            let flag = format!("--constraint-rm {}", shell_quote(text));
+            all.add(format!("remove the constraint {text} from {name}"), Some(flag));
         }
         if let Some(to) = self.max_replicas {
-            line += &format!(" --replicas-max-per-node {to}");
+            let flag = format!("--replicas-max-per-node {to}");
+            all.add(
+                format!("raise max_replicas_per_node of {name} to {to}"),
+                Some(flag),
+            );
         }
         if let Some(to) = self.max_skew {
-            line += &format!(" --max-skew {to}");
+            let flag = format!("--max-skew {to}");
+            all.add(format!("raise max_skew of {name} to {to}"), Some(flag));
         }
-        let name = &ctx.state.service(self.service)?.name;
-        self.platforms_add.is_empty().then(|| format!("{line} {name}"))
+        if let Some(Platform { os, arch }) = &self.platform {
+            all.add(format!("give {name} an image that supports {os}/{arch}"), None);
+        }
+        all.add_argument(Some(name));
+        all
     }
 }
 
 impl SuggestedNode {
     fn describe(&self) -> String {
-        let mut needs: Vec<String> = Vec::new();
-        if let Some(platform) = &self.platform {
-            needs.push(format!("platform {}/{}", platform.os, platform.arch));
+        let mut needs = format_amounts(&self.resources);
+        for (kind, amount) in &self.generic_resources {
+            needs.push(generic::format_amount(kind, amount));
         }
-        for resource in RESOURCE_KINDS
-            .into_iter()
-            .filter(|resource| resource.get(&self.resources) > 0)
-        {
-            needs.push(format!(
-                "{} {resource}",
-                resource.format(resource.get(&self.resources))
-            ));
+        if let Some(Platform { os, arch }) = &self.platform {
+            needs.push(format!("the platform {os}/{arch}"));
         }
-        needs.extend(
-            self.generic_resources
-                .iter()
-                .map(|(kind, amount)| generic::format_amount(kind, amount)),
-        );
-        needs.extend(
-            self.labels
-                .iter()
-                .map(|(key, value)| format!("label {key}={value}")),
-        );
+        for (key, value) in &self.labels {
+            needs.push(format!("the label {key}={value}"));
+        }
         match needs.as_slice() {
             [] => "add a node".to_owned(),
-            needs => format!("add a node with {}", needs.join(", ")),
-        }
-    }
-}
-
-impl Remedy {
-    /// Describes the change for the operator.
-    #[must_use]
-    pub fn describe(&self, ctx: &ExplainContext<'_>, template: &TaskTemplate) -> String {
-        match self {
-            Self::Node(edit) => edit.describe(ctx),
-            Self::Service(edit) => edit.describe(ctx, template),
-            Self::RecoverNode(id) => {
-                let name = ctx.node_name(*id);
-                let state = ctx.state.node(*id).map(|node| node.status.state);
-                let state = state.map(|state| format!(" (it is {state})")).unwrap_or_default();
-                format!("bring node {name} back{state}: check its host, shoal-agent and Docker Engine")
-            }
-            Self::FreeCapacity { node, missing } => {
-                let short = RESOURCE_KINDS
-                    .into_iter()
-                    .filter(|resource| resource.get(missing) > 0);
-                let short: Vec<String> = short
-                    .map(|resource| format!("{} {resource}", resource.format(resource.get(missing))))
-                    .collect();
-                format!("free {} on node {}", short.join(" and "), ctx.node_name(*node))
-            }
-            Self::FreePorts { node, taken } => {
-                let holder = |id: &TaskId| {
-                    ctx.task(*id)
-                        .map_or_else(|| id.to_string(), |task| ctx.task_name(task))
-                };
-                let taken: Vec<String> = taken
-                    .iter()
-                    .map(|(port, id)| format!("host port {port} (used by {})", holder(id)))
-                    .collect();
-                format!("free on node {}: {}", ctx.node_name(*node), taken.join(", "))
-            }
-            Self::FreeGenericResources { node, held } => {
-                let held: Vec<String> = held
-                    .iter()
-                    .map(|(resource, holders)| {
-                        format!(
-                            "{}, held by {}",
-                            format_shortage(resource),
-                            generic::task_names(ctx, holders)
-                        )
-                    })
-                    .collect();
-                format!("free on node {}: {}", ctx.node_name(*node), held.join("; "))
-            }
-            Self::InstallPlugins { node, names } => {
-                format!(
-                    "on the host of node {}, install plugin {}",
-                    ctx.node_name(*node),
-                    names.join(", ")
-                )
-            }
-            Self::NewNode(suggested) => suggested.describe(),
-        }
-    }
-
-    /// Returns the CLI command for the change, if there is one.
-    #[must_use]
-    pub fn command(&self, ctx: &ExplainContext<'_>, template: &TaskTemplate) -> Option<String> {
-        match self {
-            Self::Node(edit) => Some(edit.command(ctx)),
-            Self::Service(edit) => edit.command(ctx, template),
-            Self::NewNode(_) => Some("shoal cluster join-token worker".to_owned()),
-            Self::RecoverNode(_)
-            | Self::FreeCapacity { .. }
-            | Self::FreePorts { .. }
-            | Self::FreeGenericResources { .. }
-            | Self::InstallPlugins { .. } => None,
+            needs => format!("add a node with {}", text::list(needs)),
         }
     }
 }

@@ -90,7 +90,7 @@ impl fmt::Display for Shortfall {
         let show = |number| self.kind.format(number);
         write!(
             f,
-            "needs {} {}, has {} free of {}: short by {}",
+            "the task needs {} {}, but the node has {} free of {}: short by {}",
             show(self.needed),
             self.kind,
             show(self.free),
@@ -98,6 +98,14 @@ impl fmt::Display for Shortfall {
             show(self.missing)
         )
     }
+}
+
+/// Formats each nonzero amount, such as `512 MiB memory`.
+pub(super) fn format_amounts(resources: &Resources) -> Vec<String> {
+    let kinds = RESOURCE_KINDS.into_iter().filter(|kind| kind.get(resources) > 0);
+    kinds
+        .map(|kind| format!("{} {kind}", kind.format(kind.get(resources))))
+        .collect()
 }
 
 /// Formats a size in the largest unit that does not exceed it.
@@ -123,12 +131,8 @@ fn format_bytes(number: u64) -> String {
 /// value never shows as zero.
 fn format_decimal(number: u64, unit: u64) -> String {
     let hundredths = (u128::from(number) * 100).div_ceil(u128::from(unit));
-    let (whole, rest) = (hundredths / 100, hundredths % 100);
-    match rest {
-        0 => whole.to_string(),
-        rest if rest % 10 == 0 => format!("{whole}.{}", rest / 10),
-        rest => format!("{whole}.{rest:02}"),
-    }
+    let text = format!("{}.{:02}", hundredths / 100, hundredths % 100);
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
 #[cfg(test)]
@@ -146,7 +150,7 @@ mod tests {
         };
         assert_eq!(
             short.to_string(),
-            "needs 512 MiB memory, has 128 MiB free of 2 GiB: short by 384 MiB"
+            "the task needs 512 MiB memory, but the node has 128 MiB free of 2 GiB: short by 384 MiB"
         );
     }
 
@@ -155,6 +159,7 @@ mod tests {
         assert_eq!(ResourceKind::Cpus.format(1_500_000_000), "1.5");
         assert_eq!(ResourceKind::Cpus.format(1), "0.01");
         assert_eq!(ResourceKind::Cpus.format(0), "0");
+        assert_eq!(ResourceKind::Cpus.format(10_000_000_000), "10");
         assert_eq!(ResourceKind::Memory.format(3 << 29), "1.5 GiB");
         assert_eq!(ResourceKind::Memory.format(1), "1 bytes");
         assert_eq!(ResourceKind::Memory.format(0), "0 bytes");

@@ -3,245 +3,177 @@
 use std::sync::Arc;
 
 use shoal_proto::id::ServiceId;
-use shoal_proto::object::health::HealthState;
+use shoal_proto::object::health::{Health, HealthState};
+use shoal_proto::object::node::Node;
 use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
-use shoal_proto::object::task::{Task, TaskState};
-use shoal_proto::object::update::RolloutState;
+use shoal_proto::object::task::TaskState;
+use shoal_proto::object::update::{Rollout, RolloutState};
 
-use super::{ExplainContext, Explanation, Issue, LISTED_MAX, job, task, timeline};
-use crate::orchestrator::context::ServiceContext;
-use crate::orchestrator::evict::lost_since;
+use super::{ExplainContext, Explanation, Issue, job, task, timeline};
+use crate::orchestrator::context::{ServiceContext, TaskNodeState};
 use crate::orchestrator::restart;
 use crate::orchestrator::slot::{self, SlotTasks};
 use crate::scheduler::{filter, needs_node};
-use crate::status::{ServiceStatus, StatusEvaluator};
+use crate::status::ServiceStatus;
 use crate::text;
 
-impl<'a> ExplainContext<'a> {
+impl ExplainContext<'_> {
     /// Explains a service. Returns `None` if it does not exist.
     #[must_use]
     pub fn explain_service(&self, id: ServiceId) -> Option<Explanation> {
-        let service: &'a Arc<Service> = self.state.service(id)?;
+        let service = self.state.service(id)?;
+        let status = self.status().service(service);
         let mut explanation = Explanation {
             name: service.name.clone(),
-            summary: summary(self, service),
+            summary: summary(self, service, &status),
             causes: timeline::of_service(self, service),
             ..Explanation::default()
         };
-        explanation.facts.extend(rollout(self, service));
-        explanation.facts.extend(job::iteration_status(self, service));
+        let facts = &mut explanation.facts;
+        let Health { state, reason, since } = status.health.health;
+        // A paused update is already reported by the rollout line.
+        if state > HealthState::Paused && service.removed_at.is_none() {
+            let (name, since) = (&service.name, text::since(self.now, since));
+            facts.push(format!("{name} has been {state} for {since}: {reason}"));
+        }
+        facts.extend(
+            service
+                .rollout
+                .iter()
+                .map(|rollout| describe_rollout(self, rollout)),
+        );
+        facts.extend(
+            service
+                .job
+                .iter()
+                .map(|job| job::run_status(self, &service.name, job)),
+        );
         if service.removed_at.is_some() {
             return Some(explanation);
         }
-        let health = StatusEvaluator::new(self.state, self.now)
-            .service(service)
-            .health
-            .health;
-        // A paused update is already reported by the rollout line.
-        if health.state > HealthState::Paused {
-            explanation.facts.insert(
-                0,
-                format!(
-                    "{} for {}: {}",
-                    health.state,
-                    text::since(self.now, health.since),
-                    health.reason
-                ),
-            );
-        }
         if let Some(scope) = ServiceContext::new(self.state, service) {
-            explanation.issues = issues(self, &scope);
+            explanation.set_issues(issues(self, &scope));
         }
-        let omitted = explanation.issues.len().saturating_sub(LISTED_MAX);
-        if omitted > 0 {
-            explanation
-                .facts
-                .push(format!("{omitted} more slots are not in their desired state"));
-            explanation.issues.truncate(LISTED_MAX);
+        let pending = self.state.tasks_of_service(id).filter(|task| needs_node(task));
+        if let Some(task) = pending.min_by_key(|task| task.id)
+            && let Some(status) = explanation.add_placement(self, task)
+        {
+            let name = self.task_name(task);
+            let fact = format!("the node results and fixes are for {name}, which is {status}");
+            explanation.facts.push(fact);
         }
-        let waiting = self.state.tasks_of_service(id).filter(|task| needs_node(task));
-        if let Some(waiting) = waiting.min_by_key(|task| task.id) {
-            let name = self.task_name(waiting);
-            explanation.facts.push(format!(
-                "the node results and fixes are for {name}, the first pending task"
-            ));
-            let summary = explanation.summary.clone();
-            explanation.add_placement(self, waiting);
-            let first = std::mem::replace(&mut explanation.summary, summary);
-            explanation.facts.push(format!("{name}: {first}"));
+        for task in self.state.tasks_of_service(id) {
+            if explanation.add_recovery(self, task) {
+                break;
+            }
         }
-        let mut lost = self
-            .state
-            .tasks_of_service(id)
-            .map(|task| task::volume_fixes(self, task));
-        explanation
-            .fixes
-            .extend(lost.find(|fixes| !fixes.is_empty()).unwrap_or_default());
         Some(explanation)
     }
 }
 
-fn summary(ctx: &ExplainContext<'_>, service: &Arc<Service>) -> String {
-    let wanted: Vec<&Arc<Task>> = ctx
-        .state
-        .tasks_of_service(service.id)
-        .filter(|task| task.plan.desired.wants_to_run())
-        .collect();
-    let ServiceStatus { running, desired, .. } = StatusEvaluator::new(ctx.state, ctx.now).service(service);
+fn summary(ctx: &ExplainContext<'_>, service: &Arc<Service>, status: &ServiceStatus) -> String {
+    let tasks = ctx.state.tasks_of_service(service.id);
     if service.removed_at.is_some() {
-        let open = ctx
-            .state
-            .tasks_of_service(service.id)
-            .filter(|task| slot::is_unfinished(task))
-            .count();
-        return format!("removed; {open} of its tasks have not stopped yet");
+        let unfinished = tasks.filter(|task| slot::is_unfinished(task)).count();
+        return format!("removed; waiting for {} to stop", text::count(unfinished, "task"));
     }
-    if service.settings.mode.is_job()
-        && let Some(job_summary) = job::summary(ctx, service)
-    {
-        return job_summary;
+    let ServiceStatus { running, desired, .. } = status;
+    let number = ctx.revision_number(service.revision);
+    if let Some(scope) = ServiceContext::new(ctx.state, service).filter(|_| service.settings.mode.is_job()) {
+        let progress = job::progress(ctx, &scope, *running);
+        return format!("{progress}; the current run is revision {number}");
     }
-    let number = ctx
-        .state
-        .revision(service.revision)
-        .map_or(0, |revision| revision.number);
-    let waiting = wanted.iter().filter(|task| needs_node(task)).count();
-    let waits = match waiting {
+    let pending = match tasks.filter(|task| needs_node(task)).count() {
         0 => String::new(),
-        1 => ", 1 pending".to_owned(),
-        many => format!(", {many} pending"),
+        count => format!(", {count} pending"),
     };
-    format!("{running} of {desired} tasks running{waits}; desired revision is {number}")
+    format!("{running} of {desired} tasks running{pending}; desired revision is {number}")
 }
 
-fn rollout(ctx: &ExplainContext<'_>, service: &Service) -> Option<String> {
-    let rollout = service.rollout.as_ref()?;
-    let number = |id| ctx.state.revision(id).map_or(0, |revision| revision.number);
-    let (from, to) = (number(rollout.from), number(rollout.to));
+fn describe_rollout(ctx: &ExplainContext<'_>, rollout: &Rollout) -> String {
+    let (from, to) = (ctx.revision_number(rollout.from), ctx.revision_number(rollout.to));
     let state = match rollout.state {
-        RolloutState::Running => "is in progress",
-        RolloutState::Paused => "is paused",
-        RolloutState::Completed => "is complete",
+        RolloutState::Running => "in progress",
+        RolloutState::Paused => "paused",
+        RolloutState::Completed => "complete",
     };
-    let reason = rollout
-        .reason
-        .as_ref()
-        .map(|reason| format!(": {}", text::reason(ctx.state, reason)));
-    let reason = reason.unwrap_or_default();
-    let failed = match rollout.failed_slots {
-        0 => String::new(),
-        failed => format!(", {failed} slots failed"),
-    };
-    let kind = timeline::direction(rollout.direction);
-    let order = rollout.stop_first.as_ref().map(|reason| {
-        let reason = text::reason(ctx.state, reason);
-        format!("; using stop-first although start-first was requested: {reason}")
-    });
-    let order = order.unwrap_or_default();
-    Some(format!(
-        "the {kind} from revision {from} to {to} {state}{failed}{reason}{order}"
-    ))
+    let kind = text::rollout_kind(rollout.direction);
+    let mut line = format!("the {kind} from revision {from} to {to} is {state}");
+    if rollout.failed_slots > 0 {
+        line += &format!(" with {}", text::count(rollout.failed_slots, "failed slot"));
+    }
+    line += &text::because(ctx.state, rollout.reason.as_ref());
+    if let Some(reason) = &rollout.stop_first {
+        let reason = ctx.reason(reason);
+        line += &format!("; it uses stop-first although start-first was requested: {reason}");
+    }
+    line
 }
 
-fn issues<'a>(ctx: &ExplainContext<'a>, scope: &ServiceContext<'a>) -> Vec<Issue> {
+fn issues(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>) -> Vec<Issue> {
     let service = scope.service;
-    let slots = slot::classify_slots(scope, &slot::tasks_by_slot(ctx.state, service.id));
-    let mut all: Vec<Issue> = if service.settings.mode.is_job() {
-        job::issues(ctx, scope, &slots)
-    } else {
-        let issues = slots
-            .values()
-            .filter_map(|slot_tasks| slot_issue(ctx, scope, slot_tasks));
-        issues.collect()
-    };
+    let slots = slot::classify_slots(scope, &slot::tasks_by_slot(scope.state, service.id));
+    let is_job = service.settings.mode.is_job();
+    let relevant = slots
+        .values()
+        .filter(|slot| !is_job || job::is_open(ctx, scope, slot));
+    let mut all: Vec<Issue> = relevant.filter_map(|slot| slot_issue(ctx, scope, slot)).collect();
     match service.settings.mode {
-        SchedulingMode::Replicated { replicas } => {
-            let missing = usize::try_from(replicas)
-                .unwrap_or(usize::MAX)
-                .saturating_sub(slots.len());
-            if missing > 0 {
-                all.push(Issue {
-                    name: service.name.clone(),
-                    task: None,
-                    node: None,
-                    status: "not made".to_owned(),
-                    reason: format!(
-                        "{missing} more tasks are needed; the leader creates them in its next reconcile \
-                 pass"
-                    ),
-                });
-            }
+        SchedulingMode::Replicated { replicas } if replicas > slots.len() as u64 => {
+            let missing = text::count(replicas - slots.len() as u64, "more task");
+            all.push(Issue {
+                name: service.name.clone(),
+                task: None,
+                node: None,
+                status: "not made".to_owned(),
+                reason: format!("the leader has yet to create {missing}"),
+            });
         }
         SchedulingMode::Global | SchedulingMode::GlobalJob => {
-            let without = ctx
-                .state
-                .nodes()
-                .filter(|node| !slots.contains_key(&SlotKey::Node(node.id)));
-            all.extend(without.filter_map(|node| skipped_node_issue(ctx, scope, node)));
+            let nodes = ctx.state.nodes();
+            let skipped = nodes.filter(|node| !slots.contains_key(&SlotKey::Node(node.id)));
+            all.extend(skipped.filter_map(|node| skipped_node_issue(scope, node)));
         }
-        SchedulingMode::ReplicatedJob { .. } => {}
+        SchedulingMode::Replicated { .. } | SchedulingMode::ReplicatedJob { .. } => {}
     }
     all
 }
 
 /// Returns an issue that explains why a node has no task of a global service.
-fn skipped_node_issue(
-    ctx: &ExplainContext<'_>,
-    scope: &ServiceContext<'_>,
-    node: &shoal_proto::object::node::Node,
-) -> Option<Issue> {
+fn skipped_node_issue(scope: &ServiceContext<'_>, node: &Node) -> Option<Issue> {
     let request = scope.request(scope.desired.id)?;
     let obstacle = request.suitability(node).or_else(|| filter::availability(node))?;
     Some(Issue {
-        name: ctx.slot_name(&scope.service.name, SlotKey::Node(node.id)),
+        name: text::slot_name(scope.state, scope.service.id, SlotKey::Node(node.id)),
         task: None,
         node: Some(node.id),
         status: "none".to_owned(),
-        reason: format!("the service has no task on this node: {obstacle}"),
+        reason: format!("the service has no task here, because {obstacle}"),
     })
 }
 
-pub(super) fn slot_issue(
-    ctx: &ExplainContext<'_>,
-    scope: &ServiceContext<'_>,
-    slot_tasks: &SlotTasks<'_>,
-) -> Option<Issue> {
-    let name = ctx.slot_name(&scope.service.name, slot_tasks.key);
-    let Some(main) = slot_tasks.main else {
-        return empty_slot_issue(ctx, scope, slot_tasks, name);
+fn slot_issue(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>, slot: &SlotTasks<'_>) -> Option<Issue> {
+    let Some(main) = slot.main else {
+        return empty_slot_issue(ctx, scope, slot);
     };
-    let issue = |task: &Task, reason: String| Issue {
-        name,
-        task: Some(task.id),
-        node: task.plan.node,
-        status: lost_since(ctx.state, task)
-            .map_or_else(|| task.status.state.to_string(), |_| "unknown".to_owned()),
-        reason,
-    };
-    if let Some(next) = slot_tasks.next {
-        let old = text::short_id(main.id);
-        let line = task::status_line(ctx, next);
-        return Some(issue(next, format!("replacement for {old}: {line}")));
-    }
-    if main.status.state != TaskState::Running
-        || main.plan.pending.is_some()
-        || lost_since(ctx.state, main).is_some()
-    {
-        return Some(issue(main, task::status_line(ctx, main)));
-    }
-    if !scope.is_up_to_date(main) {
-        let number = ctx
-            .state
-            .revision(main.plan.revision)
-            .map_or(0, |revision| revision.number);
-        let turn = if scope.is_paused() {
-            "the rollout is paused"
-        } else {
-            "waiting to be updated"
+    let mut issue = task::issue(ctx, slot.next.unwrap_or(main));
+    let is_running = main.status.state == TaskState::Running && ctx.status().unknown_task(main).is_none();
+    if slot.next.is_some() {
+        issue.reason = format!("it replaces task {}; {}", text::short_id(main.id), issue.reason);
+    } else if is_running && main.plan.pending.is_none() {
+        let number = ctx.revision_number(main.plan.revision);
+        issue.reason = match (scope.is_up_to_date(main), scope.task_node_state(main)) {
+            (false, _) if scope.is_paused() => {
+                format!("it stays at revision {number} while the rollout is paused")
+            }
+            (false, _) => format!("waiting to be updated from revision {number}"),
+            (true, TaskNodeState::MustLeave(reason)) => {
+                format!("waiting to be moved: {}", ctx.reason(&reason))
+            }
+            (true, _) => return None,
         };
-        return Some(issue(main, format!("still running revision {number}: {turn}")));
     }
-    (!scope.task_node_state(main).is_valid()).then(|| issue(main, task::status_line(ctx, main)))
+    Some(issue)
 }
 
 /// Returns an issue for a slot that stays empty because its restart policy allows no more restarts. Returns
@@ -249,19 +181,22 @@ pub(super) fn slot_issue(
 fn empty_slot_issue(
     ctx: &ExplainContext<'_>,
     scope: &ServiceContext<'_>,
-    slot_tasks: &SlotTasks<'_>,
-    name: String,
+    slot: &SlotTasks<'_>,
 ) -> Option<Issue> {
-    let slot = ctx.state.slot(scope.service.id, slot_tasks.key)?;
-    let exhausted = restart::is_exhausted(&scope.service.settings.restart, slot);
-    let reason = slot.exhausted.as_ref().filter(|_| exhausted)?;
-    let last = slot_tasks.all.last();
-    let ended = last.map(|last| format!("; last task: {}", task::status_line(ctx, last)));
+    let record = ctx.state.slot(scope.service.id, slot.key)?;
+    let is_exhausted = restart::is_exhausted(&scope.service.settings.restart, record);
+    let exhausted = ctx.reason(record.exhausted.as_ref().filter(|_| is_exhausted)?);
+    let last = slot.all.last();
+    let reason = match last.map(|last| task::issue(ctx, last).reason) {
+        Some(ended) if ended.contains(&exhausted) => ended,
+        Some(ended) => format!("{ended}; {exhausted}"),
+        None => exhausted,
+    };
     Some(Issue {
-        name,
+        name: text::slot_name(ctx.state, scope.service.id, slot.key),
         task: last.map(|last| last.id),
         node: last.and_then(|last| last.plan.node),
         status: "empty".to_owned(),
-        reason: format!("{}{}", text::reason(ctx.state, reason), ended.unwrap_or_default()),
+        reason,
     })
 }

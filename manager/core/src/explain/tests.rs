@@ -10,6 +10,8 @@ use shoal_proto::spec::generic::{self, ResourceRequest};
 use super::{ExplainContext, Explanation};
 use crate::fixture::{Fixture, volume_mount};
 
+mod lost_node;
+
 const GIB: u64 = 1 << 30;
 
 fn service(
@@ -82,10 +84,10 @@ fn lists_all_obstacles_of_each_node() {
     assert_eq!(
         messages(&explanation, "n1"),
         [
-            "paused",
-            "constraint node.labels.zone==a not satisfied",
-            "constraint node.role!=worker not satisfied",
-            "needs 2 GiB memory, has 1 GiB free of 8 GiB: short by 1 GiB",
+            "the node is paused",
+            "the node does not satisfy the constraint node.labels.zone==a",
+            "the node does not satisfy the constraint node.role!=worker",
+            "the task needs 2 GiB memory, but the node has 1 GiB free of 8 GiB: short by 1 GiB",
         ]
     );
     assert_eq!(messages(&explanation, "n2").len(), 3);
@@ -107,7 +109,7 @@ fn prefers_activating_a_paused_node_to_a_drained_one() {
     let explanation = explain_task(&fixture, task);
     assert_eq!(
         explanation.fixes[0].description,
-        "set node n2 to active (currently pause)"
+        "change the availability of node n2 from pause to active"
     );
     assert_eq!(
         commands(&explanation),
@@ -191,12 +193,12 @@ fn lowers_reservations_to_fit_the_emptiest_node() {
     assert!(
         explanation.fixes[0]
             .description
-            .contains("reserve 2 GiB memory instead of 3 GiB"),
+            .contains("reserve 2 GiB memory for web instead of 3 GiB"),
         "{:?}",
         explanation.fixes
     );
     let new = explanation.fixes.last().unwrap();
-    assert_eq!(new.description, "add a node with 5 CPUs, 3 GiB memory");
+    assert_eq!(new.description, "add a node with 5 CPUs and 3 GiB memory");
 }
 
 #[test]
@@ -264,7 +266,7 @@ fn fixes_respect_max_skew() {
     // `max_skew`.
     assert_eq!(
         explanation.fixes[0].description,
-        "service web: remove the constraint node.role==manager, and free on node n3: host port 80 (used by \
+        "remove the constraint node.role==manager from web and free host port 80 on node n3 (used by \
          proxy.1)"
     );
 }
@@ -284,10 +286,14 @@ fn port_conflict_names_the_holder() {
     let explanation = explain_task(&fixture, task);
     assert_eq!(
         messages(&explanation, "n1"),
-        ["host port 80 is taken by db.1", "host port 81 is taken by db.1"]
+        ["host port 80 is in use by db.1", "host port 81 is in use by db.1"]
     );
-    let freed = "free on node n1: host port 80 (used by db.1), host port 81 (used by db.1)";
+    let freed = "free host port 80 on node n1 (used by db.1) and free host port 81 on node n1 (used by db.1)";
     assert_eq!(explanation.fixes[0].description, freed);
+    assert_eq!(
+        explanation.summary,
+        "pending: no suitable node (host port 80 is in use by task db.1 on 1 node)"
+    );
 }
 
 #[test]
@@ -318,7 +324,7 @@ fn suggests_raising_max_replicas_per_node() {
     let explanation = explain_task(&fixture, task);
     assert_eq!(
         messages(&explanation, "n1"),
-        ["max_replicas_per_node reached (2 of 2)"]
+        ["the node has reached max_replicas_per_node 2"]
     );
     assert_eq!(
         commands(&explanation),
@@ -347,25 +353,26 @@ fn suggests_fixes_that_have_no_command() {
     });
     let task = pending_task(&mut fixture, web);
     let explanation = explain_task(&fixture, task);
-    assert_eq!(messages(&explanation, "n1"), ["platform is not linux/riscv64"]);
+    assert_eq!(
+        messages(&explanation, "n1"),
+        ["the node does not match the platform linux/riscv64"]
+    );
     assert!(
-        messages(&explanation, "n2")[0].starts_with("not ready: down for "),
+        messages(&explanation, "n2")[0].starts_with("the node has been down for "),
         "{explanation:?}"
     );
     assert_eq!(
         explanation.fixes[0].description,
-        "service web: use an image that is available for linux/amd64"
+        "give web an image that supports linux/amd64"
     );
     assert!(explanation.fixes[0].commands.is_empty());
     let plain = service(&mut fixture, "plain", |_| {});
     fixture.edit_node(arm, |node| node.plan.removing_since = Some(node.meta.created_at));
     let task = pending_task(&mut fixture, plain);
     let explanation = explain_task(&fixture, task);
-    assert_eq!(messages(&explanation, "n1"), ["is being removed"]);
+    assert_eq!(messages(&explanation, "n1"), ["the node is being removed"]);
     assert!(
-        explanation.fixes[0]
-            .description
-            .starts_with("bring node n2 back (it is down)"),
+        explanation.fixes[0].description.starts_with("bring node n2 back"),
         "{:?}",
         explanation.fixes
     );
@@ -378,10 +385,7 @@ fn schedulable_task_names_its_node() {
     let web = service(&mut fixture, "web", |_| {});
     let task = pending_task(&mut fixture, web);
     let explanation = explain_task(&fixture, task);
-    assert_eq!(
-        explanation.summary,
-        "can be scheduled on node n1; the leader assigns it in its next reconcile pass"
-    );
+    assert_eq!(explanation.summary, "about to be assigned to node n1");
     assert!(explanation.fixes.is_empty() && explanation.node_results[0].obstacles.is_empty());
 }
 
@@ -410,10 +414,10 @@ fn volume_restricts_fixes_to_its_node() {
     assert!(
         node.facts
             .iter()
-            .any(|fact| fact == "holds the data of volumes db"),
+            .any(|fact| fact == "it holds the data of volume db"),
         "{node:?}"
     );
-    assert_eq!(node.issues[0].reason, "pending; cannot run on this node: paused");
+    assert_eq!(node.issues[0].reason, "it cannot run here: the node is paused");
 }
 
 /// Creates a service with a task that was replaced after its node went down.
@@ -475,7 +479,7 @@ fn timeline_shows_revision_node_loss_and_replacement() {
             .any(|text| text.contains("created for web.1 on n1, revision 1")),
         "{chain:?}"
     );
-    has(2, "node n1 lost (down)");
+    has(2, "node n1 was marked down");
     has(3, "created for web.1 on n2, revision 1, replacing ");
     has(3, ": node n1 is down");
     let explanation = ExplainContext::new(&fixture.state, fixture.now)
@@ -487,7 +491,7 @@ fn timeline_shows_revision_node_loss_and_replacement() {
         explanation
             .causes
             .iter()
-            .any(|cause| cause.description.contains("node n1 lost")),
+            .any(|cause| cause.description.contains("node n1 was marked down")),
         "{:?}",
         explanation.causes
     );
@@ -530,7 +534,7 @@ fn service_reports_its_rollout_and_slot_issues() {
     );
     assert_eq!(
         explanation.facts[0],
-        "the update from revision 1 to 2 is paused, 1 slots failed: paused by ann"
+        "the update from revision 1 to 2 is paused with 1 failed slot: paused by ann"
     );
     let issues: Vec<(&str, &str)> = explanation
         .issues
@@ -540,11 +544,11 @@ fn service_reports_its_rollout_and_slot_issues() {
     assert_eq!(
         issues,
         [
-            ("web.1", "still running revision 1: the rollout is paused"),
-            ("web.2", "still running revision 1: the rollout is paused"),
+            ("web.1", "it stays at revision 1 while the rollout is paused"),
+            ("web.2", "it stays at revision 1 while the rollout is paused"),
             (
                 "web.3",
-                "pending: no suitable node (constraint node.labels.zone==a not satisfied on 1 node)"
+                "no suitable node (1 node does not satisfy the constraint node.labels.zone==a)"
             ),
         ]
     );
@@ -571,7 +575,7 @@ fn global_service_explains_skipped_nodes() {
     assert_eq!(explanation.issues[0].name, "log.n2");
     assert_eq!(
         explanation.issues[0].reason,
-        "the service has no task on this node: paused"
+        "the service has no task here, because the node is paused"
     );
 }
 
@@ -598,16 +602,18 @@ fn drained_node_reports_the_operator_and_stuck_tasks() {
         .explain_node(node)
         .unwrap();
     assert!(
-        explanation.summary.ends_with("drained: its tasks move elsewhere"),
+        explanation
+            .summary
+            .ends_with("it is drained, so its tasks move elsewhere"),
         "{}",
         explanation.summary
     );
     assert_eq!(explanation.issues[0].name, "web.1");
-    let stays = "still on node n1, waiting to be moved: no suitable node (drained on 1 node)";
+    let stays = "waiting to be moved: no suitable node (1 node is drained)";
     assert_eq!(explanation.issues[0].reason, stays);
     assert_eq!(
         explanation.causes.last().unwrap().description,
-        "last updated: node update n1 by ann"
+        "last change: node update n1 by ann"
     );
     assert_eq!(
         commands(&explanation),
@@ -642,7 +648,7 @@ fn task_reports_exit_code_and_exhausted_restarts() {
     let explanation = explain_task(&fixture, task);
     assert_eq!(
         explanation.summary,
-        "ended on node n1, failed: task ended with exit code 7; not restarted: 3 of 3 attempts made"
+        "failed on node n1: task ended with exit code 7; not restarted: 3 of 3 attempts made"
     );
 }
 
@@ -672,14 +678,14 @@ fn gpu_shortage_lists_counts_and_holders() {
     let explanation = explain_task(&fixture, task);
     assert_eq!(
         messages(&explanation, "n1"),
-        ["0 of 2 gpu free, needs 1: held by train.1"]
+        ["the task needs 1 gpu, but the node has 0 free of 2 (the rest is held by train.1)"]
     );
     let fixes: Vec<&str> = explanation
         .fixes
         .iter()
         .map(|fix| fix.description.as_str())
         .collect();
-    let expected = ["free on node n1: 1 gpu, held by train.1", "add a node with 1 gpu"];
+    let expected = ["free 1 gpu on node n1 (held by train.1)", "add a node with 1 gpu"];
     assert_eq!(fixes, expected);
     let node = fixture.state.nodes().next().unwrap().id;
     let explanation = ExplainContext::new(&fixture.state, fixture.now)
@@ -697,7 +703,7 @@ fn suggests_fewer_gpus_if_some_are_free() {
     let explanation = explain_task(&fixture, task);
     assert_eq!(
         explanation.fixes[0].description,
-        "service web: request 1 gpu instead of 2"
+        "request 1 gpu for web instead of 2"
     );
     let command = "shoal service update --generic-resource-add gpu=1 web";
     assert_eq!(commands(&explanation), [command]);
@@ -713,7 +719,10 @@ fn named_gpu_reports_its_holder_or_the_alternatives() {
     let explanation = explain_task(&fixture, task);
     assert_eq!(
         messages(&explanation, "n1"),
-        ["gpu a is held by train.1", "has no gpu z (it has a,b)"]
+        [
+            "gpu a is held by train.1",
+            "the node does not have gpu z (it has a,b)"
+        ]
     );
 }
 
@@ -782,5 +791,5 @@ fn the_value_of_a_label_that_does_not_match_is_shown() {
         template.placement.constraints = vec!["node.labels.disk==ssd".to_owned()]
     });
     let task = pending_task(&mut fixture, web);
-    assert!(messages(&explain_task(&fixture, task), "n1")[0].ends_with("(the label disk is \"sdd\")"));
+    assert!(messages(&explain_task(&fixture, task), "n1")[0].ends_with("(its label disk is \"sdd\")"));
 }

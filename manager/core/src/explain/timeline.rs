@@ -4,19 +4,21 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_proto::id::{RevisionId, TaskId};
-use shoal_proto::object::node::NodeState;
+use shoal_proto::id::{NodeId, RevisionId, TaskId};
+use shoal_proto::object::Actor;
+use shoal_proto::object::node::{Node, NodeState};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Revision, Service};
 use shoal_proto::object::task::Task;
-use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
+use shoal_proto::object::update::{Rollout, RolloutState};
 use shoal_proto::time::Timestamp;
 
 use super::ExplainContext;
+use crate::orchestrator::evict::is_lost;
 use crate::text;
 
 /// Maximum number of timeline entries in an explanation. The newest are kept.
-pub const CAUSES_MAX: usize = 20;
+const CAUSES_MAX: usize = 20;
 
 /// One entry in the timeline.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,6 +29,10 @@ pub struct TimelineEntry {
     pub description: String,
 }
 
+const fn entry(at: Timestamp, description: String) -> TimelineEntry {
+    TimelineEntry { at, description }
+}
+
 /// Returns a task's timeline, starting at the deployment of its oldest known predecessor.
 pub(super) fn of_task(ctx: &ExplainContext<'_>, task: &Task) -> Vec<TimelineEntry> {
     let mut causes = Vec::new();
@@ -34,13 +40,10 @@ pub(super) fn of_task(ctx: &ExplainContext<'_>, task: &Task) -> Vec<TimelineEntr
     let mut seen: BTreeSet<TaskId> = BTreeSet::new();
     let mut next = Some(task);
     while let Some(task) = next.filter(|task| seen.len() < CAUSES_MAX && seen.insert(task.id)) {
-        causes.push(task_created(ctx, task));
+        causes.extend(task_entries(ctx, task));
         revisions.insert(task.plan.revision);
-        if let Some((_, Reason::NodeDown(node))) = task.plan.replaces() {
-            causes.extend(node_lost(ctx, *node));
-        }
         let before = task.plan.replaces().map(|(before, _)| before);
-        next = before.and_then(|before| ctx.task(before)).map(Arc::as_ref);
+        next = before.and_then(|before| ctx.state.task(before)).map(Arc::as_ref);
     }
     causes.extend(revisions.into_iter().filter_map(|id| revision(ctx, id)));
     sort_and_truncate(causes)
@@ -54,24 +57,33 @@ pub(super) fn of_service(ctx: &ExplainContext<'_>, service: &Service) -> Vec<Tim
     if let Some(rollout) = &service.rollout {
         causes.extend(rollout_entries(ctx, rollout));
     }
-    let origin = text::cause(&service.meta.cause);
-    if !origin.is_empty() && service.meta.cause.actor != Default::default() {
-        causes.push(TimelineEntry {
-            at: service.meta.updated_at,
-            description: format!("last change: {origin}"),
-        });
+    let meta = &service.meta;
+    if let Some(origin) = text::cause(ctx.state, &meta.cause).filter(|_| meta.cause.actor != Actor::Leader) {
+        causes.push(entry(meta.updated_at, format!("last change: {origin}")));
     }
-    for task in ctx.state.tasks_of_service(service.id).rev() {
-        let wanted = task.plan.desired.wants_to_run();
-        let Some((_, reason)) = task.plan.replaces().filter(|_| wanted) else {
-            continue;
-        };
-        causes.push(task_created(ctx, task));
-        if let Reason::NodeDown(node) = reason {
-            causes.extend(node_lost(ctx, *node));
+    for task in ctx.state.tasks_of_service(service.id) {
+        if task.plan.desired.wants_to_run() && task.plan.replaces.is_some() {
+            causes.extend(task_entries(ctx, task));
         }
     }
     sort_and_truncate(causes)
+}
+
+/// Returns a node's timeline: when it joined, the last change to its plan, and when it stopped being ready.
+pub(super) fn of_node(ctx: &ExplainContext<'_>, node: &Node) -> Vec<TimelineEntry> {
+    let (name, meta, status) = (node.name(), &node.meta, &node.status);
+    let mut causes = vec![entry(meta.created_at, format!("node {name} joined"))];
+    if let Some(origin) = text::cause(ctx.state, &meta.cause).filter(|_| meta.version > 1) {
+        causes.push(entry(meta.updated_at, format!("last change: {origin}")));
+    }
+    if status.state != NodeState::Ready {
+        causes.push(entry(
+            status.since,
+            format!("node {name} was marked {}", status.state),
+        ));
+    }
+    causes.sort_by_key(|cause| cause.at);
+    causes
 }
 
 fn sort_and_truncate(mut causes: Vec<TimelineEntry>) -> Vec<TimelineEntry> {
@@ -81,68 +93,50 @@ fn sort_and_truncate(mut causes: Vec<TimelineEntry>) -> Vec<TimelineEntry> {
     causes.split_off(surplus)
 }
 
-fn task_created(ctx: &ExplainContext<'_>, task: &Task) -> TimelineEntry {
-    let (name, id) = (ctx.task_name(task), text::short_id(task.id));
-    let location = task.plan.node.map(|node| format!(" on {}", ctx.node_name(node)));
-    let location = location.unwrap_or_default();
-    let revision = ctx
-        .state
-        .revision(task.plan.revision)
-        .map(|revision| revision.number);
-    let revision_suffix = revision
-        .map(|number| format!(", revision {number}"))
-        .unwrap_or_default();
-    let description = match task.plan.replaces() {
-        None => format!("task {id} created for {name}{location}{revision_suffix}"),
-        Some((old, reason)) => {
-            let reason = text::reason(ctx.state, reason);
-            let old = text::short_id(old);
-            format!("task {id} created for {name}{location}{revision_suffix}, replacing {old}: {reason}")
-        }
-    };
-    TimelineEntry {
-        at: task.meta.created_at,
-        description,
+/// Returns the entries for the creation of a task, and for the loss of a node if that caused it.
+fn task_entries(ctx: &ExplainContext<'_>, task: &Task) -> Vec<TimelineEntry> {
+    let mut entries = Vec::new();
+    let mut text = format!(
+        "task {} created for {}",
+        text::short_id(task.id),
+        ctx.task_name(task)
+    );
+    text.extend(task.plan.node.map(|node| format!(" on {}", ctx.node_name(node))));
+    if let Some(revision) = ctx.state.revision(task.plan.revision) {
+        text += &format!(", revision {}", revision.number);
     }
+    if let Some((old, reason)) = task.plan.replaces() {
+        text += &format!(", replacing {}: {}", text::short_id(old), ctx.reason(reason));
+        if let Reason::NodeDown(node) = reason {
+            entries.extend(node_lost(ctx, *node));
+        }
+    }
+    entries.push(entry(task.meta.created_at, text));
+    entries
 }
 
 /// Returns an entry for the loss of a node, if the node is still down.
-fn node_lost(ctx: &ExplainContext<'_>, id: shoal_proto::id::NodeId) -> Option<TimelineEntry> {
-    let node = ctx.state.node(id)?;
-    let status = &node.status;
-    let is_down = matches!(status.state, NodeState::Down | NodeState::EngineDown);
-    is_down.then(|| {
-        let reason = status
-            .reason
-            .as_ref()
-            .map(|reason| format!(": {}", text::reason(ctx.state, reason)));
-        TimelineEntry {
-            at: status.since,
-            description: format!(
-                "node {} lost ({}){}",
-                node.name(),
-                status.state,
-                reason.unwrap_or_default()
-            ),
-        }
-    })
+fn node_lost(ctx: &ExplainContext<'_>, id: NodeId) -> Option<TimelineEntry> {
+    let node = ctx.state.node(id).filter(|node| is_lost(node))?;
+    let (name, status) = (node.name(), &node.status);
+    let reason = text::because(ctx.state, status.reason.as_ref());
+    Some(entry(
+        status.since,
+        format!("node {name} was marked {}{reason}", status.state),
+    ))
 }
 
 /// Returns an entry for the creation of a revision. It names the deployment (`deploy 14 of stack shop`) or
 /// the command.
 fn revision(ctx: &ExplainContext<'_>, id: RevisionId) -> Option<TimelineEntry> {
     let found = ctx.state.revision(id)?;
-    let origin = describe_deployment(ctx, found).unwrap_or_else(|| text::cause(&found.meta.cause));
-    let origin = if origin.is_empty() {
-        String::new()
-    } else {
-        format!(": {origin}")
-    };
-    let image = &found.template.container.image;
-    Some(TimelineEntry {
-        at: found.meta.created_at,
-        description: format!("revision {} ({image}){origin}", found.number),
-    })
+    let mut text = format!(
+        "revision {} ({}) created",
+        found.number, found.template.container.image
+    );
+    let origin = describe_deployment(ctx, found).or_else(|| text::cause(ctx.state, &found.meta.cause));
+    text.extend(origin.map(|origin| format!(": {origin}")));
+    Some(entry(found.meta.created_at, text))
 }
 
 fn describe_deployment(ctx: &ExplainContext<'_>, revision: &Revision) -> Option<String> {
@@ -152,41 +146,25 @@ fn describe_deployment(ctx: &ExplainContext<'_>, revision: &Revision) -> Option<
         .revisions
         .iter()
         .find(|one| one.services.get(&revision.service) == Some(&revision.id))?;
-    let by = if first.deployed_by.is_empty() {
-        String::new()
-    } else {
-        format!(" by {}", first.deployed_by)
-    };
-    Some(format!("deploy {} of stack {}{by}", first.number, stack.name))
+    let deploy = format!("deploy {} of stack {}", first.number, stack.name);
+    Some(match first.deployed_by.as_str() {
+        "" => deploy,
+        operator => format!("{deploy} by {operator}"),
+    })
 }
 
 fn rollout_entries(ctx: &ExplainContext<'_>, rollout: &Rollout) -> Vec<TimelineEntry> {
-    let number = |id| ctx.state.revision(id).map_or(0, |revision| revision.number);
-    let (from, to) = (number(rollout.from), number(rollout.to));
-    let kind = direction(rollout.direction);
-    let mut causes = vec![TimelineEntry {
-        at: rollout.started_at,
-        description: format!("{kind} from revision {from} to {to} started"),
-    }];
-    let ended = match rollout.state {
-        RolloutState::Running => None,
-        RolloutState::Paused => Some("paused"),
-        RolloutState::Completed => Some("completed"),
+    let (from, to) = (ctx.revision_number(rollout.from), ctx.revision_number(rollout.to));
+    let kind = text::rollout_kind(rollout.direction);
+    let started = format!("{kind} from revision {from} to {to} started");
+    let mut causes = vec![entry(rollout.started_at, started)];
+    let verb = match rollout.state {
+        RolloutState::Running => return causes,
+        RolloutState::Paused => "paused",
+        RolloutState::Completed => "completed",
     };
-    if let (Some(at), Some(ended)) = (rollout.ended_at, ended) {
-        let reason = rollout
-            .reason
-            .as_ref()
-            .map(|reason| format!(": {}", text::reason(ctx.state, reason)));
-        let description = format!("{kind} to revision {to} {ended}{}", reason.unwrap_or_default());
-        causes.push(TimelineEntry { at, description });
-    }
+    let reason = text::because(ctx.state, rollout.reason.as_ref());
+    let ended = format!("{kind} to revision {to} {verb}{reason}");
+    causes.extend(rollout.ended_at.map(|at| entry(at, ended)));
     causes
-}
-
-pub(super) const fn direction(direction: RolloutDirection) -> &'static str {
-    match direction {
-        RolloutDirection::Update => "update",
-        RolloutDirection::Rollback => "rollback",
-    }
 }

@@ -30,13 +30,6 @@ pub(super) struct DryRunCluster {
     steps: usize,
 }
 
-/// Whether a round of the simulation made progress.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RoundResult {
-    Progressed,
-    Idle,
-}
-
 impl DryRunCluster {
     /// Creates a simulation of `state` with an open session for every ready node.
     pub(super) fn new(state: &State, now: Timestamp, mut ids: IdSource) -> Self {
@@ -101,7 +94,7 @@ impl DryRunCluster {
 
     /// Runs the leader and the agents until they are idle, without advancing the clock.
     pub(super) fn settle(&mut self) {
-        while self.steps < STEPS_MAX && self.run_round() == RoundResult::Progressed {}
+        while self.steps < STEPS_MAX && self.run_round() {}
     }
 
     /// Runs the simulation, advancing the clock. Returns `false` if it reaches the step or time limit before
@@ -120,7 +113,8 @@ impl DryRunCluster {
         }
     }
 
-    fn run_round(&mut self) -> RoundResult {
+    /// Runs one leader step and the agents' reports. Returns whether the round made progress.
+    fn run_round(&mut self) -> bool {
         self.steps += 1;
         let index = self.state.index();
         for (node, session) in &self.sessions {
@@ -134,31 +128,29 @@ impl DryRunCluster {
         let decided = self.apply(step.groups);
         let reported = self.report();
         let again = self.wake_at.is_some_and(|at| at <= self.now);
-        if decided == RoundResult::Progressed || reported == RoundResult::Progressed || again {
-            RoundResult::Progressed
-        } else {
-            RoundResult::Idle
-        }
+        decided || reported || again
     }
 
-    fn apply(&mut self, groups: Vec<Group>) -> RoundResult {
+    /// Applies the groups as one log entry. Returns whether there were any.
+    fn apply(&mut self, groups: Vec<Group>) -> bool {
         if groups.is_empty() {
-            return RoundResult::Idle;
+            return false;
         }
         let proposal = Proposal::new(self.now, Cause::default(), groups);
         self.state.apply(self.state.index() + 1, &proposal);
         self.settled_at = self.now;
-        RoundResult::Progressed
+        true
     }
 
     /// Sends agent reports for all tasks in slots that changed. This includes tasks that wait for a
-    /// predecessor.
-    fn report(&mut self) -> RoundResult {
+    /// predecessor. Returns whether there were any reports.
+    fn report(&mut self) -> bool {
         let mut tasks: BTreeSet<TaskId> = BTreeSet::new();
-        for (old, new) in self.state.tasks_since(&self.reported) {
-            let Some(task) = new.or(old) else {
-                continue;
-            };
+        for task in self
+            .state
+            .tasks_since(&self.reported)
+            .filter_map(|(old, new)| new.or(old))
+        {
             let slot = self.state.tasks_of_slot(task.plan.service, task.plan.slot);
             tasks.extend(slot.map(|task| task.id));
         }

@@ -8,20 +8,14 @@ use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::{Task, TaskState};
-use shoal_proto::time::Timestamp;
 
 use super::{SlotResult, TaskOutcome};
-use crate::explain::ExplainContext;
 use crate::orchestrator::slot::is_unfinished;
 use crate::state::State;
+use crate::text;
 
 /// Returns the outcome for each slot that lost its task, sorted by task name.
-pub(super) fn task_outcomes(
-    before: &State,
-    after: &State,
-    touched: &BTreeSet<NodeId>,
-    now: Timestamp,
-) -> Vec<TaskOutcome> {
+pub(super) fn task_outcomes(before: &State, after: &State, touched: &BTreeSet<NodeId>) -> Vec<TaskOutcome> {
     let mut slots: BTreeSet<(ServiceId, SlotKey)> = after
         .tasks_since(before)
         .filter_map(|(old, new)| old.or(new))
@@ -29,36 +23,30 @@ pub(super) fn task_outcomes(
         .collect();
     let affected = touched.iter().flat_map(|node| before.tasks_on_node(*node));
     slots.extend(affected.map(|task| (task.plan.service, task.plan.slot)));
-    let context = ExplainContext::new(after, now);
     // A concurrent rollout also replaces tasks. Leave out replacements that the events did not cause.
     let caused_by_events = |outcome: &TaskOutcome| {
         outcome.result.is_loss() || outcome.from.is_some_and(|node| touched.contains(&node))
     };
     let mut outcomes: Vec<TaskOutcome> = slots
         .into_iter()
-        .filter_map(|slot| slot_outcome(before, &context, slot))
+        .filter_map(|slot| slot_outcome(before, after, slot))
         .filter(caused_by_events)
         .collect();
     outcomes.sort_by(|a, b| (&a.name, a.task).cmp(&(&b.name, b.task)));
     outcomes
 }
 
-fn slot_outcome(
-    before: &State,
-    context: &ExplainContext<'_>,
-    (service, slot): (ServiceId, SlotKey),
-) -> Option<TaskOutcome> {
+fn slot_outcome(before: &State, after: &State, (service, slot): (ServiceId, SlotKey)) -> Option<TaskOutcome> {
     let old = serving_task(before, service, slot)?;
-    let from = old.plan.node;
-    let result = match serving_task(context.state(), service, slot) {
+    let result = match serving_task(after, service, slot) {
         Some(new) if new.id == old.id => return None,
         Some(new) => SlotResult::Moved(new.plan.node?),
-        None => unreplaced_result(context, old, (service, slot)),
+        None => unreplaced_result(after, old),
     };
     Some(TaskOutcome {
-        name: context.task_name(old),
+        name: text::task_name(after, old),
         task: old.id,
-        from,
+        from: old.plan.node,
         result,
     })
 }
@@ -77,12 +65,8 @@ fn serving_task(state: &State, service: ServiceId, slot: SlotKey) -> Option<&Arc
     filling.max_by_key(|task| (task.status.state == TaskState::Running, task.id))
 }
 
-fn unreplaced_result(
-    context: &ExplainContext<'_>,
-    old: &Task,
-    (service, slot): (ServiceId, SlotKey),
-) -> SlotResult {
-    let state = context.state();
+fn unreplaced_result(state: &State, old: &Task) -> SlotResult {
+    let (service, slot) = (old.plan.service, old.plan.slot);
     let is_active = |task: &&Arc<Task>| task.plan.desired.wants_to_run() && is_unfinished(task);
     let left: Vec<&Arc<Task>> = state.tasks_of_slot(service, slot).filter(is_active).collect();
     let waiting = left.iter().find(|task| task.plan.node.is_none());
@@ -93,21 +77,24 @@ fn unreplaced_result(
         let down = task.plan.node.and_then(|node| state.node(node));
         let down = down.is_some_and(|node| node.status.state != NodeState::Ready);
         return match (pending, down) {
-            (Some(reason), false) => SlotResult::Stuck(context.reason(reason)),
-            (Some(reason), true) => SlotResult::Pending(context.reason(reason)),
+            (Some(reason), false) => SlotResult::Stuck(text::reason(state, reason)),
+            (Some(reason), true) => SlotResult::Pending(text::reason(state, reason)),
             (None, true) => SlotResult::Pending("waiting for its node to return".to_owned()),
             (None, false) => SlotResult::Stuck("not replaced yet".to_owned()),
         };
     }
     if let Some(task) = waiting.or(left.first()) {
-        let reason = task.plan.pending.as_deref().map(|reason| context.reason(reason));
+        let reason = task
+            .plan
+            .pending
+            .as_deref()
+            .map(|reason| text::reason(state, reason));
         return SlotResult::Pending(
             reason.unwrap_or_else(|| format!("its replacement is still {}", task.status.state)),
         );
     }
     let stop_reason = state
         .task(old.id)
-        .and_then(|task| task.plan.stop_reason.as_deref().cloned());
-    let stop_reason = stop_reason.unwrap_or(Reason::ScaledDown);
-    SlotResult::Stopped(context.reason(&stop_reason))
+        .and_then(|task| task.plan.stop_reason.as_deref());
+    SlotResult::Stopped(text::reason(state, stop_reason.unwrap_or(&Reason::ScaledDown)))
 }

@@ -7,10 +7,10 @@ use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 
 use super::cluster::DryRunCluster;
-use crate::explain::ExplainContext;
 use crate::ids::IdSource;
 use crate::orchestrator::slot::is_unfinished;
 use crate::state::{Group, Proposal, State};
+use crate::text;
 
 /// The predicted placement of one service's tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,22 +38,23 @@ pub fn preview_placement(
     }
     let mut cluster = DryRunCluster::new(&after, now, IdSource::from_seed(state.index()));
     cluster.run();
-    let context = ExplainContext::new(&cluster.state, cluster.now);
     services
         .iter()
-        .map(|id| (*id, preview_service(&context, *id)))
+        .map(|id| (*id, preview_service(&cluster.state, *id)))
         .collect()
 }
 
-fn preview_service(context: &ExplainContext<'_>, service: ServiceId) -> PlacementPreview {
+fn preview_service(state: &State, service: ServiceId) -> PlacementPreview {
     let mut preview = PlacementPreview::default();
-    let tasks = context.state().tasks_of_service(service);
+    let tasks = state.tasks_of_service(service);
     for task in tasks.filter(|task| task.plan.desired.wants_to_run() && is_unfinished(task)) {
         match (task.plan.node, task.plan.pending.as_deref()) {
             (Some(node), _) => *preview.nodes.entry(node).or_default() += 1,
             (None, reason) => {
-                let reason =
-                    reason.map_or_else(|| "not placed yet".to_owned(), |reason| context.reason(reason));
+                let reason = reason.map_or_else(
+                    || "not placed yet".to_owned(),
+                    |reason| text::reason(state, reason),
+                );
                 if !preview.pending_reasons.contains(&reason) {
                     preview.pending_reasons.push(reason);
                 }

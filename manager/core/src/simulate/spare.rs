@@ -16,12 +16,12 @@ use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 
 use crate::draft::{Draft, NewTask};
-use crate::explain::ExplainContext;
 use crate::explain::resource::{RESOURCE_KINDS, ResourceKind};
 use crate::ids::IdSource;
 use crate::orchestrator::slot::is_unfinished;
 use crate::scheduler::{self, NodeCache};
 use crate::state::State;
+use crate::text;
 
 /// Work limit for one check, in evaluations of one node for one service.
 pub const EVALUATIONS_MAX: u64 = 1_000_000;
@@ -76,7 +76,7 @@ pub fn check_spare_capacity(state: &State, now: Timestamp) -> SpareCapacity {
         ..SpareCapacity::default()
     };
     let mut views = NodeCache::new(state);
-    let (context, all) = (ExplainContext::new(state, now), state.nodes().count() as u64);
+    let all = state.nodes().count() as u64;
     let mut evaluations = 0;
     for (node, tasks) in &nodes {
         let services: BTreeSet<ServiceId> = tasks.iter().map(|task| task.plan.service).collect();
@@ -85,7 +85,7 @@ pub fn check_spare_capacity(state: &State, now: Timestamp) -> SpareCapacity {
             break;
         }
         result.checked += 1;
-        let loss = simulate_node_loss(&context, &mut views, node, tasks);
+        let loss = simulate_node_loss(state, now, &mut views, node, tasks);
         let lacks_capacity = loss.as_ref().is_some_and(|loss| !loss.is_pinned);
         if result.loss.is_none() || lacks_capacity {
             result.loss = loss;
@@ -143,14 +143,14 @@ fn nodes_with_movable_tasks(state: &State) -> Vec<(&Arc<Node>, Vec<&Arc<Task>>)>
 /// Returns a task that would stay pending if `node` failed, preferring one that is not pinned. Restores
 /// `views` before returning.
 fn simulate_node_loss(
-    context: &ExplainContext<'_>,
+    state: &State,
+    now: Timestamp,
     views: &mut NodeCache,
     node: &Arc<Node>,
     tasks: &[&Arc<Task>],
 ) -> Option<UnsafeNodeLoss> {
-    let state = context.state();
     let mut ids = IdSource::from_seed(0);
-    let mut draft = Draft::new(state, &mut ids, context.now());
+    let mut draft = Draft::new(state, &mut ids, now);
     views.change(node.id, |view| {
         Arc::make_mut(&mut view.node).status.state = NodeState::Down;
     });
@@ -174,12 +174,12 @@ fn simulate_node_loss(
         node: node.id,
         node_name: node.name().into_owned(),
         service: task.plan.service,
-        task_name: context.task_name(task),
+        task_name: text::task_name(state, task),
         reason: task
             .plan
             .pending
             .as_deref()
-            .map(|reason| context.reason(reason))
+            .map(|reason| text::reason(state, reason))
             .unwrap_or_default(),
         is_pinned: task.plan.pending.as_deref().is_some_and(is_pinned),
     });
@@ -243,7 +243,7 @@ mod tests {
         let loss = result.loss.unwrap();
         assert_eq!((loss.node_name.as_str(), loss.is_pinned), ("n2", false));
         assert!(
-            loss.reason.contains("1024 MiB memory missing on 1 node"),
+            loss.reason.contains("1 node needs 1024 MiB more memory"),
             "{loss:?}"
         );
         assert_eq!(loss.task_name, "s1.1");
@@ -273,7 +273,7 @@ mod tests {
             });
         }
         let loss = check_spare_capacity(&fixture.state, fixture.now).loss.unwrap();
-        assert!(loss.reason.contains("1 gpu missing on 1 node"), "{loss:?}");
+        assert!(loss.reason.contains("1 node needs 1 more gpu"), "{loss:?}");
         for node in nodes {
             fixture.advertise(node, "gpu=a,b");
         }

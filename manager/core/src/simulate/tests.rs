@@ -83,7 +83,7 @@ fn reports_why_a_task_fits_nowhere() {
         };
         assert_eq!(name, "web.2");
         assert!(
-            reason.contains("2048 MiB memory missing on 1 node"),
+            reason.contains("1 node needs 2048 MiB more memory"),
             "{event:?}: {reason}"
         );
         let stays = matches!(outcome.tasks[0].result, SlotResult::Stuck(_));
@@ -265,7 +265,7 @@ fn preview_reports_nodes_and_pending_reasons() {
     let preview = &preview[&web.0];
     assert_eq!(preview.nodes, nodes.map(|node| (node, 1)).into());
     assert!(
-        preview.pending_reasons[0].contains("memory missing on 2 nodes"),
+        preview.pending_reasons[0].contains("2 nodes need at least 2048 MiB more memory"),
         "{preview:?}"
     );
 }

@@ -6,6 +6,7 @@ use shoal_proto::object::health::HealthState::{Degraded, Down, Healthy, Paused, 
 use shoal_proto::object::health::{Health, Problem};
 
 use super::StatusEvaluator;
+use crate::text;
 
 /// Raft's view of one voting manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,34 +110,23 @@ impl StatusEvaluator<'_> {
             return Paused.with_reason("scheduling is paused after a restore", restore.restored_at);
         }
         let problems = all.iter().filter(|entry| entry.health.state.is_problem());
-        let latest = all
-            .iter()
-            .map(|entry| entry.health.since)
-            .max()
-            .unwrap_or_default();
-        self.confirmed(
-            match (
-                all.first(),
-                problems.clone().map(|entry| entry.health.since).min(),
-            ) {
-                (Some(worst), Some(since)) => {
-                    let state = if worst.health.state == Paused {
-                        Paused
-                    } else {
-                        Degraded
-                    };
-                    let count = problems.count();
-                    state.with_reason(
-                        format!("{count} problem{}", if count == 1 { "" } else { "s" }),
-                        since,
-                    )
-                }
-                (Some(first), None) if first.health.state == Updating => Updating.with_reason(
-                    format!("{} {}: {}", first.kind, first.name, first.health.reason),
-                    first.health.since,
-                ),
-                _ => Healthy.with_reason("", latest),
-            },
-        )
+        let first_problem_at = problems.clone().map(|entry| entry.health.since).min();
+        self.confirmed(match (all.first(), first_problem_at) {
+            (Some(worst), Some(since)) => {
+                let state = if worst.health.state == Paused {
+                    Paused
+                } else {
+                    Degraded
+                };
+                state.with_reason(text::count(problems.count(), "problem"), since)
+            }
+            (Some(Problem { kind, name, health }), None) if health.state == Updating => {
+                Updating.with_reason(format!("{kind} {name}: {}", health.reason), health.since)
+            }
+            _ => {
+                let latest = all.iter().map(|entry| entry.health.since).max();
+                Healthy.with_reason("", latest.unwrap_or_default())
+            }
+        })
     }
 }

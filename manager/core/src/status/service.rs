@@ -8,11 +8,11 @@ use shoal_proto::object::health::{Health, ServiceHealth};
 use shoal_proto::object::job::{JobState, JobStatus};
 use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
-use shoal_proto::object::update::{RolloutDirection, RolloutState};
+use shoal_proto::object::update::RolloutState;
 
 use super::StatusEvaluator;
 use crate::orchestrator::context::ServiceContext;
-use crate::orchestrator::evict::{is_running, lost_since};
+use crate::orchestrator::evict::is_running;
 use crate::orchestrator::job;
 use crate::orchestrator::slot::tasks_by_slot;
 use crate::text;
@@ -109,7 +109,7 @@ impl StatusEvaluator<'_> {
     fn global_slots(&self, scope: &ServiceContext<'_>, tasks: &[&Arc<Task>]) -> u64 {
         let wanted = tasks
             .iter()
-            .filter(|task| task.plan.desired.wants_to_run() && lost_since(self.state, task).is_none());
+            .filter(|task| task.plan.desired.wants_to_run() && self.unknown_task(task).is_none());
         let mut slots: BTreeSet<SlotKey> = wanted.map(|task| task.plan.slot).collect();
         slots.extend(job::eligible_nodes(scope).map(|node| SlotKey::Node(node.id)));
         slots.len() as u64
@@ -121,11 +121,8 @@ impl StatusEvaluator<'_> {
             (JobState::Running, None) => Updating.with_reason("the job is running", job.since),
             (JobState::Running, Some(slot)) => Degraded.with_reason(&slot.reason, slot.since),
             (JobState::Failed, _) => {
-                let reason = job.reason.as_ref().map(|reason| text::reason(self.state, reason));
-                Down.with_reason(
-                    format!("the job failed: {}", reason.unwrap_or_default()),
-                    job.since,
-                )
+                let reason = text::because(self.state, job.reason.as_ref());
+                Down.with_reason(format!("the job failed{reason}"), job.since)
             }
         }
     }
@@ -156,44 +153,24 @@ impl StatusEvaluator<'_> {
                     Updating.with_reason("tasks are starting", scope.service.meta.updated_at)
                 })
             }
-            (None, None) => Healthy.with_reason(
-                "",
-                slots
-                    .iter()
-                    .map(|slot| slot.since)
-                    .max()
-                    .unwrap_or(scope.service.meta.updated_at),
-            ),
+            (None, None) => {
+                let since = slots.iter().map(|slot| slot.since).max();
+                Healthy.with_reason("", since.unwrap_or(scope.service.meta.updated_at))
+            }
         }
     }
 
     /// Returns the health implied by an unfinished update or rollback.
     fn update(&self, scope: &ServiceContext<'_>) -> Option<Health> {
         let rollout = scope.service.rollout.as_ref()?;
-        let kind = match rollout.direction {
-            RolloutDirection::Update => "update",
-            RolloutDirection::Rollback => "rollback",
+        let (state, verb, since) = match rollout.state {
+            RolloutState::Completed => return None,
+            RolloutState::Running => (Updating, "is in progress", None),
+            RolloutState::Paused => (Paused, "has stopped", rollout.ended_at),
         };
-        let cause = rollout
-            .reason
-            .as_ref()
-            .map(|reason| format!(": {}", text::reason(self.state, reason)));
-        let describe = |verb: &str| {
-            format!(
-                "the {kind} to revision {} {verb}{}",
-                scope.desired.number,
-                cause.unwrap_or_default()
-            )
-        };
-        match rollout.state {
-            RolloutState::Completed => None,
-            RolloutState::Running => {
-                Some(Updating.with_reason(describe("is in progress"), rollout.started_at))
-            }
-            RolloutState::Paused => Some(Paused.with_reason(
-                describe("has stopped"),
-                rollout.ended_at.unwrap_or(rollout.started_at),
-            )),
-        }
+        let (kind, number) = (text::rollout_kind(rollout.direction), scope.desired.number);
+        let cause = text::because(self.state, rollout.reason.as_ref());
+        let reason = format!("the {kind} to revision {number} {verb}{cause}");
+        Some(state.with_reason(reason, since.unwrap_or(rollout.started_at)))
     }
 }

@@ -10,7 +10,8 @@ use shoal_proto::object::task::{Task, TaskState};
 
 use super::StatusEvaluator;
 use crate::orchestrator::context::ServiceContext;
-use crate::orchestrator::evict::lost_since;
+use crate::orchestrator::evict::is_lost;
+use crate::orchestrator::slot::is_unfinished;
 use crate::orchestrator::{crash_loop, restart};
 use crate::text;
 
@@ -18,18 +19,29 @@ use crate::text;
 const STABLE_MS: u64 = 10_000;
 
 impl StatusEvaluator<'_> {
-    /// Returns the health of a task of the service in `scope`.
-    #[must_use]
-    pub fn task(&self, scope: &ServiceContext<'_>, task: &Task) -> Health {
+    /// Returns `unknown`, with the reason, for an unfinished task whose node is down or removed. Returns `None`
+    /// if the task's reported state is valid.
+    pub(crate) fn unknown_task(&self, task: &Task) -> Option<Health> {
+        let id = task.plan.node.filter(|_| is_unfinished(task))?;
+        let (condition, since) = match self.state.node(id) {
+            Some(node) if is_lost(node) => ("is down", node.status.since),
+            Some(_) => return None,
+            None => ("was removed", task.meta.updated_at),
+        };
+        let node = text::node_name(self.state, id);
+        let service = self.state.service(task.plan.service);
+        let volume =
+            service.and_then(|service| ServiceContext::new(self.state, service)?.pinning_volume(task));
+        let reason = match volume {
+            Some(volume) => format!("its volume {volume} is on node {node}, which {condition}"),
+            None => format!("node {node} {condition}"),
+        };
+        Some(Unknown.with_reason(reason, since))
+    }
+
+    /// Returns the health that a task's reported state implies.
+    fn reported(&self, scope: &ServiceContext<'_>, task: &Task) -> Health {
         let status = &task.status;
-        if let Some((node, since)) = task.plan.node.zip(lost_since(self.state, task)) {
-            let node = text::node_name(self.state, node);
-            let reason = match scope.pinning_volume(task) {
-                Some(volume) => format!("its volume {volume} is on node {node}, which is down"),
-                None => format!("node {node} is down"),
-            };
-            return Unknown.with_reason(reason, since);
-        }
         match status.state {
             TaskState::Running if status.healthy == Some(false) => {
                 Down.with_reason("its health check is failing", status.since)
@@ -49,23 +61,21 @@ impl StatusEvaluator<'_> {
         let since = task.meta.created_at;
         let explain = |reason: &Reason| text::reason(self.state, reason);
         let deadline_ms = scope.policy().progress_deadline_ms;
-        match (task.plan.pending.as_deref(), task.plan.replaces()) {
+        let replaced_for = task.plan.replaces().map(|(_, reason)| reason);
+        match (task.plan.pending.as_deref(), replaced_for) {
             (Some(reason @ Reason::WaitsFor { obstacle: None, .. }), _) => {
                 Updating.with_reason(explain(reason), since)
             }
-            (_, Some((_, reason @ Reason::VolumeMoving(_)))) => Updating.with_reason(explain(reason), since),
+            (_, Some(reason @ Reason::VolumeMoving(_))) => Updating.with_reason(explain(reason), since),
             (Some(reason), _) => Down.with_reason(explain(reason), since),
             // A task that exits 0 and restarts after a delay is a periodic job.
             (
                 None,
-                Some((
-                    _,
-                    Reason::TaskEnded {
-                        exit_code: Some(0), ..
-                    },
-                )),
+                Some(Reason::TaskEnded {
+                    exit_code: Some(0), ..
+                }),
             ) => Healthy.with_reason("", since),
-            (None, Some((_, reason))) if is_failure(reason) => Down.with_reason(explain(reason), since),
+            (None, Some(reason)) if is_failure(reason) => Down.with_reason(explain(reason), since),
             _ if deadline_ms > 0 && since + deadline_ms <= self.now => {
                 let reason = format!(
                     "a task has not started in {}; {}",
@@ -85,20 +95,23 @@ impl StatusEvaluator<'_> {
         let wanted = || tasks.iter().filter(|task| task.plan.desired.wants_to_run());
         if wanted().next().is_none() {
             let record = self.state.slot(last.plan.service, last.plan.slot)?;
-            return restart::is_exhausted(&scope.service.settings.restart, record)
-                .then(|| self.task(scope, last));
+            return restart::is_exhausted(&scope.service.settings.restart, record).then(|| {
+                self.unknown_task(last)
+                    .unwrap_or_else(|| self.reported(scope, last))
+            });
         }
         // An old task that still runs keeps the slot available. Otherwise the newest task explains it best.
-        let each = wanted().rev().map(|task| self.task_or_crash_loop(scope, task));
+        let each = wanted().rev().map(|task| self.task(scope, task));
         each.min_by_key(|health| health.state != Healthy)
     }
 
-    fn task_or_crash_loop(&self, scope: &ServiceContext<'_>, task: &Task) -> Health {
-        let Some(crashes) = self
-            .crash_loop(task)
-            .filter(|_| lost_since(self.state, task).is_none())
-        else {
-            return self.task(scope, task);
+    /// Returns the health of a task that should run.
+    fn task(&self, scope: &ServiceContext<'_>, task: &Task) -> Health {
+        if let Some(unknown) = self.unknown_task(task) {
+            return unknown;
+        }
+        let Some(crashes) = self.crash_loop(task) else {
+            return self.reported(scope, task);
         };
         let last = task
             .plan

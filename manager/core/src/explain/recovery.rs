@@ -1,0 +1,122 @@
+//! Suggests fixes for a task that is tied to one node: its node is down, or its volumes are on a node that is
+//! down, removed or excluded by the task's constraints.
+
+use shoal_proto::id::NodeId;
+use shoal_proto::object::service::Service;
+use shoal_proto::object::task::Task;
+
+use super::remedy::Remedy;
+use super::{ExplainContext, Explanation, Fix};
+use crate::ops::relocation::{suggest_destination, unpin_command};
+use crate::orchestrator::evict::{is_lost, lost_since};
+use crate::scheduler::volumes;
+use crate::text;
+
+impl Explanation {
+    /// Adds the fixes for a task's node and volumes, and returns whether there are any. Bringing a lost node
+    /// back comes first, because it loses no data.
+    pub(super) fn add_recovery(&mut self, ctx: &ExplainContext<'_>, task: &Task) -> bool {
+        let state = ctx.state;
+        let service = state.service(task.plan.service);
+        let Some(service) = service.filter(|_| task.plan.desired.wants_to_run()) else {
+            return false;
+        };
+        let Some((home, names)) = local_volumes(ctx, task) else {
+            let lost = task.plan.node.filter(|_| lost_since(state, task).is_some());
+            return lost.map(|node| self.suggest_return(ctx, node, "")).is_some();
+        };
+        let fixes = match state.node(home) {
+            Some(node) if is_lost(node) => {
+                let outcome = format!("; {} then runs again with its data", service.name);
+                self.suggest_return(ctx, home, &outcome);
+                lost_volume_fixes(ctx, service, home, &names)
+            }
+            Some(node) if unpin_command(state, service, node).is_some() => {
+                Vec::from_iter(move_fix(ctx, service, home, &names))
+            }
+            Some(_) => Vec::new(),
+            None => lost_volume_fixes(ctx, service, home, &names),
+        };
+        self.fixes.extend_from_slice(&fixes);
+        !fixes.is_empty()
+    }
+
+    /// Makes the recovery of a node the first fix. If placement also needs other changes on that node, the
+    /// existing fixes already include the recovery and are kept instead.
+    fn suggest_return(&mut self, ctx: &ExplainContext<'_>, node: NodeId, outcome: &str) {
+        let recover = Remedy::RecoverNode(node);
+        let mut fix = Fix::of_node(ctx, recover.clone());
+        self.fixes.retain(|other| *other != fix);
+        if !self.fixes.iter().any(|other| other.changes.contains(&recover)) {
+            fix.description += outcome;
+            self.fixes.insert(0, fix);
+        }
+    }
+}
+
+/// Returns the node that holds a task's local volumes, and their names quoted for the shell.
+fn local_volumes(ctx: &ExplainContext<'_>, task: &Task) -> Option<(NodeId, Vec<String>)> {
+    let slot = ctx.state.slot(task.plan.service, task.plan.slot)?;
+    let template = ctx.state.template_of(task)?;
+    let home = volumes::volume_node_of(ctx.state, slot, template)?;
+    let names: Vec<String> = volumes::node_bound(template).map(text::shell_quote).collect();
+    (!names.is_empty()).then_some((home, names))
+}
+
+const fn volume_fix(description: String, commands: Vec<String>) -> Fix {
+    Fix {
+        changes: Vec::new(),
+        description,
+        commands,
+    }
+}
+
+/// Suggests moving volumes from `home`, if another node satisfies the service's constraints.
+fn move_fix(ctx: &ExplainContext<'_>, service: &Service, home: NodeId, names: &[String]) -> Option<Fix> {
+    let (target, unpin) = suggest_destination(ctx.state, home, &[service]);
+    let from = text::node_for_command(ctx.state, home);
+    let command = format!(
+        "shoal volume move --from {from} --to {target} {}",
+        names.join(" ")
+    );
+    let description = format!(
+        "move {} to a node that satisfies the constraints",
+        text::volumes(names)
+    );
+    unpin.is_empty().then(|| volume_fix(description, vec![command]))
+}
+
+/// Suggests restoring or discarding the volumes on a node that is down or removed.
+fn lost_volume_fixes(
+    ctx: &ExplainContext<'_>,
+    service: &Service,
+    home: NodeId,
+    names: &[String],
+) -> Vec<Fix> {
+    let (target, unpin) = suggest_destination(ctx.state, home, &[service]);
+    let (node, volumes) = (ctx.node_name(home), text::volumes(names));
+    let restore_commands = names
+        .iter()
+        .map(|name| format!("shoal volume restore --node {target} {name} FILE"));
+    let mut restore =
+        format!("restore {volumes} from a backup, or from an old copy if `shoal volume ls` shows one");
+    let mut discard = format!(
+        "discard {volumes} and start {} with an empty volume on another node",
+        service.name
+    );
+    let mut discard_commands = vec![format!(
+        "shoal volume rm --force --node {home} {}",
+        names.join(" ")
+    )];
+    if ctx.state.node(home).is_some() {
+        restore = format!("if node {node} does not return, {restore}");
+        // The volumes of a member cannot be removed while it is down, and a removed node has no name.
+        discard = format!("remove node {node} (ID {home}), {discard}");
+        let argument = text::node_for_command(ctx.state, home);
+        discard_commands.insert(0, format!("shoal node rm --force {argument}"));
+    }
+    vec![
+        volume_fix(restore, restore_commands.chain(unpin.clone()).collect()),
+        volume_fix(discard, [discard_commands, unpin].concat()),
+    ]
+}

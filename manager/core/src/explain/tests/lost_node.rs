@@ -1,0 +1,150 @@
+//! Tests of the explanations for a node that is down or removed.
+
+use shoal_proto::id::{NodeId, ServiceId, TaskId};
+use shoal_proto::object::health::HealthState;
+use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
+use shoal_proto::object::task::TaskState;
+use shoal_proto::object::volume::Volume;
+use shoal_proto::object::{Actor, Cause};
+
+use super::{explain_task, pending_task, service};
+use crate::explain::{ExplainContext, Explanation};
+use crate::fixture::{Fixture, discard, volume_mount};
+use crate::ids::IdSource;
+use crate::text;
+
+const BRING_BACK: &str = "bring node n1 back (check its host, shoal-agent and Docker Engine)";
+
+/// Creates two nodes and the service `db`, whose volume is on `n1`. That node has been down for 4 minutes.
+fn lost_volume(fixture: &mut Fixture, is_assigned: bool) -> (NodeId, ServiceId, TaskId) {
+    let (home, _other) = (fixture.node(), fixture.node());
+    let db = service(fixture, "db", |template| {
+        template.container.mounts = vec![volume_mount("data")]
+    });
+    let volume = IdSource::from_seed(9).volume(fixture.now);
+    fixture.put(Volume::new(volume, "data", home, db.0));
+    fixture.pin_slot(db, 1, home);
+    let task = if is_assigned {
+        fixture.task(db, 1, Some(home), TaskState::Running)
+    } else {
+        pending_task(fixture, db)
+    };
+    fixture.mark_down(home);
+    fixture.now = fixture.now + 240_000;
+    (home, db.0, task)
+}
+
+fn context(fixture: &Fixture) -> ExplainContext<'_> {
+    ExplainContext::new(&fixture.state, fixture.now)
+}
+
+fn descriptions(explanation: &Explanation) -> Vec<&str> {
+    explanation
+        .fixes
+        .iter()
+        .map(|fix| fix.description.as_str())
+        .collect()
+}
+
+#[test]
+fn a_task_on_a_down_node_is_unknown_in_every_explanation() {
+    let mut fixture = Fixture::new();
+    let (home, db, task) = lost_volume(&mut fixture, true);
+    let reason = "its volume data is on node n1, which is down";
+    assert_eq!(
+        explain_task(&fixture, task).summary,
+        format!("unknown for 4 min: {reason}")
+    );
+    let service = context(&fixture).explain_service(db).unwrap();
+    assert_eq!(service.facts, [format!("db has been down for 4 min: {reason}")]);
+    for explanation in [service, context(&fixture).explain_node(home).unwrap()] {
+        let issue = &explanation.issues[0];
+        assert_eq!(
+            (issue.status.as_str(), issue.reason.as_str()),
+            ("unknown", reason)
+        );
+    }
+}
+
+#[test]
+fn a_task_on_a_removed_node_is_unknown() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = service(&mut fixture, "web", |_| {});
+    let task = fixture.task(web, 1, Some(node), TaskState::Running);
+    let removed = fixture.state.node(node).unwrap().clone();
+    fixture.group(|group| discard(group.delete(removed))).unwrap();
+    assert_eq!(
+        explain_task(&fixture, task).summary,
+        format!("unknown: node {node} was removed")
+    );
+    let ctx = context(&fixture);
+    assert_eq!(ctx.explain_service(web.0).unwrap().issues[0].status, "unknown");
+    let status = ctx.status().service(fixture.state.service(web.0).unwrap());
+    assert_eq!(status.health.health.state, HealthState::Down);
+}
+
+#[test]
+fn a_job_task_on_a_down_node_does_not_count_as_running() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let mode = SchedulingMode::ReplicatedJob {
+        max_concurrent: 1,
+        total_completions: 1,
+    };
+    let job = fixture.service_with("job", mode, TaskTemplate::default());
+    fixture.task(job, 1, Some(node), TaskState::Running);
+    fixture.mark_down(node);
+    let explanation = context(&fixture).explain_service(job.0).unwrap();
+    assert_eq!(
+        explanation.summary,
+        "0 of 1 completions are done; the current run is revision 1"
+    );
+    assert_eq!(descriptions(&explanation), [BRING_BACK]);
+}
+
+#[test]
+fn bringing_the_node_back_is_the_first_fix_for_a_lost_volume() {
+    for is_assigned in [true, false] {
+        let mut fixture = Fixture::new();
+        let (home, db, task) = lost_volume(&mut fixture, is_assigned);
+        let explanation = context(&fixture).explain_service(db).unwrap();
+        assert_eq!(
+            descriptions(&explanation),
+            [
+                format!("{BRING_BACK}; db then runs again with its data"),
+                "if node n1 does not return, restore volume data from a backup, or from an old copy if `shoal \
+                 volume ls` shows one"
+                    .to_owned(),
+                format!(
+                    "remove node n1 (ID {home}), discard volume data and start db with an empty volume on \
+                     another node"
+                ),
+            ]
+        );
+        let remove_volume = format!("shoal volume rm --force --node {home} data");
+        assert_eq!(
+            explanation.fixes[2].commands,
+            ["shoal node rm --force n1", &remove_volume]
+        );
+        assert_eq!(explain_task(&fixture, task).fixes, explanation.fixes);
+    }
+}
+
+#[test]
+fn an_issue_uses_node_names_and_does_not_repeat_its_state() {
+    let mut fixture = Fixture::new();
+    let (home, db, _) = lost_volume(&mut fixture, false);
+    fixture.settle(&mut crate::leader::Leader::new(IdSource::from_seed(2)));
+    let issues = context(&fixture).explain_service(db).unwrap().issues;
+    assert_eq!(issues[0].status, "pending");
+    assert_eq!(
+        issues[0].reason,
+        "no suitable node (1 node is not ready; volume data is on node n1)"
+    );
+    let cause = Cause {
+        actor: Actor::Node(home),
+        action: "session".to_owned(),
+    };
+    assert_eq!(text::cause(&fixture.state, &cause).unwrap(), "session by node n1");
+}
