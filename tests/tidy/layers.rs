@@ -32,6 +32,17 @@ const LAYERINGS: &[Layering] = &[Layering {
         &["explain"],
         &["simulate", "invariants"],
     ],
+}, Layering {
+    directory: "agent/src/network",
+    module: "crate::network",
+    layers: &[
+        &["model", "util"],
+        &["host", "nftables", "probe", "wireguard"],
+        &["dns", "firewall"],
+        &["kernel"],
+        &["reconciler"],
+        &["node"],
+    ],
 }];
 
 /// A word or a punctuation mark, with its line number.

@@ -23,14 +23,15 @@
 //! # Storage
 //!
 //! Objects live in persistent ordered maps, so a clone is a cheap, consistent view. Secondary indexes are
-//! derived from these tables and are rebuilt when a snapshot is loaded. A running checksum over all applied
-//! entries reveals managers that have diverged.
+//! derived from these tables and are rebuilt when a snapshot is loaded.
 
 mod address;
 mod apply;
 mod batch;
 pub mod blob;
 mod change;
+#[cfg(feature = "invariants")]
+mod checksum;
 mod conflict;
 mod diff;
 mod digest;
@@ -106,6 +107,7 @@ pub struct State {
     registries: Table<String, Registry>,
     blobs: Table<Digest, Blob>,
     idempotency: IdempotencyCache,
+    /// Changes only with the `invariants` feature; see `checksum.rs`.
     checksum: Digest,
     indexes: Indexes,
 }

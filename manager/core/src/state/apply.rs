@@ -78,6 +78,7 @@ impl State {
                 },
             );
         }
+        #[cfg(feature = "invariants")]
         self.update_checksum(index, &results, &events);
         Applied {
             index,

@@ -1,4 +1,4 @@
-//! State snapshots and the state checksum. Snapshots are encoded from a clone, off the hot path. Indexes are
+//! State snapshots. They are encoded from a clone, off the hot path. Indexes are
 //! omitted and rebuilt on load.
 
 use std::collections::BTreeSet;
@@ -7,21 +7,14 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::RequestId;
-use shoal_proto::level::{self, Layout};
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 
 use super::State;
 use super::blob::Blob;
 use super::encode::{DecodeError, EncodeError, decode, encode_to};
-use super::event::StateEvent;
-use super::idempotency::GroupResult;
 use super::idempotency::IdempotencyRecord;
 use super::object::Object;
-
-/// Log entries are hashed in chunks of about this size. Allocating a buffer for a whole large entry costs
-/// more than hashing it.
-const CHECKSUM_CHUNK_BYTES: usize = 4 * 1_024;
 
 /// The serialized form of a state. New fields must go last and have a default.
 #[derive(Serialize, Deserialize)]
@@ -106,14 +99,6 @@ impl State {
         Ok(state)
     }
 
-    /// Returns the running hash over the results and writes of all applied entries. It matches on two
-    /// managers at the same index exactly if they made the same writes. The value is maintained during apply,
-    /// so this call is free.
-    #[must_use]
-    pub fn checksum(&self) -> Digest {
-        self.checksum
-    }
-
     /// Returns all objects: the cluster first, then each kind in key order.
     pub fn objects(&self) -> impl Iterator<Item = Object> + '_ {
         let first = self.cluster.iter().cloned().map(Object::Cluster);
@@ -131,25 +116,6 @@ impl State {
             .chain(self.registries.iter().cloned().map(Object::Registry))
     }
 
-    /// Folds the conflicts and writes of one log entry into the checksum.
-    pub(super) fn update_checksum(&mut self, index: u64, results: &[GroupResult], events: &[StateEvent]) {
-        let conflicts: Vec<_> = results.iter().map(|result| result.as_ref().err()).collect();
-        let mut bytes = Vec::with_capacity(2 * CHECKSUM_CHUNK_BYTES);
-        rmp_serde::encode::write(&mut bytes, &(self.checksum, index, conflicts))
-            .expect("results can always be encoded");
-        for event in events {
-            if bytes.len() > CHECKSUM_CHUNK_BYTES {
-                let so_far = Digest::of(&bytes);
-                bytes.clear();
-                bytes.extend(so_far.as_bytes());
-            }
-            let written = event.after().ok_or_else(|| event.key());
-            // Managers of different releases must compute the same checksum. Encoding fails only in a dry run
-            // with content above the cluster's level, and a dry run's checksum is never used.
-            let _dry_run = level::encode(&mut bytes, self.level(), Layout::Positional, &written);
-        }
-        self.checksum = Digest::of(&bytes);
-    }
 }
 
 /// Deduplicates an object's cause. Objects that were written together share one allocation, but decoding
