@@ -55,7 +55,10 @@ const RESTRICTED_NAMES: [(&str, &[&str]); 8] = [
     ("bollard::", &["agent/src/engine/docker"]),
     ("hickory_proto::", &["agent/src/network/dns/message"]),
     ("openraft::", &["manager/src/raft"]),
-    ("rtnetlink::", &["agent/src/network/kernel"]),
+    (
+        "rtnetlink::",
+        &["agent/src/network/kernel", "manager/src/daemon/addresses.rs"],
+    ),
     ("rustls::", &["proto/identity/src", "manager/src/ca"]),
     (
         "wire::",

@@ -167,8 +167,8 @@ fn unknown_and_conflicting_names_are_rejected(cluster: &Cluster) -> Result<()> {
     // object.
     let ambiguous = [
         "is ambiguous: it may mean",
-        "(web)",
-        "(idle)",
+        " web (",
+        " idle (",
         "use more of the id",
     ];
     expect_output(cluster, "shoal service inspect 0", 1, &ambiguous)?;
@@ -205,8 +205,8 @@ fn unknown_and_conflicting_names_are_rejected(cluster: &Cluster) -> Result<()> {
     let rm = "shoal network create back && shoal service create --name user --network back -q --no-resolve-image \
               shoal/idle:1 && shoal network rm back";
     let in_use = [
-        "network back (",
-        "is in use by service user (",
+        "network back is in use",
+        "is in use by service user:",
         "remove or change that first",
     ];
     expect_output(cluster, rm, 1, &in_use).map(drop)
@@ -319,7 +319,7 @@ fn invalid_specs_are_rejected(cluster: &Cluster) -> Result<()> {
     // missing resource, and SIGINT ends the wait.
     let impossible = interrupted_after(&create("--reserve-cpu 1000 shoal/idle:1"), "no suitable node");
     let expected = [
-        "CPUs missing on 1 node",
+        "more CPUs",
         "interrupted; the operation continues in the background",
         "`shoal service ps no`",
     ];
@@ -434,7 +434,7 @@ fn port_conflicts_are_reported(cluster: &Cluster) -> Result<()> {
         &format!("{create} -p 8000:8000 shoal/web:1"),
         1,
         &[
-            "port 8000/tcp is already published by service web (",
+            "port 8000/tcp is already published by service web:",
             "choose another",
         ],
     )?;

@@ -37,10 +37,10 @@ fn install_and_uninstall_are_repeatable_and_leave_containers_alone() -> Result<(
     host.unplug()?;
     host.put("/etc/os-release", "ID=ubuntu\nID_LIKE=debian\n")?;
     let first = package::install(host, "")?;
-    assert!(!first.stderr.contains("tried on"), "{}", first.text());
+    assert!(!first.stderr.contains("tested only"), "{}", first.text());
     let first = first.ok()?;
     assert!(
-        first.contains("live-restore set") && first.contains("shoal-manager init"),
+        first.contains("enabled live-restore") && first.contains("shoal-manager init"),
         "{first}"
     );
     assert_eq!(host.sh("docker info --format '{{.LiveRestoreEnabled}}'")?, "true");
@@ -61,7 +61,7 @@ fn install_and_uninstall_are_repeatable_and_leave_containers_alone() -> Result<(
         "tmpfs"
     );
     let again = package::install(host, "")?.ok()?;
-    assert!(again.contains("live-restore is set"), "{again}");
+    assert!(again.contains("live-restore is already enabled"), "{again}");
     assert_eq!(
         host.sh(started)?,
         before,
@@ -135,7 +135,10 @@ fn with_engine_starts_an_engine_that_is_stopped() -> Result<()> {
     let host = bed.host(1);
     host.sh("systemctl stop docker.socket docker && ! docker version")?;
     let printed = package::install(host, "--check --with-engine")?.ok()?;
-    for message in ["starting it through systemd", "this host will do"] {
+    for message in [
+        "starting the Docker Engine with systemd",
+        "meets all requirements",
+    ] {
         assert!(printed.contains(message), "{message}: {printed}");
     }
     host.sh("systemctl is-active docker && docker version").map(drop)
@@ -164,7 +167,7 @@ fn the_quickstart_serves_its_stack_on_a_minimal_debian() -> Result<()> {
     let printed = host
         .exec_with_timeout(INSTALL_TIMEOUT, "clone/deploy/quickstart")?
         .ok()?;
-    assert!(printed.contains("says: hello from Shoal"), "{printed}");
+    assert!(printed.contains("returns: hello from Shoal"), "{printed}");
     host.sh("clone/deploy/quickstart --stop --purge")?;
     host.sh("test -z \"$(docker ps --all --quiet)\" && ! nft list ruleset | grep -i shoal")
         .map(drop)
@@ -177,9 +180,9 @@ fn uninstall_stops_daemons_that_were_started_without_systemd() -> Result<()> {
     let host = bed.host(1);
     host.sh("rm -rf /run/systemd/system")?;
     let printed = package::install(host, "--no-start")?.ok()?;
-    assert!(!printed.contains("the daemons run"), "{printed}");
+    assert!(!printed.contains("the daemons are running"), "{printed}");
     let printed = host.sh("shoal-package/install.sh")?;
-    assert!(printed.contains("no systemd here; start by hand: "), "{printed}");
+    assert!(printed.contains("start the daemons manually: "), "{printed}");
     host.sh("mkdir -p /root/own && cp /usr/local/bin/shoal-agent /root/own/")?;
     host.sh("/usr/local/lib/shoal/mount-secrets")?;
     for daemon in ["manager", "agent"] {
@@ -226,12 +229,12 @@ fn purge_removes_only_shoals_tasks_and_state() -> Result<()> {
     )?;
     let out = host.exec("/usr/local/lib/shoal/uninstall.sh --purge")?;
     assert!(
-        out.stderr.contains("is a node of a cluster still"),
+        out.stderr.contains("is still a member of a cluster"),
         "{}",
         out.text()
     );
     let printed = out.ok()?;
-    assert!(printed.contains("1 containers of tasks removed"), "{printed}");
+    assert!(printed.contains("task containers removed: 1"), "{printed}");
     // The bed mounts a disk on `/var/lib/shoal`, as an operator might, so the empty directory remains.
     host.sh("test -z \"$(ls -A /var/lib/shoal)\" && test ! -e /etc/shoal && test ! -e /run/shoal")?;
     host.sh(&format!("! test {SECRETS_MOUNTED}"))?;

@@ -28,7 +28,7 @@ fn assert_rejected(host: &Host, message: &str) -> Result<()> {
     let refusals: Vec<&str> = out
         .stderr
         .lines()
-        .filter(|line| line.starts_with("shoal: refused: "))
+        .filter(|line| line.starts_with("shoal: error: "))
         .collect();
     assert!(
         matches!(refusals[..], [line] if line.contains(message)),
@@ -53,12 +53,15 @@ fn an_unusable_engine_is_refused() -> Result<()> {
     let bed = supported_host()?;
     let host = bed.host(1);
     host.sh("systemctl stop docker.socket docker")?;
-    assert_rejected(host, "the Docker Engine does not answer: docker version says why")?;
+    assert_rejected(
+        host,
+        "the Docker Engine does not respond; run systemctl start docker",
+    )?;
     for (api, security, message) in [
         (
             "1.40",
             "[]",
-            "speaks API 1.40; Shoal needs 1.41 (Docker 20.10) or newer: upgrade the Engine",
+            "has API 1.40; Shoal needs 1.41 (Docker 20.10) or newer: upgrade the Engine",
         ),
         ("1.41", "[name=seccomp name=rootless]", "is rootless"),
     ] {
@@ -124,7 +127,7 @@ fn an_untested_distribution_and_an_unsynchronised_clock_get_warnings() -> Result
     put_program(host, "timedatectl", "#!/bin/sh\necho no\n")?;
     assert_warning(host, "the clock is not synchronised")?;
     host.put("/etc/os-release", "ID=fedora\n")?;
-    assert_warning(host, "tried on Debian and Ubuntu; this is: fedora")
+    assert_warning(host, "Debian and Ubuntu; this host runs fedora")
 }
 
 #[test]
@@ -132,7 +135,7 @@ fn missing_kernel_features_and_a_missing_nft_are_refused() -> Result<()> {
     let bed = supported_host()?;
     let host = bed.host(1);
     for (failing, message) in [
-        ("vxlan", "this kernel cannot make a vxlan interface"),
+        ("vxlan", "this kernel cannot create a vxlan interface"),
         ("rule add", "this kernel has no policy routing"),
     ] {
         let ip =
@@ -144,7 +147,7 @@ fn missing_kernel_features_and_a_missing_nft_are_refused() -> Result<()> {
     put_program(host, "nft", "#!/bin/sh\necho no such feature >&2; exit 1\n")?;
     assert_rejected(host, "this host lacks nftables: no such feature")?;
     host.sh("rm /usr/local/sbin/nft && mv /usr/sbin/nft /root")?;
-    assert_rejected(host, "nft is not installed: apt-get install nftables")?;
+    assert_rejected(host, "nft is not installed; run apt-get install nftables")?;
     host.sh("mv /root/nft /usr/sbin && mount -t tmpfs none /sys/fs/cgroup")?;
     assert_rejected(host, "no cgroups with a memory controller")
 }

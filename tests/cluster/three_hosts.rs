@@ -252,11 +252,10 @@ fn a_demotion_that_would_lose_quorum_is_rejected() -> Result<()> {
     let refused = cluster.bed.host(1).wait_sh(
         "the leader to reject the demotion",
         TIMEOUT,
-        "shoal node demote h2 2>&1 | grep 'would lose quorum (1 of 2 remaining managers reachable, 2 \
-         needed)'",
+        "shoal node demote h2 2>&1 | grep 'would lose quorum (1 of 2 managers reachable)'",
     )?;
     assert!(
-        refused.contains("; restore or remove ") && refused.contains("10.99.0.13"),
+        refused.contains("removing h2 ") && refused.contains("; restore or remove h3 first"),
         "{refused}"
     );
     cluster.ok("config create still-written /etc/hostname")?;

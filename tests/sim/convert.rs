@@ -79,7 +79,7 @@ fn assigned(assignment: &Assignment) -> AssignedTask {
         },
         credential: None,
         default_log: Some(Arc::clone(&assignment.default_log_driver)),
-        spares: assignment.spares.iter().map(|spare| spare.task.id).collect(),
+        spares: Vec::new(),
         addresses: plan.addresses.iter().copied().collect(),
         generic_resources: plan.generic_resources.clone(),
         status: assignment.task.status.clone(),

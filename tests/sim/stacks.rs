@@ -160,11 +160,11 @@ impl World {
         let state = self.committed_state();
         for stack in state.stacks() {
             let is_stuck = match outcome(newest(stack)) {
-                DeployState::Going => !state
+                DeployState::InProgress => !state
                     .live_services(stack.id)
                     .iter()
                     .any(|service| is_pending(state, service)),
-                other => other == DeployState::TurnsBack,
+                other => other == DeployState::RollingBack,
             };
             if is_stuck || stack.removed_at.is_some() {
                 self.fail(&format!("the stack does not settle\n{}", self.dump_state()));
@@ -188,15 +188,17 @@ fn classify_transition(state: &State, old: &Stack, new: &Stack) -> Result<Covera
         .and_then(|outcome| outcome.failure.as_ref());
     let by_operator = matches!(failure, Some((_, Reason::Operator(_))));
     match (outcome(before), outcome(after), rollback_target) {
-        (DeployState::Going | DeployState::Failed, DeployState::Failed, _) if by_operator => {
+        (DeployState::InProgress | DeployState::Failed, DeployState::Failed, _) if by_operator => {
             Ok(CoveragePoint::StackFailed)
         }
-        (DeployState::Going, DeployState::Converged, _) => Ok(CoveragePoint::StackConverged),
+        (DeployState::InProgress, DeployState::Converged, _) => Ok(CoveragePoint::StackConverged),
         (DeployState::Failed, DeployState::Converged, _) => Ok(CoveragePoint::StackRecovered),
-        (DeployState::Going, DeployState::Failed, None) => Ok(CoveragePoint::StackFailed),
-        (DeployState::Going, DeployState::TurnsBack, Some(_)) => Ok(CoveragePoint::StackRollbackStarted),
-        (DeployState::TurnsBack, DeployState::Failed, _) => Ok(CoveragePoint::StackRollbackImpossible),
-        (DeployState::TurnsBack, DeployState::Going, Some(good)) => {
+        (DeployState::InProgress, DeployState::Failed, None) => Ok(CoveragePoint::StackFailed),
+        (DeployState::InProgress, DeployState::RollingBack, Some(_)) => {
+            Ok(CoveragePoint::StackRollbackStarted)
+        }
+        (DeployState::RollingBack, DeployState::Failed, _) => Ok(CoveragePoint::StackRollbackImpossible),
+        (DeployState::RollingBack, DeployState::InProgress, Some(good)) => {
             let is_restored = after.restores == Some(good.number) && matches_revision(state, new, good);
             is_restored
                 .then_some(CoveragePoint::StackRolledBack)

@@ -66,7 +66,7 @@ const STATUSES: [(&str, TestRequirement); 5] = [
     ("proven", TestRequirement::Required),
     ("better", TestRequirement::Required),
     ("partly", TestRequirement::Required),
-    ("apart", TestRequirement::Optional),
+    ("n/a", TestRequirement::Optional),
     ("missing", TestRequirement::Optional),
 ];
 

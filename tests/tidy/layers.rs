@@ -15,35 +15,38 @@ struct Layering {
     layers: &'static [&'static [&'static str]],
 }
 
-const LAYERINGS: &[Layering] = &[Layering {
-    directory: "manager/core/src",
-    module: "crate",
-    layers: &[
-        &["ids", "vec_map"],
-        &["state"],
-        &["seen", "step", "text"],
-        &["allocator"],
-        &["draft"],
-        &["scheduler"],
-        &["orchestrator"],
-        &["dispatcher"],
-        &["leader", "status"],
-        &["ops"],
-        &["explain"],
-        &["simulate", "invariants"],
-    ],
-}, Layering {
-    directory: "agent/src/network",
-    module: "crate::network",
-    layers: &[
-        &["model", "util"],
-        &["host", "nftables", "probe", "wireguard"],
-        &["dns", "firewall"],
-        &["kernel"],
-        &["reconciler"],
-        &["node"],
-    ],
-}];
+const LAYERINGS: &[Layering] = &[
+    Layering {
+        directory: "manager/core/src",
+        module: "crate",
+        layers: &[
+            &["ids", "vec_map"],
+            &["state"],
+            &["seen", "step", "text"],
+            &["allocator"],
+            &["draft"],
+            &["scheduler"],
+            &["orchestrator"],
+            &["dispatcher"],
+            &["leader", "status"],
+            &["ops"],
+            &["explain"],
+            &["simulate", "invariants"],
+        ],
+    },
+    Layering {
+        directory: "agent/src/network",
+        module: "crate::network",
+        layers: &[
+            &["model", "util"],
+            &["host", "nftables", "probe", "wireguard"],
+            &["dns", "firewall"],
+            &["kernel"],
+            &["reconciler"],
+            &["node"],
+        ],
+    },
+];
 
 /// A word or a punctuation mark, with its line number.
 type Token<'a> = (usize, &'a str);

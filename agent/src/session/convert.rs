@@ -118,10 +118,6 @@ fn assigned(assignment: wire::TaskAssignment) -> Result<AssignedTask, InvalidFie
             out.templates.insert(version);
         }
     }
-    for spare in assignment.spares {
-        let task = required(spare.task, "spares.task")?;
-        out.spares.push(parse(&task.id, "spares.task.id")?);
-    }
     Ok(out)
 }
 

@@ -62,8 +62,7 @@ pub struct AssignedTask {
     pub credential: Option<RegistryCredentials>,
     /// The log driver to use if the template names none.
     pub default_log: Option<Arc<LogDriver>>,
-    /// Ids of successors with the same revision, to be started on this node in order while no manager is
-    /// reachable. Currently unused.
+    /// Unused and always empty. The stored format is positional, so the field keeps its slot.
     pub spares: Vec<TaskId>,
     /// The task's status as the managers know it.
     pub status: TaskStatus,

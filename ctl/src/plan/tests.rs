@@ -311,11 +311,11 @@ fn notes_predicted_placement_and_pending_tasks() {
     after.settings.mode = SchedulingMode::Replicated { replicas: 4 };
     let mut scaled = change("updated", Some(web()), Some(after));
     scaled.placements = [("h1".to_owned(), 2), ("h2".to_owned(), 1)].into();
-    scaled.pending_reasons = vec!["memory missing on 2 nodes".to_owned()];
+    scaled.pending_reasons = vec!["2 nodes need more memory".to_owned()];
     let text = render::plan::text(&from_deployment(&deployed(vec![scaled], SpecNames::default())));
     for note in [
         "note: tasks would be placed on h1 (2), h2\n",
-        "note: DOES NOT FIT, tasks would stay pending: memory missing on 2 nodes\n",
+        "note: DOES NOT FIT, tasks would stay pending: 2 nodes need more memory\n",
     ] {
         assert!(text.contains(note), "{text}");
     }

@@ -503,7 +503,8 @@ pub fn note(row: &TaskRow) -> String {
         task.plan.pending.as_deref()
     };
     if let Some(reason) = reason {
-        return reason.to_string();
+        let is_own_node = |id| task.plan.node == Some(id) && !row.node.is_empty();
+        return reason.describe(|id| is_own_node(id).then(|| row.node.clone()));
     }
     if ended && matches!(task.status.state, TaskState::Shutdown | TaskState::Complete) {
         return String::new();

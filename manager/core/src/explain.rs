@@ -30,7 +30,6 @@ use crate::text;
 
 pub use placement::NodeFilterResult;
 pub use remedy::Fix;
-pub(crate) use text::duration;
 pub use timeline::TimelineEntry;
 
 /// Maximum number of slots, tasks or other items of one kind in an explanation.

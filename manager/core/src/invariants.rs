@@ -219,7 +219,7 @@ fn is_by_leader(transition: &Transition<'_>, service: &Service) -> bool {
         let newest = service
             .stack
             .and_then(|stack| state.stack(stack)?.revisions.last()?.outcome.as_ref());
-        newest.is_some_and(|outcome| outcome.state == DeployState::TurnsBack)
+        newest.is_some_and(|outcome| outcome.state == DeployState::RollingBack)
     };
     let stack_rollback = is_rolling_back(transition.before) && !is_rolling_back(transition.after);
     service.meta.cause.actor == Actor::Leader && !stack_rollback

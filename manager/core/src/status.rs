@@ -25,7 +25,6 @@ use shoal_proto::time::Timestamp;
 
 pub use self::cluster::{ClusterHealth, ManagerReport, Quorum};
 pub use self::service::ServiceStatus;
-use crate::ops::stack::live_services;
 use crate::seen::Seen;
 use crate::state::State;
 use crate::text;
@@ -119,7 +118,7 @@ impl<'a> StatusEvaluator<'a> {
     /// services are down.
     #[must_use]
     pub fn stack(&self, stack: &Stack) -> Health {
-        let services = live_services(self.state, stack.id);
+        let services = self.state.live_services(stack.id);
         let all: Vec<_> = services
             .iter()
             .map(|service| (&service.name, self.service(service).health.health))

@@ -238,14 +238,14 @@ fn apply(world: &World, task: TaskId, fix: &Fix) -> State {
     let service = |id| world.state.task(id).map(|task| task.plan.service);
     for change in &fix.changes {
         match change {
-            Remedy::Node(edit) => {
-                let mut node = Node::clone(state.node(edit.node).expect("the node"));
+            Remedy::Node(id, edit) => {
+                let mut node = Node::clone(state.node(*id).expect("the node"));
                 edit.apply(&mut node.plan);
                 write(&mut state, now, |group| {
                     group.put(node);
                 });
             }
-            Remedy::Service(edit) => {
+            Remedy::Service(_, edit) => {
                 let mut task = Task::clone(state.task(task).expect("the task"));
                 let mut revision = (**state.revision(task.plan.revision).expect("its revision")).clone();
                 let mut template = TaskTemplate::clone(&revision.template);
@@ -260,22 +260,18 @@ fn apply(world: &World, task: TaskId, fix: &Fix) -> State {
                 });
             }
             Remedy::RecoverNode(node) => recover_node(&mut state, now, *node, |_| {}),
-            Remedy::InstallPlugins { node, names } => recover_node(&mut state, now, *node, |description| {
-                description.plugins.extend(names.iter().cloned());
+            Remedy::InstallPlugin(node, name) => recover_node(&mut state, now, *node, |description| {
+                description.plugins.push(name.clone());
             }),
             // Delete only other services' tasks. The service's own tasks still need their capacity.
-            Remedy::FreeCapacity { node, .. } => {
+            Remedy::FreeCapacity(node, _) => {
                 delete_tasks(&mut state, now, *node, |id| service(id) != service(task))
             }
-            Remedy::FreePorts { node, taken } => {
-                delete_tasks(&mut state, now, *node, |id| {
-                    taken.iter().any(|(_, holder)| *holder == id)
-                });
+            Remedy::FreePort(node, _, holder) => {
+                delete_tasks(&mut state, now, *node, |id| *holder == id);
             }
-            Remedy::FreeGenericResources { node, held } => {
-                delete_tasks(&mut state, now, *node, |id| {
-                    held.iter().any(|(_, holders)| holders.contains(&id))
-                });
+            Remedy::FreeGenericResource(node, _, holders) => {
+                delete_tasks(&mut state, now, *node, |id| holders.contains(&id));
             }
             Remedy::NewNode(suggested) => join(&mut state, now, suggested),
         }

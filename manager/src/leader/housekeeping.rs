@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use shoal_core::ids::IdSource;
 use shoal_core::ops::stack::outcome::reconcile_stack;
-use shoal_core::orchestrator::evict::is_lost;
 use shoal_core::orchestrator::reaper::all_terminal;
 use shoal_core::scheduler::volumes::needed_on;
+use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal, State};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::Actor;

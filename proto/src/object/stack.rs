@@ -67,13 +67,15 @@ pub struct DeployOutcome {
 #[serde(rename = "OutcomeState")]
 pub enum DeployState {
     /// The services are still converging.
-    Going,
+    #[serde(rename = "Going")]
+    InProgress,
     /// All services run the deployed spec.
     Converged,
     /// A service failed, and the other services are left as they are.
     Failed,
     /// A service failed, and the stack is about to roll back.
-    TurnsBack,
+    #[serde(rename = "TurnsBack")]
+    RollingBack,
     /// The next revision rolled this deployment back.
     RolledBack,
 }
@@ -151,10 +153,10 @@ pub struct StackRevision {
 impl fmt::Display for DeployState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Self::Going => "going",
+            Self::InProgress => "going",
             Self::Converged => "converged",
             Self::Failed => "failed",
-            Self::TurnsBack => "turns back",
+            Self::RollingBack => "turns back",
             Self::RolledBack => "rolled back",
         })
     }

@@ -87,7 +87,7 @@ async fn resolve_outcome(
         };
         let deadline = match outcome.state {
             DeployState::RolledBack => return wait_for_rollback(cluster, &stack, outcome, wait).await,
-            DeployState::TurnsBack => start + timeout,
+            DeployState::RollingBack => start + timeout,
             _ if overtaken_error.is_none() && has_converged(&equivalent) => {
                 return downgrade_failure(observed);
             }
@@ -95,8 +95,8 @@ async fn resolve_outcome(
                 return Err(ExitError::with(Exit::RolledBack, failure_message(outcome)));
             }
             DeployState::Failed if failed => return observed,
-            DeployState::Going if failed && overtaken_error.is_none() => start + OUTCOME_TIMEOUT,
-            DeployState::Going | DeployState::Converged | DeployState::Failed => {
+            DeployState::InProgress if failed && overtaken_error.is_none() => start + OUTCOME_TIMEOUT,
+            DeployState::InProgress | DeployState::Converged | DeployState::Failed => {
                 return overtaken_error.map_or(observed, Err);
             }
         };
@@ -212,7 +212,7 @@ pub(crate) fn status_label(stack: &Stack, revision: &StackRevision) -> String {
     match &revision.outcome {
         None => String::new(),
         Some(outcome) if was_rolled_back_by_operator(outcome) => DeployState::RolledBack.to_string(),
-        Some(outcome) if outcome.state == DeployState::Going && newest != Some(revision.number) => {
+        Some(outcome) if outcome.state == DeployState::InProgress && newest != Some(revision.number) => {
             "overtaken".to_owned()
         }
         Some(outcome) => outcome.state.to_string(),
@@ -330,8 +330,8 @@ mod tests {
     #[test]
     fn tables_name_unfinished_deploys_plainly() {
         let label = |state: super::DeployState| super::table_label(state.to_string());
-        assert_eq!(label(super::DeployState::Going), "in progress");
-        assert_eq!(label(super::DeployState::TurnsBack), "rolling back");
+        assert_eq!(label(super::DeployState::InProgress), "in progress");
+        assert_eq!(label(super::DeployState::RollingBack), "rolling back");
         assert_eq!(label(super::DeployState::RolledBack), "rolled back");
     }
 }

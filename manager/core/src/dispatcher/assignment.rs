@@ -62,9 +62,6 @@ pub struct Assignment {
     pub credential: Option<Arc<Registry>>,
     /// The log driver to use if the template specifies none. Shared by the node's tasks.
     pub default_log_driver: Arc<LogDriver>,
-    /// Replacement tasks created in advance, to be started in order while no manager is reachable. Always
-    /// empty: the manager creates none.
-    pub spares: Vec<Assignment>,
     /// The volumes that the task's node held at the last restore. They may have been deleted after the backup, and must not be
     /// created empty.
     pub required_volumes: Vec<String>,
@@ -126,12 +123,6 @@ impl Assignment {
             && self.credential == other.credential
             && self.default_log_driver == other.default_log_driver
             && self.required_volumes == other.required_volumes
-            && self.spares.len() == other.spares.len()
-            && self
-                .spares
-                .iter()
-                .zip(&other.spares)
-                .all(|(one, other)| one.has_same_config(other))
     }
 }
 
@@ -167,7 +158,6 @@ pub(super) fn assignment(
             .then(|| state.registry(registry_of(&container.image)).cloned())
             .flatten(),
         default_log_driver: Arc::clone(default_log_driver),
-        spares: Vec::new(),
         required_volumes: required_volumes(state, task, &revision.template),
     })
 }

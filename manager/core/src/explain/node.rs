@@ -9,8 +9,8 @@ use super::placement::PlacementQuery;
 use super::remedy::{NodeEdit, Remedy};
 use super::resource::RESOURCE_KINDS;
 use super::{ExplainContext, Explanation, Fix, Issue, LISTED_MAX, generic, task, timeline};
-use crate::orchestrator::slot::is_unfinished;
 use crate::scheduler::needs_node;
+use crate::state::predicates::is_unfinished;
 use crate::text;
 
 impl ExplainContext<'_> {

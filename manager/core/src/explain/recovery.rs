@@ -8,8 +8,8 @@ use shoal_proto::object::task::Task;
 use super::remedy::Remedy;
 use super::{ExplainContext, Explanation, Fix};
 use crate::ops::relocation::{suggest_destination, unpin_command};
-use crate::orchestrator::evict::{is_lost, lost_since};
 use crate::scheduler::volumes;
+use crate::state::predicates::{is_lost, lost_since};
 use crate::text;
 
 impl Explanation {

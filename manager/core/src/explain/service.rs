@@ -74,7 +74,7 @@ impl ExplainContext<'_> {
 fn summary(ctx: &ExplainContext<'_>, service: &Arc<Service>, status: &ServiceStatus) -> String {
     let tasks = ctx.state.tasks_of_service(service.id);
     if service.removed_at.is_some() {
-        let unfinished = tasks.filter(|task| slot::is_unfinished(task)).count();
+        let unfinished = tasks.filter(|task| !task.status.state.is_terminal()).count();
         return format!("removed; waiting for {} to stop", text::count(unfinished, "task"));
     }
     let ServiceStatus { running, desired, .. } = status;

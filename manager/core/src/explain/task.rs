@@ -7,11 +7,11 @@ use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 use super::{ExplainContext, Explanation, Issue, timeline};
-use crate::orchestrator::evict::lost_since;
-use crate::orchestrator::slot::is_unfinished;
 use crate::orchestrator::{crash_loop, restart};
 use crate::scheduler::needs_node;
 use crate::state::State;
+use crate::state::predicates::is_unfinished;
+use crate::state::predicates::lost_since;
 use crate::text;
 
 impl ExplainContext<'_> {

@@ -14,7 +14,7 @@ use shoal_proto::object::update::{Rollout, RolloutState};
 use shoal_proto::time::Timestamp;
 
 use super::ExplainContext;
-use crate::orchestrator::evict::is_lost;
+use crate::state::predicates::is_lost;
 use crate::text;
 
 /// Maximum number of timeline entries in an explanation. The newest are kept.

@@ -26,7 +26,6 @@ pub use shoal_proto::spec::validate;
 
 use crate::state::Group;
 
-pub use crate::state::template_digest;
 pub use warnings::admission_warnings;
 
 /// A planned change to a service, ready to be proposed.

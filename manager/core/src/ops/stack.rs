@@ -24,12 +24,3 @@ pub mod stop;
 mod transaction;
 
 pub use transaction::{RequestMode, StackCaller, StackPlan};
-
-/// Returns the services of a stack that have not been removed.
-#[must_use]
-pub fn live_services(
-    state: &crate::state::State,
-    stack: shoal_proto::id::StackId,
-) -> Vec<std::sync::Arc<shoal_proto::object::service::Service>> {
-    state.live_services(stack)
-}

@@ -15,8 +15,7 @@ use super::{restart, up_to_date};
 use crate::scheduler::filter::{PlacementRequest, availability};
 use crate::scheduler::{generic, volumes};
 use crate::state::State;
-pub use crate::state::predicates::policy_of;
-use crate::state::predicates::{is_drained, is_global, is_lost, rollout_state};
+use crate::state::predicates::{is_drained, is_global, is_lost, policy_of, rollout_state};
 
 /// A service and its desired revision, with caches that last for one step.
 #[derive(Debug)]

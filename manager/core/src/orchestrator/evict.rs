@@ -12,8 +12,7 @@ use shoal_proto::time::Timestamp;
 
 use crate::draft::EvictionBudget;
 use crate::state::State;
-use crate::state::predicates::is_unfinished;
-pub use crate::state::predicates::{is_lost, is_running, lost_since};
+use crate::state::predicates::{is_lost, is_unfinished};
 
 /// Length of the sliding window in which evictions are counted.
 pub const EVICTION_WINDOW_MS: u64 = 60_000;

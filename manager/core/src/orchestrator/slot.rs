@@ -11,8 +11,7 @@ use shoal_proto::object::task::{Task, TaskState};
 use super::context::ServiceContext;
 use crate::draft::Draft;
 use crate::state::State;
-use crate::state::predicates::is_reachable;
-pub use crate::state::predicates::is_unfinished;
+use crate::state::predicates::{is_reachable, is_unfinished};
 
 /// Time that a replacement waits for its predecessor to stop, in addition to the stop grace period. Same as
 /// in Swarm.

@@ -10,8 +10,8 @@ use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::{Task, TaskState};
 
 use super::{SlotResult, TaskOutcome};
-use crate::orchestrator::slot::is_unfinished;
 use crate::state::State;
+use crate::state::predicates::is_unfinished;
 use crate::text;
 
 /// Returns the outcome for each slot that lost its task, sorted by task name.

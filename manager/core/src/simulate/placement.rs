@@ -8,7 +8,7 @@ use shoal_proto::time::Timestamp;
 
 use super::cluster::DryRunCluster;
 use crate::ids::IdSource;
-use crate::orchestrator::slot::is_unfinished;
+use crate::state::predicates::is_unfinished;
 use crate::state::{Group, Proposal, State};
 use crate::text;
 

@@ -18,9 +18,9 @@ use shoal_proto::time::Timestamp;
 use crate::draft::{Draft, NewTask};
 use crate::explain::resource::{RESOURCE_KINDS, ResourceKind};
 use crate::ids::IdSource;
-use crate::orchestrator::slot::is_unfinished;
 use crate::scheduler::{self, NodeCache};
 use crate::state::State;
+use crate::state::predicates::is_unfinished;
 use crate::text;
 
 /// Work limit for one check, in evaluations of one node for one service.

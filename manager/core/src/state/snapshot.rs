@@ -115,7 +115,6 @@ impl State {
             .chain(self.stacks.iter().cloned().map(Object::Stack))
             .chain(self.registries.iter().cloned().map(Object::Registry))
     }
-
 }
 
 /// Deduplicates an object's cause. Objects that were written together share one allocation, but decoding

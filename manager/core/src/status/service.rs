@@ -12,9 +12,9 @@ use shoal_proto::object::update::RolloutState;
 
 use super::StatusEvaluator;
 use crate::orchestrator::context::ServiceContext;
-use crate::orchestrator::evict::is_running;
 use crate::orchestrator::job;
 use crate::orchestrator::slot::tasks_by_slot;
+use crate::state::predicates::is_running;
 use crate::text;
 
 /// The task counts and the health of a service.

@@ -10,9 +10,9 @@ use shoal_proto::object::task::{Task, TaskState};
 
 use super::StatusEvaluator;
 use crate::orchestrator::context::ServiceContext;
-use crate::orchestrator::evict::is_lost;
-use crate::orchestrator::slot::is_unfinished;
 use crate::orchestrator::{crash_loop, restart};
+use crate::state::predicates::is_lost;
+use crate::state::predicates::is_unfinished;
 use crate::text;
 
 /// A task in a crash loop counts as available once it has run for this long.

@@ -258,9 +258,9 @@ fn format_reason(world: &World, reason: &Reason) -> String {
     for (id, name) in &world.nodes {
         message = message.replace(&format!("node {id}"), name);
     }
-    // Ids start with a timestamp, which has a leading zero in these tests.
-    if message.contains("task 0") {
+    if message.contains("by task ") {
         for (id, name) in &world.names {
+            let id = shoal_proto::object::reason::short_id(*id);
             message = message.replace(&format!("task {id}"), name);
         }
     }

@@ -9,7 +9,7 @@ pub(super) mod upgrade;
 use std::time::Duration;
 
 use shoal_core::allocator::{overlay, warn};
-use shoal_core::orchestrator::evict::is_running;
+use shoal_core::state::predicates::is_running;
 use shoal_core::state::{Group, State};
 use shoal_core::status::{ClusterHealth, Quorum};
 use shoal_identity::{Caller, JoinToken, Role};

@@ -6,8 +6,8 @@ mod role;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_core::orchestrator::evict::is_running;
 use shoal_core::scheduler::node_view::NodeView;
+use shoal_core::state::predicates::is_running;
 use shoal_core::state::{Group, State};
 use shoal_proto::limits::{KEY_BYTES_MAX, MAP_ENTRIES_MAX};
 use shoal_proto::object::node::{Availability, Node, NodePlan, NodeRole};

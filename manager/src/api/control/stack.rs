@@ -13,7 +13,7 @@ use shoal_core::ops::service::stop::RunState;
 use shoal_core::ops::stack::deploy::{DeployRequest, Prune};
 use shoal_core::ops::stack::response::{StackChange, StackResponse};
 use shoal_core::ops::stack::rollback::{RollbackCause, StackRollbackRequest};
-use shoal_core::ops::stack::{self, RequestMode, StackCaller, StackPlan, live_services};
+use shoal_core::ops::stack::{self, RequestMode, StackCaller, StackPlan};
 use shoal_core::ops::{ChangeKind, PlanContext};
 use shoal_core::state::{ObjectKey, State, WriteResult};
 use shoal_proto::object::stack::{Stack, StackSpec};
@@ -45,7 +45,7 @@ pub(super) async fn list(
     let stacks = view.state.stacks().filter(is_match);
     let stacks = stacks.map(|stack| wire::StackRow {
         stack: Some(stack.as_ref().into()),
-        services: live_services(&view.state, stack.id).len() as u64,
+        services: view.state.live_services(stack.id).len() as u64,
         health: Some(view.status().stack(stack).into()),
     });
     let stacks = stacks.collect();

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_core::explain::task::crash_loop;
-use shoal_core::orchestrator::evict::lost_since;
 use shoal_core::orchestrator::up_to_date::is_up_to_date;
+use shoal_core::state::predicates::lost_since;
 use shoal_core::state::{State, fold_name};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::service::Service;

@@ -81,7 +81,7 @@ fn task(assignment: &Assignment) -> wire::TaskAssignment {
         contents: contents.collect(),
         credential: assignment.credential.as_deref().map(credential),
         default_log_driver: Some(assignment.default_log_driver.as_ref().into()),
-        spares: assignment.spares.iter().map(task).collect(),
+        spares: Vec::new(),
         required_volumes: assignment.required_volumes.clone(),
     }
 }

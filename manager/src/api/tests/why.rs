@@ -69,7 +69,10 @@ async fn suggested_fix_places_the_task() {
         .iter()
         .find(|verdict| verdict.hostname == "one")
         .unwrap();
-    assert_eq!(verdict.words, ["constraint node.labels.zone==a not satisfied"]);
+    assert_eq!(
+        verdict.words,
+        ["the node does not satisfy the constraint node.labels.zone==a"]
+    );
     assert_eq!(
         explanation.fixes[0].commands,
         ["shoal node update --label-add zone=a one"]

@@ -480,10 +480,10 @@ pub(super) fn stack(g: &mut Gen) -> Stack {
             on_failure: on_failure(g),
             outcome: g.maybe(|g| DeployOutcome {
                 state: g.choose(&[
-                    DeployState::Going,
+                    DeployState::InProgress,
                     DeployState::Converged,
                     DeployState::Failed,
-                    DeployState::TurnsBack,
+                    DeployState::RollingBack,
                     DeployState::RolledBack,
                 ]),
                 since: g.time(),

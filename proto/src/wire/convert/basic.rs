@@ -50,7 +50,9 @@ enums! {
     NetworkPart = NetworkPart { Tasks, Nodes }
     Condition = Condition { Started, Healthy, Completed }
     StackFailureAction = OnFailure { Pause, Rollback }
-    DeployState = OutcomeState { Going, Converged, Failed, TurnsBack, RolledBack }
+    DeployState = OutcomeState {
+        InProgress as Going, Converged, Failed, RollingBack as TurnsBack, RolledBack,
+    }
 }
 
 messages! {

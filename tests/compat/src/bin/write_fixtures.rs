@@ -9,7 +9,7 @@ use shoal_agent::task::store::{PersistedState, StateStore};
 use shoal_compat::fixtures::{self, Entry, Log, Snapshot, SnapshotLayout, StoredTypes};
 use shoal_compat::sampler::Sampler;
 use shoal_compat::{interface, manager_dir};
-use shoal_core::ops::service::template_digest;
+use shoal_core::state::template_digest;
 use shoal_core::state::{Change, FORMAT, LEVEL, Object, Proposal, State};
 use shoal_manager::raft::RaftConfig;
 

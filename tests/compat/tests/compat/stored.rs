@@ -5,7 +5,7 @@ use anyhow::Result;
 use serde::Serialize;
 use shoal_agent::task::store::StateStore;
 use shoal_compat::fixtures::{self, Log, Snapshot};
-use shoal_core::ops::service::template_digest;
+use shoal_core::state::template_digest;
 use shoal_core::state::{Object, Proposal, State};
 use shoal_proto::level::{self, Layout};
 

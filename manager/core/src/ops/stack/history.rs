@@ -61,7 +61,7 @@ fn has_failed(revision: &StackRevision) -> bool {
     let state = revision.outcome.as_ref().map(|outcome| outcome.state);
     matches!(
         state,
-        Some(DeployState::Failed | DeployState::TurnsBack | DeployState::RolledBack)
+        Some(DeployState::Failed | DeployState::RollingBack | DeployState::RolledBack)
     )
 }
 
@@ -72,7 +72,7 @@ pub(super) fn next_number(stack: &Stack) -> u64 {
 /// Returns the outcome that a new revision starts with.
 pub(super) const fn initial_outcome(now: Timestamp) -> DeployOutcome {
     DeployOutcome {
-        state: DeployState::Going,
+        state: DeployState::InProgress,
         since: now,
         failure: None,
     }

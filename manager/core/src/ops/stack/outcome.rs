@@ -41,7 +41,7 @@ pub fn reconcile_stack(
     let outcome = newest.outcome.as_ref()?;
     let transition = |state, failure| set_outcome(stack, state, failure, now);
     match outcome.state {
-        DeployState::Going => match evaluate(state, newest, now) {
+        DeployState::InProgress => match evaluate(state, newest, now) {
             DeployProgress::InProgress => None,
             DeployProgress::Converged => Some(transition(DeployState::Converged, None)),
             DeployProgress::Failed(service, reason) => {
@@ -51,14 +51,14 @@ pub fn reconcile_stack(
                     && newest.on_failure == StackFailureAction::Rollback
                     && last_good(stack).is_some();
                 let next = if back {
-                    DeployState::TurnsBack
+                    DeployState::RollingBack
                 } else {
                     DeployState::Failed
                 };
                 Some(transition(next, Some((service, reason))))
             }
         },
-        DeployState::TurnsBack => {
+        DeployState::RollingBack => {
             let mut plan = PlanContext { state, ids, now };
             let back = roll_back(&mut plan, stack);
             Some(back.unwrap_or_else(|reason| {
@@ -93,7 +93,7 @@ pub(super) fn finalize_newest(stack: &mut Stack, state: &State, now: Timestamp) 
     if let Some(in_progress) = newest
         .outcome
         .as_mut()
-        .filter(|outcome| outcome.state == DeployState::Going)
+        .filter(|outcome| outcome.state == DeployState::InProgress)
     {
         (in_progress.state, in_progress.since) = (DeployState::Converged, now);
     }

@@ -107,7 +107,7 @@ pub fn rollback(
     let mut next = Stack::clone(stack);
     outcome::finalize_newest(&mut next, plan.state, plan.now);
     let before = next.revisions.last_mut().and_then(|last| last.outcome.as_mut());
-    if let Some(before) = before.filter(|before| before.state == DeployState::TurnsBack) {
+    if let Some(before) = before.filter(|before| before.state == DeployState::RollingBack) {
         (before.state, before.since) = (DeployState::RolledBack, plan.now);
     }
     history::add(&mut draft.group, plan.state, next, revision);

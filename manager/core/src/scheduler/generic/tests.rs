@@ -133,5 +133,10 @@ fn only_named_resources_can_be_withdrawn() {
     fixture.advertise(node, "gpu=a");
     assert_eq!(gone(&fixture), None);
     fixture.advertise(node, "gpu=b,ssd=4");
-    assert!(gone(&fixture).unwrap().to_string().contains("gpu a not found"));
+    assert!(
+        gone(&fixture)
+            .unwrap()
+            .to_string()
+            .contains("does not have gpu a")
+    );
 }

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_core::ops::relocation;
-use shoal_core::orchestrator::evict::is_lost;
 use shoal_core::scheduler::volumes::needed_on;
+use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{Group, State};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::Node;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
-use shoal_core::ops::stack::{RequestMode, StackCaller, live_services};
+use shoal_core::ops::stack::{RequestMode, StackCaller};
 use shoal_core::state::{Proposal, State};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::registry::registry_of;
@@ -112,7 +112,7 @@ fn images_by_node(
 ) -> Result<BTreeMap<NodeId, BTreeSet<String>>, Status> {
     let stack = refs::stack(state, stack)?;
     let mut images_by_node: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
-    let services = live_services(state, stack.id);
+    let services = state.live_services(stack.id);
     let revisions = services
         .iter()
         .filter_map(|service| state.revision(service.revision));

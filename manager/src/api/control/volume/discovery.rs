@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use shoal_core::ops::PlanContext;
-use shoal_core::orchestrator::evict::is_lost;
 use shoal_core::scheduler::filter::PlacementRequest;
 use shoal_core::scheduler::volumes::node_bound;
+use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{Group, State};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};

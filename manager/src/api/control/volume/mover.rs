@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use shoal_core::ops::relocation;
-use shoal_core::orchestrator::evict::is_lost;
+use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{Group, State};
 use shoal_proto::id::{TaskId, VolumeId};
 use shoal_proto::object::volume::{Relocation, RelocationState, Volume};

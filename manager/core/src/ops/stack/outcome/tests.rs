@@ -84,7 +84,7 @@ fn one_failed_service_rolls_back_the_stack() {
     );
     assert_eq!(
         outcomes(&fixture)[2..],
-        [(3, DeployState::RolledBack), (4, DeployState::Going)]
+        [(3, DeployState::RolledBack), (4, DeployState::InProgress)]
     );
     let failed = fixture.stack().revisions[2]
         .outcome
@@ -246,7 +246,7 @@ fn automatic_rollback_does_not_rerun_jobs() {
     for revision in &mut stack.revisions {
         let outcome = revision.outcome.as_mut().unwrap();
         outcome.state = if revision.number == last {
-            DeployState::TurnsBack
+            DeployState::RollingBack
         } else {
             DeployState::Converged
         };

@@ -215,7 +215,7 @@ fn default_target_skips_failed_revisions() {
     fixture.rollback(0, RollbackScope::Template).unwrap();
     assert_eq!(fixture.stack().revisions.last().unwrap().restores, Some(1));
     // A revision that is being rolled back is skipped too.
-    fixture.set_outcome(4, DeployState::TurnsBack);
+    fixture.set_outcome(4, DeployState::RollingBack);
     let (_, text) = rollback_error(&mut fixture, 0);
     assert!(
         text.starts_with("stack shop already matches revision 1"),
