@@ -17,6 +17,8 @@ const CURRENT_FILE: &str = "current";
 #[derive(Debug, Clone)]
 pub struct ContextStore {
     dir: PathBuf,
+    /// The value of `SHOAL_CONTEXT`, which overrides the saved default.
+    from_env: Option<String>,
 }
 
 impl ContextStore {
@@ -33,13 +35,17 @@ impl ContextStore {
             .ok_or_else(|| {
                 anyhow!("no home directory is set: set SHOAL_CONFIG to a directory for the contexts")
             })?;
-        Ok(Self { dir })
+        let from_env = env::var("SHOAL_CONTEXT").ok();
+        Ok(Self { dir, from_env })
     }
 
     /// Uses `dir` as the context store.
     #[must_use]
     pub fn in_dir(dir: &Path) -> Self {
-        Self { dir: dir.to_owned() }
+        Self {
+            dir: dir.to_owned(),
+            from_env: None,
+        }
     }
 
     /// Returns the identity directory of a context, which may not exist yet.
@@ -76,9 +82,21 @@ impl ContextStore {
     /// Returns the default context: `SHOAL_CONTEXT` if set, or else the one selected by `context use`.
     #[must_use]
     pub fn current(&self) -> Option<String> {
-        let from_env = env::var("SHOAL_CONTEXT").ok();
-        let chosen = from_env.or_else(|| fs::read_to_string(self.dir.join(CURRENT_FILE)).ok());
+        let chosen = self.from_env.clone().or_else(|| self.saved_default());
         chosen.map(|n| n.trim().to_owned()).filter(|n| !n.is_empty())
+    }
+
+    fn saved_default(&self) -> Option<String> {
+        fs::read_to_string(self.dir.join(CURRENT_FILE)).ok()
+    }
+
+    /// Like [`Self::folder`], but fails if the context does not exist.
+    pub(crate) fn existing(&self, name: &str) -> anyhow::Result<IdentityDir> {
+        let folder = self.folder(name)?;
+        if !folder.path().exists() {
+            bail!("context {name} not found: list contexts with `shoal context ls`");
+        }
+        Ok(folder)
     }
 
     /// Sets the default context.
@@ -86,9 +104,7 @@ impl ContextStore {
     /// # Errors
     /// If the context does not exist or the selection cannot be saved.
     pub fn set_current(&self, name: &str) -> anyhow::Result<()> {
-        if !self.folder(name)?.path().exists() {
-            bail!("context {name} not found: list contexts with `shoal context ls`");
-        }
+        self.existing(name)?;
         let path = self.dir.join(CURRENT_FILE);
         fs::write(&path, name).with_context(|| format!("cannot write {}", path.display()))
     }
@@ -98,13 +114,10 @@ impl ContextStore {
     /// # Errors
     /// If the context does not exist or cannot be deleted.
     pub fn remove(&self, name: &str) -> anyhow::Result<()> {
-        let folder = self.folder(name)?;
-        if !folder.path().exists() {
-            bail!("context {name} not found: list contexts with `shoal context ls`");
-        }
+        let folder = self.existing(name)?;
         fs::remove_dir_all(folder.path())
             .with_context(|| format!("cannot remove {}", folder.path().display()))?;
-        if self.current().as_deref() == Some(name) {
+        if self.saved_default().is_some_and(|saved| saved.trim() == name) {
             fs::remove_file(self.dir.join(CURRENT_FILE)).ok();
         }
         Ok(())
@@ -146,5 +159,20 @@ mod tests {
         assert_eq!(contexts.names().unwrap(), ["prod"]);
         contexts.remove("prod").unwrap();
         assert!(contexts.names().unwrap().is_empty());
+    }
+
+    #[test]
+    fn removal_clears_the_saved_default_whatever_the_environment_selects() {
+        for (saved, from_env, expected) in [("b", "a", Some("b")), ("a", "b", None)] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut contexts = ContextStore::in_dir(dir.path());
+            for name in ["a", "b"] {
+                std::fs::create_dir_all(contexts.folder(name).unwrap().path()).unwrap();
+            }
+            contexts.set_current(saved).unwrap();
+            contexts.from_env = Some(from_env.to_owned());
+            contexts.remove("a").unwrap();
+            assert_eq!(contexts.saved_default().as_deref(), expected);
+        }
     }
 }

@@ -107,12 +107,7 @@ impl ConnectTarget {
         }
         let only = host.map(|h| with_default_port(h.strip_prefix("tcp://").unwrap_or(h)));
         if let Some(name) = context.map(str::to_owned).or_else(|| contexts.current()) {
-            let folder = contexts.folder(&name)?;
-            if !folder.path().exists() {
-                return Err(anyhow!(
-                    "context {name} not found: list contexts with `shoal context ls`"
-                ));
-            }
+            let folder = contexts.existing(&name)?;
             return Ok(Self::Context { name, folder, only });
         }
         if let Some(address) = only {
