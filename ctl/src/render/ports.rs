@@ -31,17 +31,64 @@ pub fn ingress(ports: &[IngressPort]) -> String {
 #[must_use]
 pub fn host(ports: &[HostPort], assigned: &[(u16, u16)]) -> String {
     let show = |p: &HostPort| {
-        let bind_address = address(p.host_ip);
-        let assigned_port = assigned
-            .iter()
-            .find(|(container, _)| *container == p.container_port)
-            .map(|(_, node)| *node);
-        let published = if p.published_port == 0 {
-            assigned_port.unwrap_or(0)
-        } else {
-            p.published_port
+        let published = match p.published_port {
+            0 => assigned_port(p.container_port, ports, assigned),
+            fixed => fixed.to_string(),
         };
-        format!("{bind_address}:{published}->{}/{}", p.container_port, p.protocol)
+        format!(
+            "{}:{published}->{}/{}",
+            address(p.host_ip),
+            p.container_port,
+            p.protocol
+        )
     };
     ports.iter().map(show).collect::<Vec<_>>().join(",")
+}
+
+/// Returns the node port that the Engine chose for `container_port`. The task's status omits the protocol, so if the
+/// Engine chose different ports for TCP and UDP, the result lists both, as in `32768|32769`.
+fn assigned_port(container_port: u16, ports: &[HostPort], assigned: &[(u16, u16)]) -> String {
+    let siblings = || ports.iter().filter(|p| p.container_port == container_port);
+    let (fixed, mut chosen): (Vec<_>, Vec<_>) = assigned
+        .iter()
+        .filter(|(container, _)| *container == container_port)
+        .partition(|(_, node)| siblings().any(|p| p.published_port == *node));
+    chosen.truncate(siblings().filter(|p| p.published_port == 0).count());
+    if chosen.is_empty() {
+        // The Engine chose the number of the other protocol's fixed port, or has not chosen yet.
+        return fixed.first().map_or(0, |(_, node)| *node).to_string();
+    }
+    let chosen: Vec<String> = chosen.iter().map(|(_, node)| node.to_string()).collect();
+    chosen.join("|")
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::object::service::{HostPort, Protocol};
+
+    fn dns(tcp_port: u16, assigned: &[(u16, u16)]) -> String {
+        let port = |protocol, published_port| HostPort {
+            protocol,
+            container_port: 53,
+            published_port,
+            host_ip: None,
+        };
+        super::host(&[port(Protocol::Tcp, tcp_port), port(Protocol::Udp, 0)], assigned)
+    }
+
+    #[test]
+    fn a_port_of_one_protocol_is_not_shown_for_the_other() {
+        assert_eq!(dns(53, &[(53, 53), (53, 32768)]), "*:53->53/tcp,*:32768->53/udp");
+        assert_eq!(
+            dns(0, &[(53, 32768), (53, 32769)]),
+            "*:32768|32769->53/tcp,*:32768|32769->53/udp"
+        );
+    }
+
+    #[test]
+    fn both_protocols_may_get_the_same_port() {
+        assert_eq!(dns(0, &[(53, 32768)]), "*:32768->53/tcp,*:32768->53/udp");
+        assert_eq!(dns(32768, &[(53, 32768)]), "*:32768->53/tcp,*:32768->53/udp");
+        assert_eq!(dns(0, &[]), "*:0->53/tcp,*:0->53/udp");
+    }
 }
