@@ -262,13 +262,15 @@ pub fn for_removal(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
     });
     let remaining = last.values().filter(|row| is_alive(row)).count() as u64;
     let total = last.len() as u64;
+    // A task that never got a node has nothing to stop.
+    let assigned = last.values().filter(|row| row.task.plan.node.is_some());
     Some(Progress {
         id: id.to_owned(),
         service: tasks.first()?.service.clone(),
         done: total - remaining,
         total,
         label: "stopped",
-        slots: last.values().map(|row| slot_status(row)).collect(),
+        slots: assigned.map(|row| slot_status(row)).collect(),
         state: if remaining == 0 {
             ProgressState::Converged
         } else {

@@ -420,3 +420,11 @@ fn a_note_that_repeats_the_state_is_omitted() {
     };
     assert_eq!(slot.describe(), "stopping");
 }
+
+#[test]
+fn a_removal_does_not_list_a_task_that_never_got_a_node() {
+    let mut pending = task(1, 1, NEW, DesiredState::Running, TaskState::Pending);
+    pending.task.plan.node = None;
+    let progress = super::for_removal("1", &[pending]).unwrap();
+    assert_eq!(progress.summary(), "web: 1/1 stopped");
+}
