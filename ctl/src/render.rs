@@ -17,3 +17,8 @@ pub mod progress;
 pub mod table;
 pub mod template;
 mod zero_values;
+
+/// Formats an optional value, with an empty string for `None`.
+pub(crate) fn text_or_empty(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
+}

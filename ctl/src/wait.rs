@@ -344,7 +344,7 @@ impl WaitState {
         }
         let (mut failed, mut rolled_back, mut waits) = (Vec::new(), Vec::new(), Vec::new());
         for progress in &self.last {
-            let name = &progress.service;
+            let name = &progress.name;
             match &progress.state {
                 ProgressState::Paused(reason) => failed.push(format!("{name} is paused: {reason}")),
                 ProgressState::Failed(reason) => failed.push(format!("{name}: {reason}")),
@@ -408,10 +408,10 @@ impl WaitState {
             .filter_map(|p| Some((p, p.failed.as_ref()?)))
     }
 
-    /// Returns the command that lists the tasks of the first unfinished service or node.
-    fn ps_command(&self) -> Option<String> {
-        let in_progress = self.last.iter().find(|p| p.state.is_pending());
-        in_progress.or(self.last.first()).map(Progress::ps_command)
+    /// Returns the first unfinished service or node, or else the first of all.
+    fn first_unfinished(&self) -> Option<&Progress> {
+        let pending = self.last.iter().find(|p| p.state.is_pending());
+        pending.or(self.last.first())
     }
 }
 

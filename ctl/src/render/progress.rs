@@ -12,7 +12,7 @@ use self::layout::{Screen, lines};
 use crate::clock;
 use crate::render::output::write_stdout;
 use crate::render::table::local_time;
-use crate::wait::progress::{MONITOR_PREFIX, Progress, SlotStatus};
+use crate::wait::progress::{Progress, SlotStatus};
 
 /// Maximum number of lines remembered per service for deduplication.
 const MAX_LINES: usize = 1_000;
@@ -55,26 +55,26 @@ pub struct ProgressDisplay {
 #[derive(Debug, Default)]
 struct PrintedLines {
     count: String,
-    lines: BTreeSet<String>,
+    lines: BTreeSet<Vec<String>>,
 }
 
 impl PrintedLines {
-    fn record(&mut self, progress: &Progress, line: &str) -> bool {
+    /// Returns true if the line for `progress` is new. A tick of a countdown does not make it new.
+    fn record(&mut self, progress: &Progress) -> bool {
         let count = progress.count_text();
         if count != self.count || self.lines.len() >= MAX_LINES {
             self.count = count;
             self.lines.clear();
         }
-        self.lines.insert(without_countdown(line))
+        self.lines
+            .insert(progress.slot_summaries().map(without_countdown).collect())
     }
 }
 
-/// Strips the restart and monitor countdowns, so that a timer tick does not count as a change.
-fn without_countdown(line: &str) -> String {
-    const COUNTDOWN: &str = ", next start in ";
-    let parts = line.split("; ").filter(|part| !part.starts_with(MONITOR_PREFIX));
-    let kept = parts.map(|part| part.split(COUNTDOWN).next());
-    kept.flatten().collect::<Vec<_>>().join("; ")
+/// Strips the countdown from the managers' crash loop message.
+fn without_countdown(mut slot: String) -> String {
+    slot.truncate(slot.find(", next start in ").unwrap_or(slot.len()));
+    slot
 }
 
 impl ProgressDisplay {
@@ -114,13 +114,12 @@ impl ProgressDisplay {
 
     fn show_lines(&mut self, services: &[Progress]) {
         for progress in services {
-            let line = progress.summary();
             let printed = self.printed.entry(progress.id.clone()).or_default();
-            match printed.record(progress, &line) {
+            match printed.record(progress) {
                 true if self.mode == ProgressMode::Json => {
-                    write_stdout(&format!("{}\n", to_json(progress)));
+                    drop(write_stdout(&format!("{}\n", to_json(progress))))
                 }
-                true => self.print(&line),
+                true => self.print(&progress.summary()),
                 false => {}
             }
         }
@@ -175,10 +174,10 @@ fn to_json(progress: &Progress) -> Value {
     json!({
         "Type": "progress",
         "ID": progress.id,
-        "Name": progress.service,
+        "Name": progress.title(),
         "Done": progress.done,
         "Total": progress.total,
-        "What": progress.label,
+        "What": progress.phase.as_str(),
         "WatchedMs": progress.monitor_ms,
         "Slots": progress.slots.iter().map(slot).collect::<Vec<_>>(),
     })
@@ -194,7 +193,7 @@ mod tests {
     #[test]
     fn repeated_failure_is_printed_once() {
         let mut printed = PrintedLines::default();
-        let mut should_print = |progress: Progress| printed.record(&progress, &progress.summary());
+        let mut should_print = |progress: Progress| printed.record(&progress);
         assert!(
             should_print(snapshot(0, TaskState::Starting)) && should_print(snapshot(0, TaskState::Failed))
         );
@@ -219,7 +218,7 @@ mod tests {
             let slot = &mut progress.slots[0];
             slot.note = format!("crash loop: {ends} exits in 40 s, next start in {left} s");
             slot.is_live = true;
-            printed.record(&progress, &progress.summary())
+            printed.record(&progress)
         };
         assert!(should_print(3, 10) && !should_print(3, 9) && should_print(4, 20) && !should_print(4, 19));
     }
@@ -231,7 +230,7 @@ mod tests {
         let mut should_print = |left_ms: Option<u64>| {
             monitored.monitor_ms = left_ms;
             let line = monitored.summary();
-            printed.record(&monitored, &line).then_some(line)
+            printed.record(&monitored).then_some(line)
         };
         let first = should_print(Some(5_000));
         assert_eq!(first.as_deref(), Some("web: 2/2 running; watched for 5 s more"));
@@ -242,15 +241,9 @@ mod tests {
     fn snapshot(done: u64, state: TaskState) -> Progress {
         Progress {
             id: "1".to_owned(),
-            service: "web".to_owned(),
+            name: "web".to_owned(),
             done,
             total: 2,
-            label: "running",
-            monitor_ms: None,
-            down_nodes: Default::default(),
-            failed: None,
-            is_crashing: false,
-            decision: None,
             slots: vec![SlotStatus {
                 slot: "web.1".to_owned(),
                 state,
@@ -260,6 +253,7 @@ mod tests {
                 task: String::new(),
             }],
             state: ProgressState::InProgress,
+            ..Progress::default()
         }
     }
 }

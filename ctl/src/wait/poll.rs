@@ -28,15 +28,10 @@ pub(super) async fn poll(
         };
         let services = cluster.services(filters("id")).await?;
         let mut tasks: BTreeMap<String, Vec<TaskRow>> = BTreeMap::new();
-        for task in cluster
-            .tasks(filters("service"))
-            .await
-            .or_else(not_found_as_empty)?
-        {
-            tasks
-                .entry(task.task.plan.service.to_string())
-                .or_default()
-                .push(task);
+        let listed = cluster.tasks(filters("service")).await;
+        for row in listed.or_else(not_found_as_empty)? {
+            let service = row.task.plan.service.to_string();
+            tasks.entry(service).or_default().push(row);
         }
         let progress_of = |row: &ServiceRow| {
             let id = row.service.id.to_string();
@@ -45,12 +40,7 @@ pub(super) async fn poll(
             let is_moving =
                 |row: &TaskRow| row.task.plan.moves_to.is_some() && row.task.plan.desired.wants_to_run();
             if goals.get(&id) == Some(&Goal::Moved) {
-                let any_moving = tasks.iter().any(is_moving);
-                progress.state = if any_moving {
-                    ProgressState::InProgress
-                } else {
-                    ProgressState::Converged
-                };
+                progress.state = ProgressState::converged_if(!tasks.iter().any(is_moving));
             }
             progress
         };
@@ -64,7 +54,7 @@ pub(super) async fn poll(
     for (id, _) in drained {
         snapshots.extend(poll_node(cluster, id).await?);
     }
-    snapshots.sort_by(|a, b| natural_cmp(&a.service, &b.service));
+    snapshots.sort_by(|a, b| natural_cmp(&a.name, &b.name));
     Ok(snapshots)
 }
 

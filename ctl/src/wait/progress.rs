@@ -11,22 +11,21 @@ use shoal_proto::object::task::{DesiredState, TaskState};
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
 
 use crate::client::{ServiceRow, TaskRow};
-
-use crate::render::escape;
+use crate::render::{escape, text_or_empty};
 
 /// A snapshot of the progress of one service or draining node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Progress {
     /// Id of the service or node.
     pub id: String,
-    /// Service name, or `node NAME` for a drain.
-    pub service: String,
+    /// Name of the service or node.
+    pub name: String,
     /// Number of slots that have reached the desired state.
     pub done: u64,
     /// Number of slots that must reach it.
     pub total: u64,
-    /// Label for the `done` count, such as `running`, `updated`, `rolled back` or `stopped`.
-    pub label: &'static str,
+    /// The desired state, which `done` counts.
+    pub phase: Phase,
     /// Status of each slot, in slot order.
     pub slots: Vec<SlotStatus>,
     /// Overall state.
@@ -43,6 +42,39 @@ pub struct Progress {
     pub decision: Option<String>,
     /// The nodes that are down and have unfinished tasks of the service. Those tasks neither count nor delay the wait.
     pub down_nodes: BTreeSet<String>,
+}
+
+/// The state that the slots must reach.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Phase {
+    /// Running, outside a rollout.
+    #[default]
+    Running,
+    /// Running the new revision.
+    Updated,
+    /// Running the previous revision again.
+    RolledBack,
+    /// Completed, for a job.
+    Completed,
+    /// Stopped, for a removed service.
+    Stopped,
+    /// Moved to another node, for a drain.
+    Moved,
+}
+
+impl Phase {
+    /// Returns the label that follows the slot count.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Updated => "updated",
+            Self::RolledBack => "rolled back",
+            Self::Completed => "completed",
+            Self::Stopped => "stopped",
+            Self::Moved => "moved away",
+        }
+    }
 }
 
 /// A task that failed or was rejected.
@@ -79,9 +111,10 @@ pub struct SlotStatus {
 }
 
 /// The overall state of a service during a wait.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ProgressState {
     /// The service is still converging.
+    #[default]
     InProgress,
     /// All desired tasks are running, and no others.
     Converged,
@@ -96,6 +129,14 @@ pub enum ProgressState {
 }
 
 impl ProgressState {
+    pub(super) const fn converged_if(is_done: bool) -> Self {
+        if is_done {
+            Self::Converged
+        } else {
+            Self::InProgress
+        }
+    }
+
     /// Returns true if the service can still make progress without the operator.
     #[must_use]
     pub const fn is_pending(&self) -> bool {
@@ -123,22 +164,26 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     let mut shown = stopping(tasks);
     shown.extend(&newest);
     let slots = shown.values().map(|t| slot_status(t)).collect();
+    let rollout = row
+        .service
+        .rollout
+        .as_ref()
+        .filter(|rollout| rollout.state != RolloutState::Completed);
     Progress {
         id: row.service.id.to_string(),
-        service: row.service.name.clone(),
+        name: row.service.name.clone(),
         done,
         total: row.desired,
-        label: label(row),
+        phase: match rollout.map(|rollout| rollout.direction) {
+            None => Phase::Running,
+            Some(RolloutDirection::Update) => Phase::Updated,
+            Some(RolloutDirection::Rollback) => Phase::RolledBack,
+        },
         slots,
         monitor_ms: monitor_ms.filter(|_| state == ProgressState::InProgress),
         state,
         failed: failed(row, tasks),
-        is_crashing: row.status.crashing > 0
-            && row
-                .service
-                .rollout
-                .as_ref()
-                .is_none_or(|rollout| rollout.state == RolloutState::Completed),
+        is_crashing: row.status.crashing > 0 && rollout.is_none(),
         decision: decision(row),
         down_nodes: down_nodes(tasks.iter()),
     }
@@ -266,21 +311,14 @@ pub fn for_removal(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
     let assigned = last.values().filter(|row| row.task.plan.node.is_some());
     Some(Progress {
         id: id.to_owned(),
-        service: tasks.first()?.service.clone(),
+        name: tasks.first()?.service.clone(),
         done: total - remaining,
         total,
-        label: "stopped",
+        phase: Phase::Stopped,
         slots: assigned.map(|row| slot_status(row)).collect(),
-        state: if remaining == 0 {
-            ProgressState::Converged
-        } else {
-            ProgressState::InProgress
-        },
-        monitor_ms: None,
+        state: ProgressState::converged_if(remaining == 0),
         down_nodes: down_nodes(tasks.iter()),
-        failed: None,
-        is_crashing: false,
-        decision: None,
+        ..Progress::default()
     })
 }
 
@@ -308,37 +346,13 @@ pub fn for_drain(id: &str, node: &str, all: &[TaskRow]) -> Progress {
     });
     Progress {
         id: id.to_owned(),
-        service: format!("{NODE_PREFIX}{node}"),
-        done: 0,
+        name: node.to_owned(),
         total: remaining.len() as u64,
-        label: MOVED_LABEL,
+        phase: Phase::Moved,
         slots: slots.collect(),
-        state: if remaining.is_empty() {
-            ProgressState::Converged
-        } else {
-            ProgressState::InProgress
-        },
-        monitor_ms: None,
+        state: ProgressState::converged_if(remaining.is_empty()),
         down_nodes: down_nodes(all.iter().filter(is_on_node)),
-        failed: None,
-        is_crashing: false,
-        decision: None,
-    }
-}
-
-/// Count label for the tasks of a draining node.
-const MOVED_LABEL: &str = "moved away";
-/// Prefix that marks `Progress::service` as a node name.
-const NODE_PREFIX: &str = "node ";
-/// Prefix of the monitor countdown in a summary line.
-pub(crate) const MONITOR_PREFIX: &str = "watched for ";
-
-fn label(row: &ServiceRow) -> &'static str {
-    match &row.service.rollout {
-        Some(rollout) if rollout.state == RolloutState::Completed => "running",
-        Some(rollout) if rollout.direction == RolloutDirection::Rollback => "rolled back",
-        Some(_) => "updated",
-        None => "running",
+        ..Progress::default()
     }
 }
 
@@ -406,11 +420,7 @@ fn state(
     }
     let mut rolled_back = None;
     if let Some(rollout) = &service.rollout {
-        let reason_text = rollout
-            .reason
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default();
+        let reason_text = text_or_empty(rollout.reason.as_ref());
         match (rollout.state, rollout.direction) {
             (RolloutState::Running, _) => return ProgressState::InProgress,
             (RolloutState::Paused, _) if row.desired > 0 => return ProgressState::Paused(reason_text),
@@ -441,9 +451,7 @@ fn state(
         .collect();
     match ended.first() {
         Some(first) if done + ended.len() as u64 >= row.desired => {
-            let reason_text = final_stop_reason(first)
-                .map(ToString::to_string)
-                .unwrap_or_default();
+            let reason_text = text_or_empty(final_stop_reason(first));
             let line = slot_status(first);
             ProgressState::Failed(format!("{} {}; {reason_text}", line.slot, line.describe()))
         }
@@ -537,60 +545,70 @@ impl SlotStatus {
 }
 
 impl Progress {
-    /// Returns the subject for messages, such as `service web` or `node h3`.
+    /// Returns `service`, or `node` for a drain.
     #[must_use]
-    pub fn subject(&self) -> String {
-        if self.service.starts_with(NODE_PREFIX) {
-            self.service.clone()
+    pub const fn kind(&self) -> &'static str {
+        if matches!(self.phase, Phase::Moved) {
+            "node"
         } else {
-            format!("service {}", self.service)
+            "service"
         }
     }
 
-    /// Returns the `shoal` command that lists the tasks.
+    /// Returns the subject for messages, such as `service web` or `node h3`.
     #[must_use]
-    pub fn ps_command(&self) -> String {
-        match self.service.strip_prefix(NODE_PREFIX) {
-            Some(node) => format!("shoal node ps {node}"),
-            None => format!("shoal service ps {}", self.service),
+    pub fn subject(&self) -> String {
+        format!("{} {}", self.kind(), self.name)
+    }
+
+    /// Returns the heading of a progress line, such as `web` or `node h3`.
+    #[must_use]
+    pub fn title(&self) -> String {
+        if self.phase == Phase::Moved {
+            self.subject()
+        } else {
+            self.name.clone()
         }
     }
 
     /// Formats the slot count, such as `2/3 running`.
     #[must_use]
     pub fn count_text(&self) -> String {
-        format!("{}/{} {}", self.done, self.total, self.label)
+        format!("{}/{} {}", self.done, self.total, self.phase.as_str())
     }
 
     /// Returns the slots that have not reached the desired state.
     pub fn unsettled(&self) -> impl Iterator<Item = &SlotStatus> {
-        let done = |slot: &SlotStatus| match self.label {
-            "stopped" => slot.state.is_terminal(),
-            job::COMPLETED_LABEL => slot.state == TaskState::Complete,
-            MOVED_LABEL => false,
-            _ => slot.state == TaskState::Running && !slot.is_stopping,
-        };
-        self.slots.iter().filter(move |slot| !done(slot))
+        self.slots.iter().filter(|slot| match self.phase {
+            Phase::Running | Phase::Updated | Phase::RolledBack => {
+                slot.state != TaskState::Running || slot.is_stopping
+            }
+            Phase::Completed => slot.state != TaskState::Complete,
+            Phase::Stopped => !slot.state.is_terminal(),
+            Phase::Moved => true,
+        })
+    }
+
+    /// Describes up to three unsettled slots.
+    pub fn slot_summaries(&self) -> impl Iterator<Item = String> {
+        let first = self.unsettled().take(3);
+        first.map(|slot| format!("{} {}", slot.slot, slot.describe()))
     }
 
     /// Formats the remaining monitor period, if any.
     #[must_use]
     pub fn monitor_countdown(&self) -> Option<String> {
-        let ms = self.monitor_ms?;
-        Some(format!("{MONITOR_PREFIX}{} s more", ms.div_ceil(1_000)))
+        let seconds = self.monitor_ms?.div_ceil(1_000);
+        Some(format!("watched for {seconds} s more"))
     }
 
     /// Formats one line with the slot count, the monitor countdown and up to three unsettled slots.
     #[must_use]
     pub fn summary(&self) -> String {
-        let mut line = format!("{}: {}", self.service, self.count_text());
-        if let Some(countdown) = self.monitor_countdown() {
-            line.push_str(&format!("; {countdown}"));
-        }
-        for slot in self.unsettled().take(3) {
-            line.push_str(&format!("; {} {}", slot.slot, slot.describe()));
-        }
-        line
+        let mut parts = vec![self.count_text()];
+        parts.extend(self.monitor_countdown());
+        parts.extend(self.slot_summaries());
+        format!("{}: {}", self.title(), parts.join("; "))
     }
 }
 

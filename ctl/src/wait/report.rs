@@ -101,11 +101,16 @@ pub(super) async fn finish(
             let log = if failure.has_log { log.as_str() } else { "" };
             waiting
                 .display
-                .print(&format!("next: `shoal why {}`{log}", progress.service));
+                .print(&format!("next: `shoal why {}`{log}", progress.name));
         }
     }
-    let hint = waiting.ps_command().map_or(String::new(), |command| {
-        format!("; check progress with `{command}`")
+    let unfinished = waiting.first_unfinished();
+    let hint = unfinished.map_or(String::new(), |progress| {
+        format!(
+            "; check progress with `shoal {} ps {}`",
+            progress.kind(),
+            progress.name
+        )
     });
     let (exit, message) = match end {
         WaitOutcome::Done => return Ok(Exit::Success),

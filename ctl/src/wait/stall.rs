@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 
-use crate::wait::progress::{Progress, ProgressState};
+use crate::wait::progress::Progress;
 
 /// Maximum number of recorded states. Beyond it no state counts as new, which guarantees that the wait ends.
 const MAX_STATES: usize = 20_000;
@@ -30,18 +30,15 @@ impl StallDetector {
 fn state(services: &[Progress]) -> String {
     let mut out = String::new();
     for progress in services {
-        let phase = match progress.state {
-            ProgressState::InProgress => "going",
-            ProgressState::Converged => "converged",
-            ProgressState::RolledBack(_) => "rolled back",
-            ProgressState::Paused(_) => "paused",
-            ProgressState::Failed(_) => "given up",
-            ProgressState::Blocked(_) => "waits",
-        };
-        out.push_str(&format!(
-            "{} {}/{} {phase} {:?};",
-            progress.service, progress.done, progress.total, progress.monitor_ms
-        ));
+        let Progress {
+            name,
+            done,
+            total,
+            monitor_ms,
+            ..
+        } = progress;
+        let state = std::mem::discriminant(&progress.state);
+        out.push_str(&format!("{name} {done}/{total} {state:?} {monitor_ms:?};"));
         for slot in &progress.slots {
             let is_agent_progress = slot.is_live && !slot.note.starts_with(CRASH_LOOP_PREFIX);
             let message = if is_agent_progress { slot.note.as_str() } else { "" };
@@ -56,7 +53,7 @@ mod tests {
     use shoal_proto::object::task::TaskState;
 
     use super::*;
-    use crate::wait::progress::SlotStatus;
+    use crate::wait::progress::{ProgressState, SlotStatus};
 
     fn snapshot(done: u64, state: TaskState, note: &str, task: u32) -> Vec<Progress> {
         let slot = SlotStatus {
@@ -69,17 +66,12 @@ mod tests {
         };
         vec![Progress {
             id: "1".to_owned(),
-            monitor_ms: None,
-            down_nodes: Default::default(),
-            failed: None,
-            is_crashing: false,
-            decision: None,
             slots: vec![slot],
-            service: "web".to_owned(),
+            name: "web".to_owned(),
             done,
             total: 1,
-            label: "running",
             state: ProgressState::InProgress,
+            ..Progress::default()
         }]
     }
 

@@ -15,17 +15,12 @@ fn waiting(states: &[ProgressState]) -> WaitState {
     );
     let progress = |(index, state): (usize, &ProgressState)| Progress {
         id: index.to_string(),
-        service: format!("s{index}"),
+        name: format!("s{index}"),
         done: 0,
         total: 1,
-        label: "running",
         slots: Vec::new(),
         state: state.clone(),
-        monitor_ms: None,
-        down_nodes: Default::default(),
-        failed: None,
-        is_crashing: false,
-        decision: None,
+        ..Progress::default()
     };
     waiting.last = states.iter().enumerate().map(progress).collect();
     waiting
@@ -37,7 +32,7 @@ fn reports_failed_tasks_only_for_failed_services() {
     let mut waiting = waiting(&[ProgressState::Paused(reason()), ProgressState::Converged]);
     for progress in &mut waiting.last {
         progress.failed = Some(TaskFailure {
-            name: format!("{}.1", progress.service),
+            name: format!("{}.1", progress.name),
             ..TaskFailure::default()
         });
     }

@@ -70,14 +70,14 @@ pub(super) fn lines(services: &[Progress], screen: Screen) -> Vec<String> {
 }
 
 fn lines_at_level(services: &[Progress], detail: DetailLevel) -> Vec<String> {
-    let name = services.iter().map(|p| p.service.chars().count()).max();
+    let name = services.iter().map(|p| p.title().chars().count()).max();
     let count = services.iter().map(|p| p.count_text().chars().count()).max();
     let (name, count) = (name.unwrap_or(0), count.unwrap_or(0));
     let header = |p: &Progress| {
         let monitored = p
             .monitor_countdown()
             .map_or_else(String::new, |monitored| format!("  {monitored}"));
-        format!("{:<name$}  {:<count$}{monitored}", p.service, p.count_text())
+        format!("{:<name$}  {:<count$}{monitored}", p.title(), p.count_text())
     };
     let mut out = Vec::new();
     match detail {
@@ -152,21 +152,16 @@ mod tests {
         let running = state == TaskState::Running;
         Progress {
             id: number.to_string(),
-            service: format!("svc{number}"),
+            name: format!("svc{number}"),
             done: if running { 2 } else { 0 },
             total: 2,
-            label: "running",
-            monitor_ms: None,
-            down_nodes: Default::default(),
-            failed: None,
-            is_crashing: false,
-            decision: None,
             slots: vec![slot(1), slot(2)],
             state: if running {
                 ProgressState::Converged
             } else {
                 ProgressState::InProgress
             },
+            ..Progress::default()
         }
     }
 

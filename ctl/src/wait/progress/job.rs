@@ -5,10 +5,8 @@ use shoal_proto::object::job::{JobState, JobStatus};
 use shoal_proto::object::service::SchedulingMode;
 
 use crate::client::{ServiceRow, TaskRow};
-use crate::wait::progress::{Progress, ProgressState, SlotStatus, last_failed, per_slot, slot_status};
-
-/// Count label for a job's finished slots.
-pub(crate) const COMPLETED_LABEL: &str = "completed";
+use crate::render::text_or_empty;
+use crate::wait::progress::{Phase, Progress, ProgressState, SlotStatus, last_failed, per_slot, slot_status};
 
 /// Computes the progress of a job's current iteration. `tasks` may include earlier iterations.
 pub(crate) fn for_job(row: &ServiceRow, job: &JobStatus, tasks: &[TaskRow]) -> Progress {
@@ -26,22 +24,19 @@ pub(crate) fn for_job(row: &ServiceRow, job: &JobStatus, tasks: &[TaskRow]) -> P
     let state = match job.state {
         JobState::Running => ProgressState::InProgress,
         JobState::Complete => ProgressState::Converged,
-        JobState::Failed => {
-            ProgressState::Failed(job.reason.as_ref().map(ToString::to_string).unwrap_or_default())
-        }
+        JobState::Failed => ProgressState::Failed(text_or_empty(job.reason.as_ref())),
     };
     Progress {
         id: row.service.id.to_string(),
-        service: row.service.name.clone(),
+        name: row.service.name.clone(),
         done: row.completed,
         total,
-        label: COMPLETED_LABEL,
+        phase: Phase::Completed,
         slots,
         state,
-        monitor_ms: None,
-        down_nodes: Default::default(),
+
         failed: last_failed(current),
         is_crashing: row.status.crashing > 0,
-        decision: None,
+        ..Progress::default()
     }
 }
