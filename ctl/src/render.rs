@@ -9,6 +9,7 @@ pub mod escape;
 pub mod event_format;
 pub mod format;
 pub mod inspect;
+pub(crate) mod legacy;
 pub mod output;
 pub mod plan;
 pub mod ports;

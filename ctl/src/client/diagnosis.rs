@@ -6,6 +6,7 @@ use shoal_proto::wire;
 
 use super::ClusterClient;
 use super::types::decode;
+use crate::render::legacy;
 
 /// A connectivity report for the whole cluster.
 #[derive(Debug, Clone)]
@@ -29,7 +30,7 @@ pub struct NodeNetworkStatus {
     pub unresponsive_reason: String,
     /// The tunnel's MTU in bytes, or 0 if the node has no tunnel.
     pub tunnel_mtu: u32,
-    /// The WireGuard implementation in use: `kernel`, `program` (userspace), or empty for none.
+    /// The WireGuard implementation in use: `kernel`, `userspace`, or empty for none.
     pub encryption: String,
     /// The Raft index of the latest assignments applied to the node's network.
     pub applied_index: u64,
@@ -84,7 +85,7 @@ fn node_status(node: wire::NodeNetwork) -> anyhow::Result<NodeNetworkStatus> {
         name: node.hostname,
         unresponsive_reason: node.silent,
         tunnel_mtu: report.tunnel_mtu,
-        encryption: report.sealed_by,
+        encryption: legacy::current_value("SealedBy", &report.sealed_by),
         applied_index: report.applied_index,
         is_lagging: node.late,
         problems: report.problems,

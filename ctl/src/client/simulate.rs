@@ -4,6 +4,7 @@ use shoal_proto::wire;
 
 use super::ClusterClient;
 use crate::clock::request_id;
+use crate::render::legacy;
 
 /// The result of a simulation.
 #[derive(Debug, Clone, Default)]
@@ -31,7 +32,7 @@ pub struct TaskOutcome {
     pub service: String,
     /// The name of the task's current node.
     pub from: String,
-    /// `moves`, `waits`, `stays` or `stops`.
+    /// `moves`, `pending`, `stays` or `stops`.
     pub result: String,
     /// The name of the destination node. Empty unless the task moves.
     pub to: String,
@@ -127,7 +128,7 @@ fn task_outcome(task_outcome: wire::TaskFate) -> TaskOutcome {
         task: task_outcome.task_id,
         service: task_outcome.service_id,
         from: task_outcome.node_name,
-        result: task_outcome.end,
+        result: legacy::current_value("End", &task_outcome.end),
         to: task_outcome.to_node_name,
         reason: task_outcome.reason,
     }

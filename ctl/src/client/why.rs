@@ -4,6 +4,7 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
 use super::ClusterClient;
+use crate::render::legacy;
 
 /// An explanation of the state of a task, service or node.
 #[derive(Debug, Clone, Default)]
@@ -151,7 +152,7 @@ fn issue(issue: wire::Matter) -> Issue {
         name: issue.name,
         task: issue.task_id,
         node: issue.node_name,
-        status: issue.stands,
+        status: legacy::current_value("State", &issue.stands),
         reason: issue.reason,
     }
 }

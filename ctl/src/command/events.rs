@@ -18,6 +18,7 @@ use crate::exit::{Exit, ExitError};
 use crate::render::escape;
 use crate::render::event_format::{self, EventRow};
 use crate::render::format::{ListFormat, ListFormatParser};
+use crate::render::legacy::{Output, old_value, with_old_keys};
 use crate::render::output::{PipeState, write_stdout};
 use crate::render::table::local_time;
 use crate::session::Session;
@@ -51,7 +52,7 @@ pub struct EventsArgs {
     /// Filter events; different keys must all match, repeated keys match any of their values
     #[arg(short = 'f', long = "filter", value_name = "KEY=VALUE")]
     filters: Vec<String>,
-    /// Output format: table, json (one object per line), or a template such as '{{.Name}} {{.Event}}'
+    /// Output format: table, json (one object per line), or a template such as '{{.Object}} {{.Action}}'
     #[arg(long, value_name = "FORMAT", default_value = "table", hide_possible_values = true, value_parser = ListFormatParser)]
     format: ListFormat,
 }
@@ -269,10 +270,8 @@ impl EventPrinter {
                 .to_owned(),
         ]);
         if matches!(self.format, ListFormat::Json) {
-            write_stdout(&format!(
-                "{}\n",
-                json!({"Index": index, "Type": "missed", "Event": "missed"})
-            ));
+            let object = json!({"Index": index, "Type": "missed", "Action": "missed"});
+            write_stdout(&format!("{}\n", with_old_keys(Output::Event, object)));
         }
     }
 
@@ -287,15 +286,17 @@ impl EventPrinter {
 
     fn matches_filters(&self, row: &EventRow) -> bool {
         self.filters.iter().all(|(key, values)| {
-            let value = match key.as_str() {
-                "type" => row.kind,
-                "name" => &row.name,
-                "service" => &row.service,
-                "node" => &row.node,
-                _ => &row.event,
+            let (value, old) = match key.as_str() {
+                "type" => (row.kind, row.kind),
+                "name" => (&*row.name, old_value("Name", &row.name)),
+                "service" => (&*row.service, &*row.service),
+                "node" => (&*row.node, &*row.node),
+                _ => (&*row.event, old_value("Event", &row.event)),
             };
             // Match by prefix, as the list commands do.
-            values.iter().any(|prefix| value.starts_with(prefix.as_str()))
+            values
+                .iter()
+                .any(|prefix| value.starts_with(prefix) || old.starts_with(prefix))
         })
     }
 }
@@ -327,7 +328,7 @@ fn is_problem(event: &str) -> bool {
         "orphaned",
         "down",
         "unhealthy",
-        "waits",
+        "pending",
         "degraded",
         "no quorum",
         "paused",
@@ -390,7 +391,13 @@ mod tests {
 
     #[test]
     fn filters_or_within_a_key_and_across_keys() {
-        let filters = ["event=failed", "event=down", "service=shop_"].map(str::to_owned);
+        let filters = [
+            "event=failed",
+            "event=waits",
+            "event=update started",
+            "service=shop_",
+        ]
+        .map(str::to_owned);
         let printer = EventPrinter {
             since: None,
             until: None,
@@ -411,6 +418,16 @@ mod tests {
             message: String::new(),
         };
         assert!(printer.matches_filters(&row("shop_web", "failed")));
+        assert!(
+            printer.matches_filters(&row("shop_web", "pending")),
+            "the old spelling matches"
+        );
+        assert!(printer.matches_filters(&row("shop_web", "update started")));
+        let json = row("shop_web", "update started").to_json(1);
+        assert_eq!(
+            [&json["Action"], &json["Event"]],
+            ["update started", "update began"]
+        );
         assert!(!printer.matches_filters(&row("shop_web", "running")));
         assert!(!printer.matches_filters(&row("other_web", "failed")));
         let error = parse_filters(&["evnet=x".to_owned()]).unwrap_err().to_string();

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::client::simulate::{Simulation, TaskOutcome};
 use crate::exit::{Exit, ExitError};
+use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{Format, FormatArgs, write_stdout};
 use crate::render::table::Table;
 use crate::session::Session;
@@ -115,23 +116,25 @@ fn summary(simulation: &Simulation) -> String {
 /// Converts the task outcomes to JSON.
 pub(super) fn outcomes_json(outcomes: &[TaskOutcome]) -> Vec<Value> {
     let outcome = |outcome: &TaskOutcome| {
-        json!({
-            "Name": outcome.name, "TaskID": outcome.task, "Node": outcome.from, "End": outcome.result, "To": outcome.to,
+        let object = json!({
+            "Name": outcome.name, "TaskID": outcome.task, "Node": outcome.from, "Result": outcome.result, "To": outcome.to,
             "Reason": outcome.reason,
-        })
+        });
+        with_old_keys(Output::Simulation, object)
     };
     outcomes.iter().map(outcome).collect()
 }
 
 fn to_json(simulation: &Simulation) -> Value {
-    json!({
+    let object = json!({
         "Type": "simulation",
         "Tasks": outcomes_json(&simulation.tasks),
-        "Losses": simulation.unschedulable,
-        "LastedMs": simulation.duration_ms,
+        "Unschedulable": simulation.unschedulable,
+        "DurationMs": simulation.duration_ms,
         "Warnings": simulation.warnings,
         "Index": simulation.index,
-    })
+    });
+    with_old_keys(Output::Simulation, object)
 }
 
 #[cfg(test)]
@@ -155,20 +158,21 @@ mod tests {
         let mut simulation = Simulation {
             tasks: vec![
                 outcome("web.1", "moves", "h2", ""),
-                outcome("web.2", "waits", "", "no suitable node"),
+                outcome("web.2", "pending", "", "no suitable node"),
             ],
             unschedulable: 1,
             duration_ms: 2_000,
             ..Simulation::default()
         };
-        let expected = "TASK    FROM   TO        REASON\n\
+        let expected = "TASK    FROM   TO          REASON\n\
              web.1   h1     h2\n\
-             web.2   h1     (waits)   no suitable node\n\
+             web.2   h1     (pending)   no suitable node\n\
              \n\
              1 task would move within 2s, excluding image pulls and container starts; 1 task would be \
              UNSCHEDULABLE.\n";
         assert_eq!(text(&simulation), expected);
-        assert_eq!(to_json(&simulation)["Tasks"][1]["End"], "waits");
+        let task = &to_json(&simulation)["Tasks"][1];
+        assert_eq!([&task["Result"], &task["End"]], ["pending", "waits"]);
         simulation.tasks.pop();
         (simulation.unschedulable, simulation.duration_ms) = (0, 0);
         assert!(

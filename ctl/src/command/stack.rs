@@ -25,6 +25,7 @@ use super::{attach, task};
 use crate::client::{StackRow, StackRunState};
 use crate::exit::Exit;
 use crate::render::inspect;
+use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{ListArgs, ListItem, print_list};
 use crate::render::table::natural_cmp;
 use crate::session::Session;
@@ -136,25 +137,26 @@ impl StackCommand {
 async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
     let mut rows = session.cluster().await?.stacks(args.filters).await?;
     rows.sort_by(|a, b| natural_cmp(&a.stack.name, &b.stack.name));
-    let latest = |row: &StackRow| {
+    let item = |row: &StackRow| {
         let latest = row.stack.revisions.last();
-        latest.map_or_else(String::new, |latest| outcome::status_label(&row.stack, latest))
-    };
-    let item = |row: &StackRow| ListItem {
-        id: row.stack.id.to_string(),
-        cells: vec![
-            row.stack.name.clone(),
-            row.services.to_string(),
-            outcome::table_label(latest(row)),
-            row.health.state.to_string(),
-        ],
-        data: json!({
+        let status = latest.map_or("", |latest| outcome::status_label(&row.stack, latest));
+        let data = json!({
             "ID": row.stack.id.to_string(),
             "Name": row.stack.name,
             "Services": row.services,
-            "Outcome": latest(row),
+            "Status": status,
             "Health": inspect::health(&row.health),
-        }),
+        });
+        ListItem {
+            id: row.stack.id.to_string(),
+            cells: vec![
+                row.stack.name.clone(),
+                row.services.to_string(),
+                status.to_owned(),
+                row.health.state.to_string(),
+            ],
+            data: with_old_keys(Output::Stack, data),
+        }
     };
     print_list(
         &args.print,

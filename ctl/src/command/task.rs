@@ -10,6 +10,7 @@ use shoal_proto::object::task::TaskState;
 use crate::client::TaskRow;
 use crate::exit::Exit;
 use crate::render::format::ListFormat;
+use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{ListArgs, ListItem, print_list};
 use crate::render::table::{natural_cmp, time_ago, truncate};
 use crate::render::{inspect, ports};
@@ -184,7 +185,7 @@ fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {
 
 fn to_json(row: &TaskRow) -> Value {
     let task = &row.task;
-    json!({
+    let object = json!({
         "ID": task.id.to_string(),
         "Name": row.name(),
         "Service": row.service,
@@ -195,14 +196,15 @@ fn to_json(row: &TaskRow) -> Value {
         "Since": inspect::time(task.status.since),
         "UnknownSince": row.unknown_since.map(inspect::time),
         "Error": error_text(row),
-        "NotWaitedFor": row.unacked_nodes,
+        "UnackedNodes": row.unacked_nodes,
         "Replaces": task.plan.replaces().map(|(t, why)| json!({"ID": t.to_string(), "Reason": why.to_string()})),
         "Revision": row.revision,
         "ExitCode": task.status.exit_code,
         "ContainerID": task.status.container,
         "Ports": ports::host(&row.host_ports, &task.status.host_ports),
         "AssignedGenericResources": inspect::generic_resources(&task.plan.generic_resources),
-    })
+    });
+    with_old_keys(Output::Task, object)
 }
 
 /// Returns the text of the `ERROR` column.

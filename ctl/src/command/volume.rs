@@ -15,6 +15,7 @@ use crate::client::volume::{VolumeList, VolumeRow, VolumeSizes};
 use crate::confirm::ConfirmArgs;
 use crate::exit::{Exit, ExitError};
 use crate::render::inspect;
+use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{ListArgs, ListItem, print_list, write_stdout};
 use crate::session::Session;
 use crate::values::format_bytes;
@@ -110,7 +111,7 @@ async fn list(session: &Session, args: VolumeLsArgs) -> anyhow::Result<Exit> {
     };
     let listing = session.cluster().await?.volumes(args.list.filters, sizes).await?;
     warn_unresponsive_nodes(&listing);
-    let mut headers = vec!["VOLUME NAME", "NODE", "DRIVER", "SERVICE", "USED BY", "NOTE"];
+    let mut headers = vec!["VOLUME NAME", "NODE", "DRIVER", "SERVICE", "USED BY", "STATUS"];
     if args.size {
         headers.insert(3, "SIZE");
     }
@@ -135,7 +136,7 @@ fn item(row: &VolumeRow, sizes: VolumeSizes) -> ListItem {
         or_dash(&seen.driver),
         or_dash(&row.service),
         or_dash(&seen.users.join(", ")),
-        note(row).to_owned(),
+        status(row).to_owned(),
     ];
     if sizes == VolumeSizes::Compute {
         cells.insert(3, seen.size_bytes.map_or_else(|| "-".to_owned(), format_bytes));
@@ -147,16 +148,16 @@ fn item(row: &VolumeRow, sizes: VolumeSizes) -> ListItem {
     }
 }
 
-/// Returns the `NOTE` column: a move in progress, or a mismatch between the cluster's record and the node's
+/// Returns the `STATUS` column: a move in progress, or a mismatch between the cluster's record and the node's
 /// report.
-fn note(row: &VolumeRow) -> &'static str {
+fn status(row: &VolumeRow) -> &'static str {
     let local = row.observed.as_ref().is_some_and(|seen| seen.driver == "local");
     match (&row.record, &row.observed) {
         (Some(known), _) if known.copying().is_some() => "being moved",
         (Some(_), _) if row.node.is_empty() => "its node has left the cluster",
-        (Some(_), None) if row.node_responded => "gone from its node",
-        (Some(_), None) => "its node was not heard",
-        (None, _) if local => "not placed by the cluster",
+        (Some(_), None) if row.node_responded => "missing on its node",
+        (Some(_), None) => "no report from its node",
+        (None, _) if local => "not managed by the cluster",
         _ => "",
     }
 }
@@ -164,13 +165,14 @@ fn note(row: &VolumeRow) -> &'static str {
 fn to_json(row: &VolumeRow) -> Value {
     let seen = row.observed.clone().unwrap_or_default();
     let known = row.record.as_ref();
-    json!({
+    let object = json!({
         "Name": row.name, "Node": row.node, "NodeID": row.node_id, "Driver": seen.driver, "Service": row.service,
         "Stack": row.stack, "Labels": seen.labels, "Options": seen.options, "Mountpoint": seen.mountpoint,
         "CreatedAt": (seen.created_at.as_ms() > 0).then(|| inspect::time(seen.created_at)), "SizeBytes": seen.size_bytes,
-        "UsedBy": seen.users, "KnownSince": known.map(|known| inspect::time(known.meta.created_at)), "Note": note(row),
+        "UsedBy": seen.users, "KnownSince": known.map(|known| inspect::time(known.meta.created_at)), "Status": status(row),
         "MoveError": known.and_then(move_error),
-    })
+    });
+    with_old_keys(Output::Volume, object)
 }
 
 fn move_error(volume: &Volume) -> Option<&str> {
@@ -243,7 +245,7 @@ async fn remove(session: &Session, args: VolumeRmArgs) -> anyhow::Result<Exit> {
 mod tests {
     use clap::Parser;
 
-    use super::{VolumeInspectArgs, VolumeRow, note, to_json};
+    use super::{VolumeInspectArgs, VolumeRow, status, to_json};
     use crate::client::volume::EngineVolume;
 
     #[derive(Parser)]
@@ -280,11 +282,12 @@ mod tests {
             observed: Some(seen),
             ..VolumeRow::default()
         };
-        assert_eq!(note(&unmanaged), "not placed by the cluster");
+        assert_eq!(status(&unmanaged), "not managed by the cluster");
+        assert_eq!(to_json(&unmanaged)["Note"], "not placed by the cluster");
         let mut remote = unmanaged.clone();
         remote.observed.as_mut().unwrap().driver = "nfs".to_owned();
         assert_eq!(
-            note(&remote),
+            status(&remote),
             "",
             "the cluster does not track volumes of remote drivers"
         );

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::client::why::{CausalLink, Explanation, Fix, Issue, NodeFilterResult, Shortfall};
 use crate::exit::Exit;
+use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{Format, FormatArgs, write_stdout};
 use crate::render::table::Table;
 use crate::render::{escape, inspect};
@@ -148,35 +149,38 @@ fn or_dash(value: &str) -> String {
 }
 
 fn to_json(explanation: &Explanation) -> Value {
-    let short = |short: &Shortfall| {
-        json!({
-            "What": short.resource, "Needs": short.required, "Free": short.free, "Has": short.capacity, "Missing": short.missing,
-        })
+    let object = |object| with_old_keys(Output::Why, object);
+    let shortfall = |one: &Shortfall| {
+        object(json!({
+            "Resource": one.resource, "Required": one.required, "Free": one.free, "Capacity": one.capacity,
+            "Missing": one.missing,
+        }))
     };
-    let verdict = |one: &NodeFilterResult| {
-        let short: Vec<Value> = one.shortfalls.iter().map(short).collect();
-        json!({"NodeID": one.node, "Hostname": one.name, "Obstacles": one.obstacles, "Shortfalls": short})
+    let node = |one: &NodeFilterResult| {
+        let shortfalls: Vec<Value> = one.shortfalls.iter().map(shortfall).collect();
+        json!({"NodeID": one.node, "Hostname": one.name, "Obstacles": one.obstacles, "Shortfalls": shortfalls})
     };
-    let fix = |one: &Fix| json!({"What": one.description, "Commands": one.commands});
+    let fix = |one: &Fix| object(json!({"Description": one.description, "Commands": one.commands}));
     let issue = |one: &Issue| {
-        json!({
-            "Name": one.name, "TaskID": one.task, "Node": one.node, "State": one.status, "Reason": one.reason,
-        })
+        object(json!({
+            "Name": one.name, "TaskID": one.task, "Node": one.node, "Status": one.status, "Reason": one.reason,
+        }))
     };
-    let cause = |one: &CausalLink| json!({"At": inspect::time(one.at), "What": one.description});
-    json!({
+    let cause =
+        |one: &CausalLink| object(json!({"At": inspect::time(one.at), "Description": one.description}));
+    object(json!({
         "Kind": explanation.kind,
         "ID": explanation.id,
         "Name": explanation.name,
         "Summary": explanation.summary,
         "Facts": explanation.facts,
-        "Verdicts": explanation.filter_results.iter().map(verdict).collect::<Vec<_>>(),
-        "VerdictsLeftOut": explanation.omitted_nodes,
+        "Nodes": explanation.filter_results.iter().map(node).collect::<Vec<_>>(),
+        "OmittedNodes": explanation.omitted_nodes,
         "Fixes": explanation.fixes.iter().map(fix).collect::<Vec<_>>(),
-        "Matters": explanation.issues.iter().map(issue).collect::<Vec<_>>(),
+        "Issues": explanation.issues.iter().map(issue).collect::<Vec<_>>(),
         "Causes": explanation.causes.iter().map(cause).collect::<Vec<_>>(),
         "Index": explanation.index,
-    })
+    }))
 }
 
 #[cfg(test)]
@@ -187,7 +191,7 @@ mod tests {
     use crate::client::why::{CausalLink, Explanation, Fix, Issue, NodeFilterResult};
 
     fn explanation() -> Explanation {
-        let verdict = |name: &str, obstacles: &[&str]| NodeFilterResult {
+        let node = |name: &str, obstacles: &[&str]| NodeFilterResult {
             name: name.to_owned(),
             obstacles: obstacles.iter().map(|word| (*word).to_owned()).collect(),
             ..NodeFilterResult::default()
@@ -195,10 +199,10 @@ mod tests {
         Explanation {
             kind: "task".to_owned(),
             name: "web.2".to_owned(),
-            summary: "waits for a place".to_owned(),
+            summary: "is pending".to_owned(),
             filter_results: vec![
-                verdict("h1", &["paused", "platform is not linux/arm64"]),
-                verdict("h2", &[]),
+                node("h1", &["paused", "platform is not linux/arm64"]),
+                node("h2", &[]),
             ],
             fixes: vec![Fix {
                 description: "make node h1 active".to_owned(),
@@ -215,7 +219,7 @@ mod tests {
     #[test]
     fn pending_task_shows_obstacles_fixes_and_causes() {
         let shown = render_text(&explanation());
-        let expected = "task web.2: waits for a place\n\
+        let expected = "task web.2: is pending\n\
              \n\
              NODE   RESULT\n\
              h1     paused\n\
@@ -226,7 +230,10 @@ mod tests {
              \n\
              History:\n  1970-01-01T00:00:01Z  revision 1\n";
         assert_eq!(shown, expected);
-        assert_eq!(to_json(&explanation())["Verdicts"][0]["Obstacles"][0], "paused");
+        let json = to_json(&explanation());
+        assert_eq!(json["Nodes"][0]["Obstacles"][0], "paused");
+        assert_eq!(json["Verdicts"], json["Nodes"]);
+        assert_eq!(json["Fixes"][0]["What"], "make node h1 active");
         assert_eq!(to_json(&explanation())["Causes"][0]["At"], "1970-01-01T00:00:01Z");
     }
 

@@ -13,6 +13,7 @@ use shoal_proto::time::Timestamp;
 
 use crate::client::{ContentKind, ContentRow, TaskRow, WatchedObject};
 use crate::render::inspect;
+use crate::render::legacy::{Output, with_old_keys};
 use crate::wait::progress::note;
 
 /// One line of event output.
@@ -38,16 +39,17 @@ impl EventRow {
     /// Converts the event to JSON.
     #[must_use]
     pub fn to_json(&self, index: u64) -> Value {
-        json!({
+        let object = json!({
             "Index": index,
             "Time": self.at.map(inspect::time),
             "Type": self.kind,
-            "Name": self.name,
+            "Object": self.name,
             "Service": self.service,
             "Node": self.node,
-            "Event": self.event,
+            "Action": self.event,
             "Message": self.message,
-        })
+        });
+        with_old_keys(Output::Event, object)
     }
 }
 
@@ -77,7 +79,7 @@ pub fn events_for_change(before: Option<&WatchedObject>, after: Option<&WatchedO
             if before != after =>
         {
             vec![new_event(
-                ("cluster", "rules"),
+                ("cluster", "cluster settings"),
                 None,
                 "updated",
                 "settings changed".to_owned(),
@@ -197,7 +199,7 @@ fn task_events(before: Option<&TaskRow>, row: &TaskRow) -> Vec<EventRow> {
         && !state.is_terminal()
     {
         let reason_text = pending.map(ToString::to_string).unwrap_or_default();
-        add(task.meta.updated_at, "waits", format!("pending: {reason_text}"));
+        add(task.meta.updated_at, "pending", format!("pending: {reason_text}"));
     }
     let is_notable = state.is_terminal() || state == TaskState::Running;
     if is_notable && was != Some(state) {
@@ -328,7 +330,7 @@ fn service_events(before: &Service, after: &Service) -> Vec<EventRow> {
         .as_ref()
         .map_or_else(String::new, |reason_text| format!(": {reason_text}"));
     let phase = match rollout.state {
-        RolloutState::Running => "began",
+        RolloutState::Running => "started",
         RolloutState::Paused => "paused",
         RolloutState::Completed => "completed",
     };

@@ -14,7 +14,7 @@ use shoal_proto::object::node::NodeState;
 use shoal_proto::object::service::{
     DEFAULT_DRAIN_MS, EndpointMode, SchedulingMode, ServiceSettings, ServiceSpec,
 };
-use shoal_proto::object::stack::StackFailureAction;
+use shoal_proto::object::stack::{DeployState, StackFailureAction};
 use shoal_proto::object::update::{
     FailureAction, Rollout, RolloutDirection, RolloutState, UpdateOrder, UpdatePolicy,
 };
@@ -25,6 +25,7 @@ use self::task_template as template;
 pub(crate) use self::task_template::{NANOS_PER_MS, generic_resources};
 use crate::client::{ContentReference, ContentRow, NetworkRow, NodeRow, ServiceDetail, StackRevisionDetail};
 use crate::content_template::TEMPLATE_DRIVER;
+use crate::render::legacy::{Output, with_old_keys};
 
 /// Formats objects as a pretty-printed JSON array, as Docker does.
 #[must_use]
@@ -142,7 +143,16 @@ pub fn stack(detail: &StackRevisionDetail) -> Value {
         })
     };
     let revision = &detail.revision;
-    json!({
+    let outcome = revision.outcome.as_ref().map(|outcome| {
+        let object = json!({
+            "Status": deploy_status(outcome.state),
+            "Since": time(outcome.since),
+            "Service": outcome.failure.as_ref().map(|(service, _)| service),
+            "Reason": outcome.failure.as_ref().map(|(_, reason)| reason.to_string()),
+        });
+        with_old_keys(Output::StackDetail, object)
+    });
+    let object = json!({
         "ID": detail.id,
         "Name": detail.name,
         "Revision": revision.number,
@@ -154,17 +164,24 @@ pub fn stack(detail: &StackRevisionDetail) -> Value {
             StackFailureAction::Pause => "pause",
             StackFailureAction::Rollback => "rollback",
         },
-        "Outcome": revision.outcome.as_ref().map(|outcome| json!({
-            "State": outcome.state.to_string(),
-            "Since": time(outcome.since),
-            "Service": outcome.failure.as_ref().map(|(service, _)| service),
-            "Reason": outcome.failure.as_ref().map(|(_, reason)| reason.to_string()),
-        })),
+        "Outcome": outcome,
         "Services": detail.services.iter().map(spec).collect::<Vec<_>>(),
-        "Lost": detail.pruned_services,
+        "PrunedServices": detail.pruned_services,
         "Networks": detail.names.networks,
         "ContentVersions": detail.names.versions,
-    })
+    });
+    with_old_keys(Output::StackDetail, object)
+}
+
+/// Returns the name of a deploy's state. Its `Display` has the spellings of 0.1.0.
+pub(crate) const fn deploy_status(state: DeployState) -> &'static str {
+    match state {
+        DeployState::Going => "in progress",
+        DeployState::Converged => "converged",
+        DeployState::Failed => "failed",
+        DeployState::TurnsBack => "rolling back",
+        DeployState::RolledBack => "rolled back",
+    }
 }
 
 fn endpoint(settings: &ServiceSettings) -> &'static str {

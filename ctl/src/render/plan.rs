@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::table::truncate;
 use crate::client::{DeployResult, StackChange};
 use crate::plan::{ChangeKind, FieldChange, PlannedChange, TaskImpact};
+use crate::render::legacy::{Output, with_old_keys};
 
 /// Maximum length of a value in text output. JSON output is not truncated.
 const MAX_VALUE_CHARS: usize = 200;
@@ -41,7 +42,11 @@ const fn sign(change_kind: ChangeKind) -> char {
 
 /// Formats a field change. For a rolling update, marks the fields that cause tasks to be replaced.
 fn line(field: &FieldChange, change_kind: ChangeKind) -> String {
-    let format_value = |value: &String| truncate(&value.escape_debug().to_string(), MAX_VALUE_CHARS);
+    let format_value = |value: &String| match value.as_str() {
+        // The marker for a variable without a value. JSON keeps it, as in 0.1.0.
+        "(taken out)" => "(unset)".to_owned(),
+        value => truncate(&value.escape_debug().to_string(), MAX_VALUE_CHARS),
+    };
     let name = &field.field;
     let text = match (&field.before, &field.after) {
         (Some(before), Some(after)) => format!("{name}: {} → {}", format_value(before), format_value(after)),
@@ -61,7 +66,7 @@ fn line(field: &FieldChange, change_kind: ChangeKind) -> String {
     }
 }
 
-/// Formats a summary such as `1 created, 2 rolled, 4 unchanged`, omitting zero counts.
+/// Formats a summary such as `1 created, 1 rolling update, 4 unchanged`, omitting zero counts.
 fn summary(changes: &[PlannedChange]) -> String {
     let order = [
         ChangeKind::Created,
@@ -71,17 +76,13 @@ fn summary(changes: &[PlannedChange]) -> String {
         ChangeKind::Removed,
         ChangeKind::Unchanged,
     ];
-    let count = |change_kind: ChangeKind| {
-        changes
-            .iter()
-            .filter(|change| change.change_kind == change_kind)
-            .count()
+    let part = |kind: ChangeKind| {
+        let count = changes.iter().filter(|change| change.change_kind == kind).count();
+        let is_noun = matches!(kind, ChangeKind::Rolled | ChangeKind::NewVersion);
+        let plural = if is_noun && count > 1 { "s" } else { "" };
+        (count > 0).then(|| format!("{count} {}{plural}", kind.as_str()))
     };
-    let parts: Vec<String> = order
-        .into_iter()
-        .filter(|change_kind| count(*change_kind) > 0)
-        .map(|change_kind| format!("{} {}", count(change_kind), change_kind.as_str()))
-        .collect();
+    let parts: Vec<String> = order.into_iter().filter_map(part).collect();
     if parts.is_empty() {
         return "nothing\n".to_owned();
     }
@@ -92,22 +93,24 @@ fn summary(changes: &[PlannedChange]) -> String {
 #[must_use]
 pub fn json(changes: &[PlannedChange]) -> Vec<Value> {
     let field = |field: &FieldChange| {
-        json!({
-            "Field": field.field,
+        let object = json!({
+            "Key": field.field,
             "Before": field.before,
             "After": field.after,
             "ReplacesTasks": field.effect != TaskImpact::InPlace,
-        })
+        });
+        with_old_keys(Output::Plan, object)
     };
     let change = |change: &PlannedChange| {
-        json!({
+        let object = json!({
             "Type": "change",
             "Kind": change.kind,
             "Name": change.name,
-            "Change": change.change_kind.as_str(),
+            "Action": change.change_kind.as_str(),
             "Fields": change.fields.iter().map(field).collect::<Vec<_>>(),
             "Notes": change.notes,
-        })
+        });
+        with_old_keys(Output::Plan, object)
     };
     changes.iter().map(change).collect()
 }
@@ -117,15 +120,16 @@ pub fn json(changes: &[PlannedChange]) -> Vec<Value> {
 #[must_use]
 pub fn deployment_json(stack: &str, deployed: &DeployResult, changes: &[PlannedChange]) -> Vec<Value> {
     let line = |(applied, change): (&StackChange, &PlannedChange)| {
-        json!({
+        let object = json!({
             "Type": "change",
             "Kind": applied.kind,
             "Name": applied.name,
             "ID": applied.id,
-            "Change": applied.action,
+            "Action": applied.action,
             "Notes": change.notes,
             "Message": applied.summary(),
-        })
+        });
+        with_old_keys(Output::Plan, object)
     };
     let accepted = json!({
         "Type": "accepted",

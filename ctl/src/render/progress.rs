@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use self::layout::{Screen, lines};
 use crate::clock;
+use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::write_stdout;
 use crate::render::table::local_time;
 use crate::wait::progress::{Progress, SlotStatus};
@@ -166,21 +167,23 @@ impl ProgressDisplay {
 /// Converts a progress snapshot to JSON.
 fn to_json(progress: &Progress) -> Value {
     let slot = |slot: &SlotStatus| {
-        json!({
-            "Name": slot.slot, "TaskID": slot.task, "State": slot.state.to_string(), "Stops": slot.is_stopping,
+        let object = json!({
+            "Name": slot.slot, "TaskID": slot.task, "State": slot.state.to_string(), "Stopping": slot.is_stopping,
             "Message": slot.note,
-        })
+        });
+        with_old_keys(Output::Progress, object)
     };
-    json!({
+    let object = json!({
         "Type": "progress",
         "ID": progress.id,
         "Name": progress.title(),
         "Done": progress.done,
         "Total": progress.total,
-        "What": progress.phase.as_str(),
-        "WatchedMs": progress.monitor_ms,
+        "Phase": progress.phase.as_str(),
+        "MonitorMs": progress.monitor_ms,
         "Slots": progress.slots.iter().map(slot).collect::<Vec<_>>(),
-    })
+    });
+    with_old_keys(Output::Progress, object)
 }
 
 #[cfg(test)]
@@ -235,7 +238,10 @@ mod tests {
         let first = should_print(Some(5_000));
         assert_eq!(first.as_deref(), Some("web: 2/2 running; watched for 5 s more"));
         assert_eq!((should_print(Some(4_000)), should_print(None)), (None, None));
-        assert_eq!(to_json(&monitored)["WatchedMs"], serde_json::Value::Null);
+        assert_eq!(to_json(&monitored)["MonitorMs"], serde_json::Value::Null);
+        monitored.monitor_ms = Some(1_000);
+        let json = to_json(&monitored);
+        assert_eq!([&json["MonitorMs"], &json["WatchedMs"]], [1_000, 1_000]);
     }
 
     fn snapshot(done: u64, state: TaskState) -> Progress {

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::client::simulate::SpareCapacity;
+use crate::render::legacy::{Output, with_old_keys};
 
 pub(super) fn format_line(spare: &SpareCapacity) -> String {
     let scope = if spare.checked < spare.nodes {
@@ -26,10 +27,11 @@ pub(super) fn format_line(spare: &SpareCapacity) -> String {
 
 pub(super) fn to_json(spare: &SpareCapacity) -> Value {
     let loss = spare.loss.as_ref().map(|loss| {
-        json!({
+        let object = json!({
             "NodeID": loss.node, "Hostname": loss.node_name, "Task": loss.task, "Service": loss.service,
-            "Reason": loss.reason, "BoundByData": loss.is_pinned,
-        })
+            "Reason": loss.reason, "Pinned": loss.is_pinned,
+        });
+        with_old_keys(Output::Cluster, object)
     });
     json!({"Nodes": spare.nodes, "Checked": spare.checked, "Loss": loss})
 }

@@ -8,6 +8,7 @@ use super::spare;
 use crate::client::{ClusterStatus, ManagerRow, PausedRestore};
 use crate::command::warn;
 use crate::exit::{Exit, ExitError};
+use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{Format, FormatArgs, write_stdout};
 use crate::render::table::{Table, time_ago};
 use crate::render::{escape, inspect};
@@ -171,7 +172,7 @@ fn pause_json(paused: &PausedRestore) -> serde_json::Value {
 fn to_json(status: &ClusterStatus) -> serde_json::Value {
     let manager = |m: &ManagerRow| json!({"NodeID": m.node, "Hostname": m.hostname, "Addr": m.addr, "Leader": m.leader, "Reachable": m.reachable, "Voter": m.voter, "DiskFull": m.disk_full, "Version": m.version});
     let problem = |entry: &Problem| json!({"Kind": entry.kind, "Name": entry.name, "Health": inspect::health(&entry.health)});
-    json!({
+    let object = json!({
         "ID": status.id,
         "Health": status.health.as_ref().map(inspect::health),
         "Problems": status.problems.iter().map(problem).collect::<Vec<_>>(),
@@ -182,7 +183,7 @@ fn to_json(status: &ClusterStatus) -> serde_json::Value {
         "Nodes": status.nodes.1,
         "Services": status.services,
         "TasksRunning": status.tasks_running,
-        "ManagersMayBeLost": status.tolerated_manager_failures,
+        "ToleratedFailures": status.tolerated_manager_failures,
         "Managers": status.managers.iter().map(manager).collect::<Vec<_>>(),
         "Level": status.level,
         "Paused": status.paused.as_ref().map(pause_json),
@@ -190,5 +191,6 @@ fn to_json(status: &ClusterStatus) -> serde_json::Value {
         "RootRotation": status.ca.rotation,
         "Warnings": status.warnings,
         "Spare": status.spare.as_ref().map(spare::to_json),
-    })
+    });
+    with_old_keys(Output::Cluster, object)
 }

@@ -9,6 +9,7 @@ use shoal_proto::net::probe::{ProbeStats, Reachability};
 
 use crate::client::diagnosis::{NetworkDiagnosis, NodeNetworkStatus, Repair};
 use crate::exit::Exit;
+use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{Format, FormatArgs, write_stdout};
 use crate::render::table::{Table, format_age};
 use crate::session::Session;
@@ -129,10 +130,11 @@ fn format_probe_stats(stats: &ProbeStats) -> String {
 
 fn to_json(diagnosis: &NetworkDiagnosis) -> Value {
     let stats = |stats: &ProbeStats| {
-        json!({
-            "Asked": stats.sent, "Answered": stats.received, "LostInARow": stats.consecutive_losses,
+        let object = json!({
+            "Sent": stats.sent, "Received": stats.received, "ConsecutiveLosses": stats.consecutive_losses,
             "MedianUs": stats.median_us,
-        })
+        });
+        with_old_keys(Output::Doctor, object)
     };
     let names: BTreeMap<NodeId, &str> = diagnosis
         .nodes
@@ -140,21 +142,28 @@ fn to_json(diagnosis: &NetworkDiagnosis) -> Value {
         .map(|node| (node.id, node.name.as_str()))
         .collect();
     let reach = |reach: &Reachability| {
-        json!({
+        let object = json!({
             "NodeID": reach.node.to_string(), "Hostname": names.get(&reach.node).unwrap_or(&""),
             "Host": stats(&reach.host), "Overlay": stats(&reach.overlay), "OverlayFull": stats(&reach.overlay_full),
-            "Sealed": stats(&reach.encrypted),
-        })
+            "Encrypted": stats(&reach.encrypted),
+        });
+        with_old_keys(Output::Doctor, object)
     };
-    let repair = |entry: &Repair| json!({"What": entry.object, "Times": entry.count, "AgoMs": entry.ago_ms});
+    let repair = |entry: &Repair| {
+        let object = json!({"Object": entry.object, "Count": entry.count, "AgoMs": entry.ago_ms});
+        with_old_keys(Output::Doctor, object)
+    };
     let node = |node: &NodeNetworkStatus| {
-        json!({
-            "NodeID": node.id.to_string(), "Hostname": node.name, "Silent": node.unresponsive_reason, "TunnelMTU": node.tunnel_mtu,
-            "SealedBy": node.encryption, "AppliedIndex": node.applied_index, "Late": node.is_lagging, "Problems": node.problems,
-            "Keeps": node.firewall_rules, "CanDoLess": node.missing_features,
-            "PutBack": node.repairs.iter().map(repair).collect::<Vec<_>>(),
-            "Reaches": node.peers.iter().map(reach).collect::<Vec<_>>(),
-        })
+        let object = json!({
+            "NodeID": node.id.to_string(), "Hostname": node.name,
+            "UnresponsiveReason": node.unresponsive_reason, "TunnelMTU": node.tunnel_mtu,
+            "Encryption": node.encryption, "AppliedIndex": node.applied_index, "Lagging": node.is_lagging,
+            "Problems": node.problems,
+            "FirewallRules": node.firewall_rules, "MissingFeatures": node.missing_features,
+            "Repairs": node.repairs.iter().map(repair).collect::<Vec<_>>(),
+            "Peers": node.peers.iter().map(reach).collect::<Vec<_>>(),
+        });
+        with_old_keys(Output::Doctor, object)
     };
     let nodes: Vec<Value> = diagnosis.nodes.iter().map(node).collect();
     json!({"Index": diagnosis.index, "Nodes": nodes, "Findings": diagnosis.findings})
@@ -183,7 +192,7 @@ mod tests {
             unresponsive_reason: String::new(),
             tunnel_mtu: 1_450,
             encryption: if n == 1 {
-                "program".to_owned()
+                "userspace".to_owned()
             } else {
                 String::new()
             },
@@ -217,7 +226,7 @@ mod tests {
             "{output}"
         );
         let row = |name: &str, by: &str| output.contains(&format!("{name}     1450         {by}"));
-        assert!(row("h1", "program ") && row("h2", "-  "), "{output}");
+        assert!(row("h1", "userspace ") && row("h2", "-  "), "{output}");
         diagnosis.nodes[1].is_lagging = true;
         let output = text(&diagnosis);
         assert!(output.contains("7 of 9\n"), "{output}");
@@ -236,7 +245,11 @@ mod tests {
              h2 repaired 1 minute ago: route 10.1.0.2/32\n\
              h2 repaired 2 seconds ago, 4 times in total: route 10.1.0.2/32\n";
         assert!(output.contains(notes), "{output}");
-        assert_eq!(to_json(&diagnosis)["Nodes"][1]["PutBack"][1]["Times"], 4);
+        let nodes = &to_json(&diagnosis)["Nodes"];
+        assert_eq!(nodes[1]["Repairs"][1]["Count"], 4);
+        assert_eq!(nodes[1]["PutBack"][1]["Times"], 4);
+        assert_eq!(nodes[0]["Encryption"], "userspace");
+        assert_eq!(nodes[0]["SealedBy"], "program");
         assert!(output.ends_with("\nPROBLEM: h1 <-> h2: why\n"), "{output}");
         assert_eq!(to_json(&diagnosis)["Nodes"][1]["Reaches"][0]["Hostname"], "h1");
     }

@@ -7,6 +7,7 @@ use crate::client::{ManagerRow, NodeRow};
 use crate::command::version;
 use crate::exit::Exit;
 use crate::render::inspect;
+use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{ListArgs, ListItem, print_list};
 use crate::render::table::{format_age, natural_cmp, time_ago};
 use crate::session::Session;
@@ -80,6 +81,28 @@ fn item(row: &NodeRow) -> ListItem {
         .unwrap_or_default();
     let (cpu, memory) = capacity(row);
     let total = description.map(|description| description.resources);
+    let data = json!({
+        "ID": node.id.to_string(),
+        "Hostname": node.name(),
+        "Status": status,
+        "Availability": availability,
+        "ManagerStatus": manager,
+        "EngineVersion": engine,
+        "AgentVersion": version::agent_version(row),
+        "ManagerVersion": row.manager.as_ref().map_or("", |manager| &manager.version),
+        "NetworkProblems": problems,
+        "Self": row.is_self,
+        "TasksRunning": row.tasks_running,
+        "GenericResources": generic_resources(row),
+        "Labels": node.plan.labels,
+        "Health": inspect::health(&row.health),
+        "Addr": address,
+        "NanoCPUs": total.map(|total| total.nano_cpus),
+        "MemoryBytes": total.map(|total| total.memory_bytes),
+        "FreeNanoCPUs": row.unreserved.map(|free| free.nano_cpus),
+        "FreeMemoryBytes": row.unreserved.map(|free| free.memory_bytes),
+        "LastSeenMs": row.heartbeat_age_ms,
+    });
     ListItem {
         id: node.id.to_string(),
         cells: vec![
@@ -96,28 +119,7 @@ fn item(row: &NodeRow) -> ListItem {
             last_seen(row),
             generic_resources(row),
         ],
-        data: json!({
-            "ID": node.id.to_string(),
-            "Hostname": node.name(),
-            "Status": status,
-            "Availability": availability,
-            "ManagerStatus": manager,
-            "EngineVersion": engine,
-            "AgentVersion": version::agent_version(row),
-            "ManagerVersion": row.manager.as_ref().map_or("", |manager| &manager.version),
-            "NetworkProblems": problems,
-            "Self": row.is_self,
-            "TasksRunning": row.tasks_running,
-            "Lends": generic_resources(row),
-            "Labels": node.plan.labels,
-            "Health": inspect::health(&row.health),
-            "Addr": address,
-            "NanoCPUs": total.map(|total| total.nano_cpus),
-            "MemoryBytes": total.map(|total| total.memory_bytes),
-            "FreeNanoCPUs": row.unreserved.map(|free| free.nano_cpus),
-            "FreeMemoryBytes": row.unreserved.map(|free| free.memory_bytes),
-            "LastSeenMs": row.heartbeat_age_ms,
-        }),
+        data: with_old_keys(Output::Node, data),
     }
 }
 

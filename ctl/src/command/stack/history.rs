@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use serde_json::json;
-use shoal_proto::object::stack::StackRevision;
 
 use super::deploy::{print_plan, print_result};
 use super::outcome;
@@ -14,6 +13,7 @@ use crate::command::{InspectFormatArgs, warn};
 use crate::exit::Exit;
 use crate::plan;
 use crate::render::inspect;
+use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{ListItem, PrintArgs, print_list, write_stdout};
 use crate::render::table::time_ago;
 use crate::session::Session;
@@ -59,50 +59,47 @@ pub struct StackRollbackArgs {
 }
 
 pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow::Result<Exit> {
-    let stack = session.cluster().await?.stack(&args.stack).await?;
-    let latest = stack.revisions.last().map_or(0, |latest| latest.number);
-    let item = |revision: &StackRevision| {
-        let action = revision.restores.map_or_else(
-            || "deployed".to_owned(),
-            |restored| format!("rollback to {restored}"),
-        );
-        let is_current = revision.number == latest;
-        ListItem {
+    let mut cluster = session.cluster().await?;
+    let stack = cluster.stack(&args.stack).await?;
+    let mut items = Vec::new();
+    for revision in stack.revisions.iter().rev() {
+        let action = revision.restores.map(|number| format!("rollback to {number}"));
+        let is_current = items.is_empty();
+        let status = outcome::status_label(&stack, revision);
+        let failure = revision
+            .outcome
+            .as_ref()
+            .map(outcome::failure_message)
+            .unwrap_or_default();
+        let data = json!({
+            "Revision": revision.number,
+            "CreatedAt": inspect::time(revision.created_at),
+            "By": revision.deployed_by,
+            "Services": revision.services.len(),
+            "Restores": revision.restores,
+            "Current": is_current,
+            "Status": status,
+            "Failure": failure,
+        });
+        items.push(ListItem {
             id: revision.number.to_string(),
             cells: vec![
                 revision.number.to_string(),
                 time_ago(revision.created_at),
                 revision.deployed_by.clone(),
                 revision.services.len().to_string(),
-                action,
+                action.unwrap_or_else(|| "deployed".to_owned()),
                 if is_current { "current" } else { "" }.to_owned(),
-                outcome::table_label(outcome::status_label(&stack, revision)),
-                revision
-                    .outcome
-                    .as_ref()
-                    .map(outcome::failure_message)
-                    .unwrap_or_default(),
+                status.to_owned(),
+                failure,
             ],
-            data: json!({
-                "Revision": revision.number,
-                "CreatedAt": inspect::time(revision.created_at),
-                "By": revision.deployed_by,
-                "Services": revision.services.len(),
-                "Restores": revision.restores,
-                "Current": is_current,
-                "Outcome": outcome::status_label(&stack, revision),
-                "Failure": revision.outcome.as_ref().map(outcome::failure_message).unwrap_or_default(),
-            }),
-        }
-    };
+            data: with_old_keys(Output::Stack, data),
+        });
+    }
     let headers = [
         "REVISION", "CREATED", "BY", "SERVICES", "ACTION", "CURRENT", "STATUS", "FAILURE",
     ];
-    print_list(
-        &args.print,
-        &headers,
-        stack.revisions.iter().rev().map(item).collect(),
-    )?;
+    print_list(&args.print, &headers, items)?;
     Ok(Exit::Success)
 }
 

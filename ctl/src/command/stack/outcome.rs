@@ -16,6 +16,7 @@ use crate::client::{ChangeWatcher, ClusterClient, DeployResult, StackChange};
 use crate::command::warn;
 use crate::exit::{self, Exit, ExitError};
 use crate::render::escape;
+use crate::render::inspect::deploy_status;
 use crate::wait::{self, CrashLoop, Goal, WaitArgs};
 
 /// How long to wait for the managers to record a failure that the CLI has already observed.
@@ -81,23 +82,23 @@ async fn resolve_outcome(
             Err(error) => return Err(error),
         };
         let equivalent = equivalent_revisions(&stack, deployed);
-        let overtaken_error = overtaken(&stack, deployed.revision, &equivalent);
+        let superseded_error = superseded(&stack, deployed.revision, &equivalent);
         let Some(outcome) = equivalent.first().and_then(|newest| newest.outcome.as_ref()) else {
-            return overtaken_error.map_or(observed, Err);
+            return superseded_error.map_or(observed, Err);
         };
         let deadline = match outcome.state {
             DeployState::RolledBack => return wait_for_rollback(cluster, &stack, outcome, wait).await,
-            DeployState::RollingBack => start + timeout,
-            _ if overtaken_error.is_none() && has_converged(&equivalent) => {
+            DeployState::TurnsBack => start + timeout,
+            _ if superseded_error.is_none() && has_converged(&equivalent) => {
                 return downgrade_failure(observed);
             }
             DeployState::Failed if was_rolled_back_by_operator(outcome) => {
                 return Err(ExitError::with(Exit::RolledBack, failure_message(outcome)));
             }
             DeployState::Failed if failed => return observed,
-            DeployState::InProgress if failed && overtaken_error.is_none() => start + OUTCOME_TIMEOUT,
-            DeployState::InProgress | DeployState::Converged | DeployState::Failed => {
-                return overtaken_error.map_or(observed, Err);
+            DeployState::Going if failed && superseded_error.is_none() => start + OUTCOME_TIMEOUT,
+            DeployState::Going | DeployState::Converged | DeployState::Failed => {
+                return superseded_error.map_or(observed, Err);
             }
         };
         if timeout_at(deadline, changes.next(cluster)).await.is_err() {
@@ -156,7 +157,7 @@ fn downgrade_failure(observed: anyhow::Result<Exit>) -> anyhow::Result<Exit> {
 
 /// Returns an error if a later deploy changed the same services. Their state is then the outcome of that
 /// deploy, not of this one.
-fn overtaken(stack: &Stack, number: u64, equivalent: &[&StackRevision]) -> Option<anyhow::Error> {
+fn superseded(stack: &Stack, number: u64, equivalent: &[&StackRevision]) -> Option<anyhow::Error> {
     let last = equivalent.first().map_or(number, |newest| newest.number);
     let newest = stack.revisions.last().filter(|newest| newest.number > last)?;
     let message = format!(
@@ -205,26 +206,17 @@ pub(crate) fn failure_message(outcome: &DeployOutcome) -> String {
     })
 }
 
-/// Returns a short status for a revision. It is `overtaken` if a newer revision was deployed before this one
+/// Returns a short status for a revision. It is `superseded` if a newer revision was deployed before this one
 /// finished.
-pub(crate) fn status_label(stack: &Stack, revision: &StackRevision) -> String {
+pub(crate) fn status_label(stack: &Stack, revision: &StackRevision) -> &'static str {
     let newest = stack.revisions.last().map(|newest| newest.number);
     match &revision.outcome {
-        None => String::new(),
-        Some(outcome) if was_rolled_back_by_operator(outcome) => DeployState::RolledBack.to_string(),
-        Some(outcome) if outcome.state == DeployState::InProgress && newest != Some(revision.number) => {
-            "overtaken".to_owned()
+        None => "",
+        Some(outcome) if was_rolled_back_by_operator(outcome) => deploy_status(DeployState::RolledBack),
+        Some(outcome) if outcome.state == DeployState::Going && newest != Some(revision.number) => {
+            "superseded"
         }
-        Some(outcome) => outcome.state.to_string(),
-    }
-}
-
-/// Returns a status as tables show it. JSON and templates keep the values of release 0.1.0.
-pub(crate) fn table_label(status: String) -> String {
-    match status.as_str() {
-        "going" => "in progress".to_owned(),
-        "turns back" => "rolling back".to_owned(),
-        _ => status,
+        Some(outcome) => deploy_status(outcome.state),
     }
 }
 
@@ -288,12 +280,12 @@ mod tests {
     }
 
     #[test]
-    fn a_later_change_to_the_same_service_overtakes_a_deploy() {
+    fn a_later_change_to_the_same_service_supersedes_a_deploy() {
         let stack = stack(&[("ann", [1, 1]), ("ann", [2, 1]), ("bob", [2, 2]), ("eve", [3, 2])]);
         let error_at = |deployed: &DeployResult, newest: usize| {
             let mut stack = stack.clone();
             stack.revisions.truncate(newest);
-            let error = overtaken(&stack, deployed.revision, &equivalent_revisions(&stack, deployed))?;
+            let error = superseded(&stack, deployed.revision, &equivalent_revisions(&stack, deployed))?;
             assert_eq!(exit::from_error(&error), Exit::StalePlan);
             Some(error.to_string())
         };
@@ -307,12 +299,12 @@ mod tests {
         // A deploy that is repeated during its update changes no service, so all of its services are
         // compared.
         assert!(error_at(&deployed(2, ["unchanged"; 2]), 3).is_some());
-        // A rollback to before the deploy overtakes it even with equal service revisions, because it may have
+        // A rollback to before the deploy supersedes it even with equal service revisions, because it may have
         // reverted settings.
         let mut rollback = stack.clone();
         rollback.revisions.truncate(3);
         rollback.revisions[2].restores = Some(1);
-        assert!(overtaken(&rollback, 2, &equivalent_revisions(&rollback, &first)).is_some());
+        assert!(superseded(&rollback, 2, &equivalent_revisions(&rollback, &first)).is_some());
         // The deploy's revision may have been pruned from the history.
         assert!(error_at(&deployed(0, ["updated"; 2]), 3).is_some());
     }
