@@ -36,6 +36,8 @@ pub(crate) mod volume;
 mod watch;
 pub(crate) mod why;
 
+use std::collections::BTreeMap;
+
 pub use connect::{ConnectTarget, LOCAL_SOCKET};
 pub use events::{EventStream, WatchItem, WatchStart, WatchedObject};
 pub use image::LocalImage;
@@ -43,6 +45,7 @@ pub use keys::{AutolockChange, CaStatus};
 pub use names::{NameQuery, ObjectName};
 pub use node::{NodeUpdate, TokenKind};
 pub use service::{LogLine, LogOptions, RollbackOptions};
+use shoal_proto::id::NodeId;
 use shoal_proto::level;
 use shoal_proto::wire::{self, control_client::ControlClient};
 pub use stack::types::{DeployResult, PullResult, SpecNames, StackChange, StackRevisionDetail};
@@ -98,6 +101,8 @@ pub struct ClusterClient {
     has_responded: bool,
     /// Suppresses the notice about slow calls.
     is_quiet: bool,
+    /// The names of all nodes, once a message has needed one.
+    node_names: Option<BTreeMap<NodeId, String>>,
 }
 
 type Control = ControlClient<InterceptedService<Channel, LevelInterceptor>>;
@@ -147,6 +152,7 @@ impl ClusterClient {
             paused: false,
             has_responded: false,
             is_quiet: false,
+            node_names: None,
         })
     }
 

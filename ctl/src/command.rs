@@ -131,7 +131,9 @@ where
     let mut cluster = session.cluster().await?;
     let mut objects = Vec::new();
     let result = for_each(names, async |name| {
-        objects.push(fetch(&mut cluster, name).await?);
+        let mut object = fetch(&mut cluster, name).await?;
+        cluster.name_nodes_at(&mut object, inspect::REASONS).await;
+        objects.push(object);
         Ok(())
     })
     .await;

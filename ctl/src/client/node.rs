@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use shoal_proto::id::NodeId;
 use shoal_proto::object::cluster::ClusterSpec;
+use shoal_proto::object::reason::Reason;
 use shoal_proto::wire;
 
 use super::ClusterClient;
@@ -10,6 +12,7 @@ use super::types::{
     ClusterStatus, JoinToken, NodeRow, WriteResult, decode_required, manager_row, node_row, write_result,
 };
 use crate::clock::request_id;
+use crate::render::escape;
 
 /// Changes to a node. Empty fields leave the current value unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -145,6 +148,31 @@ impl ClusterClient {
         };
         let response = self.call(request, async |c, r| c.list_nodes(r).await).await?;
         response.nodes.into_iter().map(node_row).collect()
+    }
+
+    /// Replaces the node ids in a message with names. The names are fetched for the first message that contains an
+    /// id, and never again, so that polling adds no requests. An unknown node keeps its id.
+    pub async fn name_nodes(&mut self, message: &mut String) {
+        let mut words = message.split(|c: char| !c.is_ascii_alphanumeric());
+        if !words.any(|word| word.parse::<NodeId>().is_ok()) {
+            return;
+        }
+        if self.node_names.is_none() {
+            let rows = self.nodes(Vec::new()).await.unwrap_or_default();
+            let name = |row: &NodeRow| (row.node.id, escape::line(&row.node.name()));
+            self.node_names = Some(rows.iter().map(name).collect());
+        }
+        let reason = Reason::Other(std::mem::take(message));
+        *message = reason.describe(|id| self.node_names.as_ref()?.get(&id).cloned());
+    }
+
+    /// Applies [`Self::name_nodes`] to the strings at these JSON pointers, where they exist.
+    pub async fn name_nodes_at(&mut self, object: &mut serde_json::Value, pointers: &[&str]) {
+        for pointer in pointers {
+            if let Some(serde_json::Value::String(message)) = object.pointer_mut(pointer) {
+                self.name_nodes(message).await;
+            }
+        }
     }
 
     /// Looks up a node by name, ID or unique prefix.

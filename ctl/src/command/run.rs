@@ -24,6 +24,7 @@ use crate::exit::{self, Exit, ExitError};
 use crate::flags::{self, FlagScope};
 use crate::image;
 use crate::render::output::{PipeState, write_raw};
+use crate::render::text_or_empty;
 use crate::session::Session;
 use crate::wait::progress::note;
 
@@ -183,13 +184,8 @@ async fn follow(cluster: &mut ClusterClient, id: &str) -> anyhow::Result<Exit> {
         let newest = tasks.iter().max_by_key(|row| row.task.id);
         if let Some(row) = newest {
             cursor.print_new_lines(cluster, row).await?;
-            let pending_reason = row
-                .task
-                .plan
-                .pending
-                .as_deref()
-                .map(ToString::to_string)
-                .unwrap_or_default();
+            let mut pending_reason = text_or_empty(row.task.plan.pending.as_deref());
+            cluster.name_nodes(&mut pending_reason).await;
             if !pending_reason.is_empty() && pending_reason != last_pending_reason {
                 anstream::eprintln!("waiting to be scheduled: {pending_reason}");
                 last_pending_reason = pending_reason;
@@ -197,7 +193,9 @@ async fn follow(cluster: &mut ClusterClient, id: &str) -> anyhow::Result<Exit> {
         }
         if state.is_none_or(|state| state != JobState::Running) {
             let newest = newest.context("the job has finished, but none of its tasks were found")?;
-            return outcome(newest);
+            let mut reason = note(newest);
+            cluster.name_nodes(&mut reason).await;
+            return outcome(newest, &reason);
         }
         changes.next(cluster).await;
     }
@@ -259,14 +257,14 @@ fn print(line: LogLine) -> std::io::Result<PipeState> {
 }
 
 /// Returns the task's exit code, or an error with the reason if it failed without one.
-fn outcome(row: &TaskRow) -> anyhow::Result<Exit> {
+fn outcome(row: &TaskRow, reason: &str) -> anyhow::Result<Exit> {
     let status = &row.task.status;
     match status.exit_code {
         Some(code) => Ok(Exit::Command(u8::try_from(code).unwrap_or(u8::MAX))),
         None if status.state == TaskState::Complete => Ok(Exit::Success),
         None => Err(ExitError::with(
             Exit::RolloutFailed,
-            format!("{}: {}", status.state, note(row)),
+            format!("{}: {reason}", status.state),
         )),
     }
 }

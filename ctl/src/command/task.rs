@@ -20,20 +20,39 @@ use crate::wait::progress::note;
 /// Help text that lists the `--filter` keys for tasks.
 pub(crate) const FILTERS_HELP: &str =
     "Filters: id, name, service, node, stack, desired-state, label, up-to-date=true|false";
+const HEADERS: [&str; 8] = [
+    "ID",
+    "NAME",
+    "IMAGE",
+    "NODE",
+    "DESIRED STATE",
+    "CURRENT STATE",
+    "ERROR",
+    "PORTS",
+];
+const NAME_COLUMN: usize = 1;
+const ERROR_COLUMN: usize = 6;
 /// Length at which the `ERROR` column is truncated.
 const ERROR_CHARACTERS_MAX: usize = 60;
 
 /// Length at which a progress message in the `CURRENT STATE` column is truncated.
 const PROGRESS_CHARACTERS_MAX: usize = 40;
 
-/// Arguments of `service ps`.
+/// Flags of all task listings.
 #[derive(Debug, Args)]
-pub struct ServicePsArgs {
+struct PsFlags {
     #[command(flatten)]
     list: ListArgs,
     /// Do not truncate errors and IDs
     #[arg(long)]
     no_trunc: bool,
+}
+
+/// Arguments of `service ps`.
+#[derive(Debug, Args)]
+pub struct ServicePsArgs {
+    #[command(flatten)]
+    flags: PsFlags,
     /// Service names, IDs or unique prefixes
     #[arg(required = true)]
     services: Vec<String>,
@@ -43,10 +62,7 @@ pub struct ServicePsArgs {
 #[derive(Debug, Args)]
 pub struct NodePsArgs {
     #[command(flatten)]
-    list: ListArgs,
-    /// Do not truncate errors and IDs
-    #[arg(long)]
-    no_trunc: bool,
+    flags: PsFlags,
     /// Node names, IDs or unique prefixes (default: the node of the connected manager)
     nodes: Vec<String>,
 }
@@ -55,56 +71,33 @@ pub struct NodePsArgs {
 #[derive(Debug, Args)]
 pub struct StackPsArgs {
     #[command(flatten)]
-    list: ListArgs,
-    /// Do not truncate errors and IDs
-    #[arg(long)]
-    no_trunc: bool,
+    flags: PsFlags,
     /// Stack name
     stack: String,
 }
 
 pub(crate) async fn service_ps(session: &Session, args: ServicePsArgs) -> anyhow::Result<Exit> {
-    print_tasks(
-        session,
-        args.list,
-        name_filters("service", &args.services),
-        args.no_trunc,
-    )
-    .await
+    print_tasks(session, args.flags, "service", &args.services).await
 }
 
-pub(crate) async fn node_ps(session: &Session, args: NodePsArgs) -> anyhow::Result<Exit> {
-    let nodes = if args.nodes.is_empty() {
-        vec!["self".to_owned()]
-    } else {
-        args.nodes
-    };
-    print_tasks(session, args.list, name_filters("node", &nodes), args.no_trunc).await
+pub(crate) async fn node_ps(session: &Session, mut args: NodePsArgs) -> anyhow::Result<Exit> {
+    if args.nodes.is_empty() {
+        args.nodes.push("self".to_owned());
+    }
+    print_tasks(session, args.flags, "node", &args.nodes).await
 }
 
 pub(crate) async fn stack_ps(session: &Session, args: StackPsArgs) -> anyhow::Result<Exit> {
     // Fail if the stack does not exist. Otherwise a typo would print an empty list and look like an outage.
     session.cluster().await?.stack(&args.stack).await?;
-    print_tasks(
-        session,
-        args.list,
-        name_filters("stack", &[args.stack]),
-        args.no_trunc,
-    )
-    .await
+    print_tasks(session, args.flags, "stack", &[args.stack]).await
 }
 
-fn name_filters(key: &str, names: &[String]) -> Vec<String> {
-    names.iter().map(|n| format!("{key}={n}")).collect()
-}
-
-async fn print_tasks(
-    session: &Session,
-    mut list: ListArgs,
-    filters: Vec<String>,
-    no_trunc: bool,
-) -> anyhow::Result<Exit> {
-    list.filters.extend(filters);
+/// Prints the tasks whose `key`, such as `node`, is one of `names`.
+async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[String]) -> anyhow::Result<Exit> {
+    let PsFlags { mut list, no_trunc } = flags;
+    list.filters
+        .extend(names.iter().map(|name| format!("{key}={name}")));
     let has_data = !list.print.quiet && !matches!(list.print.format, ListFormat::Table);
     let to_sortable_row = |row: TaskRow| {
         let item = ListItem {
@@ -118,11 +111,8 @@ async fn print_tasks(
         };
         (row.service, (number, node, row.task.plan.slot), item)
     };
-    let mut rows = session
-        .cluster()
-        .await?
-        .map_tasks(list.filters, to_sortable_row)
-        .await?;
+    let mut cluster = session.cluster().await?;
+    let mut rows = cluster.map_tasks(list.filters, to_sortable_row).await?;
     // Sort by service and slot, with the newest task of a slot first. Task ids are ordered by creation time.
     rows.sort_unstable_by(|(service, slot, item), (other_service, other_slot, other)| {
         let by_service = if service == other_service {
@@ -134,38 +124,28 @@ async fn print_tasks(
     });
     for slot in rows.chunk_by_mut(|one, next| (&one.0, &one.1) == (&next.0, &next.1)) {
         for (_, _, older) in &mut slot[1..] {
-            older.cells[1].insert_str(0, " \\_ ");
+            older.cells[NAME_COLUMN].insert_str(0, " \\_ ");
         }
     }
-    let headers = [
-        "ID",
-        "NAME",
-        "IMAGE",
-        "NODE",
-        "DESIRED STATE",
-        "CURRENT STATE",
-        "ERROR",
-        "PORTS",
-    ];
-    print_list(
-        &list.print,
-        &headers,
-        rows.into_iter().map(|(_, _, item)| item).collect(),
-    )?;
+    let mut items: Vec<ListItem> = rows.into_iter().map(|(_, _, item)| item).collect();
+    for ListItem { cells, data, .. } in &mut items {
+        let error = &mut cells[ERROR_COLUMN];
+        cluster.name_nodes(error).await;
+        if !no_trunc {
+            *error = truncate(error, ERROR_CHARACTERS_MAX);
+        }
+        cluster.name_nodes_at(data, &["/Error", "/Replaces/Reason"]).await;
+    }
+    print_list(&list.print, &HEADERS, items)?;
     Ok(Exit::Success)
 }
 
 fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {
     let task = &row.task;
-    let truncate = |text: &str, max: usize| {
-        if no_trunc {
-            text.to_owned()
-        } else {
-            truncate(text, max)
-        }
-    };
+
     let state = match row.progress.as_str() {
         "" => task.status.state.to_string(),
+        progress if no_trunc => progress.to_owned(),
         progress => truncate(progress, PROGRESS_CHARACTERS_MAX),
     };
     vec![
@@ -178,7 +158,7 @@ fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {
             Some(lost) => format!("unknown, was {} {}", task.status.state, time_ago(lost)),
             None => format!("{state} {}", time_ago(task.status.since)),
         },
-        truncate(&error_text(row), ERROR_CHARACTERS_MAX),
+        error_text(row),
         ports::host(&row.host_ports, &task.status.host_ports),
     ]
 }
@@ -216,27 +196,15 @@ fn error_text(row: &TaskRow) -> String {
     let error = note(row);
     let is_startup_message = status.state != TaskState::Running && error == status.message;
     let is_progress = is_startup_message || error == row.progress;
-    let error = if is_progress && !status.state.is_terminal() {
-        String::new()
-    } else {
-        error
-    };
-    let unacked_message = unacked_message(&row.unacked_nodes);
-    let messages = [error, unacked_message]
-        .into_iter()
-        .filter(|messages| !messages.is_empty());
-    messages.collect::<Vec<_>>().join("; ")
+    let is_shown = !is_progress || status.state.is_terminal();
+    let mut messages = Vec::from_iter((is_shown && !error.is_empty()).then_some(error));
+    messages.extend(unacked_message(&row.unacked_nodes));
+    messages.join("; ")
 }
 
 /// Lists the nodes that did not acknowledge the task's removal from load balancing in time. They may have
 /// routed connections to the task until it stopped.
-fn unacked_message(nodes: &[String]) -> String {
-    match nodes {
-        [] => String::new(),
-        [node] => format!("timed out waiting for node {node} to stop routing to the task"),
-        several => format!(
-            "timed out waiting for nodes {} to stop routing to the task",
-            several.join(", ")
-        ),
-    }
+fn unacked_message(nodes: &[String]) -> Option<String> {
+    let (noun, names) = (if nodes.len() == 1 { "node" } else { "nodes" }, nodes.join(", "));
+    (!nodes.is_empty()).then(|| format!("timed out waiting for {noun} {names} to stop routing to the task"))
 }

@@ -27,6 +27,14 @@ use crate::client::{ContentReference, ContentRow, NetworkRow, NodeRow, ServiceDe
 use crate::content_template::TEMPLATE_DRIVER;
 use crate::render::legacy::{Output, with_old_keys};
 
+/// JSON pointers to the reasons in the objects, which may mention nodes by id.
+pub(crate) const REASONS: &[&str] = &[
+    "/UpdateStatus/Message",
+    "/UpdateStatus/StopFirst",
+    "/Status/Message",
+    "/Outcome/Reason",
+];
+
 /// Formats objects as a pretty-printed JSON array, as Docker does.
 #[must_use]
 pub fn print(objects: Vec<Value>) -> String {

@@ -54,6 +54,9 @@ pub(super) async fn poll(
     for (id, _) in drained {
         snapshots.extend(poll_node(cluster, id).await?);
     }
+    for message in snapshots.iter_mut().flat_map(Progress::messages_mut) {
+        cluster.name_nodes(message).await;
+    }
     snapshots.sort_by(|a, b| natural_cmp(&a.name, &b.name));
     Ok(snapshots)
 }

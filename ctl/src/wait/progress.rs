@@ -595,6 +595,19 @@ impl Progress {
         first.map(|slot| format!("{} {}", slot.slot, slot.describe()))
     }
 
+    /// Returns the messages, which may mention nodes by id.
+    pub fn messages_mut(&mut self) -> impl Iterator<Item = &mut String> {
+        let state = match &mut self.state {
+            ProgressState::RolledBack(reason)
+            | ProgressState::Paused(reason)
+            | ProgressState::Failed(reason) => Some(reason),
+            _ => None,
+        };
+        let failure = self.failed.as_mut().map(|failure| &mut failure.message);
+        let notes = self.slots.iter_mut().map(|slot| &mut slot.note);
+        notes.chain(state).chain(failure).chain(&mut self.decision)
+    }
+
     /// Formats the remaining monitor period, if any.
     #[must_use]
     pub fn monitor_countdown(&self) -> Option<String> {

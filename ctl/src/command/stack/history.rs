@@ -66,11 +66,7 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
         let action = revision.restores.map(|number| format!("rollback to {number}"));
         let is_current = items.is_empty();
         let status = outcome::status_label(&stack, revision);
-        let failure = revision
-            .outcome
-            .as_ref()
-            .map(outcome::failure_message)
-            .unwrap_or_default();
+        let failure = outcome::failure_message(&mut cluster, revision.outcome.as_ref()).await;
         let data = json!({
             "Revision": revision.number,
             "CreatedAt": inspect::time(revision.created_at),
@@ -106,7 +102,9 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
 pub(super) async fn inspect(session: &Session, args: StackInspectArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let detail = cluster.stack_revision(&args.stack, args.revision).await?;
-    write_stdout(&args.shown.render(vec![inspect::stack(&detail)])?);
+    let mut object = inspect::stack(&detail);
+    cluster.name_nodes_at(&mut object, inspect::REASONS).await;
+    write_stdout(&args.shown.render(vec![object])?);
     Ok(Exit::Success)
 }
 

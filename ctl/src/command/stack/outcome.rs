@@ -93,7 +93,8 @@ async fn resolve_outcome(
                 return downgrade_failure(observed);
             }
             DeployState::Failed if was_rolled_back_by_operator(outcome) => {
-                return Err(ExitError::with(Exit::RolledBack, failure_message(outcome)));
+                let failure = failure_message(cluster, Some(outcome)).await;
+                return Err(ExitError::with(Exit::RolledBack, failure));
             }
             DeployState::Failed if failed => return observed,
             DeployState::Going if failed && superseded_error.is_none() => start + OUTCOME_TIMEOUT,
@@ -177,8 +178,9 @@ async fn wait_for_rollback(
     outcome: &DeployOutcome,
     wait: WaitArgs,
 ) -> anyhow::Result<Exit> {
+    let failure = failure_message(cluster, Some(outcome)).await;
     let Some(newest) = stack.revisions.last() else {
-        return Err(ExitError::with(Exit::RolledBack, failure_message(outcome)));
+        return Err(ExitError::with(Exit::RolledBack, failure));
     };
     let services = newest.services.keys().map(ToString::to_string).collect();
     let rollback = DeployResult::from_revision(stack, newest.number);
@@ -190,20 +192,18 @@ async fn wait_for_rollback(
     ))
     .await?;
     let to = newest.restores.unwrap_or(newest.number);
-    let message = format!(
-        "stack {} was rolled back to revision {to}: {}",
-        stack.name,
-        failure_message(outcome)
-    );
+    let message = format!("stack {} was rolled back to revision {to}: {failure}", stack.name);
     Err(ExitError::with(Exit::RolledBack, message))
 }
 
 /// Formats the failed service and the reason. Returns an empty string if no service failed.
-pub(crate) fn failure_message(outcome: &DeployOutcome) -> String {
-    let failure = outcome.failure.as_ref();
-    failure.map_or_else(String::new, |(service, reason)| {
-        escape::line(&format!("{service}: {reason}"))
-    })
+pub(crate) async fn failure_message(cluster: &mut ClusterClient, outcome: Option<&DeployOutcome>) -> String {
+    let Some((service, reason)) = outcome.and_then(|outcome| outcome.failure.as_ref()) else {
+        return String::new();
+    };
+    let mut message = escape::line(&format!("{service}: {reason}"));
+    cluster.name_nodes(&mut message).await;
+    message
 }
 
 /// Returns a short status for a revision. It is `superseded` if a newer revision was deployed before this one
