@@ -1,5 +1,6 @@
 //! The top level of the `shoal` command line: global options and dispatch to the subcommands.
 
+use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::client::{ContentKind, Freshness};
@@ -99,6 +100,25 @@ pub enum TopLevelCommand {
 }
 
 impl Cli {
+    /// Adds a tip to the error for a subcommand that lacks its group, such as `scale` for `service scale`.
+    #[must_use]
+    pub fn suggest_group(mut error: clap::Error) -> clap::Error {
+        let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
+            return error;
+        };
+        let root = Self::command();
+        let groups = root
+            .get_subcommands()
+            .filter(|group| group.find_subcommand(name).is_some());
+        let commands: Vec<String> = groups
+            .map(|group| format!("{} {name}", group.get_name()))
+            .collect();
+        if !commands.is_empty() {
+            error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(commands));
+        }
+        error
+    }
+
     /// Returns whether the command handles interrupts itself, because it must clean up before it exits.
     #[must_use]
     pub const fn handles_interrupts(&self) -> bool {
@@ -234,5 +254,12 @@ mod tests {
         let mut missing = Vec::new();
         collect_without_example(&Cli::command(), "shoal", &mut missing);
         assert_eq!(missing, [""; 0]);
+    }
+
+    #[test]
+    fn a_subcommand_without_its_group_gets_a_tip() {
+        let error = <Cli as clap::Parser>::try_parse_from(["shoal", "scale", "web=2"]).unwrap_err();
+        let message = Cli::suggest_group(error).to_string();
+        assert!(message.contains("'service scale'"), "{message}");
     }
 }

@@ -1,4 +1,4 @@
-//! Confirmation prompt for commands that delete data permanently. Without a terminal, `--force` is required.
+//! Confirmation prompt for commands that cannot be undone. Without a terminal, `--force` is required.
 
 use std::io::{BufRead, BufReader, IsTerminal as _, Write as _};
 
@@ -9,7 +9,7 @@ use crate::exit::{Exit, ExitError};
 /// The option that skips the confirmation prompt.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct ConfirmArgs {
-    /// Do not prompt for confirmation before deleting data
+    /// Do not prompt for confirmation
     #[arg(short, long, visible_alias = "yes", visible_short_alias = 'y')]
     force: bool,
 }
@@ -44,13 +44,13 @@ async fn read_confirmation(mut input: impl BufRead + Send + 'static) -> anyhow::
         line = reading => line??,
         _ = tokio::signal::ctrl_c() => {
             anstream::eprintln!();
-            return Err(ExitError::with(Exit::Interrupted, "interrupted, nothing was removed"));
+            return Err(ExitError::with(Exit::Interrupted, "interrupted; no changes made"));
         }
     };
     if ["y", "yes"].contains(&line.trim().to_lowercase().as_str()) {
         return Ok(());
     }
-    Err(ExitError::with(Exit::Failure, "nothing was removed"))
+    Err(ExitError::with(Exit::Failure, "cancelled; no changes made"))
 }
 
 #[cfg(unix)]

@@ -8,7 +8,7 @@ use shoal_ctl::exit::{self, Exit};
 use shoal_ctl::render::{escape, output};
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = Cli::try_parse().unwrap_or_else(|error| Cli::suggest_group(error).exit());
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

@@ -236,7 +236,10 @@ mod tests {
             printed.record(&monitored).then_some(line)
         };
         let first = should_print(Some(5_000));
-        assert_eq!(first.as_deref(), Some("web: 2/2 running; watched for 5 s more"));
+        assert_eq!(
+            first.as_deref(),
+            Some("web: 2/2 running; monitoring for failures, 5 s left")
+        );
         assert_eq!((should_print(Some(4_000)), should_print(None)), (None, None));
         assert_eq!(to_json(&monitored)["MonitorMs"], serde_json::Value::Null);
         monitored.monitor_ms = Some(1_000);

@@ -589,6 +589,16 @@ impl Progress {
         })
     }
 
+    /// Names the first unsettled task with its state, or else the service or node.
+    #[must_use]
+    pub fn awaited(&self) -> String {
+        let slot = self.unsettled().next();
+        slot.map_or_else(
+            || self.subject(),
+            |slot| format!("{} ({})", slot.slot, slot.describe()),
+        )
+    }
+
     /// Describes up to three unsettled slots.
     pub fn slot_summaries(&self) -> impl Iterator<Item = String> {
         let first = self.unsettled().take(3);
@@ -612,7 +622,7 @@ impl Progress {
     #[must_use]
     pub fn monitor_countdown(&self) -> Option<String> {
         let seconds = self.monitor_ms?.div_ceil(1_000);
-        Some(format!("watched for {seconds} s more"))
+        Some(format!("monitoring for failures, {seconds} s left"))
     }
 
     /// Formats one line with the slot count, the monitor countdown and up to three unsettled slots.

@@ -112,6 +112,7 @@ pub(super) async fn finish(
             progress.name
         )
     });
+    let continues = format!("the operation continues in the background{hint}");
     let (exit, message) = match end {
         WaitOutcome::Done => return Ok(Exit::Success),
         WaitOutcome::Crashing(reason) => {
@@ -125,18 +126,12 @@ pub(super) async fn finish(
         ),
         WaitOutcome::TimedOut => {
             let waited = format_duration(waiting.timeout.as_millis() as u64);
-            (
-                Exit::TimedOut,
-                format!(
-                    "timed out after no progress for {waited}; the operation continues in the \
-                 background{hint}"
-                ),
-            )
+            let awaited = unfinished.map_or("the cluster".to_owned(), Progress::awaited);
+            let message =
+                format!("timed out waiting for {awaited} after no progress for {waited}; {continues}");
+            (Exit::TimedOut, message)
         }
-        WaitOutcome::Interrupted => (
-            Exit::Interrupted,
-            format!("interrupted; the operation continues in the background{hint}"),
-        ),
+        WaitOutcome::Interrupted => (Exit::Interrupted, format!("interrupted; {continues}")),
     };
     Err(ExitError::with(exit, escape::line(&message)))
 }

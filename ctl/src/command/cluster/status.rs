@@ -11,7 +11,7 @@ use crate::exit::{Exit, ExitError};
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{Format, FormatArgs, write_stdout};
 use crate::render::table::{Table, time_ago};
-use crate::render::{escape, inspect};
+use crate::render::{count_of, escape, inspect};
 use crate::session::Session;
 
 /// Arguments of `cluster status`.
@@ -74,50 +74,32 @@ fn health_report(status: &ClusterStatus) -> String {
 fn summary(status: &ClusterStatus) -> String {
     // Without quorum, the counts date from the last time there was one.
     let suffix = if status.quorum_lost { " (last known)" } else { "" };
-    let fault_tolerance = match status.tolerated_manager_failures {
+    let (ready, nodes) = status.nodes;
+    let reachable = status.managers.iter().filter(|m| m.reachable).count();
+    let tolerance = match status.tolerated_manager_failures {
         _ if status.quorum_lost => "no quorum".to_owned(),
-        count => format!("failures tolerated: {count}"),
+        count => format!("tolerates {}", count_of(count, "failure")),
     };
+    let mut out = String::new();
+    let mut line = |label: &str, text: &str| out.push_str(&format!("{label:<11}{text}\n"));
+    line("Cluster:", &status.id);
+    line("Nodes:", &format!("{ready} of {nodes} ready{suffix}"));
+    line("Services:", &format!("{}{suffix}", status.services));
+    line("Tasks:", &format!("{} running{suffix}", status.tasks_running));
+    let managers = format!("{reachable} of {} reachable, {tolerance}", status.managers.len());
+    line("Managers:", &managers);
     // Spare capacity is only meaningful if the cluster has no other problems.
-    let spare = status.spare.as_ref().filter(|_| status.problems.is_empty());
-    let lines = [
-        ("Cluster:", Some(status.id.clone())),
-        (
-            "Nodes:",
-            Some(format!("{} ready of {}{suffix}", status.nodes.0, status.nodes.1)),
-        ),
-        (
-            "Services:",
-            Some(format!(
-                "{}, {} tasks running{suffix}",
-                status.services, status.tasks_running
-            )),
-        ),
-        (
-            "Managers:",
-            Some(format!("{}; {fault_tolerance}", status.managers.len())),
-        ),
-        ("Spare:", spare.map(spare::format_line)),
-        (
-            "Autolock:",
-            status
-                .autolock
-                .then(|| "managers need the unlock key to start".to_owned()),
-        ),
-        (
-            "Root CA:",
-            status
-                .ca
-                .rotation
-                .as_ref()
-                .map(|progress| format!("rotating, {progress}")),
-        ),
-        ("Level:", Some(status.level.to_string())),
-    ];
-    lines
-        .into_iter()
-        .filter_map(|(label, text)| Some(format!("{label:<11}{}\n", text?)))
-        .collect()
+    if let Some(spare) = status.spare.as_ref().filter(|_| status.problems.is_empty()) {
+        line("Spare:", &spare::format_line(spare));
+    }
+    if status.autolock {
+        line("Autolock:", "managers need the unlock key to start");
+    }
+    if let Some(progress) = &status.ca.rotation {
+        line("Root CA:", &format!("rotating, {progress}"));
+    }
+    line("Version:", &format!("compatibility level {}", status.level));
+    out
 }
 
 fn managers(managers: &[ManagerRow]) -> String {

@@ -8,6 +8,7 @@ use tokio::time::sleep;
 use crate::client::{ClusterClient, NodeUpdate};
 use crate::command::{for_each, timeout, warn};
 use crate::exit::{self, Exit, ExitError};
+use crate::render::escape;
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 
@@ -19,6 +20,9 @@ pub(super) const HELP: &str = "A node that holds a service's volume cannot be re
 
 /// Delay before progress is shown, and poll interval while waiting for the node to disappear.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Duration after which a removal is reported as slow.
+const NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 /// Arguments of `node rm`.
 #[derive(Debug, Args)]
@@ -71,8 +75,19 @@ async fn cancel(cluster: &mut ClusterClient, node: &str) -> anyhow::Result<()> {
 /// Removes a node. The response to the request determines the result, because a manager that removes itself
 /// cannot be queried afterwards.
 async fn remove(cluster: &mut ClusterClient, node: &str, args: &NodeRmArgs) -> anyhow::Result<()> {
-    let id = cluster.node(node).await?.id.to_string();
+    let found = cluster.node(node).await?;
+    let id = found.id.to_string();
     let mut observer = cluster.clone();
+    // The client's own notice about a slow call would not name the node.
+    cluster.set_quiet();
+    let notice = async {
+        sleep(NOTICE_DELAY).await;
+        anstream::eprintln!(
+            "waiting for the cluster to remove node {}",
+            escape::line(&found.name())
+        );
+        std::future::pending().await
+    };
     let request = async {
         loop {
             match cluster.remove_node(&id, args.force, args.wait.detach).await {
@@ -88,6 +103,7 @@ async fn remove(cluster: &mut ClusterClient, node: &str, args: &NodeRmArgs) -> a
     tokio::select! {
         biased;
         result = request => result,
+        never = notice, if !args.wait.quiet => never,
         Err(error) = show_drain_progress(&mut observer, &id, args) => {
             Err(ExitError::with(exit::from_error(&error), format!("{error:#}; `shoal node rm --cancel {node}` cancels the removal")))
         }

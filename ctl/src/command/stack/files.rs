@@ -74,7 +74,7 @@ impl ComposeFileArgs {
             Err(report) => report,
         };
         anstream::eprint!("{}", diagnostic::text(&report.sources, &report.findings, style()));
-        result.map_err(|_| usage_error("the file cannot be deployed; nothing has changed"))
+        result.map_err(|_| usage_error("the file cannot be deployed; fix the errors above"))
     }
 
     /// Loads the files without printing. With `--strict`, warnings become errors.

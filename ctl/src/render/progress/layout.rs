@@ -191,7 +191,7 @@ mod tests {
         monitored.monitor_ms = Some(3_200);
         assert_eq!(
             lines(&[monitored], screen(80, 3))[0],
-            "svc1  2/2 running  watched for 4 s more"
+            "svc1  2/2 running  monitoring for failures, 4 s left"
         );
     }
 

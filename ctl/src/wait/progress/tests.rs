@@ -357,6 +357,7 @@ fn only_the_newest_task_of_a_slot_is_shown() {
         task(2, 1, NEW, DesiredState::Running, TaskState::Starting),
     ];
     let progress = for_service(&service(1, None), &tasks);
+    assert_eq!(progress.awaited(), "web.1 (starting)");
     assert_eq!(progress.slots.len(), 1);
     assert_eq!(progress.slots[0].state, TaskState::Starting);
 }
