@@ -1,5 +1,5 @@
-//! The client for the managers' gRPC control API. Commands call methods on `ClusterClient` with domain types, and
-//! the protobuf messages stay inside this module.
+//! The client for the managers' gRPC control API. Commands call methods on `ClusterClient` with domain types.
+//! Protobuf messages stay inside this module, except for a few that need no conversion and are re-exported.
 //!
 //! A call passes through these steps:
 //!
@@ -41,25 +41,31 @@ use std::collections::BTreeMap;
 pub use connect::{ConnectTarget, LOCAL_SOCKET};
 pub use events::{EventStream, WatchItem, WatchStart, WatchedObject};
 pub use image::LocalImage;
-pub use keys::{AutolockChange, CaStatus};
+pub use keys::CaStatus;
 pub use names::{NameQuery, ObjectName};
-pub use node::{NodeUpdate, TokenKind};
-pub use service::{LogLine, LogOptions, RollbackOptions};
+pub use node::TokenKind;
+pub use service::{LogLine, RollbackOptions};
 use shoal_proto::id::NodeId;
 use shoal_proto::level;
 use shoal_proto::wire::{self, control_client::ControlClient};
-pub use stack::types::{DeployResult, PullResult, SpecNames, StackChange, StackRevisionDetail};
+pub use shoal_proto::wire::{
+    Done, LogOptions, PausedRestore, RegistryRow, SpecNames, UpdateNodeRequest as NodeUpdate,
+    autolock_request::Change as AutolockChange,
+};
+
+pub use stack::types::{DeployResult, StackChange, StackRevisionDetail};
 pub use stack::{ApplyMode, DeployOptions, StackRunState};
 use tonic::metadata::MetadataMap;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 pub use types::{
-    ClusterStatus, ContentKind, ContentReference, ContentRow, ContentUser, JoinToken, ManagerRow, NetworkRow,
-    NodeRow, PausedRestore, RegistryRow, ServiceDetail, ServiceRow, StackRow, TaskRow, WriteResult,
+    ClusterStatus, ContentKind, ContentRow, ContentUser, ManagerRow, NetworkRow, NodeRow, ServiceDetail,
+    ServiceRow, StackRow, TaskRow,
 };
 pub use watch::ChangeWatcher;
 
+use self::connect::ConnectMode;
 use crate::exit::{Exit, ExitError};
 
 /// Metadata key of a stale response: the milliseconds for which the manager has had no leader or no space for
@@ -138,10 +144,12 @@ impl ClusterClient {
     /// # Errors
     /// Fails if no manager responds.
     pub async fn connect(target: ConnectTarget, freshness: Freshness) -> anyhow::Result<Self> {
-        let connection = match freshness {
-            Freshness::BestEffort => target.connect_fast().await?,
-            Freshness::Linearizable | Freshness::Stale => target.connect(None).await?,
+        let mode = if freshness == Freshness::BestEffort {
+            ConnectMode::Fast
+        } else {
+            ConnectMode::Full
         };
+        let connection = target.connect(None, mode).await?;
         Ok(Self {
             target,
             address: connection.address,
@@ -210,6 +218,18 @@ impl ClusterClient {
             .await
     }
 
+    fn list_request(&self, filters: Vec<String>) -> wire::ListRequest {
+        let stale = self.freshness.is_stale();
+        wire::ListRequest { filters, stale }
+    }
+
+    fn get_request(&self, name_or_id: &str) -> wire::GetRequest {
+        wire::GetRequest {
+            r#ref: name_or_id.to_owned(),
+            stale: self.freshness.is_stale(),
+        }
+    }
+
     fn update_managers(&mut self, metadata: &MetadataMap) {
         let advertised = metadata
             .get(MANAGERS_METADATA)
@@ -218,6 +238,13 @@ impl ClusterClient {
             self.target.save_managers(advertised, self.address.as_deref());
             self.managers = advertised.to_owned();
         }
+    }
+}
+
+fn remove_request(name_or_id: &str) -> wire::RemoveRequest {
+    wire::RemoveRequest {
+        request_id: crate::clock::request_id(),
+        r#ref: name_or_id.to_owned(),
     }
 }
 
@@ -256,28 +283,25 @@ const UNKNOWN_METHOD: &str = "the call is not in the call table";
 pub(crate) struct NotFound(pub(crate) String);
 
 /// Converts a gRPC status to an error with a user-facing message and the matching exit code.
-fn status_to_error(status: &Status) -> anyhow::Error {
+fn status_to_error(status: Status) -> anyhow::Error {
     let message = status.message().to_owned();
     match status.code() {
         Code::Unavailable => ExitError::with(Exit::NoManager, message),
         // A manager that is waiting for init, join or unlock does not serve this API and returns an empty
         // message.
         Code::Unimplemented if message.is_empty() => ExitError::with(Exit::NoManager, NOT_SERVING_MESSAGE),
-        _ if message.contains(UNKNOWN_METHOD) => ExitError::with(
-            Exit::Failure,
-            format!(
-                "a manager is too old for this command: install Shoal {} on every manager (`shoal version` lists them)",
-                level::VERSION
-            ),
+        _ if message.contains(UNKNOWN_METHOD) => anyhow::anyhow!(
+            "a manager is too old for this command: install Shoal {} on every manager (`shoal version` lists them)",
+            level::VERSION
         ),
         Code::NotFound => NotFound(message).into(),
         Code::OutOfRange => ExitError::with(Exit::StalePlan, message),
         Code::DeadlineExceeded => ExitError::with(Exit::TimedOut, message),
-        _ if is_retryable(status) => ExitError::with(
+        _ if is_retryable(&status) => ExitError::with(
             Exit::NoManager,
             format!("lost connection to the manager: {message}"),
         ),
-        _ => ExitError::with(Exit::Failure, message),
+        _ => anyhow::anyhow!(message),
     }
 }
 

@@ -35,7 +35,7 @@ pub mod why;
 use clap::Args;
 use serde_json::Value;
 
-use crate::client::{ClusterClient, WriteResult};
+use crate::client::{ClusterClient, Done};
 use crate::exit::{Exit, ExitError};
 use crate::render::format::{InspectFormat, parse_inspect_format};
 use crate::render::output::write_stdout;
@@ -144,7 +144,7 @@ where
 /// Runs `write` for each name, and prints each name that succeeded.
 pub(crate) async fn write_each<F>(session: &Session, names: &[String], write: F) -> anyhow::Result<Exit>
 where
-    F: AsyncFn(&mut ClusterClient, &str) -> anyhow::Result<WriteResult>,
+    F: AsyncFn(&mut ClusterClient, &str) -> anyhow::Result<Done>,
 {
     let mut cluster = session.cluster().await?;
     for_each(names, async |name| {

@@ -28,3 +28,15 @@ pub(crate) fn text_or_empty(value: Option<impl ToString>) -> String {
 pub(crate) fn count_of(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
+
+/// Inserts spaces between the words of a name: `CurrentState` becomes `Current State`.
+pub(crate) fn split_words(name: &str) -> String {
+    let mut out = String::new();
+    for letter in name.chars() {
+        if letter.is_uppercase() && out.ends_with(char::is_lowercase) {
+            out.push(' ');
+        }
+        out.push(letter);
+    }
+    out
+}

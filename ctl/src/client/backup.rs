@@ -15,9 +15,8 @@ impl ClusterClient {
         let request = wire::FinishUpgradeRequest {
             request_id: request_id(),
         };
-        self.call(request, async |c, r| c.finish_upgrade(r).await)
-            .await
-            .map(drop)
+        self.call(request, async |c, r| c.finish_upgrade(r).await).await?;
+        Ok(())
     }
 
     /// Streams an unencrypted backup. Each item is a chunk and the backup's total size in bytes.
@@ -27,15 +26,11 @@ impl ClusterClient {
     pub async fn backup(
         &mut self,
     ) -> anyhow::Result<impl Stream<Item = anyhow::Result<(Vec<u8>, u64)>> + use<>> {
-        let chunks = self
-            .call(wire::BackupClusterRequest {}, async |c, r| {
-                c.backup_cluster(r).await
-            })
-            .await?;
+        let request = wire::BackupClusterRequest {};
+        let chunks = self.call(request, async |c, r| c.backup_cluster(r).await).await?;
         Ok(chunks.map(|chunk| {
-            chunk
-                .map(|chunk| (chunk.bytes, chunk.total_bytes))
-                .map_err(|status| status_to_error(&status))
+            let chunk = chunk.map_err(status_to_error)?;
+            Ok((chunk.bytes, chunk.total_bytes))
         }))
     }
 
@@ -49,7 +44,7 @@ impl ClusterClient {
             force,
         };
         self.call(request, async |c, r| c.resume_scheduling(r).await)
-            .await
-            .map(drop)
+            .await?;
+        Ok(())
     }
 }

@@ -39,20 +39,11 @@ pub enum ConnectTarget {
 
 /// Trades certificate upkeep against connection latency.
 #[derive(Debug, Clone, Copy)]
-enum ConnectMode {
+pub(super) enum ConnectMode {
     /// Also renews the certificate if it is due.
     Full,
-    /// Connects as fast as possible and skips renewal.
+    /// Connects as fast as possible, for shell completion. Prints no warnings and does not modify the context.
     Fast,
-}
-
-impl ConnectMode {
-    const fn attempt_delay(self) -> Duration {
-        match self {
-            Self::Full => race::ATTEMPT_DELAY,
-            Self::Fast => race::FAST_ATTEMPT_DELAY,
-        }
-    }
 }
 
 /// An established connection to a manager.
@@ -137,17 +128,7 @@ impl ConnectTarget {
     ///
     /// # Errors
     /// Fails with exit code 6 if no manager responds. The message has the error for each address.
-    pub(super) async fn connect(&self, failed_address: Option<&str>) -> anyhow::Result<ManagerConnection> {
-        self.connect_with_mode(failed_address, ConnectMode::Full).await
-    }
-
-    /// Connects with minimal latency, for shell completion. Prints no warnings and does not modify the
-    /// context.
-    pub(super) async fn connect_fast(&self) -> anyhow::Result<ManagerConnection> {
-        self.connect_with_mode(None, ConnectMode::Fast).await
-    }
-
-    async fn connect_with_mode(
+    pub(super) async fn connect(
         &self,
         failed_address: Option<&str>,
         mode: ConnectMode,
@@ -202,31 +183,16 @@ impl ConnectTarget {
     }
 }
 
-#[cfg(unix)]
 async fn connect_socket(path: &std::path::Path) -> anyhow::Result<ManagerConnection> {
-    match shoal_identity::dial_local(path).await {
-        Ok(channel) => Ok(ManagerConnection {
-            channel,
-            address: None,
-        }),
-        Err(error) => {
-            let hint = "is the manager running, and are you root?";
-            let text = format!(
-                "cannot connect to the manager at {}: {error}; {hint}",
-                path.display()
-            );
-            Err(ExitError::with(Exit::NoManager, text))
-        }
-    }
-}
-
-#[cfg(not(unix))]
-async fn connect_socket(path: &std::path::Path) -> anyhow::Result<ManagerConnection> {
-    let text = format!(
-        "cannot connect to {}: sockets only work on a manager's host; use a context instead",
-        path.display()
-    );
-    Err(ExitError::with(Exit::NoManager, text))
+    let channel = shoal_identity::dial_local(path).await.map_err(|error| {
+        let (path, hint) = (path.display(), "is the manager running, and are you root?");
+        let text = format!("cannot connect to the manager at {path}: {error}; {hint}");
+        ExitError::with(Exit::NoManager, text)
+    })?;
+    Ok(ManagerConnection {
+        channel,
+        address: None,
+    })
 }
 
 /// Shuffles the addresses to spread load across the managers, and moves `failed_address` to the end.
@@ -284,30 +250,26 @@ impl StoredContext {
         mode: ConnectMode,
     ) -> anyhow::Result<ManagerConnection> {
         check_not_expired(name, &self.credentials, clock::now())?;
-        let (expect, live) = (
-            ExpectedPeer::manager(self.membership.cluster),
-            LiveCredentials::new(self.credentials),
-        );
-        let dialing = race::dial_first(addresses, mode.attempt_delay(), |address| {
+        let expect = ExpectedPeer::manager(self.membership.cluster);
+        let live = LiveCredentials::new(self.credentials);
+        let delay = match mode {
+            ConnectMode::Full => race::ATTEMPT_DELAY,
+            ConnectMode::Fast => race::FAST_ATTEMPT_DELAY,
+        };
+        let dialing = race::dial_first(addresses, delay, |address| {
             let live = live.clone();
             async move { dial(&address, expect, &live).await }
         });
-        match dialing.await {
-            Ok((address, channel)) => {
-                if matches!(mode, ConnectMode::Full) && is_renewal_due(&live.load(), clock::now()) {
-                    try_to_renew(&channel, folder, &live.load(), &address).await;
-                }
-                let address = Some(address);
-                Ok(ManagerConnection { channel, address })
-            }
-            Err(AllAttemptsFailed(reasons)) => {
-                let text = format!(
-                    "cannot connect to any manager of context {name}: {}",
-                    reasons.join("; ")
-                );
-                Err(ExitError::with(Exit::NoManager, text))
-            }
+        let (address, channel) = dialing.await.map_err(|AllAttemptsFailed(reasons)| {
+            let reasons = reasons.join("; ");
+            let text = format!("cannot connect to any manager of context {name}: {reasons}");
+            ExitError::with(Exit::NoManager, text)
+        })?;
+        if matches!(mode, ConnectMode::Full) && clock::now() >= live.load().certificate().renew_at() {
+            try_to_renew(&channel, folder, &live.load(), &address).await;
         }
+        let address = Some(address);
+        Ok(ManagerConnection { channel, address })
     }
 }
 
@@ -344,27 +306,19 @@ async fn try_to_renew(
     current: &Credentials,
     connected_address: &str,
 ) {
-    let renewed = tokio::time::timeout(RENEW_TIMEOUT, renew(channel.clone(), current)).await;
-    let Ok(renewed) = renewed else {
-        anstream::eprintln!(
-            "warning: failed to renew the certificate: {connected_address} did not respond within \
-             {RENEW_TIMEOUT:?}"
-        );
-        return;
-    };
-    match renewed {
-        Ok(joined) => {
+    match tokio::time::timeout(RENEW_TIMEOUT, renew(channel.clone(), current)).await {
+        Ok(Ok(joined)) => {
             let managers = merge_managers(&joined.managers.join(","), Some(connected_address));
             if let Err(error) = folder.write_identity(&joined.credentials, None, &managers) {
                 anstream::eprintln!("warning: failed to save the renewed certificate: {error}");
             }
         }
-        Err(error) => anstream::eprintln!("warning: failed to renew the certificate: {error}"),
+        Ok(Err(error)) => anstream::eprintln!("warning: failed to renew the certificate: {error}"),
+        Err(_elapsed) => anstream::eprintln!(
+            "warning: failed to renew the certificate: {connected_address} did not respond within \
+             {RENEW_TIMEOUT:?}"
+        ),
     }
-}
-
-fn is_renewal_due(credentials: &Credentials, now: Timestamp) -> bool {
-    now >= credentials.certificate().renew_at()
 }
 
 #[cfg(test)]

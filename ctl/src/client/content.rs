@@ -5,13 +5,9 @@ use shoal_proto::object::config::Config;
 use shoal_proto::object::network::NetworkSpec;
 use shoal_proto::object::secret::Secret;
 use shoal_proto::object::stack::ContentSpec;
-use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
-use super::types::{
-    ContentKind, ContentReference, ContentRow, ContentUser, NetworkRow, RegistryRow, WriteResult, decode,
-    decode_required, write_result,
-};
+use super::types::{ContentKind, ContentRow, ContentUser, NetworkRow, decode, decode_required};
 use super::{ClusterClient, RegistryCredential};
 use crate::clock::request_id;
 
@@ -45,31 +41,24 @@ impl ClusterClient {
         kind: ContentKind,
         filters: Vec<String>,
     ) -> anyhow::Result<Vec<ContentRow>> {
-        let request = wire::ListRequest {
-            filters,
-            stale: self.freshness.is_stale(),
-        };
+        let request = self.list_request(filters);
         let (mut rows, users) = match kind {
             ContentKind::Secret => {
                 let response = self.call(request, async |c, r| c.list_secrets(r).await).await?;
-                let rows = response
-                    .secrets
-                    .into_iter()
-                    .map(|s| Ok(decode::<_, Secret>(s)?.into()));
-                (rows.collect::<anyhow::Result<Vec<ContentRow>>>()?, response.users)
+                (content_rows::<_, Secret>(response.secrets)?, response.users)
             }
             ContentKind::Config => {
                 let response = self.call(request, async |c, r| c.list_configs(r).await).await?;
-                let rows = response
-                    .configs
-                    .into_iter()
-                    .map(|c| Ok(decode::<_, Config>(c)?.into()));
-                (rows.collect::<anyhow::Result<Vec<ContentRow>>>()?, response.users)
+                (content_rows::<_, Config>(response.configs)?, response.users)
             }
         };
         for user in users {
             if let Some(row) = rows.iter_mut().find(|row| row.id == user.content_id) {
-                row.users.push(content_user(user));
+                row.users.push(ContentUser {
+                    version: user.version,
+                    service: user.service,
+                    is_current: user.now,
+                });
             }
         }
         Ok(rows)
@@ -92,10 +81,7 @@ impl ClusterClient {
         kind: ContentKind,
         name_or_id: &str,
     ) -> anyhow::Result<ContentRow> {
-        let request = wire::GetRequest {
-            r#ref: name_or_id.to_owned(),
-            stale: self.freshness.is_stale(),
-        };
+        let request = self.get_request(name_or_id);
         match kind {
             ContentKind::Secret => {
                 let response = self.call(request, async |c, r| c.get_secret(r).await).await?;
@@ -119,16 +105,15 @@ impl ClusterClient {
         &mut self,
         kind: ContentKind,
         spec: &ContentSpec,
-    ) -> anyhow::Result<WriteResult> {
+    ) -> anyhow::Result<wire::Created> {
         let request = wire::CreateContentRequest {
             request_id: request_id(),
             content: Some(spec.into()),
         };
-        let response = match kind {
-            ContentKind::Secret => self.call(request, async |c, r| c.create_secret(r).await).await?,
-            ContentKind::Config => self.call(request, async |c, r| c.create_config(r).await).await?,
-        };
-        Ok(write_result(response.id, response.index, response.warnings))
+        match kind {
+            ContentKind::Secret => self.call(request, async |c, r| c.create_secret(r).await).await,
+            ContentKind::Config => self.call(request, async |c, r| c.create_config(r).await).await,
+        }
     }
 
     /// Removes a secret or config.
@@ -139,20 +124,12 @@ impl ClusterClient {
         &mut self,
         kind: ContentKind,
         name_or_id: &str,
-    ) -> anyhow::Result<WriteResult> {
-        let request = wire::RemoveRequest {
-            request_id: request_id(),
-            r#ref: name_or_id.to_owned(),
-        };
-        let response = match kind {
-            ContentKind::Secret => self.call(request, async |c, r| c.remove_secret(r).await).await?,
-            ContentKind::Config => self.call(request, async |c, r| c.remove_config(r).await).await?,
-        };
-        Ok(write_result(
-            name_or_id.to_owned(),
-            response.index,
-            response.warnings,
-        ))
+    ) -> anyhow::Result<wire::Done> {
+        let request = super::remove_request(name_or_id);
+        match kind {
+            ContentKind::Secret => self.call(request, async |c, r| c.remove_secret(r).await).await,
+            ContentKind::Config => self.call(request, async |c, r| c.remove_config(r).await).await,
+        }
     }
 
     /// Lists networks.
@@ -160,10 +137,7 @@ impl ClusterClient {
     /// # Errors
     /// Fails if a filter is unknown or no manager responds.
     pub async fn networks(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<NetworkRow>> {
-        let request = wire::ListRequest {
-            filters,
-            stale: self.freshness.is_stale(),
-        };
+        let request = self.list_request(filters);
         let response = self.call(request, async |c, r| c.list_networks(r).await).await?;
         response.networks.into_iter().map(NetworkRow::from_wire).collect()
     }
@@ -173,10 +147,7 @@ impl ClusterClient {
     /// # Errors
     /// Fails if `name_or_id` matches no network or is ambiguous.
     pub async fn network(&mut self, name_or_id: &str) -> anyhow::Result<NetworkRow> {
-        let request = wire::GetRequest {
-            r#ref: name_or_id.to_owned(),
-            stale: self.freshness.is_stale(),
-        };
+        let request = self.get_request(name_or_id);
         NetworkRow::from_wire(self.call(request, async |c, r| c.get_network(r).await).await?)
     }
 
@@ -184,87 +155,59 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if the name is taken or the subnet is invalid.
-    pub async fn create_network(&mut self, spec: &NetworkSpec) -> anyhow::Result<WriteResult> {
+    pub async fn create_network(&mut self, spec: &NetworkSpec) -> anyhow::Result<wire::Created> {
         let request = wire::CreateNetworkRequest {
             request_id: request_id(),
             spec: Some(spec.into()),
         };
-        let response = self.call(request, async |c, r| c.create_network(r).await).await?;
-        Ok(write_result(response.id, response.index, response.warnings))
+        self.call(request, async |c, r| c.create_network(r).await).await
     }
 
     /// Removes a network.
     ///
     /// # Errors
     /// Fails if it is in use.
-    pub async fn remove_network(&mut self, name_or_id: &str) -> anyhow::Result<WriteResult> {
-        let request = wire::RemoveRequest {
-            request_id: request_id(),
-            r#ref: name_or_id.to_owned(),
-        };
-        let response = self.call(request, async |c, r| c.remove_network(r).await).await?;
-        Ok(write_result(
-            name_or_id.to_owned(),
-            response.index,
-            response.warnings,
-        ))
+    pub async fn remove_network(&mut self, name_or_id: &str) -> anyhow::Result<wire::Done> {
+        let request = super::remove_request(name_or_id);
+        self.call(request, async |c, r| c.remove_network(r).await).await
     }
 
     /// Lists the registries for which the cluster stores credentials.
     ///
     /// # Errors
     /// Fails if no manager responds.
-    pub async fn registries(&mut self) -> anyhow::Result<Vec<RegistryRow>> {
-        let response = self
-            .call(wire::ListRequest::default(), async |c, r| {
-                c.list_registries(r).await
-            })
-            .await?;
-        let row = |r: wire::RegistryRow| RegistryRow {
-            host: r.host,
-            username: r.username,
-            updated_at: Timestamp::from_ms(r.updated_at_ms),
-        };
-        Ok(response.registries.into_iter().map(row).collect())
+    pub async fn registries(&mut self) -> anyhow::Result<Vec<wire::RegistryRow>> {
+        let request = wire::ListRequest::default();
+        let response = self.call(request, async |c, r| c.list_registries(r).await);
+        Ok(response.await?.registries)
     }
 
     /// Stores registry credentials in the cluster.
     ///
     /// # Errors
     /// Fails if no manager responds.
-    pub async fn login_registry(&mut self, credential: RegistryCredential) -> anyhow::Result<WriteResult> {
+    pub async fn login_registry(&mut self, credential: RegistryCredential) -> anyhow::Result<wire::Done> {
         let request = wire::LoginRegistryRequest {
             request_id: request_id(),
             credential: Some(credential.into()),
         };
-        let response = self.call(request, async |c, r| c.login_registry(r).await).await?;
-        Ok(write_result(String::new(), response.index, response.warnings))
+        self.call(request, async |c, r| c.login_registry(r).await).await
     }
 
     /// Deletes the stored credentials for a registry.
     ///
     /// # Errors
     /// Fails if there are none.
-    pub async fn logout_registry(&mut self, host: &str) -> anyhow::Result<WriteResult> {
-        let request = wire::RemoveRequest {
-            request_id: request_id(),
-            r#ref: host.to_owned(),
-        };
-        let response = self
-            .call(request, async |c, r| c.logout_registry(r).await)
-            .await?;
-        Ok(write_result(host.to_owned(), response.index, response.warnings))
+    pub async fn logout_registry(&mut self, host: &str) -> anyhow::Result<wire::Done> {
+        let request = super::remove_request(host);
+        self.call(request, async |c, r| c.logout_registry(r).await).await
     }
 }
 
-fn content_user(user: wire::ContentUser) -> ContentUser {
-    ContentUser {
-        version: user.version,
-        service: user.service,
-        reference: if user.now {
-            ContentReference::Current
-        } else {
-            ContentReference::ForRollback
-        },
-    }
+fn content_rows<W, D>(messages: Vec<W>) -> anyhow::Result<Vec<ContentRow>>
+where
+    D: TryFrom<W, Error: std::fmt::Display> + Into<ContentRow>,
+{
+    let row = |message| decode::<W, D>(message).map(Into::into);
+    messages.into_iter().map(row).collect()
 }

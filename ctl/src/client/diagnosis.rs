@@ -5,7 +5,7 @@ use shoal_proto::net::probe::Reachability;
 use shoal_proto::wire;
 
 use super::ClusterClient;
-use super::types::decode;
+use super::types::decode_all;
 use crate::render::legacy;
 
 /// A connectivity report for the whole cluster.
@@ -92,11 +92,7 @@ fn node_status(node: wire::NodeNetwork) -> anyhow::Result<NodeNetworkStatus> {
         missing_features: report.lacks,
         firewall_rules: report.kept,
         repairs: report.mended.into_iter().map(repair).collect(),
-        peers: report
-            .reaches
-            .into_iter()
-            .map(decode)
-            .collect::<anyhow::Result<_>>()?,
+        peers: decode_all(report.reaches)?,
     })
 }
 

@@ -52,16 +52,7 @@ pub enum WatchItem {
         after: Option<WatchedObject>,
     },
     /// The manager observed a leader election or a health change.
-    Notice {
-        /// `cluster` or `service`.
-        kind: String,
-        /// The object's name.
-        name: String,
-        /// The one-word event name that filters match.
-        event: String,
-        /// A description of the event.
-        message: String,
-    },
+    Notice(wire::Notice),
     /// Events up to this time are no longer retained. Sent first when a watch starts from the oldest event.
     Discarded(Timestamp),
     /// The watch missed events that are no longer retained.
@@ -118,28 +109,11 @@ impl EventStream {
         let Ok(Some(event)) = self.0.message().await else {
             return Ok(None);
         };
-        let before = match event.before {
-            Some(before) => before.what.map(decode_object).transpose()?.flatten(),
-            None => None,
-        };
+        let before = event.before.and_then(|before| before.what);
+        let before = before.map(decode_object).transpose()?.flatten();
         let at = (event.at_ms > 0).then(|| Timestamp::from_ms(event.at_ms));
-        if let Some(wire::Notice {
-            kind,
-            name,
-            event: event_name,
-            message,
-        }) = event.notice
-        {
-            return Ok(Some((
-                event.index,
-                at,
-                WatchItem::Notice {
-                    kind,
-                    name,
-                    event: event_name,
-                    message,
-                },
-            )));
+        if let Some(notice) = event.notice {
+            return Ok(Some((event.index, at, WatchItem::Notice(notice))));
         }
         let item = match event.what {
             _ if event.discarded_until_ms > 0 => {

@@ -8,7 +8,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{ClusterClient, status_to_error};
-use crate::exit::{Exit, ExitError};
 
 /// Number of requests to buffer when input arrives faster than it can be sent.
 const REQUEST_BUFFER: usize = 4;
@@ -25,8 +24,8 @@ pub enum ExecRequest {
 /// A message from a running command.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ExecResponse {
-    /// The command started. Holds the task ID and the node name.
-    Started(String, String),
+    /// The command started.
+    Started,
     /// A chunk of standard output or terminal output.
     Stdout(Vec<u8>),
     /// A chunk of standard error.
@@ -65,15 +64,9 @@ impl ClusterClient {
         let up = up.map(|message| wire::ExecUp {
             message: Some(message),
         });
-        let down = self
-            .control
-            .exec(up)
-            .await
-            .map_err(|status| status_to_error(&status))?;
-        let responses = down.into_inner().map(|down| match down {
-            Ok(down) => decode_response(down),
-            Err(status) => Err(status_to_error(&status)),
-        });
+        let down = self.control.exec(up).await.map_err(status_to_error)?;
+        let responses = down.into_inner();
+        let responses = responses.map(|down| decode_response(down.map_err(status_to_error)?));
         Ok(ExecSession { requests, responses })
     }
 }
@@ -87,16 +80,11 @@ fn message(request: ExecRequest) -> exec_up::Message {
 
 fn decode_response(down: wire::ExecDown) -> anyhow::Result<ExecResponse> {
     match down.message {
-        Some(exec_down::Message::Started(started)) => {
-            Ok(ExecResponse::Started(started.task_id, started.node_name))
-        }
+        Some(exec_down::Message::Started(_)) => Ok(ExecResponse::Started),
         Some(exec_down::Message::Output(bytes)) => Ok(ExecResponse::Stdout(bytes)),
         Some(exec_down::Message::ErrorOutput(bytes)) => Ok(ExecResponse::Stderr(bytes)),
         // Keep the low eight bits, as a shell does.
         Some(exec_down::Message::ExitCode(code)) => Ok(ExecResponse::Exited((code & 0xff) as u8)),
-        None => {
-            let message = "unknown message from the manager; it may be newer than this client";
-            Err(ExitError::with(Exit::Failure, message))
-        }
+        None => anyhow::bail!("unknown message from the manager; it may be newer than this client"),
     }
 }

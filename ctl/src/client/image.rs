@@ -59,6 +59,6 @@ impl ClusterClient {
             message: Some(message),
         });
         let result = self.control.send_image(requests).await;
-        result.map(drop).map_err(|status| status_to_error(&status))
+        result.map(drop).map_err(status_to_error)
     }
 }

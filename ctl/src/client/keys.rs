@@ -1,8 +1,8 @@
 //! RPCs for the root CA and the unlock key.
 
-use shoal_proto::wire::{self, autolock_request::Change};
+use shoal_proto::wire;
 
-use super::ClusterClient;
+use super::{AutolockChange, ClusterClient};
 use crate::clock::request_id;
 
 /// The root CA certificates and the progress of their rotation.
@@ -12,19 +12,6 @@ pub struct CaStatus {
     pub roots: String,
     /// The step that a rotation is waiting for, or `None` if no rotation is in progress.
     pub rotation: Option<String>,
-}
-
-/// A change to the autolock setting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AutolockChange {
-    /// Leaves the unlock key unchanged.
-    None,
-    /// Enables autolock.
-    On,
-    /// Disables autolock and deletes the key.
-    Off,
-    /// Replaces the unlock key.
-    Rotate,
 }
 
 pub(super) fn ca_status(status: Option<wire::CaStatus>) -> CaStatus {
@@ -42,23 +29,15 @@ impl ClusterClient {
     /// Fails if there is no key to rotate or no manager responds.
     pub async fn autolock(
         &mut self,
-        action: AutolockChange,
+        change: AutolockChange,
     ) -> anyhow::Result<(Option<String>, Vec<String>)> {
-        let change = match action {
-            AutolockChange::None => Change::None,
-            AutolockChange::On => Change::On,
-            AutolockChange::Off => Change::Off,
-            AutolockChange::Rotate => Change::Rotate,
-        };
         let request = wire::AutolockRequest {
             request_id: request_id(),
             change: change.into(),
         };
         let response = self.call(request, async |c, r| c.autolock(r).await).await?;
-        Ok((
-            Some(response.key).filter(|key| !key.is_empty()),
-            response.warnings,
-        ))
+        let key = Some(response.key).filter(|key| !key.is_empty());
+        Ok((key, response.warnings))
     }
 
     /// Starts a root CA rotation, unless one is in progress.
@@ -69,9 +48,8 @@ impl ClusterClient {
         let request = wire::RotateCaRequest {
             request_id: request_id(),
         };
-        self.call(request, async |c, r| c.rotate_ca(r).await)
-            .await
-            .map(drop)
+        self.call(request, async |c, r| c.rotate_ca(r).await).await?;
+        Ok(())
     }
 
     /// Returns the CA status. Also renews the context's certificate if the roots changed, so that the context

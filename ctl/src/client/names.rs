@@ -60,29 +60,41 @@ impl ClusterClient {
     /// # Errors
     /// Fails if no manager responds.
     pub async fn names(&mut self, query: &NameQuery) -> anyhow::Result<Vec<ObjectName>> {
+        let all = self.list_request(Vec::new());
         match query {
             NameQuery::Services => self.service_names(None).await,
             NameQuery::ServicesOf(stack) => self.service_names(Some(stack)).await,
             NameQuery::Tasks => self.task_names().await,
             NameQuery::Nodes => self.node_names().await,
-            NameQuery::Stacks => self.stack_names().await,
-            NameQuery::Networks => self.network_names().await,
-            NameQuery::Secrets => self.secret_names().await,
-            NameQuery::Configs => self.config_names().await,
+            NameQuery::Stacks => {
+                let response = self.call(all, async |c, r| c.list_stacks(r).await).await?;
+                let name = |row: wire::StackRow| {
+                    let (stack, summary) = (row.stack?, format!("{} services", row.services));
+                    Some(ObjectName::new(stack.name, &stack.id, summary))
+                };
+                Ok(response.stacks.into_iter().filter_map(name).collect())
+            }
+            NameQuery::Networks => {
+                let response = self.call(all, async |c, r| c.list_networks(r).await).await?;
+                let name = |one: wire::Network| Some(ObjectName::new(one.spec?.name, &one.id, one.subnet));
+                Ok(response.networks.into_iter().filter_map(name).collect())
+            }
+            NameQuery::Secrets => {
+                let response = self.call(all, async |c, r| c.list_secrets(r).await).await?;
+                let name = |secret: wire::Secret| ObjectName::new(secret.name, &secret.id, "");
+                Ok(response.secrets.into_iter().map(name).collect())
+            }
+            NameQuery::Configs => {
+                let response = self.call(all, async |c, r| c.list_configs(r).await).await?;
+                let name = |config: wire::Config| ObjectName::new(config.name, &config.id, "");
+                Ok(response.configs.into_iter().map(name).collect())
+            }
             NameQuery::Volumes => self.volume_names().await,
-            NameQuery::Registries => Ok(self
-                .registries()
-                .await?
-                .into_iter()
-                .map(|row| ObjectName::new(row.host, "", format!("as {}", row.username)))
-                .collect()),
-        }
-    }
-
-    fn list_request(&self, filters: Vec<String>) -> wire::ListRequest {
-        wire::ListRequest {
-            filters,
-            stale: self.freshness.is_stale(),
+            NameQuery::Registries => {
+                let name =
+                    |row: wire::RegistryRow| ObjectName::new(row.host, "", format!("as {}", row.username));
+                Ok(self.registries().await?.into_iter().map(name).collect())
+            }
         }
     }
 
@@ -142,32 +154,6 @@ impl ClusterClient {
         Ok(response.nodes.into_iter().filter_map(name).collect())
     }
 
-    async fn stack_names(&mut self) -> anyhow::Result<Vec<ObjectName>> {
-        let request = self.list_request(Vec::new());
-        let response = self.call(request, async |c, r| c.list_stacks(r).await).await?;
-        let name = |row: wire::StackRow| {
-            let stack = row.stack?;
-            let summary = format!("{} services", row.services);
-            Some(ObjectName::new(&stack.name, &stack.id, summary))
-        };
-        Ok(response.stacks.into_iter().filter_map(name).collect())
-    }
-
-    async fn network_names(&mut self) -> anyhow::Result<Vec<ObjectName>> {
-        let request = self.list_request(Vec::new());
-        let response = self.call(request, async |c, r| c.list_networks(r).await).await?;
-        let name =
-            |network: wire::Network| Some(ObjectName::new(network.spec?.name, &network.id, network.subnet));
-        Ok(response.networks.into_iter().filter_map(name).collect())
-    }
-
-    async fn secret_names(&mut self) -> anyhow::Result<Vec<ObjectName>> {
-        let request = self.list_request(Vec::new());
-        let response = self.call(request, async |c, r| c.list_secrets(r).await).await?;
-        let name = |secret: wire::Secret| ObjectName::new(secret.name, &secret.id, "");
-        Ok(response.secrets.into_iter().map(name).collect())
-    }
-
     /// Lists the volumes recorded in the cluster state. A stale read does not query the nodes.
     async fn volume_names(&mut self) -> anyhow::Result<Vec<ObjectName>> {
         let request = wire::ListVolumesRequest {
@@ -177,12 +163,5 @@ impl ClusterClient {
         let response = self.call(request, async |c, r| c.list_volumes(r).await).await?;
         let name = |row: wire::VolumeRow| ObjectName::new(row.name, "", format!("on {}", row.hostname));
         Ok(response.volumes.into_iter().map(name).collect())
-    }
-
-    async fn config_names(&mut self) -> anyhow::Result<Vec<ObjectName>> {
-        let request = self.list_request(Vec::new());
-        let response = self.call(request, async |c, r| c.list_configs(r).await).await?;
-        let name = |config: wire::Config| ObjectName::new(config.name, &config.id, "");
-        Ok(response.configs.into_iter().map(name).collect())
     }
 }

@@ -1,35 +1,14 @@
 //! RPCs for cluster status, cluster settings, join tokens and nodes.
 
-use std::collections::BTreeMap;
-
 use shoal_proto::id::NodeId;
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::wire;
 
-use super::ClusterClient;
-use super::types::{
-    ClusterStatus, JoinToken, NodeRow, WriteResult, decode_required, manager_row, node_row, write_result,
-};
+use super::types::{ClusterStatus, NodeRow, decode_required, manager_row, node_row};
+use super::{ClusterClient, NodeUpdate};
 use crate::clock::request_id;
 use crate::render::escape;
-
-/// Changes to a node. Empty fields leave the current value unchanged.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NodeUpdate {
-    /// `active`, `pause` or `drain`.
-    pub availability: String,
-    /// `worker` or `manager`.
-    pub role: String,
-    /// Labels to add or update.
-    pub labels_add: BTreeMap<String, String>,
-    /// Labels to remove.
-    pub labels_rm: Vec<String>,
-    /// CPU withheld from tasks, in billionths of a core.
-    pub reserved_nano_cpus: Option<u64>,
-    /// Memory withheld from tasks, in bytes.
-    pub reserved_memory_bytes: Option<u64>,
-}
 
 /// Selects the join token to return.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +53,7 @@ impl ClusterClient {
             autolock: response.autolock,
             ca: super::keys::ca_status(response.ca),
             level: response.level,
-            paused: response.paused.map(super::types::paused_restore),
+            paused: response.paused,
             health: response.health.map(Into::into),
             problems: response.problems.into_iter().map(Into::into).collect(),
             quorum_lost: response.quorum_lost,
@@ -111,16 +90,15 @@ impl ClusterClient {
         let request = wire::PurgeClusterRequest {
             request_id: request_id(),
         };
-        self.call(request, async |c, r| c.purge_cluster(r).await)
-            .await
-            .map(drop)
+        self.call(request, async |c, r| c.purge_cluster(r).await).await?;
+        Ok(())
     }
 
     /// Returns a join token for `role`.
     ///
     /// # Errors
     /// Fails if the role is invalid, the lifetime is out of range, or no manager responds.
-    pub async fn join_token(&mut self, role: &str, kind: TokenKind) -> anyhow::Result<JoinToken> {
+    pub async fn join_token(&mut self, role: &str, kind: TokenKind) -> anyhow::Result<wire::JoinToken> {
         let request = wire::GetJoinTokenRequest {
             request_id: request_id(),
             role: role.to_owned(),
@@ -130,11 +108,7 @@ impl ClusterClient {
                 TokenKind::Current | TokenKind::Rotated => 0,
             },
         };
-        let response = self.call(request, async |c, r| c.get_join_token(r).await).await?;
-        Ok(JoinToken {
-            token: response.token,
-            managers: response.managers,
-        })
+        self.call(request, async |c, r| c.get_join_token(r).await).await
     }
 
     /// Lists nodes.
@@ -142,10 +116,7 @@ impl ClusterClient {
     /// # Errors
     /// Fails if a filter is unknown or no manager responds.
     pub async fn nodes(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<NodeRow>> {
-        let request = wire::ListRequest {
-            filters,
-            stale: self.freshness.is_stale(),
-        };
+        let request = self.list_request(filters);
         let response = self.call(request, async |c, r| c.list_nodes(r).await).await?;
         response.nodes.into_iter().map(node_row).collect()
     }
@@ -180,43 +151,28 @@ impl ClusterClient {
     /// # Errors
     /// Fails if `name_or_id` matches no node or is ambiguous.
     pub async fn node(&mut self, name_or_id: &str) -> anyhow::Result<shoal_proto::object::node::Node> {
-        let request = wire::GetRequest {
-            r#ref: name_or_id.to_owned(),
-            stale: self.freshness.is_stale(),
-        };
+        let request = self.get_request(name_or_id);
         super::types::decode(self.call(request, async |c, r| c.get_node(r).await).await?)
     }
 
-    /// Updates a node.
+    /// Updates a node. Empty fields of `update` leave the current value unchanged.
     ///
     /// # Errors
     /// Fails if the cluster rejects the update.
-    pub async fn update_node(&mut self, node: &str, update: NodeUpdate) -> anyhow::Result<WriteResult> {
+    pub async fn update_node(&mut self, node: &str, update: NodeUpdate) -> anyhow::Result<wire::Done> {
         let request = wire::UpdateNodeRequest {
             request_id: request_id(),
             r#ref: node.to_owned(),
-            version: 0,
-            availability: update.availability,
-            role: update.role,
-            labels_add: update.labels_add.into_iter().collect(),
-            labels_rm: update.labels_rm,
-            reserved_nano_cpus: update.reserved_nano_cpus,
-            reserved_memory_bytes: update.reserved_memory_bytes,
+            ..update
         };
-        let response = self.call(request, async |c, r| c.update_node(r).await).await?;
-        Ok(write_result(node.to_owned(), response.index, response.warnings))
+        self.call(request, async |c, r| c.update_node(r).await).await
     }
 
     /// Removes a node from the cluster.
     ///
     /// # Errors
     /// Fails if the cluster rejects the removal.
-    pub async fn remove_node(
-        &mut self,
-        node: &str,
-        force: bool,
-        detach: bool,
-    ) -> anyhow::Result<WriteResult> {
+    pub async fn remove_node(&mut self, node: &str, force: bool, detach: bool) -> anyhow::Result<wire::Done> {
         let request = wire::RemoveNodeRequest {
             request_id: request_id(),
             r#ref: node.to_owned(),
@@ -224,9 +180,7 @@ impl ClusterClient {
             detach,
         };
         // Skips the compatibility check: a manager that ignores `detach` only responds later.
-        let response = self
-            .call_with_retries(request, async |c, r| c.remove_node(r).await)
-            .await?;
-        Ok(write_result(node.to_owned(), response.index, response.warnings))
+        self.call_with_retries(request, async |c, r| c.remove_node(r).await)
+            .await
     }
 }

@@ -34,12 +34,8 @@ where
     loop {
         if let Some(address) = remaining.next() {
             let attempt = dial(address.clone());
-            attempts.spawn(async move {
-                match attempt.await {
-                    Ok(outcome) => Ok((address, outcome)),
-                    Err(error) => Err(error.to_string()),
-                }
-            });
+            attempts
+                .spawn(async move { Ok::<_, String>((address, attempt.await.map_err(|e| e.to_string())?)) });
         }
         match timeout(attempt_delay, attempts.join_next()).await {
             Ok(Some(joined)) => {

@@ -8,7 +8,10 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use super::{AGE_METADATA, ClusterClient, Control, Freshness, client, is_retryable, status_to_error};
+use super::{
+    AGE_METADATA, ClusterClient, ConnectMode, Control, Freshness, client, is_retryable, status_to_error,
+};
+use crate::render::split_words;
 
 /// How long a call is retried while there is no leader. Longer than any election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -29,9 +32,7 @@ impl ClusterClient {
     {
         if self.freshness == Freshness::BestEffort {
             let response = method(&mut self.control, request).await;
-            return response
-                .map(tonic::Response::into_inner)
-                .map_err(|status| status_to_error(&status));
+            return Ok(response.map_err(status_to_error)?.into_inner());
         }
         let is_quiet = self.is_quiet;
         let mut call = Box::pin(self.retry(request, method));
@@ -66,10 +67,14 @@ impl ClusterClient {
                 RETRY_TIMEOUT
             };
             if !is_retryable(&status) || start.elapsed() >= limit {
-                return Err(status_to_error(&status));
+                return Err(status_to_error(status));
             }
             sleep(RETRY_DELAY).await;
-            if let Ok(connection) = self.target.connect(self.address.as_deref()).await {
+            if let Ok(connection) = self
+                .target
+                .connect(self.address.as_deref(), ConnectMode::Full)
+                .await
+            {
                 self.control = client(connection.channel.clone());
                 self.channel = connection.channel;
                 self.address = connection.address;
@@ -80,17 +85,8 @@ impl ClusterClient {
 
 /// Describes a request by its type name: `RemoveVolumeRequest` becomes `remove volume`.
 fn describe_request(request: &str) -> String {
-    let mut description = String::new();
-    let name = request
-        .rsplit("::")
-        .next()
-        .and_then(|name| name.strip_suffix("Request"));
-    for letter in name.unwrap_or_default().chars() {
-        if letter.is_uppercase() && !description.is_empty() {
-            description.push(' ');
-        }
-        description.extend(letter.to_lowercase());
-    }
+    let name = request.rsplit("::").next().unwrap_or_default();
+    let description = split_words(name.strip_suffix("Request").unwrap_or_default()).to_lowercase();
     if description.contains(' ') {
         description
     } else {

@@ -8,12 +8,10 @@ use tonic::{Code, Response};
 
 use super::Control;
 use super::types::{
-    ServiceDetail, ServiceRow, TaskRow, WriteResult, decode, decode_required, service_row, task_row,
-    write_result,
+    ServiceDetail, ServiceRow, TaskRow, decode, decode_all, decode_required, service_row, task_row,
 };
-use super::{ClusterClient, RegistryCredential, status_to_error};
+use super::{ClusterClient, LogOptions, RegistryCredential, status_to_error};
 use crate::clock::request_id;
-use crate::exit::{Exit, ExitError};
 
 /// The target and scope of a rollback.
 #[derive(Debug, Clone, Copy, Default)]
@@ -23,19 +21,6 @@ pub struct RollbackOptions {
     pub to_revision: u64,
     /// Whether to restore the settings as well as the task template.
     pub settings: bool,
-}
-
-/// Selects the log lines to read.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct LogOptions {
-    /// Whether to keep streaming new lines.
-    pub follow: bool,
-    /// Limits each task to its last N lines within the time range.
-    pub tail: Option<u64>,
-    /// Start of the time range in nanoseconds since the Unix epoch. Zero means unbounded.
-    pub since_ns: u64,
-    /// End of the time range in nanoseconds since the Unix epoch. Zero means unbounded.
-    pub until_ns: u64,
 }
 
 /// One line of a task's log.
@@ -59,10 +44,7 @@ impl ClusterClient {
     /// # Errors
     /// Fails if a filter is unknown or no manager responds.
     pub async fn services(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<ServiceRow>> {
-        let request = wire::ListRequest {
-            filters,
-            stale: self.freshness.is_stale(),
-        };
+        let request = self.list_request(filters);
         let response = self.call(request, async |c, r| c.list_services(r).await).await?;
         response.services.into_iter().map(service_row).collect()
     }
@@ -72,16 +54,12 @@ impl ClusterClient {
     /// # Errors
     /// Fails if `name_or_id` matches no service or is ambiguous.
     pub async fn service(&mut self, name_or_id: &str) -> anyhow::Result<ServiceDetail> {
-        let request = wire::GetRequest {
-            r#ref: name_or_id.to_owned(),
-            stale: self.freshness.is_stale(),
-        };
+        let request = self.get_request(name_or_id);
         let response = self.call(request, async |c, r| c.get_service(r).await).await?;
         Ok(ServiceDetail {
             row: service_row(response.row.unwrap_or_default())?,
             revision: decode_required(response.revision, "revision")?,
             previous: response.previous_revision.map(decode).transpose()?,
-            index: response.index,
         })
     }
 
@@ -100,16 +78,8 @@ impl ClusterClient {
             credential: credential.map(Into::into),
         };
         let response = self.call(request, async |c, r| c.resolve_image(r).await).await?;
-        let platforms = response
-            .platforms
-            .into_iter()
-            .map(decode)
-            .collect::<anyhow::Result<_>>()?;
-        Ok((
-            Some(response.digest).filter(|d| !d.is_empty()),
-            platforms,
-            response.warning,
-        ))
+        let digest = Some(response.digest).filter(|digest| !digest.is_empty());
+        Ok((digest, decode_all(response.platforms)?, response.warning))
     }
 
     /// Validates a spec with a dry run: of an update if `existing` holds the service's ID and version,
@@ -130,10 +100,8 @@ impl ClusterClient {
                 credential: None,
                 dry_run,
             };
-            return self
-                .call(request, async |c, r| c.create_service(r).await)
-                .await
-                .map(drop);
+            self.call(request, async |c, r| c.create_service(r).await).await?;
+            return Ok(());
         };
         let request = wire::UpdateServiceRequest {
             request_id,
@@ -143,9 +111,8 @@ impl ClusterClient {
             credential: None,
             dry_run,
         };
-        self.call(request, async |c, r| c.update_service(r).await)
-            .await
-            .map(drop)
+        self.call(request, async |c, r| c.update_service(r).await).await?;
+        Ok(())
     }
 
     /// Creates a service.
@@ -156,15 +123,14 @@ impl ClusterClient {
         &mut self,
         spec: &ServiceSpec,
         credential: Option<RegistryCredential>,
-    ) -> anyhow::Result<WriteResult> {
+    ) -> anyhow::Result<wire::ServiceWritten> {
         let request = wire::CreateServiceRequest {
             request_id: request_id(),
             spec: Some(spec.into()),
             credential: credential.map(Into::into),
             dry_run: false,
         };
-        let response = self.call(request, async |c, r| c.create_service(r).await).await?;
-        Ok(write_result(response.id, response.index, response.warnings))
+        self.call(request, async |c, r| c.create_service(r).await).await
     }
 
     /// Updates a service if it is still at `version`.
@@ -177,7 +143,7 @@ impl ClusterClient {
         version: u64,
         spec: &ServiceSpec,
         credential: Option<RegistryCredential>,
-    ) -> anyhow::Result<WriteResult> {
+    ) -> anyhow::Result<wire::ServiceWritten> {
         let request = wire::UpdateServiceRequest {
             request_id: request_id(),
             r#ref: id.to_owned(),
@@ -186,15 +152,14 @@ impl ClusterClient {
             credential: credential.map(Into::into),
             dry_run: false,
         };
-        let response = self.call(request, async |c, r| c.update_service(r).await).await?;
-        Ok(write_result(response.id, response.index, response.warnings))
+        self.call(request, async |c, r| c.update_service(r).await).await
     }
 
     /// Sets the replica counts of several services atomically.
     ///
     /// # Errors
     /// Fails if the cluster rejects any of the changes.
-    pub async fn scale(&mut self, scales: &[(String, u64)]) -> anyhow::Result<WriteResult> {
+    pub async fn scale(&mut self, scales: &[(String, u64)]) -> anyhow::Result<wire::Done> {
         let scale = |(service, replicas): &(String, u64)| wire::Scale {
             r#ref: service.clone(),
             replicas: *replicas,
@@ -203,8 +168,7 @@ impl ClusterClient {
             request_id: request_id(),
             scales: scales.iter().map(scale).collect(),
         };
-        let response = self.call(request, async |c, r| c.scale_services(r).await).await?;
-        Ok(write_result(String::new(), response.index, response.warnings))
+        self.call(request, async |c, r| c.scale_services(r).await).await
     }
 
     /// Rolls a service back to an earlier revision.
@@ -215,7 +179,7 @@ impl ClusterClient {
         &mut self,
         service: &str,
         to: RollbackOptions,
-    ) -> anyhow::Result<WriteResult> {
+    ) -> anyhow::Result<wire::ServiceWritten> {
         let request = wire::RollbackServiceRequest {
             request_id: request_id(),
             r#ref: service.to_owned(),
@@ -223,10 +187,7 @@ impl ClusterClient {
             to_revision: to.to_revision,
             settings: to.settings,
         };
-        let response = self
-            .call(request, async |c, r| c.rollback_service(r).await)
-            .await?;
-        Ok(write_result(response.id, response.index, response.warnings))
+        self.call(request, async |c, r| c.rollback_service(r).await).await
     }
 
     /// Pauses, resumes, continues or aborts a service's rollout.
@@ -237,31 +198,22 @@ impl ClusterClient {
         &mut self,
         service: &str,
         action: RolloutAction,
-    ) -> anyhow::Result<WriteResult> {
+    ) -> anyhow::Result<wire::ServiceWritten> {
         let request = wire::SteerServiceRequest {
             request_id: request_id(),
             r#ref: service.to_owned(),
             steering: wire::Steering::from(action).into(),
         };
-        let response = self.call(request, async |c, r| c.steer_service(r).await).await?;
-        Ok(write_result(response.id, response.index, response.warnings))
+        self.call(request, async |c, r| c.steer_service(r).await).await
     }
 
     /// Removes a service.
     ///
     /// # Errors
     /// Fails if the service does not exist.
-    pub async fn remove_service(&mut self, service: &str) -> anyhow::Result<WriteResult> {
-        let request = wire::RemoveRequest {
-            request_id: request_id(),
-            r#ref: service.to_owned(),
-        };
-        let response = self.call(request, async |c, r| c.remove_service(r).await).await?;
-        Ok(write_result(
-            service.to_owned(),
-            response.index,
-            response.warnings,
-        ))
+    pub async fn remove_service(&mut self, service: &str) -> anyhow::Result<wire::Done> {
+        let request = super::remove_request(service);
+        self.call(request, async |c, r| c.remove_service(r).await).await
     }
 
     /// Lists the retained revisions of a service, oldest first.
@@ -269,12 +221,9 @@ impl ClusterClient {
     /// # Errors
     /// Fails if the service does not exist.
     pub async fn revisions(&mut self, service: &str) -> anyhow::Result<Vec<Revision>> {
-        let request = wire::GetRequest {
-            r#ref: service.to_owned(),
-            stale: self.freshness.is_stale(),
-        };
+        let request = self.get_request(service);
         let response = self.call(request, async |c, r| c.list_revisions(r).await).await?;
-        response.revisions.into_iter().map(decode).collect()
+        decode_all(response.revisions)
     }
 
     /// Lists tasks.
@@ -326,7 +275,7 @@ impl ClusterClient {
     /// Streams the logs of services or individual tasks in time order.
     ///
     /// # Errors
-    /// Fails if a service or task does not exist. Within the stream, an error with [`Exit::Failure`]
+    /// Fails if a service or task does not exist. Within the stream, an error with `Exit::Failure`
     /// describes output that is unavailable. Any other error means that the connection to the manager was
     /// lost.
     pub async fn logs(
@@ -336,20 +285,13 @@ impl ClusterClient {
     ) -> anyhow::Result<impl Stream<Item = anyhow::Result<LogLine>> + use<>> {
         let request = wire::ReadServiceLogsRequest {
             refs: sources.to_vec(),
-            options: Some(wire::LogOptions {
-                follow: options.follow,
-                tail: options.tail,
-                since_ns: options.since_ns,
-                until_ns: options.until_ns,
-            }),
+            options: Some(options),
             ..wire::ReadServiceLogsRequest::default()
         };
         let lines = self.call(request, async |c, r| c.read_service_logs(r).await);
         Ok(lines.await?.map(|line| {
-            let line = line.map_err(|status| status_to_error(&status))?;
-            if !line.missing.is_empty() {
-                return Err(ExitError::with(Exit::Failure, line.missing));
-            }
+            let line = line.map_err(status_to_error)?;
+            anyhow::ensure!(line.missing.is_empty(), line.missing);
             Ok(LogLine {
                 task: line.task_id,
                 stderr: line.stderr,

@@ -6,9 +6,9 @@ use futures::{Stream, StreamExt as _};
 use shoal_proto::object::stack::{Stack, StackSpec};
 use shoal_proto::wire;
 
-use self::types::{DeployResult, PullResult, StackRevisionDetail, decode_deploy_result, revision_detail};
+use self::types::{DeployResult, StackRevisionDetail, decode_deploy_result, revision_detail};
 use super::service::RollbackOptions;
-use super::types::{StackRow, WriteResult, decode, decode_required, write_result};
+use super::types::{StackRow, decode, decode_required};
 use super::{ClusterClient, RegistryCredential};
 use crate::clock::request_id;
 
@@ -135,7 +135,7 @@ impl ClusterClient {
         name_or_id: &str,
         spec: Option<&StackSpec>,
         credentials: Vec<RegistryCredential>,
-    ) -> anyhow::Result<impl Stream<Item = anyhow::Result<PullResult>> + use<>> {
+    ) -> anyhow::Result<impl Stream<Item = anyhow::Result<wire::ImagePulled>> + use<>> {
         let request = wire::PullStackRequest {
             r#ref: name_or_id.to_owned(),
             spec: spec.map(Into::into),
@@ -143,15 +143,7 @@ impl ClusterClient {
             request_id: request_id(),
         };
         let pulled = self.call(request, async |c, r| c.pull_stack(r).await).await?;
-        Ok(pulled.map(|pulled| {
-            let pulled = pulled.map_err(|status| super::status_to_error(&status))?;
-            Ok(PullResult {
-                node: pulled.node_name,
-                image: pulled.image,
-                error: pulled.error,
-                total: pulled.total,
-            })
-        }))
+        Ok(pulled.map(|pulled| pulled.map_err(super::status_to_error)))
     }
 
     /// Returns a stack revision with its service specs. Zero selects the latest.
@@ -177,10 +169,7 @@ impl ClusterClient {
     /// # Errors
     /// Fails if a filter is unknown or no manager responds.
     pub async fn stacks(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<StackRow>> {
-        let request = wire::ListRequest {
-            filters,
-            stale: self.freshness.is_stale(),
-        };
+        let request = self.list_request(filters);
         let response = self.call(request, async |c, r| c.list_stacks(r).await).await?;
         let row = |r: wire::StackRow| {
             Ok(StackRow {
@@ -197,10 +186,7 @@ impl ClusterClient {
     /// # Errors
     /// Fails if the stack does not exist.
     pub async fn stack(&mut self, name_or_id: &str) -> anyhow::Result<Stack> {
-        let request = wire::GetRequest {
-            r#ref: name_or_id.to_owned(),
-            stale: self.freshness.is_stale(),
-        };
+        let request = self.get_request(name_or_id);
         decode(self.call(request, async |c, r| c.get_stack(r).await).await?)
     }
 
@@ -208,16 +194,8 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if the stack does not exist.
-    pub async fn remove_stack(&mut self, name_or_id: &str) -> anyhow::Result<WriteResult> {
-        let request = wire::RemoveRequest {
-            request_id: request_id(),
-            r#ref: name_or_id.to_owned(),
-        };
-        let response = self.call(request, async |c, r| c.remove_stack(r).await).await?;
-        Ok(write_result(
-            name_or_id.to_owned(),
-            response.index,
-            response.warnings,
-        ))
+    pub async fn remove_stack(&mut self, name_or_id: &str) -> anyhow::Result<wire::Done> {
+        let request = super::remove_request(name_or_id);
+        self.call(request, async |c, r| c.remove_stack(r).await).await
     }
 }

@@ -1,6 +1,7 @@
 //! Response types of the client, and their conversion from protobuf messages.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::object::Meta;
@@ -9,14 +10,12 @@ use shoal_proto::object::content::{Content, ContentVersion};
 use shoal_proto::object::health::{Health, Problem, ServiceHealth};
 use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
-use shoal_proto::object::service::{HostPort, Platform, Revision, Service, SlotKey};
+use shoal_proto::object::service::{HostPort, Revision, Service, SlotKey};
 use shoal_proto::object::stack::Stack;
 use shoal_proto::object::task::Task;
 use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
-
-use crate::exit::{Exit, ExitError};
 
 /// The status of the cluster and its managers.
 #[derive(Debug, Clone)]
@@ -52,36 +51,13 @@ pub struct ClusterStatus {
     /// The cluster's compatibility level.
     pub level: u64,
     /// Set while scheduling is paused after a restore.
-    pub paused: Option<PausedRestore>,
+    pub paused: Option<wire::PausedRestore>,
     /// Overall health, or `None` if the manager is too old to report it.
     pub health: Option<Health>,
     /// The objects that need attention, most severe first.
     pub problems: Vec<Problem>,
     /// Set in a stale status if the manager cannot reach a quorum.
     pub quorum_lost: bool,
-}
-
-/// A restore after which scheduling has not been resumed.
-#[derive(Debug, Clone)]
-pub struct PausedRestore {
-    /// When the backup was taken.
-    pub backup_at: Timestamp,
-    /// When it was restored.
-    pub restored_at: Timestamp,
-    /// How the nodes differ from the backup, as pairs of node name and description.
-    pub differences: Vec<(String, String)>,
-}
-
-pub(super) fn paused_restore(paused: wire::PausedRestore) -> PausedRestore {
-    PausedRestore {
-        backup_at: Timestamp::from_ms(paused.backup_at_ms),
-        restored_at: Timestamp::from_ms(paused.restored_at_ms),
-        differences: paused
-            .differences
-            .into_iter()
-            .map(|difference| (difference.node, difference.description))
-            .collect(),
-    }
 }
 
 /// The status of one manager.
@@ -137,10 +113,7 @@ pub struct ServiceRow {
     pub completed: u64,
     /// The image of the desired revision.
     pub image: String,
-    /// The digest that the image is pinned to, if its tag was resolved.
-    pub image_digest: Option<String>,
-    /// The platforms that the desired revision can run on. Empty means any.
-    pub platforms: Vec<Platform>,
+
     /// The stack's name, or empty if the service is not in a stack.
     pub stack: String,
     /// The service's virtual IPv6 addresses, by network ID.
@@ -158,8 +131,6 @@ pub struct ServiceDetail {
     pub revision: Revision,
     /// The previous revision, if any.
     pub previous: Option<Revision>,
-    /// The Raft index of the response.
-    pub index: u64,
 }
 
 /// A row of `service ps`.
@@ -220,6 +191,17 @@ pub enum ContentKind {
     Config,
 }
 
+impl ContentKind {
+    /// Returns `secret` or `config`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Secret => "secret",
+            Self::Config => "config",
+        }
+    }
+}
+
 /// A secret or a config.
 #[derive(Debug, Clone)]
 pub struct ContentRow {
@@ -246,17 +228,8 @@ pub struct ContentUser {
     pub version: u64,
     /// The service's name.
     pub service: String,
-    /// Whether the service uses the version now or would after a rollback.
-    pub reference: ContentReference,
-}
-
-/// How a service references a version of a secret or config.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ContentReference {
-    /// The service's tasks use the version.
-    Current,
-    /// An older revision of the service references the version.
-    ForRollback,
+    /// Whether the tasks use the version now. If not, only an older revision of the service references it.
+    pub is_current: bool,
 }
 
 /// A row of `network ls`.
@@ -277,9 +250,8 @@ impl NetworkRow {
         let prefix = prefix
             .transpose()
             .map_err(|error| decode_error(&error.to_string()))?;
-        let network = decode(message)?;
         Ok(Self {
-            network,
+            network: decode(message)?,
             usage,
             prefix,
         })
@@ -293,60 +265,28 @@ impl NetworkRow {
     }
 }
 
-/// A row of `registry ls`.
-#[derive(Debug, Clone)]
-pub struct RegistryRow {
-    /// The registry's host.
-    pub host: String,
-    /// The account name.
-    pub username: String,
-    /// The time of the last login.
-    pub updated_at: Timestamp,
-}
-
-/// The result of a create, update or remove request.
-#[derive(Debug, Clone, Default)]
-pub struct WriteResult {
-    /// The object's ID, or the name from the request if the response has no ID. May be empty.
-    pub id: String,
-    /// The Raft index of the write.
-    pub index: u64,
-    /// Warnings to show to the user.
-    pub warnings: Vec<String>,
-}
-
-/// A join token and the managers that accept it.
-#[derive(Debug, Clone)]
-pub struct JoinToken {
-    /// The encoded token.
-    pub token: String,
-    /// The `host:port` of every manager.
-    pub managers: Vec<String>,
-}
-
 /// Converts a protobuf message to its domain type. Fails on values that this client does not know, as sent by
 /// a newer manager.
-pub(super) fn decode<W, D>(message: W) -> anyhow::Result<D>
-where
-    D: TryFrom<W>,
-    D::Error: std::fmt::Display,
-{
+pub(super) fn decode<W, D: TryFrom<W, Error: Display>>(message: W) -> anyhow::Result<D> {
     D::try_from(message).map_err(|error| decode_error(&error.to_string()))
+}
+
+/// Like [`decode`], for a repeated field.
+pub(super) fn decode_all<W, D: TryFrom<W, Error: Display>>(messages: Vec<W>) -> anyhow::Result<Vec<D>> {
+    messages.into_iter().map(decode).collect()
 }
 
 /// Like [`decode`], for a required field. `field` names the field in the error.
 pub(super) fn decode_required<W, D>(message: Option<W>, field: &str) -> anyhow::Result<D>
 where
-    D: TryFrom<W>,
-    D::Error: std::fmt::Display,
+    D: TryFrom<W, Error: Display>,
 {
     decode(message.ok_or_else(|| decode_error(&format!("{field} is missing")))?)
 }
 
 fn decode_error(reason: &str) -> anyhow::Error {
-    ExitError::with(
-        Exit::Failure,
-        format!("cannot decode the manager's response: {reason}; this client may be older than the cluster"),
+    anyhow::anyhow!(
+        "cannot decode the manager's response: {reason}; this client may be older than the cluster"
     )
 }
 
@@ -381,10 +321,7 @@ pub(super) fn node_row(row: wire::NodeRow) -> anyhow::Result<NodeRow> {
 }
 
 pub(super) fn service_row(row: wire::ServiceRow) -> anyhow::Result<ServiceRow> {
-    let platforms = row.platforms.into_iter().map(decode);
     Ok(ServiceRow {
-        image_digest: Some(row.image_digest).filter(|digest| !digest.is_empty()),
-        platforms: platforms.collect::<anyhow::Result<_>>()?,
         service: decode_required(row.service, "service")?,
         running: row.running_tasks,
         desired: row.desired_tasks,
@@ -407,11 +344,7 @@ pub(super) fn task_row(row: wire::TaskRow) -> anyhow::Result<TaskRow> {
         unacked_nodes: row.unheard_names,
         unknown_since: row.unknown_since_ms.map(Timestamp::from_ms),
         progress: row.progress,
-        host_ports: row
-            .host_ports
-            .into_iter()
-            .map(decode)
-            .collect::<anyhow::Result<_>>()?,
+        host_ports: decode_all(row.host_ports)?,
     })
 }
 
@@ -428,8 +361,4 @@ impl<I: ToString> From<Content<I>> for ContentRow {
             users: Vec::new(),
         }
     }
-}
-
-pub(super) fn write_result(id: String, index: u64, warnings: Vec<String>) -> WriteResult {
-    WriteResult { id, index, warnings }
 }

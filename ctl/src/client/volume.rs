@@ -6,8 +6,9 @@ use futures::{Stream, StreamExt as _};
 use shoal_proto::object::volume::Volume;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire::{self, restore_volume_up as up};
+pub use shoal_proto::wire::{BackupVolumeRequest, MoveVolumesRequest, RestoreVolumeStart};
 
-use super::types::{WriteResult, decode, write_result};
+use super::types::decode;
 use super::{ClusterClient, status_to_error};
 use crate::clock::request_id;
 
@@ -69,45 +70,6 @@ pub enum VolumeSizes {
     Skip,
 }
 
-/// Options for a volume backup.
-#[derive(Debug, Clone, Default)]
-pub struct VolumeBackupOptions {
-    /// The volume's name.
-    pub name: String,
-    /// The volume's node. May be empty if only one node has the volume.
-    pub node: String,
-    /// Allows the backup even though a running task may write to the volume.
-    pub live: bool,
-    /// A command to run in the volume's task before the backup. Empty for none.
-    pub before: String,
-    /// A command to run in the volume's task after the backup. Empty for none.
-    pub after: String,
-}
-
-/// Options for a volume restore.
-#[derive(Debug, Clone, Default)]
-pub struct VolumeRestoreOptions {
-    /// The volume's name.
-    pub name: String,
-    /// The volume's node. May be empty if only one node has the volume.
-    pub node: String,
-    /// Allows overwriting the volume's existing data.
-    pub replace: bool,
-}
-
-/// A request to move volumes, or to cancel their move.
-#[derive(Debug, Clone, Default)]
-pub struct VolumeMoveOptions {
-    /// The volume names.
-    pub names: Vec<String>,
-    /// The source node. It may be empty if only one node has each volume.
-    pub from: String,
-    /// The destination node, or `None` to cancel.
-    pub to: Option<String>,
-    /// Whether the source is deleted afterwards.
-    pub remove_source: bool,
-}
-
 /// A move that the cluster has recorded.
 #[derive(Debug, Clone)]
 pub struct StartedMove {
@@ -122,15 +84,8 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if the cluster rejects the request.
-    pub async fn move_volumes(&mut self, options: VolumeMoveOptions) -> anyhow::Result<StartedMove> {
-        let request = wire::MoveVolumesRequest {
-            request_id: request_id(),
-            names: options.names,
-            from: options.from,
-            cancel: options.to.is_none(),
-            to: options.to.unwrap_or_default(),
-            remove_source: options.remove_source,
-        };
+    pub async fn move_volumes(&mut self, mut request: MoveVolumesRequest) -> anyhow::Result<StartedMove> {
+        request.request_id = request_id();
         let response = self.call(request, async |c, r| c.move_volumes(r).await).await?;
         Ok(StartedMove {
             index: response.index,
@@ -162,10 +117,8 @@ impl ClusterClient {
             .into_iter()
             .filter_map(|row| Some((row.known?, row.hostname)));
         let moved = records.filter(|(volume, _)| started.volume_ids.contains(&volume.id));
-        moved
-            .map(|(volume, node)| Ok((decode(volume)?, node)))
-            .collect::<anyhow::Result<_>>()
-            .map(Some)
+        let moved = moved.map(|(volume, node)| Ok((decode(volume)?, node)));
+        moved.collect::<anyhow::Result<_>>().map(Some)
     }
 
     /// Lists the volumes on all nodes.
@@ -191,14 +144,13 @@ impl ClusterClient {
     ///
     /// # Errors
     /// Fails if the volume is in use or its node does not respond.
-    pub async fn remove_volume(&mut self, name: &str, node: &str) -> anyhow::Result<WriteResult> {
+    pub async fn remove_volume(&mut self, name: &str, node: &str) -> anyhow::Result<wire::Done> {
         let request = wire::RemoveVolumeRequest {
             request_id: request_id(),
             name: name.to_owned(),
             node: node.to_owned(),
         };
-        let response = self.call(request, async |c, r| c.remove_volume(r).await).await?;
-        Ok(write_result(name.to_owned(), response.index, response.warnings))
+        self.call(request, async |c, r| c.remove_volume(r).await).await
     }
 
     /// Streams an archive of a volume's files. The archive is complete only if it ends as
@@ -208,23 +160,13 @@ impl ClusterClient {
     /// Fails if the volume does not exist or is in use.
     pub async fn backup_volume(
         &mut self,
-        options: &VolumeBackupOptions,
+        request: BackupVolumeRequest,
     ) -> anyhow::Result<impl Stream<Item = anyhow::Result<Vec<u8>>> + use<>> {
         self.wait_for_leader().await?;
-        let request = wire::BackupVolumeRequest {
-            name: options.name.clone(),
-            node: options.node.clone(),
-            live: options.live,
-            before: options.before.clone(),
-            after: options.after.clone(),
-        };
+
         let chunks = self.control.backup_volume(request).await;
-        let chunks = chunks.map_err(|status| status_to_error(&status))?.into_inner();
-        Ok(chunks.map(|chunk| {
-            chunk
-                .map(|chunk| chunk.bytes)
-                .map_err(|status| status_to_error(&status))
-        }))
+        let chunks = chunks.map_err(status_to_error)?.into_inner();
+        Ok(chunks.map(|chunk| Ok(chunk.map_err(status_to_error)?.bytes)))
     }
 
     /// Restores a volume atomically from an archive, sent in chunks of at most 64 KiB.
@@ -234,28 +176,18 @@ impl ClusterClient {
     /// incomplete.
     pub async fn restore_volume(
         &mut self,
-        options: &VolumeRestoreOptions,
+        mut start: RestoreVolumeStart,
         chunks: impl Stream<Item = Vec<u8>> + Send + 'static,
-    ) -> anyhow::Result<WriteResult> {
+    ) -> anyhow::Result<wire::Done> {
         self.wait_for_leader().await?;
-        let start = wire::RestoreVolumeStart {
-            request_id: request_id(),
-            name: options.name.clone(),
-            node: options.node.clone(),
-            replace: options.replace,
-        };
+        start.request_id = request_id();
         let start = futures::stream::iter([up::Message::Start(start)]);
         let requests = start.chain(chunks.map(up::Message::Piece));
         let requests = requests.map(|message| wire::RestoreVolumeUp {
             message: Some(message),
         });
         let response = self.control.restore_volume(requests).await;
-        let response = response.map_err(|status| status_to_error(&status))?.into_inner();
-        Ok(write_result(
-            options.name.clone(),
-            response.index,
-            response.warnings,
-        ))
+        Ok(response.map_err(status_to_error)?.into_inner())
     }
 }
 

@@ -47,14 +47,10 @@ impl ChangeWatcher {
     }
 
     async fn open(&self, cluster: &mut ClusterClient) -> Option<Streaming<wire::WatchEvent>> {
-        let kinds = ["service", "task"].map(str::to_owned).to_vec();
         let request = wire::WatchRequest {
-            since: 0,
-            kinds,
+            kinds: ["service", "task"].map(str::to_owned).to_vec(),
             service_ids: self.services.clone(),
-            before: false,
-            oldest: false,
-            notices: false,
+            ..wire::WatchRequest::default()
         };
         cluster.call(request, async |c, r| c.watch(r).await).await.ok()
     }

@@ -12,7 +12,7 @@ use shoal_proto::object::secret::SECRET_BYTES_MAX;
 use shoal_proto::object::stack::ContentSpec;
 
 use super::{InspectArgs, NamesArgs, inspect_each, warn, write_each};
-use crate::client::{ContentKind, ContentReference, ContentRow, ContentUser};
+use crate::client::{ContentKind, ContentRow, ContentUser};
 use crate::content_template;
 use crate::exit::Exit;
 use crate::flags;
@@ -75,22 +75,16 @@ impl ContentCreateArgs {
                 .read_to_end(&mut bytes)
                 .context("cannot read standard input")?;
         } else {
-            let file =
-                std::fs::File::open(&self.file).with_context(|| format!("cannot read {}", self.file))?;
-            file.take(limit)
-                .read_to_end(&mut bytes)
+            std::fs::File::open(&self.file)
+                .and_then(|file| file.take(limit).read_to_end(&mut bytes))
                 .with_context(|| format!("cannot read {}", self.file))?;
         }
         if bytes.is_empty() {
             bail!("{} is empty: {} needs at least one byte", self.file, self.name);
         }
         if bytes.len() > bytes_max {
-            bail!(
-                "{} exceeds the size limit of {} KiB for {}",
-                self.file,
-                bytes_max / 1024,
-                self.name
-            );
+            let (file, name, kib) = (&self.file, &self.name, bytes_max / 1024);
+            bail!("{file} exceeds the size limit of {kib} KiB for {name}");
         }
         Ok(bytes)
     }
@@ -174,10 +168,7 @@ fn item(row: &ContentRow) -> ListItem {
 
 /// Returns the distinct services that currently use the secret or config.
 fn services(row: &ContentRow) -> impl Iterator<Item = &str> {
-    let current = row
-        .users
-        .iter()
-        .filter(|user| user.reference == ContentReference::Current);
+    let current = row.users.iter().filter(|user| user.is_current);
     let names: BTreeSet<&str> = current.map(|user| user.service.as_str()).collect();
     names.into_iter()
 }
@@ -185,10 +176,7 @@ fn services(row: &ContentRow) -> impl Iterator<Item = &str> {
 /// Formats the USED BY column. Adds the version for services that are not on the latest one.
 fn used_by(row: &ContentRow) -> String {
     let newest = row.versions.last().map(|version| version.number);
-    let current = row
-        .users
-        .iter()
-        .filter(|user| user.reference == ContentReference::Current);
+    let current = row.users.iter().filter(|user| user.is_current);
     let name = |user: &ContentUser| match Some(user.version) == newest {
         true => user.service.clone(),
         false => format!("{} (version {})", user.service, user.version),

@@ -170,7 +170,7 @@ async fn copy_output(
 ) -> anyhow::Result<Exit> {
     while let Some(responses) = responses.next().await {
         let written = match responses? {
-            ExecResponse::Started(..) => Ok(()),
+            ExecResponse::Started => Ok(()),
             ExecResponse::Stdout(bytes) => write(&mut out, &bytes).await,
             ExecResponse::Stderr(bytes) => write(&mut err, &bytes).await,
             ExecResponse::Exited(code) => return Ok(Exit::Command(code)),

@@ -5,9 +5,10 @@ use std::io::{BufRead as _, IsTerminal as _};
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
+use shoal_proto::time::Timestamp;
 
 use super::warn;
-use crate::client::RegistryCredential;
+use crate::client::{RegistryCredential, RegistryRow};
 use crate::exit::Exit;
 use crate::render::inspect;
 use crate::render::output::{ListItem, PrintArgs, print_list, write_stdout};
@@ -52,14 +53,8 @@ impl RegistryCommand {
         match self {
             Self::Login(args) => login(session, args).await,
             Self::Logout { registry } => {
-                warn(
-                    &session
-                        .cluster()
-                        .await?
-                        .logout_registry(&registry)
-                        .await?
-                        .warnings,
-                );
+                let mut cluster = session.cluster().await?;
+                warn(&cluster.logout_registry(&registry).await?.warnings);
                 write_stdout(&format!("{registry}\n"));
                 Ok(Exit::Success)
             }
@@ -86,24 +81,21 @@ async fn login(session: &Session, args: LoginArgs) -> anyhow::Result<Exit> {
         username: args.username,
         password,
     };
-    warn(
-        &session
-            .cluster()
-            .await?
-            .login_registry(credential)
-            .await?
-            .warnings,
-    );
+    let mut cluster = session.cluster().await?;
+    warn(&cluster.login_registry(credential).await?.warnings);
     write_stdout(&format!("{}\n", args.registry));
     Ok(Exit::Success)
 }
 
 async fn list(session: &Session, print: &PrintArgs) -> anyhow::Result<Exit> {
     let rows = session.cluster().await?.registries().await?;
-    let item = |r: &crate::client::RegistryRow| ListItem {
-        id: r.host.clone(),
-        cells: vec![r.host.clone(), r.username.clone(), time_ago(r.updated_at)],
-        data: json!({"Registry": r.host, "Username": r.username, "UpdatedAt": inspect::time(r.updated_at)}),
+    let item = |r: &RegistryRow| {
+        let updated_at = Timestamp::from_ms(r.updated_at_ms);
+        ListItem {
+            id: r.host.clone(),
+            cells: vec![r.host.clone(), r.username.clone(), time_ago(updated_at)],
+            data: json!({"Registry": r.host, "Username": r.username, "UpdatedAt": inspect::time(updated_at)}),
+        }
     };
     print_list(
         print,

@@ -133,16 +133,7 @@ fn header_values(data: &Value) -> Value {
 }
 
 fn heading(name: &str) -> String {
-    let mut out = String::new();
-    let mut was_lowercase = false;
-    for letter in name.chars() {
-        if letter.is_uppercase() && was_lowercase {
-            out.push(' ');
-        }
-        was_lowercase = letter.is_lowercase();
-        out.extend(letter.to_uppercase());
-    }
-    out
+    super::split_words(name).to_uppercase()
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use shoal_proto::spec::dependency::Dependency;
 
 use self::task_template as template;
 pub(crate) use self::task_template::{NANOS_PER_MS, generic_resources};
-use crate::client::{ContentReference, ContentRow, NetworkRow, NodeRow, ServiceDetail, StackRevisionDetail};
+use crate::client::{ContentRow, NetworkRow, NodeRow, ServiceDetail, StackRevisionDetail};
 use crate::content_template::TEMPLATE_DRIVER;
 use crate::render::legacy::{Output, with_old_keys};
 
@@ -297,11 +297,9 @@ pub fn node(row: &NodeRow) -> Value {
 }
 
 fn version(row: &ContentRow, version: &ContentVersion) -> Value {
-    let users = |holds| -> Vec<&str> {
-        let matching = row
-            .users
-            .iter()
-            .filter(|user| (user.version, user.reference) == (version.number, holds));
+    let users = |is_current: bool| -> Vec<&str> {
+        let users = row.users.iter().filter(|user| user.version == version.number);
+        let matching = users.filter(|user| user.is_current == is_current);
         matching.map(|user| user.service.as_str()).collect()
     };
     json!({
@@ -310,8 +308,8 @@ fn version(row: &ContentRow, version: &ContentVersion) -> Value {
         "Size": version.size_bytes,
         "CreatedAt": time(version.created_at),
         "Template": version.form.is_template(),
-        "UsedBy": users(ContentReference::Current),
-        "KeptFor": users(ContentReference::ForRollback),
+        "UsedBy": users(true),
+        "KeptFor": users(false),
     })
 }
 

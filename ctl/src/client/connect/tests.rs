@@ -200,7 +200,11 @@ impl Workstation {
 async fn renews_a_certificate_past_half_its_lifetime() {
     let workstation = Workstation::new(RenewalBehavior::Renews, 60 * DAY_MS, 30 * DAY_MS as i64).await;
     let (before, files) = (workstation.certificate(), workstation.files());
-    workstation.target.connect(None).await.unwrap();
+    workstation
+        .target
+        .connect(None, super::ConnectMode::Full)
+        .await
+        .unwrap();
     let after = workstation.certificate();
     assert!(after.not_after() > before.not_after());
     assert_eq!(
@@ -213,7 +217,11 @@ async fn renews_a_certificate_past_half_its_lifetime() {
     let managers = workstation.folder.membership(None).unwrap().unwrap().managers;
     assert!(managers.contains(&"10.0.0.2:4600".to_owned()), "{managers:?}");
     // The new certificate is valid and is not renewed again.
-    workstation.target.connect(None).await.unwrap();
+    workstation
+        .target
+        .connect(None, super::ConnectMode::Full)
+        .await
+        .unwrap();
     assert_eq!(workstation.renewals.load(Ordering::Relaxed), 1);
 }
 
@@ -221,7 +229,11 @@ async fn renews_a_certificate_past_half_its_lifetime() {
 async fn does_not_renew_a_recent_certificate() {
     let workstation = Workstation::new(RenewalBehavior::Renews, DAY_MS, 80 * DAY_MS as i64).await;
     let before = workstation.certificate();
-    workstation.target.connect(None).await.unwrap();
+    workstation
+        .target
+        .connect(None, super::ConnectMode::Full)
+        .await
+        .unwrap();
     assert_eq!(workstation.certificate(), before);
     assert_eq!(workstation.renewals.load(Ordering::Relaxed), 0);
 }
@@ -231,7 +243,11 @@ async fn connects_when_renewal_fails_or_hangs() {
     for behavior in [RenewalBehavior::Refuses, RenewalBehavior::Hangs] {
         let workstation = Workstation::new(behavior, 60 * DAY_MS, 30 * DAY_MS as i64).await;
         let before = workstation.certificate();
-        workstation.target.connect(None).await.unwrap();
+        workstation
+            .target
+            .connect(None, super::ConnectMode::Full)
+            .await
+            .unwrap();
         assert_eq!(workstation.certificate(), before);
         assert_eq!(workstation.renewals.load(Ordering::Relaxed), 1);
     }
@@ -240,7 +256,7 @@ async fn connects_when_renewal_fails_or_hangs() {
 #[tokio::test]
 async fn expired_certificate_error_has_age_and_remedy() {
     let workstation = Workstation::new(RenewalBehavior::Renews, 90 * DAY_MS, -3 * DAY_MS as i64).await;
-    let Err(error) = workstation.target.connect(None).await else {
+    let Err(error) = workstation.target.connect(None, super::ConnectMode::Full).await else {
         panic!("connected with an expired certificate");
     };
     let text = error.to_string();

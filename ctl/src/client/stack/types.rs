@@ -8,10 +8,11 @@ use shoal_proto::object::stack::{Stack, StackRevision};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
-use crate::client::types::{decode, decode_required};
+use crate::client::SpecNames;
+use crate::client::types::{decode, decode_all, decode_required};
 
 /// The result or dry-run plan of a stack deploy, rollback or restart.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct DeployResult {
     /// The stack ID.
     pub id: String,
@@ -34,10 +35,7 @@ impl DeployResult {
         Self {
             id: stack.id.to_string(),
             revision,
-            index: 0,
-            changes: Vec::new(),
-            warnings: Vec::new(),
-            names: SpecNames::default(),
+            ..Self::default()
         }
     }
 }
@@ -83,28 +81,6 @@ impl StackChange {
     }
 }
 
-/// The result of pulling one image on one node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PullResult {
-    /// The node's name.
-    pub node: String,
-    /// The image reference.
-    pub image: String,
-    /// The error message, or empty on success.
-    pub error: String,
-    /// The total number of results in the stream.
-    pub total: u64,
-}
-
-/// Maps the IDs inside service specs to values for display.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SpecNames {
-    /// Network names by ID.
-    pub networks: BTreeMap<String, String>,
-    /// Secret and config version numbers by ID.
-    pub versions: BTreeMap<String, u64>,
-}
-
 /// A stack revision with its service specs.
 #[derive(Debug, Clone)]
 pub struct StackRevisionDetail {
@@ -124,28 +100,15 @@ pub struct StackRevisionDetail {
     pub latest: u64,
 }
 
-impl SpecNames {
-    fn from_wire(names: Option<wire::SpecNames>) -> Self {
-        let names = names.unwrap_or_default();
-        Self {
-            networks: names.networks,
-            versions: names.versions,
-        }
-    }
-}
-
 pub(super) fn decode_deploy_result(response: wire::StackDeployed) -> anyhow::Result<DeployResult> {
+    let changes = response.changes.into_iter().map(change);
     Ok(DeployResult {
         id: response.id,
         revision: response.revision,
         index: response.index,
-        changes: response
-            .changes
-            .into_iter()
-            .map(change)
-            .collect::<anyhow::Result<_>>()?,
+        changes: changes.collect::<anyhow::Result<_>>()?,
         warnings: response.warnings,
-        names: SpecNames::from_wire(response.names),
+        names: response.names.unwrap_or_default(),
     })
 }
 
@@ -153,10 +116,8 @@ fn change(change: wire::StackChange) -> anyhow::Result<StackChange> {
     let drifted_at = Timestamp::from_ms(change.drifted_at_ms);
     let cause = change.drifted_by.map(decode).transpose()?;
     let by_name = |setting: wire::SettingDrift| {
-        (
-            setting.setting,
-            (setting.writer, Timestamp::from_ms(setting.changed_at_ms)),
-        )
+        let changed_at = Timestamp::from_ms(setting.changed_at_ms);
+        (setting.setting, (setting.writer, changed_at))
     };
     Ok(StackChange {
         kind: change.kind,
@@ -180,13 +141,9 @@ pub(super) fn revision_detail(response: wire::StackRevisionDetail) -> anyhow::Re
         name: response.name,
         id: response.id,
         revision: decode_required(response.revision, "revision")?,
-        services: response
-            .services
-            .into_iter()
-            .map(decode)
-            .collect::<anyhow::Result<_>>()?,
+        services: decode_all(response.services)?,
         pruned_services: response.lost,
-        names: SpecNames::from_wire(response.names),
+        names: response.names.unwrap_or_default(),
         latest: response.newest,
     })
 }

@@ -3,6 +3,7 @@
 use clap::Args;
 use serde_json::json;
 use shoal_proto::object::health::Problem;
+use shoal_proto::time::Timestamp;
 
 use super::spare;
 use crate::client::{ClusterStatus, ManagerRow, PausedRestore};
@@ -29,14 +30,7 @@ pub(super) async fn run(session: &Session, args: ClusterStatusArgs) -> anyhow::R
     if args.output.format == Format::Json {
         write_stdout(&format!("{}\n", to_json(&status)));
     } else {
-        write_stdout(
-            &[
-                health_report(&status),
-                summary(&status),
-                managers(&status.managers),
-            ]
-            .concat(),
-        );
+        write_stdout(&(health_report(&status) + &summary(&status) + &managers(&status.managers)));
         write_stdout(&status.paused.as_ref().map(pause_report).unwrap_or_default());
         warn(&status.warnings);
     }
@@ -127,26 +121,24 @@ fn pause_report(paused: &PausedRestore) -> String {
         "\n\
          Scheduling is paused after the restore of a backup from {}. Run `shoal cluster resume` to resume \
          it.\n",
-        inspect::time(paused.backup_at)
+        inspect::time(Timestamp::from_ms(paused.backup_at_ms))
     );
     if paused.differences.is_empty() {
         return heading;
     }
     let mut table = Table::new(&["NODE", "DIFFERENCE FROM THE BACKUP"]);
-    for (node, description) in &paused.differences {
-        table.row(vec![node.clone(), description.clone()]);
+    for one in &paused.differences {
+        table.row(vec![one.node.clone(), one.description.clone()]);
     }
     format!("{heading}\n{}", table.render())
 }
 
 fn pause_json(paused: &PausedRestore) -> serde_json::Value {
-    let differences = paused
-        .differences
-        .iter()
-        .map(|(node, text)| json!({"Node": node, "Description": text}));
+    let differences = paused.differences.iter();
+    let differences = differences.map(|one| json!({"Node": one.node, "Description": one.description}));
     json!({
-        "BackupAt": inspect::time(paused.backup_at),
-        "RestoredAt": inspect::time(paused.restored_at),
+        "BackupAt": inspect::time(Timestamp::from_ms(paused.backup_at_ms)),
+        "RestoredAt": inspect::time(Timestamp::from_ms(paused.restored_at_ms)),
         "Differences": differences.collect::<Vec<_>>(),
     })
 }

@@ -71,7 +71,7 @@ pub(super) async fn run(session: &Session, args: StackPullArgs) -> anyhow::Resul
     while let Some(result) = pulled.next().await {
         let result = result?;
         (done, total) = (done + 1, result.total);
-        let label = format!("[{done}/{total}] {} {}", result.node, result.image);
+        let label = format!("[{done}/{total}] {} {}", result.node_name, result.image);
         if result.error.is_empty() {
             write_stdout(&format!("{label}\n"));
         } else {

@@ -14,7 +14,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use shoal_proto::backup::{BackupVerifier, TrailerError};
 use shoal_proto::limits::CHUNK_BYTES_MAX;
 
-use crate::client::volume::{VolumeBackupOptions, VolumeRestoreOptions};
+use crate::client::volume::{BackupVolumeRequest, RestoreVolumeStart};
 use crate::command::output_file::OutputFile;
 use crate::command::warn;
 use crate::exit::{Exit, ExitError};
@@ -64,14 +64,14 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
     let output = OutputFile::create(&args.output)?;
     let is_file = output.is_file();
     let mut cluster = session.cluster().await?;
-    let request = VolumeBackupOptions {
+    let request = BackupVolumeRequest {
         live: args.live || !args.before.is_empty(),
-        name: args.volume,
+        name: args.volume.clone(),
         node: args.node,
         before: args.before,
         after: args.after,
     };
-    let chunks = cluster.backup_volume(&request).await?;
+    let chunks = cluster.backup_volume(request).await?;
     let bytes = tokio::select! {
         bytes = write_verified(chunks, output) => bytes?,
         _ = tokio::signal::ctrl_c() => {
@@ -81,11 +81,8 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
     if is_file {
         write_stdout(&format!("{}\n", args.output.display()));
     }
-    anstream::eprintln!(
-        "backed up volume {}: {}, checksum verified",
-        request.name,
-        format_bytes(bytes)
-    );
+    let size = format_bytes(bytes);
+    anstream::eprintln!("backed up volume {}: {size}, checksum verified", args.volume);
     Ok(Exit::Success)
 }
 
@@ -127,22 +124,23 @@ pub(super) async fn restore(session: &Session, args: RestoreArgs) -> anyhow::Res
     let length = file.stream_position().with_context(read_error)?;
     file.rewind().with_context(read_error)?;
     let mut cluster = session.cluster().await?;
-    let request = VolumeRestoreOptions {
-        name: args.volume,
+    let request = RestoreVolumeStart {
+        name: args.volume.clone(),
         node: args.node,
         replace: args.replace,
+        ..RestoreVolumeStart::default()
     };
     let progress = progress();
-    let upload = cluster.restore_volume(&request, chunks(file, progress.clone()));
+    let upload = cluster.restore_volume(request, chunks(file, progress.clone()));
     let done = tokio::select! {
         done = upload => done?,
         _ = tokio::signal::ctrl_c() => {
-            let message = interrupted_message(&request.name, progress.position() < length);
+            let message = interrupted_message(&args.volume, progress.position() < length);
             return Err(ExitError::with(Exit::Interrupted, message));
         }
     };
     warn(&done.warnings);
-    write_stdout(&format!("{}\n", request.name));
+    write_stdout(&format!("{}\n", args.volume));
     Ok(Exit::Success)
 }
 
@@ -174,13 +172,10 @@ fn check(file: &mut File) -> std::io::Result<Result<(), TrailerError>> {
 fn chunks(file: File, progress: ProgressBar) -> impl Stream<Item = Vec<u8>> + Send + 'static {
     futures::stream::unfold((file, progress), async |(mut file, progress)| {
         let mut chunk = vec![0; CHUNK_BYTES_MAX];
-        let bytes = match file.read(&mut chunk) {
-            Ok(bytes) => bytes,
-            Err(error) => {
-                warn(&[format!("failed to read the whole backup file: {error}")]);
-                0
-            }
-        };
+        let bytes = file.read(&mut chunk).unwrap_or_else(|error| {
+            warn(&[format!("failed to read the whole backup file: {error}")]);
+            0
+        });
         chunk.truncate(bytes);
         progress.inc(bytes as u64);
         (bytes > 0).then_some((chunk, (file, progress)))

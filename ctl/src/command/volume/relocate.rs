@@ -7,7 +7,7 @@ use clap::Args;
 use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
 
 use crate::client::ClusterClient;
-use crate::client::volume::{StartedMove, VolumeMoveOptions};
+use crate::client::volume::{MoveVolumesRequest, StartedMove};
 use crate::command::timeout;
 use crate::exit::{Exit, ExitError};
 use crate::session::Session;
@@ -51,20 +51,19 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<Exi
     let wait = args.wait;
     wait.run(async {
         let mut cluster = session.cluster().await?;
-        let request = VolumeMoveOptions {
+        let request = MoveVolumesRequest {
             names: args.volumes.clone(),
             from: args.from.unwrap_or_default(),
-            to: args.to,
+            to: args.to.unwrap_or_default(),
+            cancel: args.cancel,
             remove_source: args.remove_source,
+            ..MoveVolumesRequest::default()
         };
         let started = cluster.move_volumes(request).await?;
         wait.print_accepted(&format!("{}\n", args.volumes.join("\n")));
         if !args.cancel && !wait.detach {
-            timeout::with_timeout(
-                wait.explicit_timeout_ms(),
-                wait_for_move(&mut cluster, &started, wait),
-            )
-            .await?;
+            let moved = wait_for_move(&mut cluster, &started, wait);
+            timeout::with_timeout(wait.explicit_timeout_ms(), moved).await?;
         }
         wait::services(&mut cluster, started.services, Goal::Settled, wait).await
     })

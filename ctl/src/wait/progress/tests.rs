@@ -46,8 +46,7 @@ fn service(replicas: u64, rollout: Option<(RolloutDirection, RolloutState)>) -> 
         desired: replicas,
         completed: 0,
         image: String::new(),
-        image_digest: None,
-        platforms: Vec::new(),
+
         stack: String::new(),
         ipv6_addresses: Default::default(),
         status: Default::default(),
