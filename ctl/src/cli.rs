@@ -4,11 +4,17 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::client::{ContentKind, Freshness};
+use crate::command::cluster::ClusterCommand;
+use crate::command::content::ContentCommand;
+use crate::command::network::NetworkCommand;
+use crate::command::node::NodeCommand;
+use crate::command::service::ServiceCommand;
+use crate::command::stack::StackCommand;
+use crate::command::volume::VolumeCommand;
 use crate::command::{
-    cluster, completion, content, context, events, exec, network, node, rebalance, registry, run, service,
-    simulate, stack, top, version, volume, why,
+    completion, context, events, exec, rebalance, registry, run, simulate, top, version, why,
 };
-use crate::exit::{Exit, ExitError};
+use crate::exit::{Exit, usage_error};
 use crate::session::Session;
 
 /// Shoal: a cluster scheduler for Docker Engines
@@ -40,16 +46,16 @@ pub struct Cli {
 pub enum TopLevelCommand {
     /// Manage the cluster: status, join tokens, upgrades, backups
     #[command(subcommand)]
-    Cluster(cluster::ClusterCommand),
+    Cluster(ClusterCommand),
     /// Manage nodes
     #[command(subcommand)]
-    Node(node::NodeCommand),
+    Node(NodeCommand),
     /// Manage services
     #[command(subcommand)]
-    Service(service::ServiceCommand),
+    Service(ServiceCommand),
     /// Manage stacks of services from Compose files
     #[command(subcommand)]
-    Stack(stack::StackCommand),
+    Stack(StackCommand),
     /// Run a command in a task's container, on any node
     #[command(after_help = exec::HELP)]
     Exec(exec::ExecArgs),
@@ -73,16 +79,16 @@ pub enum TopLevelCommand {
     Rebalance(rebalance::RebalanceArgs),
     /// Manage networks
     #[command(subcommand)]
-    Network(network::NetworkCommand),
+    Network(NetworkCommand),
     /// Manage secrets
     #[command(subcommand)]
-    Secret(content::ContentCommand),
+    Secret(ContentCommand),
     /// Manage configs
     #[command(subcommand)]
-    Config(content::ContentCommand),
+    Config(ContentCommand),
     /// Manage the volumes on the nodes
     #[command(subcommand)]
-    Volume(volume::VolumeCommand),
+    Volume(VolumeCommand),
     /// Manage the registry credentials stored in the cluster
     #[command(subcommand)]
     Registry(registry::RegistryCommand),
@@ -133,7 +139,7 @@ impl Cli {
         if self.stale && !self.noun.is_read_only() {
             let message = "--stale only applies to read-only commands: status, ls, ps, inspect, services, history, \
                  why, version";
-            return Err(ExitError::with(Exit::Usage, message));
+            return Err(usage_error(message));
         }
         let freshness = if self.stale {
             Freshness::Stale
@@ -176,55 +182,21 @@ impl TopLevelCommand {
     /// Returns whether the command only reads replicated state, so that any manager can serve it with
     /// `--stale`.
     const fn is_read_only(&self) -> bool {
-        match self {
-            Self::Cluster(command) => matches!(command, cluster::ClusterCommand::Status(_)),
-            Self::Node(command) => matches!(
-                command,
-                node::NodeCommand::Ls(_) | node::NodeCommand::Inspect { .. } | node::NodeCommand::Ps(_)
-            ),
-            Self::Service(command) => matches!(
-                command,
-                service::ServiceCommand::Ls(_)
-                    | service::ServiceCommand::Ps(_)
-                    | service::ServiceCommand::Inspect { .. }
-                    | service::ServiceCommand::History { .. }
-            ),
-            Self::Stack(command) => matches!(
-                command,
-                stack::StackCommand::Ls(_)
-                    | stack::StackCommand::Ps(_)
-                    | stack::StackCommand::Services(_)
-                    | stack::StackCommand::History(_)
-                    | stack::StackCommand::Inspect(_)
-            ),
-            Self::Network(command) => {
-                matches!(
-                    command,
-                    network::NetworkCommand::Ls(_) | network::NetworkCommand::Inspect { .. }
-                )
-            }
-            Self::Secret(command) | Self::Config(command) => {
-                matches!(
-                    command,
-                    content::ContentCommand::Ls(_) | content::ContentCommand::Inspect { .. }
-                )
-            }
-            Self::Volume(command) => matches!(
-                command,
-                volume::VolumeCommand::Ls(_) | volume::VolumeCommand::Inspect(_)
-            ),
-            Self::Why(_) | Self::Version(_) => true,
-            Self::Exec(_)
-            | Self::Top(_)
-            | Self::Run(_)
-            | Self::Registry(_)
-            | Self::Context(_)
-            | Self::Simulate(_)
-            | Self::Rebalance(_)
-            | Self::Events(_)
-            | Self::Completion(_)
-            | Self::Complete(_) => false,
-        }
+        matches!(
+            self,
+            Self::Cluster(ClusterCommand::Status(_))
+                | Self::Node(NodeCommand::Ls(_) | NodeCommand::Inspect { .. } | NodeCommand::Ps(_))
+                | Self::Service(ServiceCommand::Ls(_) | ServiceCommand::Inspect { .. })
+                | Self::Service(ServiceCommand::Ps(_) | ServiceCommand::History(_))
+                | Self::Stack(StackCommand::Ls(_) | StackCommand::Inspect(_) | StackCommand::Ps(_))
+                | Self::Stack(StackCommand::Services(_) | StackCommand::History(_))
+                | Self::Network(NetworkCommand::Ls(_) | NetworkCommand::Inspect(_))
+                | Self::Secret(ContentCommand::Ls(_) | ContentCommand::Inspect(_))
+                | Self::Config(ContentCommand::Ls(_) | ContentCommand::Inspect(_))
+                | Self::Volume(VolumeCommand::Ls(_) | VolumeCommand::Inspect(_))
+                | Self::Why(_)
+                | Self::Version(_)
+        )
     }
 }
 

@@ -54,7 +54,7 @@ pub use shoal_proto::wire::{
 };
 
 pub use stack::types::{DeployResult, StackChange, StackRevisionDetail};
-pub use stack::{ApplyMode, DeployOptions, StackRunState};
+pub use stack::{DeployOptions, StackRunState};
 use tonic::metadata::MetadataMap;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
@@ -186,10 +186,7 @@ impl ClusterClient {
             let cluster_level = u32::try_from(self.brief_status().await?.level).unwrap_or(u32::MAX);
             if let Some(field) = wire::schema::newer_field(&request, cluster_level) {
                 let feature = format!("the setting {}", field.path);
-                return Err(ExitError::with(
-                    Exit::Failure,
-                    level::upgrade_needed(&feature, field.level),
-                ));
+                anyhow::bail!(level::upgrade_needed(&feature, field.level));
             }
         }
         self.call_with_retries(request, method).await

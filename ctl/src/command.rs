@@ -38,7 +38,7 @@ use serde_json::Value;
 use crate::client::{ClusterClient, Done};
 use crate::exit::{Exit, ExitError};
 use crate::render::format::{InspectFormat, parse_inspect_format};
-use crate::render::output::write_stdout;
+use crate::render::output::{print_line, write_stdout};
 use crate::render::{escape, inspect, pretty};
 use crate::session::Session;
 
@@ -149,7 +149,7 @@ where
     let mut cluster = session.cluster().await?;
     for_each(names, async |name| {
         warn(&write(&mut cluster, name).await?.warnings);
-        write_stdout(&format!("{name}\n"));
+        print_line(name);
         Ok(())
     })
     .await

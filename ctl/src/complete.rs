@@ -203,12 +203,8 @@ fn context_names(contexts: Option<&ContextStore>) -> Vec<ObjectName> {
             name,
         }
     };
-    contexts
-        .names()
-        .unwrap_or_default()
-        .into_iter()
-        .map(name)
-        .collect()
+    let names = contexts.names().unwrap_or_default();
+    names.into_iter().map(name).collect()
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, IsTerminal as _, Write as _};
 
 use clap::Args;
 
-use crate::exit::{Exit, ExitError};
+use crate::exit::{Exit, ExitError, usage_error};
 
 /// The option that skips the confirmation prompt.
 #[derive(Debug, Clone, Copy, Args)]
@@ -25,7 +25,7 @@ impl ConfirmArgs {
         }
         if !std::io::stdin().is_terminal() {
             let message = format!("{description}: no terminal to confirm on; pass --force");
-            return Err(ExitError::with(Exit::Usage, message));
+            return Err(usage_error(message));
         }
         anstream::eprint!("{description}. Continue? [y/N] ");
         std::io::stderr().flush()?;
@@ -50,7 +50,7 @@ async fn read_confirmation(mut input: impl BufRead + Send + 'static) -> anyhow::
     if ["y", "yes"].contains(&line.trim().to_lowercase().as_str()) {
         return Ok(());
     }
-    Err(ExitError::with(Exit::Failure, "cancelled; no changes made"))
+    anyhow::bail!("cancelled; no changes made")
 }
 
 #[cfg(unix)]

@@ -59,7 +59,8 @@ impl From<Exit> for ExitCode {
 }
 
 /// An error with a specific exit code. All other errors exit with [`Exit::Failure`].
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct ExitError {
     /// Status to exit with.
     pub exit: Exit,
@@ -70,21 +71,15 @@ pub struct ExitError {
 impl ExitError {
     /// Creates an `anyhow` error that exits with `exit`.
     pub fn with(exit: Exit, message: impl Into<String>) -> anyhow::Error {
-        Self {
-            exit,
-            message: message.into(),
-        }
-        .into()
+        let message = message.into();
+        Self { exit, message }.into()
     }
 }
 
-impl fmt::Display for ExitError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
+/// Creates an error that exits with [`Exit::Usage`]. If `message` is an error, its causes are included.
+pub(crate) fn usage_error(message: impl fmt::Display) -> anyhow::Error {
+    ExitError::with(Exit::Usage, format!("{message:#}"))
 }
-
-impl std::error::Error for ExitError {}
 
 /// Returns the generic Ctrl-C error, for commands that have no more specific message.
 #[must_use]

@@ -1,6 +1,10 @@
 //! Local terminal handling for interactive remote commands: raw mode, window size and signals.
 
+use std::io::stdin;
+
+use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use shoal_proto::spec::command::TerminalSize;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Fallback when the terminal size is unavailable.
 const DEFAULT_SIZE: TerminalSize = TerminalSize {
@@ -16,84 +20,50 @@ pub(crate) fn size() -> TerminalSize {
     size.map_or(DEFAULT_SIZE, |(rows, columns)| TerminalSize { rows, columns })
 }
 
-pub(crate) use system::{RawModeGuard, TerminalSignals};
+/// Keeps the terminal in raw mode, so that every key is forwarded. Restores the previous settings on
+/// drop.
+pub(crate) struct RawModeGuard(Termios);
 
-#[cfg(unix)]
-mod system {
-    use std::io::stdin;
-
-    use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
-    use tokio::signal::unix::{Signal, SignalKind, signal};
-
-    /// Keeps the terminal in raw mode, so that every key is forwarded. Restores the previous settings on
-    /// drop.
-    pub(crate) struct RawModeGuard(Termios);
-
-    impl RawModeGuard {
-        /// Puts the terminal on standard input into raw mode.
-        pub(crate) fn enable() -> std::io::Result<Self> {
-            let before = tcgetattr(stdin())?;
-            let mut raw = before.clone();
-            raw.make_raw();
-            tcsetattr(stdin(), OptionalActions::Now, &raw)?;
-            Ok(Self(before))
-        }
-    }
-
-    impl Drop for RawModeGuard {
-        fn drop(&mut self) {
-            // Ignore errors, since the terminal may already be closed.
-            tcsetattr(stdin(), OptionalActions::Now, &self.0).ok();
-        }
-    }
-
-    /// Listener for SIGWINCH, SIGHUP and SIGTERM.
-    pub(crate) struct TerminalSignals {
-        resize: Signal,
-        hang_up: Signal,
-        terminate: Signal,
-    }
-
-    impl TerminalSignals {
-        pub(crate) fn listen() -> std::io::Result<Self> {
-            Ok(Self {
-                resize: signal(SignalKind::window_change())?,
-                hang_up: signal(SignalKind::hangup())?,
-                terminate: signal(SignalKind::terminate())?,
-            })
-        }
-
-        /// Waits for a window resize. Returns `None` on SIGHUP or SIGTERM.
-        pub(crate) async fn next(&mut self) -> Option<()> {
-            tokio::select! {
-                _ = self.resize.recv() => Some(()),
-                _ = self.hang_up.recv() => None,
-                _ = self.terminate.recv() => None,
-            }
-        }
+impl RawModeGuard {
+    /// Puts the terminal on standard input into raw mode.
+    pub(crate) fn enable() -> std::io::Result<Self> {
+        let before = tcgetattr(stdin())?;
+        let mut raw = before.clone();
+        raw.make_raw();
+        tcsetattr(stdin(), OptionalActions::Now, &raw)?;
+        Ok(Self(before))
     }
 }
 
-#[cfg(not(unix))]
-mod system {
-    pub(crate) struct RawModeGuard;
+impl Drop for RawModeGuard {
+    fn drop(&mut self) {
+        // Ignore errors, since the terminal may already be closed.
+        tcsetattr(stdin(), OptionalActions::Now, &self.0).ok();
+    }
+}
 
-    impl RawModeGuard {
-        pub(crate) fn enable() -> std::io::Result<Self> {
-            let words = "terminals are not supported on this platform: omit -t";
-            Err(std::io::Error::new(std::io::ErrorKind::Unsupported, words))
-        }
+/// Listener for SIGWINCH, SIGHUP and SIGTERM.
+pub(crate) struct TerminalSignals {
+    resize: Signal,
+    hang_up: Signal,
+    terminate: Signal,
+}
+
+impl TerminalSignals {
+    pub(crate) fn listen() -> std::io::Result<Self> {
+        Ok(Self {
+            resize: signal(SignalKind::window_change())?,
+            hang_up: signal(SignalKind::hangup())?,
+            terminate: signal(SignalKind::terminate())?,
+        })
     }
 
-    pub(crate) struct TerminalSignals;
-
-    impl TerminalSignals {
-        pub(crate) fn listen() -> std::io::Result<Self> {
-            Ok(Self)
-        }
-
-        pub(crate) async fn next(&mut self) -> Option<()> {
-            std::future::pending().await
+    /// Waits for a window resize. Returns `None` on SIGHUP or SIGTERM.
+    pub(crate) async fn next(&mut self) -> Option<()> {
+        tokio::select! {
+            _ = self.resize.recv() => Some(()),
+            _ = self.hang_up.recv() => None,
+            _ = self.terminate.recv() => None,
         }
     }
 }

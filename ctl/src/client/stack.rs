@@ -12,24 +12,15 @@ use super::types::{StackRow, decode, decode_required};
 use super::{ClusterClient, RegistryCredential};
 use crate::clock::request_id;
 
-/// Whether a stack change is applied or only planned.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ApplyMode {
-    /// Applies the change.
-    Apply,
-    /// Returns a detailed plan without changing the cluster.
-    DryRun,
-}
-
 /// Options for a stack deploy.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct DeployOptions {
     /// Whether to remove services that are not in the spec.
     pub prune: bool,
     /// Credentials for the registries of the stack's images.
     pub credentials: Vec<RegistryCredential>,
-    /// Whether to apply the deploy or only plan it.
-    pub mode: ApplyMode,
+    /// Whether to return a detailed plan without changing the cluster.
+    pub dry_run: bool,
     /// Precondition: the stack's latest revision must have this number. Zero requires that it has no revision
     /// yet.
     pub if_revision: Option<u64>,
@@ -61,7 +52,7 @@ impl ClusterClient {
             spec: Some(spec.into()),
             prune: options.prune,
             credentials: options.credentials.into_iter().map(Into::into).collect(),
-            dry_run: options.mode == ApplyMode::DryRun,
+            dry_run: options.dry_run,
             if_revision: options.if_revision,
             external_volumes: options.external_volumes,
         };
@@ -76,14 +67,14 @@ impl ClusterClient {
         &mut self,
         name_or_id: &str,
         options: RollbackOptions,
-        mode: ApplyMode,
+        dry_run: bool,
     ) -> anyhow::Result<DeployResult> {
         let request = wire::RollbackStackRequest {
             request_id: request_id(),
             r#ref: name_or_id.to_owned(),
             to_revision: options.to_revision,
             settings: options.settings,
-            dry_run: mode == ApplyMode::DryRun,
+            dry_run,
         };
         decode_deploy_result(self.call(request, async |c, r| c.rollback_stack(r).await).await?)
     }

@@ -10,7 +10,7 @@ use shoal_proto::object::update::RolloutDirection;
 
 use super::stack::outcome;
 use crate::client::DeployResult;
-use crate::exit::{Exit, ExitError};
+use crate::exit::Exit;
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 
@@ -65,10 +65,7 @@ pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Res
         let mut cluster = session.cluster().await?;
         let stack = cluster.stack(&args.stack).await?;
         let Some(revision) = latest_deploy(&stack) else {
-            return Err(ExitError::with(
-                Exit::Failure,
-                format!("stack {} has no deploy to wait for", stack.name),
-            ));
+            anyhow::bail!("stack {} has no deploy to wait for", stack.name);
         };
         let state = revision.outcome.as_ref().map(|outcome| outcome.state);
         let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;

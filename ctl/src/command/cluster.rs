@@ -14,8 +14,8 @@ use super::timeout::WithTimeout;
 use super::{InspectFormatArgs, version};
 use crate::client::TokenKind;
 use crate::confirm::ConfirmArgs;
-use crate::exit::{Exit, ExitError};
-use crate::render::output::write_stdout;
+use crate::exit::{Exit, usage_error};
+use crate::render::output::{print_line, write_stdout};
 use crate::session::Session;
 use crate::values::{format_duration, parse_duration_ms};
 
@@ -164,28 +164,22 @@ async fn join_token(session: &Session, args: JoinTokenArgs) -> anyhow::Result<Ex
     let kind = args.kind()?;
     let token = session.cluster().await?.join_token(role, kind).await?;
     if args.quiet {
-        write_stdout(&format!("{}\n", token.token));
+        print_line(&token.token);
         return Ok(Exit::Success);
     }
     let manager = token.managers.first().map_or("ADDR", String::as_str);
-    let join_command = match args.role {
-        TokenRole::Worker => format!("shoal-agent join {manager} --token {}", token.token),
-        TokenRole::Manager => format!("shoal-manager join {manager} --token {}", token.token),
-        TokenRole::Operator => format!(
-            "shoal context create NAME --manager {manager} --token {}",
-            token.token
-        ),
+    let (machine, command) = match args.role {
+        TokenRole::Worker => ("host", "shoal-agent join"),
+        TokenRole::Manager => ("host", "shoal-manager join"),
+        TokenRole::Operator => ("workstation", "shoal context create NAME --manager"),
     };
+    let join_command = format!("{command} {manager} --token {}", token.token);
     if args.rotate {
         write_stdout(&format!(
             "The {role} token was rotated; the old token is no longer valid.\n\n"
         ));
     }
-    let machine = if matches!(args.role, TokenRole::Operator) {
-        "workstation"
-    } else {
-        "host"
-    };
+
     let limit = match kind {
         TokenKind::OneUse { lifetime_ms } => {
             format!(" (single use, valid for {})", format_duration(lifetime_ms))
@@ -213,7 +207,7 @@ impl JoinTokenArgs {
                 "invalid --valid {}: the lifetime of a one-use token must be between 1s and 720h",
                 self.valid
             );
-            return Err(ExitError::with(Exit::Usage, message));
+            return Err(usage_error(message));
         }
         Ok(TokenKind::OneUse { lifetime_ms })
     }

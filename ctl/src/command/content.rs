@@ -17,7 +17,7 @@ use crate::content_template;
 use crate::exit::Exit;
 use crate::flags;
 use crate::render::inspect;
-use crate::render::output::{ListArgs, ListItem, print_list, write_stdout};
+use crate::render::output::{ListArgs, ListItem, print_line, print_list};
 use crate::render::table::{natural_cmp, time_ago};
 use crate::session::Session;
 
@@ -131,7 +131,7 @@ async fn create(session: &Session, kind: ContentKind, args: &ContentCreateArgs) 
     };
     let created = cluster.create_content(kind, &spec).await?;
     warn(&created.warnings);
-    write_stdout(&format!("{}\n", created.id));
+    print_line(&created.id);
     Ok(Exit::Success)
 }
 
@@ -139,8 +139,7 @@ async fn list(session: &Session, kind: ContentKind, args: ListArgs) -> anyhow::R
     let mut rows = session.cluster().await?.contents(kind, args.filters).await?;
     rows.sort_by(|a, b| natural_cmp(&a.name, &b.name));
     let headers = ["ID", "NAME", "VERSIONS", "USED BY", "CREATED", "UPDATED"];
-    print_list(&args.print, &headers, rows.iter().map(item).collect())?;
-    Ok(Exit::Success)
+    print_list(&args.print, &headers, rows.iter().map(item).collect())
 }
 
 fn item(row: &ContentRow) -> ListItem {

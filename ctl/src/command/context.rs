@@ -9,7 +9,8 @@ use shoal_identity::{Applicant, DialError, JoinError, JoinToken, Role, join, wit
 use super::{for_each, warn};
 use crate::context::ContextStore;
 use crate::exit::{Exit, ExitError};
-use crate::render::output::{ListItem, PrintArgs, print_list, write_stdout};
+use crate::render::output::{ListItem, PrintArgs, print_line, print_list};
+use crate::render::text_or_empty;
 
 /// Subcommands of `shoal context`.
 #[derive(Debug, Subcommand)]
@@ -57,17 +58,17 @@ impl ContextCommand {
         let contexts = ContextStore::for_current_user()?;
         match self {
             Self::Create(args) => create(&contexts, args).await?,
-            Self::Ls(print) => list(&contexts, &print)?,
+            Self::Ls(print) => return list(&contexts, &print),
             Self::Use { name } => contexts.set_current(&name)?,
             Self::Show => {
                 let name = contexts.current();
                 let name = name.context("no current context: select one with `shoal context use NAME`")?;
-                write_stdout(&format!("{name}\n"));
+                print_line(name);
             }
             Self::Rm { names } => {
                 return for_each(&names, async |name| {
                     contexts.remove(name)?;
-                    write_stdout(&format!("{name}\n"));
+                    print_line(name);
                     Ok(())
                 })
                 .await;
@@ -81,8 +82,7 @@ async fn create(contexts: &ContextStore, args: ContextCreateArgs) -> anyhow::Res
     let folder = contexts.folder(&args.name)?;
     if folder.path().exists() {
         bail!(
-            "context {} already exists: remove it with `shoal context rm {}`",
-            args.name,
+            "context {0} already exists: remove it with `shoal context rm {0}`",
             args.name
         );
     }
@@ -104,7 +104,7 @@ async fn create(contexts: &ContextStore, args: ContextCreateArgs) -> anyhow::Res
                 ExitError::with(Exit::NoManager, error.to_string())
             }
             // Drop the source chain, which only repeats the message.
-            other => ExitError::with(Exit::Failure, other.to_string()),
+            other => anyhow::anyhow!(other.to_string()),
         })?;
     warn(&joined.warnings);
     let mut managers = joined.managers;
@@ -115,7 +115,7 @@ async fn create(contexts: &ContextStore, args: ContextCreateArgs) -> anyhow::Res
     if contexts.current().is_none() {
         contexts.set_current(&args.name)?;
     }
-    write_stdout(&format!("{}\n", args.name));
+    print_line(&args.name);
     Ok(())
 }
 
@@ -128,27 +128,20 @@ fn user_name() -> String {
         .unwrap_or_else(|| "operator".to_owned())
 }
 
-fn list(contexts: &ContextStore, print: &PrintArgs) -> anyhow::Result<()> {
+fn list(contexts: &ContextStore, print: &PrintArgs) -> anyhow::Result<Exit> {
     let current = contexts.current();
     let mut items = Vec::new();
     for name in contexts.names()? {
         let membership = contexts.folder(&name)?.membership(None)?;
-        let managers = membership
-            .as_ref()
-            .map(|m| m.managers.join(","))
-            .unwrap_or_default();
+        let managers = text_or_empty(membership.as_ref().map(|m| m.managers.join(",")));
         let cluster = membership.map(|m| m.cluster.to_string()).unwrap_or_default();
-        let star = if current.as_deref() == Some(&name) {
-            " *"
-        } else {
-            ""
-        };
+        let is_current = current.as_ref() == Some(&name);
+        let star = if is_current { " *" } else { "" };
         items.push(ListItem {
             id: name.clone(),
             cells: vec![format!("{name}{star}"), cluster.clone(), managers.clone()],
-            data: json!({"Name": name, "Cluster": cluster, "Managers": managers, "Current": !star.is_empty()}),
+            data: json!({"Name": name, "Cluster": cluster, "Managers": managers, "Current": is_current}),
         });
     }
-    print_list(print, &["NAME", "CLUSTER", "MANAGERS"], items)?;
-    Ok(())
+    print_list(print, &["NAME", "CLUSTER", "MANAGERS"], items)
 }

@@ -14,12 +14,12 @@ use super::log_filter::{TimeArg, parse_time};
 use super::warn;
 use crate::client::{ClusterClient, WatchItem, WatchStart, WatchedObject};
 use crate::clock;
-use crate::exit::{Exit, ExitError};
+use crate::exit::{Exit, usage_error};
 use crate::render::escape;
 use crate::render::event_format::{self, EventRow};
 use crate::render::format::{ListFormat, ListFormatParser};
 use crate::render::legacy::{Output, old_value, with_old_keys};
-use crate::render::output::{PipeState, write_stdout};
+use crate::render::output::{PipeState, print_line, write_stdout};
 use crate::render::table::local_time;
 use crate::session::Session;
 use shoal_proto::suggest::did_you_mean;
@@ -131,18 +131,14 @@ async fn follow(
                     (pending.index, pending.at) = (index, at);
                     pending.changes.push((before, after));
                 }
-                WatchItem::Notice {
-                    kind,
-                    name,
-                    event,
-                    message,
-                } => {
-                    let kind = if kind == "service" { "service" } else { "cluster" };
-                    if printer.print_rows(
-                        index,
-                        vec![event_format::new_event((kind, &name), at, &event, message)],
-                    )? == EventFlow::Stop
-                    {
+                WatchItem::Notice(notice) => {
+                    let kind = if notice.kind == "service" {
+                        "service"
+                    } else {
+                        "cluster"
+                    };
+                    let row = EventRow::new(kind, &notice.name, at, (notice.event, notice.message));
+                    if printer.print_rows(index, vec![row])? == EventFlow::Stop {
                         return Ok(Exit::Success);
                     }
                 }
@@ -212,11 +208,8 @@ impl EventPrinter {
             row.service = self.services.get(&id).cloned().unwrap_or(id);
         }
         if let Some(node) = row.task.plan.node.filter(|_| row.node.is_empty()) {
-            row.node = self
-                .nodes
-                .get(&*node.text())
-                .cloned()
-                .unwrap_or_else(|| node.to_string());
+            let id = node.to_string();
+            row.node = self.nodes.get(&id).cloned().unwrap_or(id);
         }
     }
 
@@ -271,7 +264,7 @@ impl EventPrinter {
         ]);
         if matches!(self.format, ListFormat::Json) {
             let object = json!({"Index": index, "Type": "missed", "Action": "missed"});
-            write_stdout(&format!("{}\n", with_old_keys(Output::Event, object)));
+            print_line(with_old_keys(Output::Event, object));
         }
     }
 
@@ -306,14 +299,12 @@ fn parse_filters(filters: &[String]) -> anyhow::Result<BTreeMap<String, Vec<Stri
     for filter in filters {
         let (key, value) = filter
             .split_once('=')
-            .ok_or_else(|| ExitError::with(Exit::Usage, format!("filter {filter:?} is not KEY=VALUE")))?;
+            .ok_or_else(|| usage_error(format!("filter {filter:?} is not KEY=VALUE")))?;
         if !FILTER_KEYS.contains(&key) {
             let suggestion = did_you_mean(key, FILTER_KEYS.into_iter());
-            let message = format!(
-                "unknown filter {key:?}: valid filters are {}{suggestion}",
-                FILTER_KEYS.join(", ")
-            );
-            return Err(ExitError::with(Exit::Usage, message));
+            let keys = FILTER_KEYS.join(", ");
+            let message = format!("unknown filter {key:?}: valid filters are {keys}{suggestion}");
+            return Err(usage_error(message));
         }
         parsed.entry(key.to_owned()).or_default().push(value.to_owned());
     }
@@ -344,12 +335,8 @@ fn format_text(row: &EventRow) -> String {
     } else {
         anstyle::Style::new()
     };
-    format!(
-        "{at}  {:<8} {:<24} {style}{}{style:#}\n",
-        row.kind,
-        escape::line(&row.name),
-        escape::line(&row.message)
-    )
+    let (kind, name, message) = (row.kind, escape::line(&row.name), escape::line(&row.message));
+    format!("{at}  {kind:<8} {name:<24} {style}{message}{style:#}\n")
 }
 
 fn format_time(at: Timestamp) -> String {

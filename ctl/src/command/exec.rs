@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 
 use crate::client::exec::{ExecRequest, ExecResponse, ExecSession};
-use crate::exit::{self, Exit, ExitError};
+use crate::exit::{self, Exit, usage_error};
 use crate::flags::{set_env, set_env_from_file};
 use crate::render::output;
 use crate::session::Session;
@@ -67,7 +67,7 @@ pub struct ExecArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<Exit> {
-    let command = command(&args).map_err(|error| ExitError::with(Exit::Usage, format!("{error:#}")))?;
+    let command = command(&args).map_err(usage_error)?;
     let execution = async {
         let mut cluster = session.cluster().await?;
         let ExecSession { requests, responses } = cluster.exec(&args.task, &command).await?;

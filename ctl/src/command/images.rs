@@ -13,7 +13,7 @@ use shoal_proto::spec::container::PullPolicy;
 use super::warn;
 use crate::client::{ClusterClient, RegistryCredential};
 use crate::compose::ConvertedStack;
-use crate::exit::{self, Exit, ExitError};
+use crate::exit::{self, Exit, usage_error};
 
 /// Timeout for listing the volumes that a deploy's images declare. A node that has just died never responds.
 const INSPECT_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -133,12 +133,8 @@ impl<'a> ImageResolver<'a> {
         let (digest, mut platforms) = resolved_image_of(current);
         if let Some(digest) = &digest {
             if compare
-                && self
-                    .look_up(image)
-                    .await?
-                    .0
-                    .0
-                    .is_some_and(|newest| newest != *digest)
+                && let ((Some(newest), _), _) = self.look_up(image).await?
+                && newest != *digest
             {
                 warn(&[format!(
                     "{image} has a new digest, and {} keeps the old one: deploy with --resolve-image always, or make that the \
@@ -194,39 +190,26 @@ impl<'a> ImageResolver<'a> {
             return Ok(());
         }
         let name = &service.name;
-        Err(ExitError::with(
-            Exit::Failure,
-            format!(
-                "image {image} not found in the registry ({failure}) or on any node that can run {name}: \
+        anyhow::bail!(
+            "image {image} not found in the registry ({failure}) or on any node that can run {name}: \
                  push it, or correct the tag; no changes made"
-            ),
-        ))
+        )
     }
 
     /// Rejects uploading a local directory that is mounted writable at a `VOLUME` path of the image, because
     /// such a directory holds data.
     pub(super) async fn reject_data_directories(&mut self, stack: &ConvertedStack) -> anyhow::Result<()> {
         for directory in &stack.writable_directories {
-            let Some(service) = stack
-                .spec
-                .services
-                .iter()
-                .find(|service| service.name == directory.service)
-            else {
+            let mut services = stack.spec.services.iter();
+            let Some(service) = services.find(|service| service.name == directory.service) else {
                 continue;
             };
             let image = service.template.container.image_reference();
-            let local_image = self
-                .cluster
-                .inspect_image(&image, true, self.credential(&image))
-                .await;
-            if local_image
-                .unwrap_or_default()
-                .volumes
-                .iter()
-                .any(|volume| is_same_path(volume, &directory.target))
-            {
-                return Err(ExitError::with(Exit::Usage, directory.error_message()));
+            let credential = self.credential(&image);
+            let local_image = self.cluster.inspect_image(&image, true, credential).await;
+            let volumes = local_image.unwrap_or_default().volumes;
+            if volumes.iter().any(|path| is_same_path(path, &directory.target)) {
+                return Err(usage_error(directory.error_message()));
             }
         }
         Ok(())
@@ -269,20 +252,12 @@ pub(super) async fn warn_about_anonymous_volumes(
             let container = &service.template.container;
             let image = container.image_reference();
             if !declared.contains_key(&image) {
-                declared.insert(
-                    image.clone(),
-                    cluster
-                        .inspect_image(&image, false, None)
-                        .await
-                        .unwrap_or_default()
-                        .volumes,
-                );
+                let local_image = cluster.inspect_image(&image, false, None).await;
+                declared.insert(image.clone(), local_image.unwrap_or_default().volumes);
             }
             let is_mounted = |path: &&String| {
-                container
-                    .mounts
-                    .iter()
-                    .any(|mount| is_same_path(&mount.destination, path))
+                let mut mounts = container.mounts.iter();
+                mounts.any(|mount| is_same_path(&mount.destination, path))
             };
             for path in declared[&image].iter().filter(|path| !is_mounted(path)) {
                 warn(&[format!(

@@ -14,7 +14,7 @@ use crate::client::NetworkRow;
 use crate::exit::Exit;
 use crate::flags;
 use crate::render::inspect;
-use crate::render::output::{ListArgs, ListItem, print_list, write_stdout};
+use crate::render::output::{ListArgs, ListItem, print_line, print_list};
 use crate::render::table::natural_cmp;
 use crate::session::Session;
 
@@ -114,7 +114,7 @@ async fn create(session: &Session, args: NetworkCreateArgs) -> anyhow::Result<Ex
     };
     let created = session.cluster().await?.create_network(&spec).await?;
     warn(&created.warnings);
-    write_stdout(&format!("{}\n", created.id));
+    print_line(&created.id);
     Ok(Exit::Success)
 }
 
@@ -125,8 +125,7 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
         &args.print,
         &["ID", "NAME", "DRIVER", "SCOPE", "SUBNET", "ADDRESSES"],
         rows.iter().map(item).collect(),
-    )?;
-    Ok(Exit::Success)
+    )
 }
 
 fn item(row: &NetworkRow) -> ListItem {

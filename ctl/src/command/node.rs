@@ -6,13 +6,13 @@ mod rm;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use tokio::time::{Instant, sleep};
 
 use super::timeout::WithTimeout;
 use super::{InspectFormatArgs, NamesArgs, for_each, inspect_each, simulate, task, warn};
 use crate::client::{ClusterClient, NodeUpdate};
-use crate::exit::{Exit, ExitError};
+use crate::exit::{Exit, ExitError, usage_error};
 use crate::flags;
 use crate::render::inspect;
 use crate::render::output::{ListArgs, write_stdout};
@@ -67,11 +67,11 @@ pub enum NodeCommand {
 pub struct NodeUpdateArgs {
     /// Availability: active accepts tasks, pause accepts no new tasks, drain moves all tasks away and waits
     /// for that
-    #[arg(long)]
-    availability: Option<AvailabilityArg>,
+    #[arg(long, value_parser = ["active", "pause", DRAIN])]
+    availability: Option<String>,
     /// Role of the node
-    #[arg(long)]
-    role: Option<RoleArg>,
+    #[arg(long, value_parser = [WORKER, MANAGER])]
+    role: Option<String>,
     /// Add or update a label
     #[arg(long, value_name = "KEY=VALUE")]
     label_add: Vec<String>,
@@ -96,23 +96,11 @@ pub struct NodeUpdateArgs {
     node: String,
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum AvailabilityArg {
-    Active,
-    Pause,
-    Drain,
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum RoleArg {
-    Worker,
-    Manager,
-}
-
 /// How long to wait for a role change that continues under another leader.
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+const DRAIN: &str = "drain";
 const WORKER: &str = "worker";
 const MANAGER: &str = "manager";
 
@@ -147,10 +135,10 @@ async fn dry_run_drain(session: &Session, args: &NodeUpdateArgs) -> anyhow::Resu
     let reserves = args.reserve_cpu.is_some() || args.reserve_memory.is_some();
     let labels = !args.label_add.is_empty() || !args.label_rm.is_empty();
     let has_other_flags = args.role.is_some() || reserves || labels;
-    if has_other_flags || !matches!(args.availability, Some(AvailabilityArg::Drain)) {
+    if has_other_flags || args.availability.as_deref() != Some(DRAIN) {
         let message = "--dry-run requires --availability drain and cannot be combined with other changes: it shows \
              where tasks would move";
-        return Err(ExitError::with(Exit::Usage, message));
+        return Err(usage_error(message));
     }
     let drained = std::slice::from_ref(&args.node);
     let simulation = session.cluster().await?.simulate(&[], drained).await?;
@@ -161,52 +149,33 @@ async fn update(session: &Session, args: NodeUpdateArgs) -> anyhow::Result<Exit>
     if args.dry_run {
         return dry_run_drain(session, &args).await;
     }
-    let mut labels_add = std::collections::BTreeMap::new();
-    for label in &args.label_add {
-        let (key, value) = flags::parse_key_value(label)?;
-        labels_add.insert(key, value);
-    }
-    let availability = args.availability.map(|a| match a {
-        AvailabilityArg::Active => "active",
-        AvailabilityArg::Pause => "pause",
-        AvailabilityArg::Drain => "drain",
-    });
-    let role = args.role.map(|r| match r {
-        RoleArg::Worker => WORKER,
-        RoleArg::Manager => MANAGER,
-    });
+    let labels = args.label_add.iter().map(|label| flags::parse_key_value(label));
+    let cpus = args.reserve_cpu.as_deref().map(values::parse_nano_cpus);
+    let memory = args.reserve_memory.as_deref().map(values::parse_bytes);
     let update = NodeUpdate {
-        availability: availability.unwrap_or_default().to_owned(),
-        role: role.unwrap_or_default().to_owned(),
-        labels_add,
+        availability: args.availability.clone().unwrap_or_default(),
+        role: args.role.clone().unwrap_or_default(),
+        labels_add: labels.collect::<anyhow::Result<_>>()?,
         labels_rm: args.label_rm,
-        reserved_nano_cpus: args
-            .reserve_cpu
-            .as_deref()
-            .map(values::parse_nano_cpus)
-            .transpose()?,
-        reserved_memory_bytes: args
-            .reserve_memory
-            .as_deref()
-            .map(values::parse_bytes)
-            .transpose()?,
+        reserved_nano_cpus: cpus.transpose()?,
+        reserved_memory_bytes: memory.transpose()?,
+        ..NodeUpdate::default()
     };
     if update == NodeUpdate::default() {
-        return Err(ExitError::with(
-            Exit::Usage,
+        return Err(usage_error(
             "nothing to change: specify --availability, --role, --label-add, --label-rm, --reserve-cpu or \
              --reserve-memory",
         ));
     }
     let mut cluster = session.cluster().await?;
     let result = cluster.update_node(&args.node, update).await?;
-    if let Some(role) = role {
+    if let Some(role) = &args.role {
         wait_for_role_change(&mut cluster, &args.node, role, &result.warnings).await?;
     } else {
         warn(&result.warnings);
     }
     args.wait.print_accepted(&format!("{}\n", args.node));
-    if !matches!(args.availability, Some(AvailabilityArg::Drain)) {
+    if args.availability.as_deref() != Some(DRAIN) {
         return Ok(Exit::Success);
     }
     let id = cluster.node(&args.node).await?.id.to_string();
@@ -261,10 +230,7 @@ async fn wait_for_role_change(
     if warnings.is_empty() || poll_for_role(cluster, node, role).await? {
         return Ok(());
     }
-    let message = format!(
-        "node {node} is not {} yet: {}",
-        describe_role_change(role),
-        warnings.join("; ")
-    );
+    let (change, reasons) = (describe_role_change(role), warnings.join("; "));
+    let message = format!("node {node} is not {change} yet: {reasons}");
     Err(ExitError::with(Exit::TimedOut, message))
 }

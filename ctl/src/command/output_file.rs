@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::exit::{Exit, ExitError};
+use crate::exit::usage_error;
 
 /// A file, pipe or device. Dropping it without [`OutputFile::commit`] leaves an existing file unchanged.
 pub(super) struct OutputFile {
@@ -51,7 +51,7 @@ impl OutputFile {
             "{} is not a regular file: specify a new file, or one that can be overwritten",
             path.display()
         );
-        Err(ExitError::with(Exit::Usage, message))
+        Err(usage_error(message))
     }
 
     fn temporary(path: &Path) -> io::Result<Self> {

@@ -7,10 +7,11 @@ use serde_json::json;
 
 use super::simulate::{outcomes_json, table};
 use super::warn;
+use crate::client::ClusterClient;
 use crate::client::simulate::TaskOutcome;
-use crate::client::{ClusterClient, TaskRow};
 use crate::exit::{Exit, ExitError};
-use crate::render::output::{Format, write_stdout};
+use crate::render::count_of;
+use crate::render::output::{Format, print_line, write_stdout};
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 
@@ -40,10 +41,7 @@ async fn rebalance(session: &Session, args: RebalanceArgs) -> anyhow::Result<Exi
     let mut cluster = session.cluster().await?;
     let (moves, more) = cluster.rebalance(args.dry_run).await?;
     match args.wait.format {
-        Format::Json => write_stdout(&format!(
-            "{}\n",
-            json!({"Type": "moves", "Tasks": outcomes_json(&moves)})
-        )),
+        Format::Json => print_line(json!({"Type": "moves", "Tasks": outcomes_json(&moves)})),
         Format::Table => write_stdout(&text(&moves, args.dry_run)),
     };
     if more {
@@ -71,7 +69,10 @@ async fn verify_moves(cluster: &mut ClusterClient, moves: &[TaskOutcome]) -> any
         return Ok(Exit::Success);
     }
     let tasks = cluster.tasks(filters).await?;
-    let unmoved = unmoved(&tasks, moves);
+    let running = tasks.iter().filter(|row| row.task.plan.desired.wants_to_run());
+    let running: BTreeSet<String> = running.map(|row| row.task.id.to_string()).collect();
+    let unmoved = moves.iter().filter(|one| running.contains(&one.task));
+    let unmoved: Vec<&str> = unmoved.map(|one| one.name.as_str()).collect();
     if unmoved.is_empty() {
         return Ok(Exit::Success);
     }
@@ -83,26 +84,11 @@ async fn verify_moves(cluster: &mut ClusterClient, moves: &[TaskOutcome]) -> any
     Err(ExitError::with(Exit::RolloutFailed, message))
 }
 
-fn unmoved<'m>(tasks: &[TaskRow], moves: &'m [TaskOutcome]) -> Vec<&'m str> {
-    let still_runs = |task_move: &&TaskOutcome| {
-        tasks.iter().any(|row| {
-            let old = row.task.id.to_string() == task_move.task;
-            old && row.task.plan.desired.wants_to_run()
-        })
-    };
-    moves
-        .iter()
-        .filter(still_runs)
-        .map(|task_move| task_move.name.as_str())
-        .collect()
-}
-
 fn text(moves: &[TaskOutcome], dry_run: bool) -> String {
     let verb = if dry_run { "would move" } else { "to move" };
     match moves.len() {
         0 => "No tasks need to move.\n".to_owned(),
-        1 => format!("{}1 task {verb}.\n", table(moves)),
-        many => format!("{}{many} tasks {verb}.\n", table(moves)),
+        count => format!("{}{} {verb}.\n", table(moves), count_of(count as u64, "task")),
     }
 }
 

@@ -11,7 +11,7 @@ use super::warn;
 use crate::client::{RegistryCredential, RegistryRow};
 use crate::exit::Exit;
 use crate::render::inspect;
-use crate::render::output::{ListItem, PrintArgs, print_list, write_stdout};
+use crate::render::output::{ListItem, PrintArgs, print_line, print_list};
 use crate::render::table::time_ago;
 use crate::session::Session;
 
@@ -55,7 +55,7 @@ impl RegistryCommand {
             Self::Logout { registry } => {
                 let mut cluster = session.cluster().await?;
                 warn(&cluster.logout_registry(&registry).await?.warnings);
-                write_stdout(&format!("{registry}\n"));
+                print_line(registry);
                 Ok(Exit::Success)
             }
             Self::Ls(print) => list(session, &print).await,
@@ -83,7 +83,7 @@ async fn login(session: &Session, args: LoginArgs) -> anyhow::Result<Exit> {
     };
     let mut cluster = session.cluster().await?;
     warn(&cluster.login_registry(credential).await?.warnings);
-    write_stdout(&format!("{}\n", args.registry));
+    print_line(&args.registry);
     Ok(Exit::Success)
 }
 
@@ -101,6 +101,5 @@ async fn list(session: &Session, print: &PrintArgs) -> anyhow::Result<Exit> {
         print,
         &["REGISTRY", "USERNAME", "UPDATED"],
         rows.iter().map(item).collect(),
-    )?;
-    Ok(Exit::Success)
+    )
 }

@@ -14,13 +14,11 @@ use shoal_proto::object::task::TaskState;
 use shoal_proto::spec::hook::Hooks;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::service::update::{
-    CreateFlags, ImageArgs, prepare_image, replace_network_ids_with_names, usage_error,
-};
+use super::service::update::{CreateFlags, ImageArgs, prepare_image, replace_network_ids_with_names};
 use super::{timeout, warn};
 use crate::client::{ChangeWatcher, ClusterClient, LogLine, LogOptions, TaskRow};
 use crate::clock::request_id;
-use crate::exit::{self, Exit, ExitError};
+use crate::exit::{self, Exit, ExitError, usage_error};
 use crate::flags::{self, FlagScope};
 use crate::image;
 use crate::render::output::{PipeState, write_raw};
@@ -79,11 +77,11 @@ async fn run_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
     spec.name = args
         .name
         .unwrap_or_else(|| format!("run-{}", &request_id()[15..]));
-    flags::apply(&mut spec, args.flags.matches(), FlagScope::Create).map_err(usage_error)?;
+    flags::apply(&mut spec, &args.flags.0, FlagScope::Create).map_err(usage_error)?;
     if spec.settings.mode != SINGLE_TASK_JOB {
         let message =
             "`shoal run` runs a single task: for more, use `shoal service create --mode replicated-job`";
-        return Err(ExitError::with(Exit::Usage, message));
+        return Err(usage_error(message));
     }
     let credential = prepare_image(&mut cluster, &mut spec, &args.image, None).await?;
     // Install the signal handlers first, so that a job interrupted during creation is still removed.
@@ -95,20 +93,14 @@ async fn run_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
         () = interruption.recv() => Ok(Exit::Interrupted),
     };
     if args.keep {
-        anstream::eprintln!(
-            "job {} is kept: `shoal service rm {}` removes it",
-            spec.name,
-            spec.name
-        );
+        anstream::eprintln!("job {0} is kept: `shoal service rm {0}` removes it", spec.name);
         return result;
     }
     match cluster.remove_service(&created.id).await {
         Err(error) if exit::from_error(&error) != Exit::Failure => {
-            let hint = format!(
-                "failed to remove job {} (remove it with `shoal service rm {}`)",
-                spec.name, spec.name
-            );
-            warn(&[format!("{hint}: {error:#}")]);
+            let name = &spec.name;
+            let hint = format!("remove it with `shoal service rm {name}`");
+            warn(&[format!("failed to remove job {name} ({hint}): {error:#}")]);
         }
         // A rejected removal means that the job is already gone.
         _ => {}
@@ -121,8 +113,8 @@ fn job_from_image(args: Vec<String>) -> anyhow::Result<ServiceSpec> {
     let mut args = args.into_iter();
     let image = args
         .next()
-        .ok_or_else(|| ExitError::with(Exit::Usage, "an image or --service is required"))?;
-    image::validate(&image).map_err(|reason| ExitError::with(Exit::Usage, reason))?;
+        .ok_or_else(|| usage_error("an image or --service is required"))?;
+    image::validate(&image).map_err(usage_error)?;
     let mut template = TaskTemplate::default();
     template.container.image = image;
     Ok(job(template, args.collect()))

@@ -7,7 +7,7 @@ pub mod update;
 use clap::{Args, Subcommand};
 
 use super::{InspectFormatArgs, attach, for_each, inspect_each, task, warn};
-use crate::exit::{Exit, ExitError};
+use crate::exit::{Exit, usage_error};
 use crate::render::inspect;
 use crate::render::output::ListArgs;
 use crate::session::Session;
@@ -92,7 +92,7 @@ pub struct ServiceRmArgs {
 impl ServiceCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
-            Self::Create(args) => update::create(session, *args).await,
+            Self::Create(args) => args.wait.run(update::create(session, *args)).await,
             Self::Ls(args) => list::list(session, args).await,
             Self::Ps(args) => task::service_ps(session, args).await,
             Self::Inspect { services, shown } => {
@@ -102,8 +102,8 @@ impl ServiceCommand {
                 .await
             }
             Self::Scale(args) => args.wait.run(scale(session, args)).await,
-            Self::Update(args) => update::update(session, *args).await,
-            Self::Rollback(args) => update::rollback(session, args).await,
+            Self::Update(args) => args.wait.run(update::update(session, *args)).await,
+            Self::Rollback(args) => args.wait.run(update::rollback(session, args)).await,
             Self::Wait(args) => attach::services(session, args).await,
             Self::Logs(args) => logs::run(session, args).await,
             Self::Rm(args) => args.wait.run(remove(session, args)).await,
@@ -118,13 +118,8 @@ async fn scale(session: &Session, args: ScaleArgs) -> anyhow::Result<Exit> {
         let parsed = text
             .split_once('=')
             .and_then(|(s, n)| Some((s.to_owned(), n.parse::<u64>().ok()?)));
-        let usage_error = || {
-            ExitError::with(
-                Exit::Usage,
-                format!("invalid scale {text:?}: expected SERVICE=REPLICAS, such as web=5"),
-            )
-        };
-        scales.push(parsed.ok_or_else(usage_error)?);
+        let invalid = || format!("invalid scale {text:?}: expected SERVICE=REPLICAS, such as web=5");
+        scales.push(parsed.ok_or_else(|| usage_error(invalid()))?);
     }
     let mut cluster = session.cluster().await?;
     let mut ids = Vec::new();

@@ -5,10 +5,10 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::client::simulate::{Simulation, TaskOutcome};
-use crate::exit::{Exit, ExitError};
+use crate::exit::{Exit, usage_error};
 use crate::render::legacy::{Output, with_old_keys};
-use crate::render::output::{Format, FormatArgs, write_stdout};
-use crate::render::table::Table;
+use crate::render::output::{Format, FormatArgs, print_line, write_stdout};
+use crate::render::{count_of, table};
 use crate::session::Session;
 use crate::values::format_duration;
 
@@ -35,7 +35,7 @@ pub struct SimulateArgs {
 pub(crate) async fn run(session: &Session, args: SimulateArgs) -> anyhow::Result<Exit> {
     if args.kill.is_empty() && args.drain.is_empty() {
         let message = "nothing to simulate: specify --kill NODE or --drain NODE";
-        return Err(ExitError::with(Exit::Usage, message));
+        return Err(usage_error(message));
     }
     let simulation = session.cluster().await?.simulate(&args.kill, &args.drain).await?;
     Ok(print_simulation(&simulation, args.output.format))
@@ -44,7 +44,7 @@ pub(crate) async fn run(session: &Session, args: SimulateArgs) -> anyhow::Result
 /// Prints a simulation. Returns exit code 1 if any task could not be rescheduled.
 pub(super) fn print_simulation(simulation: &Simulation, format: Format) -> Exit {
     match format {
-        Format::Json => write_stdout(&format!("{}\n", to_json(simulation))),
+        Format::Json => print_line(to_json(simulation)),
         Format::Table => write_stdout(&text(simulation)),
     };
     super::warn(&simulation.warnings);
@@ -62,40 +62,24 @@ fn text(simulation: &Simulation) -> String {
 /// Renders each task's destination, or its reason for not moving, followed by a blank line. Returns an empty
 /// string if there are no tasks.
 pub(super) fn table(outcomes: &[TaskOutcome]) -> String {
+    if outcomes.is_empty() {
+        return String::new();
+    }
     let has_reasons = outcomes.iter().any(|outcome| !outcome.reason.is_empty());
     let columns = if has_reasons { 4 } else { 3 };
-    let mut table = Table::new(&["TASK", "FROM", "TO", "REASON"][..columns]);
-    for outcome in outcomes {
-        let cells = [
-            &outcome.name,
-            &outcome.from,
-            &destination(outcome),
-            &outcome.reason,
-        ];
-        table.row(cells[..columns].iter().map(|cell| (*cell).clone()).collect());
-    }
-    if outcomes.is_empty() {
-        String::new()
-    } else {
-        format!("{}\n", table.render())
-    }
-}
-
-fn destination(outcome: &TaskOutcome) -> String {
-    match outcome.result.as_str() {
-        "moves" => outcome.to.clone(),
-        end => format!("({end})"),
-    }
+    let rows = outcomes.iter().map(|one| {
+        let to = match one.result.as_str() {
+            "moves" => one.to.clone(),
+            result => format!("({result})"),
+        };
+        [one.name.clone(), one.from.clone(), to, one.reason.clone()][..columns].to_vec()
+    });
+    table::render(&["TASK", "FROM", "TO", "REASON"][..columns], rows) + "\n"
 }
 
 fn summary(simulation: &Simulation) -> String {
-    let moves = simulation
-        .tasks
-        .iter()
-        .filter(|outcome| outcome.result == "moves")
-        .count();
-    let plural = |number: u64| if number == 1 { "task" } else { "tasks" };
-    let moved = format!("{moves} {} would move", plural(moves as u64));
+    let moves = simulation.tasks.iter().filter(|one| one.result == "moves");
+    let moved = count_of(moves.count() as u64, "task");
     let time = match simulation.duration_ms {
         0 => String::new(),
         ms => format!(
@@ -105,12 +89,12 @@ fn summary(simulation: &Simulation) -> String {
     };
     let rest = match simulation.unschedulable {
         0 => "; all tasks can be scheduled".to_owned(),
-        count => format!("; {count} {} would be UNSCHEDULABLE", plural(count)),
+        count => format!("; {} would be UNSCHEDULABLE", count_of(count, "task")),
     };
     if simulation.tasks.is_empty() {
         return "No tasks would be affected.\n".to_owned();
     }
-    format!("{moved}{time}{rest}.\n")
+    format!("{moved} would move{time}{rest}.\n")
 }
 
 /// Converts the task outcomes to JSON.

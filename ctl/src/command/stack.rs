@@ -83,10 +83,10 @@ pub enum StackCommand {
     Restart(restart::StackRestartArgs),
     /// Stop the replicas of a stack; keeps its settings, networks, volumes and replica counts
     #[command(after_help = "Examples:\n  shoal stack stop shop\n  shoal stack stop shop worker")]
-    Stop(restart::StackStopArgs),
+    Stop(restart::StackRestartArgs),
     /// Start a stopped stack with its previous replica counts
     #[command(after_help = "Example:\n  shoal stack start shop")]
-    Start(restart::StackStopArgs),
+    Start(restart::StackRestartArgs),
     /// Pull a stack's images on every node that could run it, ahead of a deploy
     #[command(
         after_help = "Examples:\n  shoal stack pull -c compose.yaml shop   # the images in the file\n  shoal stack \
@@ -124,9 +124,9 @@ impl StackCommand {
             Self::Diff(args) => diff::run(session, *args).await,
             Self::Rollback(args) => history::rollback(session, args).await,
             Self::Logs(args) => logs::stack(session, args).await,
-            Self::Restart(args) => restart::run(session, args).await,
-            Self::Stop(args) => restart::stop_or_start(session, args, StackRunState::Stopped).await,
-            Self::Start(args) => restart::stop_or_start(session, args, StackRunState::Started).await,
+            Self::Restart(args) => restart::run(session, args, None).await,
+            Self::Stop(args) => restart::run(session, args, Some(StackRunState::Stopped)).await,
+            Self::Start(args) => restart::run(session, args, Some(StackRunState::Started)).await,
             Self::Pull(timed) => timed.run(|args| pull::run(session, args)).await,
             Self::Wait(args) => attach::stack(session, args).await,
             Self::Rm(args) => rm::run(session, args).await,
@@ -162,8 +162,7 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
         &args.print,
         &["NAME", "SERVICES", "STATUS", "HEALTH"],
         rows.iter().map(item).collect(),
-    )?;
-    Ok(Exit::Success)
+    )
 }
 
 async fn services(session: &Session, mut args: StackServicesArgs) -> anyhow::Result<Exit> {
@@ -171,6 +170,5 @@ async fn services(session: &Session, mut args: StackServicesArgs) -> anyhow::Res
     cluster.stack(&args.stack).await?;
     args.list.filters.push(format!("stack={}", args.stack));
     let rows = cluster.services(args.list.filters.clone()).await?;
-    print_services(&args.list, rows)?;
-    Ok(Exit::Success)
+    print_services(&args.list, rows)
 }

@@ -136,8 +136,7 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
         }
         cluster.name_nodes_at(data, &["/Error", "/Replaces/Reason"]).await;
     }
-    print_list(&list.print, &HEADERS, items)?;
-    Ok(Exit::Success)
+    print_list(&list.print, &HEADERS, items)
 }
 
 fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {

@@ -15,8 +15,8 @@ use crate::client::ClusterClient;
 use crate::client::usage::{TaskUsage, UsageSnapshot};
 use crate::exit::Exit;
 use crate::render::format::{ListFormat, ListFormatParser};
-use crate::render::output::{ListItem, PipeState, PrintArgs, print_list, write_stdout};
-use crate::render::table::{Table, natural_cmp, truncate};
+use crate::render::output::{ListItem, PipeState, PrintArgs, print_line, print_list};
+use crate::render::table::{self, natural_cmp, truncate};
 use crate::session::Session;
 use crate::values::format_bytes;
 
@@ -106,9 +106,7 @@ async fn run_live(
         let lines = screen_lines(&before, &now, height.into(), width.into());
         // If clearing fails, the new table is printed below the old one.
         terminal.clear_last_lines(drawn).ok();
-        if write_stdout(&lines.iter().map(|line| format!("{line}\n")).collect::<String>())
-            == PipeState::Closed
-        {
+        if print_line(lines.join("\n")) == PipeState::Closed {
             return Ok(Exit::Success);
         }
         drawn = lines.len();
@@ -130,11 +128,9 @@ fn screen_lines(before: &UsageSnapshot, now: &UsageSnapshot, height: usize, widt
         shown = max_rows.saturating_sub(1).max(1);
         footer.insert(0, format!("and {} more", rows.len() - shown));
     }
-    let table = table(&rows[..shown]);
+    let (table, width) = (table(&rows[..shown]), width.saturating_sub(1).max(20));
     let lines = table.lines().map(str::to_owned).chain(footer);
-    lines
-        .map(|line| truncate(&line, width.saturating_sub(1).max(20)))
-        .collect()
+    lines.map(|line| truncate(&line, width)).collect()
 }
 
 /// Computes one row per task, sorted by descending CPU usage. A task without a previous sample has rates of
@@ -142,11 +138,8 @@ fn screen_lines(before: &UsageSnapshot, now: &UsageSnapshot, height: usize, widt
 fn rows(before: &UsageSnapshot, now: &UsageSnapshot) -> Vec<UsageRow> {
     let previous_by_task: BTreeMap<&str, &TaskUsage> =
         before.tasks.iter().map(|one| (one.task.as_str(), one)).collect();
-    let mut rows: Vec<UsageRow> = now
-        .tasks
-        .iter()
-        .map(|one| row(previous_by_task.get(one.task.as_str()).copied(), one))
-        .collect();
+    let to_row = |one: &TaskUsage| row(previous_by_task.get(one.task.as_str()).copied(), one);
+    let mut rows: Vec<UsageRow> = now.tasks.iter().map(to_row).collect();
     rows.sort_by(|a, b| {
         let busier = b.cpu_percent.total_cmp(&a.cpu_percent);
         busier.then_with(|| natural_cmp(&a.latest.name, &b.latest.name))
@@ -168,11 +161,7 @@ fn row(before: Option<&TaskUsage>, now: &TaskUsage) -> UsageRow {
 }
 
 fn table(rows: &[UsageRow]) -> String {
-    let mut table = Table::new(&HEADERS);
-    for row in rows {
-        table.row(cells(row));
-    }
-    table.render()
+    table::render(&HEADERS, rows.iter().map(cells))
 }
 
 fn item(row: &UsageRow) -> ListItem {

@@ -7,8 +7,8 @@ use shoal_proto::level;
 use super::warn;
 use crate::client::{ClusterStatus, NodeRow};
 use crate::exit::Exit;
-use crate::render::output::{Format, FormatArgs, write_stdout};
-use crate::render::table::Table;
+use crate::render::output::{Format, FormatArgs, print_line, write_stdout};
+use crate::render::table;
 use crate::session::Session;
 
 /// Arguments of `version`.
@@ -37,10 +37,10 @@ pub(crate) async fn run(session: &Session, args: &VersionArgs) -> anyhow::Result
             .collect();
         let client = json!({"Version": level::VERSION, "Level": level::CURRENT});
         let cluster = cluster_status.map(|status| json!({"Level": status.level, "Managers": managers}));
-        write_stdout(&format!("{}\n", json!({"Client": client, "Cluster": cluster})));
+        print_line(json!({"Client": client, "Cluster": cluster}));
     } else {
-        write_stdout(&format!(
-            "Client:    {} (level {})\n",
+        print_line(format!(
+            "Client:    {} (level {})",
             level::VERSION,
             level::CURRENT
         ));
@@ -50,23 +50,18 @@ pub(crate) async fn run(session: &Session, args: &VersionArgs) -> anyhow::Result
 }
 
 fn cluster_versions(status: &ClusterStatus) -> String {
-    let mut table = Table::new(&["MANAGER", "VERSION"]);
-    for manager in &status.managers {
+    let rows = status.managers.iter().map(|manager| {
         let note = if manager.reachable { "" } else { " (unreachable)" };
-        table.row(vec![
-            manager.hostname.clone(),
-            format!("{}{note}", manager.version),
-        ]);
-    }
-    format!("Cluster:   level {}\n\n{}", status.level, table.render())
+        [manager.hostname.clone(), format!("{}{note}", manager.version)]
+    });
+    let table = table::render(&["MANAGER", "VERSION"], rows);
+    format!("Cluster:   level {}\n\n{table}", status.level)
 }
 
 /// Returns the version of a node's agent, followed by the version of its manager if the two differ.
 pub(super) fn node_version(row: &NodeRow) -> String {
-    match (
-        agent_version(row),
-        row.manager.as_ref().map(|manager| manager.version.as_str()),
-    ) {
+    let manager = row.manager.as_ref().map(|manager| manager.version.as_str());
+    match (agent_version(row), manager) {
         ("", manager) => manager.unwrap_or_default().to_owned(),
         (agent, Some(manager)) if manager != agent => format!("{agent} (manager {manager})"),
         (agent, _) => agent.to_owned(),
@@ -74,11 +69,8 @@ pub(super) fn node_version(row: &NodeRow) -> String {
 }
 
 pub(super) fn agent_version(row: &NodeRow) -> &str {
-    row.node
-        .status
-        .description
-        .as_ref()
-        .map_or("", |description| &description.agent_version)
+    let description = row.node.status.description.as_ref();
+    description.map_or("", |description| &description.agent_version)
 }
 
 pub(super) async fn upgrade(session: &Session, args: &UpgradeArgs) -> anyhow::Result<Exit> {
@@ -93,14 +85,11 @@ pub(super) async fn upgrade(session: &Session, args: &UpgradeArgs) -> anyhow::Re
     } else {
         "\nThe upgrade is finished.\n"
     });
-    let nodes = cluster.nodes(Vec::new()).await?;
-    let mismatched = nodes
-        .iter()
-        .filter(|row| !["", level::VERSION].contains(&agent_version(row)));
-    warn(
-        &mismatched
-            .map(|row| format!("the agent on {} runs {}", row.node.name(), agent_version(row)))
-            .collect::<Vec<_>>(),
-    );
+    for row in cluster.nodes(Vec::new()).await? {
+        let version = agent_version(&row);
+        if !["", level::VERSION].contains(&version) {
+            warn(&[format!("the agent on {} runs {version}", row.node.name())]);
+        }
+    }
     Ok(Exit::Success)
 }

@@ -13,10 +13,10 @@ use super::timeout::WithTimeout;
 use super::{InspectFormatArgs, for_each, warn};
 use crate::client::volume::{VolumeList, VolumeRow, VolumeSizes};
 use crate::confirm::ConfirmArgs;
-use crate::exit::{Exit, ExitError};
-use crate::render::inspect;
+use crate::exit::Exit;
 use crate::render::legacy::{Output, with_old_keys};
-use crate::render::output::{ListArgs, ListItem, print_list, write_stdout};
+use crate::render::output::{ListArgs, ListItem, print_line, print_list, write_stdout};
+use crate::render::{inspect, table};
 use crate::session::Session;
 use crate::values::format_bytes;
 
@@ -116,8 +116,7 @@ async fn list(session: &Session, args: VolumeLsArgs) -> anyhow::Result<Exit> {
         headers.insert(3, "SIZE");
     }
     let items = listing.rows.iter().map(|row| item(row, sizes)).collect();
-    print_list(&args.list.print, &headers, items)?;
-    Ok(Exit::Success)
+    print_list(&args.list.print, &headers, items)
 }
 
 /// Prints a warning for each node that did not report its volumes.
@@ -129,7 +128,7 @@ pub(super) fn warn_unresponsive_nodes(listing: &VolumeList) {
 
 fn item(row: &VolumeRow, sizes: VolumeSizes) -> ListItem {
     let seen = row.observed.clone().unwrap_or_default();
-    let or_dash = |text: &str| if text.is_empty() { "-" } else { text }.to_owned();
+    let or_dash = |text: &str| table::or_dash(text).to_owned();
     let mut cells = vec![
         row.name.clone(),
         or_dash(&row.node),
@@ -202,8 +201,7 @@ async fn inspect_volumes(session: &Session, args: &VolumeInspectArgs) -> anyhow:
 fn find_by_name<'a>(listing: &'a VolumeList, name: &str) -> anyhow::Result<Vec<&'a VolumeRow>> {
     let rows: Vec<&VolumeRow> = listing.rows.iter().filter(|row| row.name == name).collect();
     if rows.is_empty() {
-        let message = format!("volume {name:?} not found; list volumes with `shoal volume ls`");
-        return Err(ExitError::with(Exit::Failure, message));
+        anyhow::bail!("volume {name:?} not found; list volumes with `shoal volume ls`");
     }
     Ok(rows)
 }
@@ -223,10 +221,8 @@ async fn remove(session: &Session, args: VolumeRmArgs) -> anyhow::Result<Exit> {
     let mut targets = Vec::new();
     for name in &args.volumes {
         let rows = find_by_name(&listing, name)?;
-        targets.extend(
-            rows.iter()
-                .map(|row| format!("{} on node {}", row.name, row.node)),
-        );
+        let describe = |row: &&VolumeRow| format!("{} on node {}", row.name, row.node);
+        targets.extend(rows.iter().map(describe));
     }
     let consequence = format!(
         "the data in these volumes will be permanently deleted: {}",
@@ -235,7 +231,7 @@ async fn remove(session: &Session, args: VolumeRmArgs) -> anyhow::Result<Exit> {
     args.confirm.confirm(&consequence).await?;
     for_each(&args.volumes, async |name| {
         warn(&cluster.remove_volume(name, &args.node).await?.warnings);
-        write_stdout(&format!("{name}\n"));
+        print_line(name);
         Ok(())
     })
     .await

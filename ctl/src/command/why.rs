@@ -3,14 +3,14 @@
 //! The output has the scheduling result for each node, suggested fixes, and the events that led to the
 //! current state.
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use serde_json::{Value, json};
 
 use crate::client::why::{CausalLink, Explanation, Fix, Issue, NodeFilterResult, Shortfall};
 use crate::exit::Exit;
 use crate::render::legacy::{Output, with_old_keys};
-use crate::render::output::{Format, FormatArgs, write_stdout};
-use crate::render::table::Table;
+use crate::render::output::{Format, FormatArgs, print_line, write_stdout};
+use crate::render::table::{self, or_dash};
 use crate::render::{escape, inspect};
 use crate::session::Session;
 
@@ -27,45 +27,25 @@ pub struct WhyArgs {
     #[arg(value_name = "TASK|SERVICE|NODE")]
     wanted: String,
     /// Object type, if the name is ambiguous: task, service or node
-    #[arg(long, value_name = "KIND", hide_possible_values = true)]
-    kind: Option<WhyKind>,
+    #[arg(long, value_name = "KIND", hide_possible_values = true, value_parser = ["task", "service", "node"])]
+    kind: Option<String>,
     #[command(flatten)]
     output: FormatArgs,
 }
 
-/// The type of object to explain.
-#[derive(Debug, Clone, Copy, ValueEnum)]
-pub enum WhyKind {
-    /// A task.
-    Task,
-    /// A service.
-    Service,
-    /// A node.
-    Node,
-}
-
 pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<Exit> {
-    let kind = match args.kind {
-        None => "",
-        Some(WhyKind::Task) => "task",
-        Some(WhyKind::Service) => "service",
-        Some(WhyKind::Node) => "node",
-    };
+    let kind = args.kind.as_deref().unwrap_or_default();
     let explanation = session.cluster().await?.why(&args.wanted, kind).await?;
     match args.output.format {
-        Format::Json => write_stdout(&format!("{}\n", to_json(&explanation))),
+        Format::Json => print_line(to_json(&explanation)),
         Format::Table => write_stdout(&render_text(&explanation)),
     };
     Ok(Exit::Success)
 }
 
 fn render_text(explanation: &Explanation) -> String {
-    let mut out = format!(
-        "{} {}: {}\n",
-        explanation.kind,
-        explanation.name,
-        escape::line(&explanation.summary)
-    );
+    let Explanation { kind, name, .. } = explanation;
+    let mut out = format!("{kind} {name}: {}\n", escape::line(&explanation.summary));
     for fact in &explanation.facts {
         out.push_str(&format!("  {}\n", escape::line(fact)));
     }
@@ -75,53 +55,37 @@ fn render_text(explanation: &Explanation) -> String {
     if !explanation.filter_results.is_empty() {
         out.push_str(&format!("\n{}", node_results_table(&explanation.filter_results)));
     }
-    if explanation.omitted_nodes > 0 {
-        out.push_str(&format!(
-            "and {} more nodes that fit no better\n",
-            explanation.omitted_nodes
-        ));
+    if let count @ 1.. = explanation.omitted_nodes {
+        out.push_str(&format!("and {count} more nodes that fit no better\n"));
     }
     out.push_str(&render_fixes(&explanation.fixes));
     if !explanation.causes.is_empty() {
         out.push_str("\nHistory:\n");
     }
-    for CausalLink {
-        at: index,
-        description: what,
-    } in &explanation.causes
-    {
-        out.push_str(&format!("  {}  {}\n", inspect::time(*index), escape::line(what)));
+    for CausalLink { at, description } in &explanation.causes {
+        let (time, description) = (inspect::time(*at), escape::line(description));
+        out.push_str(&format!("  {time}  {description}\n"));
     }
     out
 }
 
 fn issues_table(all: &[Issue]) -> String {
-    let mut table = Table::new(&["TASK", "NODE", "STATE", "REASON"]);
-    for one in all {
-        table.row(vec![
-            one.name.clone(),
-            or_dash(&one.node),
-            one.status.clone(),
-            one.reason.clone(),
-        ]);
-    }
-    table.render()
+    let rows = all
+        .iter()
+        .map(|one| [one.name.as_str(), or_dash(&one.node), &one.status, &one.reason]);
+    table::render(&["TASK", "NODE", "STATE", "REASON"], rows)
 }
 
 /// Renders the per-node scheduling results. Each obstacle gets its own row, so that a second one is not
 /// overlooked.
 fn node_results_table(all: &[NodeFilterResult]) -> String {
-    let mut table = Table::new(&["NODE", "RESULT"]);
+    let mut rows = Vec::new();
     for one in all {
-        let mut name = one.name.clone();
-        if one.obstacles.is_empty() {
-            table.row(vec![name.clone(), "eligible".to_owned()]);
-        }
-        for obstacle in &one.obstacles {
-            table.row(vec![std::mem::take(&mut name), obstacle.clone()]);
-        }
+        let mut obstacles = one.obstacles.iter().map(String::as_str);
+        rows.push([one.name.as_str(), obstacles.next().unwrap_or("eligible")]);
+        rows.extend(obstacles.map(|obstacle| ["", obstacle]));
     }
-    table.render()
+    table::render(&["NODE", "RESULT"], rows)
 }
 
 fn render_fixes(all: &[Fix]) -> String {
@@ -138,14 +102,6 @@ fn render_fixes(all: &[Fix]) -> String {
         }
     }
     out
-}
-
-fn or_dash(value: &str) -> String {
-    if value.is_empty() {
-        "-".to_owned()
-    } else {
-        value.to_owned()
-    }
 }
 
 fn to_json(explanation: &Explanation) -> Value {

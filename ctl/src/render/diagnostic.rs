@@ -35,16 +35,10 @@ pub fn text(sources: &Sources, findings: &Findings, style: ColorMode) -> String 
         out.push_str(&render_group_rest(sources, &group));
         out.push_str("\n\n");
     }
-    let count = |level: Severity| match findings.count(level) {
-        1 => format!("1 {}", level.as_str()),
-        number => format!("{number} {}s", level.as_str()),
-    };
+    let count = |level: Severity| super::count_of(findings.count(level) as u64, level.as_str());
     if !findings.sorted().is_empty() {
-        out.push_str(&format!(
-            "{}, {}\n",
-            count(Severity::Error),
-            count(Severity::Warning)
-        ));
+        let (errors, warnings) = (count(Severity::Error), count(Severity::Warning));
+        out.push_str(&format!("{errors}, {warnings}\n"));
     }
     if findings.dropped() > 0 {
         out.push_str(&format!("{} more are not shown\n", findings.dropped()));
@@ -64,11 +58,8 @@ fn group_key(finding: &Finding) -> String {
 /// Returns the findings in order, with frequent warnings grouped at the position of their first occurrence.
 fn groups(findings: &Findings) -> Vec<Vec<&Finding>> {
     let mut kinds: BTreeMap<String, Vec<&Finding>> = BTreeMap::new();
-    for finding in findings
-        .sorted()
-        .into_iter()
-        .filter(|finding| finding.level == Severity::Warning)
-    {
+    let sorted = findings.sorted();
+    for &finding in sorted.iter().filter(|one| one.level == Severity::Warning) {
         kinds.entry(group_key(finding)).or_default().push(finding);
     }
     let group = |finding| match kinds.get(&group_key(finding)) {
@@ -77,7 +68,7 @@ fn groups(findings: &Findings) -> Vec<Vec<&Finding>> {
         }
         _ => Some(vec![finding]),
     };
-    findings.sorted().into_iter().filter_map(group).collect()
+    sorted.into_iter().filter_map(group).collect()
 }
 
 /// Renders one line for each finding of a group after the first.
@@ -87,10 +78,8 @@ fn render_group_rest(sources: &Sources, group: &[&Finding]) -> String {
         let span = finding
             .span
             .map_or_else(|| finding.key.clone(), |span| sources.location(span));
-        out.push_str(&format!(
-            "\n  also {}",
-            escape::line(&format!("{span}: {}", finding.message))
-        ));
+        let line = escape::line(&format!("{span}: {}", finding.message));
+        out.push_str(&format!("\n  also {line}"));
     }
     if let Some(more @ 1..) = group.len().checked_sub(MAX_LISTED + 1) {
         out.push_str(&format!(

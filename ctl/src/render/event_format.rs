@@ -11,10 +11,13 @@ use shoal_proto::object::update::{RolloutDirection, RolloutState};
 use shoal_proto::object::{Actor, Meta};
 use shoal_proto::time::Timestamp;
 
-use crate::client::{ContentKind, ContentRow, TaskRow, WatchedObject};
-use crate::render::inspect;
+use crate::client::{ContentRow, TaskRow, WatchedObject};
 use crate::render::legacy::{Output, with_old_keys};
+use crate::render::{inspect, text_or_empty};
 use crate::wait::progress::note;
+
+/// The name of an event and its message.
+type Event = (String, String);
 
 /// One line of event output.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,6 +39,24 @@ pub struct EventRow {
 }
 
 impl EventRow {
+    pub(crate) fn new(
+        kind: &'static str,
+        name: &str,
+        at: Option<Timestamp>,
+        (event, message): Event,
+    ) -> Self {
+        let name_if = |expected: &str| if kind == expected { name } else { "" }.to_owned();
+        Self {
+            at,
+            kind,
+            name: name.to_owned(),
+            service: name_if("service"),
+            node: name_if("node"),
+            event,
+            message,
+        }
+    }
+
     /// Converts the event to JSON.
     #[must_use]
     pub fn to_json(&self, index: u64) -> Value {
@@ -56,68 +77,51 @@ impl EventRow {
 /// Returns the events for one object change. Irrelevant changes yield none.
 #[must_use]
 pub fn events_for_change(before: Option<&WatchedObject>, after: Option<&WatchedObject>) -> Vec<EventRow> {
-    match (before, after) {
-        (before, Some(WatchedObject::Task(task))) => {
-            let before = before.and_then(|object| match object {
-                WatchedObject::Task(task) => Some(&**task),
-                _ => None,
-            });
-            task_events(before, task)
-        }
-        (Some(WatchedObject::Node(before)), Some(WatchedObject::Node(after))) => node_events(before, after),
-        (Some(WatchedObject::Service(before)), Some(WatchedObject::Service(after))) => {
-            service_events(before, after)
-        }
-        (Some(WatchedObject::Stack(before)), Some(WatchedObject::Stack(after))) => {
-            stack_events(Some(before), after)
-        }
-        (None, Some(WatchedObject::Stack(after))) => stack_events(None, after),
-        (Some(WatchedObject::Content(_, before)), Some(WatchedObject::Content(kind, after))) => {
-            content_events(*kind, before, after)
-        }
-        (Some(WatchedObject::ClusterSpec(before)), Some(WatchedObject::ClusterSpec(after)))
-            if before != after =>
-        {
-            vec![new_event(
-                ("cluster", "cluster settings"),
-                None,
-                "updated",
-                "settings changed".to_owned(),
-            )]
+    use WatchedObject as Object;
+    let events = match (before, after) {
+        (Some(Object::Task(before)), Some(Object::Task(after))) => return task_events(Some(before), after),
+        (_, Some(Object::Task(after))) => return task_events(None, after),
+        (Some(Object::Node(before)), Some(Object::Node(after))) => return node_events(before, after),
+        (Some(Object::Service(before)), Some(Object::Service(after))) => service_events(before, after),
+        (Some(Object::Stack(before)), Some(Object::Stack(after))) => stack_events(Some(before), after),
+        (None, Some(Object::Stack(after))) => stack_events(None, after),
+        (Some(Object::Content(_, before)), Some(Object::Content(_, after))) => content_events(before, after),
+        (Some(Object::ClusterSpec(before)), Some(Object::ClusterSpec(after))) if before != after => {
+            vec![event("updated", "settings changed")]
         }
         // No event: a task's termination, or the removal of a service or stack, was reported before its
         // record is deleted.
-        (Some(WatchedObject::Task(_) | WatchedObject::Service(_) | WatchedObject::Stack(_)), None) => {
-            Vec::new()
-        }
-        (Some(object), None) => lifecycle_event(object, "removed", None),
-        (None, Some(object)) => lifecycle_event(object, "created", meta(object)),
+        (Some(Object::Task(_) | Object::Service(_) | Object::Stack(_)), None) => Vec::new(),
+        (Some(object), None) => lifecycle_events(object, "removed", false),
+        (None, Some(object @ Object::Node(_))) => lifecycle_events(object, "joined", true),
+        (None, Some(object)) => lifecycle_events(object, "created", true),
         (Some(_), Some(_)) | (None, None) => Vec::new(),
+    };
+    let Some((kind, name, meta)) = after.or(before).map(identify) else {
+        return Vec::new();
+    };
+    // A deleted object has no timestamp for its deletion.
+    let at = after.and(meta).map(|meta| meta.updated_at);
+    let row = |event| EventRow::new(kind, &name, at, event);
+    events.into_iter().map(row).collect()
+}
+
+/// Returns an object's kind, name and metadata.
+fn identify(object: &WatchedObject) -> (&'static str, String, Option<&Meta>) {
+    match object {
+        WatchedObject::Node(node) => ("node", node.name().into_owned(), Some(&node.meta)),
+        WatchedObject::Service(service) => ("service", service.name.clone(), Some(&service.meta)),
+        WatchedObject::Task(row) => ("task", row.name(), Some(&row.task.meta)),
+        WatchedObject::Network(network) => ("network", network.spec.name.clone(), Some(&network.meta)),
+        WatchedObject::Content(kind, row) => (kind.as_str(), row.name.clone(), Some(&row.meta)),
+        WatchedObject::Volume(volume) => ("volume", volume.name.clone(), Some(&volume.meta)),
+        WatchedObject::Stack(stack) => ("stack", stack.name.clone(), Some(&stack.meta)),
+        WatchedObject::ClusterSpec(_) => ("cluster", "cluster settings".to_owned(), None),
     }
 }
 
-pub(crate) fn new_event(
-    (kind, name): (&'static str, &str),
-    at: Option<Timestamp>,
-    event: &str,
-    message: String,
-) -> EventRow {
-    let name_if = |expected_kind: &str| {
-        if kind == expected_kind {
-            name.to_owned()
-        } else {
-            String::new()
-        }
-    };
-    EventRow {
-        at,
-        kind,
-        name: name.to_owned(),
-        service: name_if("service"),
-        node: name_if("node"),
-        event: event.to_owned(),
-        message,
-    }
+fn event(name: impl ToString, message: impl Into<String>) -> Event {
+    (name.to_string(), message.into())
 }
 
 /// Formats the author of a change, such as ` by ann (service update web)`. Empty for changes that the cluster
@@ -130,162 +134,98 @@ fn author_suffix(meta: &Meta) -> String {
     }
 }
 
-fn meta(object: &WatchedObject) -> Option<&Meta> {
-    match object {
-        WatchedObject::Node(node) => Some(&node.meta),
-        WatchedObject::Service(service) => Some(&service.meta),
-        WatchedObject::Task(row) => Some(&row.task.meta),
-        WatchedObject::Network(network) => Some(&network.meta),
-        WatchedObject::Content(_, row) => Some(&row.meta),
-        WatchedObject::Volume(volume) => Some(&volume.meta),
-        WatchedObject::Stack(stack) => Some(&stack.meta),
-        WatchedObject::ClusterSpec(_) => None,
+/// Formats `prefix` and `text`, or nothing if `text` is empty.
+fn suffix(prefix: &str, text: &str) -> String {
+    match text {
+        "" => String::new(),
+        text => format!("{prefix}{text}"),
     }
 }
 
-/// Builds a plain creation or removal event.
-fn lifecycle_event(object: &WatchedObject, event: &str, meta: Option<&Meta>) -> Vec<EventRow> {
-    let (kind, name) = match object {
-        WatchedObject::Node(node) => ("node", node.name()),
-        WatchedObject::Service(service) => ("service", service.name.as_str().into()),
-        WatchedObject::Network(network) => ("network", network.spec.name.as_str().into()),
-        WatchedObject::Content(ContentKind::Secret, row) => ("secret", row.name.as_str().into()),
-        WatchedObject::Content(ContentKind::Config, row) => ("config", row.name.as_str().into()),
-        WatchedObject::Volume(volume) => ("volume", volume.name.as_str().into()),
-        WatchedObject::Task(_) | WatchedObject::Stack(_) | WatchedObject::ClusterSpec(_) => {
-            return Vec::new();
-        }
-    };
-    let event_name = if kind == "node" && event == "created" {
-        "joined"
-    } else {
-        event
-    };
-    let message = format!("{event_name}{}", meta.map(author_suffix).unwrap_or_default());
-    vec![new_event(
-        (kind, &name),
-        meta.map(|meta| meta.updated_at),
-        event_name,
-        message,
-    )]
+/// Builds a plain creation or removal event. The author is only known for an object that still `exists`.
+fn lifecycle_events(object: &WatchedObject, name: &str, exists: bool) -> Vec<Event> {
+    match identify(object) {
+        (_, _, None) => Vec::new(),
+        (_, _, Some(meta)) if exists => vec![event(name, format!("{name}{}", author_suffix(meta)))],
+        _ => vec![event(name, name)],
+    }
 }
 
 fn task_events(before: Option<&TaskRow>, row: &TaskRow) -> Vec<EventRow> {
-    let task = &row.task;
-    let (state, was) = (task.status.state, before.map(|row| row.task.status.state));
-    let node_suffix = if row.node.is_empty() {
-        String::new()
-    } else {
-        format!(" on {}", row.node)
-    };
+    let (task, old) = (&row.task, before.map(|row| &row.task));
+    let (state, on_node) = (task.status.state, suffix(" on ", &row.node));
     let mut events = Vec::new();
-    let mut add = |at, event: &str, message: String| {
-        let mut event_row = new_event(("task", &row.name()), Some(at), event, message);
+    let mut add = |at, name: &str, message: String| {
+        let mut event_row = EventRow::new("task", &row.name(), Some(at), event(name, message));
         (event_row.service, event_row.node) = (row.service.clone(), row.node.clone());
         events.push(event_row);
     };
-    if before.is_none()
-        && let Some((_, reason_text)) = task.plan.replaces()
-    {
-        add(
-            task.meta.created_at,
-            "replaced",
-            format!("replaced by a new task{node_suffix}: {reason_text}"),
-        );
+    if let (None, Some((_, reason))) = (old, task.plan.replaces()) {
+        let message = format!("replaced by a new task{on_node}: {reason}");
+        add(task.meta.created_at, "replaced", message);
     }
-    let pending = task.plan.pending.as_deref();
-    if pending.is_some()
-        && pending != before.and_then(|row| row.task.plan.pending.as_deref())
+    let is_new_reason = old.is_none_or(|old| old.plan.pending != task.plan.pending);
+    if let Some(reason) = &task.plan.pending
+        && is_new_reason
         && !state.is_terminal()
     {
-        let reason_text = pending.map(ToString::to_string).unwrap_or_default();
-        add(task.meta.updated_at, "pending", format!("pending: {reason_text}"));
+        add(task.meta.updated_at, "pending", format!("pending: {reason}"));
     }
     let is_notable = state.is_terminal() || state == TaskState::Running;
-    if is_notable && was != Some(state) {
-        let reason_text = note(row);
-        let code = task
-            .status
-            .exit_code
-            .filter(|code| *code != 0 && state == TaskState::Failed);
-        let code = code.map_or_else(String::new, |code| format!(" with exit code {code}"));
-        let reason_text = if reason_text.is_empty() {
-            reason_text
-        } else {
-            format!(": {}", reason_text.replace('\n', " "))
+    if is_notable && old.is_none_or(|old| old.status.state != state) {
+        let code = match task.status.exit_code {
+            Some(code) if code != 0 && state == TaskState::Failed => format!(" with exit code {code}"),
+            _ => String::new(),
         };
-        add(
-            task.status.since,
-            &state.to_string(),
-            format!("{state}{node_suffix}{code}{reason_text}"),
-        );
+        let reason = suffix(": ", &note(row).replace('\n', " "));
+        let message = format!("{state}{on_node}{code}{reason}");
+        add(task.status.since, &state.to_string(), message);
     }
-    let (healthy, was) = (
-        task.status.healthy,
-        before.and_then(|row| row.task.status.healthy),
-    );
-    if healthy == Some(false) && was == Some(true) {
+    if task.status.healthy == Some(false) && old.and_then(|old| old.status.healthy) == Some(true) {
         add(
             task.meta.updated_at,
             "unhealthy",
-            format!("is unhealthy{node_suffix}"),
+            format!("is unhealthy{on_node}"),
         );
     }
     events
-}
-
-fn is_shutting_down(node: &Node) -> bool {
-    let reason = node.status.reason.as_ref();
-    reason.is_some_and(|reason| reason.to_string() == HOST_SHUTDOWN)
 }
 
 fn node_events(before: &Node, after: &Node) -> Vec<EventRow> {
     let mut events = Vec::new();
-    let mut add = |at, event: &str, message: String| {
-        events.push(new_event(("node", &after.name()), Some(at), event, message))
-    };
-    let changed = after.meta.updated_at;
-    if before.status.state != after.status.state {
-        let message = match after.status.state {
-            NodeState::Ready => "is ready".to_owned(),
-            NodeState::Down if is_shutting_down(after) => format!("is down: {HOST_SHUTDOWN}"),
-            NodeState::Down => "is down: no heartbeat from its agent".to_owned(),
-            NodeState::EngineDown => "is down: Docker Engine is not responding".to_owned(),
-            NodeState::Unknown => "state is not known yet".to_owned(),
+    let mut add = |at, event| events.push(EventRow::new("node", &after.name(), Some(at), event));
+    let (status, plan, changed) = (&after.status, &after.plan, after.meta.updated_at);
+    if before.status.state != status.state {
+        let is_shutting_down = text_or_empty(status.reason.as_ref()) == HOST_SHUTDOWN;
+        let message = match status.state {
+            NodeState::Ready => "is ready",
+            NodeState::Down if is_shutting_down => &format!("is down: {HOST_SHUTDOWN}"),
+            NodeState::Down => "is down: no heartbeat from its agent",
+            NodeState::EngineDown => "is down: Docker Engine is not responding",
+            NodeState::Unknown => "state is not known yet",
         };
-        add(after.status.since, &after.status.state.to_string(), message);
+        add(status.since, event(status.state, message));
     }
-    if before.plan.availability != after.plan.availability {
-        let message = match after.plan.availability {
+    if before.plan.availability != plan.availability {
+        let message = match plan.availability {
             Availability::Active => "accepts tasks again",
             Availability::Pause => "accepts no new tasks",
             Availability::Drain => "is drained",
         };
-        add(
-            changed,
-            &after.plan.availability.to_string(),
-            format!("{message}{}", author_suffix(&after.meta)),
-        );
+        let by = author_suffix(&after.meta);
+        add(changed, event(plan.availability, format!("{message}{by}")));
     }
-    if before.plan.role != after.plan.role {
-        add(
-            changed,
-            &after.plan.role.to_string(),
-            format!("is now a {}", after.plan.role),
-        );
+    if before.plan.role != plan.role {
+        add(changed, event(plan.role, format!("is now a {}", plan.role)));
     }
     events
 }
 
-fn service_events(before: &Service, after: &Service) -> Vec<EventRow> {
-    let mut events = Vec::new();
-    let changed = after.meta.updated_at;
-    let mut add = |event: &str, message: String| {
-        events.push(new_event(("service", &after.name), Some(changed), event, message));
-    };
+fn service_events(before: &Service, after: &Service) -> Vec<Event> {
+    let (mut events, by) = (Vec::new(), author_suffix(&after.meta));
     if after.removed_at.is_some() {
         if before.removed_at.is_none() {
-            add("removed", format!("removed{}", author_suffix(&after.meta)));
+            events.push(event("removed", format!("removed{by}")));
         }
         return events;
     }
@@ -293,91 +233,51 @@ fn service_events(before: &Service, after: &Service) -> Vec<EventRow> {
         (&before.settings.mode, &after.settings.mode)
         && was != replicas
     {
-        add(
-            "scaled",
-            format!("scaled from {was} to {replicas}{}", author_suffix(&after.meta)),
-        );
+        events.push(event("scaled", format!("scaled from {was} to {replicas}{by}")));
     }
     if before.revision != after.revision {
-        add(
-            "updated",
-            format!(
-                "updating to revision {}{}",
-                after.last_revision_number,
-                author_suffix(&after.meta)
-            ),
-        );
+        let number = after.last_revision_number;
+        events.push(event("updated", format!("updating to revision {number}{by}")));
     }
-    let rollout_state = |service: &Service| {
-        service
-            .rollout
-            .as_ref()
-            .map(|rollout| (rollout.to, rollout.state))
-    };
-    let Some(rollout) = after
-        .rollout
-        .as_ref()
-        .filter(|_| rollout_state(before) != rollout_state(after))
-    else {
-        return events;
-    };
-    let operation = match rollout.direction {
-        RolloutDirection::Update => "update",
-        RolloutDirection::Rollback => "rollback",
-    };
-    let reason_text = rollout
-        .reason
-        .as_ref()
-        .map_or_else(String::new, |reason_text| format!(": {reason_text}"));
-    let phase = match rollout.state {
-        RolloutState::Running => "started",
-        RolloutState::Paused => "paused",
-        RolloutState::Completed => "completed",
-    };
-    add(
-        &format!("{operation} {phase}"),
-        format!("{operation} {phase}{reason_text}"),
-    );
+    let old_state = before.rollout.as_ref().map(|old| (old.to, old.state));
+    if let Some(rollout) = &after.rollout
+        && old_state != Some((rollout.to, rollout.state))
+    {
+        let operation = match rollout.direction {
+            RolloutDirection::Update => "update",
+            RolloutDirection::Rollback => "rollback",
+        };
+        let name = match rollout.state {
+            RolloutState::Running => format!("{operation} started"),
+            RolloutState::Paused => format!("{operation} paused"),
+            RolloutState::Completed => format!("{operation} completed"),
+        };
+        let reason = suffix(": ", &text_or_empty(rollout.reason.as_ref()));
+        events.push(event(&name, format!("{name}{reason}")));
+    }
     events
 }
 
-fn stack_events(before: Option<&Stack>, after: &Stack) -> Vec<EventRow> {
+fn stack_events(before: Option<&Stack>, after: &Stack) -> Vec<Event> {
     let newest = |stack: &Stack| stack.revisions.last().map(|revision| revision.number);
-    let changed = Some(after.meta.updated_at);
-    if after.removed_at.is_some() {
-        return match before.is_some_and(|stack| stack.removed_at.is_none()) {
-            true => vec![new_event(
-                ("stack", &after.name),
-                changed,
-                "removed",
-                format!("removed{}", author_suffix(&after.meta)),
-            )],
-            false => Vec::new(),
-        };
+    let existed = before.is_some_and(|stack| stack.removed_at.is_none());
+    let by = author_suffix(&after.meta);
+    match (after.removed_at, newest(after)) {
+        (Some(_), _) if existed => vec![event("removed", format!("removed{by}"))],
+        (None, Some(number)) if before.and_then(newest) != Some(number) => {
+            vec![event("deployed", format!("is at revision {number}{by}"))]
+        }
+        _ => Vec::new(),
     }
-    let Some(number) = newest(after).filter(|_| before.and_then(newest) != newest(after)) else {
-        return Vec::new();
-    };
-    let message = format!("is at revision {number}{}", author_suffix(&after.meta));
-    vec![new_event(("stack", &after.name), changed, "deployed", message)]
 }
 
-fn content_events(kind: ContentKind, before: &ContentRow, after: &ContentRow) -> Vec<EventRow> {
+fn content_events(before: &ContentRow, after: &ContentRow) -> Vec<Event> {
     let newest = |row: &ContentRow| row.versions.last().map(|version| version.number);
-    let kind_name = match kind {
-        ContentKind::Secret => "secret",
-        ContentKind::Config => "config",
-    };
     let Some(number) = newest(after).filter(|_| newest(before) != newest(after)) else {
         return Vec::new();
     };
-    let message = format!("updated to version {number}{}", author_suffix(&after.meta));
-    vec![new_event(
-        (kind_name, &after.name),
-        Some(after.meta.updated_at),
-        "updated",
-        message,
-    )]
+    let by = author_suffix(&after.meta);
+    vec![event("updated", format!("updated to version {number}{by}"))]
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use clap::{Arg, Command};
 use serde_json::Value;
 
 use super::output::ListItem;
-use super::table::Table;
+use super::table;
 use super::template::FormatTemplate;
 use shoal_proto::suggest::did_you_mean;
 
@@ -111,14 +111,14 @@ pub(super) fn columns(template: &FormatTemplate, items: &[ListItem]) -> anyhow::
         .render(&header_values(&first.data))
         .or_else(|_| template.render(&first.data))?;
     let header: Vec<&str> = header.split('\t').collect();
-    let mut table = Table::new(&header);
+    let mut rows = Vec::new();
     for item in items {
         let line = template.render(&item.data)?;
         let mut cells: Vec<String> = line.split('\t').map(str::to_owned).collect();
         cells.resize(header.len(), String::new());
-        table.row(cells);
+        rows.push(cells);
     }
-    Ok(table.render())
+    Ok(table::render(&header, rows))
 }
 
 /// Replaces each field's value with its column header, such as `CURRENT STATE` for `CurrentState`.

@@ -12,7 +12,7 @@ use shoal_proto::object::content::ContentVersion;
 use shoal_proto::object::health::Health;
 use shoal_proto::object::node::NodeState;
 use shoal_proto::object::service::{
-    DEFAULT_DRAIN_MS, EndpointMode, SchedulingMode, ServiceSettings, ServiceSpec,
+    DEFAULT_DRAIN_MS, EndpointMode, SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate,
 };
 use shoal_proto::object::stack::{DeployState, StackFailureAction};
 use shoal_proto::object::update::{
@@ -106,18 +106,10 @@ pub fn service(detail: &ServiceDetail) -> Value {
         entry
     };
     let virtual_ips: Vec<Value> = service.addresses.iter().map(virtual_ip).collect();
-    let spec = json!({
-        "Name": service.name,
-        "Labels": settings.labels,
-        "TaskTemplate": template::task(&detail.revision.template, settings),
-        "Mode": mode(&settings.mode),
-        "UpdateConfig": policy(&settings.update),
-        "RollbackConfig": policy(&settings.rollback),
-        "MinAvailable": settings.min_available,
-        "Drain": settings.drain_ms.unwrap_or(DEFAULT_DRAIN_MS) * NANOS_PER_MS,
-        "DependsOn": settings.depends_on.iter().map(dependency).collect::<Vec<_>>(),
-        "EndpointSpec": {"Mode": endpoint(settings), "Ports": template::ports(&detail.revision.template, settings)},
-    });
+    let mut spec = service_spec(&service.name, &detail.revision.template, settings);
+    spec["MinAvailable"] = json!(settings.min_available);
+    spec["Drain"] = json!(settings.drain_ms.unwrap_or(DEFAULT_DRAIN_MS) * NANOS_PER_MS);
+    spec["DependsOn"] = settings.depends_on.iter().map(dependency).collect();
     merge(
         common_fields(service.id.to_string(), &service.meta),
         json!({
@@ -138,18 +130,7 @@ pub fn service(detail: &ServiceDetail) -> Value {
 /// never by content.
 #[must_use]
 pub fn stack(detail: &StackRevisionDetail) -> Value {
-    let spec = |service: &ServiceSpec| {
-        let settings = &service.settings;
-        json!({
-            "Name": service.name,
-            "Labels": settings.labels,
-            "TaskTemplate": template::task(&service.template, settings),
-            "Mode": mode(&settings.mode),
-            "UpdateConfig": policy(&settings.update),
-            "RollbackConfig": policy(&settings.rollback),
-            "EndpointSpec": {"Mode": endpoint(settings), "Ports": template::ports(&service.template, settings)},
-        })
-    };
+    let spec = |service: &ServiceSpec| service_spec(&service.name, &service.template, &service.settings);
     let revision = &detail.revision;
     let outcome = revision.outcome.as_ref().map(|outcome| {
         let object = json!({
@@ -190,6 +171,18 @@ pub(crate) const fn deploy_status(state: DeployState) -> &'static str {
         DeployState::TurnsBack => "rolling back",
         DeployState::RolledBack => "rolled back",
     }
+}
+
+fn service_spec(name: &str, task: &TaskTemplate, settings: &ServiceSettings) -> Value {
+    json!({
+        "Name": name,
+        "Labels": settings.labels,
+        "TaskTemplate": template::task(task, settings),
+        "Mode": mode(&settings.mode),
+        "UpdateConfig": policy(&settings.update),
+        "RollbackConfig": policy(&settings.rollback),
+        "EndpointSpec": {"Mode": endpoint(settings), "Ports": template::ports(task, settings)},
+    })
 }
 
 fn endpoint(settings: &ServiceSettings) -> &'static str {
@@ -275,9 +268,10 @@ pub fn node(row: &NodeRow) -> Value {
         })
     });
     let manager = node.plan.manager.as_ref().map(|planned| {
-    let (leader, reachable) = row.manager.as_ref().map_or((false, false), |seen| (seen.leader, seen.reachable));
-    json!({"Addr": planned.addr, "Leader": leader, "Reachability": if reachable { "reachable" } else { "unreachable" }})
-});
+let seen = row.manager.as_ref();
+let is_reachable = seen.is_some_and(|seen| seen.reachable);
+let reachability = if is_reachable { "reachable" } else { "unreachable" };
+json!({"Addr": planned.addr, "Leader": seen.is_some_and(|seen| seen.leader), "Reachability": reachability}) });
     merge(
         common_fields(node.id.to_string(), &node.meta),
         json!({
@@ -318,11 +312,8 @@ fn version(row: &ContentRow, version: &ContentVersion) -> Value {
 #[must_use]
 pub fn content(row: &ContentRow) -> Value {
     let mut spec = json!({"Name": row.name, "Labels": row.labels});
-    if row
-        .versions
-        .last()
-        .is_some_and(|newest| newest.form.is_template())
-    {
+    let newest = row.versions.last();
+    if newest.is_some_and(|newest| newest.form.is_template()) {
         spec["Templating"] = json!({"Name": TEMPLATE_DRIVER});
     }
     if let Some(data) = &row.data {

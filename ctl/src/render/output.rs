@@ -8,7 +8,8 @@ use clap::{Args, ValueEnum};
 use serde_json::Value;
 
 use super::format::{ListFormat, ListFormatParser};
-use super::table::Table;
+use super::table;
+use crate::exit::Exit;
 
 /// Options shared by all list commands.
 #[derive(Debug, Clone, Args)]
@@ -77,9 +78,9 @@ pub struct ListItem {
 ///
 /// # Errors
 /// If a template refers to an unknown field.
-pub fn print_list(print: &PrintArgs, header: &[&str], items: Vec<ListItem>) -> anyhow::Result<()> {
+pub fn print_list(print: &PrintArgs, header: &[&str], items: Vec<ListItem>) -> anyhow::Result<Exit> {
     write_stdout(&format_list(print, header, items)?);
-    Ok(())
+    Ok(Exit::Success)
 }
 
 fn format_list(print: &PrintArgs, header: &[&str], items: Vec<ListItem>) -> anyhow::Result<String> {
@@ -94,13 +95,7 @@ fn format_list(print: &PrintArgs, header: &[&str], items: Vec<ListItem>) -> anyh
             .map(|item| Ok(line(template.render(&item.data)?)))
             .collect(),
         ListFormat::Columns(template) => super::format::columns(template, &items),
-        ListFormat::Table => {
-            let mut table = Table::new(header);
-            for item in items {
-                table.row(item.cells);
-            }
-            Ok(table.render())
-        }
+        ListFormat::Table => Ok(table::render(header, items.into_iter().map(|item| item.cells))),
     }
 }
 
@@ -126,6 +121,11 @@ pub fn write_stdout(text: &str) -> PipeState {
         STDOUT_ERROR.get_or_init(|| error.to_string());
         PipeState::Closed
     })
+}
+
+/// Like [`write_stdout`], but appends a newline.
+pub fn print_line(line: impl std::fmt::Display) -> PipeState {
+    write_stdout(&format!("{line}\n"))
 }
 
 /// Returns the first write error on standard output, ignoring broken pipes.

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use self::layout::{Screen, lines};
 use crate::clock;
 use crate::render::legacy::{Output, with_old_keys};
-use crate::render::output::write_stdout;
+use crate::render::output::print_line;
 use crate::render::table::local_time;
 use crate::wait::progress::{Progress, SlotStatus};
 
@@ -117,9 +117,7 @@ impl ProgressDisplay {
         for progress in services {
             let printed = self.printed.entry(progress.id.clone()).or_default();
             match printed.record(progress) {
-                true if self.mode == ProgressMode::Json => {
-                    drop(write_stdout(&format!("{}\n", to_json(progress))))
-                }
+                true if self.mode == ProgressMode::Json => drop(print_line(to_json(progress))),
                 true => self.print(&progress.summary()),
                 false => {}
             }

@@ -4,56 +4,35 @@ use std::cmp::Ordering;
 
 use shoal_proto::time::Timestamp;
 
-/// A table with a header row. Columns are padded to their widest cell and separated by three spaces.
-#[derive(Debug, Clone)]
-pub struct Table {
-    rows: Vec<Vec<String>>,
+/// Renders a table with a header row. Each row must have one cell per column. Cells are escaped, padded to the
+/// widest of their column and separated by three spaces.
+#[must_use]
+pub fn render<R: AsRef<[C]>, C: AsRef<str>>(header: &[&str], rows: impl IntoIterator<Item = R>) -> String {
+    let mut table: Vec<Vec<String>> = vec![header.iter().map(|name| (*name).to_owned()).collect()];
+    let escape = |cell: &C| super::escape::line(cell.as_ref());
+    for row in rows {
+        debug_assert_eq!(row.as_ref().len(), header.len(), "one cell per column");
+        table.push(row.as_ref().iter().map(escape).collect());
+    }
+    let width = |column: usize| table.iter().map(|row| row[column].chars().count()).max();
+    let widths: Vec<usize> = (0..header.len()).filter_map(width).collect();
+    let mut out = String::new();
+    for row in &table {
+        let start = out.len();
+        for (cell, width) in row.iter().zip(&widths) {
+            out.push_str(cell);
+            out.extend(std::iter::repeat_n(' ', width - cell.chars().count() + 3));
+        }
+        out.truncate(start + out[start..].trim_end().len());
+        out.push('\n');
+    }
+    out
 }
 
-impl Table {
-    /// Creates a table with the given column headers.
-    #[must_use]
-    pub fn new(header: &[&str]) -> Self {
-        Self {
-            rows: vec![header.iter().map(|h| (*h).to_owned()).collect()],
-        }
-    }
-
-    /// Adds a row and escapes its cells. The row must have one cell per column.
-    pub fn row(&mut self, cells: Vec<String>) {
-        debug_assert_eq!(
-            cells.len(),
-            self.rows[0].len(),
-            "a row has as many cells as the header"
-        );
-        self.rows
-            .push(cells.iter().map(|cell| super::escape::line(cell)).collect());
-    }
-
-    /// Renders the table, with a newline after each row.
-    #[must_use]
-    pub fn render(&self) -> String {
-        let columns = self.rows[0].len();
-        let width = |column: usize| {
-            self.rows
-                .iter()
-                .map(|r| r[column].chars().count())
-                .max()
-                .unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..columns).map(width).collect();
-        let mut out = String::new();
-        for row in &self.rows {
-            let start = out.len();
-            for (cell, width) in row.iter().zip(&widths) {
-                out.push_str(cell);
-                out.extend(std::iter::repeat_n(' ', width - cell.chars().count() + 3));
-            }
-            out.truncate(start + out[start..].trim_end().len());
-            out.push('\n');
-        }
-        out
-    }
+/// Returns `-` for an empty cell.
+#[must_use]
+pub const fn or_dash(cell: &str) -> &str {
+    if cell.is_empty() { "-" } else { cell }
 }
 
 /// Formats the time elapsed since `at`, such as `3 minutes ago`.
@@ -82,29 +61,16 @@ pub fn format_age(ms: u64) -> String {
         (60_000, "minute"),
         (1_000, "second"),
     ];
-    for (unit_ms, name) in UNITS {
-        let number = ms / unit_ms;
-        if number > 0 {
-            let plural = if number == 1 { "" } else { "s" };
-            return format!("{number} {name}{plural}");
-        }
+    match UNITS.into_iter().find(|(unit_ms, _)| ms >= *unit_ms) {
+        Some((unit_ms, name)) => super::count_of(ms / unit_ms, name),
+        None => "less than a second".to_owned(),
     }
-    "less than a second".to_owned()
 }
 
 /// Compares names in natural order, so that `web2` sorts before `web10`.
 #[must_use]
 pub fn natural_cmp(a: &str, b: &str) -> Ordering {
-    let (mut left, mut right) = (sort_keys(a), sort_keys(b));
-    loop {
-        match (left.next(), right.next()) {
-            (None, None) => return a.cmp(b),
-            (None, Some(_)) => return Ordering::Less,
-            (Some(_), None) => return Ordering::Greater,
-            (Some(one), Some(other)) if one != other => return one.cmp(&other),
-            (Some(_), Some(_)) => {}
-        }
-    }
+    sort_keys(a).cmp(sort_keys(b)).then_with(|| a.cmp(b))
 }
 
 /// Splits a name into sort keys for its runs of digits and of other characters. Leading zeros are dropped.
@@ -138,13 +104,12 @@ pub fn truncate(text: &str, max_chars: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Table, format_age, natural_cmp, truncate};
+    use super::{format_age, natural_cmp, render, truncate};
 
     #[test]
     fn columns_are_as_wide_as_their_widest_cell() {
-        let mut table = Table::new(&["ID", "NAME"]);
-        table.row(vec!["abcdef".to_owned(), "web".to_owned()]);
-        assert_eq!(table.render(), "ID       NAME\nabcdef   web\n");
+        let table = render(&["ID", "NAME"], [["abcdef", "web"]]);
+        assert_eq!(table, "ID       NAME\nabcdef   web\n");
     }
 
     #[test]

@@ -93,14 +93,8 @@ fn missing_field_message(key: &str, data: &Json) -> String {
     let mut names = BTreeSet::new();
     collect_field_names(data, &mut names);
     let suggestion = did_you_mean(key, names.into_iter());
-    let top: Vec<&str> = match data {
-        Json::Object(fields) => fields
-            .keys()
-            .take(MAX_LISTED_FIELDS)
-            .map(String::as_str)
-            .collect(),
-        _ => Vec::new(),
-    };
+    let top = data.as_object().into_iter().flat_map(|fields| fields.keys());
+    let top: Vec<&str> = top.take(MAX_LISTED_FIELDS).map(String::as_str).collect();
     format!("unknown field .{key}{suggestion} (fields are {})", top.join(", "))
 }
 
@@ -149,30 +143,23 @@ const FUNCTIONS: [(&str, TemplateFunction); 8] = [
     ("title", |arguments| map_string(arguments, "title", title)),
     ("pad", |arguments| match arguments {
         [Value::String(inner), before, after] => {
-            let spaces = |count: &Value| {
-                " ".repeat(
-                    count
-                        .as_int()
-                        .and_then(|n| usize::try_from(n).ok())
-                        .unwrap_or(0)
-                        .min(1_000),
-                )
-            };
+            let spaces = |count: &Value| " ".repeat(as_count(count).unwrap_or(0).min(1_000));
             Ok(text(format!("{}{inner}{}", spaces(before), spaces(after))))
         }
         _ => exec_error("pad takes a string and two numbers: {{pad .Name 1 1}}"),
     }),
     ("truncate", |arguments| match arguments {
         [Value::String(whole), max_chars] => {
-            let max_chars = max_chars
-                .as_int()
-                .and_then(|max_chars| usize::try_from(max_chars).ok())
-                .unwrap_or(usize::MAX);
+            let max_chars = as_count(max_chars).unwrap_or(usize::MAX);
             Ok(text(whole.chars().take(max_chars).collect()))
         }
         _ => exec_error("truncate takes a string and a number: {{truncate .ID 8}}"),
     }),
 ];
+
+fn as_count(value: &Value) -> Option<usize> {
+    usize::try_from(value.as_int()?).ok()
+}
 
 fn exec_error(message: &str) -> Result<Value, TemplateError> {
     Err(TemplateError::Exec(message.to_owned()))
@@ -194,17 +181,14 @@ fn map_string(
 }
 
 fn title(input: &str) -> String {
-    let mut at_word_start = true;
-    let letter = |c: char| {
-        let out: String = if at_word_start {
-            c.to_uppercase().collect()
-        } else {
-            c.to_string()
-        };
-        at_word_start = !c.is_alphanumeric();
-        out
-    };
-    input.chars().map(letter).collect()
+    let mut out = String::new();
+    for letter in input.chars() {
+        match out.ends_with(char::is_alphanumeric) {
+            true => out.push(letter),
+            false => out.extend(letter.to_uppercase()),
+        }
+    }
+    out
 }
 
 fn from_json(data: &Json) -> Value {

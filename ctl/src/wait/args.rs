@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::exit::{self, Exit};
-use crate::render::output::{Format, write_stdout};
+use crate::render::output::{Format, print_line, write_stdout};
 use crate::values::parse_duration_ms;
 
 const DEFAULT_TIMEOUT_MS: u64 = 10 * 60 * 1_000;
@@ -67,7 +67,7 @@ impl WaitArgs {
             Format::Table => drop(write_stdout(text)),
             Format::Json => {
                 for line in text.lines() {
-                    write_stdout(&format!("{}\n", json!({"Type": "accepted", "Message": line})));
+                    print_line(json!({"Type": "accepted", "Message": line}));
                 }
             }
         }
@@ -93,7 +93,7 @@ impl WaitArgs {
             _ = tokio::signal::ctrl_c() => Err(exit::interrupted()),
         };
         if self.format == Format::Json {
-            write_stdout(&format!("{}\n", outcome_json(&result, self.detach)));
+            print_line(outcome_json(&result, self.detach));
         }
         result
     }

@@ -154,11 +154,8 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     let is_ready = |t: &&TaskRow| t.up_to_date && (is_settled(t) || is_between_runs(t, tasks));
     let ready: Vec<&TaskRow> = newest.values().copied().filter(is_ready).collect();
     // The managers decide which slots are healthy. The tasks are a separate read, so both must agree.
-    let done = row
-        .status
-        .reported_updated()
-        .unwrap_or(u64::MAX)
-        .min(ready.len() as u64);
+    let reported = row.status.reported_updated().unwrap_or(u64::MAX);
+    let done = reported.min(ready.len() as u64);
     let monitor_ms = monitor_ms(row, &ready);
     let state = state(row, tasks, &newest, (done, monitor_ms.is_some()));
     let mut shown = stopping(tasks);
@@ -242,13 +239,8 @@ fn monitor_ms(row: &ServiceRow, ready: &[&TaskRow]) -> Option<u64> {
 fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<TaskFailure> {
     let rollout = row.service.rollout.as_ref();
     let started_at = rollout.map(|rollout| rollout.started_at).unwrap_or_default();
-    let wanted = || {
-        last_failed(
-            tasks
-                .iter()
-                .filter(|t| t.up_to_date && t.task.status.since >= started_at),
-        )
-    };
+    let is_current = |t: &&TaskRow| t.up_to_date && t.task.status.since >= started_at;
+    let wanted = || last_failed(tasks.iter().filter(is_current));
     // A paused rollback has itself failed, so its own tasks are the relevant ones.
     let rollback = rollout.filter(|rollout| {
         let is_automatic = !matches!(rollout.reason, None | Some(Reason::Operator(_)));
@@ -471,12 +463,8 @@ const fn is_known(row: &TaskRow) -> bool {
 
 /// Returns the reason that a terminated task will not be replaced, if there is one.
 fn final_stop_reason(row: &TaskRow) -> Option<&Reason> {
-    let reason = row
-        .task
-        .plan
-        .stop_reason
-        .as_deref()
-        .or(row.task.plan.pending.as_deref())?;
+    let plan = &row.task.plan;
+    let reason = plan.stop_reason.as_deref().or(plan.pending.as_deref())?;
     let last = matches!(
         reason,
         Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired

@@ -49,11 +49,7 @@ async fn report(cluster: &mut ClusterClient, waiting: &mut WaitState, failures: 
             print_failure(cluster, &waiting.display, &failure).await;
         }
     }
-    for decision in waiting
-        .last
-        .iter()
-        .filter_map(|progress| progress.decision.as_ref())
-    {
+    for decision in waiting.last.iter().flat_map(|progress| &progress.decision) {
         if waiting.decisions.insert(decision.clone()) {
             waiting.display.print(decision);
         }
@@ -72,11 +68,8 @@ async fn print_failure(cluster: &mut ClusterClient, display: &ProgressDisplay, f
     };
     if let Ok(Ok(lines)) = tokio::time::timeout(LOG_TIMEOUT, read).await {
         for line in lines.into_iter().flatten() {
-            display.print(&format!(
-                "{} | {}",
-                failure.name,
-                escape::line(&String::from_utf8_lossy(&line.line))
-            ));
+            let text = escape::line(&String::from_utf8_lossy(&line.line));
+            display.print(&format!("{} | {text}", failure.name));
         }
     }
 }

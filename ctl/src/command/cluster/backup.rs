@@ -13,9 +13,9 @@ use shoal_proto::cluster_backup::{self, Encryption, KeyFiles, Manifest, Passphra
 
 use crate::clock;
 use crate::command::output_file::OutputFile;
-use crate::exit::{Exit, ExitError};
+use crate::exit::{Exit, ExitError, usage_error};
 use crate::render::inspect;
-use crate::render::output::{Format, FormatArgs, write_stdout};
+use crate::render::output::{Format, FormatArgs, print_line, write_stdout};
 use crate::session::Session;
 use crate::values::format_bytes;
 
@@ -68,14 +68,13 @@ pub struct InspectBackupArgs {
 }
 
 pub(super) async fn backup(session: &Session, args: ClusterBackupArgs) -> anyhow::Result<Exit> {
-    let encryption = encryption(&args).map_err(|error| ExitError::with(Exit::Usage, error.to_string()))?;
+    let encryption = encryption(&args).map_err(usage_error)?;
     let path = args
         .output
         .or_else(|| args.directory.as_deref().map(timestamped_path))
         .expect("clap requires one");
     if path == Path::new("-") && io::stdout().is_terminal() {
-        return Err(ExitError::with(
-            Exit::Usage,
+        return Err(usage_error(
             "cannot write a binary backup to a terminal: redirect standard output, or specify a file",
         ));
     }
@@ -88,7 +87,7 @@ pub(super) async fn backup(session: &Session, args: ClusterBackupArgs) -> anyhow
     };
     anstream::eprintln!("{manifest}Size:      {}", format_bytes(size));
     if is_file {
-        write_stdout(&format!("{}\n", path.display()));
+        print_line(path.display());
     }
     if let Some((directory, keep)) = args.directory.zip(args.keep) {
         prune(&directory, &path, keep)
@@ -207,7 +206,7 @@ pub(super) fn inspect(args: &InspectBackupArgs) -> anyhow::Result<Exit> {
         "Contents": contents,
         "Stacks": manifest.stacks,
     });
-    write_stdout(&format!("{data}\n"));
+    print_line(data);
     Ok(Exit::Success)
 }
 

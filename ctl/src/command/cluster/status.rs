@@ -8,10 +8,10 @@ use shoal_proto::time::Timestamp;
 use super::spare;
 use crate::client::{ClusterStatus, ManagerRow, PausedRestore};
 use crate::command::warn;
-use crate::exit::{Exit, ExitError};
+use crate::exit::Exit;
 use crate::render::legacy::{Output, with_old_keys};
-use crate::render::output::{Format, FormatArgs, write_stdout};
-use crate::render::table::{Table, time_ago};
+use crate::render::output::{Format, FormatArgs, print_line, write_stdout};
+use crate::render::table::{self, time_ago};
 use crate::render::{count_of, escape, inspect};
 use crate::session::Session;
 
@@ -28,7 +28,7 @@ pub struct ClusterStatusArgs {
 pub(super) async fn run(session: &Session, args: ClusterStatusArgs) -> anyhow::Result<Exit> {
     let status = session.cluster().await?.status().await?;
     if args.output.format == Format::Json {
-        write_stdout(&format!("{}\n", to_json(&status)));
+        print_line(to_json(&status));
     } else {
         write_stdout(&(health_report(&status) + &summary(&status) + &managers(&status.managers)));
         write_stdout(&status.paused.as_ref().map(pause_report).unwrap_or_default());
@@ -37,10 +37,9 @@ pub(super) async fn run(session: &Session, args: ClusterStatusArgs) -> anyhow::R
     match status.health {
         _ if status.quorum_lost => Ok(Exit::NoManager),
         Some(health) if args.check && health.state.is_problem() => Ok(Exit::CheckFailed),
-        None if args.check => Err(ExitError::with(
-            Exit::Failure,
-            "the leader is too old to report health: upgrade every manager (`shoal version` lists them)",
-        )),
+        None if args.check => anyhow::bail!(
+            "the leader is too old to report health: upgrade every manager (`shoal version` lists them)"
+        ),
         _ => Ok(Exit::Success),
     }
 }
@@ -53,16 +52,12 @@ fn health_report(status: &ClusterStatus) -> String {
     if status.problems.is_empty() {
         return heading;
     }
-    let mut table = Table::new(&["PROBLEM", "HEALTH", "SINCE", "REASON"]);
-    for Problem { kind, name, health } in &status.problems {
-        table.row(vec![
-            format!("{kind} {name}"),
-            health.state.to_string(),
-            time_ago(health.since),
-            health.reason.clone(),
-        ]);
-    }
-    format!("{heading}\n{}\n", table.render())
+    let rows = status.problems.iter().map(|Problem { kind, name, health }| {
+        let (state, since) = (health.state.to_string(), time_ago(health.since));
+        [format!("{kind} {name}"), state, since, health.reason.clone()]
+    });
+    let table = table::render(&["PROBLEM", "HEALTH", "SINCE", "REASON"], rows);
+    format!("{heading}\n{table}\n")
 }
 
 fn summary(status: &ClusterStatus) -> String {
@@ -97,8 +92,7 @@ fn summary(status: &ClusterStatus) -> String {
 }
 
 fn managers(managers: &[ManagerRow]) -> String {
-    let mut table = Table::new(&["MANAGER", "ADDRESS", "STATUS", "VERSION"]);
-    for manager in managers {
+    let rows = managers.iter().map(|manager| {
         let state = match manager {
             ManagerRow { disk_full: true, .. } => "disk full",
             ManagerRow { leader: true, .. } => "leader",
@@ -106,14 +100,10 @@ fn managers(managers: &[ManagerRow]) -> String {
             ManagerRow { voter: true, .. } => "reachable",
             _ => "learner",
         };
-        table.row(vec![
-            manager.hostname.clone(),
-            manager.addr.clone(),
-            state.to_owned(),
-            manager.version.clone(),
-        ]);
-    }
-    format!("\n{}", table.render())
+        [manager.hostname.as_str(), &manager.addr, state, &manager.version]
+    });
+    let table = table::render(&["MANAGER", "ADDRESS", "STATUS", "VERSION"], rows);
+    format!("\n{table}")
 }
 
 fn pause_report(paused: &PausedRestore) -> String {
@@ -126,11 +116,9 @@ fn pause_report(paused: &PausedRestore) -> String {
     if paused.differences.is_empty() {
         return heading;
     }
-    let mut table = Table::new(&["NODE", "DIFFERENCE FROM THE BACKUP"]);
-    for one in &paused.differences {
-        table.row(vec![one.node.clone(), one.description.clone()]);
-    }
-    format!("{heading}\n{}", table.render())
+    let rows = paused.differences.iter().map(|one| [&one.node, &one.description]);
+    let table = table::render(&["NODE", "DIFFERENCE FROM THE BACKUP"], rows);
+    format!("{heading}\n{table}")
 }
 
 fn pause_json(paused: &PausedRestore) -> serde_json::Value {

@@ -10,7 +10,7 @@ use crate::client::AutolockChange;
 use crate::exit::Exit;
 use crate::flags::parse_key_value;
 use crate::render::inspect::NANOS_PER_MS;
-use crate::render::output::write_stdout;
+use crate::render::output::print_line;
 use crate::session::Session;
 use crate::values::{format_duration, parse_duration_ms};
 
@@ -95,29 +95,17 @@ enum ResolveImages {
     Changed,
 }
 
-impl From<PrivilegedArg> for PrivilegedPolicy {
-    fn from(policy: PrivilegedArg) -> Self {
-        match policy {
-            PrivilegedArg::Allow => Self::Allow,
-            PrivilegedArg::Refuse => Self::Refuse,
-        }
-    }
-}
-
 pub(super) async fn run(session: &Session, args: ClusterUpdateArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let status = cluster.status().await?;
     let mut spec = status.spec.clone();
-    let lock = args.autolock.map(|on| {
-        if on {
-            AutolockChange::On
-        } else {
-            AutolockChange::Off
-        }
+    let lock = args.autolock.map(|on| match on {
+        true => AutolockChange::On,
+        false => AutolockChange::Off,
     });
     if apply(&mut spec, args)? {
         cluster.update_spec(&spec, status.version).await?;
-        write_stdout(&format!("{}\n", format_settings(&spec).trim_end()));
+        print_line(format_settings(&spec).trim_end());
     } else if lock.is_none() {
         bail!("nothing to change: specify a setting, such as --task-history-limit 10");
     }
@@ -138,11 +126,8 @@ fn apply(spec: &mut ClusterSpec, args: ClusterUpdateArgs) -> anyhow::Result<bool
             !name.is_empty(),
             "--log-driver is empty: specify a driver, such as json-file or {ENGINE_DEFAULT}"
         );
-        let options = args
-            .log_opt
-            .iter()
-            .map(|text| parse_key_value(text))
-            .collect::<anyhow::Result<_>>()?;
+        let options = args.log_opt.iter().map(|text| parse_key_value(text));
+        let options = options.collect::<anyhow::Result<_>>()?;
         let name = if name == ENGINE_DEFAULT {
             String::new()
         } else {
@@ -151,6 +136,11 @@ fn apply(spec: &mut ClusterSpec, args: ClusterUpdateArgs) -> anyhow::Result<bool
         driver = Some(shoal_proto::spec::container::LogDriver { name, options });
     }
     let pools = Some(args.address_pool).filter(|pools| !pools.is_empty());
+    let privileged = args.privileged.map(|policy| match policy {
+        PrivilegedArg::Allow => PrivilegedPolicy::Allow,
+        PrivilegedArg::Refuse => PrivilegedPolicy::Refuse,
+    });
+    let always_resolve = args.resolve_images.map(|when| when == ResolveImages::Always);
     let given = [
         set(&mut spec.heartbeat_period_ms, args.dispatcher_heartbeat),
         set(&mut spec.heartbeat_misses, args.heartbeat_misses),
@@ -161,15 +151,12 @@ fn apply(spec: &mut ClusterSpec, args: ClusterUpdateArgs) -> anyhow::Result<bool
         set(&mut spec.revision_history_limit, args.revision_history_limit),
         set(&mut spec.content_history_limit, args.content_history_limit),
         set(&mut spec.certificate_lifetime_ms, args.cert_expiry),
-        set(&mut spec.privileged, args.privileged.map(Into::into)),
+        set(&mut spec.privileged, privileged),
         set(&mut spec.address_pools, pools),
         set(&mut spec.address_pool_prefix, args.address_pool_prefix),
         set(&mut spec.overlay_subnet, args.overlay_subnet),
         set(&mut spec.log_driver, driver),
-        set(
-            &mut spec.always_resolve_images,
-            args.resolve_images.map(|when| when == ResolveImages::Always),
-        ),
+        set(&mut spec.always_resolve_images, always_resolve),
         set(&mut spec.prune_images, args.prune_images),
     ];
     Ok(given.contains(&true))
@@ -202,48 +189,29 @@ pub(super) fn format_settings(spec: &ClusterSpec) -> String {
         if spec.prune_images { "deleted" } else { "kept" }
     );
     let pools: Vec<String> = spec.address_pools.iter().map(ToString::to_string).collect();
-    let rows = [
-        (
-            "Heartbeat:",
-            format!(
-                "every {}; a node is down after {} missed",
-                format_duration(spec.heartbeat_period_ms),
-                spec.heartbeat_misses
-            ),
-        ),
-        ("Engine grace:", format_duration(spec.engine_grace_ms)),
-        (
-            "Acknowledgement:",
-            format!("times out after {}", format_duration(spec.ack_timeout_ms)),
-        ),
-        ("Evictions:", evictions),
-        (
-            "History:",
-            format!(
-                "{} terminated tasks per slot, {} revisions per service, {} versions per secret or config",
-                spec.task_history_limit, spec.revision_history_limit, spec.content_history_limit
-            ),
-        ),
-        ("Privileged:", privileged.to_owned()),
-        (
-            "Certificates:",
-            format!("valid for {}", format_duration(spec.certificate_lifetime_ms)),
-        ),
-        (
-            "Addresses:",
-            format!(
-                "one /{} from {} per network",
-                spec.address_pool_prefix,
-                pools.join(", ")
-            ),
-        ),
-        ("Overlay:", spec.overlay_subnet.to_string()),
-        ("Logs:", log),
-        ("Images:", images),
-    ];
-    rows.iter()
-        .map(|(name, value)| format!("{name:<17}{value}\n"))
-        .collect()
+    let mut out = String::new();
+    let mut line = |label: &str, text: &str| out.push_str(&format!("{label:<17}{text}\n"));
+    let (period, misses) = (format_duration(spec.heartbeat_period_ms), spec.heartbeat_misses);
+    let heartbeat = format!("every {period}; a node is down after {misses} missed");
+    line("Heartbeat:", &heartbeat);
+    line("Engine grace:", &format_duration(spec.engine_grace_ms));
+    let ack_timeout = format_duration(spec.ack_timeout_ms);
+    line("Acknowledgement:", &format!("times out after {ack_timeout}"));
+    line("Evictions:", &evictions);
+    let history = format!(
+        "{} terminated tasks per slot, {} revisions per service, {} versions per secret or config",
+        spec.task_history_limit, spec.revision_history_limit, spec.content_history_limit
+    );
+    line("History:", &history);
+    line("Privileged:", privileged);
+    let lifetime = format_duration(spec.certificate_lifetime_ms);
+    line("Certificates:", &format!("valid for {lifetime}"));
+    let (prefix, pools) = (spec.address_pool_prefix, pools.join(", "));
+    line("Addresses:", &format!("one /{prefix} from {pools} per network"));
+    line("Overlay:", &spec.overlay_subnet.to_string());
+    line("Logs:", &log);
+    line("Images:", &images);
+    out
 }
 
 /// Formats the settings as JSON, using Docker's field names where they exist. Durations are in nanoseconds.

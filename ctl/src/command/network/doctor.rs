@@ -10,8 +10,8 @@ use shoal_proto::net::probe::{ProbeStats, Reachability};
 use crate::client::diagnosis::{NetworkDiagnosis, NodeNetworkStatus, Repair};
 use crate::exit::Exit;
 use crate::render::legacy::{Output, with_old_keys};
-use crate::render::output::{Format, FormatArgs, write_stdout};
-use crate::render::table::{Table, format_age};
+use crate::render::output::{Format, FormatArgs, print_line, write_stdout};
+use crate::render::table::{self, format_age, or_dash};
 use crate::session::Session;
 
 /// Arguments of `network doctor`.
@@ -24,7 +24,7 @@ pub struct DoctorArgs {
 pub(super) async fn run(session: &Session, args: DoctorArgs) -> anyhow::Result<Exit> {
     let diagnosis = session.cluster().await?.diagnose_network().await?;
     match args.output.format {
-        Format::Json => write_stdout(&format!("{}\n", to_json(&diagnosis))),
+        Format::Json => print_line(to_json(&diagnosis)),
         Format::Table => write_stdout(&text(&diagnosis)),
     };
     Ok(if diagnosis.findings.is_empty() {
@@ -38,60 +38,47 @@ pub(super) async fn run(session: &Session, args: DoctorArgs) -> anyhow::Result<E
 fn text(diagnosis: &NetworkDiagnosis) -> String {
     let names: Vec<&str> = diagnosis.nodes.iter().map(|node| node.name.as_str()).collect();
     let headers: Vec<&str> = ["FROM \\ TO"].into_iter().chain(names.iter().copied()).collect();
-    let mut matrix = Table::new(&headers);
-    for from in &diagnosis.nodes {
+    let matrix = diagnosis.nodes.iter().map(|from| {
         let cells = diagnosis.nodes.iter().map(|to| cell(from, to.id));
-        matrix.row(std::iter::once(from.name.clone()).chain(cells).collect());
-    }
-    let mut nodes = Table::new(&["NODE", "TUNNEL MTU", "ENCRYPTION", "APPLIED"]);
-    for node in &diagnosis.nodes {
+        Vec::from_iter(std::iter::once(from.name.clone()).chain(cells))
+    });
+    let matrix = table::render(&headers, matrix);
+    let nodes = diagnosis.nodes.iter().map(|node| {
         let mtu = match node.tunnel_mtu {
             0 => "-".to_owned(),
             bytes => bytes.to_string(),
         };
-        let encryption = match node.encryption.as_str() {
-            "" => "-".to_owned(),
-            by => by.to_owned(),
-        };
-        let applied = applied(node, diagnosis.index);
-        nodes.row(vec![node.name.clone(), mtu, encryption, applied]);
-    }
+        let encryption = or_dash(&node.encryption).to_owned();
+        [node.name.clone(), mtu, encryption, applied(node, diagnosis.index)]
+    });
+    let nodes = table::render(&["NODE", "TUNNEL MTU", "ENCRYPTION", "APPLIED"], nodes);
     let notes: String = diagnosis.nodes.iter().flat_map(node_notes).collect();
+    let problem = |message: &String| format!("PROBLEM: {message}\n");
     let findings: String = match diagnosis.findings.as_slice() {
         [] => "No problems found.\n".to_owned(),
-        list => list
-            .iter()
-            .map(|message| format!("PROBLEM: {message}\n"))
-            .collect(),
+        list => list.iter().map(problem).collect(),
     };
-    format!("{}\n{}{notes}\n{findings}", matrix.render(), nodes.render())
+    format!("{matrix}\n{nodes}{notes}\n{findings}")
 }
 
 /// Returns informational lines for a node: its firewall rules, missing features and recent repairs.
 fn node_notes(node: &NodeNetworkStatus) -> Vec<String> {
-    let name = &node.name;
-    let rules = node
-        .firewall_rules
-        .iter()
-        .map(|rule| format!("{name} maintains firewall rule: {rule}\n"));
-    let missing = node
-        .missing_features
-        .iter()
-        .map(|message| format!("{name} has limited functionality: {message}\n"));
-    let repair = node.repairs.iter().map(|repair| {
-        let Repair {
-            object: what,
-            count: times,
-            ago_ms,
-        } = repair;
-        let times = if *times > 1 {
-            format!(", {times} times in total")
-        } else {
-            String::new()
+    let (name, mut notes) = (&node.name, Vec::new());
+    for rule in &node.firewall_rules {
+        notes.push(format!("{name} maintains firewall rule: {rule}\n"));
+    }
+    for message in &node.missing_features {
+        notes.push(format!("{name} has limited functionality: {message}\n"));
+    }
+    for repair in &node.repairs {
+        let times = match repair.count {
+            0 | 1 => String::new(),
+            count => format!(", {count} times in total"),
         };
-        format!("{name} repaired {} ago{times}: {what}\n", format_age(*ago_ms))
-    });
-    rules.chain(missing).chain(repair).collect()
+        let age = format_age(repair.ago_ms);
+        notes.push(format!("{name} repaired {age} ago{times}: {}\n", repair.object));
+    }
+    notes
 }
 
 /// Formats the APPLIED column. Indexes are shown only for a lagging node: most log entries do not concern a
@@ -136,11 +123,8 @@ fn to_json(diagnosis: &NetworkDiagnosis) -> Value {
         });
         with_old_keys(Output::Doctor, object)
     };
-    let names: BTreeMap<NodeId, &str> = diagnosis
-        .nodes
-        .iter()
-        .map(|node| (node.id, node.name.as_str()))
-        .collect();
+    let names = diagnosis.nodes.iter().map(|node| (node.id, node.name.as_str()));
+    let names: BTreeMap<NodeId, &str> = names.collect();
     let reach = |reach: &Reachability| {
         let object = json!({
             "NodeID": reach.node.to_string(), "Hostname": names.get(&reach.node).unwrap_or(&""),

@@ -6,10 +6,10 @@ use shoal_proto::object::node::NodeState;
 use crate::client::{ManagerRow, NodeRow};
 use crate::command::version;
 use crate::exit::Exit;
-use crate::render::inspect;
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{ListArgs, ListItem, print_list};
 use crate::render::table::{format_age, natural_cmp, time_ago};
+use crate::render::{inspect, text_or_empty};
 use crate::session::Session;
 
 pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
@@ -37,8 +37,7 @@ pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Ex
             item.cells.pop();
         }
     }
-    print_list(&args.print, &headers, items)?;
-    Ok(Exit::Success)
+    print_list(&args.print, &headers, items)
 }
 
 /// Formats the generic resources that the node advertises, such as `gpu=2 licence=4`.
@@ -74,11 +73,7 @@ fn item(row: &NodeRow) -> ListItem {
         _ if !problems.is_empty() => " (network problem)",
         _ => "",
     };
-    let address = node
-        .status
-        .addr
-        .map(|address| address.to_string())
-        .unwrap_or_default();
+    let address = text_or_empty(node.status.addr);
     let (cpu, memory) = capacity(row);
     let total = description.map(|description| description.resources);
     let data = json!({
@@ -133,12 +128,8 @@ const fn manager_status(manager: &ManagerRow) -> &'static str {
 
 /// Formats the CPU FREE and MEMORY FREE columns as unreserved/total.
 fn capacity(row: &NodeRow) -> (String, String) {
-    let total = row
-        .node
-        .status
-        .description
-        .as_ref()
-        .map(|description| &description.resources);
+    let description = row.node.status.description.as_ref();
+    let total = description.map(|description| &description.resources);
     let Some((free, total)) = row.unreserved.as_ref().zip(total) else {
         return Default::default();
     };

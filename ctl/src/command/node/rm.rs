@@ -59,10 +59,9 @@ pub(super) async fn run(session: &Session, args: NodeRmArgs) -> anyhow::Result<E
 
 async fn cancel(cluster: &mut ClusterClient, node: &str) -> anyhow::Result<()> {
     if cluster.node(node).await?.plan.removing_since.is_none() {
-        let message = format!(
+        anyhow::bail!(
             "node {node} is not being removed; `shoal node update --availability active {node}` ends a drain"
         );
-        return Err(ExitError::with(Exit::Failure, message));
     }
     let update = NodeUpdate {
         availability: "active".to_owned(),
@@ -133,10 +132,7 @@ async fn wait_until_removed(
         && let Ok(node) = cluster.node(id).await
     {
         if node.plan.removing_since.is_none() {
-            return Err(ExitError::with(
-                Exit::Failure,
-                format!("the removal of node {} was cancelled", node.name()),
-            ));
+            anyhow::bail!("the removal of node {} was cancelled", node.name());
         }
         sleep(POLL_INTERVAL).await;
     }

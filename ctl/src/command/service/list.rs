@@ -24,12 +24,11 @@ pub struct ServiceHistoryArgs {
 
 pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
     let rows = session.cluster().await?.services(args.filters.clone()).await?;
-    print_services(&args, rows)?;
-    Ok(Exit::Success)
+    print_services(&args, rows)
 }
 
 /// Prints services in the format of `service ls`.
-pub(crate) fn print_services(args: &ListArgs, mut rows: Vec<ServiceRow>) -> anyhow::Result<()> {
+pub(crate) fn print_services(args: &ListArgs, mut rows: Vec<ServiceRow>) -> anyhow::Result<Exit> {
     rows.sort_by(|a, b| natural_cmp(&a.service.name, &b.service.name));
     let headers = [
         "ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS", "HEALTH", "UPDATE",
@@ -39,25 +38,15 @@ pub(crate) fn print_services(args: &ListArgs, mut rows: Vec<ServiceRow>) -> anyh
 
 fn item(row: &ServiceRow) -> ListItem {
     let service = &row.service;
+    let tasks = format!("{}/{}", row.running, row.desired);
+    let job = |total: u64| format!("{tasks} ({}/{total} completed)", row.completed);
     let (mode, replicas) = match service.settings.mode {
-        SchedulingMode::Replicated { .. } => ("replicated", format!("{}/{}", row.running, row.desired)),
-        SchedulingMode::Global => ("global", format!("{}/{}", row.running, row.desired)),
+        SchedulingMode::Replicated { .. } => ("replicated", tasks),
+        SchedulingMode::Global => ("global", tasks),
         SchedulingMode::ReplicatedJob {
             total_completions, ..
-        } => (
-            "replicated-job",
-            format!(
-                "{}/{} ({}/{total_completions} completed)",
-                row.running, row.desired, row.completed
-            ),
-        ),
-        SchedulingMode::GlobalJob => (
-            "global-job",
-            format!(
-                "{}/{} ({}/{} completed)",
-                row.running, row.desired, row.completed, row.desired
-            ),
-        ),
+        } => ("replicated-job", job(total_completions)),
+        SchedulingMode::GlobalJob => ("global-job", job(row.desired)),
     };
     let published = ports::ingress(&service.settings.ingress_ports);
     ListItem {
@@ -135,6 +124,5 @@ pub(super) async fn history(session: &Session, args: ServiceHistoryArgs) -> anyh
     };
     let revisions = cluster.revisions(&args.service).await?;
     let headers = ["REVISION", "CREATED", "BY", "IMAGE", "STATE"];
-    print_list(&args.print, &headers, revisions.iter().rev().map(item).collect())?;
-    Ok(Exit::Success)
+    print_list(&args.print, &headers, revisions.iter().rev().map(item).collect())
 }

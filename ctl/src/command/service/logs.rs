@@ -14,7 +14,7 @@ use crate::client::{ClusterClient, LogLine, LogOptions, TaskRow};
 use crate::clock;
 use crate::command::log_filter::{LogFilter, TimeArg};
 use crate::command::warn;
-use crate::exit::{self, Exit, ExitError};
+use crate::exit::{self, Exit, usage_error};
 use crate::render::output::{PipeState, write_raw, write_stdout};
 use crate::session::Session;
 
@@ -104,11 +104,10 @@ pub(super) fn select_services(
         let full = format!("{stack}_{requested}");
         let matched = names.iter().find(|name| *name == requested || **name == full);
         matched.cloned().ok_or_else(|| {
-            let message = format!(
+            anyhow::anyhow!(
                 "stack {stack} has no service {requested:?}: it has {}",
                 names.join(", ")
-            );
-            ExitError::with(Exit::Failure, message)
+            )
         })
     };
     requested.iter().map(resolve).collect()
@@ -120,8 +119,7 @@ async fn print_logs(
     flags: LogFlags,
 ) -> anyhow::Result<Exit> {
     let now_ms = clock::now().as_ms();
-    let mut options =
-        options(&flags, now_ms).map_err(|error| ExitError::with(Exit::Usage, format!("{error:#}")))?;
+    let mut options = options(&flags, now_ms).map_err(usage_error)?;
     let until_ns = flags.choice.until.map(|until| until.to_unix_ns(now_ms));
     let reading = async {
         let mut printer = LogPrinter::new(&flags, until_ns);

@@ -10,7 +10,7 @@ use shoal_proto::object::update::{Rollout, RolloutAction, RolloutDirection};
 use crate::client::{ClusterClient, RegistryCredential, RollbackOptions, ServiceDetail};
 use crate::command::images::{self, ImageResolver};
 use crate::command::warn;
-use crate::exit::{Exit, ExitError};
+use crate::exit::{Exit, usage_error};
 use crate::flags::{self, FlagScope};
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
@@ -27,7 +27,7 @@ pub struct ServiceCreateArgs {
     #[command(flatten)]
     image: ImageArgs,
     #[command(flatten)]
-    wait: WaitArgs,
+    pub(super) wait: WaitArgs,
     /// Image, followed by an optional command and its arguments
     #[arg(value_name = "IMAGE [COMMAND]", required = true, trailing_var_arg = true, num_args = 1..)]
     words: Vec<String>,
@@ -41,7 +41,7 @@ pub struct ServiceUpdateArgs {
     #[command(flatten)]
     image: ImageArgs,
     #[command(flatten)]
-    wait: WaitArgs,
+    pub(super) wait: WaitArgs,
     /// Roll back to the previous revision
     #[arg(long, group = "word")]
     rollback: bool,
@@ -102,60 +102,43 @@ pub struct ServiceRollbackArgs {
     #[arg(long)]
     settings: bool,
     #[command(flatten)]
-    wait: WaitArgs,
+    pub(super) wait: WaitArgs,
     /// Service name, ID or unique prefix
     service: String,
 }
 
-/// The spec flags of `service create`, generated from the table in the `flags` module.
+/// The spec flags of `service create` or `service update`, generated from the table in the `flags` module.
 #[derive(Debug, Clone)]
-pub struct CreateFlags(ArgMatches);
+pub struct SpecFlags<const IS_UPDATE: bool>(pub(crate) ArgMatches);
 
-/// The spec flags of `service update`, generated from the table in the `flags` module.
-#[derive(Debug, Clone)]
-pub struct UpdateFlags(ArgMatches);
+pub(crate) type CreateFlags = SpecFlags<false>;
+type UpdateFlags = SpecFlags<true>;
 
-impl CreateFlags {
-    pub(crate) const fn matches(&self) -> &ArgMatches {
-        &self.0
+impl<const IS_UPDATE: bool> FromArgMatches for SpecFlags<IS_UPDATE> {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(Self(matches.clone()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.0 = matches.clone();
+        Ok(())
     }
 }
 
-macro_rules! impl_spec_flags {
-    ($name:ident, $on:expr) => {
-        impl FromArgMatches for $name {
-            fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-                Ok(Self(matches.clone()))
-            }
-            fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-                self.0 = matches.clone();
-                Ok(())
-            }
+impl<const IS_UPDATE: bool> Args for SpecFlags<IS_UPDATE> {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        match IS_UPDATE {
+            true => flags::add_to(command, FlagScope::Update),
+            false => flags::add_to(command, FlagScope::Create),
         }
+    }
 
-        impl Args for $name {
-            fn augment_args(command: clap::Command) -> clap::Command {
-                flags::add_to(command, $on)
-            }
-            fn augment_args_for_update(command: clap::Command) -> clap::Command {
-                flags::add_to(command, $on).mut_args(|a: Arg| a.required(false))
-            }
-        }
-    };
-}
-
-impl_spec_flags!(CreateFlags, FlagScope::Create);
-impl_spec_flags!(UpdateFlags, FlagScope::Update);
-
-pub(crate) fn usage_error(error: anyhow::Error) -> anyhow::Error {
-    ExitError::with(Exit::Usage, format!("{error:#}"))
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        Self::augment_args(command).mut_args(|a: Arg| a.required(false))
+    }
 }
 
 pub(crate) async fn create(session: &Session, args: ServiceCreateArgs) -> anyhow::Result<Exit> {
-    args.wait.run(create_and_wait(session, args)).await
-}
-
-async fn create_and_wait(session: &Session, args: ServiceCreateArgs) -> anyhow::Result<Exit> {
     let mut positionals = args.words.into_iter();
     let image = positionals.next().unwrap_or_default();
     let command: Vec<String> = positionals.collect();
@@ -166,7 +149,7 @@ async fn create_and_wait(session: &Session, args: ServiceCreateArgs) -> anyhow::
         settings: ServiceSettings::default(),
         template: TaskTemplate::default(),
     };
-    image::validate(&image).map_err(|reason| ExitError::with(Exit::Usage, reason))?;
+    image::validate(&image).map_err(usage_error)?;
     spec.template.container.image = image;
     spec.template.container.command = (!command.is_empty()).then_some(command);
     flags::apply(&mut spec, &args.flags.0, FlagScope::Create).map_err(usage_error)?;
@@ -197,13 +180,12 @@ pub(crate) async fn prepare_image(
     };
     if !args.no_resolve_image && spec.template.container.image_digest.is_none() && !image.contains('@') {
         let id = existing.map(|detail| (detail.row.service.id.to_string(), detail.row.service.meta.version));
-        cluster
-            .validate_service(spec, id.as_ref().map(|(id, version)| (id.as_str(), *version)))
-            .await?;
+        let id = id.as_ref().map(|(id, version)| (id.as_str(), *version));
+        cluster.validate_service(spec, id).await?;
         let credentials = credential
-            .iter()
-            .map(|credential| (registry_of(&image).to_owned(), credential.clone()))
-            .collect();
+            .clone()
+            .map(|one| (registry_of(&image).to_owned(), one));
+        let credentials = credentials.into_iter().collect();
         let current = existing
             .map(|detail| &*detail.revision.template)
             .filter(|current| current.container.image == image);
@@ -215,15 +197,11 @@ pub(crate) async fn prepare_image(
 }
 
 pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow::Result<Exit> {
-    args.wait.run(update_and_wait(session, args)).await
-}
-
-async fn update_and_wait(session: &Session, args: ServiceUpdateArgs) -> anyhow::Result<Exit> {
     let action = args.word.action();
     if (args.rollback || action.is_some()) && flags::any_present(&args.flags.0, FlagScope::Update) {
         let message =
             "--rollback, --pause, --resume, --continue and --abort cannot be combined with other changes";
-        return Err(ExitError::with(Exit::Usage, message));
+        return Err(usage_error(message));
     }
     if args.rollback {
         return update_rollback(session, args).await;
@@ -233,7 +211,7 @@ async fn update_and_wait(session: &Session, args: ServiceUpdateArgs) -> anyhow::
     }
     if !flags::any_present(&args.flags.0, FlagScope::Update) {
         let message = "nothing to change: specify at least one flag; see `shoal service update --help`";
-        return Err(ExitError::with(Exit::Usage, message));
+        return Err(usage_error(message));
     }
     let mut cluster = session.cluster().await?;
     let detail = cluster.service(&args.service).await?;
@@ -248,8 +226,7 @@ async fn update_and_wait(session: &Session, args: ServiceUpdateArgs) -> anyhow::
     flags::apply(&mut spec, &args.flags.0, FlagScope::Update).map_err(usage_error)?;
     let image_given = flags::any_of(&args.flags.0, &["image"]);
     if image_given {
-        image::validate(&spec.template.container.image)
-            .map_err(|reason| ExitError::with(Exit::Usage, reason))?;
+        image::validate(&spec.template.container.image).map_err(usage_error)?;
     }
     let id = detail.row.service.id.to_string();
     let credential = if image_given || args.image.with_registry_auth {
@@ -293,10 +270,6 @@ pub(crate) async fn replace_network_ids_with_names(
 }
 
 pub(crate) async fn rollback(session: &Session, args: ServiceRollbackArgs) -> anyhow::Result<Exit> {
-    args.wait.run(roll_back(session, args)).await
-}
-
-async fn roll_back(session: &Session, args: ServiceRollbackArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let options = RollbackOptions {
         to_revision: args.to,
@@ -316,7 +289,7 @@ async fn update_rollback(session: &Session, args: ServiceUpdateArgs) -> anyhow::
         wait: args.wait,
         service: args.service,
     };
-    roll_back(session, options).await
+    rollback(session, options).await
 }
 
 async fn control_rollout(

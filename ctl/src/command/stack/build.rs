@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
 use crate::compose::build::{self, ImageBuild};
-use crate::exit::{Exit, ExitError};
+use crate::exit::usage_error;
 
 /// Container label with the ID of a locally built image that has no digest. A rebuild changes the label and
 /// so replaces the tasks.
@@ -129,13 +129,11 @@ impl DockerCli {
         build: &ImageBuild,
         mode: BuildMode,
     ) -> anyhow::Result<BuiltImage> {
-        let digest = match mode {
-            BuildMode::Push => {
-                let pushed = self.push(image).await;
-                Some(pushed.with_context(|| format!("failed to push {image} for {service}"))?)
-            }
-            BuildMode::Skip | BuildMode::Local | BuildMode::Ship => None,
-        };
+        let mut digest = None;
+        if mode == BuildMode::Push {
+            let pushed = self.push(image).await;
+            digest = Some(pushed.with_context(|| format!("failed to push {image} for {service}"))?);
+        }
         let (id, native_platform) = self.inspect(image).await?;
         let platforms = if build.platforms.is_empty() {
             vec![native_platform]
@@ -227,11 +225,10 @@ impl DockerCli {
     fn spawn(&self, mut command: Command) -> anyhow::Result<tokio::process::Child> {
         command.spawn().map_err(|error| {
             let program = self.program.to_string_lossy();
-            let message = format!(
+            anyhow::anyhow!(
                 "cannot run {program}: {error}; install the Docker CLI, or build the image elsewhere and \
                  set image:"
-            );
-            ExitError::with(Exit::Failure, message)
+            )
         })
     }
 }
@@ -253,16 +250,15 @@ fn validate_push_targets(
         "no registry to push to for {}: set image: next to build:, such as image: registry.example/web",
         names.join(", ")
     );
-    Err(ExitError::with(Exit::Usage, message))
+    Err(usage_error(message))
 }
 
 fn check_status(status: std::process::ExitStatus, subcommand: &str) -> anyhow::Result<()> {
-    if status.success() {
-        return Ok(());
-    }
-    Err(anyhow::anyhow!(
+    anyhow::ensure!(
+        status.success(),
         "`docker {subcommand}` failed with {status}; nothing has changed in the cluster"
-    ))
+    );
+    Ok(())
 }
 
 /// Appends the start of the image ID to the tag, as in `shop-api:2-0123456789ab`. The name then changes, and

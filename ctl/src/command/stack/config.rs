@@ -8,7 +8,7 @@ use clap::Args;
 use super::files::ComposeFileArgs;
 use crate::compose::LoadedStack;
 use crate::compose::yaml::emit;
-use crate::exit::{Exit, ExitError};
+use crate::exit::Exit;
 use crate::registry_auth;
 use crate::render::output::write_stdout;
 use crate::session::Session;
@@ -59,8 +59,7 @@ async fn pinned(session: &Session, loaded: &LoadedStack) -> anyhow::Result<BTree
             let credential = registry_auth::for_image(image).ok();
             let (digest, _, reason) = cluster.resolve_image(image, credential).await?;
             let Some(digest) = digest else {
-                let message = format!("services.{name}.image: {image} has no digest: {reason}");
-                return Err(ExitError::with(Exit::Failure, message));
+                anyhow::bail!("services.{name}.image: {image} has no digest: {reason}");
             };
             cache.insert(image, format!("{image}@{digest}"));
         }

@@ -20,14 +20,14 @@ use super::files::ComposeFileArgs;
 use super::select::SelectArgs;
 use super::{outcome, ship, unset};
 use crate::client::{
-    ApplyMode, ClusterClient, DeployOptions, DeployResult, RegistryCredential, ServiceRow, StackChange,
+    ClusterClient, DeployOptions, DeployResult, RegistryCredential, ServiceRow, StackChange,
 };
 use crate::command::images::{self, ImageResolver, ResolvePolicy};
 use crate::command::warn;
 use crate::compose::{self, ConvertedStack, LoadedStack};
-use crate::exit::{Exit, ExitError};
+use crate::exit::{Exit, usage_error};
 use crate::plan::{self, PlannedChange};
-use crate::render::output::{Format, write_stdout};
+use crate::render::output::{Format, print_line, write_stdout};
 use crate::session::Session;
 use crate::wait::{Goal, WaitArgs};
 use crate::{registry_auth, render};
@@ -123,12 +123,12 @@ pub(super) async fn prepare(
     if loaded.model.services.is_empty() && options.prune {
         let message =
             "the file has no services, and --prune would remove the whole stack: use `shoal stack rm`";
-        return Err(ExitError::with(Exit::Usage, message));
+        return Err(usage_error(message));
     }
     if options.select.is_partial() && options.prune {
         let message = "--only cannot be combined with --prune: --only leaves the other services unchanged, but \
              --prune removes them";
-        return Err(ExitError::with(Exit::Usage, message));
+        return Err(usage_error(message));
     }
     let mut converted = compose::convert(&loaded.model, &loaded.stack);
     options.select.apply(&mut converted)?;
@@ -222,24 +222,14 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
     let deploy_options = DeployOptions {
         prune: args.prune,
         credentials: std::mem::take(&mut prepared.credentials),
-        mode: if args.dry_run {
-            ApplyMode::DryRun
-        } else {
-            ApplyMode::Apply
-        },
+        dry_run: args.dry_run,
         if_revision: args.if_revision,
         external_volumes: prepared.converted.external_volumes.clone(),
     };
     if args.dry_run {
         return dry_run(prepared, deploy_options, args.wait.format).await;
     }
-    let PreparedStack {
-        mut cluster,
-        stack,
-        converted,
-        before,
-        ..
-    } = prepared;
+    let (mut cluster, stack, converted) = (prepared.cluster, prepared.stack, prepared.converted);
     for blob in &converted.blobs {
         cluster.upload(&blob.bytes).await?;
     }
@@ -249,17 +239,20 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
     let mut exit = Exit::Success;
     if !args.wait.detach {
         let after = services(&mut cluster, &stack).await?;
-        let goals = goals(&deployed, &before, &after);
+        let goals = goals(&deployed, &prepared.before, &after);
         exit = outcome::wait_and_report(&mut cluster, &deployed, goals, args.wait).await?;
     }
-    let is_changed = |service: &&ServiceSpec| {
-        deployed
-            .changes
-            .iter()
-            .any(|change| change.name == service.name && change.action != "unchanged")
-    };
-    images::warn_about_anonymous_volumes(&mut cluster, converted.spec.services.iter().filter(is_changed))
-        .await;
+    let changes = deployed
+        .changes
+        .iter()
+        .filter(|change| change.action != "unchanged");
+    let changed: BTreeSet<&String> = changes.map(|change| &change.name).collect();
+    let specs = converted
+        .spec
+        .services
+        .iter()
+        .filter(|spec| changed.contains(&spec.name));
+    images::warn_about_anonymous_volumes(&mut cluster, specs).await;
     Ok(exit)
 }
 
@@ -269,12 +262,7 @@ async fn dry_run(
     deploy_options: DeployOptions,
     format: Format,
 ) -> anyhow::Result<Exit> {
-    let PreparedStack {
-        mut cluster,
-        stack,
-        converted,
-        ..
-    } = prepared;
+    let (mut cluster, stack, converted) = (prepared.cluster, prepared.stack, prepared.converted);
     // Read the revision before planning. If another deploy lands in between, `--if-revision` then rejects the
     // plan instead of accepting an outdated one.
     let rows = cluster.stacks(vec![format!("name={stack}")]).await?;
@@ -289,7 +277,7 @@ async fn dry_run(
     match format {
         Format::Json => {
             let base_revision = json!({"Type": "plan", "Stack": stack, "Revision": number});
-            write_stdout(&format!("{base_revision}\n"));
+            print_line(base_revision);
         }
         Format::Table if planned.revision > number => {
             write_stdout(&format!(
@@ -302,15 +290,18 @@ async fn dry_run(
     Ok(Exit::Success)
 }
 
+fn print_lines(lines: impl IntoIterator<Item: std::fmt::Display>) {
+    write_stdout(&String::from_iter(
+        lines.into_iter().map(|line| format!("{line}\n")),
+    ));
+}
+
 /// Prints a plan or a diff.
 pub(super) fn print_plan(changes: &[PlannedChange], format: Format) {
     match format {
-        Format::Table => write_stdout(&render::plan::text(changes)),
-        Format::Json => {
-            let lines = render::plan::json(changes).into_iter();
-            write_stdout(&lines.map(|line| format!("{line}\n")).collect::<String>())
-        }
-    };
+        Format::Table => drop(write_stdout(&render::plan::text(changes))),
+        Format::Json => print_lines(render::plan::json(changes)),
+    }
 }
 
 /// Lists the stack's services. The list is empty before the first deploy.
@@ -330,15 +321,13 @@ async fn running(
     } in before.iter().map(|row| &row.service)
     {
         if desired.iter().any(|service| service.name == *name) {
-            let template = TaskTemplate::clone(&cluster.service(&id.text()).await?.revision.template);
-            running.insert(
-                name.clone(),
-                ServiceSpec {
-                    name: name.clone(),
-                    settings: settings.clone(),
-                    template,
-                },
-            );
+            let revision = cluster.service(&id.text()).await?.revision;
+            let spec = ServiceSpec {
+                name: name.clone(),
+                settings: settings.clone(),
+                template: TaskTemplate::clone(&revision.template),
+            };
+            running.insert(name.clone(), spec);
         }
     }
     Ok(running)
@@ -417,17 +406,10 @@ pub(super) fn print_result(stack: &str, deployed: &DeployResult, format: Format)
     let changes = plan::from_deployment(deployed);
     match format {
         Format::Table => {
-            let summaries = deployed.changes.iter().map(StackChange::summary);
-            let lines: String = summaries.map(|summary| format!("{summary}\n")).collect();
-            write_stdout(&format!(
-                "{lines}stack {stack} is at revision {}\n",
-                deployed.revision
-            ));
+            print_lines(deployed.changes.iter().map(StackChange::summary));
+            print_line(format!("stack {stack} is at revision {}", deployed.revision));
         }
-        Format::Json => {
-            let lines = render::plan::deployment_json(stack, deployed, &changes).into_iter();
-            write_stdout(&lines.map(|line| format!("{line}\n")).collect::<String>());
-        }
+        Format::Json => print_lines(render::plan::deployment_json(stack, deployed, &changes)),
     }
     for change in changes {
         for note in &change.notes {
@@ -447,9 +429,7 @@ pub(super) fn credentials<'i>(images: impl Iterator<Item = &'i str>) -> BTreeMap
             continue;
         }
         match registry_auth::for_image(image) {
-            Ok(credential) => {
-                by_registry.insert(registry, credential);
-            }
+            Ok(credential) => drop(by_registry.insert(registry, credential)),
             Err(error) => warn(&[format!("{error:#}")]),
         }
     }

@@ -3,12 +3,12 @@
 use clap::Args;
 
 use super::build::BuildMode;
-use super::deploy::{PrepareOptions, PreparedStack, prepare, print_plan};
+use super::deploy::{PrepareOptions, prepare, print_plan};
 use super::files::ComposeFileArgs;
 use super::select::SelectArgs;
-use crate::client::{ApplyMode, DeployOptions};
+use crate::client::DeployOptions;
 use crate::command::images::ResolvePolicy;
-use crate::exit::{Exit, ExitError};
+use crate::exit::{Exit, usage_error};
 use crate::plan::{self, ChangeKind, PlannedChange};
 use crate::render::output::FormatArgs;
 use crate::session::Session;
@@ -61,7 +61,7 @@ pub(super) async fn run(session: &Session, args: StackDiffArgs) -> anyhow::Resul
 async fn diff_files(session: &Session, args: &StackDiffArgs) -> anyhow::Result<Vec<PlannedChange>> {
     if args.from.is_some() {
         let message = "-c compares a file with the running stack: specify revisions or a file, not both";
-        return Err(ExitError::with(Exit::Usage, message));
+        return Err(usage_error(message));
     }
     let options = PrepareOptions {
         files: &args.files,
@@ -73,19 +73,15 @@ async fn diff_files(session: &Session, args: &StackDiffArgs) -> anyhow::Result<V
         with_registry_auth: false,
         allow_unset: true,
     };
-    let PreparedStack {
-        mut cluster,
-        converted,
-        ..
-    } = prepare(session, &options).await?;
-    let deploy_options = DeployOptions {
+    let mut prepared = prepare(session, &options).await?;
+    let options = DeployOptions {
         prune: args.prune,
-        credentials: Vec::new(),
-        mode: ApplyMode::DryRun,
-        if_revision: None,
-        external_volumes: converted.external_volumes.clone(),
+        dry_run: true,
+        external_volumes: prepared.converted.external_volumes,
+        ..DeployOptions::default()
     };
-    let planned = cluster.deploy_stack(&converted.spec, deploy_options).await?;
+    let spec = &prepared.converted.spec;
+    let planned = prepared.cluster.deploy_stack(spec, options).await?;
     Ok(plan::from_deployment(&planned))
 }
 
@@ -93,7 +89,7 @@ async fn diff_revisions(session: &Session, args: &StackDiffArgs) -> anyhow::Resu
     let Some(stack) = &args.stack else {
         let message = "a stack or file is required: use `shoal stack diff STACK` to compare revisions, or -c FILE to \
              compare a file";
-        return Err(ExitError::with(Exit::Usage, message));
+        return Err(usage_error(message));
     };
     args.files.reject_file_flags()?;
     let mut cluster = session.cluster().await?;
@@ -108,12 +104,11 @@ async fn diff_revisions(session: &Session, args: &StackDiffArgs) -> anyhow::Resu
 }
 
 fn previous_revision(stack: &shoal_proto::object::stack::Stack) -> anyhow::Result<u64> {
-    let before = stack.revisions.iter().rev().nth(1);
-    before.map(|revision| revision.number).ok_or_else(|| {
-        let message = format!(
+    match stack.revisions.as_slice() {
+        [.., previous, _] => Ok(previous.number),
+        _ => anyhow::bail!(
             "stack {} has only one revision: nothing to compare it with",
             stack.name
-        );
-        ExitError::with(Exit::Failure, message)
-    })
+        ),
+    }
 }

@@ -11,9 +11,10 @@ use crate::compose::finding::Severity;
 use crate::compose::load::interpolate::UnsetPolicy;
 use crate::compose::load::state::ExternalIncludes;
 use crate::compose::{self, ComposeInput, LoadOptions, LoadReport, LoadedStack};
-use crate::exit::{Exit, ExitError};
+use crate::exit::{Exit, usage_error};
+use crate::render::count_of;
 use crate::render::diagnostic::{self, ColorMode};
-use crate::render::output::{Format, FormatArgs, write_stdout};
+use crate::render::output::{Format, FormatArgs, print_line, write_stdout};
 
 /// Maximum number of bytes read from standard input.
 const STDIN_BYTES_MAX: u64 = 4 << 20;
@@ -157,11 +158,7 @@ impl ComposeFileArgs {
 
 /// Returns the usage error for a flag that requires `-c`.
 pub(super) fn requires_file_error(option: &str) -> anyhow::Error {
-    usage_error(&format!("{option} requires a Compose file: specify one with -c"))
-}
-
-fn usage_error(message: &str) -> anyhow::Error {
-    ExitError::with(Exit::Usage, message)
+    usage_error(format!("{option} requires a Compose file: specify one with -c"))
 }
 
 fn input(path: &Path) -> anyhow::Result<ComposeInput> {
@@ -175,7 +172,7 @@ fn input(path: &Path) -> anyhow::Result<ComposeInput> {
         .read_to_string(&mut text);
     match read {
         Ok(_) => Ok(ComposeInput::Text("<stdin>".to_owned(), text)),
-        Err(error) => Err(usage_error(&format!(
+        Err(error) => Err(usage_error(format!(
             "cannot read a file from standard input: {error}"
         ))),
     }
@@ -196,10 +193,7 @@ fn style() -> ColorMode {
 pub(crate) fn check(args: &StackCheckArgs) -> anyhow::Result<Exit> {
     if args.output.format == Format::Table {
         let loaded = args.files.load(args.stack.clone())?;
-        let services = match loaded.model.services.len() {
-            1 => "1 service".to_owned(),
-            count => format!("{count} services"),
-        };
+        let services = count_of(loaded.model.services.len() as u64, "service");
         write_stdout(&format!("{} can be deployed: {services}\n", loaded.stack));
         return Ok(Exit::Success);
     }
@@ -210,7 +204,7 @@ pub(crate) fn check(args: &StackCheckArgs) -> anyhow::Result<Exit> {
         Err(report) => *report,
     };
     for finding in diagnostic::json(&report.sources, &report.findings) {
-        write_stdout(&format!("{}\n", serde_json::to_string(&finding)?));
+        print_line(serde_json::to_string(&finding)?);
     }
     Ok(if valid { Exit::Success } else { Exit::Usage })
 }

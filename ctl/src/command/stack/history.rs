@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::deploy::{print_plan, print_result};
 use super::outcome;
-use crate::client::{ApplyMode, DeployResult, RollbackOptions};
+use crate::client::{DeployResult, RollbackOptions};
 use crate::command::{InspectFormatArgs, warn};
 use crate::exit::Exit;
 use crate::plan;
@@ -95,8 +95,7 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
     let headers = [
         "REVISION", "CREATED", "BY", "SERVICES", "ACTION", "CURRENT", "STATUS", "FAILURE",
     ];
-    print_list(&args.print, &headers, items)?;
-    Ok(Exit::Success)
+    print_list(&args.print, &headers, items)
 }
 
 pub(super) async fn inspect(session: &Session, args: StackInspectArgs) -> anyhow::Result<Exit> {
@@ -119,12 +118,8 @@ async fn roll_back(session: &Session, args: StackRollbackArgs) -> anyhow::Result
         to_revision: args.to,
         settings: args.settings,
     };
-    let mode = if args.dry_run {
-        ApplyMode::DryRun
-    } else {
-        ApplyMode::Apply
-    };
-    let result = cluster.rollback_stack(&args.stack, options, mode).await?;
+
+    let result = cluster.rollback_stack(&args.stack, options, args.dry_run).await?;
     warn(&result.warnings);
     if args.dry_run {
         print_plan(&plan::from_deployment(&result), args.wait.format);

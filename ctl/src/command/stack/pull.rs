@@ -6,13 +6,13 @@ use clap::Args;
 use futures::StreamExt as _;
 
 use super::build::BuildMode;
-use super::deploy::{PrepareOptions, PreparedStack, credentials, prepare};
+use super::deploy::{PrepareOptions, credentials, prepare};
 use super::files::ComposeFileArgs;
 use super::select::SelectArgs;
 use crate::client::{ClusterClient, RegistryCredential};
 use crate::command::images::ResolvePolicy;
-use crate::exit::{Exit, ExitError};
-use crate::render::output::write_stdout;
+use crate::exit::{Exit, ExitError, usage_error};
+use crate::render::output::print_line;
 use crate::session::Session;
 
 /// Arguments of `stack pull`.
@@ -44,18 +44,13 @@ pub(super) async fn run(session: &Session, args: StackPullArgs) -> anyhow::Resul
             with_registry_auth: args.with_registry_auth,
             allow_unset: true,
         };
-        let PreparedStack {
-            cluster,
-            stack,
-            converted,
-            credentials,
-            ..
-        } = prepare(session, &options).await?;
-        (cluster, stack, Some(converted.spec), credentials)
+        let prepared = prepare(session, &options).await?;
+        let spec = Some(prepared.converted.spec);
+        (prepared.cluster, prepared.stack, spec, prepared.credentials)
     } else {
         let message = "a stack name or file is required; use `shoal stack pull STACK` for a deployed stack's images, \
              or -c FILE for a file's images";
-        let stack = args.stack.ok_or_else(|| ExitError::with(Exit::Usage, message))?;
+        let stack = args.stack.ok_or_else(|| usage_error(message))?;
         args.files.reject_file_flags()?;
         args.select.reject_flags()?;
         let mut cluster = session.cluster().await?;
@@ -73,7 +68,7 @@ pub(super) async fn run(session: &Session, args: StackPullArgs) -> anyhow::Resul
         (done, total) = (done + 1, result.total);
         let label = format!("[{done}/{total}] {} {}", result.node_name, result.image);
         if result.error.is_empty() {
-            write_stdout(&format!("{label}\n"));
+            print_line(label);
         } else {
             failed += 1;
             anstream::eprintln!("{label}: {}", result.error);
@@ -87,10 +82,7 @@ pub(super) async fn run(session: &Session, args: StackPullArgs) -> anyhow::Resul
         return Err(ExitError::with(Exit::NoManager, message));
     }
     if failed > 0 {
-        return Err(ExitError::with(
-            Exit::Failure,
-            format!("{failed} of {total} image pulls failed"),
-        ));
+        anyhow::bail!("{failed} of {total} image pulls failed");
     }
     Ok(Exit::Success)
 }

@@ -11,7 +11,7 @@ use crate::exit::Exit;
 use crate::session::Session;
 use crate::wait::{self, WaitArgs};
 
-/// Arguments of `stack restart`.
+/// Arguments of `stack restart`, `stack stop` and `stack start`.
 #[derive(Debug, Args)]
 pub struct StackRestartArgs {
     #[command(flatten)]
@@ -22,43 +22,26 @@ pub struct StackRestartArgs {
     services: Vec<String>,
 }
 
-pub(super) async fn run(session: &Session, args: StackRestartArgs) -> anyhow::Result<Exit> {
-    args.wait.run(restart(session, args)).await
-}
-
-async fn restart(session: &Session, args: StackRestartArgs) -> anyhow::Result<Exit> {
-    let mut cluster = session.cluster().await?;
-    let result = cluster.restart_stack(&args.stack, args.services).await?;
-    warn(&result.warnings);
-    print_result(&args.stack, &result, args.wait.format);
-    wait::all(&mut cluster, goals(&result), args.wait).await
-}
-
-/// Arguments of `stack stop` and `stack start`.
-#[derive(Debug, Args)]
-pub struct StackStopArgs {
-    #[command(flatten)]
-    wait: WaitArgs,
-    /// Stack name
-    stack: String,
-    /// Only these services of the stack, such as web or shop_web
-    services: Vec<String>,
-}
-
-pub(super) async fn stop_or_start(
+/// Stops or starts the services, or restarts them if `state` is `None`.
+pub(super) async fn run(
     session: &Session,
-    args: StackStopArgs,
-    state: StackRunState,
+    args: StackRestartArgs,
+    state: Option<StackRunState>,
 ) -> anyhow::Result<Exit> {
-    args.wait.run(set_run_state(session, args, state)).await
-}
-
-async fn set_run_state(session: &Session, args: StackStopArgs, state: StackRunState) -> anyhow::Result<Exit> {
-    let mut cluster = session.cluster().await?;
-    let result = cluster
-        .set_stack_run_state(&args.stack, args.services, state)
-        .await?;
-    warn(&result.warnings);
-    print_result(&args.stack, &result, args.wait.format);
-    wait::all(&mut cluster, goals(&result), args.wait).await
+    let StackRestartArgs {
+        wait,
+        stack,
+        services,
+    } = args;
+    let change = async {
+        let mut cluster = session.cluster().await?;
+        let result = match state {
+            Some(state) => cluster.set_stack_run_state(&stack, services, state).await?,
+            None => cluster.restart_stack(&stack, services).await?,
+        };
+        warn(&result.warnings);
+        print_result(&stack, &result, wait.format);
+        wait::all(&mut cluster, goals(&result), wait).await
+    };
+    wait.run(change).await
 }

@@ -64,7 +64,7 @@ async fn remove(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
     })
     .await;
     if args.wait.detach {
-        volumes.print_kept(&[]);
+        volumes.print_kept(false);
         return result;
     }
     wait::services(&mut cluster, ids, Goal::Removed, args.wait).await?;
@@ -74,11 +74,9 @@ async fn remove(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
             return Err(ExitError::with(Exit::Interrupted, "interrupted; the removal continues in the background"));
         }
     }
+    volumes.print_kept(args.volumes);
     if args.volumes {
-        volumes.print_kept(volumes.owned());
         volumes.remove(&mut cluster).await?;
-    } else {
-        volumes.print_kept(&[]);
     }
     result
 }
@@ -109,11 +107,9 @@ async fn find(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<StackT
         Err(error) => return Err(error),
     };
     let tasks = cluster.tasks(stack_filter(&name)).await?;
-    let services: BTreeSet<String> = tasks
-        .iter()
-        .map(|row| row.task.plan.service.to_string())
-        .collect();
-    let has_remains = !services.is_empty() || !remaining(cluster, &name).await?.is_empty();
+    let services = tasks.iter().map(|row| row.task.plan.service.to_string());
+    let services: BTreeSet<String> = services.collect();
+    let has_remains = !services.is_empty() || !remaining_objects(cluster, &name).await?.is_empty();
     match not_found {
         Some(error) if !has_remains => Err(error),
         _ => Ok(StackToRemove {
@@ -159,7 +155,10 @@ async fn wait_until_gone(cluster: &mut ClusterClient, stacks: &[String]) -> anyh
     let mut last = Vec::new();
     let mut changed_at = Instant::now();
     loop {
-        let remaining = all_remaining(cluster, &awaited).await?;
+        let mut remaining = Vec::new();
+        for stack in &awaited {
+            remaining.extend(remaining_objects(cluster, stack).await?);
+        }
         if remaining.is_empty() {
             return Ok(());
         }
@@ -178,23 +177,15 @@ async fn wait_until_gone(cluster: &mut ClusterClient, stacks: &[String]) -> anyh
     }
 }
 
-async fn all_remaining(cluster: &mut ClusterClient, stacks: &[String]) -> anyhow::Result<Vec<String>> {
-    let mut all = Vec::new();
-    for stack in stacks {
-        all.extend(remaining(cluster, stack).await?);
-    }
-    Ok(all)
-}
-
 /// Lists the remaining networks, secrets and configs of a stack.
-async fn remaining(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<Vec<String>> {
+async fn remaining_objects(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<Vec<String>> {
     let networks = cluster.networks(stack_filter(stack)).await?.into_iter();
     let mut remaining: Vec<String> = networks
         .map(|network| format!("network {}", network.network.spec.name))
         .collect();
-    for (kind, label) in [(ContentKind::Secret, "secret"), (ContentKind::Config, "config")] {
+    for kind in [ContentKind::Secret, ContentKind::Config] {
         for content in cluster.contents(kind, stack_filter(stack)).await? {
-            remaining.push(format!("{label} {}", content.name));
+            remaining.push(format!("{} {}", kind.as_str(), content.name));
         }
     }
     Ok(remaining)

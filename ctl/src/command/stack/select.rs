@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use shoal_proto::object::service::{NetworkTarget, SchedulingMode, ServiceSpec};
+use shoal_proto::object::service::{NetworkTarget, SchedulingMode};
 use shoal_proto::object::stack::StackSpec;
 use shoal_proto::spec::container::MountKind;
 
 use super::files::requires_file_error;
 use crate::compose::ConvertedStack;
-use crate::exit::{Exit, ExitError};
+use crate::exit::usage_error;
 use crate::plan::PlannedChange;
 
 /// Flags of `stack deploy`, `diff` and `pull` that override the Compose file.
@@ -57,18 +57,9 @@ impl SelectArgs {
         if !self.scale.is_empty() {
             return Err(requires_file_error("--scale"));
         }
+        let names: Vec<&str> = changes.iter().map(|change| change.name.as_str()).collect();
         for requested in &self.only {
-            if !changes
-                .iter()
-                .any(|change| matches_name(requested, stack, &change.name))
-            {
-                let names: Vec<&str> = changes.iter().map(|change| change.name.as_str()).collect();
-                let message = format!(
-                    "service {requested:?} not found in either revision; available services: {}",
-                    names.join(", ")
-                );
-                return Err(ExitError::with(Exit::Usage, message));
-            }
+            find_name(&names, stack, requested, "either revision")?;
         }
         let is_selected = |change: &PlannedChange| {
             self.only
@@ -100,15 +91,17 @@ fn matches_name(requested: &str, stack: &str, name: &str) -> bool {
 
 /// Returns the index of a service, given its short or full name.
 fn find(spec: &StackSpec, requested: &str) -> anyhow::Result<usize> {
-    let is_match = |service: &ServiceSpec| matches_name(requested, &spec.name, &service.name);
-    spec.services.iter().position(is_match).ok_or_else(|| {
-        let names = spec.services.iter().map(|service| service.name.as_str());
-        let names: Vec<&str> = names.collect();
-        let message = format!(
-            "service {requested:?} not found in the file; available services: {}",
-            names.join(", ")
-        );
-        ExitError::with(Exit::Usage, message)
+    let names: Vec<&str> = spec.services.iter().map(|one| one.name.as_str()).collect();
+    find_name(&names, &spec.name, requested, "the file")
+}
+
+fn find_name(names: &[&str], stack: &str, requested: &str, source: &str) -> anyhow::Result<usize> {
+    let index = names.iter().position(|name| matches_name(requested, stack, name));
+    index.ok_or_else(|| {
+        let names = names.join(", ");
+        usage_error(format!(
+            "service {requested:?} not found in {source}; available services: {names}"
+        ))
     })
 }
 
@@ -118,13 +111,13 @@ fn set_replicas(spec: &mut StackSpec, text: &str) -> anyhow::Result<()> {
         .and_then(|(service, number)| Some((service, number.parse::<u64>().ok()?)));
     let Some((service, replicas)) = parsed else {
         let message = format!("invalid scale {text:?}; expected SERVICE=N, such as web=5");
-        return Err(ExitError::with(Exit::Usage, message));
+        return Err(usage_error(message));
     };
     let index = find(spec, service)?;
     let settings = &mut spec.services[index].settings;
     if !matches!(settings.mode, SchedulingMode::Replicated { .. }) {
         let message = format!("service {service} is not replicated and cannot be scaled");
-        return Err(ExitError::with(Exit::Usage, message));
+        return Err(usage_error(message));
     }
     settings.mode = SchedulingMode::Replicated { replicas };
     Ok(())
@@ -139,36 +132,21 @@ fn keep_only(converted: &mut ConvertedStack, only: &[String]) -> anyhow::Result<
     let mut index = 0..;
     spec.services
         .retain(|_| index.next().is_some_and(|index| kept.contains(&index)));
-    let used = |names: fn(&ServiceSpec) -> Vec<String>| -> BTreeSet<String> {
-        spec.services.iter().flat_map(names).collect()
-    };
-    let networks = used(|service| {
-        let named = service
-            .template
-            .networks
-            .iter()
-            .filter_map(|used| match &used.network {
-                NetworkTarget::Named(name) => Some(name.clone()),
-                NetworkTarget::Cluster(_) | NetworkTarget::Host | NetworkTarget::None => None,
-            });
-        named.collect()
-    });
-    let secrets = used(|service| {
-        let used = service.template.container.secrets.iter();
-        used.map(|used| used.name.clone()).collect()
-    });
-    let configs = used(|service| {
-        let used = service.template.container.configs.iter();
-        used.map(|used| used.name.clone()).collect()
-    });
-    let volumes = used(|service| {
-        let mounts = service.template.container.mounts.iter();
-        let named = mounts.filter_map(|mount| match &mount.kind {
-            MountKind::Volume { name, .. } => Some(name.clone()),
-            _ => None,
-        });
-        named.collect()
-    });
+    let [mut networks, mut secrets, mut configs, mut volumes]: [BTreeSet<&String>; 4] = Default::default();
+    for template in spec.services.iter().map(|service| &service.template) {
+        for attachment in &template.networks {
+            if let NetworkTarget::Named(name) = &attachment.network {
+                networks.insert(name);
+            }
+        }
+        secrets.extend(template.container.secrets.iter().map(|used| &used.name));
+        configs.extend(template.container.configs.iter().map(|used| &used.name));
+        for mount in &template.container.mounts {
+            if let MountKind::Volume { name, .. } = &mount.kind {
+                volumes.insert(name);
+            }
+        }
+    }
     spec.networks.retain(|item| networks.contains(&item.name));
     spec.secrets.retain(|item| secrets.contains(&item.name));
     spec.configs.retain(|item| configs.contains(&item.name));

@@ -15,7 +15,6 @@ use tokio::process::ChildStdout;
 use super::build::DockerCli;
 use crate::client::ClusterClient;
 use crate::command::warn;
-use crate::exit::{Exit, ExitError};
 
 /// Uploads the image of each service in `built` to the ready nodes that could run it.
 ///
@@ -37,8 +36,7 @@ pub(super) async fn ship(
             .filter(|node| is_eligible(&service.template.placement, node))
             .partition(|node| node.status.state == NodeState::Ready);
         if ready.is_empty() {
-            let message = no_eligible_node_message(image, &service.template.placement);
-            return Err(ExitError::with(Exit::Failure, message));
+            anyhow::bail!(no_eligible_node_message(image, &service.template.placement));
         }
         for node in not_ready.iter().filter(|node| sent.insert((node.id, image))) {
             warn(&[format!(

@@ -9,7 +9,6 @@ use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
 use crate::client::{ClusterClient, ContentKind};
 use crate::compose::LoadedStack;
 use crate::compose::load::unset::UnsetUse;
-use crate::exit::{Exit, ExitError};
 
 /// Maximum number of blanked values listed in the error.
 const LISTED_MAX: usize = 10;
@@ -48,12 +47,7 @@ pub(super) fn check(
             .zip(running.get(&name));
         specs.is_some_and(|(desired, running)| is_blanked(usage, desired, running))
     };
-    let describe = |usage: &UnsetUse| {
-        format!(
-            "{} (for {} of service {})",
-            usage.variable, usage.key, usage.service
-        )
-    };
+    let describe = |one: &UnsetUse| format!("{} (for {} of service {})", one.variable, one.key, one.service);
     reject_if_any(loaded.unset.iter().filter(blanks).map(describe))
 }
 
@@ -62,14 +56,11 @@ fn reject_if_any(blanked: impl Iterator<Item = String>) -> anyhow::Result<()> {
     if blanked.is_empty() {
         return Ok(());
     }
-    Err(ExitError::with(
-        Exit::Failure,
-        format!(
-            "these variables are not set, and the deploy would blank values that are in use: {}. Set them or pass --env-file. If that \
+    anyhow::bail!(
+        "these variables are not set, and the deploy would blank values that are in use: {}. Set them or pass --env-file. If that \
          is intended, write ${{NAME:-}} or pass --allow-unset. Nothing has changed",
-            blanked.join(", ")
-        ),
-    ))
+        blanked.join(", ")
+    )
 }
 
 fn is_blanked(usage: &UnsetUse, desired: &ServiceSpec, running: &ServiceSpec) -> bool {
@@ -86,12 +77,9 @@ fn is_blanked(usage: &UnsetUse, desired: &ServiceSpec, running: &ServiceSpec) ->
 fn spec_value(key: &str, spec: &ServiceSpec) -> Value {
     let (template, container) = (&spec.template, &spec.template.container);
     if let Some(name) = key.strip_prefix("environment.") {
-        return json!(
-            container
-                .env
-                .iter()
-                .find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='))
-        );
+        let mut entries = container.env.iter();
+        let value = entries.find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='));
+        return json!(value);
     }
     match key {
         "command" => json!(container.command),
@@ -106,11 +94,8 @@ fn spec_value(key: &str, spec: &ServiceSpec) -> Value {
         "ports" => {
             let ingress = spec.settings.ingress_ports.iter().map(|port| port.published_port);
             let all = ingress.chain(template.host_ports.iter().map(|port| port.published_port));
-            json!(
-                all.filter(|port| *port != 0)
-                    .map(|port| port.to_string())
-                    .collect::<Vec<_>>()
-            )
+            let published = all.filter(|port| *port != 0);
+            published.map(|port| port.to_string()).collect()
         }
         "deploy.replicas" | "scale" => match spec.settings.mode {
             SchedulingMode::Replicated { replicas } => json!(replicas),

@@ -45,38 +45,17 @@ impl StackVolumes {
 
     /// Returns the confirmation prompt that lists the volumes to delete, or `None` if there are none.
     pub(super) fn deletion_prompt(&self) -> Option<String> {
-        let names = describe(&self.owned);
-        (!names.is_empty()).then(|| {
-            format!(
-                "the data in these volumes will be permanently deleted: {}",
-                names.join(", ")
-            )
-        })
+        let names = describe(self.owned.iter());
+        (!names.is_empty()).then(|| format!("the data in these volumes will be permanently deleted: {names}"))
     }
 
-    /// Prints the volumes that are kept, which are all except `deleted`, with their nodes.
-    pub(super) fn print_kept(&self, deleted: &[VolumeRow]) {
-        let stays = |row: &&VolumeRow| {
-            !deleted
-                .iter()
-                .any(|gone| (&gone.name, &gone.node_id) == (&row.name, &row.node_id))
-        };
-        let kept: Vec<VolumeRow> = self
-            .owned
-            .iter()
-            .chain(&self.external)
-            .filter(stays)
-            .cloned()
-            .collect();
-        if !kept.is_empty() {
-            let names = describe(&kept).join(", ");
+    /// Prints the volumes that are kept, with their nodes.
+    pub(super) fn print_kept(&self, deletes_owned: bool) {
+        let owned = self.owned.iter().filter(|_| !deletes_owned);
+        let names = describe(owned.chain(&self.external));
+        if !names.is_empty() {
             anstream::eprintln!("volumes kept with their data: {names} (remove with `shoal volume rm`)");
         }
-    }
-
-    /// Returns the volumes that the stacks created.
-    pub(super) fn owned(&self) -> &[VolumeRow] {
-        &self.owned
     }
 
     /// Removes the volumes that the stacks created, continuing after failures.
@@ -98,9 +77,9 @@ impl StackVolumes {
     }
 }
 
-fn describe(rows: &[VolumeRow]) -> Vec<String> {
-    let name = |row: &VolumeRow| format!("volume {} on node {}", row.name, row.node);
-    rows.iter().map(name).collect()
+fn describe<'a>(rows: impl Iterator<Item = &'a VolumeRow>) -> String {
+    let names = rows.map(|row| format!("volume {} on node {}", row.name, row.node));
+    names.collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

@@ -17,8 +17,8 @@ use shoal_proto::limits::CHUNK_BYTES_MAX;
 use crate::client::volume::{BackupVolumeRequest, RestoreVolumeStart};
 use crate::command::output_file::OutputFile;
 use crate::command::warn;
-use crate::exit::{Exit, ExitError};
-use crate::render::output::write_stdout;
+use crate::exit::{Exit, ExitError, usage_error};
+use crate::render::output::print_line;
 use crate::session::Session;
 use crate::values::format_bytes;
 
@@ -79,7 +79,7 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
         }
     };
     if is_file {
-        write_stdout(&format!("{}\n", args.output.display()));
+        print_line(args.output.display());
     }
     let size = format_bytes(bytes);
     anstream::eprintln!("backed up volume {}: {size}, checksum verified", args.volume);
@@ -119,7 +119,7 @@ pub(super) async fn restore(session: &Session, args: RestoreArgs) -> anyhow::Res
     // Verify the checksum before contacting the cluster.
     if let Err(broken) = check(&mut file).with_context(read_error)? {
         let message = format!("{} is not a valid backup: {broken}", args.file.display());
-        return Err(ExitError::with(Exit::Usage, message));
+        return Err(usage_error(message));
     }
     let length = file.stream_position().with_context(read_error)?;
     file.rewind().with_context(read_error)?;
@@ -140,7 +140,7 @@ pub(super) async fn restore(session: &Session, args: RestoreArgs) -> anyhow::Res
         }
     };
     warn(&done.warnings);
-    write_stdout(&format!("{}\n", args.volume));
+    print_line(&args.volume);
     Ok(Exit::Success)
 }
 

@@ -1,6 +1,6 @@
 //! Converts a task template to JSON with Docker's field names.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use shoal_proto::object::service::{
     NetworkTarget, RestartCondition, RoutingPreference, ServiceSettings, TaskTemplate,
 };
@@ -278,20 +278,14 @@ fn files<'a>(
 }
 
 /// Removes null, false and empty collection fields, since Docker omits unset fields.
-fn without_empty(value: Value) -> Value {
-    let Value::Object(fields) = value else {
-        return value;
-    };
-    let empty = |v: &Value| match v {
-        Value::Null | Value::Bool(false) => true,
-        Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.is_empty(),
-        _ => false,
-    };
-    Value::Object(
-        fields
-            .into_iter()
-            .filter(|(_, v)| !empty(v))
-            .collect::<Map<_, _>>(),
-    )
+fn without_empty(mut value: Value) -> Value {
+    if let Value::Object(fields) = &mut value {
+        fields.retain(|_, field| match field {
+            Value::Null | Value::Bool(false) => false,
+            Value::Array(items) => !items.is_empty(),
+            Value::Object(fields) => !fields.is_empty(),
+            _ => true,
+        });
+    }
+    value
 }
