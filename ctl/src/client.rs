@@ -52,7 +52,6 @@ pub use shoal_proto::wire::{
     Done, LogOptions, PausedRestore, RegistryRow, SpecNames, UpdateNodeRequest as NodeUpdate,
     autolock_request::Change as AutolockChange,
 };
-
 pub use stack::types::{DeployResult, StackChange, StackRevisionDetail};
 pub use stack::{DeployOptions, StackRunState};
 use tonic::metadata::MetadataMap;

@@ -179,7 +179,6 @@ async fn join_token(session: &Session, args: JoinTokenArgs) -> anyhow::Result<Ex
             "The {role} token was rotated; the old token is no longer valid.\n\n"
         ));
     }
-
     let limit = match kind {
         TokenKind::OneUse { lifetime_ms } => {
             format!(" (single use, valid for {})", format_duration(lifetime_ms))

@@ -139,7 +139,7 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
     rows.sort_by(|a, b| natural_cmp(&a.stack.name, &b.stack.name));
     let item = |row: &StackRow| {
         let latest = row.stack.revisions.last();
-        let status = latest.map_or("", |latest| outcome::status_label(&row.stack, latest));
+        let status = latest.map_or_else(String::new, |latest| outcome::status_label(&row.stack, latest));
         let data = json!({
             "ID": row.stack.id.to_string(),
             "Name": row.stack.name,
@@ -152,7 +152,7 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
             cells: vec![
                 row.stack.name.clone(),
                 row.services.to_string(),
-                status.to_owned(),
+                status,
                 row.health.state.to_string(),
             ],
             data: with_old_keys(Output::Stack, data),

@@ -14,7 +14,7 @@ use shoal_proto::object::node::NodeState;
 use shoal_proto::object::service::{
     DEFAULT_DRAIN_MS, EndpointMode, SchedulingMode, ServiceSettings, ServiceSpec, TaskTemplate,
 };
-use shoal_proto::object::stack::{DeployState, StackFailureAction};
+use shoal_proto::object::stack::StackFailureAction;
 use shoal_proto::object::update::{
     FailureAction, Rollout, RolloutDirection, RolloutState, UpdateOrder, UpdatePolicy,
 };
@@ -25,7 +25,7 @@ use self::task_template as template;
 pub(crate) use self::task_template::{NANOS_PER_MS, generic_resources};
 use crate::client::{ContentRow, NetworkRow, NodeRow, ServiceDetail, StackRevisionDetail};
 use crate::content_template::TEMPLATE_DRIVER;
-use crate::render::legacy::{Output, with_old_keys};
+use crate::render::legacy::{Output, current_value, with_old_keys};
 
 /// JSON pointers to the reasons in the objects, which may mention nodes by id.
 pub(crate) const REASONS: &[&str] = &[
@@ -134,7 +134,7 @@ pub fn stack(detail: &StackRevisionDetail) -> Value {
     let revision = &detail.revision;
     let outcome = revision.outcome.as_ref().map(|outcome| {
         let object = json!({
-            "Status": deploy_status(outcome.state),
+            "Status": current_value("State", &outcome.state.to_string()),
             "Since": time(outcome.since),
             "Service": outcome.failure.as_ref().map(|(service, _)| service),
             "Reason": outcome.failure.as_ref().map(|(_, reason)| reason.to_string()),
@@ -160,17 +160,6 @@ pub fn stack(detail: &StackRevisionDetail) -> Value {
         "ContentVersions": detail.names.versions,
     });
     with_old_keys(Output::StackDetail, object)
-}
-
-/// Returns the name of a deploy's state. Its `Display` has the spellings of 0.1.0.
-pub(crate) const fn deploy_status(state: DeployState) -> &'static str {
-    match state {
-        DeployState::Going => "in progress",
-        DeployState::Converged => "converged",
-        DeployState::Failed => "failed",
-        DeployState::TurnsBack => "rolling back",
-        DeployState::RolledBack => "rolled back",
-    }
 }
 
 fn service_spec(name: &str, task: &TaskTemplate, settings: &ServiceSettings) -> Value {

@@ -68,7 +68,7 @@ pub struct InspectBackupArgs {
 }
 
 pub(super) async fn backup(session: &Session, args: ClusterBackupArgs) -> anyhow::Result<Exit> {
-    let encryption = encryption(&args).map_err(usage_error)?;
+    let encryption = encryption(&args).map_err(|error| usage_error(error.to_string()))?;
     let path = args
         .output
         .or_else(|| args.directory.as_deref().map(timestamped_path))

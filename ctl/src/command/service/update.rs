@@ -43,10 +43,10 @@ pub struct ServiceUpdateArgs {
     #[command(flatten)]
     pub(super) wait: WaitArgs,
     /// Roll back to the previous revision
-    #[arg(long, group = "word")]
+    #[arg(long, group = "action")]
     rollback: bool,
     #[command(flatten)]
-    word: RolloutActionArgs,
+    action: RolloutActionArgs,
     /// Service name, ID or unique prefix
     service: String,
 }
@@ -55,25 +55,25 @@ pub struct ServiceUpdateArgs {
 #[derive(Debug, Clone, Copy, Args)]
 struct RolloutActionArgs {
     /// Pause the update; replacements in progress finish, and the other old tasks keep running
-    #[arg(long, group = "word")]
+    #[arg(long, group = "action")]
     pause: bool,
     /// Resume an update that was paused manually
-    #[arg(long, group = "word")]
+    #[arg(long, group = "action")]
     resume: bool,
     /// Continue an update that was paused by task failures, and reset the failure count
-    #[arg(long = "continue", group = "word")]
-    go_on: bool,
+    #[arg(long = "continue", group = "action")]
+    proceed: bool,
     /// Abort the update and roll all tasks back to the last good revision
-    #[arg(long, group = "word")]
+    #[arg(long, group = "action")]
     abort: bool,
 }
 
 impl RolloutActionArgs {
-    fn action(self) -> Option<RolloutAction> {
+    fn selected(self) -> Option<RolloutAction> {
         let actions = [
             (self.pause, RolloutAction::Pause),
             (self.resume, RolloutAction::Resume),
-            (self.go_on, RolloutAction::Continue),
+            (self.proceed, RolloutAction::Continue),
             (self.abort, RolloutAction::Abort),
         ];
         let mut actions = actions.into_iter();
@@ -197,7 +197,7 @@ pub(crate) async fn prepare_image(
 }
 
 pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow::Result<Exit> {
-    let action = args.word.action();
+    let action = args.action.selected();
     if (args.rollback || action.is_some()) && flags::any_present(&args.flags.0, FlagScope::Update) {
         let message =
             "--rollback, --pause, --resume, --continue and --abort cannot be combined with other changes";

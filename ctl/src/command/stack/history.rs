@@ -86,7 +86,7 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
                 revision.services.len().to_string(),
                 action.unwrap_or_else(|| "deployed".to_owned()),
                 if is_current { "current" } else { "" }.to_owned(),
-                status.to_owned(),
+                status,
                 failure,
             ],
             data: with_old_keys(Output::Stack, data),
@@ -118,7 +118,6 @@ async fn roll_back(session: &Session, args: StackRollbackArgs) -> anyhow::Result
         to_revision: args.to,
         settings: args.settings,
     };
-
     let result = cluster.rollback_stack(&args.stack, options, args.dry_run).await?;
     warn(&result.warnings);
     if args.dry_run {

@@ -16,7 +16,7 @@ use crate::client::{ChangeWatcher, ClusterClient, DeployResult, StackChange};
 use crate::command::warn;
 use crate::exit::{self, Exit, ExitError};
 use crate::render::escape;
-use crate::render::inspect::deploy_status;
+use crate::render::legacy::current_value;
 use crate::wait::{self, CrashLoop, Goal, WaitArgs};
 
 /// How long to wait for the managers to record a failure that the CLI has already observed.
@@ -208,15 +208,15 @@ pub(crate) async fn failure_message(cluster: &mut ClusterClient, outcome: Option
 
 /// Returns a short status for a revision. It is `superseded` if a newer revision was deployed before this one
 /// finished.
-pub(crate) fn status_label(stack: &Stack, revision: &StackRevision) -> &'static str {
+pub(crate) fn status_label(stack: &Stack, revision: &StackRevision) -> String {
     let newest = stack.revisions.last().map(|newest| newest.number);
     match &revision.outcome {
-        None => "",
-        Some(outcome) if was_rolled_back_by_operator(outcome) => deploy_status(DeployState::RolledBack),
+        None => String::new(),
+        Some(outcome) if was_rolled_back_by_operator(outcome) => DeployState::RolledBack.to_string(),
         Some(outcome) if outcome.state == DeployState::Going && newest != Some(revision.number) => {
-            "superseded"
+            "superseded".to_owned()
         }
-        Some(outcome) => deploy_status(outcome.state),
+        Some(outcome) => current_value("Outcome", &outcome.state.to_string()),
     }
 }
 
