@@ -6,7 +6,7 @@ use futures::{Stream, StreamExt as _};
 use shoal_proto::object::volume::Volume;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire::{self, restore_volume_up as up};
-pub use shoal_proto::wire::{BackupVolumeRequest, MoveVolumesRequest, RestoreVolumeStart};
+pub(crate) use shoal_proto::wire::{BackupVolumeRequest, MoveVolumesRequest, RestoreVolumeStart};
 
 use super::types::decode;
 use super::{ClusterClient, status_to_error};

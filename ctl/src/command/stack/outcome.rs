@@ -321,9 +321,9 @@ mod tests {
 
     #[test]
     fn tables_name_unfinished_deploys_plainly() {
-        let label = |state: super::DeployState| super::table_label(state.to_string());
-        assert_eq!(label(super::DeployState::InProgress), "in progress");
-        assert_eq!(label(super::DeployState::RollingBack), "rolling back");
-        assert_eq!(label(super::DeployState::RolledBack), "rolled back");
+        let label = |state: DeployState| current_value("Outcome", &state.to_string());
+        assert_eq!(label(DeployState::Going), "in progress");
+        assert_eq!(label(DeployState::TurnsBack), "rolling back");
+        assert_eq!(label(DeployState::RolledBack), "rolled back");
     }
 }
