@@ -72,7 +72,7 @@ impl ChangeKind {
         match self {
             Self::Created => "created",
             Self::InPlace => "changed in place",
-            Self::Rolled => "rolled",
+            Self::Rolled => "rolling update",
             Self::NewVersion => "new version",
             Self::Removed => "removed",
             Self::Unchanged => "unchanged",

@@ -13,8 +13,10 @@ use prost::Message as _;
 use prost::bytes::{Buf as _, BufMut as _};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use shoal_proto::id::{RevisionId, ServiceId, StackId, TaskId};
+use shoal_proto::id::{NodeId, RevisionId, ServiceId, StackId, TaskId};
 use shoal_proto::object::Meta;
+use shoal_proto::object::node::{Node, NodeDescription};
+use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Service, ServiceSettings, SlotKey};
 use shoal_proto::object::stack::{DeployOutcome, DeployState, Stack, StackRevision};
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
@@ -540,6 +542,47 @@ async fn file_options_require_a_compose_file() {
 }
 
 #[tokio::test]
+async fn a_timeout_names_the_task_and_its_node_with_one_lookup() {
+    let mut node = Node {
+        id: NodeId::new(Timestamp::ZERO, 7),
+        meta: Meta::default(),
+        plan: Default::default(),
+        status: Default::default(),
+    };
+    node.status.description = Some(NodeDescription {
+        hostname: "h3".to_owned(),
+        ..NodeDescription::default()
+    });
+    let row = wire::NodeRow {
+        node: Some((&node).into()),
+        ..wire::NodeRow::default()
+    };
+    let (nodes, index) = (vec![row], 1);
+    let nodes = wire::ListNodesResponse { nodes, index }.encode_to_vec();
+    let mut pending = wire::ListTasksResponse::decode(&*tasks(TaskState::Pending)).unwrap();
+    let mut task = Task::try_from(pending.tasks[0].task.take().unwrap()).unwrap();
+    task.plan.pending = Some(Box::new(Reason::NodeDown(node.id)));
+    pending.tasks[0].task = Some((&task).into());
+    let lookups = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&lookups);
+    let args = DEPLOY.replace("20s", "500ms");
+    let output = run(&args, move |method| match method {
+        "DeployStack" => Ok(deployed_service("updated")),
+        "ListServices" => Ok(services()),
+        "ListTasks" => Ok(pending.encode_to_vec()),
+        "ListNodes" => {
+            counter.fetch_add(1, Ordering::Relaxed);
+            Ok(nodes.clone())
+        }
+        _ => Ok(Vec::new()),
+    });
+    let message = lines(&output.await).pop().unwrap()["Message"].to_string();
+    let expected = "timed out waiting for shop_api.1 (pending: node h3 is down)";
+    assert!(message.contains(expected), "{message}");
+    assert_eq!(lookups.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test]
 async fn stalled_deploy_honours_timeout_and_detach() {
     let outcome = async |args: &str| {
         let output = run(args, |method| match method {
@@ -588,7 +631,7 @@ async fn resumed_event_stream_reports_missed_events() {
     let output = output.await;
     assert_eq!(
         lines(&output),
-        [json!({"Index": 9, "Type": "missed", "Event": "missed"})]
+        [json!({"Index": 9, "Type": "missed", "Action": "missed", "Event": "missed"})]
     );
     assert_eq!(output.status.code(), Some(0));
 }

@@ -61,7 +61,7 @@ fn every_exit_code(cluster: &Cluster) -> Result<()> {
     let differs = "printf 'services: {one: {image: shoal/idle:1}}' > /root/diff.yaml && \
                    shoal stack diff --exit-code --resolve-image never -c /root/diff.yaml diff";
     let timed_out = [
-        "timed out after no progress for 2s; the operation continues in the background",
+        "after no progress for 2s; the operation continues in the background",
         "check progress with `shoal node ps h1`",
     ];
     for (command, code, expected) in [
@@ -356,7 +356,7 @@ fn malformed_compose_files_are_rejected(cluster: &Cluster) -> Result<()> {
         "/root/bad.yaml:4:5",
         "\"many\" is not a non-negative integer",
         "/root/bad.yaml:6:17",
-        "nothing has changed",
+        "the file cannot be deployed",
     ];
     expect_output(cluster, deploy, 2, &findings)?;
     host.put("/root/bad.yaml", "services:\n  web:\n\timage: shoal/web:1\n")?;
@@ -502,9 +502,9 @@ fn progress_is_live_on_a_terminal_and_line_based_otherwise(cluster: &Cluster) ->
     // Without a terminal, each change is one line on stderr, and ids go to stdout.
     let out = cluster.shoal("service create --name lone --no-resolve-image shoal/idle:1")?;
     assert_eq!(out.stdout.lines().count(), 1, "{}", out.text());
-    let watched = "lone: 1/1 running; watched for 5 s more\n";
+    let monitoring = "lone: 1/1 running; monitoring for failures, 5 s left\n";
     assert!(
-        out.stderr.contains(watched) && out.stderr.trim().ends_with("converged"),
+        out.stderr.contains(monitoring) && out.stderr.trim().ends_with("converged"),
         "{}",
         out.stderr
     );

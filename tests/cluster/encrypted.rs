@@ -156,12 +156,12 @@ fn the_routing_mesh_preserves_the_client_address(cluster: &Cluster) -> Result<()
 
 fn the_wireguard_implementation_is_reported(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
-    let kernel = host.sh("ip -d link show shlwg | grep -q wireguard && echo kernel || echo program")?;
+    let kernel = host.sh("ip -d link show shlwg | grep -q wireguard && echo kernel || echo userspace")?;
     wait_for_output(cluster, "network doctor", &format!(" {kernel} "))?;
     let status = host.sh("shoal-agent status")?;
     assert_eq!(
         status.contains("use userspace WireGuard"),
-        kernel == "program",
+        kernel == "userspace",
         "{status}"
     );
     Ok(())

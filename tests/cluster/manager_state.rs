@@ -210,7 +210,7 @@ fn check_full_leader(cluster: &Cluster, full: usize, next: usize) -> Result<()> 
     cluster.bed.host(next).wait_sh(
         "the full disk to reduce the fault tolerance",
         TIMEOUT,
-        "shoal cluster status | grep 'failures tolerated: 0'",
+        "shoal cluster status | grep 'tolerates 0 failures'",
     )?;
     let stale = host.exec("shoal --stale config ls --format json")?;
     assert!(

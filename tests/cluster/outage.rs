@@ -45,7 +45,7 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
             &format!("shoal service ls | grep '{replicas}'"),
         )?;
     }
-    manager.sh("shoal cluster status | grep ' 3 tasks running'")?;
+    manager.sh("shoal cluster status | grep '^Tasks: *3 running'")?;
 
     let output = manager.sh(&deploy(2))?;
     assert!(
@@ -154,7 +154,7 @@ fn a_leader_with_a_blocked_port_steps_down_and_is_reported(cluster: &Cluster) ->
     assert_exit(
         &other.exec("shoal cluster status --check")?,
         8,
-        &["failures tolerated: 0"],
+        &["tolerates 0 failures"],
     );
     blocked.sh("nft delete table inet block")?;
     wait_healthy(cluster)

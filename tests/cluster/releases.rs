@@ -37,7 +37,7 @@ fn a_healthy_cluster_has_no_warnings_or_spurious_events(cluster: &Cluster) -> Re
     );
     let events = cluster.shoal("events --since 2h --until 0s")?.text();
     assert!(
-        events.contains("joined") && !events.contains("warning") && !events.contains("rules"),
+        events.contains("joined") && !events.contains("warning") && !events.contains("cluster settings"),
         "{events}"
     );
     host.sh(&format!(

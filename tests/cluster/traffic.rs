@@ -277,7 +277,7 @@ fn unacked_nodes(cluster: &Cluster) -> Result<Vec<String>> {
     let tasks = cluster.list("service ps quick")?;
     let names = tasks
         .iter()
-        .flat_map(|task| task["NotWaitedFor"].as_array().into_iter().flatten());
+        .flat_map(|task| task["UnackedNodes"].as_array().into_iter().flatten());
     Ok(names
         .filter_map(|name| name.as_str().map(str::to_owned))
         .collect())

@@ -225,7 +225,7 @@ impl SpecFields {
             self.nonzero("logging.driver", &log.name);
             self.map("logging.options", &log.options);
         }
-        self.nonzero("restarts asked for", force_update);
+        self.nonzero("forced restarts", force_update);
         self.effect = TaskImpact::ReplacesMisplaced;
         self.placement(placement);
     }

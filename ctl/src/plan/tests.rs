@@ -109,13 +109,13 @@ fn lists_each_changed_field_with_its_effect() {
     after.template.container.image = "nginx:2".to_owned();
     after.template.container.image_digest = Some("sha256:ab".to_owned());
     after.template.container.env = vec!["LEVEL=debug".to_owned(), "NEW=1".to_owned()];
-    let expected = "~ service shop_web: rolled\n    \
+    let expected = "~ service shop_web: rolling update\n    \
                   deploy.replicas: 1 → 3\n    \
                   environment.LEVEL: info → debug (replaces tasks)\n    \
                   environment.NEW: added 1 (replaces tasks)\n    \
                   environment.OLD: removed 1 (replaces tasks)\n    \
                   image: nginx:1 → nginx:2@sha256:ab (replaces tasks)\n\
-                  1 rolled\n";
+                  1 rolling update\n";
     assert_eq!(render::plan::text(&updated(after)), expected);
 }
 
@@ -171,11 +171,11 @@ fn compares_list_entries_and_shows_names() {
         vec![change("updated", Some(before), Some(after))],
         names,
     ));
-    let expected = "~ service shop_web: rolled\n    \
+    let expected = "~ service shop_web: rolling update\n    \
                   networks: added shop_back as web (replaces tasks)\n    \
                   secrets.shop_key: version 1 at key, mode 444 → version 2 at key, mode 444 (replaces tasks)\n    \
                   volumes: volume shop_data:/data → volume shop_data:/data, read-only (replaces tasks)\n\
-                  1 rolled\n";
+                  1 rolling update\n";
     assert_eq!(render::plan::text(&changes), expected);
 }
 
@@ -183,9 +183,9 @@ fn compares_list_entries_and_shows_names() {
 fn placement_change_replaces_only_misplaced_tasks() {
     let mut after = web();
     after.template.placement.constraints = vec!["node.labels.zone==a".to_owned()];
-    let expected = "~ service shop_web: rolled\n    \
+    let expected = "~ service shop_web: rolling update\n    \
                   deploy.placement.constraints: added node.labels.zone==a (replaces tasks that no longer fit)\n\
-                  1 rolled\n";
+                  1 rolling update\n";
     assert_eq!(render::plan::text(&updated(after)), expected);
 }
 
@@ -193,7 +193,8 @@ fn placement_change_replaces_only_misplaced_tasks() {
 fn notes_a_resumed_update_without_field_changes() {
     let mut same = change("updated", Some(web()), Some(web()));
     same.replaces_tasks = true;
-    let expected = "~ service shop_web: rolled\n    note: resumes the paused update\n1 rolled\n";
+    let expected =
+        "~ service shop_web: rolling update\n    note: resumes the paused update\n1 rolling update\n";
     let actual = from_deployment(&deployed(vec![same], SpecNames::default()));
     assert_eq!(render::plan::text(&actual), expected);
 }
@@ -298,9 +299,9 @@ fn moved_tag_shows_both_digests() {
         spec
     };
     let moved = change("updated", Some(pinned("sha256:aa")), Some(pinned("sha256:bb")));
-    let expected = "~ service shop_web: rolled\n    \
+    let expected = "~ service shop_web: rolling update\n    \
                   image: nginx:1@sha256:aa → nginx:1@sha256:bb (replaces tasks)\n\
-                  1 rolled\n";
+                  1 rolling update\n";
     let actual = from_deployment(&deployed(vec![moved], SpecNames::default()));
     assert_eq!(render::plan::text(&actual), expected);
 }
@@ -365,6 +366,7 @@ fn json_values_are_not_truncated() {
     let changes = updated(after);
     assert!(render::plan::text(&changes).contains('…'));
     let data = &render::plan::json(&changes)[0];
+    assert_eq!(data["Action"], "rolling update");
     assert_eq!(data["Change"], "rolled");
     assert_eq!(data["Fields"][0]["Field"], "environment.LEVEL");
     assert_eq!(data["Fields"][0]["After"].as_str().unwrap().len(), 500);
@@ -381,11 +383,11 @@ fn engine_options_use_compose_keys() {
         path: "/dev/sda".to_owned(),
         rate: 1024,
     }];
-    let expected = "~ service shop_web: rolled\n    \
+    let expected = "~ service shop_web: rolling update\n    \
                   blkio_config.device_read_bps: added /dev/sda 1024 (replaces tasks)\n    \
                   memswap_limit: added -1 (replaces tasks)\n    \
                   pid: added host (replaces tasks)\n\
-                  1 rolled\n";
+                  1 rolling update\n";
     assert_eq!(render::plan::text(&updated(after)), expected);
 }
 

@@ -229,7 +229,7 @@ async fn collect_garbage(leader: &LeaderHandle, raft: &RaftHandle, state: &State
     if group.is_empty() {
         return Ok(());
     }
-    propose(leader, raft, group, "clear away".to_owned()).await
+    propose(leader, raft, group, "garbage collection".to_owned()).await
 }
 
 async fn propose(

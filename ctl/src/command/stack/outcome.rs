@@ -88,7 +88,7 @@ async fn resolve_outcome(
         };
         let deadline = match outcome.state {
             DeployState::RolledBack => return wait_for_rollback(cluster, &stack, outcome, wait).await,
-            DeployState::TurnsBack => start + timeout,
+            DeployState::RollingBack => start + timeout,
             _ if superseded_error.is_none() && has_converged(&equivalent) => {
                 return downgrade_failure(observed);
             }
@@ -97,8 +97,8 @@ async fn resolve_outcome(
                 return Err(ExitError::with(Exit::RolledBack, failure));
             }
             DeployState::Failed if failed => return observed,
-            DeployState::Going if failed && superseded_error.is_none() => start + OUTCOME_TIMEOUT,
-            DeployState::Going | DeployState::Converged | DeployState::Failed => {
+            DeployState::InProgress if failed && superseded_error.is_none() => start + OUTCOME_TIMEOUT,
+            DeployState::InProgress | DeployState::Converged | DeployState::Failed => {
                 return superseded_error.map_or(observed, Err);
             }
         };
@@ -213,7 +213,7 @@ pub(crate) fn status_label(stack: &Stack, revision: &StackRevision) -> String {
     match &revision.outcome {
         None => String::new(),
         Some(outcome) if was_rolled_back_by_operator(outcome) => DeployState::RolledBack.to_string(),
-        Some(outcome) if outcome.state == DeployState::Going && newest != Some(revision.number) => {
+        Some(outcome) if outcome.state == DeployState::InProgress && newest != Some(revision.number) => {
             "superseded".to_owned()
         }
         Some(outcome) => current_value("Outcome", &outcome.state.to_string()),
@@ -322,8 +322,8 @@ mod tests {
     #[test]
     fn tables_name_unfinished_deploys_plainly() {
         let label = |state: DeployState| current_value("Outcome", &state.to_string());
-        assert_eq!(label(DeployState::Going), "in progress");
-        assert_eq!(label(DeployState::TurnsBack), "rolling back");
+        assert_eq!(label(DeployState::InProgress), "in progress");
+        assert_eq!(label(DeployState::RollingBack), "rolling back");
         assert_eq!(label(DeployState::RolledBack), "rolled back");
     }
 }

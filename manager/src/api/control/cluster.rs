@@ -139,7 +139,7 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
     }
     if managers.iter().filter(|manager| manager.voter).count() % 2 == 0 {
         warnings.push(
-            "an even number of managers tolerates no more failures than one manager fewer: add or demote a \
+            "the number of managers is even, which adds no fault tolerance (4 tolerate 1 failure, as 3 do): add or demote a \
              manager"
                 .to_owned(),
         );
