@@ -99,7 +99,7 @@ fn old_cluster() -> Result<Cluster> {
         cluster.bed.host(1).address()
     ))?;
     workstation.exec_with_timeout(SOON, DEPLOY)?.ok()?;
-    wait_for("every node to serve", SOON, || {
+    wait_for("every node to serve requests", SOON, || {
         send_requests(&cluster).map_err(|error| error.to_string())
     })?;
     Ok(cluster)
@@ -150,7 +150,10 @@ fn write(cluster: &Cluster, number: usize) -> Result<()> {
 
 fn wait_healthy(cluster: &Cluster) -> Result<()> {
     let reachable = "[ $(shoal node ls | grep -cE ' ready .* (leader|reachable) ') = 3 ]";
-    cluster.bed.host(4).wait_sh("three managers", SOON, reachable)?;
+    cluster
+        .bed
+        .host(4)
+        .wait_sh("three reachable managers", SOON, reachable)?;
     cluster.wait_ready(4)
 }
 
@@ -222,7 +225,7 @@ fn upgrade(cluster: &Cluster) -> Result<()> {
     )?;
     third.sh("systemctl start shoal-manager")?;
     first.wait_sh(
-        "the prompt",
+        "cluster status to suggest finishing the upgrade",
         SOON,
         "shoal cluster status 2>&1 | grep 'run `shoal cluster upgrade --finish`'",
     )?;
@@ -239,7 +242,7 @@ fn old_programs_work_at_the_new_level(cluster: &Cluster) -> Result<()> {
     assert!(placed.iter().all(|running| running.host != 4), "{placed:?}");
     for host in [new, old] {
         host.wait_sh(
-            "the reason",
+            "`shoal why` to report the required feature level",
             SOON,
             "shoal why newer_pinned.1 | grep 'requires feature level 2, which agent 0.1.0'",
         )?;

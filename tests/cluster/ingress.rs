@@ -65,7 +65,10 @@ fn no_connection_fails_during_an_update(cluster: &Cluster) -> Result<()> {
          --update-monitor 0s --no-resolve-image web",
     )?;
     let second = ids(&cluster.wait_running("web", 2, TIMEOUT)?);
-    assert!(first.is_disjoint(&second), "both tasks were replaced");
+    assert!(
+        first.is_disjoint(&second),
+        "the update did not replace both tasks"
+    );
     wait_for_traffic("after the update")?;
     cluster.ok("service scale web=1")?;
     wait_for_traffic("with one task")?;
@@ -121,7 +124,7 @@ fn udp_keeps_flowing_during_an_update(cluster: &Cluster) -> Result<()> {
     let initial = wait_for_responses(0, " version 1 ")?;
     let task = |line: &String| line.split(' ').next().map(str::to_owned);
     let responder: BTreeSet<_> = initial.iter().map(task).collect();
-    assert_eq!(responder.len(), 1, "a client keeps its task: {initial:?}");
+    assert_eq!(responder.len(), 1, "the client switched tasks: {initial:?}");
     cluster.ok(
         "service update --image shoal/traffic:2 --update-order stop-first --update-parallelism 1 --update-delay 0s \
          --update-monitor 0s --no-resolve-image echo",
@@ -134,7 +137,10 @@ fn udp_keeps_flowing_during_an_update(cluster: &Cluster) -> Result<()> {
     );
     // Kill the task that serves the client; the other task must take over. `docker kill` returns once the
     // Engine has seen the exit, which can take a while on a busy Engine.
-    let victim = updated.last().and_then(task).expect("a line names its task");
+    let victim = updated
+        .last()
+        .and_then(task)
+        .expect("the response contains a task name");
     let lines_at_kill = host.sh(&format!(
         "docker kill $(docker ps -q --filter label=com.docker.swarm.service.name=echo | xargs docker inspect \
          --format '{{{{.Config.Hostname}}}} {{{{.Id}}}}' | sed -n 's/^{victim} //p') >/dev/null && \
@@ -180,8 +186,10 @@ fn wait_both_tasks_respond(host: &Host, command: &str) -> Result<()> {
 fn a_port_conflict_names_the_process_and_resolves() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
-    let mut holders =
-        [8000, 8001].map(|port| host.spawn(&format!("exec busybox nc -l -p {port}")).expect("nc"));
+    let mut holders = [8000, 8001].map(|port| {
+        host.spawn(&format!("exec busybox nc -l -p {port}"))
+            .expect("nc starts")
+    });
     for port in [8000, 8001] {
         let taken = format!("ss -Hltn | grep -q ':{port} '");
         host.wait_sh("the port to be in use", TIMEOUT, &taken)?;

@@ -165,7 +165,7 @@ fn autolock_blocks_the_manager_but_not_its_agent() -> Result<()> {
     second.sh(&unlock(&old))?;
     second.wait_sh("the manager to switch to the new unlock key", TIMEOUT, &rotated)?;
     second.sh(&join)?;
-    assert_eq!(cluster.list("node ls")?.len(), 3, "one host is one node");
+    assert_eq!(cluster.list("node ls")?.len(), 3, "expected one node per host");
     // Renewing the certificate must not write the key in plaintext.
     cluster.ok("cluster ca --rotate --force")?;
     restart(second, "locked")?;

@@ -71,7 +71,7 @@ fn the_sandboxed_manager_uses_the_data_directory_from_its_environment_file() -> 
     host.sh("shoal cluster update --autolock")?;
     let key = host.sh("shoal cluster unlock-key --quiet")?;
     let locked = "test ! -e /home/operator/shoal/identity/manager.key";
-    host.wait_sh("the key to be locked", TIMEOUT, locked)?;
+    host.wait_sh("the plaintext key file to be removed", TIMEOUT, locked)?;
     host.sh("systemctl restart shoal-manager")?;
     wait_for_state(host, "locked")?;
     host.sh(&format!("echo {key} | shoal-manager unlock"))?;

@@ -85,7 +85,7 @@ fn check_requests_through_each_manager(cluster: &Cluster) -> Result<()> {
         let read = host.sh("shoal config ls --format json")?;
         assert!(
             read.contains(&format!("by-{name}")),
-            "{name} does not read its own write: {read}"
+            "{name} cannot read its own write: {read}"
         );
         // `service create` uses a watch to wait for the task. The container prints the line that `service
         // logs` must return.
@@ -112,7 +112,7 @@ fn wait_caught_up(leader: &Host, other: &Host) -> Result<()> {
         if applied >= committed {
             Ok(())
         } else {
-            Err(format!("{applied} of {committed}"))
+            Err(format!("applied {applied} of {committed} entries"))
         }
     })
 }
@@ -123,7 +123,7 @@ fn assert_no_secret_on_disk(cluster: &Cluster) -> Result<()> {
     for host in cluster.bed.hosts() {
         let reader = "docker ps -q -f label=com.docker.swarm.service.name=web";
         let read = host.sh(&format!("docker exec $({reader}) cat /run/secrets/password"))?;
-        assert_eq!(read, SECRET, "the task on {} has its secret", host.name());
+        assert_eq!(read, SECRET, "wrong secret in the task on {}", host.name());
         // Positive control: the search finds the secret on the tmpfs.
         let search = |needle: &str, paths: &str| {
             let paths = format!("find {paths} -type f -size -200M -print0");
@@ -202,7 +202,7 @@ fn fill_disk(host: &Host) -> Result<String> {
 fn check_full_leader(cluster: &Cluster, full: usize, next: usize) -> Result<()> {
     let host = cluster.bed.host(full);
     host.wait_sh(
-        "the reserve to be freed",
+        "the disk reserve to be released",
         TIMEOUT,
         "! [ -e /var/lib/shoal/manager/reserve ]",
     )?;

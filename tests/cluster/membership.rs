@@ -439,7 +439,7 @@ fn promotion_needs_a_waiting_manager_daemon() -> Result<()> {
     let promote = "shoal node promote h2 h3";
     let first = cluster.bed.host(1);
     first.wait_sh("a promotion", 3 * TIMEOUT, promote)?;
-    shoal_tests::bed::wait_for("three managers", TIMEOUT, || {
+    shoal_tests::bed::wait_for("three voting managers", TIMEOUT, || {
         let text = cluster
             .ok("cluster status --format json")
             .map_err(|e| e.to_string())?;
@@ -469,7 +469,7 @@ fn promotion_needs_a_waiting_manager_daemon() -> Result<()> {
     third.sh("systemctl stop shoal-manager shoal-agent")?;
     third.sh("systemctl start shoal-agent")?;
     let begun = "journalctl -u shoal-agent --invocation 0 | grep -q 'session started'";
-    third.wait_sh("a session without a waiting manager", TIMEOUT, begun)?;
+    third.wait_sh("an agent session without a standby manager", TIMEOUT, begun)?;
     let out = cluster.shoal("node promote h3")?;
     assert!(
         out.text().contains("no standby shoal-manager is running"),

@@ -58,7 +58,7 @@ fn responds(host: &Host, target: &str) -> Result<bool> {
 fn wait_until(description: &str, condition: impl Fn() -> Result<bool>) -> Result<()> {
     wait_for(description, TIMEOUT, || match condition() {
         Ok(true) => Ok(()),
-        Ok(false) => Err("not yet".to_owned()),
+        Ok(false) => Err("the condition is false".to_owned()),
         Err(error) => Err(error.to_string()),
     })
 }
@@ -188,7 +188,7 @@ fn assert_every_node_routes_to_all_tasks(cluster: &Cluster, name: &str, port: u1
             let matching = text.lines().filter(|line| line.contains(&from)).count();
             assert_eq!(
                 matching, REQUESTS,
-                "{name} {protocol} {target}: not all from {from}: {text}"
+                "{name} {protocol} {target}: source is not always {from}: {text}"
             );
             assert_eq!(responders(&text).len(), 2, "{name} {protocol} {target}: {text}");
             for target in [target, format!("127.0.0.1:{port}")] {
@@ -225,7 +225,7 @@ fn internal_networks_have_no_outbound_access(cluster: &Cluster) -> Result<()> {
         assert_eq!(
             text.contains(" version "),
             reaches,
-            "{service} calls {target}: {text}"
+            "request from {service} to {target}: {text}"
         );
     }
     server.kill().expect("the server is running");
@@ -287,7 +287,7 @@ fn an_update_may_change_the_networks(cluster: &Cluster) -> Result<()> {
     assert_eq!(
         responders(&output).len(),
         4,
-        "two old and two new tasks: {output}"
+        "expected responses from two old and two new tasks: {output}"
     );
     let lost: Vec<_> = output.lines().filter(|line| line.starts_with("lost")).collect();
     assert!(lost.is_empty(), "{lost:?}");
@@ -313,21 +313,21 @@ fn a_port_bound_to_an_address_listens_only_there(cluster: &Cluster) -> Result<()
         let own = host.address();
         assert!(
             !responds(host, &format!("{own}:9010"))?,
-            "127.0.0.1 was widened to {own}"
+            "a port bound to 127.0.0.1 is reachable on {own}"
         );
         assert!(
             !responds(external, &format!("{own}:9010"))?,
-            "127.0.0.1 was widened to {own}"
+            "a port bound to 127.0.0.1 is reachable on {own}"
         );
         assert!(
             !responds(host, "127.0.0.1:9011")?,
-            "{target} was widened on {}",
+            "the port bound to {target} is reachable on 127.0.0.1 of {}",
             host.name()
         );
         let elsewhere = host.number() != chosen.number();
         assert!(
             !elsewhere || !responds(external, &format!("{own}:9011"))?,
-            "{target} was widened to {own}"
+            "the port bound to {target} is reachable on {own}"
         );
     }
     // A port bound to an address starts working as soon as a node gets that address.
@@ -419,7 +419,7 @@ fn prefer_local_routes_to_local_tasks_first(cluster: &Cluster) -> Result<()> {
             1
         };
         // A node learns of a ready task slightly later than the managers.
-        wait_until(&format!("{wanted} behind {}", entry.name()), || {
+        wait_until(&format!("{wanted} tasks behind {}", entry.name()), || {
             Ok(count_responders(entry)? == wanted)
         })?;
     }
@@ -431,7 +431,7 @@ fn prefer_local_routes_to_local_tasks_first(cluster: &Cluster) -> Result<()> {
         entry.address()
     ))?;
     cluster.ok(&format!("node update --availability drain {}", entry.name()))?;
-    wait_until("the task to leave", || Ok(container(entry, "near")?.is_empty()))?;
+    wait_until("the task to stop", || Ok(container(entry, "near")?.is_empty()))?;
     wait_until("the drained node to route to both tasks", || {
         Ok(count_responders(entry)? == 2)
     })?;

@@ -213,7 +213,7 @@ fn the_routing_mesh_works_on_every_node(cluster: &Cluster) -> Result<()> {
             let matching = text.lines().filter(|line| line.contains(&from)).count();
             assert!(
                 !external || matching == 60,
-                "{protocol} {} -> {target}: not all from {from}: {text}",
+                "{protocol} {} -> {target}: source is not always {from}: {text}",
                 client.name()
             );
         }

@@ -25,23 +25,23 @@ fn a_service_survives_daemon_restarts() -> Result<()> {
     assert_eq!(
         cluster.wait_running("web", 2, TIMEOUT)?,
         first,
-        "a restarted agent adopts its containers"
+        "the restarted agent did not adopt its containers"
     );
     host.kill("shoal-agent", "KILL")?;
-    host.wait_sh("the agent to be back", TIMEOUT, "systemctl is-active shoal-agent")?;
+    host.wait_sh("the agent to restart", TIMEOUT, "systemctl is-active shoal-agent")?;
     cluster.wait_ready(1)?;
     assert_eq!(
         cluster.wait_running("web", 2, TIMEOUT)?,
         first,
-        "a killed agent adopts its containers after it restarts"
+        "the agent did not adopt its containers after SIGKILL"
     );
     host.kill("shoal-manager", "KILL")?;
-    host.wait_sh("the manager to be back", TIMEOUT, "shoal service ls")?;
+    host.wait_sh("the manager to restart", TIMEOUT, "shoal service ls")?;
     cluster.wait_ready(1)?;
     assert_eq!(
         cluster.wait_running("web", 2, TIMEOUT)?,
         first,
-        "a manager crash does not affect tasks"
+        "the manager crash changed the running tasks"
     );
     assert!(
         cluster

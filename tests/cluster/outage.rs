@@ -62,7 +62,7 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
     assert!(!cluster.ok("cluster status")?.contains("Spare"));
     assert_exit(&cluster.shoal("stack ls")?, 0, &["degraded"]);
     manager.wait_sh(
-        "the event",
+        "the service-down event",
         TIMEOUT,
         "shoal events --since 1h --until 0s -f service=shop_db | grep 'is down'",
     )?;
@@ -125,7 +125,11 @@ fn a_full_disk_takes_a_node_out_of_scheduling(cluster: &Cluster) -> Result<()> {
         "systemctl stop shoal-agent && cp -a {directory} /root/agent && mount -t tmpfs -o size=32m tmpfs {directory} && \
          cp -a /root/agent/. {directory} && systemctl start shoal-agent; cat /dev/zero >{directory}/ballast || true"
     ))?;
-    manager.wait_sh("the full disk", TIMEOUT, "shoal node ls | grep 'h3 .*disk full'")?;
+    manager.wait_sh(
+        "h3 to report a full disk",
+        TIMEOUT,
+        "shoal node ls | grep 'h3 .*disk full'",
+    )?;
     assert_exit(
         &cluster.shoal("cluster status --check")?,
         8,
@@ -147,7 +151,7 @@ fn a_leader_with_a_blocked_port_steps_down_and_is_reported(cluster: &Cluster) ->
     let other = cluster.bed.host(blocked.number() % 3 + 1);
     blocked.sh("nft 'add table inet block; add chain inet block in { type filter hook input priority -10; }; add rule inet block in iif != lo tcp dport 4600 drop'")?;
     other.wait_sh(
-        "the status",
+        "the blocked manager to be reported as unreachable",
         TIMEOUT,
         &format!("shoal cluster status | grep '^{} .*unreachable'", blocked.name()),
     )?;
@@ -215,7 +219,7 @@ fn a_manager_at_a_new_address_is_repaired_by_the_printed_command(cluster: &Clust
     let (old, gateway) = (moved.address(), cluster.bed.switch_address());
     moved.sh(&format!("ip addr del {old}/24 dev eth0 && ip addr add 10.99.0.52/24 dev eth0 && ip route replace default via {gateway}"))?;
     let problem = manager.wait_sh(
-        "the remedy",
+        "cluster status to suggest the new advertise address",
         TIMEOUT,
         "shoal cluster status | grep '^manager h2 .*SHOAL_ADVERTISE=10.99.0.52'",
     )?;

@@ -247,7 +247,7 @@ fn a_paused_update_shows_and_its_rollback_is_attributed(cluster: &Cluster) -> Re
     );
     cluster.ok("service rollback held_app")?;
     cluster.bed.host(1).wait_sh(
-        "the outcome",
+        "the stack history to show the rollback",
         TIMEOUT,
         "shoal stack history held | grep 'rolled back .*rolled back by'",
     )?;

@@ -62,7 +62,11 @@ fn lost_cluster() -> Result<LostCluster> {
     cluster.wait_ready(3)?;
     create(manager, "late", "h3", "")?;
     manager.sh("shoal service update --env-add AFTER=backup db && shoal service rm files")?;
-    manager.wait_sh("the volume to be free", TIMEOUT, "shoal volume rm --force files")?;
+    manager.wait_sh(
+        "the volume to be unused",
+        TIMEOUT,
+        "shoal volume rm --force files",
+    )?;
     cluster.ok("cluster ca --rotate --force")?;
 
     for file in ["passphrase", "cluster.age", "files.tar.gz"] {

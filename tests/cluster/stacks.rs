@@ -99,7 +99,7 @@ fn overrides_and_profiles_are_applied(cluster: &Cluster) -> Result<()> {
     assert_eq!(
         cluster.running("shop_db"),
         database,
-        "the database is the same in both environments"
+        "switching environments replaced the database task"
     );
     assert!(cluster.wait_http_response(3, 80, TIMEOUT)?.contains("version 2"));
     for port in [8080, 9229] {
@@ -111,12 +111,16 @@ fn overrides_and_profiles_are_applied(cluster: &Cluster) -> Result<()> {
         assert_eq!(
             out.code,
             Some(7),
-            "port {port} is closed in production: {}",
+            "port {port} should be closed in production: {}",
             out.text()
         );
     }
 
-    assert_eq!(cluster.running("shop_adminer"), [], "the profile was not enabled");
+    assert_eq!(
+        cluster.running("shop_adminer"),
+        [],
+        "adminer runs without its profile"
+    );
     deploy(
         cluster,
         "shop",
@@ -229,7 +233,7 @@ fn dns_round_robin_follows_scaling(cluster: &Cluster) -> Result<()> {
     assert_eq!(
         names.len(),
         4,
-        "each address belongs to a different task: {names:?}"
+        "expected a different task at each address: {names:?}"
     );
     // The chance that 80 requests miss a task is about one in a billion.
     let calls = "for i in $(seq 80); do wget -q -O - http://api:8000/; done | sort -u";
@@ -237,7 +241,7 @@ fn dns_round_robin_follows_scaling(cluster: &Cluster) -> Result<()> {
         .lines()
         .map(str::to_owned)
         .collect();
-    assert_eq!(called, names, "the service name resolves to every task");
+    assert_eq!(called, names, "the service name did not resolve to every task");
     cluster.ok("service scale api_api=2")?;
     addresses(2)?;
     exec_in(cluster, "api_client", "wget -q -O - http://api:8000/")?;
@@ -250,7 +254,7 @@ fn prometheus_discovers_global_exporters(cluster: &Cluster) -> Result<()> {
     deploy(cluster, "monitoring", "")?;
     let exporters = cluster.running("monitoring_node-exporter");
     let hosts: Vec<usize> = exporters.iter().map(|one| one.host).collect();
-    assert_eq!(hosts, [1, 2, 3], "one exporter per node");
+    assert_eq!(hosts, [1, 2, 3], "expected one exporter per node");
     let arguments = exec_in(
         cluster,
         "monitoring_node-exporter",
@@ -267,21 +271,25 @@ fn prometheus_discovers_global_exporters(cluster: &Cluster) -> Result<()> {
         assert_eq!(
             hostname.trim(),
             host.name(),
-            "the exporter reads its own node's hostname"
+            "the exporter did not read its own node's hostname"
         );
     }
     let prometheus = cluster.running("monitoring_prometheus");
     assert_eq!(
         prometheus.iter().map(|one| one.host).collect::<Vec<_>>(),
         [1],
-        "Prometheus runs on the manager"
+        "Prometheus is not running on the manager"
     );
     // Do as Prometheus does: resolve the name in its configuration, and scrape each address.
     let scrape = "name=$(sed -n \"s/.*names: .\\(.*\\)./\\1/p\" /etc/prometheus/prometheus.yml); \
                   nslookup -type=a $name | sed \"1,/^Name/d\" | sed -n \"s/^Address: //p\" | \
                   while read -r address; do wget -q -O - http://$address:9100/; done | sort -u";
     let scraped = exec_in(cluster, "monitoring_prometheus", scrape)?;
-    assert_eq!(scraped.lines().count(), 3, "all exporters respond: {scraped}");
+    assert_eq!(
+        scraped.lines().count(),
+        3,
+        "expected 3 exporters to respond: {scraped}"
+    );
     cluster.ok("stack rm monitoring").map(drop)
 }
 
@@ -339,7 +347,11 @@ fn a_canary_gets_its_share_of_requests(cluster: &Cluster) -> Result<()> {
     let shares = count_by_version(cluster, REQUESTS)?;
     println!("responses by version: {shares:?}");
     assert_eq!(shares.values().sum::<u32>(), REQUESTS);
-    assert_eq!(shares.len(), 2, "no request fails: {shares:?}");
+    assert_eq!(
+        shares.len(),
+        2,
+        "expected two versions and no failures: {shares:?}"
+    );
     assert!(CANARY_SHARE.contains(&shares["2"]), "{shares:?}");
     run(cluster, &page[1])?;
     assert_eq!(
@@ -392,7 +404,7 @@ fn blue_green_switches_without_failed_requests(cluster: &Cluster) -> Result<()> 
         assert_eq!(
             ids(&cluster.running(service)),
             ids(&before),
-            "the tasks of {service} are unchanged"
+            "the tasks of {service} changed"
         );
     }
     run(cluster, &page[5]).map(drop)

@@ -16,7 +16,7 @@ fn a_leader_failover_restarts_no_task() -> Result<()> {
     cluster.ok("service create --name web --replicas 3 --no-resolve-image -p 8000:8000 shoal/web:1")?;
     let before = cluster.wait_running("web", 3, TIMEOUT)?;
     let spread: Vec<usize> = before.iter().map(|one| one.host).collect();
-    assert_eq!(spread, [1, 2, 3], "even spread");
+    assert_eq!(spread, [1, 2, 3], "expected one task per node");
     let leader = cluster.leader()?;
     start_job(&cluster)?;
     cluster.bed.host(leader).kill("shoal-manager", "KILL")?;
@@ -67,7 +67,7 @@ fn assert_job_completes(cluster: &Cluster) -> Result<()> {
     assert_eq!(
         tasks.lines().count(),
         6,
-        "five completed tasks and one failed task: {tasks}"
+        "expected five completed tasks and one failed task: {tasks}"
     );
     Ok(())
 }

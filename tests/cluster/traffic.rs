@@ -163,7 +163,11 @@ fn update_waits_for_a_frozen_node_until_the_ack_timeout() -> Result<()> {
     // The update completes while the agent is still frozen.
     update(&cluster, quick(), 1)?;
     eprintln!("updated with a frozen node in {:?}", started.elapsed());
-    assert_eq!(unacked_nodes(&cluster)?, ["h3", "h3"], "once for each task");
+    assert_eq!(
+        unacked_nodes(&cluster)?,
+        ["h3", "h3"],
+        "expected h3 once per task"
+    );
     let table = cluster.ok("service ps --no-trunc quick")?;
     assert!(
         table.contains("timed out waiting for node h3 to stop routing to the task"),
@@ -260,7 +264,7 @@ fn update<'a>(cluster: &Cluster, names: impl Iterator<Item = &'a str>, round: us
 
 /// Waits until `quick` has a replacement task.
 fn wait_for_replacement(cluster: &Cluster) -> Result<()> {
-    wait_for("a replacement", SOON, || {
+    wait_for("a replacement task", SOON, || {
         let tasks = cluster.list("service ps quick").map_err(|e| e.to_string())?;
         let ready =
             |task: &&serde_json::Value| task["DesiredState"] == "ready" || task["Image"] == "shoal/traffic:2";

@@ -102,7 +102,7 @@ fn a_move_survives_its_command_and_its_manager(cluster: &Cluster) -> Result<()> 
     let interrupt = "until shoal volume ls | grep -q 'being moved'; do sleep 0.2; done; kill -KILL $!";
     manager.sh(&format!("{command} >/dev/null 2>&1 & {interrupt}"))?;
     manager.kill("shoal-manager", "KILL")?;
-    manager.wait_sh("the move to end", SOON, command)?;
+    manager.wait_sh("the move to finish", SOON, command)?;
     assert_serves_on(cluster, "interrupted", 3)?;
     assert!(!has_volume(cluster, 2, "interrupted"));
     Ok(())
