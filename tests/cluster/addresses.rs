@@ -77,7 +77,7 @@ fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
     assert_eq!(
         subnet_and_usage("front"),
         Some(("\"172.31.0.0/24\"".to_owned(), "\"3/127\"".to_owned())),
-        "two tasks and a virtual IP: {networks:?}"
+        "expected addresses for two tasks and a virtual IP: {networks:?}"
     );
     assert!(subnet_and_usage("ingress").is_some(), "{networks:?}");
     host.sh(

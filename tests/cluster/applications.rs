@@ -110,7 +110,7 @@ fn the_row_survives_the_loss_of_all_managers() -> Result<()> {
     section("Reconnect the nodes")?;
     section("Resume scheduling")?;
     let why = new.wait_sh(
-        "the hint",
+        "`shoal why` to suggest a volume restore",
         TIMEOUT,
         "shoal why notes_db | grep 'shoal volume restore'",
     )?;
@@ -118,7 +118,7 @@ fn the_row_survives_the_loss_of_all_managers() -> Result<()> {
     section("Restore lost volumes")?;
     for host in [survivor, new] {
         let read = format!("curl -sf --max-time 10 http://{}/notes", host.address());
-        assert_eq!(host.wait_sh("the row", TIMEOUT, &read)?, NOTE);
+        assert_eq!(host.wait_sh("the restored database row", TIMEOUT, &read)?, NOTE);
     }
     let running = ["notes_proxy", "notes_app"]
         .map(|service| cluster.running(service))

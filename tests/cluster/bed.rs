@@ -50,12 +50,12 @@ fn a_power_cut_kills_processes_and_keeps_the_disk() -> Result<()> {
     assert_ne!(
         host.sh("cat /proc/sys/kernel/random/boot_id")?,
         boot,
-        "each boot has a new boot id"
+        "the boot id did not change"
     );
     assert_eq!(host.sh("cat /var/lib/shoal/note")?, "kept");
     assert!(
         !host.exec("ls /run/gone")?.success(),
-        "/run outlived the power cut"
+        "/run was not cleared by the power loss"
     );
     assert_eq!(
         host.sh("docker inspect --format '{{.State.Running}}' web")?,

@@ -568,7 +568,7 @@ fn run_passes_on_output_and_exit_code(cluster: &Cluster) -> Result<()> {
     )?;
     expect_output(cluster, "shoal service ls", 0, &["kept", "0/1 (1/1 completed)"])?;
     cluster.ok("service rm kept")?;
-    assert_eq!(cluster.ok("service ls -q")?, before, "no job is left behind");
+    assert_eq!(cluster.ok("service ls -q")?, before, "a job was not removed");
     Ok(())
 }
 
@@ -1036,7 +1036,11 @@ fn services_start_in_dependency_order(cluster: &Cluster) -> Result<()> {
             "\"ExitCode\":3",
         ],
     )?;
-    assert_eq!(text.matches("\"ExitCode\"").count(), 1, "one outcome:\n{text}");
+    assert_eq!(
+        text.matches("\"ExitCode\"").count(),
+        1,
+        "expected one outcome:\n{text}"
+    );
     assert_eq!(
         cluster.running("shop_web"),
         web,

@@ -201,7 +201,7 @@ services: {job: {image: 'shoal/idle:1', command: [sleep, '2'], deploy: {QUICK, O
     manager.wait_sh("the restart delay", TIMEOUT, &format!("{states} | grep ^ready"))?;
     cluster.bed.host(2).sh("docker system prune --force")?;
     manager.wait_sh(
-        "a second run",
+        "the job to complete a second run",
         TIMEOUT,
         &format!("test $({states} | grep -c '^complete') -ge 2"),
     )?;

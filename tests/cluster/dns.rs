@@ -144,7 +144,10 @@ fn check_service_names(host: &Host) -> Result<()> {
         resolve(host, ("ask", "tasks.turns"), 2)?
     );
     let own = resolve(host, ("web", "web"), 1)?;
-    assert_eq!(own, virtual_ip, "a task's own service");
+    assert_eq!(
+        own, virtual_ip,
+        "a task must resolve its own service to the virtual IP"
+    );
     // From another network these names are unknown, so the queries are forwarded upstream.
     for name in ["web", "tasks.web", "web.1", "turns"] {
         assert_forwarded(host, ("apart", name))?;

@@ -277,7 +277,7 @@ fn the_routing_mesh_works_over_ipv6(cluster: &Cluster) -> Result<()> {
             let matching = text.lines().filter(|line| line.contains(&from)).count();
             assert_eq!(
                 matching, REQUESTS,
-                "{protocol} {target}: not all from {from}: {text}"
+                "{protocol} {target}: not all requests came from {from}: {text}"
             );
         }
     }
@@ -293,7 +293,10 @@ fn tasks_without_a_network_respond_over_ipv6(cluster: &Cluster) -> Result<()> {
         let target = format!("[{}]:8000", cluster.bed.host(host).ipv6_address());
         let text = wait_all_respond(cluster, Origin::Host(EXTERNAL_HOST), ("tcp", &target), 3)?;
         let matching = text.lines().filter(|line| line.contains(&from)).count();
-        assert_eq!(matching, REQUESTS, "{target}: not all from {from}: {text}");
+        assert_eq!(
+            matching, REQUESTS,
+            "{target}: source is not always {from}: {text}"
+        );
         for caller in HOSTS {
             wait_all_respond(cluster, Origin::Host(caller), ("tcp", &target), 3)?;
         }

@@ -150,7 +150,7 @@ fn the_routing_mesh_preserves_the_client_address(cluster: &Cluster) -> Result<()
     })?;
     let from = format!(" from {} ", cluster.bed.switch_address());
     let matching = text.lines().filter(|line| line.contains(&from)).count();
-    assert_eq!(matching, 30, "not all{from}: {text}");
+    assert_eq!(matching, 30, "not all requests came{from}: {text}");
     Ok(())
 }
 

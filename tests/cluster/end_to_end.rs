@@ -57,7 +57,7 @@ fn deploy(image: u32) -> String {
 }
 
 fn wait_for_image(cluster: &Cluster, image: &str, count: usize) -> Result<()> {
-    wait_for(&format!("{count} of {image}"), TIMEOUT, || {
+    wait_for(&format!("{count} running tasks of {image}"), TIMEOUT, || {
         let running = cluster.running("job_web");
         let is_done = running.len() == count && running.iter().all(|one| one.image.starts_with(image));
         if is_done {
@@ -116,7 +116,7 @@ fn the_stack_is_deployed_as_specified(cluster: &Cluster) -> Result<()> {
     assert_eq!(
         web.iter().map(|one| one.host).collect::<Vec<_>>(),
         [4, 5, 6],
-        "workers only, spread"
+        "expected one task on each worker"
     );
     let db = cluster.wait_running("job_db", 1, TIMEOUT)?.remove(0);
     let exec_in_db = |command: &str| {
@@ -157,10 +157,11 @@ fn why_and_simulate_explain_placement(cluster: &Cluster) -> Result<()> {
             out.text()
         );
     }
-    cluster
-        .bed
-        .host(1)
-        .wait_sh("a fix", TIMEOUT, "shoal why gpu | grep 'label-add gpu=yes'")?;
+    cluster.bed.host(1).wait_sh(
+        "a suggested fix",
+        TIMEOUT,
+        "shoal why gpu | grep 'label-add gpu=yes'",
+    )?;
     cluster.ok("service rm gpu").map(drop)
 }
 

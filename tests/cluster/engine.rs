@@ -50,7 +50,7 @@ fn without_live_restore_tasks_are_replaced_and_not_counted_as_failed() -> Result
         assert_eq!(
             after.iter().map(|one| one.host).collect::<Vec<_>>(),
             [1, 2],
-            "replaced on the same node"
+            "the task was not replaced on the same node"
         );
         assert!(after.contains(&before[0]), "the other node's task was replaced");
     }
@@ -88,7 +88,7 @@ fn a_hung_engine_marks_its_node_down_after_a_grace_period() -> Result<()> {
     )?;
     assert!(
         since.elapsed() > Duration::from_secs(25),
-        "down after {:?}",
+        "the node was marked down too early, after {:?}",
         since.elapsed()
     );
     hung.kill("docker", "CONT")?;

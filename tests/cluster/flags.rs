@@ -503,13 +503,16 @@ fn every_flag_has_a_row() {
     let missing: Vec<_> = flags::supported()
         .filter(|(name, _)| !known.contains(name))
         .collect();
-    assert!(missing.is_empty(), "flags without a row: {missing:?}");
+    assert!(
+        missing.is_empty(),
+        "flags missing from the test table: {missing:?}"
+    );
     let updates = flags::supported()
         .filter(|(_, on)| *on == FlagScope::Update)
         .count();
     assert!(
         updates >= REMOVE_FLAGS.len() * 2,
-        "the table of flags has shrunk to {updates} for update"
+        "the flag table has only {updates} rows for `service update`"
     );
 }
 

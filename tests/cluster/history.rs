@@ -102,7 +102,7 @@ fn inject_leader_fault(cluster: &Cluster, round: usize) -> Result<()> {
     match round % 3 {
         0 => {
             host.kill("shoal-manager", "KILL")?;
-            host.wait_sh("the manager to be back", TIMEOUT, "shoal-manager status")
+            host.wait_sh("the manager to restart", TIMEOUT, "shoal-manager status")
                 .map(drop)
         }
         1 => {
