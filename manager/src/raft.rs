@@ -39,7 +39,6 @@
 //!   the leader, it transfers the leadership to a voter with disk space.
 
 mod config;
-mod contact;
 mod crypto;
 mod disk;
 mod error;
@@ -50,6 +49,7 @@ mod log;
 mod machine;
 mod membership;
 mod noop;
+mod quorum;
 mod record;
 mod runtime;
 mod seed;

@@ -12,7 +12,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::config::{HEARTBEAT_INTERVAL, RaftConfig};
-use super::contact::step_down_when_unreachable;
 use super::crypto::keyring::Keyring;
 use super::disk::DiskMonitor;
 use super::error::OpenError;
@@ -22,6 +21,7 @@ use super::leadership::Leadership;
 use super::log::{Log, LogConfig};
 use super::machine::Machine;
 use super::noop;
+use super::quorum::step_down_when_unreachable;
 use super::seed::new_raft_id;
 use super::snapshot::SnapshotStore;
 use super::store::{ApplyProgress, MachineStore};

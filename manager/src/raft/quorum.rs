@@ -1,5 +1,5 @@
-//! Reachability of the other managers. A manager is reachable if it responds to this one's requests, because
-//! replication needs that direction.
+//! Detects the loss of quorum from the reachability of the other managers. A manager is reachable if it responds to
+//! this one's requests, because replication needs that direction.
 
 use std::time::Duration;
 
