@@ -221,7 +221,13 @@ impl Agent {
                 self.epoch = epoch;
                 self.deps.node_info.epoch = epoch;
             }
-            ManagerCommand::RemoveAll => {
+            ManagerCommand::RemoveAll { forced } => {
+                if forced {
+                    self.local
+                        .records
+                        .values_mut()
+                        .for_each(|record| record.template = None);
+                }
                 let seen = self.local.containers.values().map(|seen| seen.task);
                 let all: Vec<TaskId> = seen.chain(assignments.tasks.keys().copied()).collect();
                 for task in all {

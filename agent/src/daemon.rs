@@ -102,9 +102,11 @@ impl FatalError for DaemonError {
     }
 }
 
+/// The state that the daemon keeps across memberships.
 struct Daemon {
     args: RunArgs,
     identity_store: IdentityStore,
+    /// The secret and config files that are mounted into containers.
     files: SecretFiles,
     state: watch::Sender<DaemonState>,
     stop: CancellationToken,
@@ -115,9 +117,13 @@ struct Daemon {
 
 /// The reason why the daemon stopped running as a member.
 enum MembershipEnd {
+    /// The daemon received a stop signal.
     Stopped,
+    /// A manager removed the node, for this reason.
     Removed(String),
+    /// The operator ran `leave`. The response lists the leftovers of the cleanup.
     Leave(LeaveMode, Responder<Vec<String>>),
+    /// The operator ran `join --reset` for another cluster.
     Rejoin(JoinCommand, Responder<MembershipOutcome>),
     /// The node continues with this certificate and these managers.
     Reconnect(Box<JoinOutcome>, Responder<MembershipOutcome>),
@@ -263,6 +269,7 @@ impl Daemon {
         }
     }
 
+    /// Joins a cluster and responds to the request. Returns `None` if the join fails.
     async fn join(
         &self,
         mut request: JoinCommand,
@@ -366,6 +373,7 @@ impl Daemon {
         Ok(())
     }
 
+    /// Spawns the agent's event loop and the session with a manager.
     fn start(&self, member: Member) -> Result<ActiveMembership, DaemonError> {
         let membership = member.membership;
         let node = membership.node.ok_or(IdentityError::NoNode)?;
@@ -397,14 +405,14 @@ impl Daemon {
             node_info: node_info.clone(),
         };
         let (agent, handle) = Agent::new(deps, saved);
-        let (stop, stopped) = watch::channel(false);
-        let agent = tokio::spawn(agent.run(stopped.clone()));
+        let (stop, stop_rx) = watch::channel(false);
+        let agent = tokio::spawn(agent.run(stop_rx.clone()));
         let (session_status, session_status_rx) = watch::channel(SessionStatus::default());
         let context = SessionContext {
             credentials: LiveCredentials::new(member.credentials),
             identity_dir: self.identity_store.dir.clone(),
             machine: self.identity_store.machine,
-            facts: node_info,
+            node_info,
             engine,
             agent: handle.clone(),
             advertise: self.advertise().unwrap_or_default(),
@@ -415,9 +423,9 @@ impl Daemon {
             session_status,
         };
         let ended = CancellationToken::new();
-        let on_end = ended.clone().drop_guard();
+        let cancel_on_exit = ended.clone().drop_guard();
         tokio::spawn(session::export_usage(&context, ended.clone()));
-        let session = tokio::spawn(session::run(context, stopped).inspect(move |_| drop(on_end)));
+        let session = tokio::spawn(session::run(context, stop_rx).inspect(move |_| drop(cancel_on_exit)));
         Ok(ActiveMembership {
             membership,
             store,
@@ -524,7 +532,9 @@ impl ActiveMembership {
     /// gone. If a timeout expires first, returns a message that describes the leftovers.
     async fn clean_up(&self, timeouts: LeaveTimeouts) -> Option<String> {
         self.session.abort();
-        self.handle.send(ManagerCommand::RemoveAll);
+        self.handle.send(ManagerCommand::RemoveAll {
+            forced: timeouts == FORCED,
+        });
         if timeouts.wait(self.handle.progress.clone()).await == CleanupResult::Complete {
             return None;
         }

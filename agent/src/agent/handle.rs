@@ -25,7 +25,10 @@ pub enum ManagerCommand {
     /// Records the epoch of a new session.
     Session(u64),
     /// Removes all of the cluster's containers, networks and files from this node.
-    RemoveAll,
+    RemoveAll {
+        /// Stops the tasks without their `pre_stop` hooks, and with the default grace period.
+        forced: bool,
+    },
     /// The host is shutting down. Sent by the daemon, not by a manager.
     HostShutdown(ShutdownPhase),
 }

@@ -290,16 +290,16 @@ async fn remove_all_deletes_every_container() {
     ]);
     node.until_state(1, TaskState::Running).await;
     node.until_state(2, TaskState::Running).await;
-    node.handle.send(ManagerCommand::RemoveAll);
+    node.handle.send(ManagerCommand::RemoveAll { forced: false });
     node.until("all containers to be removed", |node| {
         node.engine.with(|core| core.containers().is_empty())
     })
     .await;
 }
 
-/// Runs a task with a `pre_stop` hook and a grace period of 10 minutes, removes it with `commands`, and asserts
-/// that the stop used both.
-async fn assert_graceful_removal(commands: Vec<ManagerCommand>) {
+/// Runs a task with a `pre_stop` hook and a grace period of 10 minutes, and removes it with `commands`. Returns
+/// how often the hook ran, and the grace period of the stop.
+async fn remove_slow_task(commands: Vec<ManagerCommand>) -> (usize, Option<u64>) {
     let mut node = TestNode::new();
     let mut task = assigned(1, DesiredState::Running);
     let container = &mut Arc::make_mut(&mut task.template).container;
@@ -315,14 +315,28 @@ async fn assert_graceful_removal(commands: Vec<ManagerCommand>) {
     }
     node.until("the container to be removed", |node| node.count("remove") == 1)
         .await;
-    assert_eq!(node.count("exec exit 0"), 1);
-    let grace_ms = node.engine.with(|core| core.last_stop_grace_ms);
+    (
+        node.count("exec exit 0"),
+        node.engine.with(|core| core.last_stop_grace_ms),
+    )
+}
+
+async fn assert_graceful_removal(commands: Vec<ManagerCommand>) {
+    let (hook_runs, grace_ms) = remove_slow_task(commands).await;
+    assert_eq!(hook_runs, 1);
     assert!(grace_ms > Some(500_000), "{grace_ms:?}");
 }
 
 #[tokio::test]
+async fn a_forced_leave_skips_pre_stop_hooks_and_the_grace_period() {
+    let (hook_runs, grace_ms) = remove_slow_task(vec![ManagerCommand::RemoveAll { forced: true }]).await;
+    assert_eq!(hook_runs, 0);
+    assert!(grace_ms.is_some_and(|ms| ms <= 10_000), "{grace_ms:?}");
+}
+
+#[tokio::test]
 async fn leaving_runs_pre_stop_hooks_and_keeps_the_grace_period() {
-    assert_graceful_removal(vec![ManagerCommand::RemoveAll]).await;
+    assert_graceful_removal(vec![ManagerCommand::RemoveAll { forced: false }]).await;
 }
 
 #[tokio::test]

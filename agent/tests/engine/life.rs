@@ -284,7 +284,7 @@ fn node_removal_deletes_only_cluster_resources() {
     node.networks = vec![Network::new(id, None, spec)];
     let container = node.run(&task);
     assert!(bed.docker(&["network", "ls"]).contains("leaving"));
-    node.handle().send(ManagerCommand::RemoveAll);
+    node.handle().send(ManagerCommand::RemoveAll { forced: false });
     node.wait("all cluster resources are removed", || {
         node.handle().progress.borrow().cleared
     });
