@@ -194,13 +194,13 @@ impl ModelReader<'_> {
         }
     }
 
-    /// Resolves a path from a Compose file: expands a leading `~` component to the caller's home directory,
-    /// and joins relative paths to the project directory. `~user` is an ordinary file name.
+    /// Resolves a path from a Compose file: expands `~` to the caller's home directory, and joins relative
+    /// paths to the project directory.
     #[must_use]
     fn resolve_path(&self, path: &str) -> PathBuf {
-        match (FilePath::new(path).strip_prefix("~"), (self.lookup)("HOME")) {
-            (Ok(rest), Some(home)) => FilePath::new(&home).join(rest),
-            _ => self.base.join(path),
+        match path.strip_prefix('~').zip((self.lookup)("HOME")) {
+            Some((rest, home)) => PathBuf::from(home).join(rest.trim_start_matches('/')),
+            None => self.base.join(path),
         }
     }
 

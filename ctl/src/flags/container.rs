@@ -6,7 +6,7 @@ use shoal_proto::spec::container::{ContainerSpec, Ulimit};
 
 use super::FlagAction::{Set, Switch, Unsupported};
 use super::{Flag, insert, parse_key_value, remove, remove_by, remove_key, set};
-use crate::values::{normalize_capability, parse_duration_ms, parse_ulimit, split_command};
+use crate::values::{normalize_capability, parse_duration_ms};
 
 pub(super) fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
     &mut spec.template.container
@@ -27,13 +27,13 @@ pub(super) static FLAGS: &[Flag] = &[
         "args",
         "httpd -f",
         "Command arguments, split using shell rules",
-        Set(|s, v| set(&mut container(s).command, split_command(v))),
+        Set(|s, v| set(&mut container(s).command, split_arguments(v))),
     ),
     Flag::new(
         "entrypoint",
         "/bin/start -v",
         "Replace the image's entrypoint",
-        Set(|s, v| set(&mut container(s).entrypoint, split_command(v))),
+        Set(|s, v| set(&mut container(s).entrypoint, split_arguments(v))),
     ),
     Flag::new(
         "hostname",
@@ -267,9 +267,41 @@ pub(crate) fn set_env_from_file(list: &mut Vec<String>, path: &str) -> anyhow::R
 fn ulimit_add(spec: &mut ServiceSpec, entry: &str) -> anyhow::Result<()> {
     let (name, limits) = parse_key_value(entry)?;
     let (soft, hard) = limits.split_once(':').unwrap_or((&limits, &limits));
-    let limit = |text| parse_ulimit(text).map_err(anyhow::Error::msg);
+    let limit = |text: &str| match text {
+        "unlimited" => Ok(-1),
+        _ => text
+            .parse()
+            .context("expected name=soft:hard, such as nofile=1024:2048"),
+    };
     let (soft, hard) = (limit(soft)?, limit(hard)?);
     container(spec).ulimits.retain(|u| u.name != name);
     container(spec).ulimits.push(Ulimit { name, soft, hard });
     Ok(())
+}
+
+/// Splits a command line at whitespace, honouring shell quotes and backslashes. Performs no expansion.
+/// As in Docker's flags, and unlike in a shell or a Compose file, a backslash inside double quotes escapes any
+/// character.
+fn split_arguments(text: &str) -> anyhow::Result<Vec<String>> {
+    let mut words = Vec::new();
+    let mut word: Option<String> = None;
+    let mut quote: Option<char> = None;
+    let mut chars = text.chars();
+    while let Some(character) = chars.next() {
+        match (quote, character) {
+            (Some(open), close) if open == close => quote = None,
+            (Some('"') | None, '\\') => word.get_or_insert_default().extend(chars.next()),
+            (None, open @ ('"' | '\'')) => {
+                quote = Some(open);
+                word.get_or_insert_default();
+            }
+            (None, blank) if blank.is_whitespace() => words.extend(word.take()),
+            (_, other) => word.get_or_insert_default().push(other),
+        }
+    }
+    if quote.is_some() {
+        bail!("{text:?} has an unclosed quote");
+    }
+    words.extend(word);
+    Ok(words)
 }

@@ -82,26 +82,16 @@ pub(super) static FLAGS: &[Flag] = &[
 
 fn health(spec: &mut ServiceSpec) -> &mut HealthCheck {
     let health = container(spec).health.get_or_insert_with(HealthCheck::default);
-    enable(health);
+    if health.test.first().is_some_and(|test| test == "NONE") {
+        health.test.clear();
+    }
     health
 }
 
-/// Disables the health check. `--no-healthcheck=false` only reverts that, and keeps any other health check.
+/// Disables the health check. `--no-healthcheck=false` returns to the image's own check.
 fn no_healthcheck(spec: &mut ServiceSpec, disable: bool) {
-    let health = &mut container(spec).health;
-    if disable {
-        *health = Some(HealthCheck {
-            test: vec!["NONE".to_owned()],
-            ..HealthCheck::default()
-        });
-    } else if let Some(check) = health {
-        enable(check);
-        health.take_if(|check| *check == HealthCheck::default());
-    }
-}
-
-fn enable(check: &mut HealthCheck) {
-    if check.test.first().is_some_and(|test| test == "NONE") {
-        check.test.clear();
-    }
+    container(spec).health = disable.then(|| HealthCheck {
+        test: vec!["NONE".to_owned()],
+        ..HealthCheck::default()
+    });
 }

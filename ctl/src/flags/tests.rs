@@ -276,14 +276,12 @@ fn parses_driver_opt_and_bind_recursive() {
 }
 
 #[test]
-fn no_healthcheck_false_keeps_a_health_check() {
-    let health = |args: &[&str]| {
-        let spec = parse_flags(FlagScope::Update, args).unwrap();
-        spec.template.container.health
-    };
-    let kept = health(&["--health-cmd=true", "--no-healthcheck=false"]);
-    assert_eq!(kept.unwrap().test, ["CMD-SHELL", "true"]);
-    assert_eq!(health(&["--no-healthcheck"]).unwrap().test, ["NONE"]);
-    assert_eq!(health(&["--no-healthcheck", "--no-healthcheck=false"]), None);
-    assert_eq!(health(&["--no-healthcheck=false"]), None);
+fn args_and_ulimits_are_parsed_like_dockers_flags() {
+    let flags = [r#"--args=echo "a\.b" #c"#, "--ulimit-add=core=-2"];
+    let container = parse_flags(FlagScope::Update, &flags).unwrap().template.container;
+    assert_eq!(
+        container.command,
+        Some(["echo", "a.b", "#c"].map(String::from).to_vec())
+    );
+    assert_eq!((container.ulimits[0].soft, container.ulimits[0].hard), (-2, -2));
 }

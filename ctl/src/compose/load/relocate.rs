@@ -17,43 +17,43 @@ pub(super) fn relocate(tree: &mut Node, from: &FilePath, to: &FilePath) {
         for key in ["env_file", "label_file"] {
             for item in items(service, key) {
                 if item.as_map().is_some() {
-                    path(item, "path", &prefix);
+                    relocate_key(item, "path", &prefix);
                 } else {
-                    text(item, |text| prefix_path(text, &prefix));
+                    rewrite_scalar(item, |text| prefix_path(text, &prefix));
                 }
             }
         }
         for item in items(service, "volumes") {
             if item.as_map().is_none() {
-                text(item, |text| mount(text, &prefix));
+                rewrite_scalar(item, |text| relocate_mount(text, &prefix));
             } else if is_bind(item) {
-                path(item, "source", &prefix);
+                relocate_key(item, "source", &prefix);
             }
         }
         for option in items(service, "security_opt") {
-            text(option, |text| relocate_security_opt(text, &prefix));
+            rewrite_scalar(option, |text| relocate_security_opt(text, &prefix));
         }
         if let Some(build) = get(service, "build") {
             set_default_context(build);
-            path(build, "context", &prefix);
+            relocate_key(build, "context", &prefix);
             for context in mapping_values(build, "additional_contexts") {
-                let is_image = |text: &str| text.starts_with("service:");
-                text(context, |text| {
-                    prefix_path(text, &prefix).filter(|_| !is_image(text))
+                let is_service = |text: &str| text.starts_with("service:");
+                rewrite_scalar(context, |text| {
+                    prefix_path(text, &prefix).filter(|_| !is_service(text))
                 });
             }
         }
     }
     for kind in ["secrets", "configs"] {
         for content in mapping_values(tree, kind) {
-            path(content, "file", &prefix);
+            relocate_key(content, "file", &prefix);
         }
     }
 }
 
 /// Makes the default build context `.` explicit, so that it is relocated like any other path.
 fn set_default_context(build: &mut Node) {
-    let place = build.span;
+    let span = build.span;
     let Value::Map(build) = &mut build.value else {
         return;
     };
@@ -61,8 +61,8 @@ fn set_default_context(build: &mut Node) {
         build.remove("context");
         build.entries.push(Entry {
             key: "context".to_owned(),
-            span: place,
-            value: Node::text_at(place, "."),
+            span,
+            value: Node::text_at(span, "."),
         });
     }
 }
@@ -101,10 +101,10 @@ fn via_common_ancestor(from: &FilePath, to: &FilePath) -> PathBuf {
     up.chain(to.components().skip(common)).collect()
 }
 
+/// Prepends `prefix` to a relative path. Returns `None` for an empty, absolute, `~` or remote path.
 fn prefix_path(path: &str, prefix: &str) -> Option<String> {
     let is_remote = path.contains("://") || path.starts_with("git@");
-    let file = FilePath::new(path);
-    if path.is_empty() || is_remote || file.has_root() || file.starts_with("~") {
+    if path.is_empty() || is_remote || path.starts_with(['/', '~']) {
         return None;
     }
     let path = path.strip_prefix("./").unwrap_or(path);
@@ -113,10 +113,10 @@ fn prefix_path(path: &str, prefix: &str) -> Option<String> {
 }
 
 /// Relocates the source of a short mount such as `./x:/y:ro`. A volume name is left alone.
-fn mount(text: &str, prefix: &str) -> Option<String> {
+fn relocate_mount(text: &str, prefix: &str) -> Option<String> {
     let source = short_syntax::mount(text)?
         .source
-        .filter(|source| source.starts_with(['.', '~']))?;
+        .filter(|source| source.starts_with('.'))?;
     Some(format!(
         "{}{}",
         prefix_path(&source, prefix)?,
@@ -139,13 +139,15 @@ fn is_bind(mount: &Node) -> bool {
     kind.is_some_and(|kind| kind.text == "bind")
 }
 
-fn path(node: &mut Node, key: &str, prefix: &str) {
+/// Relocates the path under `key`, if there is one.
+fn relocate_key(node: &mut Node, key: &str, prefix: &str) {
     if let Some(value) = get(node, key) {
-        text(value, |text| prefix_path(text, prefix));
+        rewrite_scalar(value, |text| prefix_path(text, prefix));
     }
 }
 
-fn text(node: &mut Node, change: impl FnOnce(&str) -> Option<String>) {
+/// Replaces the text of a scalar node, unless `change` returns `None`.
+fn rewrite_scalar(node: &mut Node, change: impl FnOnce(&str) -> Option<String>) {
     if let Value::Scalar(scalar) = &mut node.value
         && let Some(text) = change(&scalar.text)
     {
@@ -179,7 +181,7 @@ fn items<'t>(node: &'t mut Node, key: &str) -> &'t mut [Node] {
 
 #[cfg(test)]
 mod tests {
-    use super::{mount, prefix_path, relative_path, relocate_security_opt, via_common_ancestor};
+    use super::{prefix_path, relative_path, relocate_mount, relocate_security_opt, via_common_ancestor};
     use std::path::Path;
 
     #[test]
@@ -203,12 +205,14 @@ mod tests {
         assert_eq!(prefix_path("x", "../sub").as_deref(), Some("../sub/x"));
         assert_eq!(prefix_path("/x", "sub"), None);
         assert_eq!(prefix_path("~/x", "sub"), None);
-        assert_eq!(mount("./x:/y:ro", "sub").as_deref(), Some("./sub/x:/y:ro"));
-        assert_eq!(mount("../x:/y", "sub").as_deref(), Some("./sub/../x:/y"));
-        assert_eq!(mount("~/x:/y", "sub"), None);
-        assert_eq!(mount("~ann/x:/y", "sub").as_deref(), Some("./sub/~ann/x:/y"));
-        assert_eq!(mount("data:/y", "sub"), None);
-        assert_eq!(mount("/y", "sub"), None);
+        assert_eq!(
+            relocate_mount("./x:/y:ro", "sub").as_deref(),
+            Some("./sub/x:/y:ro")
+        );
+        assert_eq!(relocate_mount("../x:/y", "sub").as_deref(), Some("./sub/../x:/y"));
+        assert_eq!(relocate_mount("~/x:/y", "sub"), None);
+        assert_eq!(relocate_mount("data:/y", "sub"), None);
+        assert_eq!(relocate_mount("/y", "sub"), None);
         let relocated = relocate_security_opt("seccomp:profile.json", "sub");
         assert_eq!(relocated.as_deref(), Some("seccomp:./sub/profile.json"));
         assert_eq!(relocate_security_opt("seccomp=unconfined", "sub"), None);

@@ -354,28 +354,3 @@ proptest! {
         assert_loads_or_fails_cleanly(&[LARGE, &text]);
     }
 }
-
-#[test]
-fn only_a_bare_tilde_is_the_home_directory() {
-    let (home, project) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    std::fs::create_dir(home.path().join("ann")).unwrap();
-    std::fs::write(home.path().join("ann/key"), "mine").unwrap();
-    let load_secret = |path: &str| {
-        let text = format!("services: {{web: {{image: x}}}}\nsecrets: {{key: {{file: '{path}'}}}}");
-        load(&LoadOptions {
-            files: vec![ComposeInput::Text("c.yml".to_owned(), text)],
-            project_dir: Some(project.path().to_path_buf()),
-            stack_name: Some("st".to_owned()),
-            env: [("HOME".to_owned(), home.path().display().to_string())].into(),
-            ..LoadOptions::default()
-        })
-    };
-    let loaded = load_secret("~/ann/key").unwrap();
-    assert_eq!(loaded.model.secrets["key"].bytes.as_deref(), Some(&b"mine"[..]));
-    let report = load_secret("~ann/key").unwrap_err();
-    let message = &report.findings.sorted()[0].message;
-    assert!(
-        message.starts_with("cannot read") && message.contains("~ann/key"),
-        "{message}"
-    );
-}

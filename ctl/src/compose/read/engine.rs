@@ -6,6 +6,7 @@ use shoal_proto::spec::engine::{self, BlockIo, DeviceRate, EngineOptions, IpcMod
 use super::{ModelReader, Section};
 use crate::compose::model::Service;
 
+/// Reads the Engine options from the section `s` of one service.
 pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> EngineOptions {
     let cgroup = reader.parse(s, "cgroup", namespace);
     let legacy_cgroup = reader.parse(s, "cgroupns_mode", namespace);
@@ -28,6 +29,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> EngineO
         storage: reader.text_map(s, "storage_opt"),
         runtime: reader.parse(s, "runtime", engine::runtime).unwrap_or_default(),
         annotations: reader.text_map(s, "annotations"),
+        // If `hostname` is set, `domainname` is read as part of the host name instead.
         domain_name: match reader.text(s, "hostname") {
             Some(_) => String::new(),
             None => reader.text(s, "domainname").unwrap_or_default(),
@@ -111,21 +113,21 @@ fn block_io(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>) -> 
 fn rates(
     reader: &mut ModelReader<'_>,
     io: &Section<'_, '_>,
-    (key, amount): (&str, &str),
+    (key, value_key): (&str, &str),
     read: impl Fn(&str) -> Result<u64, String>,
 ) -> Vec<DeviceRate> {
     reader.list(io, key, |reader, item, path| {
         let section = reader.as_section(item, path)?;
         let device = reader.text(&section, "path").unwrap_or_default();
-        let rate = reader.parse(&section, amount, &read);
+        let rate = reader.parse(&section, value_key, &read);
         if !device.starts_with('/') {
             let message = format!(
                 "invalid device path {device:?}; expected path: with an absolute path such as /dev/sda"
             );
             return reader.reject(item.span, path, message);
         }
-        if section.get(amount).is_none() {
-            reader.error(item.span, path, format!("{amount}: is required with path:"));
+        if section.get(value_key).is_none() {
+            reader.error(item.span, path, format!("{value_key}: is required with path:"));
         }
         rate.map(|rate| DeviceRate { path: device, rate })
     })
