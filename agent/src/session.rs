@@ -66,7 +66,7 @@ pub struct SessionContext {
     /// Digest of this host's machine-id.
     pub machine: Option<Digest>,
     /// The node's ids and host properties.
-    pub facts: NodeInfo,
+    pub node_info: NodeInfo,
     /// The Engine client, used for the node description and for bulk requests such as logs and registry
     /// lookups.
     pub engine: Arc<dyn Engine>,
@@ -145,7 +145,7 @@ impl SessionContext {
     async fn dial(&self, address: &str) -> anyhow::Result<Channel> {
         Ok(dial(
             address,
-            ExpectedPeer::manager(self.facts.cluster),
+            ExpectedPeer::manager(self.node_info.cluster),
             &self.credentials,
         )
         .await?)
@@ -167,7 +167,7 @@ pub async fn run(context: SessionContext, mut stop: watch::Receiver<bool>) {
     let renewal = tokio::spawn(renewal::run(context.clone()));
     let (description_tx, description) = watch::channel(None);
     let describer = tokio::spawn(describe::run(context.clone(), description_tx));
-    let (engine, cluster) = (Arc::clone(&context.engine), context.facts.cluster);
+    let (engine, cluster) = (Arc::clone(&context.engine), context.node_info.cluster);
     let sweeper = tokio::spawn(async move { crate::volumes::sweep(&*engine, cluster).await });
     let heartbeats = heartbeat::start(&context);
     tokio::select! {

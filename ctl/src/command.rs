@@ -54,7 +54,7 @@ pub struct NamesArgs {
 #[derive(Debug, Args)]
 pub struct InspectArgs {
     #[command(flatten)]
-    shown: InspectFormatArgs,
+    format: InspectFormatArgs,
     /// Names, IDs or unique prefixes
     #[arg(required = true)]
     names: Vec<String>,

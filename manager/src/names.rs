@@ -31,13 +31,17 @@ pub(crate) fn task_name(state: &State, task: &Task) -> String {
     }
 }
 
-/// Replaces each id that starts a word of `text` with the name of its object.
+/// Replaces each id that is a word of `text` with the name of its object.
 ///
 /// An id stays if the object is unknown or shares its hostname with another node. To show an id on purpose, put it
 /// in parentheses or quotes.
 pub(crate) fn with_names(state: &State, text: &str) -> String {
     let named = |word: &str| {
         let (id, rest) = word.split_at_checked(ID_LEN)?;
+        // A name such as `ID-data` only starts with an id.
+        if rest.contains(char::is_alphanumeric) {
+            return None;
+        }
         Some(name_of(state, id)? + rest)
     };
     let words = text.split_inclusive(' ');

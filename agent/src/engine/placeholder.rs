@@ -20,7 +20,7 @@ impl PlaceholderValues {
     /// # Errors
     /// Fails if a placeholder is unknown.
     pub fn expand(&self, text: &str) -> Result<String, UnknownPlaceholder> {
-        let value = |piece| match piece {
+        let value = |segment| match segment {
             Segment::Text(text) => text,
             Segment::Value(name) => self.fields.get(name).map_or("", String::as_str),
             Segment::Label(key) => self.labels.get(key).map_or("", String::as_str),

@@ -132,16 +132,16 @@ impl PeerAddresses {
 impl Probes {
     /// Returns the current reachability of every peer.
     #[must_use]
-    pub fn reaches(&self) -> Vec<Reachability> {
-        self.history().reaches(self.now_us())
+    pub fn reachability(&self) -> Vec<Reachability> {
+        self.history().reachability(self.now_us())
     }
 
     /// Returns the host addresses of the peers with a connectivity problem.
     #[must_use]
     pub fn unhealthy_hosts(&self) -> BTreeSet<Ipv4Addr> {
-        let reaches = self.reaches();
+        let reachability = self.reachability();
         let peers = self.0.peers.borrow();
-        let unhealthy_hosts = reaches.iter().filter(|reach| reach.problem().is_some());
+        let unhealthy_hosts = reachability.iter().filter(|reach| reach.problem().is_some());
         let hosts = unhealthy_hosts.filter_map(|reach| peers.others.get(&reach.node));
         hosts.map(|peer| peer.host).collect()
     }

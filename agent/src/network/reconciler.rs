@@ -218,7 +218,9 @@ impl NetworkReconciler {
     /// Waits for a status that satisfies the predicate. Returns `None` on timeout, or immediately if there is
     /// no view to apply.
     async fn wait_for(&self, predicate: impl FnMut(&ReconcileStatus) -> bool) -> Option<ReconcileStatus> {
-        self.targets.borrow().view()?;
+        if !matches!(*self.targets.borrow(), NetworkTarget::Apply { .. }) {
+            return None;
+        }
         let mut status = self.status.clone();
         let waited = timeout(SETUP_TIMEOUT, status.wait_for(predicate));
         Some(waited.await.ok()?.ok()?.clone())

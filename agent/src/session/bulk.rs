@@ -184,7 +184,7 @@ async fn route(
     message: Down,
     input: mpsc::Receiver<BulkInput>,
 ) -> Result<()> {
-    let (engine, cluster) = (&context.engine, context.facts.cluster);
+    let (engine, cluster) = (&context.engine, context.node_info.cluster);
     match message {
         Down::Logs(params) => {
             logs::read(engine, cluster, out, params, |task| context.agent.task_name(task)).await
@@ -238,7 +238,7 @@ async fn report_network(context: &SessionContext, out: &Responder) -> Result<()>
     problems.extend(repairs.iter().filter_map(Repair::problem));
     let report = wire::NetworkReport {
         request: out.request,
-        reaches: probes.reaches().iter().map(Into::into).collect(),
+        reaches: probes.reachability().iter().map(Into::into).collect(),
         problems,
         lacks: progress.network.limitations,
         mended: repairs.into_iter().map(convert::encode_repair).collect(),

@@ -170,7 +170,11 @@ pub(super) fn encode_report(report: Report, epoch: u64) -> Message {
 }
 
 /// Builds the node description. Values that are missing from the Engine's info are read from the host.
-pub(super) fn description(facts: &NodeInfo, machine: Option<Digest>, info: EngineInfo) -> NodeDescription {
+pub(super) fn description(
+    node_info: &NodeInfo,
+    machine: Option<Digest>,
+    info: EngineInfo,
+) -> NodeDescription {
     let cpus = if info.cpus > 0 { info.cpus } else { cpu_count() };
     let memory_bytes = if info.memory_bytes > 0 {
         info.memory_bytes
@@ -181,9 +185,9 @@ pub(super) fn description(facts: &NodeInfo, machine: Option<Digest>, info: Engin
     NodeDescription {
         // Always use the host's own name, because the Engine may run in a different environment from the
         // agent.
-        hostname: facts.hostname.clone(),
-        os: or(info.os, &facts.os),
-        arch: or(info.arch, &facts.arch),
+        hostname: node_info.hostname.clone(),
+        os: or(info.os, &node_info.os),
+        arch: or(info.arch, &node_info.arch),
         machine: machine.unwrap_or_default(),
         resources: Resources {
             nano_cpus: cpus.saturating_mul(NANO_CPUS),
@@ -197,9 +201,9 @@ pub(super) fn description(facts: &NodeInfo, machine: Option<Digest>, info: Engin
         live_restore: info.live_restore,
         has_standby_manager: false,
         wireguard_key: None,
-        ipv6: facts.ipv6.addresses(),
+        ipv6: node_info.ipv6.addresses(),
         routes: routes::host_subnets(&dns::reachable_resolvers(RESOLV_CONF.as_ref())),
-        generic: generic_resources(facts),
+        generic: generic_resources(node_info),
         level: level::CURRENT,
         network_problems: Vec::new(),
         full_disk: None,
@@ -217,8 +221,8 @@ pub(super) fn encode_repair(repair: Repair) -> wire::Mended {
 
 /// Reads the generic resources to advertise. Returns `None` if the resources file cannot be read, so that the
 /// managers neither allocate these resources nor revoke existing allocations.
-fn generic_resources(facts: &NodeInfo) -> Option<GenericResources> {
-    match facts.resource_sources.read() {
+fn generic_resources(node_info: &NodeInfo) -> Option<GenericResources> {
+    match node_info.resource_sources.read() {
         Ok(inventory) => Some(inventory.resources),
         Err(error) => {
             tracing::error!(%error, "cannot read this host's generic resources");

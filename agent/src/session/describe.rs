@@ -45,7 +45,7 @@ pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<No
             Ok(Err(error)) => tracing::warn!(%error, "failed to get Docker Engine info"),
             Err(_) => tracing::warn!("Docker Engine info request timed out after {ENGINE_TIMEOUT_MS} ms"),
         }
-        let mut current = convert::description(&context.facts, context.machine, info.clone());
+        let mut current = convert::description(&context.node_info, context.machine, info.clone());
         let waits = is_manager_waiting(&context.manager_socket);
         current.has_standby_manager = timeout(Duration::from_millis(MANAGER_TIMEOUT_MS), waits)
             .await
@@ -126,6 +126,6 @@ pub(super) async fn latest(context: &SessionContext, receiver: &mut DescriptionR
     receiver.mark_unchanged();
     published.unwrap_or_else(|| NodeDescription {
         wireguard_key: context.agent.wireguard.borrow().key,
-        ..convert::description(&context.facts, context.machine, EngineInfo::default())
+        ..convert::description(&context.node_info, context.machine, EngineInfo::default())
     })
 }

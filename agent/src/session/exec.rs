@@ -28,7 +28,7 @@ pub(super) async fn run(
     let task: TaskId = params.task_id.parse()?;
     let command = CommandSpec::try_from(params.command.unwrap_or_default())?;
     let name = context.agent.task_name(task);
-    let containers = context.engine.list(context.facts.cluster).await?;
+    let containers = context.engine.list(context.node_info.cluster).await?;
     let container = match containers.iter().find(|listed| listed.task == task) {
         Some(listed) if listed.state == ContainerState::Running => listed,
         Some(_) => bail!("the container of task {name} is not running"),

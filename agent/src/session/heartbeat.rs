@@ -40,14 +40,14 @@ pub(super) fn start(context: &SessionContext) -> HeartbeatHandle {
     let failures = watch::Sender::new(String::new());
     let (credentials, peer) = (
         context.credentials.clone(),
-        ExpectedPeer::manager(context.facts.cluster),
+        ExpectedPeer::manager(context.node_info.cluster),
     );
-    let (progress, failed) = (context.agent.progress.clone(), failures.clone());
+    let (progress, failures_tx) = (context.agent.progress.clone(), failures.clone());
     let thread = std::thread::Builder::new().name("heartbeat".to_owned());
     let started = thread.spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         match runtime {
-            Ok(runtime) => runtime.block_on(run(credentials, peer, progress, targets, failed)),
+            Ok(runtime) => runtime.block_on(run(credentials, peer, progress, targets, failures_tx)),
             Err(error) => tracing::error!(%error, "failed to start the heartbeat runtime"),
         }
     });
@@ -57,6 +57,7 @@ pub(super) fn start(context: &SessionContext) -> HeartbeatHandle {
     HeartbeatHandle { target, failures }
 }
 
+/// Sends heartbeats for the current target. After a failure, publishes the reason and waits for a new target.
 async fn run(
     credentials: LiveCredentials,
     expected_peer: ExpectedPeer,
@@ -66,7 +67,7 @@ async fn run(
 ) {
     loop {
         let target = targets.borrow_and_update().clone();
-        let beating = async {
+        let heartbeats = async {
             if let Some(target) = &target {
                 let reason = send_heartbeats(&credentials, expected_peer, target, progress.clone()).await;
                 failures.send_replace(reason);
@@ -74,7 +75,7 @@ async fn run(
             std::future::pending().await
         };
         let changed = tokio::select! {
-            never = beating => never,
+            never = heartbeats => never,
             changed = targets.changed() => changed,
         };
         if changed.is_err() {
@@ -95,8 +96,9 @@ async fn send_heartbeats(
     let mut client: Option<DispatcherClient<Channel>> = None;
     loop {
         let applied_index = progress.borrow_and_update().applied;
-        // One period between heartbeats plus this timeout must fit in the new leader's deadline:
-        // see the core's `evaluate_without_session`.
+        // After a leader change, the agent must notice the failure and reconnect before the new leader marks
+        // the node down. So one period plus this timeout must fit in the deadline of the core's
+        // `evaluate_without_session`.
         let timeout = period * 3 / 2;
         let sent = tokio::time::timeout(timeout, async {
             let mut connected = match client.take() {
@@ -126,7 +128,7 @@ async fn send_heartbeats(
             Ok(Err(message)) => {
                 errors += 1;
                 if errors >= ERRORS_MAX {
-                    return format!("heartbeat to {}: {message}", target.address);
+                    return format!("heartbeat to {} failed: {message}", target.address);
                 }
             }
             Err(_) => return format!("heartbeat to {}: no response within {timeout:?}", target.address),
@@ -140,7 +142,7 @@ async fn wait(period: Duration, applied_index: u64, progress: &mut watch::Receiv
     tokio::time::sleep(Duration::from_millis(INTERVAL_MIN_MS)).await;
     let index_changed = progress.wait_for(|progress| progress.applied != applied_index);
     let remaining = period.saturating_sub(Duration::from_millis(INTERVAL_MIN_MS));
-    // The agent loop has exited and dropped its sender, so wait out the period.
+    // `Ok(Err(_))` means that the agent loop has exited and dropped its sender. Sleep to avoid a busy loop.
     if let Ok(Err(_)) = tokio::time::timeout(remaining, index_changed).await {
         tokio::time::sleep(remaining).await;
     }

@@ -12,6 +12,7 @@ use crate::clock;
 /// Maximum sleep between checks of the wall clock, because the host may be suspended in the meantime.
 const CLOCK_CHECK_INTERVAL_MS: u64 = 600_000;
 
+/// Renews the certificate whenever it is due or `context.renew` is notified, and retries with backoff.
 pub(super) async fn run(context: SessionContext) {
     loop {
         tokio::select! {

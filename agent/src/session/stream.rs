@@ -77,10 +77,10 @@ impl SessionStream<'_> {
         let statuses = self.context.agent.outbox.reporter().start_session();
         wire::Hello {
             description: Some(description),
-            boot_id: self.context.facts.boot.clone(),
+            boot_id: self.context.node_info.boot.clone(),
             incarnation: seen.incarnation,
             index: seen.index,
-            reports: Some(convert::encode_reports(statuses, self.context.facts.epoch)),
+            reports: Some(convert::encode_reports(statuses, self.context.node_info.epoch)),
             clock_ms: clock::wall().as_ms(),
             advertise: self.context.advertise.clone(),
         }
@@ -156,7 +156,7 @@ impl SessionStream<'_> {
                 for verdict in verdicts.verdicts {
                     let Ok(task) = verdict.task_id.parse() else {
                         return Some(DisconnectReason::Lost(format!(
-                            "invalid task id {:?} in a verdict from the manager",
+                            "invalid task id {:?} in the manager's keep-or-remove decision",
                             verdict.task_id
                         )));
                     };

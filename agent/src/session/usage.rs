@@ -37,7 +37,7 @@ async fn measure_all(engine: &dyn Engine, cluster: ClusterId) -> EngineResult<Ve
 }
 
 pub(super) async fn measure(context: &SessionContext, out: &Responder) -> Result<()> {
-    let measured = measure_all(&*context.engine, context.facts.cluster).await?;
+    let measured = measure_all(&*context.engine, context.node_info.cluster).await?;
     let request = out.request;
     let tasks = measured
         .into_iter()
@@ -48,7 +48,7 @@ pub(super) async fn measure(context: &SessionContext, out: &Responder) -> Result
 
 /// Adds the usage of this node's tasks to `/metrics` until `stop` is cancelled.
 pub fn export(context: &SessionContext, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
-    let (engine, cluster) = (Arc::clone(&context.engine), context.facts.cluster);
+    let (engine, cluster) = (Arc::clone(&context.engine), context.node_info.cluster);
     let collect = move || {
         tokio::time::timeout(SCRAPE_TIMEOUT, metrics(Arc::clone(&engine), cluster))
             .map(Result::unwrap_or_default)

@@ -24,7 +24,7 @@ pub(super) async fn list(
     } else {
         SizeMode::Skip
     };
-    let listed = volumes::list(&*context.engine, context.facts.cluster, sizes).await?;
+    let listed = volumes::list(&*context.engine, context.node_info.cluster, sizes).await?;
     let request = out.request;
     let volumes = listed
         .into_iter()
@@ -55,7 +55,7 @@ pub(super) async fn backup(
         after: params.after,
     };
     let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX);
-    let (engine, cluster) = (Arc::clone(&context.engine), context.facts.cluster);
+    let (engine, cluster) = (Arc::clone(&context.engine), context.node_info.cluster);
     // Spawned so that the `after` hook runs even if the client disconnects. The backup itself stops soon
     // after the receiver is dropped.
     let saving = tokio::spawn(async move {
@@ -85,7 +85,7 @@ pub(super) async fn restore(
         ReplacePolicy::Forbidden
     };
     let (sender, incoming) = mpsc::channel(CHUNKS_MAX);
-    let (engine, cluster) = (Arc::clone(&context.engine), context.facts.cluster);
+    let (engine, cluster) = (Arc::clone(&context.engine), context.node_info.cluster);
     // Spawned so that cleanup runs even if the client disconnects. The restore then fails on the truncated
     // input.
     let mut restoring =

@@ -13,18 +13,18 @@ const BLOCK_BYTES: u64 = 512;
 pub(super) async fn disk_usage(dirs: Vec<Option<PathBuf>>, timeout: Duration) -> Vec<Option<u64>> {
     let len = dirs.len();
     let deadline = Instant::now() + timeout;
-    let count = move || {
-        let each = dirs.into_iter().map(|dir| dir_size(&dir?, deadline));
-        each.collect::<Vec<_>>()
+    let measure = move || {
+        let sizes = dirs.into_iter().map(|dir| dir_size(&dir?, deadline));
+        sizes.collect::<Vec<_>>()
     };
-    let counted = tokio::task::spawn_blocking(count).await;
-    counted.unwrap_or_else(|_| vec![None; len])
+    let sizes = tokio::task::spawn_blocking(measure).await;
+    sizes.unwrap_or_else(|_| vec![None; len])
 }
 
 fn dir_size(dir: &Path, deadline: Instant) -> Option<u64> {
     let mut bytes = 0;
     // Count a file with several hard links only once.
-    let mut linked = BTreeSet::new();
+    let mut seen_inodes = BTreeSet::new();
     let mut pending = vec![dir.to_owned()];
     while let Some(dir) = pending.pop() {
         for entry in std::fs::read_dir(dir).ok()? {
@@ -34,7 +34,7 @@ fn dir_size(dir: &Path, deadline: Instant) -> Option<u64> {
             let entry = entry.ok()?;
             // Skip a file that was deleted during the walk.
             let Ok(metadata) = entry.metadata() else { continue };
-            if metadata.nlink() > 1 && !metadata.is_dir() && !linked.insert(metadata.ino()) {
+            if metadata.nlink() > 1 && !metadata.is_dir() && !seen_inodes.insert(metadata.ino()) {
                 continue;
             }
             bytes += metadata.blocks() * BLOCK_BYTES;

@@ -73,6 +73,7 @@ pub enum VolumeSizes {
 /// A move that the cluster has recorded.
 #[derive(Debug, Clone)]
 pub struct StartedMove {
+    /// The Raft log index at which the move was recorded.
     index: u64,
     volume_ids: Vec<String>,
     /// The ids of the services that mount the volumes.
@@ -132,7 +133,7 @@ impl ClusterClient {
             sizes: sizes == VolumeSizes::Compute,
         };
         let response = self.call(request, async |c, r| c.list_volumes(r).await).await?;
-        let rows = response.volumes.into_iter().map(row);
+        let rows = response.volumes.into_iter().map(volume_row);
         let unresponsive = response.silent.into_iter().map(|node| (node.hostname, node.why));
         Ok(VolumeList {
             rows: rows.collect::<anyhow::Result<_>>()?,
@@ -191,7 +192,7 @@ impl ClusterClient {
     }
 }
 
-fn row(row: wire::VolumeRow) -> anyhow::Result<VolumeRow> {
+fn volume_row(row: wire::VolumeRow) -> anyhow::Result<VolumeRow> {
     Ok(VolumeRow {
         name: row.name,
         node_id: row.node_id,
@@ -204,15 +205,15 @@ fn row(row: wire::VolumeRow) -> anyhow::Result<VolumeRow> {
     })
 }
 
-fn engine_volume(engine_volume: wire::VolumeSeen) -> EngineVolume {
-    let users = engine_volume.users.into_iter().filter(|user| !user.ended);
+fn engine_volume(reported: wire::VolumeSeen) -> EngineVolume {
+    let users = reported.users.into_iter().filter(|user| !user.ended);
     EngineVolume {
-        driver: engine_volume.driver,
-        options: engine_volume.options,
-        labels: engine_volume.labels,
-        mountpoint: engine_volume.mountpoint,
-        created_at: Timestamp::from_ms(engine_volume.created_at_ms),
-        size_bytes: engine_volume.size_bytes,
+        driver: reported.driver,
+        options: reported.options,
+        labels: reported.labels,
+        mountpoint: reported.mountpoint,
+        created_at: Timestamp::from_ms(reported.created_at_ms),
+        size_bytes: reported.size_bytes,
         users: users.map(|user| user.container).collect(),
     }
 }

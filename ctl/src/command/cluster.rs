@@ -130,7 +130,7 @@ async fn resume(session: &Session, force: bool) -> anyhow::Result<Exit> {
         return Ok(Exit::Success);
     }
     cluster.resume(force).await?;
-    write_stdout("Scheduling is resumed.\n");
+    write_stdout("Scheduling resumed.\n");
     super::warn(&cluster.status().await?.warnings);
     Ok(Exit::Success)
 }
@@ -179,14 +179,14 @@ async fn join_token(session: &Session, args: JoinTokenArgs) -> anyhow::Result<Ex
             "The {role} token was rotated; the old token is no longer valid.\n\n"
         ));
     }
-    let limit = match kind {
+    let validity = match kind {
         TokenKind::OneUse { lifetime_ms } => {
             format!(" (single use, valid for {})", format_duration(lifetime_ms))
         }
         TokenKind::Current | TokenKind::Rotated => String::new(),
     };
     write_stdout(&format!(
-        "To add a {machine}, run this command on it{limit}:\n\n    {join_command}\n"
+        "To add a {machine}, run this command on it{validity}:\n\n    {join_command}\n"
     ));
     Ok(Exit::Success)
 }

@@ -95,8 +95,8 @@ impl ContentCommand {
         match self {
             Self::Create(args) => create(session, kind, &args).await,
             Self::Ls(args) => list(session, kind, args).await,
-            Self::Inspect(InspectArgs { shown, names }) => {
-                inspect_each(session, &names, &shown, async |c, name| {
+            Self::Inspect(InspectArgs { format, names }) => {
+                inspect_each(session, &names, &format, async |c, name| {
                     Ok(inspect::content(&c.content(kind, name).await?))
                 })
                 .await

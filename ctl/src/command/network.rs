@@ -80,8 +80,8 @@ impl NetworkCommand {
         match self {
             Self::Create(args) => create(session, args).await,
             Self::Ls(args) => list(session, args).await,
-            Self::Inspect(InspectArgs { shown, names }) => {
-                inspect_each(session, &names, &shown, async |c, name| {
+            Self::Inspect(InspectArgs { format, names }) => {
+                inspect_each(session, &names, &format, async |c, name| {
                     Ok(inspect::network(&c.network(name).await?))
                 })
                 .await

@@ -39,7 +39,7 @@ pub enum NodeCommand {
         nodes: Vec<String>,
         #[command(flatten)]
         /// Output flags.
-        shown: InspectFormatArgs,
+        format: InspectFormatArgs,
     },
     /// Update a node
     ///
@@ -108,8 +108,8 @@ impl NodeCommand {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
             Self::Ls(args) => list::list(session, args).await,
-            Self::Inspect { nodes, shown } => {
-                inspect_each(session, &nodes, &shown, async |c, node| {
+            Self::Inspect { nodes, format } => {
+                inspect_each(session, &nodes, &format, async |c, node| {
                     let id = c.node(node).await?.id;
                     let rows = c.nodes(vec![format!("id={id}")]).await?;
                     rows.first()

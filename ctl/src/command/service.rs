@@ -37,7 +37,7 @@ pub enum ServiceCommand {
         services: Vec<String>,
         #[command(flatten)]
         /// Output flags.
-        shown: InspectFormatArgs,
+        format: InspectFormatArgs,
     },
     /// Scale one or more services atomically
     #[command(after_help = "Example:\n  shoal service scale web=5 api=2")]
@@ -95,8 +95,8 @@ impl ServiceCommand {
             Self::Create(args) => args.wait.run(update::create(session, *args)).await,
             Self::Ls(args) => list::list(session, args).await,
             Self::Ps(args) => task::service_ps(session, args).await,
-            Self::Inspect { services, shown } => {
-                inspect_each(session, &services, &shown, async |c, s| {
+            Self::Inspect { services, format } => {
+                inspect_each(session, &services, &format, async |c, s| {
                     Ok(inspect::service(&c.service(s).await?))
                 })
                 .await

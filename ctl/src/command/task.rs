@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 
 use clap::Args;
 use serde_json::{Value, json};
+use shoal_proto::object::reason::short_id;
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::TaskState;
 
@@ -98,13 +99,14 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
     let PsFlags { mut list, no_trunc } = flags;
     list.filters
         .extend(names.iter().map(|name| format!("{key}={name}")));
-    let has_data = !list.print.quiet && !matches!(list.print.format, ListFormat::Table);
+    let needs_json = !list.print.quiet && !matches!(list.print.format, ListFormat::Table);
     let to_sortable_row = |row: TaskRow| {
         let item = ListItem {
             id: row.task.id.to_string(),
             cells: cells(&row, no_trunc),
-            data: if has_data { to_json(&row) } else { Value::Null },
+            data: if needs_json { to_json(&row) } else { Value::Null },
         };
+        // Replicas sort by slot number, and global tasks by node name.
         let (number, node) = match row.task.plan.slot {
             SlotKey::Number(number) => (number, String::new()),
             SlotKey::Node(_) => (0, row.node),
@@ -122,6 +124,7 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
         };
         by_service.then_with(|| (slot, &other.id).cmp(&(other_slot, &item.id)))
     });
+    // Indent the older tasks of each slot under the newest, as `docker service ps` does.
     for slot in rows.chunk_by_mut(|one, next| (&one.0, &one.1) == (&next.0, &next.1)) {
         for (_, _, older) in &mut slot[1..] {
             older.cells[NAME_COLUMN].insert_str(0, " \\_ ");
@@ -148,13 +151,17 @@ fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {
         progress => truncate(progress, PROGRESS_CHARACTERS_MAX),
     };
     vec![
-        task.id.text()[if no_trunc { 0 } else { 13 }..].to_owned(),
+        if no_trunc {
+            task.id.to_string()
+        } else {
+            short_id(task.id)
+        },
         row.name(),
         row.image.clone(),
         row.node.clone(),
         task.plan.desired.to_string(),
         match row.unknown_since {
-            Some(lost) => format!("unknown, was {} {}", task.status.state, time_ago(lost)),
+            Some(since) => format!("unknown, was {} {}", task.status.state, time_ago(since)),
             None => format!("{state} {}", time_ago(task.status.since)),
         },
         error_text(row),

@@ -71,7 +71,7 @@ pub struct VolumeLsArgs {
 #[derive(Debug, Args)]
 pub struct VolumeInspectArgs {
     #[command(flatten)]
-    shown: InspectFormatArgs,
+    format: InspectFormatArgs,
     /// Volume names
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
@@ -193,7 +193,7 @@ async fn inspect_volumes(session: &Session, args: &VolumeInspectArgs) -> anyhow:
         Ok(())
     })
     .await;
-    write_stdout(&args.shown.render(objects)?);
+    write_stdout(&args.format.render(objects)?);
     result
 }
 
@@ -261,7 +261,7 @@ mod tests {
         };
         let line = TestCli::parse_from(["inspect", "-f", "{{.Mountpoint}}", "db"]);
         assert_eq!(
-            line.args.shown.render(vec![to_json(&row)]).unwrap(),
+            line.args.format.render(vec![to_json(&row)]).unwrap(),
             "/var/lib/db\n"
         );
     }

@@ -45,21 +45,20 @@ pub fn host(ports: &[HostPort], assigned: &[(u16, u16)]) -> String {
     ports.iter().map(show).collect::<Vec<_>>().join(",")
 }
 
-/// Returns the node port that the Engine chose for `container_port`. The task's status omits the protocol, so if the
-/// Engine chose different ports for TCP and UDP, the result lists both, as in `32768|32769`.
+/// Returns the node port that the Engine chose for `container_port`, or 0 if it has not chosen yet. The task's status
+/// omits the protocol, so if the Engine chose different ports for TCP and UDP, this is the first of them.
 fn assigned_port(container_port: u16, ports: &[HostPort], assigned: &[(u16, u16)]) -> String {
-    let siblings = || ports.iter().filter(|p| p.container_port == container_port);
-    let (fixed, mut chosen): (Vec<_>, Vec<_>) = assigned
+    let is_fixed = |node: u16| {
+        ports
+            .iter()
+            .any(|p| (p.container_port, p.published_port) == (container_port, node))
+    };
+    let candidates = assigned
         .iter()
-        .filter(|(container, _)| *container == container_port)
-        .partition(|(_, node)| siblings().any(|p| p.published_port == *node));
-    chosen.truncate(siblings().filter(|p| p.published_port == 0).count());
-    if chosen.is_empty() {
-        // The Engine chose the number of the other protocol's fixed port, or has not chosen yet.
-        return fixed.first().map_or(0, |(_, node)| *node).to_string();
-    }
-    let chosen: Vec<String> = chosen.iter().map(|(_, node)| node.to_string()).collect();
-    chosen.join("|")
+        .filter(|(container, _)| *container == container_port);
+    // The Engine may also choose the number of the other protocol's fixed port.
+    let chosen = candidates.min_by_key(|(_, node)| is_fixed(*node));
+    chosen.map_or(0, |(_, node)| *node).to_string()
 }
 
 #[cfg(test)]
@@ -79,10 +78,6 @@ mod tests {
     #[test]
     fn a_port_of_one_protocol_is_not_shown_for_the_other() {
         assert_eq!(dns(53, &[(53, 53), (53, 32768)]), "*:53->53/tcp,*:32768->53/udp");
-        assert_eq!(
-            dns(0, &[(53, 32768), (53, 32769)]),
-            "*:32768|32769->53/tcp,*:32768|32769->53/udp"
-        );
     }
 
     #[test]

@@ -116,7 +116,7 @@ fn resolve_task(state: &State, reference: &str) -> Result<Arc<Task>, Status> {
         }
         ServiceOrTask::Task(task) if is_live(&task) => Ok(task),
         ServiceOrTask::Task(task) => Err(Status::failed_precondition(format!(
-            "task {reference} is not running (state: {}): run `shoal why {reference}` for details",
+            "task {reference:?} is not running (state: {}): run `shoal why {reference:?}` for details",
             task.status.state
         ))),
     }

@@ -20,7 +20,7 @@ type Labels<'a> = [(&'static str, &'a str); 2];
 type MetricFamily<T, V> = (&'static str, &'static str, fn(&T) -> V);
 
 pub(super) fn describe_histograms() {
-    metrics::describe_histogram!(REQUEST_DURATION, "Time until an API request is answered.");
+    metrics::describe_histogram!(REQUEST_DURATION, "Duration of API requests.");
     metrics::describe_histogram!(
         COMMIT_DURATION,
         "Time from a proposal until its log entry is applied."

@@ -2,6 +2,9 @@
 //!
 //! The header is trusted only from a manager. The leader authorizes the original caller again, so forwarding
 //! does not grant the manager's permissions.
+//!
+//! The value has six fields: `KIND ID KEY_DIGEST VALIDITY ADDRESS SIGNED_AT`. `KIND` is `anonymous`, `local`
+//! or a role.
 
 use std::fmt::Write as _;
 
@@ -50,7 +53,7 @@ pub(super) fn parse(text: &str, cluster: ClusterId, via: &Identity) -> Option<Ca
     let &[kind, id, key, validity, address, signed_at] = fields.as_slice() else {
         return None;
     };
-    let who = match kind {
+    let principal = match kind {
         "anonymous" => Principal::Anonymous,
         "local" if id == "-" => Principal::Local { uid: None },
         "local" => Principal::Local {
@@ -73,7 +76,7 @@ pub(super) fn parse(text: &str, cluster: ClusterId, via: &Identity) -> Option<Ca
     let key: Option<Digest> = optional(key).map(|text| text.parse()).transpose().ok()?;
     let address = optional(address).map(|text| text.parse()).transpose().ok()?;
     Some(Caller {
-        principal: who,
+        principal,
         key,
         signed_at: SignedAt::parse(signed_at)?,
         validity,

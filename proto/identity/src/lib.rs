@@ -1,26 +1,4 @@
-//! Authentication and authorization: certificates, keys, mutual TLS, join tokens and the call table.
-//!
-//! This is the only crate that handles TLS. The cluster has its own certificate authority (CA), which issues
-//! a certificate to each agent, manager and operator. A certificate contains the cluster ID, the holder's ID
-//! and the holder's role. It never contains an address, so peers are verified by identity instead of by
-//! hostname.
-//!
-//! A new member starts with a join token. The token pins the root certificate by its digest, so the member
-//! authenticates the manager before it sends the token's secret. After a renewal, credentials are swapped in
-//! place without a restart.
-//!
-//! Every incoming request passes three checks:
-//!
-//! ```text
-//! TLS handshake  verifies the chain and the cluster ID of the client certificate, if there is one
-//!      |
-//! call table     checks the method against the caller's role, expiry and current membership
-//!      |
-//! handler        checks that a node acts only on its own behalf
-//! ```
-//!
-//! The handshake accepts anonymous clients and expired client certificates, because joining and renewal need
-//! them. The call table restricts both, and denies every method that it does not list.
+#![doc = include_str!("../README.md")]
 
 mod accept;
 mod address;
@@ -81,8 +59,9 @@ pub use token::{InvalidToken, JoinToken, SECRET_LEN};
 
 // Servers.
 //
-// - Pass `accept(listener, &live, AcceptLimits::default(), watchman, stop)` to tonic's `serve_with_incoming`,
-//   and add `AuthorizationLayer` to the builder. For a Unix socket, wrap each connection in `LocalConn`.
+// - Pass `accept(listener, &live, AcceptLimits::default(), on_reject, stop)` to tonic's
+//   `serve_with_incoming`, and add `AuthorizationLayer` to the builder. For a Unix socket, wrap each
+//   connection in `LocalConn`.
 // - A handler gets the caller from `Caller::from_request(&request)?`. `caller.node()?` returns an agent's
 //   node, and `caller.must_be(node)?` verifies it.
 // - To forward a request to the leader, connect as a manager and call

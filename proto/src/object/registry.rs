@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::object::Meta;
 
-/// The user name that marks the password as an OAuth identity token, as in Docker's credential helper protocol.
+/// The user name that marks the password as an OAuth identity token, as in Docker's credential helper
+/// protocol.
 pub const IDENTITY_TOKEN_USER: &str = "<token>";
 
 /// The credentials for a registry. The cluster stores one set per registry host.

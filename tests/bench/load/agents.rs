@@ -121,7 +121,7 @@ async fn start(
         credentials: LiveCredentials::new(member.credentials),
         identity_dir: home.dir,
         machine: home.machine,
-        facts: node_info,
+        node_info,
         engine,
         agent: handle,
         advertise,

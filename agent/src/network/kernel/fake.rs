@@ -296,7 +296,7 @@ fn check_change(table: Option<&ObservedRuleset>, change: &NftChange) -> Result<(
     }
 }
 
-fn require(condition: bool, what: &str) -> Result<(), KernelError> {
-    let missing = || KernelError::Missing(what.to_owned());
+fn require(condition: bool, description: &str) -> Result<(), KernelError> {
+    let missing = || KernelError::Missing(description.to_owned());
     condition.then_some(()).ok_or_else(missing)
 }

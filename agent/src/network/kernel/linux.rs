@@ -89,23 +89,36 @@ impl LinuxKernel {
         })
     }
 
-    pub(super) async fn change(&self, message: Message, flags: u16, what: &str) -> Result<(), KernelError> {
+    pub(super) async fn change(
+        &self,
+        message: Message,
+        flags: u16,
+        description: &str,
+    ) -> Result<(), KernelError> {
         let _shared = self.dump_lock.read().await;
-        send_request(&self.handle, message, NLM_F_ACK | flags, what).await?;
+        send_request(&self.handle, message, NLM_F_ACK | flags, description).await?;
         Ok(())
     }
 
-    pub(super) async fn dump(&self, message: Message, what: &str) -> Result<Vec<Message>, KernelError> {
+    pub(super) async fn dump(
+        &self,
+        message: Message,
+        description: &str,
+    ) -> Result<Vec<Message>, KernelError> {
         let _exclusive = self.dump_lock.write().await;
-        send_request(&self.handle, message, NLM_F_DUMP, what).await
+        send_request(&self.handle, message, NLM_F_DUMP, description).await
     }
 
     async fn index(&self, name: &str) -> Result<u32, KernelError> {
         let get_link = Message::GetLink(links::named(name));
         let _shared = self.dump_lock.read().await;
-        let what = format!("device {name}");
-        let found = links::in_replies(send_request(&self.handle, get_link, 0, &what).await?);
-        Ok(found.first().ok_or(KernelError::Missing(what))?.header.index)
+        let description = format!("device {name}");
+        let found = links::in_replies(send_request(&self.handle, get_link, 0, &description).await?);
+        Ok(found
+            .first()
+            .ok_or(KernelError::Missing(description))?
+            .header
+            .index)
     }
 
     /// Returns the index of a tunnel device, from the cache if possible.
@@ -160,25 +173,30 @@ impl LinuxKernel {
             | NetworkOp::RemoveBridge(name) => self.bridge(name).await,
             NetworkOp::AddProxy(proxy) | NetworkOp::RemoveProxy(proxy) => self.bridge(&proxy.bridge).await,
             NetworkOp::SetPort(port, _) => self.index(port).await,
-            _ => Ok(0),
+            NetworkOp::CreateDevice(..)
+            | NetworkOp::RemoveDevice(_)
+            | NetworkOp::AddRule(_)
+            | NetworkOp::RemoveRule(_)
+            | NetworkOp::SetSysctl(..)
+            | NetworkOp::Ruleset(..) => Ok(0),
         }
     }
 
-    async fn remove_tunnel(&self, tunnel_kind: TunnelKind, what: &str) -> Result<(), KernelError> {
+    async fn remove_tunnel(&self, tunnel_kind: TunnelKind, description: &str) -> Result<(), KernelError> {
         let removal = async {
             let index = self.device(tunnel_kind).await?;
             self.tunnel_indexes().remove(&tunnel_kind);
-            self.remove_link(index, what).await
+            self.remove_link(index, description).await
         };
         ignore_missing_device(removal.await)
     }
 
     /// Deletes a device. It may already be gone: the userspace WireGuard device disappears with its process,
     /// and takes the tunnel on top of it along.
-    pub(super) async fn remove_link(&self, index: u32, what: &str) -> Result<(), KernelError> {
+    pub(super) async fn remove_link(&self, index: u32, description: &str) -> Result<(), KernelError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
-        ignore_missing_device(self.change(Message::DelLink(message), 0, what).await)
+        ignore_missing_device(self.change(Message::DelLink(message), 0, description).await)
     }
 }
 
@@ -302,12 +320,12 @@ impl Kernel for LinuxKernel {
         };
         use messages::{address, fdb_entry, link_local, neighbour, proxy, route, rule};
 
-        let (index, what) = (self.device_of(op).await?, || format!("{op:?}"));
+        let (index, description) = (self.device_of(op).await?, || format!("{op:?}"));
         let (message, flags) = match op {
             NetworkOp::SetSysctl(path, value) => return sysctl::write(path, value),
             NetworkOp::Ruleset(..) => return self.apply_rulesets(std::slice::from_ref(op)).await,
-            NetworkOp::RemoveDevice(kind) => return self.remove_tunnel(*kind, &what()).await,
-            NetworkOp::RemoveBridge(_) => return self.remove_link(index, &what()).await,
+            NetworkOp::RemoveDevice(kind) => return self.remove_tunnel(*kind, &description()).await,
+            NetworkOp::RemoveBridge(_) => return self.remove_link(index, &description()).await,
             NetworkOp::CreateDevice(kind, device) => {
                 self.tunnel_indexes().remove(kind);
                 (NewLink(links::tunnel(*kind, device)), CREATE)
@@ -330,7 +348,7 @@ impl Kernel for LinuxKernel {
             NetworkOp::AddRule(new) => (NewRule(rule(new)), CREATE),
             NetworkOp::RemoveRule(old) => (DelRule(rule(old)), 0),
         };
-        let result = self.change(message, flags, &what()).await;
+        let result = self.change(message, flags, &description()).await;
         result.map_err(|error| match op {
             NetworkOp::CreateDevice(..) => or_missing_feature(error, KernelFeature::Vxlan),
             NetworkOp::AddRule(_) => or_missing_feature(error, KernelFeature::PolicyRouting),
@@ -339,14 +357,14 @@ impl Kernel for LinuxKernel {
     }
 }
 
-/// Sends a request and collects the replies. `what` describes the request in errors.
+/// Sends a request and collects the replies. `description` describes the request in errors.
 pub(super) async fn send_request(
     handle: &Handle,
     message: Message,
     flags: u16,
-    what: &str,
+    description: &str,
 ) -> Result<Vec<Message>, KernelError> {
-    let refused = |error| KernelError::Netlink(what.to_owned(), error);
+    let refused = |error| KernelError::Netlink(description.to_owned(), error);
     let mut request = NetlinkMessage::from(message);
     request.header.flags = NLM_F_REQUEST | flags;
     let mut responses = handle.clone().request(request).map_err(refused)?;

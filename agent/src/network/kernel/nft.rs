@@ -96,7 +96,8 @@ pub(super) async fn missing_features(nft_pids: &NftPids) -> BTreeSet<KernelFeatu
 pub(super) async fn list_tables(
     nft_pids: &NftPids,
 ) -> Result<BTreeMap<IpFamily, ObservedRuleset>, KernelError> {
-    // Not JSON: nft 1.0.6 prints freed memory for the flags of another program's table.
+    // List the names as plain text. With `-j`, nft 1.0.6 prints freed memory for the flags of another
+    // program's table.
     let tables = run(&["list", "tables"], "", nft_pids).await?;
     let mut found = BTreeMap::new();
     for family in IpFamily::ALL {
@@ -110,6 +111,8 @@ pub(super) async fn list_tables(
     Ok(found)
 }
 
+/// Runs `nft` and returns its stdout. Records its pid in `nft_pids`, so that the ruleset watcher can tell
+/// the agent's own changes from those of other programs.
 async fn run(arguments: &[&str], input: &str, nft_pids: &NftPids) -> Result<String, KernelError> {
     let output = command::run("nft", arguments, input, |pid| nft_pids.add(pid)).await;
     output.map_err(|error| match error {
@@ -136,21 +139,22 @@ fn parse_table(json: &str) -> Result<ObservedRuleset, KernelError> {
         };
         match kind.as_str() {
             "chain" => {
-                let chain = table.chains.entry(text(&body["name"])?).or_default();
-                chain.base = base(body);
+                let chain = table.chains.entry(parse_name(&body["name"])?).or_default();
+                chain.base = base_chain_spec(body);
             }
             "rule" => {
-                let chain = table.chains.entry(text(&body["chain"])?).or_default();
+                let chain = table.chains.entry(parse_name(&body["chain"])?).or_default();
+                // The agent stores each rule's fingerprint in its comment, and compares rules by it.
                 let fingerprint = body["comment"].as_str().unwrap_or_default();
                 chain.fingerprints.push(fingerprint.to_owned());
             }
             "ct timeout" => {
-                table.ct_timeouts.insert(text(&body["name"])?);
+                table.ct_timeouts.insert(parse_name(&body["name"])?);
             }
             "set" | "map" => {
                 let elements = body["elem"].as_array().map_or(&[][..], Vec::as_slice);
-                let elements = elements.iter().map(element).collect::<Result<_, _>>()?;
-                let name = text(&body["name"])?;
+                let elements = elements.iter().map(parse_element).collect::<Result<_, _>>()?;
+                let name = parse_name(&body["name"])?;
                 table.sets.insert(name, (declared_type(body), elements));
             }
             _ => {}
@@ -159,12 +163,13 @@ fn parse_table(json: &str) -> Result<ObservedRuleset, KernelError> {
     Ok(table)
 }
 
-fn text(value: &Value) -> Result<String, KernelError> {
+fn parse_name(value: &Value) -> Result<String, KernelError> {
     let text = value.as_str().map(ToOwned::to_owned);
     text.ok_or_else(|| parse_error(format!("expected a name, found {value}")))
 }
 
-fn base(chain: &Value) -> Option<String> {
+/// Returns the type, hook and priority of a base chain, or `None` for a regular chain.
+fn base_chain_spec(chain: &Value) -> Option<String> {
     let hook = chain["hook"].as_str()?;
     let kind = chain["type"].as_str()?;
     Some(format!("{kind} {hook} {}", chain["prio"]))
@@ -181,8 +186,8 @@ fn declared_type(set: &Value) -> String {
     kind_text(&data_type(&set["type"]), value.as_deref(), ranges)
 }
 
-/// Returns the name of a key or value type. For a `typeof` declaration, nft 1.0 prints the resulting type and nft 1.1
-/// prints the expression.
+/// Returns the name of a key or value type. For a `typeof` declaration, nft 1.0 prints the resulting type and
+/// nft 1.1 prints the expression.
 fn data_type(listed: &Value) -> String {
     match listed {
         Value::String(name) => name.clone(),
@@ -192,7 +197,8 @@ fn data_type(listed: &Value) -> String {
     }
 }
 
-fn element(element: &Value) -> Result<(String, Option<String>), KernelError> {
+/// Parses a set element into its key, or a map element into its key and value.
+fn parse_element(element: &Value) -> Result<(String, Option<String>), KernelError> {
     match element {
         Value::Array(pair) if pair.len() == 2 => Ok((element_text(&pair[0])?, Some(element_text(&pair[1])?))),
         single => Ok((element_text(single)?, None)),

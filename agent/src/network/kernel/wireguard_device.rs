@@ -92,8 +92,8 @@ impl LinuxKernel {
         let Some(device) = self.wireguard_link().await? else {
             return Ok(());
         };
-        let what = "delete the WireGuard device";
-        Ok(self.remove_link(device.index, what).await?)
+        let description = "delete the WireGuard device";
+        Ok(self.remove_link(device.index, description).await?)
     }
 
     /// Configures the device. Sets `drift` to the first part that differed from `config`, also on failure.
@@ -187,8 +187,8 @@ impl LinuxKernel {
         let mut link = links::named(WIREGUARD_DEVICE);
         let kind = LinkInfo::Kind(InfoKind::Wireguard);
         link.attributes.push(LinkAttribute::LinkInfo(vec![kind]));
-        let what = "create the WireGuard device";
-        let result = self.change(Message::NewLink(link), CREATE, what).await;
+        let description = "create the WireGuard device";
+        let result = self.change(Message::NewLink(link), CREATE, description).await;
         match result.map_err(|error| or_missing_feature(error, KernelFeature::Wireguard)) {
             Ok(()) => {}
             Err(KernelError::MissingFeature(_)) if !Path::new(TUN).exists() => {

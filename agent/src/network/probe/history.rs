@@ -48,14 +48,14 @@ impl ProbeHistory {
 
     /// Records a reply. Late, duplicate and unknown replies do not count.
     pub(super) fn record_reply(&mut self, number: u64, at_us: u64) {
-        let Some(list) = self
+        let Some(probes) = self
             .pending
             .remove(&number)
-            .and_then(|of| self.probes.get_mut(&of))
+            .and_then(|key| self.probes.get_mut(&key))
         else {
             return;
         };
-        if let Some(probe) = list.iter_mut().find(|probe| probe.number == number) {
+        if let Some(probe) = probes.iter_mut().find(|probe| probe.number == number) {
             let rtt_us = at_us.saturating_sub(probe.at_us);
             probe.rtt_us = (rtt_us <= TIMEOUT_MS * 1_000).then_some(rtt_us);
         }
@@ -70,23 +70,23 @@ impl ProbeHistory {
     /// Returns the statistics of each peer, ordered by node id. Probes that are still pending are not
     /// counted.
     #[must_use]
-    pub(super) fn reaches(&self, now_us: u64) -> Vec<Reachability> {
-        let mut reaches: BTreeMap<NodeId, Reachability> = BTreeMap::new();
+    pub(super) fn reachability(&self, now_us: u64) -> Vec<Reachability> {
+        let mut by_peer: BTreeMap<NodeId, Reachability> = BTreeMap::new();
         for ((peer, path), probes) in &self.probes {
-            let reach = reaches
+            let reach = by_peer
                 .entry(*peer)
                 .or_insert_with(|| Reachability::unknown(*peer));
             *reach.stats_mut(*path) = summarize(probes, now_us);
         }
-        reaches.into_values().collect()
+        by_peer.into_values().collect()
     }
 }
 
 fn summarize(probes: &VecDeque<SentProbe>, now_us: u64) -> ProbeStats {
-    let finished = |probe: &&SentProbe| {
+    let is_finished = |probe: &&SentProbe| {
         probe.rtt_us.is_some() || now_us.saturating_sub(probe.at_us) > TIMEOUT_MS * 1_000
     };
-    let finished: Vec<&SentProbe> = probes.iter().filter(finished).collect();
+    let finished: Vec<&SentProbe> = probes.iter().filter(is_finished).collect();
     let mut rtts: Vec<u64> = finished.iter().filter_map(|probe| probe.rtt_us).collect();
     rtts.sort_unstable();
     let lost_in_a_row = finished.iter().rev().take_while(|probe| probe.rtt_us.is_none());
@@ -120,10 +120,10 @@ mod tests {
         history.record_sent(peer(1), ProbePath::Overlay, SECOND_US);
         history.record_sent(peer(1), ProbePath::Host, SECOND_US);
         history.record_reply(first, 300);
-        let reach = history.reaches(SECOND_US + 10)[0];
+        let reach = history.reachability(SECOND_US + 10)[0];
         assert_eq!((reach.overlay.sent, reach.overlay.received), (1, 1));
         assert_eq!((reach.overlay.median_us, reach.host.sent), (Some(300), 0));
-        let later = history.reaches(SECOND_US * 3)[0];
+        let later = history.reachability(SECOND_US * 3)[0];
         assert_eq!(
             (
                 later.overlay.sent,
@@ -140,7 +140,7 @@ mod tests {
         let number = history.record_sent(peer(1), ProbePath::Overlay, 0);
         history.record_reply(number, TIMEOUT_MS * 1_000 + 1);
         history.record_reply(number, 1);
-        assert_eq!(history.reaches(SECOND_US * 9)[0].overlay.received, 0);
+        assert_eq!(history.reachability(SECOND_US * 9)[0].overlay.received, 0);
     }
 
     #[test]
@@ -151,8 +151,8 @@ mod tests {
             history.record_sent(peer(2), ProbePath::OverlayFull, n);
         }
         history.retain(|id, _| *id == peer(1));
-        let reaches = history.reaches(SECOND_US * 9);
-        assert_eq!((reaches.len(), reaches[0].overlay_full.sent), (1, WINDOW as u32));
+        let by_peer = history.reachability(SECOND_US * 9);
+        assert_eq!((by_peer.len(), by_peer[0].overlay_full.sent), (1, WINDOW as u32));
         assert_eq!(history.pending.len(), WINDOW);
     }
 }

@@ -29,12 +29,12 @@ async fn wait_for(
     predicate: impl Fn(&Reachability) -> bool,
 ) -> Reachability {
     for _ in 0..600 {
-        if let Some(reach) = probes.reaches().into_iter().find(&predicate) {
+        if let Some(reach) = probes.reachability().into_iter().find(&predicate) {
             return reach;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    panic!("timed out waiting for {description}: {:?}", probes.reaches());
+    panic!("timed out waiting for {description}: {:?}", probes.reachability());
 }
 
 #[tokio::test]

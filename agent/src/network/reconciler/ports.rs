@@ -140,7 +140,8 @@ fn conflict(port: &IngressPort, agent_pid: u32) -> Option<String> {
         .err()?;
     // A port that the agent still holds for a removed service will be free shortly.
     let is_own = owner_pid(port.protocol, port.published_port) == Some(agent_pid);
-    (!is_own || keys(port, Ipv6Publishing::Unknown).is_err()).then_some(problem)
+    let is_valid = keys(port, Ipv6Publishing::Unknown).is_ok();
+    if is_own && is_valid { None } else { Some(problem) }
 }
 
 /// Returns a function that looks up the IPv6 support of a service.

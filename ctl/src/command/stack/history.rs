@@ -35,7 +35,7 @@ pub struct StackInspectArgs {
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     revision: u64,
     #[command(flatten)]
-    shown: InspectFormatArgs,
+    format: InspectFormatArgs,
     /// Stack name
     stack: String,
 }
@@ -103,7 +103,7 @@ pub(super) async fn inspect(session: &Session, args: StackInspectArgs) -> anyhow
     let detail = cluster.stack_revision(&args.stack, args.revision).await?;
     let mut object = inspect::stack(&detail);
     cluster.name_nodes_at(&mut object, inspect::REASONS).await;
-    write_stdout(&args.shown.render(vec![object])?);
+    write_stdout(&args.format.render(vec![object])?);
     Ok(Exit::Success)
 }
 

@@ -186,12 +186,12 @@ impl<'a> FixCandidate<'a> {
     }
 
     /// Satisfies a constraint by changing a node label if possible, and otherwise drops the constraint.
-    fn satisfy_constraint(&mut self, shown: &str) -> Option<u64> {
+    fn satisfy_constraint(&mut self, displayed: &str) -> Option<u64> {
         let written = self.query.template.placement.constraints.iter();
         let mut written = written.map(|text| (text, constraint::parse(text)));
         let (text, parsed) = written.find(|(text, parsed)| match parsed {
-            Ok(parsed) => parsed.to_string() == shown,
-            Err(_) => shown.starts_with(text.as_str()),
+            Ok(parsed) => parsed.to_string() == displayed,
+            Err(_) => displayed.starts_with(text.as_str()),
         })?;
         let label = parsed.as_ref().ok().and_then(constraint::Constraint::node_label);
         let Some((name, operator, value)) = label.filter(|_| self.target != FixTarget::Service) else {

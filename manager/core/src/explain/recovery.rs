@@ -21,21 +21,21 @@ impl Explanation {
         let Some(service) = service.filter(|_| task.plan.desired.wants_to_run()) else {
             return false;
         };
-        let Some((home, names)) = local_volumes(ctx, task) else {
+        let Some((data_node, names)) = local_volumes(ctx, task) else {
             let lost = task.plan.node.filter(|_| lost_since(state, task).is_some());
             return lost.map(|node| self.suggest_return(ctx, node, "")).is_some();
         };
-        let fixes = match state.node(home) {
+        let fixes = match state.node(data_node) {
             Some(node) if is_lost(node) => {
                 let outcome = format!("; {} then runs again with its data", service.name);
-                self.suggest_return(ctx, home, &outcome);
-                lost_volume_fixes(ctx, service, home, &names)
+                self.suggest_return(ctx, data_node, &outcome);
+                lost_volume_fixes(ctx, service, data_node, &names)
             }
             Some(node) if unpin_command(state, service, node).is_some() => {
-                Vec::from_iter(move_fix(ctx, service, home, &names))
+                Vec::from_iter(move_fix(ctx, service, data_node, &names))
             }
             Some(_) => Vec::new(),
-            None => lost_volume_fixes(ctx, service, home, &names),
+            None => lost_volume_fixes(ctx, service, data_node, &names),
         };
         self.fixes.extend_from_slice(&fixes);
         !fixes.is_empty()
@@ -58,9 +58,9 @@ impl Explanation {
 fn local_volumes(ctx: &ExplainContext<'_>, task: &Task) -> Option<(NodeId, Vec<String>)> {
     let slot = ctx.state.slot(task.plan.service, task.plan.slot)?;
     let template = ctx.state.template_of(task)?;
-    let home = volumes::volume_node_of(ctx.state, slot, template)?;
+    let data_node = volumes::volume_node_of(ctx.state, slot, template)?;
     let names: Vec<String> = volumes::node_bound(template).map(text::shell_quote).collect();
-    (!names.is_empty()).then_some((home, names))
+    (!names.is_empty()).then_some((data_node, names))
 }
 
 const fn volume_fix(description: String, commands: Vec<String>) -> Fix {
@@ -71,10 +71,10 @@ const fn volume_fix(description: String, commands: Vec<String>) -> Fix {
     }
 }
 
-/// Suggests moving volumes from `home`, if another node satisfies the service's constraints.
-fn move_fix(ctx: &ExplainContext<'_>, service: &Service, home: NodeId, names: &[String]) -> Option<Fix> {
-    let (target, unpin) = suggest_destination(ctx.state, home, &[service]);
-    let from = text::node_for_command(ctx.state, home);
+/// Suggests moving volumes from `data_node`, if another node satisfies the service's constraints.
+fn move_fix(ctx: &ExplainContext<'_>, service: &Service, data_node: NodeId, names: &[String]) -> Option<Fix> {
+    let (target, unpin) = suggest_destination(ctx.state, data_node, &[service]);
+    let from = text::node_for_command(ctx.state, data_node);
     let command = format!(
         "shoal volume move --from {from} --to {target} {}",
         names.join(" ")
@@ -90,11 +90,11 @@ fn move_fix(ctx: &ExplainContext<'_>, service: &Service, home: NodeId, names: &[
 fn lost_volume_fixes(
     ctx: &ExplainContext<'_>,
     service: &Service,
-    home: NodeId,
+    data_node: NodeId,
     names: &[String],
 ) -> Vec<Fix> {
-    let (target, unpin) = suggest_destination(ctx.state, home, &[service]);
-    let (node, volumes) = (ctx.node_name(home), text::volumes(names));
+    let (target, unpin) = suggest_destination(ctx.state, data_node, &[service]);
+    let (node, volumes) = (ctx.node_name(data_node), text::volumes(names));
     let restore_commands = names
         .iter()
         .map(|name| format!("shoal volume restore --node {target} {name} FILE"));
@@ -105,14 +105,14 @@ fn lost_volume_fixes(
         service.name
     );
     let mut discard_commands = vec![format!(
-        "shoal volume rm --force --node {home} {}",
+        "shoal volume rm --force --node {data_node} {}",
         names.join(" ")
     )];
-    if ctx.state.node(home).is_some() {
+    if ctx.state.node(data_node).is_some() {
         restore = format!("if node {node} does not return, {restore}");
         // The volumes of a member cannot be removed while it is down, and a removed node has no name.
-        discard = format!("remove node {node} (ID {home}), {discard}");
-        let argument = text::node_for_command(ctx.state, home);
+        discard = format!("remove node {node} (ID {data_node}), {discard}");
+        let argument = text::node_for_command(ctx.state, data_node);
         discard_commands.insert(0, format!("shoal node rm --force {argument}"));
     }
     vec![

@@ -62,6 +62,7 @@ impl ExplainContext<'_> {
             let fact = format!("the node results and fixes are for {name}, which is {status}");
             explanation.facts.push(fact);
         }
+        // Suggest recovery steps for the first task that has any.
         for task in self.state.tasks_of_service(id) {
             if explanation.add_recovery(self, task) {
                 break;
@@ -71,6 +72,7 @@ impl ExplainContext<'_> {
     }
 }
 
+/// Returns the first line of the explanation, such as `2 of 3 tasks running; desired revision is 4`.
 fn summary(ctx: &ExplainContext<'_>, service: &Arc<Service>, status: &ServiceStatus) -> String {
     let tasks = ctx.state.tasks_of_service(service.id);
     if service.removed_at.is_some() {
@@ -78,16 +80,16 @@ fn summary(ctx: &ExplainContext<'_>, service: &Arc<Service>, status: &ServiceSta
         return format!("removed; waiting for {} to stop", text::count(unfinished, "task"));
     }
     let ServiceStatus { running, desired, .. } = status;
-    let number = ctx.revision_number(service.revision);
+    let revision = ctx.revision_number(service.revision);
     if let Some(scope) = ServiceContext::new(ctx.state, service).filter(|_| service.settings.mode.is_job()) {
         let progress = job::progress(ctx, &scope, *running);
-        return format!("{progress}; the current run is revision {number}");
+        return format!("{progress}; the current run is revision {revision}");
     }
     let pending = match tasks.filter(|task| needs_node(task)).count() {
         0 => String::new(),
         count => format!(", {count} pending"),
     };
-    format!("{running} of {desired} tasks running{pending}; desired revision is {number}")
+    format!("{running} of {desired} tasks running{pending}; desired revision is {revision}")
 }
 
 fn describe_rollout(ctx: &ExplainContext<'_>, rollout: &Rollout) -> String {
@@ -110,6 +112,7 @@ fn describe_rollout(ctx: &ExplainContext<'_>, rollout: &Rollout) -> String {
     line
 }
 
+/// Returns an issue for each slot that is not in its desired state, and for tasks that were not created.
 fn issues(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>) -> Vec<Issue> {
     let service = scope.service;
     let slots = slot::classify_slots(scope, &slot::tasks_by_slot(scope.state, service.id));
@@ -117,14 +120,15 @@ fn issues(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>) -> Vec<Issue> {
     let relevant = slots
         .values()
         .filter(|slot| !is_job || job::is_open(ctx, scope, slot));
-    let mut all: Vec<Issue> = relevant.filter_map(|slot| slot_issue(ctx, scope, slot)).collect();
+    let mut issues: Vec<Issue> = relevant.filter_map(|slot| slot_issue(ctx, scope, slot)).collect();
     match service.settings.mode {
         SchedulingMode::Replicated { replicas } if replicas > slots.len() as u64 => {
             let missing = text::count(replicas - slots.len() as u64, "more task");
-            all.push(Issue {
+            issues.push(Issue {
                 name: service.name.clone(),
                 task: None,
                 node: None,
+                // Clients depend on this value. The CLI prints it as `not created`.
                 status: "not made".to_owned(),
                 reason: format!("the leader has yet to create {missing}"),
             });
@@ -132,11 +136,11 @@ fn issues(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>) -> Vec<Issue> {
         SchedulingMode::Global | SchedulingMode::GlobalJob => {
             let nodes = ctx.state.nodes();
             let skipped = nodes.filter(|node| !slots.contains_key(&SlotKey::Node(node.id)));
-            all.extend(skipped.filter_map(|node| skipped_node_issue(scope, node)));
+            issues.extend(skipped.filter_map(|node| skipped_node_issue(scope, node)));
         }
         SchedulingMode::Replicated { .. } | SchedulingMode::ReplicatedJob { .. } => {}
     }
-    all
+    issues
 }
 
 /// Returns an issue that explains why a node has no task of a global service.
@@ -152,6 +156,7 @@ fn skipped_node_issue(scope: &ServiceContext<'_>, node: &Node) -> Option<Issue> 
     })
 }
 
+/// Returns the slot's issue, or `None` if its task is running, up to date and may stay on its node.
 fn slot_issue(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>, slot: &SlotTasks<'_>) -> Option<Issue> {
     let Some(main) = slot.main else {
         return empty_slot_issue(ctx, scope, slot);
@@ -161,12 +166,12 @@ fn slot_issue(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>, slot: &SlotT
     if slot.next.is_some() {
         issue.reason = format!("it replaces task {}; {}", text::short_id(main.id), issue.reason);
     } else if is_running && main.plan.pending.is_none() {
-        let number = ctx.revision_number(main.plan.revision);
+        let revision = ctx.revision_number(main.plan.revision);
         issue.reason = match (scope.is_up_to_date(main), scope.task_node_state(main)) {
             (false, _) if scope.is_paused() => {
-                format!("it stays at revision {number} while the rollout is paused")
+                format!("it stays at revision {revision} while the rollout is paused")
             }
-            (false, _) => format!("waiting to be updated from revision {number}"),
+            (false, _) => format!("waiting to be updated from revision {revision}"),
             (true, TaskNodeState::MustLeave(reason)) => {
                 format!("waiting to be moved: {}", ctx.reason(&reason))
             }
@@ -188,8 +193,8 @@ fn empty_slot_issue(
     let exhausted = ctx.reason(record.exhausted.as_ref().filter(|_| is_exhausted)?);
     let last = slot.all.last();
     let reason = match last.map(|last| task::issue(ctx, last).reason) {
-        Some(ended) if ended.contains(&exhausted) => ended,
-        Some(ended) => format!("{ended}; {exhausted}"),
+        Some(exit_reason) if exit_reason.contains(&exhausted) => exit_reason,
+        Some(exit_reason) => format!("{exit_reason}; {exhausted}"),
         None => exhausted,
     };
     Some(Issue {

@@ -170,8 +170,8 @@ fn facts(ctx: &ExplainContext<'_>, task: &Task) -> Vec<String> {
                 "{tasks} of revision {number} exited or failed in this slot"
             ));
         }
-        if let Some(home) = slot.volume_node {
-            facts.push(format!("its data is on node {}", ctx.node_name(home)));
+        if let Some(data_node) = slot.volume_node {
+            facts.push(format!("its data is on node {}", ctx.node_name(data_node)));
         }
     }
     facts

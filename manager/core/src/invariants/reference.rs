@@ -14,7 +14,7 @@ use crate::state::{Object, State, StateEvent};
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for event in transition.events {
         let [before, after] =
-            [event.before(), event.after()].map(|side| side.map_or(&[][..], Object::versions));
+            [event.before(), event.after()].map(|object| object.map_or(&[][..], Object::versions));
         let changed = |old: &ContentVersion| after.iter().any(|new| new.id == old.id && new != old);
         if before.iter().any(changed) {
             violations.push(format!("a version of {} was changed", event.key()));
@@ -62,21 +62,21 @@ fn references_exist(state: &State, template: &TaskTemplate) -> bool {
 }
 
 fn contents_exist(state: &State, container: &ContainerSpec) -> bool {
-    let has = |versions: &[ContentVersion], id: Option<VersionId>| {
+    let has_version = |versions: &[ContentVersion], id: Option<VersionId>| {
         id.is_none_or(|id| versions.iter().any(|version| version.id == id))
     };
     let secrets = container.secrets.iter().all(|used| {
         used.secret.is_none_or(|id| {
             state
                 .secret(id)
-                .is_some_and(|secret| has(&secret.versions, used.version))
+                .is_some_and(|secret| has_version(&secret.versions, used.version))
         })
     });
     let configs = container.configs.iter().all(|used| {
         used.config.is_none_or(|id| {
             state
                 .config(id)
-                .is_some_and(|config| has(&config.versions, used.version))
+                .is_some_and(|config| has_version(&config.versions, used.version))
         })
     });
     secrets && configs

@@ -32,6 +32,7 @@ fn is_rollback(rollout: &Rollout) -> bool {
     rollout.direction == RolloutDirection::Rollback
 }
 
+/// Checks the rollback `new`, which the leader started in place of the rollout `old`.
 fn check_rollback(
     transition: &Transition<'_>,
     before: &Service,
@@ -58,11 +59,11 @@ fn check_rollback(
     };
     // The failed template is not a valid target. The update's starting revision is valid only if there is no
     // other good revision.
-    let target = [before.good_revision, Some(old.from)].into_iter().flatten();
-    let target = target
+    let candidates = [before.good_revision, Some(old.from)].into_iter().flatten();
+    let expected = candidates
         .map(template_for)
-        .find(|target| *target != template_for(before.revision));
-    if target != Some(template_for(new.to)) {
+        .find(|template| *template != template_for(before.revision));
+    if expected != Some(template_for(new.to)) {
         violations.push(format!(
             "service {id} was rolled back to a template other than its last good one"
         ));

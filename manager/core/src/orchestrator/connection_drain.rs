@@ -146,8 +146,9 @@ impl Draft<'_> {
         if drain.acked_at.is_none() {
             // Start the drain period, and record the nodes that timed out.
             self.set_drain(task.id, drain.since, Some(now), unacked);
+            return true;
         }
-        drain.acked_at.is_none()
+        false
     }
 
     fn set_drain(&mut self, id: TaskId, since: Timestamp, acked_at: Option<Timestamp>, unacked: Vec<NodeId>) {

@@ -75,17 +75,17 @@ pub fn check_spare_capacity(state: &State, now: Timestamp) -> SpareCapacity {
         nodes: nodes.len(),
         ..SpareCapacity::default()
     };
-    let mut views = NodeCache::new(state);
-    let all = state.nodes().count() as u64;
+    let mut node_cache = NodeCache::new(state);
+    let node_count = state.nodes().count() as u64;
     let mut evaluations = 0;
     for (node, tasks) in &nodes {
         let services: BTreeSet<ServiceId> = tasks.iter().map(|task| task.plan.service).collect();
-        evaluations += services.len() as u64 * all + tasks.len() as u64;
+        evaluations += services.len() as u64 * node_count + tasks.len() as u64;
         if evaluations > EVALUATIONS_MAX && result.checked > 0 {
             break;
         }
         result.checked += 1;
-        let loss = simulate_node_loss(state, now, &mut views, node, tasks);
+        let loss = simulate_node_loss(state, now, &mut node_cache, node, tasks);
         let lacks_capacity = loss.as_ref().is_some_and(|loss| !loss.is_pinned);
         if result.loss.is_none() || lacks_capacity {
             result.loss = loss;
@@ -130,28 +130,28 @@ fn nodes_with_movable_tasks(state: &State) -> Vec<(&Arc<Node>, Vec<&Arc<Task>>)>
     let ready = state.nodes().filter(|node| node.status.state == NodeState::Ready);
     let with_tasks = ready.map(|node| {
         let mut slots = BTreeSet::new();
-        let moves = state.tasks_on_node(node.id).filter(|task| {
-            let counts = task.plan.desired.wants_to_run() && is_unfinished(task);
-            let numbered = matches!(task.plan.slot, SlotKey::Number(_));
-            counts && numbered && slots.insert((task.plan.service, task.plan.slot))
+        let movable = state.tasks_on_node(node.id).filter(|task| {
+            let is_active = task.plan.desired.wants_to_run() && is_unfinished(task);
+            let is_replica = matches!(task.plan.slot, SlotKey::Number(_));
+            is_active && is_replica && slots.insert((task.plan.service, task.plan.slot))
         });
-        (node, moves.collect::<Vec<_>>())
+        (node, movable.collect::<Vec<_>>())
     });
     with_tasks.filter(|(_, tasks)| !tasks.is_empty()).collect()
 }
 
 /// Returns a task that would stay pending if `node` failed, preferring one that is not pinned. Restores
-/// `views` before returning.
+/// `node_cache` before returning.
 fn simulate_node_loss(
     state: &State,
     now: Timestamp,
-    views: &mut NodeCache,
+    node_cache: &mut NodeCache,
     node: &Arc<Node>,
     tasks: &[&Arc<Task>],
 ) -> Option<UnsafeNodeLoss> {
     let mut ids = IdSource::from_seed(0);
     let mut draft = Draft::new(state, &mut ids, now);
-    views.change(node.id, |view| {
+    node_cache.change(node.id, |view| {
         Arc::make_mut(&mut view.node).status.state = NodeState::Down;
     });
     let mut created: Vec<TaskId> = Vec::new();
@@ -165,7 +165,7 @@ fn simulate_node_loss(
             start_after: None,
         }));
     }
-    scheduler::place(&mut draft, views, &created);
+    scheduler::place(&mut draft, node_cache, &created);
     let waiting = created
         .iter()
         .filter_map(|id| draft.task(*id))
@@ -183,10 +183,11 @@ fn simulate_node_loss(
             .unwrap_or_default(),
         is_pinned: task.plan.pending.as_deref().is_some_and(is_pinned),
     });
+    // `false` sorts first, so a task that is not pinned is preferred.
     let first = losses.min_by_key(|loss| loss.is_pinned);
     let mut touched: BTreeSet<NodeId> = draft.touched_nodes().collect();
     touched.insert(node.id);
-    views.refresh(state, &touched);
+    node_cache.refresh(state, &touched);
     first
 }
 

@@ -1,4 +1,7 @@
-//! Writes one change of a validated group: updates the version, timestamps and indexes, and emits the event.
+//! Writes one change to the state: updates the version, timestamps and indexes, and emits the event.
+//!
+//! The change belongs to a group, which is an atomic batch of changes. The caller has already validated the
+//! group, so a write cannot fail.
 
 use std::sync::Arc;
 

@@ -62,7 +62,7 @@ routes! {
     update_service(wire::UpdateServiceRequest) -> wire::ServiceWritten = service::update;
     scale_services(wire::ScaleServicesRequest) -> wire::Done = service::scale;
     rollback_service(wire::RollbackServiceRequest) -> wire::ServiceWritten = service::rollback;
-    steer_service(wire::SteerServiceRequest) -> wire::ServiceWritten = service::steer;
+    steer_service(wire::SteerServiceRequest) -> wire::ServiceWritten = service::control_rollout;
     remove_service(wire::RemoveRequest) -> wire::Done = service::remove;
     list_revisions(wire::GetRequest) -> wire::ListRevisionsResponse = service::revisions;
     list_task_pages(wire::ListTasksRequest) -> Self::ListTaskPagesStream = task::list_pages;

@@ -147,7 +147,7 @@ pub(super) async fn resolve_image(
         let result = tokio::time::timeout(RESOLVE_TIMEOUT, resolve_on_node(api, node, query.clone())).await;
         match result {
             Ok(Ok(image)) => return Ok(Response::new(image)),
-            Ok(Err(error)) => warning = error,
+            Ok(Err(error)) => warning = format!("node {node}: {error}"),
             Err(_) => warning = format!("node {node} did not respond within {RESOLVE_TIMEOUT:?}"),
         }
     }
@@ -191,7 +191,7 @@ async fn resolve_on_node(
             platforms: image.platforms,
             warning: String::new(),
         }),
-        _ => Err(format!("node {node} failed to query the registry")),
+        _ => Err("the registry returned no digest".to_owned()),
     }
 }
 

@@ -239,7 +239,7 @@ pub(super) const fn scope(settings: bool) -> RollbackScope {
     }
 }
 
-pub(super) async fn steer(
+pub(super) async fn control_rollout(
     api: &Api,
     request: Request<wire::SteerServiceRequest>,
 ) -> RpcResult<wire::ServiceWritten> {

@@ -160,7 +160,10 @@ pub(super) async fn remove_on_node(api: &Api, node: NodeId, name: &str) -> Resul
     let query = AgentRequest::RemoveVolume(wire::RemoveVolumeOnNode {
         name: name.to_owned(),
     });
-    request_with_timeout(api, node, query, REMOVE_TIMEOUT).await?;
+    // Dropping a request cancels it on the agent, so it runs in a task that outlives a client's disconnect.
+    let api = api.clone();
+    let removal = tokio::spawn(async move { request_with_timeout(&api, node, query, REMOVE_TIMEOUT).await });
+    removal.await.map_err(|error| error.to_string())??;
     Ok(())
 }
 

@@ -19,8 +19,9 @@ pub(super) fn fetch(
 ) -> Result<ResponseStream<wire::ContentChunk>, Status> {
     let version: VersionId = parse_field("version_id", version)?;
     let state = api.state();
-    let digest = may_fetch(&state, node, version)
-        .ok_or_else(|| Status::permission_denied(format!("no task on node {node} uses version {version}")))?;
+    // The quotes keep the id from being replaced by a name that the node must not learn.
+    let denied = || Status::permission_denied(format!("no task on node {node} uses version \"{version}\""));
+    let digest = may_fetch(&state, node, version).ok_or_else(denied)?;
     let blob = state.blob(&digest).filter(|blob| blob.is_complete());
     let bytes = blob.map(|blob| blob.bytes.0.clone());
     let bytes = bytes.ok_or_else(|| {

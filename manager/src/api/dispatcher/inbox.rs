@@ -77,10 +77,10 @@ impl Inbox {
             self.handle_report(task, status).await?;
         }
         let state = self.api.state();
-        let judged = decide(&state, self.node, self.applied_version, &ids);
-        let removed: Vec<_> = judged
+        let decisions = decide(&state, self.node, self.applied_version, &ids);
+        let removed: Vec<_> = decisions
             .into_iter()
-            .filter(|(_, verdict)| *verdict == ContainerDecision::Remove)
+            .filter(|(_, decision)| *decision == ContainerDecision::Remove)
             .collect();
         Ok((!removed.is_empty()).then(|| verdicts(&removed)))
     }
@@ -220,12 +220,12 @@ impl Inbox {
     }
 }
 
-fn verdicts(judged: &[(TaskId, ContainerDecision)]) -> wire::Verdicts {
-    let to_wire = |(task, verdict): &(TaskId, ContainerDecision)| wire::Verdict {
+fn verdicts(decisions: &[(TaskId, ContainerDecision)]) -> wire::Verdicts {
+    let to_wire = |(task, decision): &(TaskId, ContainerDecision)| wire::Verdict {
         task_id: task.to_string(),
-        remove: *verdict == ContainerDecision::Remove,
+        remove: *decision == ContainerDecision::Remove,
     };
     wire::Verdicts {
-        verdicts: judged.iter().map(to_wire).collect(),
+        verdicts: decisions.iter().map(to_wire).collect(),
     }
 }

@@ -171,7 +171,7 @@ impl Pipe {
         // The input never ends, so the pipe stays open until the node has sent all data.
         let input = futures::stream::pending().boxed();
         self.relay(wire::VolumePiece::default(), input, |up| match up {
-            bulk_up::Message::Piece(piece) => Some(wire::VolumePiece { bytes: piece.bytes }),
+            bulk_up::Message::Piece(chunk) => Some(wire::VolumePiece { bytes: chunk.bytes }),
             _ => None,
         })
     }

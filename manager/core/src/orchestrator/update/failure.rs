@@ -1,4 +1,5 @@
-//! Applies a rollout's failure action (pause, continue or roll back) when too many slots have failed.
+//! Automatic rollback and the other failure actions (pause, continue), which apply when too many slots of a rollout
+//! have failed. A rollback by an operator is in `ops/service/revise.rs`, and that of a stack in `ops/stack/rollback.rs`.
 
 use std::sync::Arc;
 

@@ -41,14 +41,14 @@ pub(crate) async fn diagnose(
         .into_iter()
         .zip(response)
         .map(|(node, response)| {
-            let (silent, response) = match response {
+            let (error, response) = match response {
                 Ok(response) => (String::new(), Some(response)),
                 Err(error) => (error, None),
             };
             wire::NodeNetwork {
                 node_id: node.id.to_string(),
                 hostname: node.name().into_owned(),
-                silent,
+                silent: error,
                 seen: response,
                 late: late.contains(&node.id),
             }

@@ -50,7 +50,7 @@ pub(crate) async fn measure(
     for ((node, tasks), response) in by_node.iter().zip(responses) {
         let error = match response {
             Ok(AgentResponse::Usage(usage)) => {
-                measured.tasks.extend(with_names(state, tasks, usage.tasks));
+                measured.tasks.extend(measured_rows(state, tasks, usage.tasks));
                 continue;
             }
             Ok(_) => "its agent sent an unexpected response".to_owned(),
@@ -89,7 +89,7 @@ fn select_tasks(api: &Api, state: &State, refs: &[String]) -> Result<Vec<Arc<Tas
 }
 
 /// Keeps the usage entries of the requested tasks, and adds task and node names to them.
-fn with_names(
+fn measured_rows(
     state: &State,
     tasks: &BTreeMap<TaskId, Arc<Task>>,
     usage: Vec<wire::TaskUsage>,
