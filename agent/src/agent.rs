@@ -68,8 +68,11 @@ pub struct AgentDeps {
 pub struct Agent {
     deps: AgentDeps,
     local: LocalState,
+    /// The epoch of the node's latest session with a manager.
     epoch: u64,
+    /// Whether the node is removing its containers, networks and files in order to leave the cluster.
     leaving: bool,
+    /// The Engine instance id from the last container list. `None` after a restart or outage of the Engine.
     instance: Option<String>,
     cache_sync: CacheSync,
     network: NodeNetwork,
@@ -79,6 +82,7 @@ pub struct Agent {
     progress: watch::Sender<AgentProgress>,
     commands: mpsc::UnboundedReceiver<ManagerCommand>,
     executor_events: mpsc::UnboundedReceiver<ExecutorEvent>,
+    /// Passes the state to the background task that writes it to disk.
     saver: watch::Sender<Arc<PersistedState>>,
 }
 
@@ -164,7 +168,7 @@ impl Agent {
             watch_tx,
         ));
         let saver = tokio::spawn(save(self.deps.store.clone(), self.saver.subscribe()));
-        let mut wake = Duration::ZERO;
+        let mut next_pass_in = Duration::ZERO;
         loop {
             let input = tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => break,
@@ -172,21 +176,21 @@ impl Agent {
                 Some(event) = self.executor_events.recv() => LoopInput::Executor(event),
                 Some(watch_event) = watch_events.recv() => LoopInput::Watcher(watch_event),
                 () = self.network.changed() => LoopInput::Tick,
-                () = tokio::time::sleep(wake) => LoopInput::Tick,
+                () = tokio::time::sleep(next_pass_in) => LoopInput::Tick,
             };
             self.handle_input(input);
-            // Tokio runs a woken task next. Yielding lets the other ready jobs report first, so that a burst of
-            // events gets one pass over all tasks rather than one pass each.
+            // Tokio runs a woken task next. Yielding lets the other ready jobs report first, so that a burst
+            // of events gets one pass over all tasks rather than one pass each.
             tokio::task::yield_now().await;
             for _ in 0..BATCH_MAX {
-                let more = self.commands.try_recv().map(LoopInput::Command);
-                let more = more.or_else(|_| self.executor_events.try_recv().map(LoopInput::Executor));
-                let Ok(more) = more.or_else(|_| watch_events.try_recv().map(LoopInput::Watcher)) else {
+                let queued = self.commands.try_recv().map(LoopInput::Command);
+                let queued = queued.or_else(|_| self.executor_events.try_recv().map(LoopInput::Executor));
+                let Ok(queued) = queued.or_else(|_| watch_events.try_recv().map(LoopInput::Watcher)) else {
                     break;
                 };
-                self.handle_input(more);
+                self.handle_input(queued);
             }
-            wake = self.run_pass();
+            next_pass_in = self.run_pass();
         }
         watcher.abort();
         drop(self.saver);
@@ -222,15 +226,16 @@ impl Agent {
                 self.deps.node_info.epoch = epoch;
             }
             ManagerCommand::RemoveAll { forced } => {
+                // Without its template, a task stops with no `pre_stop` hooks and the default grace period.
                 if forced {
                     self.local
                         .records
                         .values_mut()
                         .for_each(|record| record.template = None);
                 }
-                let seen = self.local.containers.values().map(|seen| seen.task);
-                let all: Vec<TaskId> = seen.chain(assignments.tasks.keys().copied()).collect();
-                for task in all {
+                let with_container = self.local.containers.values().map(|seen| seen.task);
+                let tasks: Vec<TaskId> = with_container.chain(assignments.tasks.keys().copied()).collect();
+                for task in tasks {
                     assignments.mark_removed(task);
                 }
                 assignments.networks.clear();
@@ -313,18 +318,18 @@ impl Agent {
         }
         self.outbox.reporter().record_engine(EngineStatus::Responsive);
         refresh_default_routes(self.local.containers.values_mut());
-        let listed: BTreeSet<&str> = list.iter().map(|one| one.id.as_str()).collect();
-        let known = self
+        let listed: BTreeSet<&str> = list.iter().map(|entry| entry.id.as_str()).collect();
+        let missing = self
             .local
             .containers
             .values()
             .filter(|seen| !listed.contains(seen.id.as_str()));
         let mut to_inspect: BTreeMap<String, TaskId> =
-            known.map(|seen| (seen.id.clone(), seen.task)).collect();
-        let differs = list
+            missing.map(|seen| (seen.id.clone(), seen.task)).collect();
+        let changed = list
             .iter()
-            .filter(|one| one.differs(self.local.containers.get(&one.id)));
-        to_inspect.extend(differs.map(|one| (one.id.clone(), one.task)));
+            .filter(|entry| entry.differs(self.local.containers.get(&entry.id)));
+        to_inspect.extend(changed.map(|entry| (entry.id.clone(), entry.task)));
         for (container, task) in &to_inspect {
             self.executor.inspect(container.clone(), *task);
         }
@@ -390,6 +395,8 @@ impl Agent {
             .map_or(tick, |due| Duration::from_millis(due.ms_since(now)).min(tick))
     }
 
+    /// Queues status reports for the manager. `unknown` holds the tasks that have a container but no
+    /// assignment.
     fn report(&self, unknown: BTreeMap<TaskId, String>, engine_reachable: bool) {
         let mut reporter = self.outbox.reporter();
         for (task, record) in &self.local.records {
@@ -414,18 +421,18 @@ impl Agent {
             .count();
         metrics::gauge!("shoal_agent_tasks_running").set(running as f64);
         metrics::gauge!("shoal_agent_engine_answers").set(if engine_reachable { 1.0 } else { 0.0 });
-        let seen = self.local.assignments.index;
+        let version = self.local.assignments.index;
         self.progress.send_if_modified(|progress| {
             // An assignment set counts as applied once the kernel has its networks. Pulls and stops do not
             // delay the acknowledgement.
-            let applied = self.network.applied(seen.index);
+            let applied = self.network.applied(version.index);
             let network = self.network.status();
             let containers = self.local.containers.len();
             let cleared =
                 self.leaving && containers == 0 && self.local.records.is_empty() && self.sweeper.is_done();
             let cleared = cleared && self.network.is_cleared();
             let next = AgentProgress {
-                accepted: seen,
+                accepted: version,
                 applied,
                 containers,
                 running,
@@ -444,6 +451,7 @@ impl Agent {
         });
     }
 
+    /// Passes the state to the background writer if it has changed.
     fn save(&self) {
         self.saver.send_if_modified(|saved| {
             let same = saved.epoch == self.epoch
@@ -465,14 +473,14 @@ impl Agent {
 /// latest is written.
 async fn save(store: StateStore, mut states: watch::Receiver<Arc<PersistedState>>) {
     loop {
-        let ended = states.changed().await.is_err();
+        let is_closed = states.changed().await.is_err();
         let saved = states.borrow_and_update().clone();
         let store = store.clone();
         let written = tokio::task::spawn_blocking(move || store.save(&saved)).await;
         if let Ok(Err(error)) = written {
             tracing::error!(%error, "failed to save agent state");
         }
-        if ended {
+        if is_closed {
             return;
         }
     }

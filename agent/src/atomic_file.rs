@@ -5,7 +5,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// Replaces the file with `content`, readable only by its owner. After a crash it holds the old or the new content in full.
+/// Replaces the file with `content`, readable only by its owner. After a crash it holds the old or the new
+/// content in full.
 pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let temporary = path.with_added_extension("tmp");
     let mut file = OpenOptions::new()

@@ -10,8 +10,8 @@ use shoal_proto::time::Timestamp;
 #[must_use]
 pub fn now() -> Timestamp {
     static START: OnceLock<(Timestamp, Instant)> = OnceLock::new();
-    let (wall, since) = START.get_or_init(|| (wall(), Instant::now()));
-    *wall + u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
+    let (start_time, start_instant) = START.get_or_init(|| (wall(), Instant::now()));
+    *start_time + u64::try_from(start_instant.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Returns the wall-clock time. Use it for display and for the managers' clock-skew check, never for
@@ -19,10 +19,10 @@ pub fn now() -> Timestamp {
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "only this module reads the clock")]
 pub fn wall() -> Timestamp {
-    let since = SystemTime::now()
+    let since_epoch = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or(Duration::ZERO);
-    Timestamp::from_ms(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    Timestamp::from_ms(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Parses an RFC 3339 time, in UTC or with an offset, into nanoseconds since the Unix epoch. Returns `None`

@@ -95,7 +95,8 @@ pub enum EngineError {
         /// The Engine's API version.
         api: String,
     },
-    /// The Engine runs in rootless mode, where the agent cannot reach its networks or share secret files with it.
+    /// The Engine runs in rootless mode, where the agent cannot reach its networks or share secret files with
+    /// it.
     #[error(
         "the Docker Engine is rootless, which Shoal does not support: run the Engine as root, then restart shoal-agent"
     )]
@@ -379,7 +380,8 @@ pub trait Engine: Send + Sync + 'static {
     /// image.
     async fn image_volumes(&self, reference: &str) -> EngineResult<Option<Vec<String>>>;
 
-    /// Deletes the images that `pull` brought to this node, except those in `keep` and those that a container uses.
+    /// Deletes the images that `pull` brought to this node, except those in `keep` and those that a container
+    /// uses.
     async fn prune_images(&self, keep: &[String]) -> EngineResult<()>;
 
     /// Pulls an image, and passes short status messages to `progress`.

@@ -51,6 +51,7 @@ pub async fn join(store: &IdentityStore, request: &JoinCommand) -> Result<JoinRe
     if let Some(current) = dir.membership(store.machine).map_err(store_error)? {
         let roots = dir.roots().map_err(store_error)?;
         let has_certificate = dir.credentials(Role::Worker).map_err(store_error)?.is_some();
+        // The token is for another cluster if its CA is not among the stored roots.
         if !roots.is_some_and(|roots| roots.contains(request.token.root())) {
             return match request.existing {
                 ExistingMembership::Keep => Err(other_cluster_error(&current, request).await),

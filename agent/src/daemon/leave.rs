@@ -54,7 +54,7 @@ impl LeaveTimeouts {
                 return CleanupResult::Complete;
             }
             if let Some(grace_ms) = state.leave_grace_ms.filter(|_| self.adds_grace) {
-                // The deadline stays when the task with the longest grace period is gone.
+                // Never shorten the deadline, even after the task with the longest grace period has stopped.
                 deadline = deadline.max(base_deadline + Duration::from_millis(grace_ms));
             }
             let until = if state.engine_reachable {

@@ -33,7 +33,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Added to the longest grace period, for connection draining and a slow Engine.
 const STOP_SLACK: Duration = Duration::from_secs(30);
-/// Time for the final task statuses to reach the leader. They are also stored, and sent again after the reboot.
+/// Time for the final task statuses to reach the leader. They are also stored, and sent again after the
+/// reboot.
 const REPORT_DELAY: Duration = Duration::from_millis(500);
 /// Interval and length of the extensions of systemd's stop timeout.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(5);
@@ -113,13 +114,13 @@ async fn drain_and_stop(agent: &AgentHandle, has_session: bool) {
         }
     }
     agent.send(ManagerCommand::HostShutdown(ShutdownPhase::Stopping));
-    let limit = Duration::from_millis(start.grace_ms) + STOP_SLACK;
-    match timeout(limit, all_stopped(&mut progress)).await {
+    let stop_timeout = Duration::from_millis(start.grace_ms) + STOP_SLACK;
+    match timeout(stop_timeout, all_stopped(&mut progress)).await {
         Ok(true) => tracing::info!("all tasks have stopped"),
         Ok(false) => tracing::error!("cannot stop the tasks: the Docker Engine does not respond"),
         Err(_) => tracing::error!(
             "timed out after {}s waiting for the tasks to stop",
-            limit.as_secs()
+            stop_timeout.as_secs()
         ),
     }
     if has_session {
@@ -144,7 +145,8 @@ async fn all_stopped(progress: &mut watch::Receiver<AgentProgress>) -> bool {
     }
 }
 
-/// Keeps systemd from killing the agent after `TimeoutStopSec`, which a task's grace period may exceed. Never returns.
+/// Keeps systemd from killing the agent after `TimeoutStopSec`, which a task's grace period may exceed. Never
+/// returns.
 async fn extend_stop_timeout() {
     loop {
         if let Err(error) = sd_notify::notify(&[NotifyState::ExtendTimeoutUsec(EXTEND_USEC)]) {

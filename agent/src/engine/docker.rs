@@ -55,8 +55,10 @@ const DEFAULT_BRIDGE: &str = "bridge";
 pub struct DockerEngine {
     socket: PathBuf,
     client: OnceLock<Docker>,
+    /// The cached API version, as major and minor number.
     api: Mutex<Option<(u32, u32)>>,
-    /// The Engine's default log driver. Cleared with each event subscription, which follows every Engine restart.
+    /// The Engine's default log driver. Cleared with each event subscription, which follows every Engine
+    /// restart.
     log_driver: Mutex<Option<String>>,
     /// Held from the lookup of a network until its creation, because the Engine accepts duplicate network
     /// names.
@@ -93,6 +95,7 @@ impl DockerEngine {
         Self::new(&self.socket.to_string_lossy())
     }
 
+    /// Returns the bollard client. It is created on first use, because the socket may not exist at startup.
     fn client(&self) -> EngineResult<Docker> {
         if let Some(client) = self.client.get() {
             return Ok(client.clone());

@@ -56,7 +56,9 @@ pub struct FakeCore {
     executions: BTreeMap<String, Option<i64>>,
     /// Log output by container id.
     logs: BTreeMap<String, Vec<LogChunk>>,
+    /// Number of containers created so far, from which ids and addresses are derived.
     created_count: u64,
+    /// Increases with each restart that stops the containers. The instance id is derived from it.
     generation: u64,
     /// A log of the calls that changed state, such as `create web.1.…`.
     pub calls: Vec<String>,
@@ -107,6 +109,7 @@ impl FakeCore {
             return;
         }
         self.generation += 1;
+        // 137 is the exit code after SIGKILL.
         self.exit_all(137);
     }
 
@@ -226,6 +229,7 @@ impl FakeCore {
         self.create(plan)
     }
 
+    /// Fails if the Engine is unreachable, or with the next failure injected for `op`.
     fn check_failure(&mut self, op: FakeCall) -> EngineResult<()> {
         if self.unreachable {
             return Err(EngineError::Unreachable("fake engine is unreachable".to_owned()));
@@ -315,6 +319,7 @@ impl FakeCore {
             NetworkMode::Bridges(bridges) => bridges.iter().map(|bridge| bridge.network.clone()).collect(),
             NetworkMode::Host | NetworkMode::None => Vec::new(),
         };
+        // An address in 10.255.0.0/16.
         let address = IpAddr::V4(Ipv4Addr::from(
             0x0aff_0000 | u32::try_from(created_count).unwrap_or(0),
         ));
@@ -331,6 +336,7 @@ impl FakeCore {
             && seen.state == ContainerState::Running
         {
             self.calls.push(format!("stop {}", seen.name));
+            // 143 is the exit code after SIGTERM.
             self.exit(container, 143);
         }
         Ok(())

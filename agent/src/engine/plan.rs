@@ -199,7 +199,7 @@ pub fn plan(
     networks: &Networks,
     node_info: &NodeInfo,
 ) -> Result<ContainerPlan, PlanError> {
-    let values = values(assigned, node_info);
+    let values = placeholder_values(assigned, node_info);
     let mut spec = assigned.template.container.clone();
     expand_placeholders(&mut spec, &values)?;
     spec.env
@@ -229,7 +229,7 @@ pub fn plan(
     })
 }
 
-fn values(assigned: &AssignedTask, node_info: &NodeInfo) -> PlaceholderValues {
+fn placeholder_values(assigned: &AssignedTask, node_info: &NodeInfo) -> PlaceholderValues {
     let slot = match assigned.slot {
         SlotKey::Number(number) => number.to_string(),
         SlotKey::Node(node) => node.to_string(),
@@ -312,8 +312,8 @@ fn network_mode(
 ) -> Result<NetworkMode, PlanError> {
     let mut bridges = Vec::new();
     let mut exclusive_mode = None;
-    let all = assigned.networks().filter_map(|id| networks.get(&id));
-    let default_network = default_route_network(all).map(|network| network.id);
+    let attached = assigned.networks().filter_map(|id| networks.get(&id));
+    let default_network = default_route_network(attached).map(|network| network.id);
     for used in &assigned.template.networks {
         match &used.network {
             NetworkTarget::Host => exclusive_mode = Some(NetworkMode::Host),
@@ -385,6 +385,7 @@ fn network_plan(network: &Network, node_info: &NodeInfo) -> Result<NetworkPlan, 
     })
 }
 
+/// Returns a plan for each named volume. The Engine creates anonymous volumes with the container.
 fn volume_plans(spec: &ContainerSpec, assigned: &AssignedTask) -> Vec<VolumePlan> {
     let named = spec.mounts.iter().filter_map(|mount| match &mount.kind {
         MountKind::Volume {
@@ -422,12 +423,13 @@ fn file_mounts(spec: &ContainerSpec) -> Vec<FileMount> {
         .configs
         .iter()
         .map(|used| container_path(&used.file, &used.name, "/"));
-    let all = secrets.chain(configs);
-    all.map(|destination| FileMount {
-        source: String::new(),
-        destination,
-    })
-    .collect()
+    let destinations = secrets.chain(configs);
+    destinations
+        .map(|destination| FileMount {
+            source: String::new(),
+            destination,
+        })
+        .collect()
 }
 
 /// Returns the absolute path of a secret or config in the container. Relative paths are resolved against

@@ -10,7 +10,8 @@ use super::{Engine, EngineError, EngineResult};
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Fails if the Engine responds promptly and is unsupported. An unresponsive Engine passes, because it may start later.
+/// Fails if the Engine responds promptly and is unsupported. An unresponsive Engine passes, because it may
+/// start later.
 pub(crate) async fn check(engine: &dyn Engine) -> EngineResult<()> {
     match timeout(CHECK_TIMEOUT, engine.info()).await {
         Ok(Err(error)) if error.is_unsupported() => Err(error),

@@ -58,6 +58,7 @@ pub async fn watch(
     }
 }
 
+/// Sends events and periodic container lists until the event stream ends or a list fails.
 async fn follow(
     engine: &dyn Engine,
     cluster: ClusterId,

@@ -1,8 +1,8 @@
 //! Interface to the kernel's networking state.
 //!
 //! The `Kernel` trait reads the state into the types of `model`, applies operations, and reports changes as
-//! events. It does not decide the desired state. `LinuxKernel` is the real implementation, and `FakeKernel` is an
-//! in-memory one for tests.
+//! events. It does not decide the desired state. `LinuxKernel` is the real implementation, and `FakeKernel`
+//! is an in-memory one for tests.
 //!
 //! | State | Mechanism on Linux |
 //! | --- | --- |
@@ -204,7 +204,8 @@ pub trait Kernel: Send + Sync {
     /// Fails if the kernel rejects the operation, in which case the state is unchanged.
     async fn apply(&self, op: &NetworkOp) -> Result<(), KernelError>;
 
-    /// Applies several `NetworkOp::Ruleset` operations in one transaction, which saves an `nft` process for each.
+    /// Applies several `NetworkOp::Ruleset` operations in one transaction, which saves an `nft` process for
+    /// each.
     ///
     /// # Errors
     /// Fails if the kernel rejects any of them.
@@ -216,10 +217,11 @@ pub trait Kernel: Send + Sync {
     /// Fails if the connections cannot be listed.
     async fn delete_connections(&self, stale: &StaleFlows) -> Result<usize, KernelError>;
 
-    /// Converts the marks that release 0.1.0 left on connections to these subnets. Returns how many there were.
+    /// Converts the marks that release 0.1.0 left on connections to these subnets. Returns how many there
+    /// were.
     ///
     /// # Errors
-    /// When the connections cannot be listed.
+    /// Fails if the connections cannot be listed.
     async fn upgrade_marks(&self, subnets: &BTreeSet<IpNet>) -> Result<usize, KernelError>;
 
     /// Counts the TCP connections that reach tasks through published ports.
@@ -238,16 +240,16 @@ pub trait Kernel: Send + Sync {
 /// Applies all operations, continuing after failures, and returns those that failed.
 pub async fn apply_all<'a>(kernel: &dyn Kernel, ops: &'a [NetworkOp]) -> Vec<(&'a NetworkOp, KernelError)> {
     let mut failed = Vec::new();
-    for steps in ops
+    for batch in ops
         .chunk_by(are_independent)
-        .flat_map(|alike| alike.chunks(CONCURRENT_OPS_MAX))
+        .flat_map(|independent| independent.chunks(CONCURRENT_OPS_MAX))
     {
         // After a failure each table is tried alone, so that a broken IP family cannot block the other.
-        if matches!(steps, [NetworkOp::Ruleset(..), _, ..]) && kernel.apply_rulesets(steps).await.is_ok() {
+        if matches!(batch, [NetworkOp::Ruleset(..), _, ..]) && kernel.apply_rulesets(batch).await.is_ok() {
             continue;
         }
-        let pending: Vec<_> = steps.iter().map(|op| kernel.apply(op)).collect();
-        let results = steps.iter().zip(join_all(pending).await);
+        let pending: Vec<_> = batch.iter().map(|op| kernel.apply(op)).collect();
+        let results = batch.iter().zip(join_all(pending).await);
         failed.extend(results.filter_map(|(op, result)| Some((op, result.err()?))));
     }
     failed

@@ -20,8 +20,8 @@ pub(super) fn to_engine(credentials: &RegistryCredentials) -> DockerCredentials 
     auth
 }
 
-/// Converts the header to base64url. bollard writes standard base64, and the Engine silently ignores a header that contains
-/// `+` or `/`.
+/// Converts the header to base64url. bollard writes standard base64, and the Engine silently ignores a header
+/// that contains `+` or `/`.
 pub(super) fn use_base64url(mut request: BollardRequest) -> BollardRequest {
     if let Some(header) = request.headers_mut().get_mut("X-Registry-Auth")
         && let Ok(standard) = header.to_str()

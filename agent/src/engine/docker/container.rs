@@ -102,8 +102,8 @@ async fn create_bind_sources(plan: &ContainerPlan) -> EngineResult<()> {
     Ok(())
 }
 
-/// Creates the missing directories of a path with mode 0755, as Docker does, regardless of the agent's umask. An existing
-/// path may be a file or a socket, and keeps its mode.
+/// Creates the missing directories of a path with mode 0755, as Docker does, regardless of the agent's umask.
+/// An existing path may be a file or a socket, and keeps its mode.
 async fn create_host_path(path: &Path) -> io::Result<()> {
     let mut prefix = PathBuf::new();
     for component in path.components() {
@@ -162,6 +162,7 @@ pub(super) async fn read_file(
 /// Returns the content of the first entry of a tar archive, if that is a regular file.
 fn first_file(archive: &[u8]) -> Option<Vec<u8>> {
     let header = archive.get(..TAR_BLOCK)?;
+    // In a tar header, bytes 124 to 135 hold the size in octal, and byte 156 holds the entry type.
     let digits = std::str::from_utf8(&header[124..136]).ok()?;
     let size = usize::from_str_radix(digits.trim_matches(['\0', ' ']), 8).ok()?;
     let regular = matches!(header[156], b'0' | 0);

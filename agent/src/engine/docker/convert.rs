@@ -54,6 +54,7 @@ pub(super) fn info(info: SystemInfo, api: (u32, u32)) -> EngineInfo {
     }
 }
 
+/// Converts a container list entry. Returns `None` if the container has no valid task label.
 pub(super) fn listed(summary: ContainerSummary) -> Option<ListedContainer> {
     let task = summary.labels?.get(LABEL_TASK)?.parse().ok()?;
     let state = state(summary.state?);
@@ -169,8 +170,9 @@ fn addresses(settings: &NetworkSettings) -> BTreeMap<String, IpAddr> {
     known.collect()
 }
 
+/// Returns the published ports as pairs of container port and host port.
 fn host_ports(settings: &NetworkSettings) -> Vec<(u16, u16)> {
-    let mut out = Vec::new();
+    let mut ports = Vec::new();
     for (port, bindings) in settings.ports.iter().flatten() {
         let Some(container_port) = port.split('/').next().and_then(|number| number.parse().ok()) else {
             continue;
@@ -179,32 +181,35 @@ fn host_ports(settings: &NetworkSettings) -> Vec<(u16, u16)> {
             .iter()
             .flatten()
             .filter_map(|bound| bound.host_port.as_ref()?.parse().ok());
-        out.extend(host_port.map(|host_port| (container_port, host_port)));
+        ports.extend(host_port.map(|host_port| (container_port, host_port)));
     }
     // The Engine lists each port once for IPv4 and once for IPv6.
-    out.sort_unstable();
-    out.dedup();
-    out
+    ports.sort_unstable();
+    ports.dedup();
+    ports
 }
 
+/// Converts an Engine event. Returns `None` for exec events and for containers without a task label.
 pub(super) fn event(message: EventMessage) -> Option<EngineEvent> {
     let actor = message.actor?;
     let task = actor.attributes?.get(LABEL_TASK)?.parse().ok()?;
     let action = message.action?;
     // Skip exec events: every health check emits three of them.
-    let noise = action.starts_with("exec_");
-    (!noise).then_some(EngineEvent {
+    let is_exec = action.starts_with("exec_");
+    (!is_exec).then_some(EngineEvent {
         container: actor.id?,
         task,
         action,
     })
 }
 
+/// Splits a log line of the form `TIMESTAMP TEXT` into its timestamp and text.
 pub(super) fn log_chunk(output: LogOutput) -> LogChunk {
     let stderr = matches!(output, LogOutput::StdErr { .. });
     let is_terminal = matches!(output, LogOutput::Console { .. });
     let bytes = output.into_bytes();
     let space = bytes.iter().position(|byte| *byte == b' ');
+    // An RFC 3339 timestamp has at most 35 bytes, so a longer first word is not one.
     let Some(space) = space.filter(|index| *index <= 40) else {
         return LogChunk {
             stderr,

@@ -22,6 +22,7 @@ const NANOS_PER_MS: u64 = 1_000_000;
 /// A `docker run` security option that the API expresses as empty lists of masked and read-only paths.
 const UNCONFINED_SYSTEM_PATHS: &str = "systempaths=unconfined";
 
+/// Builds the create-container request for an Engine with API version `api`.
 pub(super) fn body(
     plan: &ContainerPlan,
     log: &LogDriver,
@@ -168,8 +169,9 @@ fn file_mount(file: &FileMount) -> EngineMount {
     }
 }
 
+/// Converts a mount from the container spec into the Engine's type.
 fn spec_mount(mount: &Mount, api: (u32, u32)) -> EngineResult<EngineMount> {
-    let mut out = EngineMount {
+    let mut converted = EngineMount {
         target: Some(mount.destination.clone()),
         read_only: Some(mount.read_only),
         ..EngineMount::default()
@@ -181,9 +183,9 @@ fn spec_mount(mount: &Mount, api: (u32, u32)) -> EngineResult<EngineMount> {
             recursion,
             ..
         } => {
-            out.typ = Some(MountType::BIND);
-            out.source = Some(source.clone());
-            out.bind_options = bind_options(propagation, *recursion, api)?;
+            converted.typ = Some(MountType::BIND);
+            converted.source = Some(source.clone());
+            converted.bind_options = bind_options(propagation, *recursion, api)?;
         }
         MountKind::Volume {
             name,
@@ -196,10 +198,10 @@ fn spec_mount(mount: &Mount, api: (u32, u32)) -> EngineResult<EngineMount> {
             if !subpath.is_empty() {
                 require_api(api, (1, 45), "subpath of a volume")?;
             }
-            out.typ = Some(MountType::VOLUME);
-            out.source = non_empty_text(name);
+            converted.typ = Some(MountType::VOLUME);
+            converted.source = non_empty_text(name);
             let has_driver = !driver.is_empty() || !driver_options.is_empty();
-            out.volume_options = Some(MountVolumeOptions {
+            converted.volume_options = Some(MountVolumeOptions {
                 no_copy: Some(*no_copy),
                 labels: non_empty_map(labels),
                 driver_config: has_driver.then(|| MountVolumeOptionsDriverConfig {
@@ -210,9 +212,9 @@ fn spec_mount(mount: &Mount, api: (u32, u32)) -> EngineResult<EngineMount> {
             });
         }
         MountKind::Tmpfs { size_bytes, mode, .. } => {
-            out.typ = Some(MountType::TMPFS);
+            converted.typ = Some(MountType::TMPFS);
             let mode = nonzero(u64::from(*mode));
-            out.tmpfs_options = Some(MountTmpfsOptions {
+            converted.tmpfs_options = Some(MountTmpfsOptions {
                 size_bytes: nonzero(*size_bytes),
                 mode,
                 options: None,
@@ -220,14 +222,14 @@ fn spec_mount(mount: &Mount, api: (u32, u32)) -> EngineResult<EngineMount> {
         }
         MountKind::Image { image, subpath } => {
             require_api(api, (1, 48), "an image mount")?;
-            out.typ = Some(MountType::IMAGE);
-            out.source = Some(image.clone());
-            out.image_options = (!subpath.is_empty()).then(|| MountImageOptions {
+            converted.typ = Some(MountType::IMAGE);
+            converted.source = Some(image.clone());
+            converted.image_options = (!subpath.is_empty()).then(|| MountImageOptions {
                 subpath: Some(subpath.clone()),
             });
         }
     }
-    Ok(out)
+    Ok(converted)
 }
 
 fn bind_options(
@@ -263,11 +265,12 @@ fn bind_options(
 }
 
 fn devices(spec: &ContainerSpec) -> Vec<DeviceMapping> {
-    let text = |value: &str, default: &str| Some(if value.is_empty() { default } else { value }.to_owned());
+    let or_default =
+        |value: &str, default: &str| Some(if value.is_empty() { default } else { value }.to_owned());
     let mapped = spec.devices.iter().map(|device| DeviceMapping {
         path_on_host: Some(device.host.clone()),
-        path_in_container: text(&device.container, &device.host),
-        cgroup_permissions: text(&device.permissions, "rwm"),
+        path_in_container: or_default(&device.container, &device.host),
+        cgroup_permissions: or_default(&device.permissions, "rwm"),
     });
     mapped.collect()
 }
@@ -310,6 +313,8 @@ fn network_mode(plan: &ContainerPlan) -> String {
     }
 }
 
+/// Returns the endpoint settings of the first network. The others are connected after the container is
+/// created.
 fn networking(plan: &ContainerPlan, api: (u32, u32)) -> Option<NetworkingConfig> {
     let NetworkMode::Bridges(bridges) = &plan.network_mode else {
         return None;
@@ -363,7 +368,7 @@ fn port_bindings(ports: &[HostPort]) -> Option<PortMap> {
 
 /// Converts `IP name...` lines into the Engine's `name:IP` entries.
 fn extra_hosts(lines: &[String]) -> EngineResult<Vec<String>> {
-    let mut out = Vec::new();
+    let mut entries = Vec::new();
     for line in lines {
         let mut fields = line.split_whitespace();
         let address = fields.next();
@@ -373,9 +378,9 @@ fn extra_hosts(lines: &[String]) -> EngineResult<Vec<String>> {
                 "hosts line {line:?}: expected an address and names"
             )));
         };
-        out.extend(names.map(|name| format!("{name}:{address}")));
+        entries.extend(names.map(|name| format!("{name}:{address}")));
     }
-    Ok(out)
+    Ok(entries)
 }
 
 fn require_api(api: (u32, u32), minimum: (u32, u32), feature: &str) -> EngineResult<()> {
@@ -389,6 +394,7 @@ fn require_api(api: (u32, u32), minimum: (u32, u32), feature: &str) -> EngineRes
     })
 }
 
+/// Converts a number for the Engine's API. Zero means unset.
 pub(super) fn nonzero(value: u64) -> Option<i64> {
     (value > 0).then(|| signed(value))
 }

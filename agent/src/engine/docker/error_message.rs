@@ -37,6 +37,7 @@ pub(super) fn simplify(original: &str) -> String {
     {
         stripped = rest;
     }
+    // Without a runtime prefix, the message is not from runc.
     if stripped.len() == original.trim().len() {
         return stripped.to_owned();
     }

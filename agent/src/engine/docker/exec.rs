@@ -36,6 +36,7 @@ const RESIZE_RETRY_DELAY: Duration = Duration::from_millis(20);
 const HANG_UP_GRACE: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Creates and starts an exec instance, and attaches to its input and output unless it is detached.
 pub(super) async fn run(
     engine: &DockerEngine,
     container: &str,
@@ -94,6 +95,8 @@ pub(super) async fn run(
     })
 }
 
+/// Splits the connection into halves. The read half first yields the output that was buffered along with the
+/// HTTP response.
 fn split(stream: BufReader<UnixStream>) -> (ExecReader, OwnedWriteHalf) {
     let buffered = Bytes::copy_from_slice(stream.buffer());
     let (read, write) = stream.into_inner().into_split();
@@ -144,6 +147,7 @@ async fn start(socket: &Path, id: &str, body: &str) -> std::io::Result<EngineRes
     Ok(Err(EngineError::Rejected(message)))
 }
 
+/// Reads a command's output from the attached stream, in chunks of at most `CHUNK_BYTES_MAX`.
 struct FrameReader {
     read: ExecReader,
     /// Whether stdout and stderr are multiplexed into frames. A terminal's output is raw bytes.
@@ -166,6 +170,7 @@ impl FrameReader {
     async fn read_chunk(&mut self) -> std::io::Result<Option<ExecOutput>> {
         while self.framed && self.remaining == 0 {
             let mut header = [0; FRAME_HEADER_BYTES];
+            // Read the first byte separately: EOF is normal before a header, but an error within one.
             if self.read.read(&mut header[..1]).await? == 0 {
                 return Ok(None);
             }
@@ -174,13 +179,16 @@ impl FrameReader {
             self.stderr = stream == 2;
             self.remaining = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
         }
-        let limit = if self.framed {
+        let max_bytes = if self.framed {
             self.remaining.min(CHUNK_BYTES_MAX)
         } else {
             CHUNK_BYTES_MAX
         };
-        let mut bytes = BytesMut::with_capacity(limit);
-        let received = (&mut self.read).take(limit as u64).read_buf(&mut bytes).await?;
+        let mut bytes = BytesMut::with_capacity(max_bytes);
+        let received = (&mut self.read)
+            .take(max_bytes as u64)
+            .read_buf(&mut bytes)
+            .await?;
         if received == 0 && self.framed {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
@@ -194,14 +202,14 @@ impl FrameReader {
 
 async fn set_initial_size(client: Docker, id: String, size: TerminalSize) {
     for _ in 0..RESIZE_ATTEMPTS {
-        if client.resize_exec(&id, options(size)).await.is_ok() {
+        if client.resize_exec(&id, resize_options(size)).await.is_ok() {
             return;
         }
         tokio::time::sleep(RESIZE_RETRY_DELAY).await;
     }
 }
 
-fn options(size: TerminalSize) -> ResizeExecOptions {
+fn resize_options(size: TerminalSize) -> ResizeExecOptions {
     ResizeExecOptions {
         height: size.rows,
         width: size.columns,
@@ -209,7 +217,7 @@ fn options(size: TerminalSize) -> ResizeExecOptions {
 }
 
 pub(super) async fn resize(engine: &DockerEngine, id: &str, size: TerminalSize) -> EngineResult<()> {
-    engine.check(engine.client()?.resize_exec(id, options(size)).await)
+    engine.check(engine.client()?.resize_exec(id, resize_options(size)).await)
 }
 
 pub(super) async fn inspect(engine: &DockerEngine, id: &str) -> EngineResult<ExecInspectResponse> {

@@ -22,7 +22,8 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// Inspects a local image. Returns `None` if the node does not have it.
 pub(super) async fn inspect(engine: &DockerEngine, reference: &str) -> EngineResult<Option<ImageInspect>> {
     match engine.client()?.inspect_image(reference).await {
-        // The containerd store omits fields that bollard requires if an image shares its layers with a loaded one.
+        // The containerd store omits fields that bollard requires if an image shares its layers with a loaded
+        // one.
         Err(bollard::errors::Error::JsonDataError { .. }) => Ok(Some(ImageInspect::default())),
         response => engine.if_found(response),
     }
@@ -40,7 +41,7 @@ pub(super) async fn pull(
     let options = CreateImageOptionsBuilder::new().from_image(&tagged).build();
     let mut stream = Box::pin(client.create_image(Some(options), None, credentials.map(to_engine)));
     let mut layers = BTreeMap::new();
-    let mut last = String::new();
+    let mut last_message = String::new();
     loop {
         let next = tokio::time::timeout(stall, stream.next()).await;
         let next = next.map_err(|_| {
@@ -53,9 +54,9 @@ pub(super) async fn pull(
         };
         let line = item.map_err(|error| with_reference(reference, engine.convert_error(error)))?;
         let message = progress_message(reference, &mut layers, line);
-        if message != last {
+        if message != last_message {
             progress(message.clone());
-            last = message;
+            last_message = message;
         }
     }
 }
@@ -92,6 +93,8 @@ fn pull_error(reference: &str, message: &str) -> String {
     )
 }
 
+/// Records one line of pull output and returns the status message. `layers` holds, by layer id, whether the
+/// layer is complete.
 fn progress_message(reference: &str, layers: &mut BTreeMap<String, bool>, line: CreateImageInfo) -> String {
     let status = line.status.unwrap_or_default();
     if let Some(id) = line.id.filter(|_| !status.starts_with("Pulling from")) {
@@ -101,7 +104,7 @@ fn progress_message(reference: &str, layers: &mut BTreeMap<String, bool>, line: 
     let done = layers.values().filter(|done| **done).count();
     match layers.len() {
         0 => format!("pulling {reference}"),
-        all => format!("pulling {reference}: {done} of {all} layers"),
+        total => format!("pulling {reference}: {done} of {total} layers"),
     }
 }
 

@@ -26,6 +26,7 @@ const API_UNPROTECTED: (u32, u32) = (1, 48);
 const OVERLAP_RETRIES: u32 = 8;
 const OVERLAP_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(500);
 
+/// Connects a container to a network. Succeeds if it is already connected.
 pub(super) async fn connect(
     engine: &DockerEngine,
     container: &str,
@@ -60,6 +61,8 @@ pub(super) async fn ensure(engine: &DockerEngine, plan: &NetworkPlan) -> EngineR
     ensure_once(engine, plan).await
 }
 
+/// Creates the network unless a matching one exists. Replaces an outdated network of this cluster, but never
+/// a foreign one.
 async fn ensure_once(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<()> {
     let client = engine.client()?;
     if let Some(existing) = find_by_name(engine, &plan.name).await? {
@@ -178,10 +181,10 @@ fn ipam_configs(plan: &NetworkPlan) -> Vec<IpamConfig> {
         .map(|block| (block.first().to_string(), block.to_string()));
     let mut configs = vec![config(subnet.to_string(), block)];
     configs.extend(plan.prefix.map(|prefix| {
-        let text = |(first, length): (Ipv6Addr, u8)| format!("{first}/{length}");
+        let cidr = |(first, length): (Ipv6Addr, u8)| format!("{first}/{length}");
         let block = plan.block.map(|block| prefix.range(block));
-        let block = block.map(|range| (range.0.to_string(), text(range)));
-        config(text(prefix.range(subnet)), block)
+        let block = block.map(|range| (range.0.to_string(), cidr(range)));
+        config(cidr(prefix.range(subnet)), block)
     }));
     configs
 }

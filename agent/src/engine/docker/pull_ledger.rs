@@ -50,6 +50,7 @@ fn key(reference: &str) -> &str {
     reference.split_once('@').map_or(reference, |(_, digest)| digest)
 }
 
+/// Adds a newly pulled image to the ledger.
 pub(super) async fn record(engine: &DockerEngine, reference: &str) -> EngineResult<()> {
     let Some(file) = &engine.pull_ledger else {
         return Ok(());
@@ -71,6 +72,8 @@ pub(super) async fn record(engine: &DockerEngine, reference: &str) -> EngineResu
     Ok(())
 }
 
+/// Deletes the ledger's images that are not in `keep`. An image that was never referenced gets a grace
+/// period.
 pub(super) async fn prune(engine: &DockerEngine, keep: &[String]) -> EngineResult<()> {
     let Some(file) = &engine.pull_ledger else {
         return Ok(());

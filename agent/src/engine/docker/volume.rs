@@ -50,7 +50,7 @@ pub(super) async fn list(engine: &DockerEngine, cluster: ClusterId) -> EngineRes
             users.entry(volume).or_default().push(user);
         }
     }
-    let seen = |volume: Volume| {
+    let to_observed = |volume: Volume| {
         let users = users.remove(&volume.name).unwrap_or_default();
         ObservedVolume {
             plan: VolumePlan {
@@ -66,7 +66,12 @@ pub(super) async fn list(engine: &DockerEngine, cluster: ClusterId) -> EngineRes
             users,
         }
     };
-    Ok(listed.volumes.unwrap_or_default().into_iter().map(seen).collect())
+    Ok(listed
+        .volumes
+        .unwrap_or_default()
+        .into_iter()
+        .map(to_observed)
+        .collect())
 }
 
 /// Returns the name of each volume that a container mounts, with the details of that mount.
@@ -125,6 +130,7 @@ pub(super) async fn remove(engine: &DockerEngine, name: &str) -> EngineResult<()
 struct HelperContainer {
     engine: DockerEngine,
     id: String,
+    /// False after `close`, so that `drop` does not remove the container again.
     exists: bool,
 }
 
@@ -151,12 +157,14 @@ impl HelperContainer {
         // Creating the container would create a missing volume, and its empty archive would look like a valid
         // backup.
         engine.succeeded(client.inspect_volume(volume).await)?;
-        let make = || client.create_container(None::<CreateContainerOptions>, body(cluster, volume));
-        let created = match engine.if_found(make().await)? {
+        let create =
+            || client.create_container(None::<CreateContainerOptions>, helper_request(cluster, volume));
+        let created = match engine.if_found(create().await)? {
             Some(created) => created,
             None => {
+                // The empty image is not on this node yet.
                 create_empty_image(engine).await?;
-                engine.check(make().await)?
+                engine.check(create().await)?
             }
         };
         Ok(Self {
@@ -173,7 +181,7 @@ impl HelperContainer {
     }
 }
 
-fn body(cluster: ClusterId, volume: &str) -> ContainerCreateBody {
+fn helper_request(cluster: ClusterId, volume: &str) -> ContainerCreateBody {
     let mount = Mount {
         typ: Some(MountType::VOLUME),
         source: Some(volume.to_owned()),
@@ -244,20 +252,20 @@ pub(super) async fn fill(
     let options = UploadToContainerOptionsBuilder::new().path("/").build();
     let body = bollard::body_try_stream(archive);
     let client = engine.client_with_timeout(FILE_OPERATION_TIMEOUT)?;
-    let done = client.upload_to_container(&helper.id, Some(options), body).await;
+    let uploaded = client.upload_to_container(&helper.id, Some(options), body).await;
     helper.close().await;
-    engine.check(done)
+    engine.check(uploaded)
 }
 
 pub(super) async fn is_empty(engine: &DockerEngine, name: &str) -> EngineResult<bool> {
-    let folder = folder(engine, name).await?;
-    let mut entries = std::fs::read_dir(&folder)
-        .map_err(|error| EngineError::Rejected(format!("cannot read {folder}: {error}")))?;
+    let dir = host_dir(engine, name).await?;
+    let mut entries = std::fs::read_dir(&dir)
+        .map_err(|error| EngineError::Rejected(format!("cannot read {dir}: {error}")))?;
     Ok(entries.next().is_none())
 }
 
 /// Returns the host directory that holds a volume's files.
-async fn folder(engine: &DockerEngine, name: &str) -> EngineResult<String> {
+async fn host_dir(engine: &DockerEngine, name: &str) -> EngineResult<String> {
     let volume = engine.client()?.inspect_volume(name).await;
     Ok(engine.check(volume)?.mountpoint)
 }
@@ -270,9 +278,9 @@ pub(super) async fn exchange(
     one: &str,
     other: &str,
 ) -> EngineResult<()> {
-    let folders = (folder(engine, one).await?, folder(engine, other).await?);
+    let dirs = (host_dir(engine, one).await?, host_dir(engine, other).await?);
     let exchange = || {
-        let (one, other) = &folders;
+        let (one, other) = &dirs;
         exchange_dirs(Path::new(one), Path::new(other))
             .map_err(|error| EngineError::Rejected(format!("cannot swap {one} and {other}: {error}")))
     };
@@ -280,8 +288,8 @@ pub(super) async fn exchange(
     let _no_start = engine.start_lock.write().await;
     exchange()?;
     let failure = match list(engine, cluster).await {
-        Ok(all) => {
-            let user = all.iter().find(|volume| volume.plan.name == one);
+        Ok(volumes) => {
+            let user = volumes.iter().find(|volume| volume.plan.name == one);
             let Some(user) = user.and_then(ObservedVolume::active_user) else {
                 return Ok(());
             };
@@ -292,6 +300,7 @@ pub(super) async fn exchange(
         }
         Err(error) => error,
     };
+    // Undo the swap.
     exchange()?;
     Err(failure)
 }

@@ -79,6 +79,7 @@ fn log_failure(result: io::Result<()>) {
     }
 }
 
+/// Returns a socket's name in the descriptor store, such as `udp-10.1.0.1`.
 fn name(protocol: Protocol, gateway: Ipv4Addr) -> String {
     format!("{protocol}-{gateway}")
 }

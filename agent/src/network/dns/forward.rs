@@ -80,8 +80,8 @@ impl Forwarder {
     /// Forwards `query`, a complete and already validated message, and returns the resolver's response.
     ///
     /// The query goes out over the transport it arrived on, so that the response has a size that the client
-    /// accepts. It goes to the container's `custom` resolvers, or to the host's if there are none. Addresses in
-    /// `gateways` are skipped.
+    /// accepts. It goes to the container's `custom` resolvers, or to the host's if there are none. Addresses
+    /// in `gateways` are skipped.
     ///
     /// # Errors
     /// Fails if no resolver is usable or none responds in time.
@@ -124,8 +124,10 @@ impl Forwarder {
 
             let (resolver, response) = match timeout(ATTEMPT_DELAY, in_flight.next()).await {
                 Ok(Some(finished)) => finished,
+                // Every attempt has finished.
                 Ok(None) => return refusal,
                 Err(_) if next.is_none() && refusal.is_some() => return refusal,
+                // No response within `ATTEMPT_DELAY`. Keep waiting, and also query the next resolver.
                 Err(_) => {
                     self.mark_unresponsive(next);
                     continue;
@@ -180,11 +182,11 @@ async fn attempt(
 }
 
 async fn query_udp(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let any: SocketAddr = match resolver {
+    let local: SocketAddr = match resolver {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
-    let socket = UdpSocket::bind(any).await?;
+    let socket = UdpSocket::bind(local).await?;
     socket.connect(resolver).await?;
     socket.send(query).await?;
     let mut buffer = vec![0; MESSAGE_MAX];

@@ -159,6 +159,7 @@ impl DnsHandler {
     }
 }
 
+/// Returns the `about` label of `QUERIES_METRIC` for an answer.
 fn category(answer: &Answer) -> &'static str {
     match answer {
         Answer::Addresses(_) | Answer::Weighted(_) | Answer::Pointer(_) | Answer::NxDomain => "cluster",

@@ -68,6 +68,7 @@ impl Drop for ClientPermit {
 #[derive(Debug)]
 pub(super) struct LogThrottle {
     interval: Duration,
+    /// The time of the last logged line, and the number of lines suppressed since.
     state: Mutex<(Option<Instant>, u64)>,
 }
 

@@ -113,6 +113,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, handler: Arc<DnsHandler>) {
                 continue;
             }
         };
+        // Reap the finished forwards.
         while forwards.try_join_next().is_some() {}
         match handler.handle(&buffer[..length], *client.ip(), DnsTransport::Udp) {
             QueryAction::Respond(reply) => send(&socket, &reply, client).await,
@@ -143,6 +144,7 @@ async fn serve_tcp(listener: TcpListener, handler: Arc<DnsHandler>, connection_l
                 continue;
             }
         };
+        // Reap the finished connections.
         while sessions.try_join_next().is_some() {}
         let Some(permit) = connection_limiter.try_acquire(*client.ip()) else {
             handler.record_rejected_connection();

@@ -67,15 +67,15 @@ pub(super) struct DnsRequest {
 
 /// Parses and validates an incoming message.
 pub(super) fn parse(bytes: &[u8], transport: DnsTransport) -> ParsedMessage {
-    // Responding to a response could start an endless loop.
+    // The QR bit (0x80) marks a response. Responding to one could start an endless loop.
     let is_query = bytes.get(2).is_some_and(|flags| flags & 0x80 == 0);
     if bytes.len() < HEADER_LEN || !is_query {
         return ParsedMessage::Ignored;
     }
-    let parse = Message::from_vec(bytes)
+    let parsed = Message::from_vec(bytes)
         .ok()
         .filter(|message| message.queries.is_empty() || question_bytes(bytes).is_some());
-    let Some(mut message) = parse else {
+    let Some(mut message) = parsed else {
         let id = u16::from_be_bytes([bytes[0], bytes[1]]);
         let response = Message::error_msg(id, OpCode::Query, ResponseCode::FormErr);
         return ParsedMessage::Invalid(encode(&response));
@@ -147,9 +147,11 @@ impl DnsRequest {
         response.metadata.authoritative = matches!(code, ResponseCode::NoError | ResponseCode::NXDomain);
         match answer {
             Answer::Addresses(addresses) => self.add_addresses(&mut response, addresses),
-            Answer::Weighted(shares) => {
-                let one = shares.choose_weighted(&mut rand::rng(), |(_, count)| *count).ok();
-                self.add_addresses(&mut response, Vec::from_iter(one.map(|(ip, _)| *ip)));
+            Answer::Weighted(weights) => {
+                let chosen = weights
+                    .choose_weighted(&mut rand::rng(), |(_, count)| *count)
+                    .ok();
+                self.add_addresses(&mut response, Vec::from_iter(chosen.map(|(ip, _)| *ip)));
             }
             Answer::Pointer(name) => response.answers.extend(self.pointer(&name)),
             Answer::NxDomain | Answer::Refused | Answer::External => {}
@@ -169,6 +171,7 @@ impl DnsRequest {
         encode(&response)
     }
 
+    /// Builds a response with this code and no records.
     fn response(&self, code: ResponseCode) -> Message {
         let mut response = Message::response(self.metadata.id, self.metadata.op_code);
         response.metadata.recursion_desired = self.metadata.recursion_desired;
@@ -183,16 +186,17 @@ impl DnsRequest {
         response
     }
 
+    /// Adds as many addresses as fit the size limit, in random order.
     fn add_addresses(&self, response: &mut Message, mut addresses: Vec<IpAddr>) {
         addresses.shuffle(&mut rand::rng());
         addresses.truncate(ADDRESSES_MAX);
         let remaining = self.limit.saturating_sub(encode(response).len());
         let ipv6 = addresses.first().is_some_and(IpAddr::is_ipv6);
-        let data = RECORD_OVERHEAD + if ipv6 { 16 } else { 4 };
-        let compressed = (remaining / (POINTER_LEN + data)).min(POINTERS_MAX);
+        let record_len = RECORD_OVERHEAD + if ipv6 { 16 } else { 4 };
+        let compressed = (remaining / (POINTER_LEN + record_len)).min(POINTERS_MAX);
         // The encoded name is one byte longer than its text with the trailing dot.
-        let name = self.query.name().len() + 1;
-        let uncompressed = (remaining - compressed * (POINTER_LEN + data)) / (name + data);
+        let name_len = self.query.name().len() + 1;
+        let uncompressed = (remaining - compressed * (POINTER_LEN + record_len)) / (name_len + record_len);
         let fit = if compressed < POINTERS_MAX {
             compressed
         } else {
@@ -235,6 +239,7 @@ pub(super) fn matches_query(query: &[u8], reply: &[u8]) -> bool {
     if reply.len() < HEADER_LEN || reply[..2] != query[..2] || reply[2] & 0x80 == 0 {
         return false;
     }
+    // Bytes 4 and 5 hold the number of questions.
     if reply[4..6] == [0, 0] {
         // Some resolvers omit the question from error responses.
         return code(reply) != 0;
@@ -263,6 +268,7 @@ fn question_bytes(query: &[u8]) -> Option<&[u8]> {
     while let Some(length @ 1..64) = query.get(offset).copied() {
         offset += 1 + usize::from(length);
     }
+    // The labels are followed by a zero byte, the type (2 bytes) and the class (2 bytes).
     let question = query.get(HEADER_LEN..offset + 5)?;
     (query[offset] == 0).then_some(question)
 }

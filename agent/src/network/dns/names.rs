@@ -118,6 +118,7 @@ impl ClusterNames {
         })
     }
 
+    /// Looks up a name as a service name or alias, then as a hostname or short container id.
     fn lookup(&self, client: &DnsClient, name: &str, kind: QueryType) -> Option<Answer> {
         self.addresses(client, name, kind)
             .or_else(|| self.lookup_host(client, name, kind))
@@ -175,13 +176,14 @@ impl ClusterNames {
         client.zones.iter().map(|index| &self.0.zones[*index])
     }
 
+    /// Answers a reverse lookup. Returns `None` if the address is in no cluster network.
     fn lookup_reverse(&self, client: &DnsClient, address: IpAddr, kind: QueryType) -> Option<Answer> {
-        let mut all = self.0.zones.iter();
-        if !all.any(|zone| zone.ipv4_in_subnet(address).is_some()) {
+        let mut all_zones = self.0.zones.iter();
+        if !all_zones.any(|zone| zone.ipv4_in_subnet(address).is_some()) {
             return None;
         }
-        let mut own = self.zones(client);
-        let name = own.find_map(|zone| zone.pointers.get(&zone.ipv4_in_subnet(address)?));
+        let mut client_zones = self.zones(client);
+        let name = client_zones.find_map(|zone| zone.pointers.get(&zone.ipv4_in_subnet(address)?));
         Some(match name {
             // Reverse lookups of cluster addresses must not leak to upstream resolvers.
             None => Answer::NxDomain,
@@ -289,9 +291,10 @@ impl ZoneService {
         addresses.filter_map(|ip| self.address_for(ip, kind)).collect()
     }
 
+    /// Returns the IPv4 form of the selected addresses. `AAAA` queries skip tasks on hosts without IPv6.
     fn addresses(&self, selector: TaskSelector, alias: Option<&str>, kind: QueryType) -> Vec<Ipv4Addr> {
-        let has = |member: &&ZoneTask| kind != QueryType::Aaaa || member.has_ipv6;
-        let members = self.members.iter().filter(has);
+        let has_family = |member: &&ZoneTask| kind != QueryType::Aaaa || member.has_ipv6;
+        let members = self.members.iter().filter(has_family);
         let members = members.filter(|member| member.matches_alias(alias));
         match selector {
             TaskSelector::Service if self.mode == EndpointMode::Vip => self.virtual_ip.into_iter().collect(),
@@ -334,12 +337,15 @@ fn filter_own_stack<'a>(client: &str, alias: &str, services: &[&'a ZoneService])
         stack.strip_suffix('_')
     });
     let stacks: Vec<&str> = stacks.collect();
-    let is_of = |service: &ZoneService, own: &str| {
-        let mut inner = stacks.iter().filter(|stack| in_stack(stack, own));
-        in_stack(&service.name, own) && !inner.any(|stack| in_stack(&service.name, stack))
+    let belongs_to = |service: &ZoneService, own: &str| {
+        let mut longer_stacks = stacks.iter().filter(|stack| in_stack(stack, own));
+        in_stack(&service.name, own) && !longer_stacks.any(|stack| in_stack(&service.name, stack))
     };
+    // Each prefix of the client's service name that ends at a `_` may be its stack. Try the longest first.
     let mut own = client.rmatch_indices('_').map(|(end, _)| {
-        let own = services.iter().filter(|service| is_of(service, &client[..end]));
+        let own = services
+            .iter()
+            .filter(|service| belongs_to(service, &client[..end]));
         own.copied().collect::<Vec<_>>()
     });
     own.find(|own| !own.is_empty()).unwrap_or_default()
@@ -347,7 +353,7 @@ fn filter_own_stack<'a>(client: &str, alias: &str, services: &[&'a ZoneService])
 
 /// Returns the possible interpretations of a name, most literal first.
 fn name_patterns(name: &str) -> impl Iterator<Item = NamePattern<'_>> {
-    let form = |base, selector| NamePattern { base, selector };
+    let pattern = |base, selector| NamePattern { base, selector };
     let tasks = name.strip_prefix("tasks.");
     let (base, last) = name.rsplit_once('.').unwrap_or((name, ""));
     // Task names have the form `SERVICE.SLOT.TASK` or `SERVICE.NODE.TASK`.
@@ -356,11 +362,13 @@ fn name_patterns(name: &str) -> impl Iterator<Item = NamePattern<'_>> {
         slot(slot_or_node).is_some() || slot_or_node.parse::<NodeId>().is_ok()
     });
     [
-        Some(form(name, TaskSelector::Service)),
-        tasks.map(|base| form(base, TaskSelector::Tasks)),
-        slot(last).map(|slot| form(base, TaskSelector::Slot(slot))),
-        last.parse().ok().map(|node| form(base, TaskSelector::Node(node))),
-        task.map(|(task, (service, _))| form(service, TaskSelector::Task(task))),
+        Some(pattern(name, TaskSelector::Service)),
+        tasks.map(|base| pattern(base, TaskSelector::Tasks)),
+        slot(last).map(|slot| pattern(base, TaskSelector::Slot(slot))),
+        last.parse()
+            .ok()
+            .map(|node| pattern(base, TaskSelector::Node(node))),
+        task.map(|(task, (service, _))| pattern(service, TaskSelector::Task(task))),
     ]
     .into_iter()
     .flatten()
@@ -386,9 +394,9 @@ fn parse_reverse_name(name: &str) -> Option<IpAddr> {
 
 fn parse_reverse_ipv6(digits: &str) -> Option<Ipv6Addr> {
     let digits: Vec<&str> = digits.rsplit('.').collect();
-    let whole = digits.len() == 32 && digits.iter().all(|digit| digit.len() == 1);
+    let is_complete = digits.len() == 32 && digits.iter().all(|digit| digit.len() == 1);
     let bits = u128::from_str_radix(&digits.concat(), 16).ok();
-    bits.filter(|_| whole).map(Ipv6Addr::from_bits)
+    bits.filter(|_| is_complete).map(Ipv6Addr::from_bits)
 }
 
 #[cfg(test)]

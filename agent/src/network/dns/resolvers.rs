@@ -47,8 +47,8 @@ impl HostResolvers {
         }
     }
 
-    /// Returns up to `RESOLVERS_MAX` resolvers in file order. Addresses in `excluded` are skipped, so that a query
-    /// cannot loop back to the agent.
+    /// Returns up to `RESOLVERS_MAX` resolvers in file order. Addresses in `excluded` are skipped, so that a
+    /// query cannot loop back to the agent.
     ///
     /// # Errors
     /// Fails if the file cannot be read. A missing file counts as empty.
@@ -71,8 +71,9 @@ impl HostResolvers {
     }
 }
 
-fn usable(all: impl Iterator<Item = SocketAddr>, excluded: &BTreeSet<Ipv4Addr>) -> Vec<SocketAddr> {
-    let usable = all.filter(|resolver| match resolver.ip() {
+/// Returns the first `RESOLVERS_MAX` resolvers that are not in `excluded`.
+fn usable(resolvers: impl Iterator<Item = SocketAddr>, excluded: &BTreeSet<Ipv4Addr>) -> Vec<SocketAddr> {
+    let usable = resolvers.filter(|resolver| match resolver.ip() {
         IpAddr::V4(address) => !excluded.contains(&address),
         IpAddr::V6(_) => true,
     });
@@ -165,6 +166,7 @@ fn with_numeric_scope(word: &str) -> String {
 }
 
 fn link_index(link: &str) -> Option<u32> {
+    // Reject names that would lead out of `/sys/class/net`.
     if link.contains('/') || link.starts_with('.') {
         return None;
     }

@@ -105,10 +105,12 @@ impl DnsServer {
     }
 }
 
+/// The state of the background task that keeps one listener open on each gateway.
 struct ListenerSet {
     port: u16,
     handler: Arc<DnsHandler>,
     connections: Arc<ClientLimiter>,
+    /// The gateways in the current view.
     wanted: BTreeSet<Ipv4Addr>,
     open: BTreeMap<Ipv4Addr, DnsListener>,
     problems: watch::Sender<ListenerErrors>,
@@ -149,6 +151,7 @@ impl ListenerSet {
         }
     }
 
+    /// Closes the listeners of removed gateways, opens the missing ones, and publishes the errors.
     fn sync_listeners(&mut self) {
         for (gateway, _listener) in self
             .open

@@ -20,9 +20,9 @@ pub(super) const RULE_TAG: &str = "shoal";
 /// A netfilter hook at which Shoal inserts rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FirewallHook {
-    /// Before connection tracking, where Engine 28 and later drop packets that are routed straight to a container. The
-    /// Engine exempts networks in `nat-unprotected` mode, but a network created by an older Engine lacks that mode and
-    /// cannot be changed while it has containers.
+    /// Before connection tracking, where Engine 28 and later drop packets that are routed straight to a
+    /// container. The Engine exempts networks in `nat-unprotected` mode, but a network created by an older
+    /// Engine lacks that mode and cannot be changed while it has containers.
     Prerouting,
     /// Packets addressed to the host.
     Input,
@@ -82,8 +82,8 @@ impl AcceptRule {
     }
 }
 
-/// Returns whether `comments` are those of `rules`, in order. Descriptions are ignored, so that rules installed
-/// by a release with other wording stay in place.
+/// Returns whether `comments` are those of `rules`, in order. Descriptions are ignored, so that rules
+/// installed by a release with other wording stay in place.
 pub(super) fn are_installed(rules: &[AcceptRule], comments: &[&str]) -> bool {
     let mut pairs = rules.iter().zip(comments);
     rules.len() == comments.len() && pairs.all(|(rule, comment)| comment.starts_with(&rule.fingerprint()))
@@ -214,8 +214,8 @@ impl AllowRules {
         }
     }
 
-    /// Returns the input rules, which allow neighbour discovery and DNS queries from containers, and tunnels and
-    /// probes from other nodes.
+    /// Returns the input rules, which allow neighbour discovery and DNS queries from containers, and tunnels
+    /// and probes from other nodes.
     fn input_for_nft(&self, family: Option<IpFamily>) -> Vec<AcceptRule> {
         let mut rules = Vec::new();
         if family != Some(IpFamily::V4) && self.has_ipv6 {

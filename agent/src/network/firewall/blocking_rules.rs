@@ -47,6 +47,7 @@ impl<'a> TableRules<'a> {
         Some(format!("{family} {table} {chain} handle {}", rule["handle"]))
     }
 
+    /// Runs a packet through a chain, following jumps and gotos.
     fn run_chain(&self, chain: &str, packet: &NodePacket, depth: usize) -> ChainResult<&'a Value> {
         if depth == JUMP_DEPTH_MAX {
             return ChainResult::Passed;
@@ -55,6 +56,7 @@ impl<'a> TableRules<'a> {
             let result = match evaluate_rule(rule, packet) {
                 // Skip a rule that does not match, has no verdict, or only possibly drops the packet.
                 (Some(false), _) | (_, None) | (None, Some(NftVerdict::Drop)) => ChainResult::Returned,
+                // A rule that possibly accepts, returns or jumps makes a later drop uncertain.
                 (None, _) | (_, Some(NftVerdict::Accept)) => ChainResult::Passed,
                 (_, Some(NftVerdict::Drop)) => ChainResult::Dropped(rule),
                 (_, Some(NftVerdict::Return)) => return ChainResult::Returned,

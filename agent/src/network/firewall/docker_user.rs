@@ -85,6 +85,7 @@ pub(super) fn blocking_rules(
     blocking.into_iter().map(message).collect()
 }
 
+/// Returns a packet for each direction between `devices`, each protocol, conntrack state and port.
 fn sample_packets<'a>(
     address: IpAddr,
     devices: [&'a str; 2],
@@ -124,6 +125,7 @@ impl<'a> UserChains<'a> {
         Self(chains)
     }
 
+    /// Returns the first port of each range that a rule mentions, and `OTHER_PORT`.
     fn sampled_ports(&self) -> BTreeSet<u16> {
         let matches = self.0.values().flatten().flat_map(|rule| &rule.matches);
         let ranges = matches.flat_map(|(condition, _)| match condition {
@@ -135,6 +137,7 @@ impl<'a> UserChains<'a> {
         sampled.chain([OTHER_PORT]).collect()
     }
 
+    /// Runs a packet through a chain, following jumps.
     fn run(&self, chain: &str, packet: &SamplePacket<'_>, depth: usize) -> ChainResult<&SavedRule<'a>> {
         if depth == JUMP_DEPTH_MAX {
             return ChainResult::Passed;
@@ -150,6 +153,7 @@ impl<'a> UserChains<'a> {
                     ChainResult::Returned => {}
                     result => return result,
                 },
+                // The rule may let the packet through, so a later drop is uncertain.
                 (_, target) if is_jump || ["ACCEPT", "RETURN"].contains(&target) => {
                     return ChainResult::Passed;
                 }

@@ -1,5 +1,5 @@
-//! firewalld integration. From version 2.2 firewalld owns its nftables table and the kernel rejects rules from other
-//! programs, so the agent configures firewalld instead:
+//! firewalld integration. From version 2.2 firewalld owns its nftables table and the kernel rejects rules
+//! from other programs, so the agent configures firewalld instead:
 //!
 //! | object | effect |
 //! | --- | --- |
@@ -7,9 +7,9 @@
 //! | policy `shoal-forward` | forwards packets that come from that zone |
 //! | policy `shoal-nodes` | opens the UDP ports that nodes use between each other |
 //!
-//! The objects are permanent, so they survive reloads and reboots. They do not depend on the cluster's members, because
-//! each change needs a reload, which discards the operator's runtime settings. Shoal's own table limits the tunnel ports
-//! to members and keeps networks apart.
+//! The objects are permanent, so they survive reloads and reboots. They do not depend on the cluster's
+//! members, because each change needs a reload, which discards the operator's runtime settings. Shoal's own
+//! table limits the tunnel ports to members and keeps networks apart.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

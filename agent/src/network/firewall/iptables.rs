@@ -59,6 +59,7 @@ fn builtin_chain(hook: FirewallHook) -> &'static str {
     }
 }
 
+/// Returns the rule that jumps to Shoal's chain for a hook, as `iptables-save` prints it.
 fn jump(hook: FirewallHook) -> String {
     format!("-m comment --comment {RULE_TAG} -j {}", managed_chain(hook))
 }
@@ -134,16 +135,16 @@ impl IptablesTable {
         }
     }
 
-    /// Plans the changes to the `filter` table that install `allow_rules`, or that remove all of Shoal's rules
-    /// for `None`.
+    /// Plans the changes to the `filter` table that install `allow_rules`, or that remove all of Shoal's
+    /// rules for `None`.
     pub(super) fn plan_filter(&self, allow_rules: Option<&AllowRules>, variant: Variant) -> IptablesPlan {
         let hooks = [FirewallHook::Input, FirewallHook::Forward]
             .map(|hook| (hook, allow_rules.filter(|_| self.restricts(hook))));
         self.plan("filter", &hooks, variant)
     }
 
-    /// Like [`Self::plan_filter`], for the `raw` table. The chain is installed before any drop rule exists, so that an Engine
-    /// upgrade does not interrupt traffic.
+    /// Like [`Self::plan_filter`], for the `raw` table. The chain is installed before any drop rule exists,
+    /// so that an Engine upgrade does not interrupt traffic.
     pub(super) fn plan_raw(&self, allow_rules: Option<&AllowRules>, variant: Variant) -> IptablesPlan {
         // `iptables-save` lists no chains for a table that holds rules written with `nft`.
         let is_readable = self
@@ -154,6 +155,8 @@ impl IptablesTable {
         self.plan("raw", &[(FirewallHook::Prerouting, allow_rules)], variant)
     }
 
+    /// Plans the changes to one table. Installs Shoal's chain for each hook that has allow rules, and removes
+    /// it for the others.
     fn plan(
         &self,
         table: &str,
@@ -181,6 +184,7 @@ impl IptablesTable {
         result
     }
 
+    /// Returns the commands that bring Shoal's chain for `hook`, and the jumps to it, up to date.
     fn install_chain(&self, hook: FirewallHook, rules: &[AcceptRule]) -> Vec<String> {
         let mut lines = Vec::new();
         let managed_chain = managed_chain(hook);
@@ -208,9 +212,9 @@ impl IptablesTable {
     /// Returns the commands that delete every jump to Shoal's chain for `hook`.
     fn delete_jumps(&self, hook: FirewallHook) -> Vec<String> {
         let jump_suffix = format!("-j {}", managed_chain(hook));
-        let all = self.rules.iter();
-        let all = all.flat_map(|(chain, rules)| rules.iter().map(move |rule| (chain, rule)));
-        let managed_jumps = all.filter(|(_, rule)| rule.ends_with(&jump_suffix));
+        let chains = self.rules.iter();
+        let rules = chains.flat_map(|(chain, rules)| rules.iter().map(move |rule| (chain, rule)));
+        let managed_jumps = rules.filter(|(_, rule)| rule.ends_with(&jump_suffix));
         managed_jumps
             .map(|(chain, rule)| format!("-D {chain} {rule}"))
             .collect()

@@ -10,8 +10,8 @@ use super::allow_rules::{AllowRules, FirewallHook, RULE_TAG, are_installed, desc
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::TABLE;
 
-/// Tables that get no rules: `kube-proxy` drops only traffic for its own services, and firewalld's drop table exists
-/// only during a reload or in panic mode.
+/// Tables that get no rules: `kube-proxy` drops only traffic for its own services, and firewalld's drop table
+/// exists only during a reload or in panic mode.
 const IGNORED_TABLES: [&str; 2] = ["kube-proxy", "firewalld_policy_drop"];
 /// The table of an Engine that uses the nftables backend. It drops tunnel traffic of internal networks.
 const ENGINE_TABLE: &str = "docker-bridges";
@@ -167,8 +167,8 @@ fn comment(rule: &Value) -> &str {
     rule["comment"].as_str().unwrap_or_default()
 }
 
-/// Returns whether an expression may drop or reject a packet, also within a verdict map. If not, all chains that
-/// it may jump to are added to `targets`.
+/// Returns whether an expression may drop or reject a packet, also within a verdict map. If not, all chains
+/// that it may jump to are added to `targets`.
 fn has_drop<'a>(expression: &'a Value, targets: &mut Vec<&'a str>) -> bool {
     match expression {
         Value::Array(parts) => parts.iter().any(|part| has_drop(part, targets)),
@@ -186,9 +186,10 @@ fn has_drop<'a>(expression: &'a Value, targets: &mut Vec<&'a str>) -> bool {
     }
 }
 
+/// Returns the objects of one kind, such as `chain` or `rule`, from the output of `nft -j list`.
 pub(super) fn objects<'a>(listed: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-    let all = listed["nftables"].as_array().into_iter().flatten();
-    all.filter_map(move |object| object.get(kind))
+    let entries = listed["nftables"].as_array().into_iter().flatten();
+    entries.filter_map(move |object| object.get(kind))
 }
 
 #[cfg(test)]

@@ -16,8 +16,8 @@ use crate::network::host::command::CommandError;
 use crate::network::model::Bridging;
 use crate::network::model::addressing::IpFamily;
 
-/// Installs `allow_rules` in every host firewall that could drop cluster traffic, or removes Shoal's rules for
-/// `None`. Returns the resulting status.
+/// Installs `allow_rules` in every host firewall that could drop cluster traffic, or removes Shoal's rules
+/// for `None`. Returns the resulting status.
 pub async fn repair(
     allow_rules: Option<&AllowRules>,
     bridging: Bridging,
@@ -35,6 +35,7 @@ pub async fn repair(
         }
     };
     status.merge(repair_firewalld(firewalld, &mut bases, allow_rules).await);
+    // The base chains to edit with `nft` rather than with an iptables program.
     let mut native = Vec::new();
     let kinds = IpFamily::ALL.map(|family| IptablesBackend::ALL.map(|backend| (backend, family)));
     for (backend, family) in kinds.into_iter().flatten() {
@@ -112,6 +113,7 @@ async fn repair_isolation(listed: &Value, allow_rules: Option<&AllowRules>, brid
 type RepairResult = Result<FirewallStatus, FirewallCommandError>;
 
 impl FirewallStatus {
+    /// Adds the status of one firewall, or its error as a problem.
     fn merge(&mut self, result: RepairResult) {
         match result {
             Ok(other) => {
@@ -156,6 +158,8 @@ async fn repair_firewalld(
     Ok(status)
 }
 
+/// Repairs the `filter` and `raw` tables of one iptables variant, and reports blocking rules in
+/// `DOCKER-USER`.
 async fn repair_iptables(
     program: &str,
     (backend, family): (IptablesBackend, IpFamily),
@@ -185,18 +189,19 @@ async fn repair_iptables(
     Ok(status)
 }
 
+/// Repairs Shoal's rules in the base chains of one foreign nftables table.
 async fn repair_nftables(
     table: &NftTableName,
     bases: &[&ForeignBaseChain],
     allow_rules: Option<&AllowRules>,
 ) -> RepairResult {
     let mut status = FirewallStatus::default();
-    let concerned = bases
+    let applicable = bases
         .iter()
         .filter(|base| base.applicable_rules(allow_rules).is_some());
     status
         .problems
-        .extend(concerned.filter_map(|base| base.problem()));
+        .extend(applicable.filter_map(|base| base.problem()));
     let bases = bases.iter().filter(|base| base.managed_hook().is_some());
     let bases: Vec<_> = bases.collect();
     if bases.is_empty() {

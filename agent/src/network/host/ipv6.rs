@@ -79,8 +79,8 @@ impl Ipv6State {
     #[must_use]
     pub fn problem(self, view: &View) -> Option<String> {
         let dual_stack = view.networks.iter().filter(|(id, network)| {
-            let here = network.blocks.contains_key(&view.node);
-            here && network.prefix.is_some() && **id != ingress_network()
+            let is_local = network.blocks.contains_key(&view.node);
+            is_local && network.prefix.is_some() && **id != ingress_network()
         });
         let mut names: Vec<&str> = dual_stack.map(|(_, network)| network.name.as_str()).collect();
         names.sort_unstable();
@@ -108,15 +108,15 @@ impl fmt::Display for Ipv6State {
 /// Parses `/proc/net/if_inet6`. Its columns are address, index, prefix length, scope and flags in
 /// hexadecimal, then the device name.
 fn addresses(lines: &str) -> BTreeSet<Ipv6Addr> {
-    let all = lines.lines().filter_map(|line| {
+    let global = lines.lines().filter_map(|line| {
         let mut fields = line.split_ascii_whitespace();
         let address = u128::from_str_radix(fields.next()?, 16).ok()?;
         let (scope, device) = (fields.nth(2)?, fields.nth(1)?);
-        let own = scope == GLOBAL_SCOPE && !device.starts_with(DEVICE_PREFIX);
-        own.then(|| Ipv6Addr::from_bits(address))
+        let is_host_address = scope == GLOBAL_SCOPE && !device.starts_with(DEVICE_PREFIX);
+        is_host_address.then(|| Ipv6Addr::from_bits(address))
     });
-    let all: BTreeSet<_> = all.collect();
-    all.into_iter().take(ADDRESSES_MAX).collect()
+    let sorted: BTreeSet<_> = global.collect();
+    sorted.into_iter().take(ADDRESSES_MAX).collect()
 }
 
 #[cfg(test)]

@@ -50,12 +50,14 @@ fn listening_inodes(text: &str, protocol: Protocol, port: u16) -> Vec<String> {
     let state = if protocol == Protocol::Udp { "07" } else { "0A" };
     let rows = text.lines().skip(1).filter_map(|line| {
         let columns: Vec<&str> = line.split_whitespace().collect();
+        // Column 1 is the local address, column 3 the state and column 9 the inode.
         let matches = columns.get(1)?.ends_with(&suffix) && *columns.get(3)? == state;
         matches.then(|| columns.get(9).map(|inode| (*inode).to_owned()))?
     });
     rows.collect()
 }
 
+/// Returns the pid of a process that has the socket with this inode open.
 fn find_process(inode: &str) -> Option<u32> {
     let socket = PathBuf::from(format!("socket:[{inode}]"));
     fs::read_dir("/proc").ok()?.flatten().find_map(|process| {

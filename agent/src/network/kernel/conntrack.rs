@@ -22,8 +22,10 @@ const SUBSYSTEM: u16 = 1;
 const UPDATE: u16 = SUBSYSTEM << 8;
 const GET: u16 = SUBSYSTEM << 8 | 1;
 const DELETE: u16 = SUBSYSTEM << 8 | 2;
+/// `NLMSG_DONE` and `NLMSG_ERROR`.
 const DONE: u16 = 3;
 const ERROR: u16 = 2;
+/// `NLM_F_REQUEST` and `NLM_F_DUMP`.
 const REQUEST: u16 = 0x01;
 const DUMP: u16 = 0x300;
 /// `AF_UNSPEC`, which selects all address families.
@@ -69,8 +71,8 @@ const NESTED: u16 = 0x8000;
 pub(super) fn delete(stale: &StaleFlows) -> io::Result<usize> {
     let socket = open()?;
     let mut count = 0;
-    let to = stale.removed.union(&stale.draining).copied().collect();
-    for_each_entry(&to, |entry| {
+    let addresses = stale.removed.union(&stale.draining).copied().collect();
+    for_each_entry(&addresses, |entry| {
         if entry.is_stale(stale) {
             count += 1;
             // No ack is requested, so an entry that has expired in the meantime causes no error.
@@ -93,13 +95,13 @@ pub(super) fn count(flows: &DnatFlows) -> io::Result<usize> {
     Ok(count)
 }
 
-/// Rewrites the marks of release 0.1.0 on connections to these subnets, so that they survive an upgrade. Returns how
-/// many there were. Blocks.
+/// Rewrites the marks of release 0.1.0 on connections to these subnets, so that they survive an upgrade.
+/// Returns how many there were. Blocks.
 pub(super) fn upgrade_marks(subnets: &BTreeSet<IpNet>) -> io::Result<usize> {
     let (listing, updating) = (open()?, open()?);
     let mut count = 0;
     listing.send(&request((GET, ANY), DUMP, &[]), 0)?;
-    list(&listing, |entry| {
+    read_dump(&listing, |entry| {
         let is_to_task = || subnets.iter().any(|subnet| subnet.contains(&entry.reply_source));
         if let Some(mark) = entry.mark().and_then(upgraded_mark).filter(|_| is_to_task()) {
             count += 1;
@@ -124,15 +126,15 @@ fn open() -> io::Result<Socket> {
 /// For a few addresses the dump is filtered by the kernel. Kernels before 5.8 ignore the filter and list
 /// every entry.
 fn for_each_entry(
-    to: &BTreeSet<IpAddr>,
+    addresses: &BTreeSet<IpAddr>,
     mut visit: impl FnMut(&ConntrackEntry) -> io::Result<()>,
 ) -> io::Result<()> {
     let socket = open()?;
-    if to.len() > FILTERED_DUMPS_MAX || (to.len() > 1 && is_table_small()) {
+    if addresses.len() > FILTERED_DUMPS_MAX || (addresses.len() > 1 && is_table_small()) {
         socket.send(&request((GET, ANY), DUMP, &[]), 0)?;
-        return list(&socket, visit);
+        return read_dump(&socket, visit);
     }
-    for address in to {
+    for address in addresses {
         let dump_request = request((GET, family(*address)), DUMP, &reply_source_filter(*address));
         socket.send(&dump_request, 0)?;
         let mut visit = |entry: &ConntrackEntry| {
@@ -141,7 +143,7 @@ fn for_each_entry(
             }
             Ok(())
         };
-        list(&socket, &mut visit)?;
+        read_dump(&socket, &mut visit)?;
     }
     Ok(())
 }
@@ -153,7 +155,8 @@ fn is_table_small() -> bool {
         .is_some_and(|entries| entries <= SMALL_TABLE)
 }
 
-fn list(socket: &Socket, mut visit: impl FnMut(&ConntrackEntry) -> io::Result<()>) -> io::Result<()> {
+/// Receives the response to a dump request and calls `visit` for each entry.
+fn read_dump(socket: &Socket, mut visit: impl FnMut(&ConntrackEntry) -> io::Result<()>) -> io::Result<()> {
     loop {
         let (bytes, _) = socket.recv_from_full()?;
         for RawMessage { kind, body, .. } in messages(&bytes) {
@@ -177,11 +180,11 @@ fn reply_source_filter(address: IpAddr) -> Vec<u8> {
     }
     let mut tuple = Vec::new();
     write_attribute(&mut tuple, ADDRESSES | NESTED, &source);
-    let mut by = Vec::new();
-    write_attribute(&mut by, FILTER_BY_REPLY, &BY_SOURCE.to_ne_bytes());
+    let mut filter = Vec::new();
+    write_attribute(&mut filter, FILTER_BY_REPLY, &BY_SOURCE.to_ne_bytes());
     let mut attributes = Vec::new();
     write_attribute(&mut attributes, REPLY | NESTED, &tuple);
-    write_attribute(&mut attributes, FILTER | NESTED, &by);
+    write_attribute(&mut attributes, FILTER | NESTED, &filter);
     attributes
 }
 
@@ -201,13 +204,13 @@ impl<'a> ConntrackEntry<'a> {
     fn parse(attributes: &'a [u8]) -> Option<Self> {
         let original = attribute(attributes, ORIGINAL)?;
         let reply = attribute(attributes, REPLY)?;
-        let address = |tuple, side, side6| {
+        let address = |tuple, ipv4_kind, ipv6_kind| {
             let addresses = attribute(tuple, ADDRESSES)?;
-            if let Some(bytes) = attribute(addresses, side) {
+            if let Some(bytes) = attribute(addresses, ipv4_kind) {
                 let bytes: [u8; 4] = bytes.try_into().ok()?;
                 return Some(IpAddr::V4(Ipv4Addr::from(bytes)));
             }
-            let bytes: [u8; 16] = attribute(addresses, side6)?.try_into().ok()?;
+            let bytes: [u8; 16] = attribute(addresses, ipv6_kind)?.try_into().ok()?;
             Some(IpAddr::V6(Ipv6Addr::from(bytes)))
         };
         Some(Self {
@@ -230,6 +233,8 @@ impl<'a> ConntrackEntry<'a> {
         matches && self.state() != Some(TIME_WAIT)
     }
 
+    /// Returns whether this is a live TCP connection to one of the tasks, with its source or original
+    /// destination outside the cluster's subnets.
     fn is_external(&self, flows: &DnatFlows) -> bool {
         let within = |address: IpAddr| flows.subnets.iter().any(|subnet| subnet.contains(&address));
         flows.tasks.contains(&self.reply_source)
@@ -264,13 +269,14 @@ fn identity(attributes: &[u8]) -> Vec<u8> {
 }
 
 /// Returns `AF_INET` or `AF_INET6`.
-fn family(of: IpAddr) -> u8 {
-    match IpFamily::of(of) {
+fn family(address: IpAddr) -> u8 {
+    match IpFamily::of(address) {
         IpFamily::V4 => 2,
         IpFamily::V6 => 10,
     }
 }
 
+/// Encodes a request: the netlink header, the nfnetlink header and the attributes.
 fn request((kind, family): (u16, u8), flags: u16, attributes: &[u8]) -> Vec<u8> {
     let length = u32::try_from(HEADERS_LEN + attributes.len()).unwrap_or(u32::MAX);
     let mut message = length.to_ne_bytes().to_vec();

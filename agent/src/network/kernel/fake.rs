@@ -185,9 +185,10 @@ fn add_device_sysctls(state: &mut ObservedNetworkState, kind: TunnelKind) {
     }
 }
 
+/// Fails if a real kernel in this state would reject the operation.
 fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError> {
-    let end = |kind: &TunnelKind| state.tunnel(*kind);
-    let exists = |kind: &TunnelKind| end(kind).device.is_some();
+    let tunnel = |kind: &TunnelKind| state.tunnel(*kind);
+    let exists = |kind: &TunnelKind| tunnel(kind).device.is_some();
     match op {
         NetworkOp::CreateDevice(kind, _) => require(!exists(kind), "free slot for the device"),
         NetworkOp::RemoveDevice(kind)
@@ -195,14 +196,14 @@ fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError
         | NetworkOp::SetDeviceUp(kind)
         | NetworkOp::AddAddress(kind, _)
         | NetworkOp::SetNeighbour(kind, ..) => require(exists(kind), "the device"),
-        NetworkOp::AddForwarding(kind, link, _) => require(
-            exists(kind) && !end(kind).forwarding.contains_key(link),
+        NetworkOp::AddForwarding(kind, mac, _) => require(
+            exists(kind) && !tunnel(kind).forwarding.contains_key(mac),
             "free slot for the entry",
         ),
         NetworkOp::AddRoute(route) => {
-            let through = end(&route.tunnel_kind);
-            let up = through.device.is_some_and(|device| device.up);
-            require(up && !through.addresses.is_empty(), "a device that is up")?;
+            let route_tunnel = tunnel(&route.tunnel_kind);
+            let up = route_tunnel.device.is_some_and(|device| device.up);
+            require(up && !route_tunnel.addresses.is_empty(), "a device that is up")?;
             let mut routes = state.routes.iter();
             let taken =
                 routes.any(|other| (other.table, other.destination) == (route.table, route.destination));
@@ -218,18 +219,18 @@ fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError
         NetworkOp::RemoveRoute(route) => require(state.routes.contains(route), "the route"),
         NetworkOp::RemoveRule(rule) => require(state.rules.contains(rule), "the rule"),
         NetworkOp::RemoveNeighbour(kind, address) => {
-            require(end(kind).neighbours.contains_key(address), "the neighbour")
+            require(tunnel(kind).neighbours.contains_key(address), "the neighbour")
         }
-        NetworkOp::RemoveForwarding(kind, link, _) => {
-            require(end(kind).forwarding.contains_key(link), "the entry")
+        NetworkOp::RemoveForwarding(kind, mac, _) => {
+            require(tunnel(kind).forwarding.contains_key(mac), "the entry")
         }
         NetworkOp::RemoveAddress(kind, address) => {
-            require(end(kind).addresses.contains(address), "the address")
+            require(tunnel(kind).addresses.contains(address), "the address")
         }
         NetworkOp::SetSysctl(path, _) => {
             let mut tunnel_kinds = TunnelKind::ALL.iter();
-            let of = |kind: &&TunnelKind| path.contains(&format!("/{}/", kind.device()));
-            require(tunnel_kinds.find(of).is_none_or(exists), "the setting")
+            let is_in_path = |kind: &&TunnelKind| path.contains(&format!("/{}/", kind.device()));
+            require(tunnel_kinds.find(is_in_path).is_none_or(exists), "the setting")
         }
         NetworkOp::SetPort(port, _) => {
             let ports: BTreeSet<_> = state.local.bridges.values().flatten().collect();
@@ -296,6 +297,7 @@ fn check_change(table: Option<&ObservedRuleset>, change: &NftChange) -> Result<(
     }
 }
 
+/// Fails with `DESCRIPTION not found` unless the condition holds.
 fn require(condition: bool, description: &str) -> Result<(), KernelError> {
     let missing = || KernelError::Missing(description.to_owned());
     condition.then_some(()).ok_or_else(missing)

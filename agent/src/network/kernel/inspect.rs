@@ -107,6 +107,7 @@ impl LinuxKernel {
         Ok(names.filter(accepts_ra).cloned().collect())
     }
 
+    /// Reads the tunnels' neighbour and FDB entries, and the NDP proxy entries of the managed bridges.
     pub(super) async fn read_neighbours(
         &self,
         observed: &mut ObservedNetworkState,
@@ -119,7 +120,7 @@ impl LinuxKernel {
                 let Message::NewNeighbour(message) = message else {
                     continue;
                 };
-                let Some((index, address, link)) = messages::parse_neighbour(&message) else {
+                let Some((index, address, mac)) = messages::parse_neighbour(&message) else {
                     continue;
                 };
                 let Some(tunnel_kind) = messages::tunnel_at(&devices, index) else {
@@ -127,9 +128,9 @@ impl LinuxKernel {
                 };
                 let tunnel = observed.tunnel_mut(tunnel_kind);
                 match (message.header.family, address) {
-                    (AddressFamily::Bridge, IpAddr::V4(host)) => drop(tunnel.forwarding.insert(link, host)),
+                    (AddressFamily::Bridge, IpAddr::V4(host)) => drop(tunnel.forwarding.insert(mac, host)),
                     (AddressFamily::Bridge, IpAddr::V6(_)) => {}
-                    _ => drop(tunnel.neighbours.insert(address, link)),
+                    _ => drop(tunnel.neighbours.insert(address, mac)),
                 }
             }
         }

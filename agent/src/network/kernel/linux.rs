@@ -89,6 +89,7 @@ impl LinuxKernel {
         })
     }
 
+    /// Sends a request that changes kernel state, and waits for the acknowledgement.
     pub(super) async fn change(
         &self,
         message: Message,
@@ -109,6 +110,7 @@ impl LinuxKernel {
         send_request(&self.handle, message, NLM_F_DUMP, description).await
     }
 
+    /// Requests the index of the named device from the kernel.
     async fn index(&self, name: &str) -> Result<u32, KernelError> {
         let get_link = Message::GetLink(links::named(name));
         let _shared = self.dump_lock.read().await;
@@ -144,6 +146,7 @@ impl LinuxKernel {
         }
     }
 
+    /// Returns the name of the managed bridge with this index, from the cache.
     pub(super) fn bridge_at(&self, index: u32) -> Option<String> {
         let bridges = self.bridges();
         let mut bridges = bridges.iter();
@@ -227,9 +230,9 @@ impl Kernel for LinuxKernel {
         *self.tunnel_indexes() = devices.map(|(kind, (index, _))| (*kind, *index)).collect();
         let before = std::mem::replace(&mut *self.bridges(), links.indexes.clone());
         // A deleted bridge loses its addresses and proxy entries, even if a new bridge has the same name.
-        let same = |bridge: &String| before.get(bridge) == self.bridges().get(bridge);
-        observed.proxies.retain(|proxy| same(&proxy.bridge));
-        observed.link_local.retain(same);
+        let is_same_bridge = |bridge: &String| before.get(bridge) == self.bridges().get(bridge);
+        observed.proxies.retain(|proxy| is_same_bridge(&proxy.bridge));
+        observed.link_local.retain(is_same_bridge);
         let addresses = self.addresses().await?;
         let host_device = host.and_then(|host| addresses.devices_by_address.get(&IpAddr::V4(host)));
         let gateways = addresses.ipv4.iter();
@@ -364,16 +367,16 @@ pub(super) async fn send_request(
     flags: u16,
     description: &str,
 ) -> Result<Vec<Message>, KernelError> {
-    let refused = |error| KernelError::Netlink(description.to_owned(), error);
+    let netlink_error = |error| KernelError::Netlink(description.to_owned(), error);
     let mut request = NetlinkMessage::from(message);
     request.header.flags = NLM_F_REQUEST | flags;
-    let mut responses = handle.clone().request(request).map_err(refused)?;
+    let mut responses = handle.clone().request(request).map_err(netlink_error)?;
     let mut replies = Vec::new();
     while let Some(response) = responses.next().await {
         match response.payload {
             NetlinkPayload::InnerMessage(message) => replies.push(message),
             NetlinkPayload::Error(error) if error.code.is_some() => {
-                return Err(refused(rtnetlink::Error::NetlinkError(error)));
+                return Err(netlink_error(rtnetlink::Error::NetlinkError(error)));
             }
             _ => {}
         }

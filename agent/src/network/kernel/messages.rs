@@ -74,7 +74,7 @@ pub(super) fn is_link_local(message: &AddressMessage) -> bool {
 
 /// Parses the device index and the address. Returns `None` for IPv6 link-local addresses.
 pub(super) fn parse_address(message: &AddressMessage) -> Option<(u32, IpNet)> {
-    let one = |local| {
+    let find_address = |local| {
         message.attributes.iter().find_map(|attribute| match attribute {
             AddressAttribute::Local(address) if local => Some(*address),
             AddressAttribute::Address(address) if !local => Some(*address),
@@ -82,7 +82,7 @@ pub(super) fn parse_address(message: &AddressMessage) -> Option<(u32, IpNet)> {
         })
     };
     // For IPv6, the kernel sends `IFA_LOCAL` only if it differs from `IFA_ADDRESS`.
-    let address = one(true).or_else(|| one(false))?;
+    let address = find_address(true).or_else(|| find_address(false))?;
     if matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()) {
         return None;
     }
@@ -296,17 +296,17 @@ pub(super) fn rule(rule: &RoutingRule) -> RuleMessage {
 
 /// Parses a managed routing rule. Returns `None` for any other rule.
 pub(super) fn parse_rule(message: &RuleMessage) -> Option<RoutingRule> {
-    let (mut preference, mut from, mut protocol) = (0, None, 0);
-    let (mut mark, mut mask, mut table, mut next) = (0, None, 0, 0);
+    let (mut preference, mut input_name, mut protocol) = (0, None, 0);
+    let (mut mark, mut mask, mut table, mut goto_target) = (0, None, 0, 0);
     for attribute in &message.attributes {
         match attribute {
             RuleAttribute::Priority(number) => preference = *number,
             RuleAttribute::Protocol(number) => protocol = u8::from(*number),
-            RuleAttribute::Iifname(name) => from = Some(name.clone()),
+            RuleAttribute::Iifname(name) => input_name = Some(name.clone()),
             RuleAttribute::FwMark(bits) => mark = *bits,
             RuleAttribute::FwMask(bits) => mask = Some(*bits),
             RuleAttribute::Table(number) => table = *number,
-            RuleAttribute::Goto(number) => next = *number,
+            RuleAttribute::Goto(number) => goto_target = *number,
             _ => {}
         }
     }
@@ -315,13 +315,13 @@ pub(super) fn parse_rule(message: &RuleMessage) -> Option<RoutingRule> {
     }
     let action = match message.header.action {
         RuleAction::ToTable => RoutingAction::Table(table),
-        RuleAction::Goto => RoutingAction::Goto(next),
+        RuleAction::Goto => RoutingAction::Goto(goto_target),
         _ => RoutingAction::Nop,
     };
     Some(RoutingRule {
         family: parse_family(message.header.family)?,
         preference,
-        input_device: from,
+        input_device: input_name,
         mark: mask.map(|mask| MarkMatch { value: mark, mask }),
         action,
     })

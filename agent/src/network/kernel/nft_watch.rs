@@ -82,8 +82,8 @@ fn is_foreign_change(bytes: &[u8], own: &NftPids, touched: &mut bool) -> bool {
             continue;
         };
         if kind == SUBSYSTEM << 8 | NEW_GENERATION {
-            // The port id of nft's socket is its process id as the agent sees it. `NFTA_GEN_PROC_PID` is the id in the initial
-            // PID namespace, which differs on a host that is itself a container.
+            // The port id of nft's socket is its process id as the agent sees it. `NFTA_GEN_PROC_PID` is the
+            // id in the initial PID namespace, which differs on a host that is itself a container.
             foreign |= std::mem::take(touched) && !own.contains(port);
         } else if kind >> 8 == SUBSYSTEM && FAMILIES.contains(family) {
             let table = attribute(attributes, TABLE_ATTRIBUTE);

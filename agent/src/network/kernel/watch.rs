@@ -53,6 +53,8 @@ pub(super) fn start(events: UnboundedSender<KernelEvent>) -> Result<JoinHandle<(
     }))
 }
 
+/// Converts notifications into events. Tracks the indexes of the managed devices, because notifications
+/// identify a device by its index.
 struct LinkWatcher {
     handle: Handle,
     /// Indexes of the managed bridges.
@@ -65,11 +67,11 @@ impl LinkWatcher {
     async fn init(&mut self) {
         let request = Message::GetLink(LinkMessage::default());
         let replies = send_request(&self.handle, request, NLM_F_DUMP, "devices").await;
-        let all = links::in_replies(replies.unwrap_or_default());
-        for message in &all {
+        let existing = links::in_replies(replies.unwrap_or_default());
+        for message in &existing {
             self.track_device(message);
         }
-        for message in &all {
+        for message in &existing {
             self.set_port(message).await;
         }
     }
@@ -125,7 +127,8 @@ impl LinkWatcher {
                     (AddressFamily::Bridge, IpAddr::V4(host)) => KernelObject::Forwarding(kind, mac?, host),
                     (AddressFamily::Bridge, IpAddr::V6(_)) => return None,
                     (_, address) => {
-                        // A neighbour that stops being permanent is reported as an update, but counts as removed.
+                        // A neighbour that stops being permanent is reported as an update, but counts as
+                        // removed.
                         is_added &= mac.is_some();
                         KernelObject::Neighbour(kind, address, mac.filter(|_| is_added))
                     }

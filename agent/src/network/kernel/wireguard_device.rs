@@ -71,17 +71,18 @@ impl LinuxKernel {
         before: Option<&WireguardConfig>,
     ) -> WireguardOutcome {
         let mut drift = None;
-        let done = match config {
+        let result = match config {
             Some(config) => self
                 .configure_wireguard(config, before, &mut drift)
                 .await
                 .map(Some),
             None => self.remove_wireguard().await.map(|()| None),
         };
-        let (problem, drift) = (done.as_ref().err(), drift.filter(|_| config == before));
+        // A difference counts as drift only if the desired configuration has not changed.
+        let (problem, drift) = (result.as_ref().err(), drift.filter(|_| config == before));
         WireguardOutcome {
             problem: problem.map(|error| format!("encrypted networks: {}", error_chain(error))),
-            backend: done.ok().flatten(),
+            backend: result.ok().flatten(),
             repaired: drift.map(|part| format!("{part} {WIREGUARD_DEVICE}")),
         }
     }
@@ -147,8 +148,8 @@ impl LinuxKernel {
         config: &WireguardConfig,
     ) -> Result<(WireguardLink, SeenDevice), WireguardError> {
         let seen = self.exchange_config(device.backend, None).await?;
-        let other = seen.key.is_some_and(|key| key != config.key.public()) || seen.port != config.port;
-        if device.backend == WireguardBackend::Kernel || seen.key.is_none() || !other {
+        let differs = seen.key.is_some_and(|key| key != config.key.public()) || seen.port != config.port;
+        if device.backend == WireguardBackend::Kernel || seen.key.is_none() || !differs {
             return Ok((device, seen));
         }
         self.remove_wireguard().await?;
@@ -209,15 +210,18 @@ impl LinuxKernel {
         config: &WireguardConfig,
         drift: &mut Option<&str>,
     ) -> Result<(), WireguardError> {
-        let (all_links, all) = (Links::parse(&self.links().await?), self.addresses().await?);
-        let host_device = all.devices_by_address.get(&config.host.into());
+        let (all_links, all_addresses) = (Links::parse(&self.links().await?), self.addresses().await?);
+        let host_device = all_addresses.devices_by_address.get(&config.host.into());
         let mtu = wireguard_mtu(underlay_mtu(&all_links, host_device.copied()));
         if device.mtu != mtu {
             let message = Message::SetLink(links::set_mtu(device.index, mtu));
             self.change(message, 0, "set the MTU of the WireGuard device")
                 .await?;
         }
-        let addresses = all.ipv4.iter().filter(|(index, _)| *index == device.index);
+        let addresses = all_addresses
+            .ipv4
+            .iter()
+            .filter(|(index, _)| *index == device.index);
         let addresses: BTreeSet<_> = addresses.map(|(_, address)| IpNet::V4(*address)).collect();
         for other in addresses.iter().filter(|other| **other != config.address) {
             let message = Message::DelAddress(messages::address(device.index, *other));
@@ -239,8 +243,8 @@ impl LinuxKernel {
     }
 
     async fn wireguard_link(&self) -> Result<Option<WireguardLink>, KernelError> {
-        let mut all = self.links().await?.into_iter();
-        let link = all.find(|link| links::name(link) == Some(WIREGUARD_DEVICE));
+        let mut all_links = self.links().await?.into_iter();
+        let link = all_links.find(|link| links::name(link) == Some(WIREGUARD_DEVICE));
         Ok(link.map(|link| WireguardLink {
             index: link.header.index,
             backend: match links::kind(&link) {

@@ -1,5 +1,5 @@
-//! Configures kernel WireGuard over generic netlink. [`WireguardNetlink`] does the blocking I/O; the other functions
-//! only encode and parse messages.
+//! Configures kernel WireGuard over generic netlink. [`WireguardNetlink`] does the blocking I/O; the other
+//! functions only encode and parse messages.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -23,7 +23,8 @@ use shoal_proto::net::wireguard_key::WireGuardKey;
 use crate::network::model::naming::WIREGUARD_DEVICE;
 use crate::network::wireguard::{PeerConfig, SeenDevice, SeenPeer, WireguardChange};
 
-/// Maximum number of peers in one message. A netlink attribute holds at most 64 KiB, and a peer takes about 100 bytes.
+/// Maximum number of peers in one message. A netlink attribute holds at most 64 KiB, and a peer takes about
+/// 100 bytes.
 const PEERS_PER_MESSAGE: usize = 256;
 
 /// Generic netlink client for kernel WireGuard.
@@ -81,9 +82,13 @@ impl WireguardNetlink {
         Ok(())
     }
 
-    fn message(&self, cmd: WireguardCmd, more: Vec<WireguardAttribute>) -> GenlMessage<WireguardMessage> {
+    fn message(
+        &self,
+        cmd: WireguardCmd,
+        extra_attributes: Vec<WireguardAttribute>,
+    ) -> GenlMessage<WireguardMessage> {
         let mut attributes = vec![WireguardAttribute::IfName(WIREGUARD_DEVICE.to_owned())];
-        attributes.extend(more);
+        attributes.extend(extra_attributes);
         let mut message = GenlMessage::from_payload(WireguardMessage { cmd, attributes });
         message.set_resolved_family_id(self.family);
         message
@@ -111,6 +116,7 @@ impl WireguardNetlink {
                 match response.payload {
                     NetlinkPayload::InnerMessage(message) => responses.push(message),
                     NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
+                    // An error message without a code is the acknowledgement.
                     NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(responses),
                     _ => {}
                 }
@@ -130,7 +136,7 @@ fn batches(change: &WireguardChange) -> Vec<Vec<WireguardAttribute>> {
             WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe),
         ])
     });
-    let put = change.put.iter().map(|(key, peer)| put(*key, peer));
+    let put = change.put.iter().map(|(key, peer)| encode_peer(*key, peer));
     let peers: Vec<_> = removed.chain(put).collect();
     let device: Vec<_> = key.into_iter().chain(port).collect();
     let peers = peers
@@ -142,7 +148,8 @@ fn batches(change: &WireguardChange) -> Vec<Vec<WireguardAttribute>> {
         .collect()
 }
 
-fn put(key: WireGuardKey, peer: &PeerConfig) -> WireguardPeer {
+/// Encodes a peer to add or update. Its only allowed IP is its own address.
+fn encode_peer(key: WireGuardKey, peer: &PeerConfig) -> WireguardPeer {
     WireguardPeer(vec![
         WireguardPeerAttribute::PublicKey(*key.as_bytes()),
         WireguardPeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
@@ -183,6 +190,7 @@ fn parse_peer(seen: &mut SeenDevice, attributes: &[WireguardPeerAttribute]) {
     let Some(key) = key else {
         return;
     };
+    // Merge with any earlier entry, because a peer can continue in the next message.
     let known = seen.peers.entry(key).or_default();
     known.endpoint = peer.endpoint.or(known.endpoint);
     known.allowed.extend(peer.allowed);

@@ -51,8 +51,9 @@ pub const RULE_END: u32 = 17_908;
 pub const BRIDGE_LINK_LOCAL: std::net::Ipv6Addr = std::net::Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0x5348);
 /// Set in every mark that Shoal writes, so that none equals a small mark of another program.
 pub const MARK_FLAG: u32 = 0x8000_0000;
-/// The bits that hold the number of the node through which a connection entered, least significant first. They avoid
-/// the bits of Tailscale (`0xff0000`), kube-proxy (`0xc000`) and wg-quick (`0xca6c`). Numbers below 128 fit the top byte.
+/// The bits that hold the number of the node through which a connection entered, least significant first.
+/// They avoid the bits of Tailscale (`0xff0000`), kube-proxy (`0xc000`) and wg-quick (`0xca6c`). Numbers
+/// below 128 fit the top byte.
 const MARK_NUMBER_BITS: [u32; 15] = [24, 25, 26, 27, 28, 29, 30, 0, 1, 4, 7, 12, 8, 10, 13];
 /// All bits of a mark that Shoal uses. Marks never leave the node.
 pub const MARK_MASK: u32 = 0xff00_3593;
@@ -98,6 +99,7 @@ pub fn routing_table(tunnel_kind: TunnelKind, number: OverlayNumber) -> u32 {
 pub fn bridge(network: NetworkId) -> String {
     const DIGITS: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
     let digest = fnv(&network.to_string());
+    // Twelve base-32 digits of five bits each, after the three characters of the prefix.
     let digits = (0..12).map(|position| char::from(DIGITS[(digest >> (position * 5) & 31) as usize]));
     DEVICE_PREFIX.chars().chain(digits).collect()
 }

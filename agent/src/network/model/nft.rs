@@ -76,6 +76,7 @@ pub struct NftRule(pub String);
 /// The key and value types of a set or map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SetType {
+    /// The key type in `nft` syntax, with `ADDRESS` in place of the family's address type.
     key: &'static str,
     /// The value type of a map, or `None` for a set.
     pub value: Option<&'static str>,
