@@ -11,9 +11,9 @@
 //! 5. The gRPC handler commits those changes through Raft.
 //! 6. `authority` signs the certificate.
 //!
-//! There are no certificate revocation lists. On every request, `membership` compares the caller's key with the
-//! key that the state records for its node, so removing a node or replacing its key takes effect immediately.
-//! `rotation` replaces the root certificate in stages.
+//! There are no certificate revocation lists. On every request, `membership` compares the caller's key with
+//! the key that the state records for its node, so removing a node or replacing its key takes effect
+//! immediately. `rotation` replaces the root certificate in stages.
 //!
 //! This module only reads the state and signs. The gRPC handlers own the connections and make the proposals.
 

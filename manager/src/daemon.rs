@@ -169,16 +169,17 @@ pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonE
         _lock: lock,
     };
     notify_ready();
-    let ended = daemon.run_lifecycle(&mut commands).await;
+    let result = daemon.run_lifecycle(&mut commands).await;
     daemon.socket.remove();
     daemon.stop.cancel();
     if health.await.is_err() {
         tracing::warn!("health server task failed");
     }
-    ended
+    result
 }
 
 impl Daemon {
+    /// Runs one membership after another, as the table in the module's header describes.
     async fn run_lifecycle(&self, commands: &mut CommandReceiver) -> Result<Exit, DaemonError> {
         let mut next = if self.is_locked() {
             None
@@ -224,6 +225,7 @@ impl Daemon {
         Keyring::is_locked(&self.args.state_dir())
     }
 
+    /// Loads the stored identity, if there is one. Under autolock, its private key comes from the keyring.
     fn load(&self, unlock: Option<&UnlockKey>) -> Result<Option<Box<Member>>, DaemonError> {
         let keys = unlock.map(|unlock| autolock::private_keys(&self.args.state_dir(), unlock));
         Ok(self
@@ -232,6 +234,7 @@ impl Daemon {
             .map(Box::new))
     }
 
+    /// Loads the identity after `unlock` or `recover`. Rejects the command and returns `None` if that fails.
     fn handle_resume(&self, unlock: Option<UnlockKey>, responder: Responder<()>) -> Option<StartMode> {
         match self.load(unlock.as_ref()) {
             Ok(Some(member)) => {
@@ -250,6 +253,7 @@ impl Daemon {
         None
     }
 
+    /// Publishes and logs that the daemon is locked, or is waiting for `init` or `join`.
     fn publish_waiting(&self) {
         if self.is_locked() {
             tracing::warn!("{LOCKED_MESSAGE}");
@@ -340,6 +344,7 @@ impl Daemon {
         }
     }
 
+    /// Checks that this host may initialize a cluster. Returns the new cluster and the address to advertise.
     async fn prepare_init(&self, command: &InitCommand) -> Result<(NewCluster, SocketAddr), Status> {
         self.check_no_prior_membership(command.existing)?;
         for peer in &command.peers {
@@ -364,6 +369,7 @@ impl Daemon {
         store.dir.membership(store.machine).map_err(internal)
     }
 
+    /// Rejects `init` if this host is a member of a cluster, or was one and `--reset` is not given.
     fn check_no_prior_membership(&self, former: ExistingMembership) -> Result<(), Status> {
         if let Some(membership) = self.host_membership()? {
             return Err(Status::failed_precondition(format!(
@@ -430,6 +436,7 @@ impl Daemon {
         }
     }
 
+    /// Obtains a manager certificate. Returns the new identity, the address to advertise, and warnings.
     async fn join(&self, command: &JoinCommand) -> Result<(Member, SocketAddr, Vec<String>), Status> {
         let advertise = self
             .advertise(command.advertise.as_deref())
@@ -461,11 +468,13 @@ impl Daemon {
         )))
     }
 
+    /// Returns the address to advertise. `given` overrides the daemon's `--advertise` flag.
     async fn advertise(&self, given: Option<&str>) -> Result<SocketAddr, AddressError> {
         advertise_address(given.or(self.args.advertise.as_deref()), self.args.listen).await
     }
 
-    /// Deletes the identity, then the Raft state. After a crash in between, the next `init` or `join` deletes the rest.
+    /// Deletes the identity, then the Raft state. After a crash in between, the next `init` or `join` deletes
+    /// the rest.
     fn wipe(&self) -> Result<(), DaemonError> {
         self.identity_store.remove()?;
         // The two may be on different file systems. A power loss must not leave an identity with half a log.
@@ -546,6 +555,7 @@ impl MembershipLookup for NoMembers {
 /// Connect timeout for the `--peer` checks of `init`.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Fails if `peer` accepts a TCP connection, because it may already run a cluster.
 async fn check_no_listener(peer: &str) -> Result<(), Status> {
     match tokio::time::timeout(PEER_TIMEOUT, tokio::net::TcpStream::connect(peer)).await {
         Ok(Ok(_)) => Err(Status::failed_precondition(format!(

@@ -61,6 +61,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The in-memory state of one leadership term.
 #[derive(Debug)]
 struct TermState {
+    /// The Raft term.
     number: u64,
     clock: ClusterClock,
     seen: Seen,
@@ -76,9 +77,12 @@ pub struct LeaderHandle(Arc<LeaderState>);
 struct LeaderState {
     machine: Arc<StateMachine>,
     term: Mutex<Option<TermState>>,
+    /// The number of `term`, for subscribers.
     active_term: watch::Sender<Option<u64>>,
+    /// Wakes the loop after a change to `Seen`.
     dirty: Notify,
-    /// Separate from `dirty`, because every node acknowledges every entry and a step rarely waits for that.
+    /// Signals that a node has applied its assignments. It is separate from `dirty`, because every node
+    /// acknowledges every entry and a step rarely waits for that.
     acknowledged: Notify,
 }
 
@@ -185,32 +189,33 @@ pub async fn run(handle: LeaderHandle, raft: RaftHandle, mut runner: StepRunner,
             waited = leadership.wait_for(|now| now.is_ready_leader()) => waited.map(|now| now.term),
             () = stop.cancelled() => break,
         };
-        let Ok(number) = waited else { break };
-        tracing::info!(term = number, "became leader");
-        handle.begin_term(number);
+        let Ok(term) = waited else { break };
+        tracing::info!(term, "became leader");
+        handle.begin_term(term);
         let lost = async {
             // A new term starts with new leader state, even if this manager is re-elected.
             let lost = leadership
-                .wait_for(|now| !now.is_ready_leader() || now.term != number)
+                .wait_for(|now| !now.is_ready_leader() || now.term != term)
                 .await;
             drop(lost);
         };
         tokio::select! {
-            () = lead(&handle, &raft, number, &mut runner) => {}
+            () = lead(&handle, &raft, term, &mut runner) => {}
             () = lost => {}
             () = stop.cancelled() => {}
         }
         handle.end_term();
-        tracing::info!(term = number, "lost leadership");
+        tracing::info!(term, "lost leadership");
     }
     handle.end_term();
 }
 
-async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, runner: &mut StepRunner) {
+/// Runs reconcile steps and commits their changes for as long as `term` lasts.
+async fn lead(handle: &LeaderHandle, raft: &RaftHandle, term: u64, runner: &mut StepRunner) {
     runner.reset();
     let machine = handle.0.machine.clone();
     let mut applied = machine.applied();
-    while handle.is_term(number) {
+    while handle.is_term(term) {
         // Mark before reading the state, so that any later entry triggers another step.
         applied.mark_unchanged();
         let state = machine.state();
@@ -250,8 +255,8 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, runner: &mu
     }
 }
 
-/// Sleeps for four times the duration of a slow step that made no change, up to `THROTTLE_MAX`. Each batch of reports triggers a
-/// step that reads the whole service, so a large service would otherwise keep a core busy.
+/// Sleeps for four times the duration of a slow step that made no change, up to `THROTTLE_MAX`. Each batch of
+/// reports triggers a step that reads the whole service, so a large service would otherwise keep a core busy.
 async fn throttle(step: Duration) {
     if step >= SLOW_STEP {
         tokio::time::sleep((step * 4).min(THROTTLE_MAX)).await;
@@ -306,8 +311,11 @@ fn split_chunk(mut groups: Vec<Group>, pending: &mut Vec<Vec<Group>>, error: &En
     pending.push(groups);
 }
 
+/// Packs the groups, in order, into chunks of at most `CHUNK_CHANGES_MAX` changes. A larger group gets its
+/// own chunk.
 fn chunks(groups: Vec<Group>) -> Vec<Vec<Group>> {
     let mut chunks: Vec<Vec<Group>> = Vec::new();
+    // The size of the last chunk. The initial value makes the first group open a chunk.
     let mut changes = usize::MAX;
     for group in groups {
         if changes.saturating_add(group.changes.len()) > CHUNK_CHANGES_MAX {

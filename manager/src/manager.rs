@@ -143,11 +143,13 @@ impl Manager {
         let live_credentials = LiveCredentials::new(credentials);
         let machine = Arc::new(StateMachine::new());
         let peers = Peers::new(live_credentials.clone(), machine.clone());
-        let mut log = RaftConfig::new(&config.state_dir);
-        log.unlock.clone_from(&config.unlock);
-        log.sole_member = recovery::pending_request(&config.state_dir).map_err(StartError::Recovery)?;
-        let recovers = log.sole_member.is_some();
-        let (raft_runtime, raft) = RaftRuntime::start(log, machine.clone(), Arc::new(peers.clone())).await?;
+        let mut raft_config = RaftConfig::new(&config.state_dir);
+        raft_config.unlock.clone_from(&config.unlock);
+        raft_config.sole_member =
+            recovery::pending_request(&config.state_dir).map_err(StartError::Recovery)?;
+        let is_recovering = raft_config.sole_member.is_some();
+        let (raft_runtime, raft) =
+            RaftRuntime::start(raft_config, machine.clone(), Arc::new(peers.clone())).await?;
         let ca = CaService::new(
             identity,
             raft.clone(),
@@ -165,7 +167,7 @@ impl Manager {
             tasks: BackgroundTasks::default(),
             _raft_runtime: raft_runtime,
         };
-        if recovers {
+        if is_recovering {
             manager.recover().await.map_err(StartError::Recovery)?;
         }
         manager.start_servers(listener, local, peers);
@@ -203,6 +205,7 @@ impl Manager {
             .expect("a manager's certificate names its node")
     }
 
+    /// Starts the gRPC servers on the TLS port and the local socket, and all background tasks.
     fn start_servers(&mut self, listener: TcpListener, local: LocalService, peers: Peers) {
         let stop = self.tasks.stop.clone();
         let machine = self.machine.clone();
@@ -219,6 +222,7 @@ impl Manager {
         let limits = self.config.limits;
         let closed = stop.clone().cancelled_owned();
         let incoming = accept(listener, &self.live_credentials, limits, reject_logger(), closed);
+        // Only the TLS port serves agent sessions and Raft.
         let remote_routes = routes
             .clone()
             .add_service(api.dispatcher())
@@ -231,9 +235,9 @@ impl Manager {
             .socket
             .incoming()
             .take_until(stop.clone().cancelled_owned());
-        let host =
+        let local_server =
             server_builder(&members, limits, forward).add_routes(routes.add_service(local.into_server()));
-        self.spawn(async move { log_server_exit("local", host.serve_with_incoming(incoming).await) });
+        self.spawn(async move { log_server_exit("local", local_server.serve_with_incoming(incoming).await) });
 
         let identity_store = self.config.identity_store.clone();
         self.spawn(gauges::run(

@@ -1,7 +1,8 @@
 //! Names for the ids in messages and log lines.
 //!
-//! Raft, the CA and the state machine know objects by id only, so their errors contain ids. The forwarding layer
-//! passes the message of every failed request through [`with_names`]. Other text for users needs its own call.
+//! Raft, the CA and the state machine know objects by id only, so their errors contain ids. The forwarding
+//! layer passes the message of every failed request through [`with_names`]. Other text for users needs its
+//! own call.
 
 use shoal_core::state::State;
 use shoal_proto::id::{ID_LEN, NodeId};
@@ -33,8 +34,8 @@ pub(crate) fn task_name(state: &State, task: &Task) -> String {
 
 /// Replaces each id that is a word of `text` with the name of its object.
 ///
-/// An id stays if the object is unknown or shares its hostname with another node. To show an id on purpose, put it
-/// in parentheses or quotes.
+/// An id stays if the object is unknown or shares its hostname with another node. To show an id on purpose,
+/// put it in parentheses or quotes.
 pub(crate) fn with_names(state: &State, text: &str) -> String {
     let named = |word: &str| {
         let (id, rest) = word.split_at_checked(ID_LEN)?;
@@ -50,6 +51,7 @@ pub(crate) fn with_names(state: &State, text: &str) -> String {
         .collect()
 }
 
+/// Returns the name of the object with this id, whatever its kind.
 fn name_of(state: &State, id: &str) -> Option<String> {
     if let Some(node) = state.node(id.parse().ok()?) {
         let namesakes = state.nodes().filter(|other| other.name() == node.name());

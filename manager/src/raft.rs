@@ -13,8 +13,8 @@
 //! ```
 //!
 //! [`RaftHandle::propose`] succeeds only on the leader. Once the entry is committed, every manager passes it
-//! to [`Machine::apply_batch`], and the leader returns the reply to the proposer. Linearizable reads first call
-//! `read_barrier`, which confirms the leadership with a quorum (`ReadIndex`).
+//! to [`Machine::apply_batch`], and the leader returns the reply to the proposer. Linearizable reads first
+//! call `read_barrier`, which confirms the leadership with a quorum (`ReadIndex`).
 //!
 //! The state machine is held in memory only. At startup it is rebuilt from the newest snapshot and the
 //! committed entries after it.

@@ -136,6 +136,7 @@ impl Machine for StateMachine {
     }
 }
 
+/// Joins the messages of an error and its sources with colons.
 fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();

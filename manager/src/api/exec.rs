@@ -61,6 +61,7 @@ pub(super) async fn exec(
     Ok(Response::new(pipe.relay(first, input, to_client)))
 }
 
+/// Receives the client's first message, which specifies the task and the command.
 async fn start(requests: &mut Streaming<wire::ExecUp>) -> Result<wire::ExecStart, Status> {
     let first = first_message(requests, START_TIMEOUT, "the command to run").await?;
     match first.and_then(|up| up.message) {
@@ -132,6 +133,7 @@ fn is_running(task: &Task) -> bool {
     task.status.state == TaskState::Running
 }
 
+/// Returns the task's node. Fails if the node has no session with this manager.
 fn connected_node(api: &Api, state: &State, task: &Task) -> Result<Arc<Node>, Status> {
     let node = task.plan.node.and_then(|id| state.node(id)).cloned();
     let node = node

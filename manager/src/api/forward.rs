@@ -48,6 +48,7 @@ struct ForwarderState {
     raft: RaftHandle,
     machine: Arc<StateMachine>,
     dial: Arc<dyn Dial>,
+    /// The shared connection, with the leader that it leads to and this manager's key when it was opened.
     channel: Mutex<Option<(RaftMember, Option<Digest>, Channel)>>,
     /// The time since which this manager may be missing log entries, because it knows no leader or its disk
     /// is full. `None` if neither is the case.
@@ -70,6 +71,7 @@ enum ForwardRule {
     LeaderUnlessStaleField2,
 }
 
+/// Returns the forwarding rule for the full path of a gRPC method.
 fn rule(method: &str) -> ForwardRule {
     match method {
         // A watch is served from the local event buffer, so it survives a leader change.
@@ -186,6 +188,8 @@ impl Forwarder {
         response
     }
 
+    /// Returns a dedicated channel to the leader or the shared one, according to `rule`. The shared channel
+    /// is replaced when the leader or the key of this manager has changed.
     async fn channel(&self, leader: &RaftMember, rule: ForwardRule) -> Result<Channel, Status> {
         if rule == ForwardRule::LeaderDedicated {
             return self.connect(leader).await;
@@ -261,6 +265,7 @@ fn leader_unreachable(leader: &RaftMember, error: &tonic::transport::Error) -> S
     Status::unavailable(format!("cannot reach the leader {leader}: {cause}"))
 }
 
+/// Keeps `behind_since` up to date until the forwarder is dropped or Raft stops.
 async fn track_lag(
     shared: std::sync::Weak<ForwarderState>,
     mut leadership: tokio::sync::watch::Receiver<Leadership>,

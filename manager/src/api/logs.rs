@@ -147,22 +147,25 @@ struct NodeLogStream {
     tasks: BTreeMap<TaskId, Option<u64>>,
 }
 
-/// An item of a node's log stream, tagged with the stream's number.
+/// An item of a node's log stream, tagged with the stream's id.
 #[derive(Debug)]
 enum LogItem {
     Line(u64, wire::LogLine),
     End(u64, Result<(), Status>),
 }
 
+/// The task that serves one log request.
 struct ServiceLogReader {
     api: Api,
     selection: LogSelection,
     options: wire::LogOptions,
     merge: Merge<LogItem>,
+    /// The open node streams, by id.
     streams: BTreeMap<u64, NodeLogStream>,
     read_states: BTreeMap<TaskId, ReadState>,
     /// Nodes already reported to the client as lost. A node is removed when it sends a line again.
     lost_nodes: BTreeSet<NodeId>,
+    /// The number of streams opened so far, which is also the id of the newest one.
     streams_opened: u64,
     out: mpsc::Sender<Result<wire::LogLine, Status>>,
 }
@@ -170,17 +173,18 @@ struct ServiceLogReader {
 impl ServiceLogReader {
     async fn run(mut self) {
         let (out, stop) = (self.out.clone(), self.api.stop.clone());
-        let ended = tokio::select! {
-            ended = self.stream_lines() => ended,
+        let result = tokio::select! {
+            result = self.stream_lines() => result,
             () = out.closed() => return,
             () = stop.cancelled() => Err(Status::unavailable("this manager is shutting down: try another manager")),
         };
-        if let Err(status) = ended {
+        if let Err(status) = result {
             // The send fails only if the client has disconnected.
             out.send(Err(status)).await.ok();
         }
     }
 
+    /// Sends the merged lines to the client until no more output can arrive.
     async fn stream_lines(&mut self) -> Result<(), Status> {
         let mut poll_timer = interval_at(Instant::now() + POLL_INTERVAL, POLL_INTERVAL);
         poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -204,9 +208,9 @@ impl ServiceLogReader {
                 else => return Ok(()),
             };
             match item {
-                LogItem::Line(part, line) => self.send_line(part, line).await,
-                LogItem::End(part, result) => {
-                    self.on_stream_end(part, result).await;
+                LogItem::Line(stream_id, line) => self.send_line(stream_id, line).await,
+                LogItem::End(stream_id, result) => {
+                    self.on_stream_end(stream_id, result).await;
                     if self.is_finished() {
                         return Ok(());
                     }
@@ -264,23 +268,25 @@ impl ServiceLogReader {
         self.merge
             .add(node_log_stream(self.api.clone(), node, logs, self.streams_opened));
         let tasks = tasks.into_iter().map(|task| (task, None)).collect();
-        let part = NodeLogStream { node, start, tasks };
-        self.streams.insert(self.streams_opened, part);
+        let stream = NodeLogStream { node, start, tasks };
+        self.streams.insert(self.streams_opened, stream);
     }
 
-    async fn send_line(&mut self, number: u64, line: wire::LogLine) {
-        if let Some(part) = self.streams.get_mut(&number)
+    /// Sends a line to the client, and records its timestamp as the task's position for a retry.
+    async fn send_line(&mut self, stream_id: u64, line: wire::LogLine) {
+        if let Some(stream) = self.streams.get_mut(&stream_id)
             && line.missing.is_empty()
         {
-            if let Some(read_to_ns) = line.task_id.parse().ok().and_then(|id| part.tasks.get_mut(&id)) {
+            if let Some(read_to_ns) = line.task_id.parse().ok().and_then(|id| stream.tasks.get_mut(&id)) {
                 *read_to_ns = Some(line.time_ns).max(*read_to_ns);
             }
-            self.lost_nodes.remove(&part.node);
+            self.lost_nodes.remove(&stream.node);
         }
         // `run` detects a disconnected client.
         self.out.send(Ok(line)).await.ok();
     }
 
+    /// Sends the client a message about output that is missing.
     async fn send_notice(&mut self, missing: String) {
         let line = wire::LogLine {
             missing,
@@ -291,36 +297,36 @@ impl ServiceLogReader {
 
     /// Handles the end of a node's stream. If the stream failed, notifies the client and, in follow mode,
     /// schedules a retry from the last line received.
-    async fn on_stream_end(&mut self, number: u64, result: Result<(), Status>) {
-        let (Some(part), Err(status)) = (self.streams.remove(&number), result) else {
+    async fn on_stream_end(&mut self, stream_id: u64, result: Result<(), Status>) {
+        let (Some(stream), Err(status)) = (self.streams.remove(&stream_id), result) else {
             return;
         };
         let state = self.api.state();
 
-        let tasks = match part.tasks.keys().next() {
-            Some(one) if part.tasks.len() == 1 => format!("task {one}"),
-            _ => format!("{} tasks", part.tasks.len()),
+        let tasks = match stream.tasks.keys().next() {
+            Some(one) if stream.tasks.len() == 1 => format!("task {one}"),
+            _ => format!("{} tasks", stream.tasks.len()),
         };
-        let how = if part.tasks.values().all(Option::is_none) {
+        let how = if stream.tasks.values().all(Option::is_none) {
             "is missing"
         } else {
             "is incomplete"
         };
-        let (node, error) = (node_name(&state, part.node), status.message());
+        let (node, error) = (node_name(&state, stream.node), status.message());
         let mut text = with_names(
             &state,
             &format!("the output of {tasks} on node {node} {how}: {error}"),
         );
         if self.options.follow {
-            let retries = part.tasks.into_iter().map(|(task, read_to_ns)| {
-                let start = read_to_ns.map_or(part.start, |read_to_ns| ReadStart {
+            let retries = stream.tasks.into_iter().map(|(task, read_to_ns)| {
+                let start = read_to_ns.map_or(stream.start, |read_to_ns| ReadStart {
                     since_ns: read_to_ns + 1,
                     tail: None,
                 });
                 (task, ReadState::Pending(start))
             });
             self.read_states.extend(retries);
-            if !self.lost_nodes.insert(part.node) {
+            if !self.lost_nodes.insert(stream.node) {
                 return;
             }
             text.push_str("; it resumes when the node responds");
@@ -353,27 +359,28 @@ impl ServiceLogReader {
 }
 
 /// Requests logs from a node. Returns a stream of its lines, followed by one `End` item.
-fn node_log_stream(api: Api, node: NodeId, logs: wire::ReadLogs, part: u64) -> TimedStream<LogItem> {
+fn node_log_stream(api: Api, node: NodeId, logs: wire::ReadLogs, stream_id: u64) -> TimedStream<LogItem> {
     let opening = async move {
         match Pipe::open(&api, node, bulk_down::Message::Logs(logs)).await {
-            Ok(pipe) => stream::unfold(Some(pipe), move |pipe| next_item(pipe, part)).boxed(),
-            Err(status) => stream::once(ready((0, LogItem::End(part, Err(status))))).boxed(),
+            Ok(pipe) => stream::unfold(Some(pipe), move |pipe| next_item(pipe, stream_id)).boxed(),
+            Err(status) => stream::once(ready((0, LogItem::End(stream_id, Err(status))))).boxed(),
         }
     };
     opening.flatten_stream().boxed()
 }
 
-async fn next_item(pipe: Option<Pipe>, part: u64) -> Option<((u64, LogItem), Option<Pipe>)> {
+/// Reads the next item and its timestamp, as a step of `stream::unfold`. The pipe is `None` after `End`.
+async fn next_item(pipe: Option<Pipe>, stream_id: u64) -> Option<((u64, LogItem), Option<Pipe>)> {
     let mut pipe = pipe?;
     let end = match pipe.recv().await {
         Ok(Some(bulk_up::Message::Log(line))) => {
-            return Some(((line.time_ns, LogItem::Line(part, line)), Some(pipe)));
+            return Some(((line.time_ns, LogItem::Line(stream_id, line)), Some(pipe)));
         }
         Ok(Some(_)) => Err(Status::internal("its agent sent an unexpected response")),
         Ok(None) => Ok(()),
         Err(status) => Err(status),
     };
-    Some(((0, LogItem::End(part, end)), None))
+    Some(((0, LogItem::End(stream_id, end)), None))
 }
 
 #[cfg(test)]

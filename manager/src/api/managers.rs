@@ -81,6 +81,8 @@ pub(super) fn reports(api: &Api, view: &ReadView) -> Vec<ManagerReport> {
     raft.members().voters.iter().map(report).collect()
 }
 
+/// Explains why a manager is unreachable. If it can still connect to this one, it is running, and the message
+/// suggests a firewall or a changed address as the cause.
 fn unreachable_message(manager: &RaftMember, node: Option<&Node>, has_inbound_connection: bool) -> String {
     let address = &manager.address;
     if !has_inbound_connection {

@@ -16,7 +16,9 @@ use crate::raft::COMMIT_DURATION;
 /// Histogram of the time from a request's arrival until its response headers.
 pub(super) const REQUEST_DURATION: &str = "shoal_api_request_duration_seconds";
 
+/// The `service` and `stack` labels of a series.
 type Labels<'a> = [(&'static str, &'a str); 2];
+/// A metric's name, its help text, and the function that computes its value.
 type MetricFamily<T, V> = (&'static str, &'static str, fn(&T) -> V);
 
 pub(super) fn describe_histograms() {
@@ -74,8 +76,8 @@ pub fn render(
         "Time of the last cluster backup; 0 if there was none.",
     )
     .sample(&[], last_backup.as_ms() / 1_000);
-    nodes(&mut page, state, status);
-    services(&mut page, state, status);
+    write_nodes(&mut page, state, status);
+    write_services(&mut page, state, status);
     page.family("shoal_stack_health", "1 for the current health state of a stack.");
     for stack in state.stacks().filter(|stack| stack.removed_at.is_none()) {
         health_states(&mut page, &[("stack", &stack.name)], status.stack(stack).state);
@@ -93,7 +95,7 @@ fn health_states(page: &mut Exposition, labels: &[(&str, &str)], current: Health
     }
 }
 
-fn nodes(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) {
+fn write_nodes(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) {
     fn cores(resources: Resources) -> f64 {
         resources.nano_cpus as f64 / 1e9
     }
@@ -121,22 +123,23 @@ fn nodes(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) {
             },
         ),
     ];
-    let all: Vec<_> = state
+    let nodes: Vec<_> = state
         .nodes()
         .map(|node| (node, node.name(), node.id.to_string(), NodeView::new(state, node)))
         .collect();
     page.family("shoal_node_health", "1 for the current health state of a node.");
-    for (node, name, id, _) in &all {
+    for (node, name, id, _) in &nodes {
         health_states(page, &[("node", name), ("node_id", id)], status.node(node).state);
     }
     for (family, help, amount) in AMOUNTS {
         page.family(family, help);
-        for (_, name, id, view) in &all {
+        for (_, name, id, view) in &nodes {
             page.sample(&[("node", name), ("node_id", id)], amount(view));
         }
     }
 }
 
+/// The values from which all series of one service are computed.
 struct ServiceSample<'a> {
     service: &'a Service,
     stack: String,
@@ -165,7 +168,7 @@ impl ServiceSample<'_> {
     }
 }
 
-fn services(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) {
+fn write_services(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) {
     let counts: [MetricFamily<ServiceSample<'_>, u64>; 4] = [
         (
             "shoal_service_tasks_desired",
@@ -189,7 +192,7 @@ fn services(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) 
         ),
     ];
     let live = state.services().filter(|service| service.removed_at.is_none());
-    let all: Vec<ServiceSample<'_>> = live
+    let samples: Vec<ServiceSample<'_>> = live
         .map(|service| ServiceSample {
             service,
             stack: refs::stack_name(state, service.stack),
@@ -199,20 +202,22 @@ fn services(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) 
         .collect();
     for (family, help, count) in counts {
         page.family(family, help);
-        all.iter()
+        samples
+            .iter()
             .for_each(|sample| page.sample(&sample.labels(), count(sample)));
     }
     page.family(
         "shoal_service_health",
         "1 for the current health state of a service.",
     );
-    all.iter()
+    samples
+        .iter()
         .for_each(|sample| health_states(page, &sample.labels(), sample.status.health.health.state));
     page.family(
         "shoal_service_update",
         "1, with the state of the service's last update as a label.",
     );
-    all.iter().for_each(|sample| {
+    samples.iter().for_each(|sample| {
         page.sample(
             &[&sample.labels()[..], &[("state", sample.update_state())]].concat(),
             1,

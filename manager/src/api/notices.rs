@@ -22,6 +22,7 @@ pub(crate) struct Notices(Mutex<NoticeQueue>);
 
 #[derive(Debug, Default)]
 struct NoticeQueue {
+    /// The number of notices dropped from the front, which is also the number of the oldest one kept.
     discarded: usize,
     events: VecDeque<wire::WatchEvent>,
     leader_changes: u64,
@@ -116,6 +117,7 @@ pub(super) async fn observe(api: Api) {
 }
 
 impl LastObservation {
+    /// Adds a notice if quorum was lost or a leader was elected since the last call.
     fn record_leader(&mut self, api: &Api, view: &ReadView) {
         let (raft, notices) = (&api.raft, &api.notices);
         let quorum_lost = raft.is_quorum_lost();
@@ -150,6 +152,8 @@ impl LastObservation {
         }
     }
 
+    /// Adds a notice for each service whose health has changed or that has recovered. The leader also logs
+    /// new problems of any kind of object.
     fn record_problems(&mut self, api: &Api, view: &ReadView, problems: Vec<Problem>) {
         let mut previous = std::mem::take(&mut self.problems);
         self.index = view.index();

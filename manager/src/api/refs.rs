@@ -29,10 +29,11 @@ struct Candidate<'a, T, I> {
     object: &'a Arc<T>,
 }
 
+/// Resolves `reference` among the candidates. `kind` names the type of object in error messages.
 fn find<T, I: AsRef<str>>(
     kind: &str,
     reference: &str,
-    all: &[Candidate<'_, T, I>],
+    candidates: &[Candidate<'_, T, I>],
 ) -> Result<Arc<T>, Status> {
     if reference.is_empty() {
         return Err(Status::invalid_argument(format!(
@@ -41,22 +42,34 @@ fn find<T, I: AsRef<str>>(
     }
     let folded = fold_name(reference);
     let is_named = |name: &Cow<'_, str>| fold_name(name) == folded;
-    let named = all.iter().filter(|one| one.name.as_ref().is_some_and(is_named));
+    let named = candidates
+        .iter()
+        .filter(|candidate| candidate.name.as_ref().is_some_and(is_named));
     if let Some(found) = unique_match(kind, reference, named.collect())? {
         return Ok(found);
     }
-    if let Some(exact) = all.iter().find(|one| one.id.as_ref() == reference) {
+    if let Some(exact) = candidates
+        .iter()
+        .find(|candidate| candidate.id.as_ref() == reference)
+    {
         return Ok(exact.object.clone());
     }
-    let suggestion = did_you_mean(reference, all.iter().filter_map(|one| one.name.as_deref()));
-    let partial_matches = all.iter().filter(|one| is_partial_id(one.id.as_ref(), reference));
+    let suggestion = did_you_mean(
+        reference,
+        candidates
+            .iter()
+            .filter_map(|candidate| candidate.name.as_deref()),
+    );
+    let partial_matches = candidates
+        .iter()
+        .filter(|candidate| is_partial_id(candidate.id.as_ref(), reference));
     unique_match(kind, reference, partial_matches.collect())?.ok_or_else(|| {
-        let list = match kind {
+        let list_command = match kind {
             "task" => "service ps SERVICE".to_owned(),
             other => format!("{other} ls"),
         };
         Status::not_found(format!(
-            "{kind} {reference:?} not found: list them with `shoal {list}`{suggestion}"
+            "{kind} {reference:?} not found: list them with `shoal {list_command}`{suggestion}"
         ))
     })
 }
@@ -74,11 +87,11 @@ fn unique_match<T, I: AsRef<str>>(
 ) -> Result<Option<Arc<T>>, Status> {
     match matches.as_slice() {
         [] => Ok(None),
-        [one] => Ok(Some(one.object.clone())),
+        [candidate] => Ok(Some(candidate.object.clone())),
         many => {
-            let show = |one: &&Candidate<'_, T, I>| match &one.name {
-                Some(name) => format!("{name} ({})", one.id.as_ref()),
-                None => format!("{:?}", one.id.as_ref()),
+            let show = |candidate: &&Candidate<'_, T, I>| match &candidate.name {
+                Some(name) => format!("{name} ({})", candidate.id.as_ref()),
+                None => format!("{:?}", candidate.id.as_ref()),
             };
             let listed: Vec<String> = many.iter().take(LISTED_MAX).map(show).collect();
             let more = if many.len() > LISTED_MAX { ", …" } else { "" };
@@ -90,6 +103,7 @@ fn unique_match<T, I: AsRef<str>>(
     }
 }
 
+/// Defines one lookup function per row: `function(state iterator) -> type, kind, name of an object;`.
 macro_rules! finders {
     ($($function:ident($all:ident) -> $object:ident, $kind:literal, $name:expr;)*) => {$(
         #[doc = concat!("Resolves a reference to a ", $kind, " by name, id or partial id.")]

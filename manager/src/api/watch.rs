@@ -33,6 +33,7 @@ const SERVICES_MAX: usize = 1_000;
 /// Maximum number of concurrent watches.
 pub(super) const WATCHERS_MAX: usize = 1_000;
 
+/// The kinds of object that can be watched.
 const KINDS: &[ObjectKind] = &[
     ObjectKind::Node,
     ObjectKind::Service,
@@ -51,8 +52,8 @@ pub(super) async fn watch(
     request: Request<wire::WatchRequest>,
 ) -> RpcResult<ResponseStream<wire::WatchEvent>> {
     let request = request.into_inner();
-    let kinds = kinds(&request.kinds)?;
-    let services = services(&request.service_ids)?;
+    let kinds = parse_kinds(&request.kinds)?;
+    let services = parse_services(&request.service_ids)?;
     let mut applied = api.machine.applied();
     let from = match request.since {
         _ if request.oldest => api.machine.events().oldest(),
@@ -104,7 +105,8 @@ pub(super) async fn watch(
     Ok(Response::new(Box::pin(ReceiverStream::new(events))))
 }
 
-fn kinds(names: &[String]) -> Result<BTreeSet<ObjectKind>, InvalidField> {
+/// Parses the requested kinds. An empty list selects all kinds.
+fn parse_kinds(names: &[String]) -> Result<BTreeSet<ObjectKind>, InvalidField> {
     if names.is_empty() {
         return Ok(KINDS.iter().copied().collect());
     }
@@ -121,7 +123,7 @@ fn kinds(names: &[String]) -> Result<BTreeSet<ObjectKind>, InvalidField> {
     names.iter().map(known).collect()
 }
 
-fn services(ids: &[String]) -> Result<BTreeSet<ServiceId>, InvalidField> {
+fn parse_services(ids: &[String]) -> Result<BTreeSet<ServiceId>, InvalidField> {
     if ids.len() > SERVICES_MAX {
         return Err(InvalidField::new(
             "service_ids",
@@ -134,6 +136,7 @@ fn services(ids: &[String]) -> Result<BTreeSet<ServiceId>, InvalidField> {
 /// The watch has ended, because the client disconnected or the manager is stopping.
 struct WatchClosed;
 
+/// The task that serves one watch.
 struct Watcher {
     api: Api,
     kinds: BTreeSet<ObjectKind>,
@@ -141,7 +144,9 @@ struct Watcher {
     services: BTreeSet<ServiceId>,
     /// Whether an event also includes the changed object's previous version.
     with_previous_version: bool,
+    /// The log index up to which changes have been sent.
     upto: u64,
+    /// The task progress at the last poll, so that only changes are sent.
     sent_progress: TaskProgress,
     /// The number of the next notice to send. `None` if the client wants no notices.
     next_notice: Option<usize>,
@@ -151,7 +156,7 @@ struct Watcher {
 impl Watcher {
     async fn run(mut self, mut applied: channel::Receiver<u64>) {
         let stop = self.api.stop.clone();
-        let mut current = tokio::time::interval(KEEPALIVE_INTERVAL);
+        let mut keepalive = tokio::time::interval(KEEPALIVE_INTERVAL);
         let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
         applied.mark_changed();
         loop {
@@ -160,7 +165,7 @@ impl Watcher {
                     Ok(()) => self.send_changes().await,
                     Err(_) => Err(WatchClosed),
                 },
-                _ = current.tick() => self.send_current().await,
+                _ = keepalive.tick() => self.send_current().await,
                 _ = progress.tick(), if !self.services.is_empty() => self.send_progress().await,
                 () = self.out.closed() => Err(WatchClosed),
                 () = stop.cancelled() => {
@@ -175,6 +180,7 @@ impl Watcher {
         }
     }
 
+    /// Sends the matching changes after `upto`, or `Resync` if the event buffer no longer has them.
     async fn send_changes(&mut self) -> Result<(), WatchClosed> {
         let interest = WatchFilter {
             kinds: self.kinds.clone(),
@@ -195,6 +201,7 @@ impl Watcher {
                 let sent_any = !matching.is_empty();
                 for (index, event) in matching {
                     if let Some(what) = self.message(&state, &event) {
+                        // Send earlier notices first, to keep the stream in index order.
                         self.send_notices(index - 1).await?;
                         let previous_version = self.previous_version(&state, &event, index);
                         self.send_with(index, what, previous_version).await?;
@@ -210,6 +217,8 @@ impl Watcher {
         }
     }
 
+    /// Sends the pending notices and then `Current`, which confirms that the client has every change up to
+    /// `upto`.
     async fn send_current(&mut self) -> Result<(), WatchClosed> {
         self.send_notices(self.upto).await?;
         self.send(self.upto, What::Current(true)).await
@@ -234,6 +243,7 @@ impl Watcher {
                 .is_some_and(|service| self.services.contains(&service))
     }
 
+    /// Converts an event to the new version of its object, or to `Deleted`.
     fn message(&self, state: &State, event: &StateEvent) -> Option<What> {
         let Some(object) = event.after() else {
             let key = event.key();

@@ -182,6 +182,7 @@ impl Api {
         commit(&self.raft, &self.state(), proposal).await
     }
 
+    /// Converts the results of a log entry to an outcome, or to the error for its first conflict.
     fn outcome(&self, index: u64, results: &[GroupResult]) -> Result<WriteOutcome, Status> {
         let state = self.machine.state();
         let mut written = Vec::new();

@@ -168,6 +168,7 @@ pub fn admit(
             let node = resolve_node(state, request, &grant, ids, now)?;
             warnings.extend(duplicate_warnings(state, &node, request));
             let id = node.id;
+            // Write the node only if it is new (version 0), is reconnecting, or has a new key.
             if node.meta.version == 0
                 || request.reconnection.is_some()
                 || recorded_key(&node.plan.keys, grant.role) != Some(request.key)
@@ -244,6 +245,8 @@ pub fn renew(
     })
 }
 
+/// Returns the access that the request is granted. A manager needs no token to request a worker certificate
+/// for the agent of its own node.
 fn authenticate(
     authority: &Authority,
     cluster: &Cluster,
@@ -277,23 +280,23 @@ fn resolve_node(
     ids: &mut IdSource,
     now: Timestamp,
 ) -> Result<Node, AdmissionError> {
-    let sibling = request.caller.and_then(|caller| caller.node());
-    if let (Some(token_node), Some(caller_node)) = (grant.node, sibling)
+    let own_node = request.caller.and_then(|caller| caller.node());
+    if let (Some(token_node), Some(caller_node)) = (grant.node, own_node)
         && token_node != caller_node
     {
         return Err(AdmissionError::OtherNode(token_node));
     }
-    if let Some(id) = sibling.or(grant.node) {
+    if let Some(id) = own_node.or(grant.node) {
         return state
             .node(id)
             .map(|node| Node::clone(node))
             .ok_or(AdmissionError::NodeRemoved(id));
     }
-    let mut id = None;
+    let mut claimed_id = None;
     if let Some(reconnection) = request.reconnection.filter(|_| grant.role == Role::Worker) {
         match reconnect(state, reconnection, request.key)? {
             Some(known) => return Ok(known),
-            None => id = Some(reconnection.node),
+            None => claimed_id = Some(reconnection.node),
         }
     }
     let same_key = |node: &&Arc<Node>| recorded_key(&node.plan.keys, grant.role) == Some(request.key);
@@ -302,12 +305,16 @@ fn resolve_node(
     }
     if let Some(original) = state
         .nodes()
-        .find(|node| id.is_none() && is_clone_of(request, node))
+        .find(|node| claimed_id.is_none() && is_clone_of(request, node))
     {
         return Err(AdmissionError::ClonedHost(original.name().into_owned()));
     }
     check_limit("nodes in the cluster", state.nodes().count() + 1, NODES_MAX)?;
-    Ok(new_node(id.unwrap_or_else(|| ids.node(now)), request, now))
+    Ok(new_node(
+        claimed_id.unwrap_or_else(|| ids.node(now)),
+        request,
+        now,
+    ))
 }
 
 /// Returns whether `node` is live, has the requester's machine id and is at another address. The same host
@@ -376,6 +383,7 @@ const fn recorded_key(keys: &NodeKeys, role: Role) -> Option<Digest> {
     }
 }
 
+/// Records `held` as the key and the roots of the node's daemon for `role`.
 fn with_key(mut node: Node, role: Role, held: HeldCredentials) -> Node {
     let keys = &mut node.plan.keys;
     let (key, roots) = match role {
@@ -405,6 +413,7 @@ fn with_manager_key(mut node: Node, held: HeldCredentials) -> Node {
     node
 }
 
+/// Adds the change that marks a one-use token as used. Does nothing for other grants or for a retry.
 fn consume_token(group: &mut Group, cluster: &Arc<Cluster>, grant: &TokenGrant, key: Digest, now: Timestamp) {
     if let Some(secret) = &grant.one_use {
         let mut next = Cluster::clone(cluster);
@@ -430,6 +439,8 @@ const fn check_limit(what: &'static str, count: usize, max: usize) -> Result<(),
     Ok(())
 }
 
+/// Compares the requester's clock with the cluster's. Returns a warning if they differ, and fails if the
+/// requester's is too far behind.
 fn check_clock(remote: Timestamp, now: Timestamp) -> Result<Vec<String>, AdmissionError> {
     let behind_ms = now.ms_since(remote);
     let ahead_ms = remote.ms_since(now);

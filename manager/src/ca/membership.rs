@@ -18,6 +18,7 @@ pub fn membership_state(state: &State, identity: &Identity, key: &Digest) -> Mem
     if cluster.id != identity.cluster {
         return MembershipState::Removed;
     }
+    // A root rotation revokes the operators that were created before it, except for one exempt key.
     if let (Subject::Operator(id), Some(revocation)) = (identity.subject, cluster.revoked_operators)
         && id.created_at() < revocation.before
         && revocation.except != Some(*key)
@@ -50,9 +51,9 @@ pub fn membership_state(state: &State, identity: &Identity, key: &Digest) -> Mem
     }
 }
 
-/// Like `membership_state`, for a state that may lag behind the leader's. An unrecorded key is `Unknown` rather than
-/// `Superseded` if its certificate is newer than the state. Otherwise a follower would reject a leader that
-/// has a new key, and would never receive the entry that records the key.
+/// Like `membership_state`, for a state that may lag behind the leader's. An unrecorded key is `Unknown`
+/// rather than `Superseded` if its certificate is newer than the state. Otherwise a follower would reject a
+/// leader that has a new key, and would never receive the entry that records the key.
 #[must_use]
 pub fn local_membership_state(
     state: &State,
@@ -75,7 +76,8 @@ pub fn log_position(state: &State) -> SignedAt {
     }
 }
 
-/// A membership lookup that applies [`local_membership_state`] to the current state, which the closure returns.
+/// A membership lookup that applies [`local_membership_state`] to the current state, which the closure
+/// returns.
 pub struct StateMembership<F>(pub F);
 
 impl<F: Fn() -> Arc<State> + Send + Sync + 'static> MembershipLookup for StateMembership<F> {

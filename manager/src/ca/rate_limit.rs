@@ -29,6 +29,7 @@ pub struct RateLimiter {
 
 #[derive(Debug)]
 struct Buckets {
+    /// The global rate, in requests per second.
     per_s: f64,
     global: TokenBucket,
     sources: HashMap<IpAddr, TokenBucket>,
@@ -89,6 +90,7 @@ impl Buckets {
     fn try_acquire_source(&mut self, source: IpAddr, now: Instant) -> Result<(), RateLimited> {
         let per_s = self.per_s * SOURCE_SHARE;
         if self.sources.len() >= SOURCES_MAX {
+            // Evict idle addresses. A full bucket is the same as a new one, so no information is lost.
             self.sources.retain(|_, bucket| {
                 bucket.refill(now, SOURCE_BURST_S, per_s);
                 bucket.tokens < SOURCE_BURST_S * per_s

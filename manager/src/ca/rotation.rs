@@ -44,6 +44,8 @@ pub fn needs_renewal(cluster: &Cluster, node: &Node, role: Role) -> bool {
     has_outdated_roots(cluster, roots_digest(cluster), node, role)
 }
 
+/// Returns whether the node has a daemon for `role` whose roots differ from `expected`. A daemon that never
+/// reported its roots counts as outdated only during a rotation.
 fn has_outdated_roots(cluster: &Cluster, expected: Digest, node: &Node, role: Role) -> bool {
     let keys = &node.plan.keys;
     let (key, held) = match role {
@@ -92,8 +94,11 @@ pub fn progress(state: &State) -> Option<String> {
         RootRotation::Retiring { .. } => (2, "have certificates signed by the new root"),
     };
     let mut names: Vec<_> = pending_nodes(state, cluster).map(Node::name).collect();
-    let all = state.nodes().count();
-    let done = format!("step {step} of 2: {} of {all} nodes {goal}", all - names.len());
+    let total = state.nodes().count();
+    let done = format!(
+        "step {step} of 2: {} of {total} nodes {goal}",
+        total - names.len()
+    );
     if names.is_empty() {
         return Some(done);
     }
@@ -102,6 +107,7 @@ pub fn progress(state: &State) -> Option<String> {
     Some(format!("{done}; waiting for {}{more}", names.join(", ")))
 }
 
+/// Returns the nodes whose agent or manager has not confirmed the current stage's roots.
 fn pending_nodes<'a>(state: &'a State, cluster: &'a Cluster) -> impl Iterator<Item = &'a Node> {
     let expected = roots_digest(cluster);
     let behind = move |node: &&Node| {

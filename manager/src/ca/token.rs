@@ -221,6 +221,7 @@ fn constant_time_eq(one: &Digest, other: &Digest) -> bool {
     verify_slices_are_equal(one.as_bytes(), other.as_bytes()).is_ok()
 }
 
+/// Returns the truncated HMAC-SHA256 of `context`, keyed with the CA's private key.
 fn derive_secret(authority: &Authority, context: &str) -> [u8; SECRET_LEN] {
     let key = hmac::Key::new(hmac::HMAC_SHA256, &authority.key().to_der());
     let tag = hmac::sign(&key, context.as_bytes());

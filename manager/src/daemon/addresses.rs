@@ -57,6 +57,7 @@ pub async fn advertise_address(given: Option<&str>, listen: SocketAddr) -> Resul
     choose(given, listen, &host_addresses().await?)
 }
 
+/// Implements `advertise_address` for a given list of the host's addresses.
 fn choose(given: Option<&str>, listen: SocketAddr, all: &[HostAddress]) -> Result<SocketAddr, AddressError> {
     let port = listen.port();
     let Some(given) = given else {
@@ -106,6 +107,7 @@ fn format_addresses(addresses: &[&HostAddress]) -> String {
     entries.join(", ")
 }
 
+/// Returns whether automatic selection may choose the address.
 fn is_usable(address: &HostAddress) -> bool {
     let container_prefixes = ["docker", "br-", "veth", DEVICE_PREFIX, "cni", "virbr"];
     let link_local = match address.ip {

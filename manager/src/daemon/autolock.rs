@@ -85,6 +85,7 @@ async fn apply_lock(
             .write_certificate(&credentials)
             .map_err(io::Error::other)?;
     }
+    // Autolock is being turned off: write the key file before the key leaves the keyring.
     if desired.generation > before.generation && desired.key.is_none() {
         identity_store
             .dir
@@ -98,6 +99,8 @@ async fn apply_lock(
         .rekey(desired, &encode_keys([credentials.key(), &new_key]))
         .await;
     *next_key = None;
+    // The keyring now holds the key, so delete the plaintext file. Certificate renewal then switches to the
+    // keyring's newest key, unless the certificate already has it.
     if raft.autolock().await.key.is_some() {
         identity_store
             .dir

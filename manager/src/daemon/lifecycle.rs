@@ -59,10 +59,10 @@ pub(crate) enum MembershipEnd {
 /// Starts the manager, runs it until the membership ends or the daemon shuts down, and stops it.
 pub(crate) async fn run(
     daemon: &Daemon,
-    begin: StartMode,
+    start_mode: StartMode,
     commands: &mut CommandReceiver,
 ) -> Result<MembershipEnd, DaemonError> {
-    let (manager, joining) = match begin {
+    let (manager, joining) = match start_mode {
         StartMode::Init {
             new_cluster,
             advertise,
@@ -117,18 +117,20 @@ pub(crate) async fn run(
             resumed?
         }
     };
-    let ended = run_member(daemon, &manager, joining, commands).await;
+    let end = run_member(daemon, &manager, joining, commands).await;
     manager.stop().await;
-    ended
+    end
 }
 
 /// The state of a manager that has not joined the Raft group yet.
 struct JoinState {
     membership: Membership,
     advertise: String,
+    /// The `join` command that awaits the result. `None` if the join resumes after a restart.
     pending: Option<PendingJoin>,
 }
 
+/// Starts the manager, commits the cluster's first entry, and stores the identity.
 async fn init_cluster(
     daemon: &Daemon,
     new_cluster: &NewCluster,
@@ -155,6 +157,8 @@ async fn init_cluster(
     Ok((manager, membership))
 }
 
+/// Starts the manager with a stored identity. Also returns a `JoinState` if the log is empty, because the
+/// manager must then still join the Raft group.
 async fn resume(
     daemon: &Daemon,
     member: Member,
@@ -179,6 +183,7 @@ async fn resume(
     Ok((manager, Some(joining)))
 }
 
+/// Joins the Raft group if necessary, and handles local commands until the membership ends.
 async fn run_member(
     daemon: &Daemon,
     manager: &Manager,
@@ -200,8 +205,8 @@ async fn run_member(
             eviction = &mut eviction => return Ok(handle_eviction(&eviction)),
             command = commands.recv() => {
                 let command = command.expect("the command service outlives the command loop");
-                if let Some(ended) = handle_command(daemon, manager, command).await {
-                    return Ok(ended);
+                if let Some(end) = handle_command(daemon, manager, command).await {
+                    return Ok(end);
                 }
             }
         }
@@ -218,6 +223,7 @@ fn handle_eviction(eviction: &Eviction) -> MembershipEnd {
         }
         Eviction::Demoted => {
             tracing::warn!("this node was demoted; deleting its manager state and waiting for a command");
+            // No client is waiting for a response, so the responder is a dummy.
             MembershipEnd::Left(tokio::sync::oneshot::channel().0)
         }
     }
@@ -422,6 +428,7 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
     }
 }
 
+/// Stores a recovery request for the next start. A dry run returns the plan's description as the error.
 async fn request_recovery(daemon: &Daemon, manager: &Manager, command: RecoverMode) -> Result<(), String> {
     let plan = recovery::plan(&manager.raft, &manager.machine.state()).await?;
     if command == RecoverMode::DryRun {

@@ -46,6 +46,7 @@ pub(crate) async fn request_join(
             Err(error) => Status::unavailable(error.to_string()),
             Ok(channel) => match join_raft(channel, advertise, manager.raft.id()).await {
                 Ok(_) => return Ok(()),
+                // A denial of the old key must not be mistaken for a demotion.
                 Err(_) if presented_key != own_key() => {
                     Status::unavailable("this manager's key changed during the request")
                 }
@@ -88,6 +89,7 @@ pub(crate) async fn check_membership(daemon: &Daemon, manager: &Manager) -> Opti
     eviction_from_status(&status)
 }
 
+/// Returns whether the request was denied because the cluster no longer records this manager's key.
 pub(crate) fn is_superseded(status: &Status) -> bool {
     status
         .metadata()

@@ -23,6 +23,7 @@ pub fn choose(subnet: &mut Subnet) -> Option<Subnet> {
     conflict
 }
 
+/// Returns the subnet to use, and the subnet in `taken` that overlaps the default, if any.
 fn find_free(default_subnet: Subnet, taken: &[Subnet]) -> (Subnet, Option<Subnet>) {
     let overlap_with = |subnet: Subnet| taken.iter().copied().find(|other| other.overlaps(subnet));
     let Some(other) = overlap_with(default_subnet) else {

@@ -132,6 +132,7 @@ pub(crate) fn recovery_changes(state: &State, survivor: NodeId, key: Digest, now
         group.put(node);
     }
     if let Some(cluster) = state.cluster() {
+        // The gap is the period whose log entries may be lost. An earlier gap that is still open is extended.
         let since = match cluster.recovery {
             Some(Recovery::Gap { since, .. }) => since,
             Some(Recovery::Purged) | None => state.newest_time(),

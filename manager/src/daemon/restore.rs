@@ -80,6 +80,7 @@ pub(crate) async fn restore(
     ))
 }
 
+/// The result of a restore, computed in memory and not yet written to disk.
 struct PreparedRestore {
     snapshot: Vec<u8>,
     index: u64,
@@ -87,6 +88,7 @@ struct PreparedRestore {
     restored: RestoreOutcome,
 }
 
+/// Applies the restore entry to the backup's state and issues this manager's certificate. Writes no files.
 fn prepare(
     identity_store: &IdentityStore,
     snapshot: Vec<u8>,
@@ -164,6 +166,7 @@ fn own_node(
     })
 }
 
+/// Returns the changes that make `local_node` the only manager and mark the connected nodes as down.
 fn replace_managers(state: &State, local_node: Node, now: Timestamp) -> Group {
     let mut group = Group::new();
     for node in state.nodes() {
@@ -189,6 +192,7 @@ fn replace_managers(state: &State, local_node: Node, now: Timestamp) -> Group {
     group
 }
 
+/// Returns the cluster object after the restore: a new incarnation, with scheduling paused.
 fn restored_cluster(state: &State, backup: &Cluster, backup_at: Timestamp, now: Timestamp) -> Cluster {
     let since = match backup.recovery {
         Some(Recovery::Gap { since, .. }) => since,

@@ -103,6 +103,8 @@ async fn run_pass(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Re
     Err(with_names(state, &errors.join("; ")))
 }
 
+/// Demotes the node's manager if that is desired, and deletes a node that is being removed once it is
+/// drained. `member` is the node's Raft id according to the Raft group.
 async fn reconcile_node(
     leader: &LeaderHandle,
     raft: &RaftHandle,
@@ -133,6 +135,7 @@ async fn reconcile_node(
     propose(leader, raft, group, format!("node rm {}", node.name())).await
 }
 
+/// Advances a root CA rotation to its next stage once no node is pending.
 async fn rotate_root(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
     let Some(next) = rotation::advance(state) else {
         return Ok(());

@@ -15,18 +15,20 @@ use super::types::RaftMember;
 /// Maximum size of one log entry.
 pub const MAX_ENTRY_BYTES: usize = 1024 * 1024;
 
-/// Interval between heartbeats. `start::send_heartbeats` triggers them, because openraft's own interval is too long.
+/// Interval between heartbeats. `start::send_heartbeats` triggers them, because openraft's own interval is
+/// too long.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Timeout of a heartbeat, which must exceed `latency::MAX_ROUND_TRIP`. openraft has one setting for both the timeout
-/// and the interval.
+/// Timeout of a heartbeat, which must exceed `latency::MAX_ROUND_TRIP`. openraft has one setting for both the
+/// timeout and the interval.
 pub(super) const HEARTBEAT_TIMEOUT_MS: u64 = 380;
 
-/// Shortest election timeout. openraft also uses it as the timeout of a vote request: one round trip and one fsync.
+/// Shortest election timeout. openraft also uses it as the timeout of a vote request: one round trip and one
+/// fsync.
 const ELECTION_MIN_MS: u64 = 400;
 
-/// Longest election timeout, and the length of the leader lease. A follower campaigns when the lease and then a random
-/// election timeout have passed since the last heartbeat: 1.0 to 1.2 s.
+/// Longest election timeout, and the length of the leader lease. A follower campaigns when the lease and then
+/// a random election timeout have passed since the last heartbeat: 1.0 to 1.2 s.
 const ELECTION_MAX_MS: u64 = 600;
 
 /// Default number of entries between two snapshots.

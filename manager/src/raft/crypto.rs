@@ -90,7 +90,9 @@ pub enum SealError {
 /// Seals and opens records. A process has one per data directory.
 pub(crate) struct Sealer {
     keys: ArcSwap<SealerKeys>,
+    /// The nonce of the next record.
     counter: AtomicU64,
+    /// A cache of the derived keys of the sessions whose records were opened.
     session_keys: Mutex<HashMap<[u8; SESSION_LEN], LessSafeKey>>,
 }
 
@@ -100,6 +102,7 @@ pub(super) type RootKey = [u8; KEY_LEN];
 /// The random id of a session key.
 pub(super) type SealSessionId = [u8; SESSION_LEN];
 
+/// The root keys, and the session and derived key that seal new records.
 struct SealerKeys {
     /// The current root key, followed by previous ones that are used only for opening.
     roots: Vec<Prk>,
@@ -120,6 +123,7 @@ impl SealerKeys {
     }
 }
 
+/// The output length for HKDF: one AES-256 key.
 struct AesKey;
 
 impl KeyType for AesKey {
@@ -202,6 +206,7 @@ impl Sealer {
             return open(key).ok_or(SealError::AuthenticationFailed);
         }
         let keys = self.keys.load();
+        // A record does not name its root key, so try each one.
         let mut candidates = keys.roots.iter().map(|root| derive(root, &session));
         let (plain, key) = candidates
             .find_map(|key| Some((open(&key)?, key)))
@@ -214,6 +219,7 @@ impl Sealer {
     }
 }
 
+/// Derives a session's key from a root key.
 fn derive(root: &Prk, session: &[u8; SESSION_LEN]) -> LessSafeKey {
     let mut key = Zeroizing::new([0u8; KEY_LEN]);
     root.expand(&[session], AesKey)

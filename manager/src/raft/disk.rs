@@ -120,6 +120,7 @@ impl DiskMonitor {
         self.limits.reserve_bytes + 2 * self.limits.floor_bytes
     }
 
+    /// Describes the full disk, given its free bytes.
     fn shortage(&self, free: u64) -> DiskFull {
         DiskFull {
             path: self.dir.clone(),

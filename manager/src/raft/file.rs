@@ -41,6 +41,7 @@ impl FileHealth {
         *self.0.lock().expect("lock is not poisoned")
     }
 
+    /// Stores a failure. A failed sync is permanent and is never overwritten.
     fn record(&self, failure: IoFailure) {
         let mut last = self.0.lock().expect("lock is not poisoned");
         if *last != Some(IoFailure::Sync) {
@@ -119,13 +120,16 @@ impl StorageBackend for LogFile {
         let injected = self
             .fault_injector
             .as_ref()
-            .map_or(Ok(()), |l| l.before_set_len(len));
+            .map_or(Ok(()), |injector| injector.before_set_len(len));
         self.record_failure(injected.and_then(|()| self.inner.set_len(len)))
     }
 
     fn sync_data(&self) -> io::Result<()> {
         self.check_writable()?;
-        let injected = self.fault_injector.as_ref().map_or(Ok(()), |l| l.before_sync());
+        let injected = self
+            .fault_injector
+            .as_ref()
+            .map_or(Ok(()), |injector| injector.before_sync());
         injected
             .and_then(|()| self.inner.sync_data())
             .inspect_err(|_| self.health.record(IoFailure::Sync))
@@ -136,7 +140,7 @@ impl StorageBackend for LogFile {
         let injected = self
             .fault_injector
             .as_ref()
-            .map_or(Ok(()), |l| l.before_write(offset, data));
+            .map_or(Ok(()), |injector| injector.before_write(offset, data));
         self.record_failure(injected.and_then(|()| self.inner.write(offset, data)))
     }
 

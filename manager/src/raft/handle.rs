@@ -55,6 +55,7 @@ pub struct RaftHandle {
 }
 
 pub(crate) struct HandleInner {
+    /// This manager's Raft id.
     pub(crate) me: u64,
     pub(crate) raft: Raft,
     pub(crate) log: Log,
@@ -65,6 +66,7 @@ pub(crate) struct HandleInner {
     pub(crate) service: RaftRpcService,
     pub(crate) leadership: watch::Receiver<Leadership>,
 
+    /// Limits concurrent proposals to `MAX_PROPOSALS`.
     pub(crate) proposals: Semaphore,
     // Serializes membership changes.
     pub(crate) membership_lock: Mutex<()>,
@@ -366,10 +368,12 @@ impl RaftHandle {
         }
     }
 
+    /// Returns the leader that openraft's redirect names, unless it is this manager.
     fn other_leader(&self, forward: &ForwardToLeader<Types>) -> Option<RaftMember> {
         forward.leader_node.clone().filter(|m| m.raft_id != self.inner.me)
     }
 
+    /// Returns a reachable voter whose round trip is over the limit.
     fn slow_voter(&self) -> Option<SlowPeer> {
         let voters = self.members().voters;
         let mut reachable = voters.iter().filter(|voter| self.is_reachable(voter.raft_id));
@@ -386,6 +390,8 @@ impl RaftHandle {
         }
     }
 
+    /// Returns the error for a read that could not confirm the leadership. Names full disks if they are the
+    /// cause.
     fn no_quorum_read_error(&self) -> RequestError {
         match self.disk_full_error() {
             Some(full) => RequestError::LeaderUnconfirmed {

@@ -82,6 +82,7 @@ pub(crate) struct Log {
     raft_id: u64,
 }
 
+/// The state that the log handles share with the writer thread.
 struct LogShared {
     dir: PathBuf,
     table: LogTable,
@@ -237,6 +238,7 @@ impl Log {
         done.await.map_err(|_| io::Error::other("the log is closed"))?
     }
 
+    /// Reads the entries in `range` from the file and the cache. Stops at about `max_bytes`.
     async fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let (on_disk, cached) = self.shared.view().read(range, max_bytes);
         if on_disk.is_empty() {
@@ -263,6 +265,7 @@ impl Log {
     }
 }
 
+/// Fails if the log has fewer batches than the high-water mark, or ends before its own commit index.
 fn check_no_lost_writes(
     path: &Path,
     summary: &LogSummary,

@@ -83,8 +83,8 @@ impl RaftHandle {
     /// Adds a manager that was started with an empty log, first as a learner and then, once it has caught up,
     /// as a voter.
     ///
-    /// The learner is removed again if it does not catch up within `catch_up_timeout` or its round trip is over the
-    /// limit. The call is idempotent.
+    /// The learner is removed again if it does not catch up within `catch_up_timeout` or its round trip is
+    /// over the limit. The call is idempotent.
     pub async fn add_manager(
         &self,
         manager: RaftMember,
@@ -274,6 +274,7 @@ impl RaftHandle {
         }
     }
 
+    /// Waits until a learner has every entry that the log has now. The error describes its progress.
     async fn wait_for_catch_up(&self, raft_id: u64, catch_up_timeout: Duration) -> Result<(), String> {
         let deadline = Instant::now() + catch_up_timeout;
         let goal = self.metrics().last_index;
@@ -337,16 +338,18 @@ fn validate_addition(members: &RaftMembers, new: &RaftMember) -> Result<(), Memb
     Ok(())
 }
 
+/// Checks that a reachable quorum remains without `leaving`. `voters` pairs each voter with whether it is
+/// reachable.
 fn validate_removal(leaving: &RaftMember, voters: &[(&RaftMember, bool)]) -> Result<(), MembershipError> {
     let reject = |message: String| Err(MembershipError::WouldLoseQuorum(message));
-    let all = voters.len();
-    if all == 1 {
+    let total = voters.len();
+    if total == 1 {
         return reject(format!("cannot remove {}: it is the only manager", leaving.node));
     }
     let counts_for_quorum =
         |(manager, reachable): &&(&RaftMember, bool)| *reachable && manager.raft_id != leaving.raft_id;
     let remaining = voters.iter().filter(counts_for_quorum).count();
-    let needed = (all - 1) / 2 + 1;
+    let needed = (total - 1) / 2 + 1;
     if remaining < needed {
         let unreachable: Vec<String> = voters
             .iter()
@@ -356,7 +359,7 @@ fn validate_removal(leaving: &RaftMember, voters: &[(&RaftMember, bool)]) -> Res
         return reject(format!(
             "removing {} would lose quorum ({remaining} of {} managers reachable); restore or remove {} first",
             leaving.node,
-            all - 1,
+            total - 1,
             unreachable.join(", ")
         ));
     }

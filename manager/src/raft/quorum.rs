@@ -1,5 +1,5 @@
-//! Detects the loss of quorum from the reachability of the other managers. A manager is reachable if it responds to
-//! this one's requests, because replication needs that direction.
+//! Detects the loss of quorum from the reachability of the other managers. A manager is reachable if it
+//! responds to this one's requests, because replication needs that direction.
 
 use std::time::Duration;
 
@@ -73,6 +73,7 @@ impl RaftHandle {
             .map(|voter| self.time_since_response(voter.raft_id))
             .collect();
         ages.sort_unstable();
+        // The `len / 2 + 1` most recent responses form a quorum. Take the oldest of them.
         ages.get(ages.len() / 2).copied().unwrap_or_default()
     }
 

@@ -10,6 +10,7 @@ use super::types::{
     Entry, LogId, Membership, Payload, RaftCommand, RaftMember, StoredMembership, Vote, log_id, term_of,
 };
 
+// The tag byte for each kind of payload. It follows the entry's term.
 const BLANK: u8 = 0;
 const COMMAND: u8 = 1;
 const MEMBERSHIP: u8 = 2;
@@ -139,6 +140,7 @@ fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
     }
 }
 
+/// A cursor over the bytes of a record that are not decoded yet.
 struct RecordReader<'a>(&'a [u8]);
 
 impl<'a> RecordReader<'a> {
@@ -161,6 +163,7 @@ impl<'a> RecordReader<'a> {
         ))
     }
 
+    /// Reads the length prefix of a list or string.
     fn count(&mut self) -> Result<usize, RecordError> {
         let count = self.u64()?;
         // Each item takes at least one byte, so a larger count is invalid.
@@ -183,6 +186,7 @@ impl<'a> RecordReader<'a> {
         Ok(log_id(self.u64()?, self.u64()?))
     }
 
+    /// Reads a presence flag and, if it is set, a log id.
     fn optional(&mut self) -> Result<Option<LogId>, RecordError> {
         match self.u8()? {
             0 => Ok(None),
@@ -219,6 +223,7 @@ impl<'a> RecordReader<'a> {
         Membership::new(configs, managers).map_err(|_| RecordError("inconsistent membership"))
     }
 
+    /// Fails if any bytes are left.
     fn end(&self) -> Result<(), RecordError> {
         if self.0.is_empty() {
             Ok(())

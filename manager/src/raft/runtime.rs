@@ -1,7 +1,7 @@
 //! A dedicated Tokio runtime for Raft.
 //!
-//! Tokio runs ready tasks in order. On a shared runtime the sessions of a thousand agents delay the leader's heartbeats beyond the
-//! election timeout, and every election makes all agents reconnect.
+//! Tokio runs ready tasks in order. On a shared runtime the sessions of a thousand agents delay the leader's
+//! heartbeats beyond the election timeout, and every election makes all agents reconnect.
 
 use std::sync::Arc;
 

@@ -211,6 +211,7 @@ impl SnapshotStore {
         Ok(paths)
     }
 
+    /// Reads and authenticates a whole file, and returns its description.
     fn validate(&self, path: &Path) -> Result<SnapshotFile, OpenError> {
         let (mut reader, meta) = self.open_reader(path)?;
         let mut size_bytes = 0;
@@ -270,6 +271,7 @@ pub(crate) struct SnapshotWriter {
     out: BufWriter<File>,
     sealer: Arc<Sealer>,
     stored: SnapshotFile,
+    /// The plaintext of the chunk that is being filled.
     pending: Vec<u8>,
     chunk_count: u64,
     finished: bool,
@@ -382,6 +384,7 @@ impl SnapshotReader {
                 self.chunk_count += 1;
                 Ok(Some(chunk))
             }
+            // Records have no type tag, so one that does not open as a chunk must be the end marker.
             Err(SealError::AuthenticationFailed) => {
                 self.sealer
                     .open_record(&context("end", self.chunk_count), &sealed)
@@ -416,6 +419,7 @@ impl SnapshotReader {
     }
 }
 
+/// Returns the associated data of a record, which binds it to its kind and its position in the file.
 fn context(part: &str, number: u64) -> Vec<u8> {
     [
         b"raft snapshot ".as_slice(),

@@ -114,6 +114,7 @@ pub async fn start(
 
 type OpenedStorage = (Keyring, Log, MachineStore, Arc<DiskMonitor>, Arc<SnapshotStore>);
 
+/// Opens the keyring, the snapshots and the log. Blocks on file I/O.
 fn open(config: &RaftConfig, machine: Arc<dyn Machine>) -> Result<OpenedStorage, OpenError> {
     create_data_dir(&config.dir)?;
     let keyring = Keyring::open(&config.dir, config.unlock.clone())?;
@@ -158,11 +159,13 @@ async fn elect_if_sole_voter(handle: &RaftHandle) {
     }
 }
 
+/// Spawns a background task that is cancelled at shutdown.
 fn spawn(handle: &RaftHandle, task: impl Future<Output = ()> + Send + 'static) {
     let stop = handle.inner.stop.clone();
     handle.inner.tasks.spawn(stop.run_until_cancelled_owned(task));
 }
 
+/// Publishes each change of leadership in openraft's metrics.
 async fn watch_leadership(raft: Raft, me: u64, leadership: watch::Sender<Leadership>) {
     let mut metrics = raft.metrics();
     loop {
@@ -228,7 +231,8 @@ async fn compact(raft: &Raft, upto: u64) -> Result<(), openraft::errors::Fatal<T
             let purged = snapshot.index.saturating_sub(KEPT_LARGE_ENTRIES);
             return raft.trigger().purge_log(purged).await;
         }
-        // openraft ignores the trigger during another build, so the loop repeats the trigger when that build ends.
+        // openraft ignores the trigger during another build, so the loop repeats the trigger when that build
+        // ends.
         raft.trigger().snapshot().await?;
         let wait = raft.wait(Some(SNAPSHOT_TIMEOUT));
         if wait

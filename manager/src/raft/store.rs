@@ -36,7 +36,9 @@ pub(crate) struct MachineStore {
     machine: Arc<dyn Machine>,
     snapshots: Arc<SnapshotStore>,
     disk: Arc<DiskMonitor>,
+    /// The last applied membership.
     membership: StoredMembership,
+    /// The newest snapshot on disk, shared with the snapshot builders.
     newest: Arc<Mutex<Option<SnapshotFile>>>,
     applied: watch::Sender<ApplyProgress>,
 }
@@ -82,6 +84,7 @@ impl MachineStore {
             applied.last = entries.last().map(|entry| entry.log_id).or(applied.last);
             applied.since_snapshot_bytes += commands.iter().map(|(_, bytes)| bytes.len() as u64).sum::<u64>();
         });
+        // Entries that the machine did not receive get an empty reply.
         let mut replies = replies.into_iter();
         let reply = |entry| RaftReply(command_of(entry).and_then(|_| replies.next()).unwrap_or_default());
         Ok(entries.iter().map(reply).collect())
@@ -142,8 +145,8 @@ impl RaftSnapshotBuilder<Types> for MachineSnapshotBuilder {
     }
 }
 
-/// Records `stored` unless a later snapshot is known. A build runs in the background and can finish after the leader's
-/// snapshot was installed and the log up to it was purged.
+/// Records `stored` unless a later snapshot is known. A build runs in the background and can finish after the
+/// leader's snapshot was installed and the log up to it was purged.
 fn set_newest(newest: &Mutex<Option<SnapshotFile>>, stored: &SnapshotFile) {
     let mut newest = newest.lock().expect("lock is not poisoned");
     if newest

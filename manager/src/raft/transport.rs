@@ -206,6 +206,7 @@ impl Network {
         .await
     }
 
+    /// Starts an append stream. Records in `sent` when each request is sent and when `input` ends.
     async fn open_stream<S>(
         &self,
         input: S,
@@ -284,6 +285,7 @@ impl InFlight {
         outgoing.ended && outgoing.pending.is_empty()
     }
 
+    /// Returns when the oldest pending request times out.
     fn overdue_at(&self) -> Option<Instant> {
         self.lock().pending.front().map(|at| *at + APPEND_TIMEOUT)
     }
@@ -293,12 +295,14 @@ impl InFlight {
     }
 }
 
+/// The responses of one append stream, with a timeout for each request.
 struct AppendResponseStream<'s> {
     network: &'s Network,
     responses: Streaming<wire::RaftAppendResponse>,
     sent: InFlight,
     // Changes when the peer reconnects after being lost, which means that this stream is dead.
     reconnects: watch::Receiver<u64>,
+    /// Ends the request stream when this value is dropped.
     _requests: RevokeGuard<AppendEntriesRequest<Types>>,
 }
 
@@ -318,6 +322,7 @@ impl AppendResponseStream<'_> {
                 // the log without waiting for it.
                 Ok(Ok(None)) => return Some(Err(self.network.handle_stream_end())),
                 Ok(Err(status)) => return Some(Err(self.network.handle_error(self.network.class, &status))),
+                // A timeout is an error only if a request is overdue. An idle stream stays open.
                 Err(_) => {}
             }
             if self.sent.overdue_at().is_some_and(|at| at <= Instant::now()) {
@@ -444,6 +449,7 @@ impl RaftNetworkV2<Types> for Network {
             return Ok(Ok(()));
         }
         tracing::warn!(to = %self.target, refused, "leadership transfer rejected");
+        // The wire carries only a message, so every rejection is reported to openraft as this error.
         Ok(Err(openraft::raft::TransferLeaderError::LogNotFlushed {
             expected: request.last_log_id().copied(),
             actual: None,

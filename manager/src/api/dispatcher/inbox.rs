@@ -26,6 +26,7 @@ pub(super) struct Inbox {
     pub(super) api: Api,
     pub(super) node: NodeId,
     pub(super) session: SessionId,
+    /// The node's session epoch, which is stored with every status that this session writes.
     pub(super) epoch: u64,
     /// The highest assignment version that the agent had applied when it connected.
     pub(super) applied_version: AppliedVersion,
@@ -70,10 +71,10 @@ impl Inbox {
     /// any.
     pub(super) async fn handle_full_report(
         &self,
-        all: Vec<(TaskId, TaskStatus)>,
+        report: Vec<(TaskId, TaskStatus)>,
     ) -> Result<Option<wire::Verdicts>, Status> {
-        let ids: Vec<TaskId> = all.iter().map(|(task, _)| *task).collect();
-        for (task, status) in all {
+        let ids: Vec<TaskId> = report.iter().map(|(task, _)| *task).collect();
+        for (task, status) in report {
             self.handle_report(task, status).await?;
         }
         let state = self.api.state();
@@ -85,6 +86,7 @@ impl Inbox {
         Ok((!removed.is_empty()).then(|| verdicts(&removed)))
     }
 
+    /// Records a task's status in `Seen`, and queues it for the Raft log if its state is replicated.
     async fn handle_report(&self, task: TaskId, status: TaskStatus) -> Result<(), Status> {
         // A node may report only on its own tasks. Other reports are ignored here, though the task may still
         // get a verdict.
@@ -124,6 +126,8 @@ impl Inbox {
         self.api.reports.push(QueuedReport { node, task, status }).await
     }
 
+    /// Validates a list of tasks that have a container on the node but no assignment, and returns their
+    /// verdicts.
     fn handle_unknown(&self, list: &wire::UnknownTasks) -> Result<wire::Verdicts, Status> {
         let ids = &list.task_ids;
         if ids.len() > LIST_ENTRIES_MAX {
@@ -143,6 +147,8 @@ impl Inbox {
         Ok(self.judge(&state, &ids?))
     }
 
+    /// Decides which unknown tasks the agent keeps or removes, and updates the node's strays: the tasks that
+    /// were lost from the state in a recovery. `unknown_tasks` maps each task to its container's name.
     fn judge(&self, state: &State, unknown_tasks: &BTreeMap<TaskId, String>) -> wire::Verdicts {
         // An agent reports each unknown task only once per session, so add to the strays that are already
         // known.
@@ -167,6 +173,7 @@ impl Inbox {
             .then(|| self.judge(state, &strays))
     }
 
+    /// Records in `Seen` whether the node's Docker Engine responds, or that its host is shutting down.
     fn handle_engine_report(&self, engine_report: &wire::EngineReport) {
         let engine_state = if engine_report.answering {
             EngineHealth::Responsive

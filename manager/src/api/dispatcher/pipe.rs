@@ -31,12 +31,13 @@ const REQUEST_ID: u64 = 1;
 /// An open connection to a node that is executing one request.
 #[derive(Debug)]
 pub(crate) struct Pipe {
-    /// The node's name. An error within a stream does not pass through the layer that replaces ids.
+    /// The node's name. Errors within a stream bypass the forwarding layer, which replaces ids with names.
     node: String,
 
     down: RequestSender,
     up: Streaming<wire::BulkUp>,
     stop: CancellationToken,
+    /// Counts this pipe towards `PIPES_MAX` or `LOG_PIPES_MAX`.
     _permit: OwnedSemaphorePermit,
 }
 
@@ -47,6 +48,7 @@ pub(super) struct PendingPipe {
     opened: oneshot::Sender<PipeStreams>,
 }
 
+/// The two directions of a pipe: `down` to the agent and `up` from it.
 #[derive(Debug)]
 struct PipeStreams {
     down: RequestSender,
@@ -135,8 +137,9 @@ impl Pipe {
         }
     }
 
-    /// Sends `input` to the node and returns the node's messages, converted by `to_client`, until the node ends
-    /// the request or either side disconnects. The returned stream yields `first` before any other message.
+    /// Sends `input` to the node and returns the node's messages, converted by `to_client`, until the node
+    /// ends the request or either side disconnects. The returned stream yields `first` before any other
+    /// message.
     pub(crate) fn relay<T: Send + 'static>(
         self,
         first: T,
@@ -176,6 +179,7 @@ impl Pipe {
         })
     }
 
+    /// Copies messages in both directions. The output continues after the input has ended.
     async fn forward<T>(
         mut self,
         input: ResponseStream<bulk_down::Message>,

@@ -64,6 +64,7 @@ impl ReportQueue {
     }
 }
 
+/// Writes the queued reports, one batch at a time, until the queue is closed.
 async fn drain(mut receiver: mpsc::Receiver<QueuedReport>, raft: &RaftHandle, leader: &LeaderHandle) {
     let mut pending = Vec::new();
     loop {
@@ -93,6 +94,7 @@ fn next_batch(pending: &mut Vec<QueuedReport>) -> BTreeMap<TaskId, QueuedReport>
     batch
 }
 
+/// Commits a batch, with retries. Drops the batch if this manager is no longer the leader.
 async fn write(batch: &BTreeMap<TaskId, QueuedReport>, raft: &RaftHandle, leader: &LeaderHandle) {
     for _ in 0..ATTEMPTS_MAX {
         if leader.watch_term().borrow().is_none() {
@@ -121,6 +123,7 @@ async fn write(batch: &BTreeMap<TaskId, QueuedReport>, raft: &RaftHandle, leader
     );
 }
 
+/// Builds a proposal with one group per report, so that a rejected report does not affect the others.
 fn proposal(batch: &BTreeMap<TaskId, QueuedReport>, leader: &LeaderHandle) -> Proposal {
     let groups = batch.values().map(|report| {
         let mut group = Group::new();

@@ -47,8 +47,8 @@ pub(super) async fn open(
     node: NodeId,
     mut inbound: Streaming<wire::SessionUp>,
 ) -> Result<ResponseStream<wire::SessionDown>, Status> {
-    let leads = api.leader.watch_term();
-    if leads.borrow().is_none() {
+    let leader_term = api.leader.watch_term();
+    if leader_term.borrow().is_none() {
         return Ok(redirect_stream(api).await);
     }
     let hello = handshake::hello(caller, &mut inbound).await?;
@@ -89,16 +89,16 @@ pub(super) async fn open(
         applied_version: hello.applied_version,
         description: hello.description.clone(),
     };
-    let running = AgentSession::new(inbox, out, registration, leads);
+    let agent_session = AgentSession::new(inbox, out, registration, leader_term);
     tracing::info!(node = hello.description.hostname, node_id = %node, %session, epoch, "session started");
-    tokio::spawn(running.run(Box::new(hello), warnings, inbound, commands));
+    tokio::spawn(agent_session.run(Box::new(hello), warnings, inbound, commands));
     Ok(ReceiverStream::new(down).map_ok(|message| wrap(*message)).boxed())
 }
 
 /// Waits until this manager is no longer the leader of `term`.
-async fn term_ended(leads: &mut watch::Receiver<Option<u64>>, term: Option<u64>) {
+async fn term_ended(leader_term: &mut watch::Receiver<Option<u64>>, term: Option<u64>) {
     // An error means that the leader task has stopped, which also ends the term.
-    let _changed = leads.wait_for(|now| *now != term).await;
+    let _changed = leader_term.wait_for(|now| *now != term).await;
 }
 
 /// Returns the minimum interval between two updates of one session.
@@ -109,6 +109,7 @@ fn update_interval(sessions: usize) -> Duration {
     Duration::from_secs_f64(sessions as f64 / UPDATES_PER_S).min(UPDATE_INTERVAL_MAX)
 }
 
+/// Waits until `not_before`, and then until the applied index has changed.
 async fn changed_after(
     not_before: Instant,
     applied: &mut watch::Receiver<u64>,
@@ -184,15 +185,19 @@ fn touches_members(entries: Option<&[Arc<EventBatch>]>) -> bool {
     entries.is_none_or(|entries| entries.iter().flat_map(|batch| batch.general()).any(is_relevant))
 }
 
+/// The state of the task that serves one session.
 struct AgentSession {
     inbox: Inbox,
     out: SessionSender,
     registration: SessionRegistration,
-    leads: watch::Receiver<Option<u64>>,
+    leader_term: watch::Receiver<Option<u64>>,
+    /// The leadership term in which the session started.
     term: Option<u64>,
+    /// The node's current assignments, from which incremental updates are computed.
     set: AssignmentSet,
     /// The log index up to which changes have been processed.
     processed_index: u64,
+    /// The manager addresses that were last sent to the agent.
     managers: Vec<String>,
     /// Digest of the root certificates for which the agent was last sent `Renew`.
     roots: Option<Digest>,
@@ -203,17 +208,17 @@ impl AgentSession {
         inbox: Inbox,
         out: SessionSender,
         registration: SessionRegistration,
-        leads: watch::Receiver<Option<u64>>,
+        leader_term: watch::Receiver<Option<u64>>,
     ) -> Self {
         let state = inbox.api.state();
         let set = assignments_for(&state, inbox.node);
-        let term = *leads.borrow();
+        let term = *leader_term.borrow();
         let processed_index = state.index();
         Self {
             inbox,
             out,
             registration,
-            leads,
+            leader_term,
             term,
             set,
             processed_index,
@@ -222,6 +227,7 @@ impl AgentSession {
         }
     }
 
+    /// Serves the session until it ends, then sends the agent a final message with the reason.
     async fn run(
         mut self,
         hello: Box<Hello>,
@@ -261,6 +267,8 @@ impl AgentSession {
         drop(self.registration);
     }
 
+    /// Sends the opening messages: the welcome, the manager addresses, the complete assignments, and the
+    /// verdicts on the tasks in `hello`.
     async fn begin(&mut self, hello: Hello, warnings: Vec<String>) -> Result<(), SessionEnd> {
         let (node, session) = (self.inbox.node, self.inbox.session);
         let state = self.api().state();
@@ -293,6 +301,7 @@ impl AgentSession {
         }
     }
 
+    /// Handles agent messages, applied entries and commands until the session ends.
     async fn serve(
         &mut self,
         inbound: &mut Streaming<wire::SessionUp>,
@@ -300,7 +309,7 @@ impl AgentSession {
     ) -> SessionEnd {
         let mut applied = self.api().machine.applied();
         let stop = self.api().stop.clone();
-        let mut leads = self.leads.clone();
+        let mut leader_term = self.leader_term.clone();
         let term = self.term;
         // Process the entries that were applied since the initial set was built.
         applied.mark_changed();
@@ -316,7 +325,7 @@ impl AgentSession {
                     Err(_) => Err(SessionEnd::Disconnected),
                 },
                 command = commands.recv() => self.forward_command(command.map(|command| *command)).await,
-                () = term_ended(&mut leads, term) => Err(SessionEnd::Redirect),
+                () = term_ended(&mut leader_term, term) => Err(SessionEnd::Redirect),
                 () = stop.cancelled() => Err(SessionEnd::Redirect),
                 () = self.out.closed() => Err(SessionEnd::Disconnected),
             };
@@ -345,6 +354,7 @@ impl AgentSession {
         }
     }
 
+    /// Sends a queued command to the agent. `None` means that another session has replaced this one.
     async fn forward_command(&mut self, command: Option<Message>) -> Result<(), SessionEnd> {
         match command {
             Some(command) => self.send(command).await,
@@ -401,6 +411,7 @@ impl AgentSession {
         let before = self.set.incarnation;
         let changes = entries.and_then(|entries| ChangeSet::from_batches(entries, &self.set.view));
         let difference = self.set.update(state, changes.as_ref());
+        // The cluster was recovered or restored, so send the complete set instead of a difference.
         if self.set.incarnation != before {
             return Some(complete(&self.set, self.agent_level()));
         }
@@ -422,6 +433,7 @@ impl AgentSession {
         }
     }
 
+    /// Sends the manager addresses if they have changed.
     async fn send_managers(&mut self) -> Result<(), SessionEnd> {
         let managers = self.api().raft.members().addresses();
         if managers == self.managers {
@@ -431,6 +443,7 @@ impl AgentSession {
         self.send(Message::Managers(wire::ManagerList { managers })).await
     }
 
+    /// Sends `Renew` if the agent lacks the current root certificates, once for each set of roots.
     async fn send_renew(&mut self, state: &State) -> Result<(), SessionEnd> {
         let cluster_and_node = state.cluster().zip(state.node(self.inbox.node));
         let behind =
@@ -449,6 +462,7 @@ impl AgentSession {
             .map_err(|_| SessionEnd::Disconnected)
     }
 
+    /// Returns the newest feature level that the agent supports.
     fn agent_level(&self) -> u32 {
         shoal_proto::level::of_peer(self.inbox.description.level)
     }

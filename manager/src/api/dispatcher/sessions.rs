@@ -31,6 +31,7 @@ pub(crate) struct AgentInstance {
 struct SessionEntry {
     session: SessionId,
     instance: AgentInstance,
+    /// When the session was registered, or the agent last reported its applied index.
     last_seen_at: Instant,
     commands: mpsc::Sender<Box<wire::session_down::Message>>,
     warnings: Vec<String>,
@@ -61,10 +62,11 @@ impl Sessions {
     ) -> Result<mpsc::Receiver<Box<wire::session_down::Message>>, Status> {
         let mut sessions = self.lock();
         if let Some(entry) = sessions.get(&node) {
-            let same = entry.instance.machine == instance.machine
+            let is_reconnect = entry.instance.machine == instance.machine
                 && entry.instance.boot_id == instance.boot_id
                 && entry.instance.address.map(|a| a.ip()) == instance.address.map(|a| a.ip());
-            if !same && entry.last_seen_at.elapsed() < liveness_timeout && !entry.commands.is_closed() {
+            if !is_reconnect && entry.last_seen_at.elapsed() < liveness_timeout && !entry.commands.is_closed()
+            {
                 return Err(Status::already_exists(format!(
                     "node {node} already has a live session from {}, and this one is from {}: two hosts \
                  use the same identity; rejoin one of them with --reset",

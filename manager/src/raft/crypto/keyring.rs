@@ -23,6 +23,7 @@ const MAGIC: &[u8; 8] = b"SHOALKEY";
 const FORMAT_RAW_KEY: u8 = 1;
 const FORMAT_PLAINTEXT: u8 = 2;
 const FORMAT_SEALED: u8 = 3;
+/// The associated data of the sealed content.
 const CONTEXT: &[u8] = b"key ring";
 
 /// The decrypted key file.
@@ -40,6 +41,7 @@ struct KeyringContent {
     key: RootKey,
     /// Previous keys, kept until no record on disk needs them.
     retiring: Vec<RootKey>,
+    /// The caller's data that autolock also protects: the manager's private keys.
     #[serde(rename = "deposit")]
     locked_data: Vec<u8>,
 }

@@ -56,8 +56,8 @@ impl From<TableError> for OpenError {
 
 /// Validates the format version and every record, and returns a summary of the log.
 pub(super) fn validate(db: &Database, path: &Path, sealer: &Sealer) -> Result<LogSummary, OpenError> {
-    check_format(db).map_err(|w| w.with_path(path))?;
-    read_summary(db, sealer).map_err(|w| w.with_path(path))
+    check_format(db).map_err(|error| error.with_path(path))?;
+    read_summary(db, sealer).map_err(|error| error.with_path(path))
 }
 
 /// Returns the number of batches ever written to the file.
@@ -144,6 +144,7 @@ fn read_log_id(db: &Database, sealer: &Sealer, key: &str) -> Result<Option<LogId
         .map_err(|e| damage(&format!("{key}: {e}")))
 }
 
+/// Reads and decrypts a metadata value.
 fn read_meta(db: &Database, sealer: &Sealer, key: &str) -> Result<Option<Vec<u8>>, LogCheckError> {
     let Some(sealed) = read_plain_meta(db, key)? else {
         return Ok(None);
@@ -155,6 +156,7 @@ fn read_meta(db: &Database, sealer: &Sealer, key: &str) -> Result<Option<Vec<u8>
     }
 }
 
+/// Reads a metadata value as it is stored, without decrypting it.
 fn read_plain_meta(db: &Database, key: &str) -> Result<Option<Vec<u8>>, LogCheckError> {
     let table = db.begin_read()?.open_table(META)?;
     Ok(table.get(key)?.map(|v| v.value().to_vec()))

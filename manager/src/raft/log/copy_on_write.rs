@@ -27,10 +27,12 @@ pub(crate) struct CopyOnWriteFile {
 
 #[derive(Debug)]
 struct CopyOnWriteState {
+    /// The length that redb sees.
     len: u64,
     // Length of the file's prefix that is still valid. After a truncation and regrowth, the rest reads as
     // zeros.
     file_len: u64,
+    /// The modified blocks, by block number.
     blocks: BTreeMap<u64, Box<[u8]>>,
 }
 
@@ -54,6 +56,7 @@ impl CopyOnWriteFile {
         self.state.lock().expect("lock is not poisoned")
     }
 
+    /// Returns a copy of a block: the modified version if there is one, otherwise the content of the file.
     fn block(&self, state: &CopyOnWriteState, number: u64) -> io::Result<Box<[u8]>> {
         if let Some(block) = state.blocks.get(&number) {
             return Ok(block.clone());

@@ -11,6 +11,7 @@ use std::path::Path;
 use crate::raft::crypto::Sealer;
 use crate::raft::file::open_private;
 
+/// The associated data of the sealed count. It is part of the file format.
 const CONTEXT: &[u8] = b"raft witness";
 
 /// The open high-water mark file.

@@ -25,7 +25,9 @@ use crate::raft::types::{Entry, LogId, Vote};
 /// Format version of the log file.
 pub(crate) const FORMAT: u32 = 1;
 
+/// The sealed entries, by index.
 pub(super) const ENTRIES: TableDefinition<u64, &[u8]> = TableDefinition::new("entries");
+/// The metadata, under the `KEY_*` keys.
 pub(super) const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 
 pub(super) const KEY_FORMAT: &str = "format";
@@ -67,6 +69,7 @@ pub(crate) enum TableError {
     Closed,
 }
 
+/// Implements `From` for each of redb's error types, by way of `redb::Error`.
 macro_rules! from_redb {
     ($target:ident, $error:ident => $body:expr, $($source:ty),+) => {
         $(impl From<$source> for $target {
@@ -86,6 +89,7 @@ from_redb!(TableError, error => TableError::Redb(Box::new(error)),
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogSummary {
     pub(crate) raft_id: u64,
+    /// The number of batches ever written.
     pub(crate) writes: u64,
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
@@ -228,6 +232,7 @@ impl LogTable {
         })
     }
 
+    /// Applies one change within a transaction.
     fn put(&self, tx: &WriteTransaction, change: &LogChange) -> Result<(), TableError> {
         match change {
             LogChange::Put(entry) => {

@@ -113,6 +113,7 @@ impl LogView {
     }
 }
 
+/// Returns an entry's approximate size, for the cache, queue and read limits.
 pub(crate) fn entry_size(entry: &Entry) -> usize {
     ENTRY_OVERHEAD_BYTES
         + match &entry.payload {

@@ -127,10 +127,13 @@ fn closed_error() -> io::Error {
     io::Error::other("the log is closed")
 }
 
+/// The state of the writer thread.
 struct LogWriter {
     shared: Arc<LogShared>,
     high_water_mark: HighWaterMark,
+    /// The number of batches ever written to the file.
     writes: u64,
+    /// The latest lazy change, which waits for the next batch.
     lazy: Option<LogChange>,
     // The first permanent write error. All later writes fail with it.
     fatal_error: Option<String>,
@@ -141,6 +144,7 @@ struct WriteBatch {
     changes: Vec<LogChange>,
     bytes: usize,
     completions: Vec<(WriteCompletion, OwnedSemaphorePermit)>,
+    /// Set if the thread must stop after this batch. Notified once the file is closed.
     close: Option<oneshot::Sender<()>>,
 }
 
@@ -219,6 +223,7 @@ impl LogWriter {
         }
     }
 
+    /// Writes and syncs one batch, then advances the high-water mark. Only a full disk is retried.
     fn write(&mut self, changes: Vec<LogChange>, bytes: usize) -> Result<(), String> {
         if let Some(message) = &self.fatal_error {
             return Err(message.clone());
@@ -249,7 +254,7 @@ impl LogWriter {
     fn write_from_reserve(
         &mut self,
         changes: &[LogChange],
-        first: Result<(), TableError>,
+        failed_attempt: Result<(), TableError>,
     ) -> Result<(), TableError> {
         self.shared.disk.handle_no_space();
         match self.shared.table.reopen() {
@@ -262,11 +267,11 @@ impl LogWriter {
                     expected = self.writes,
                     "the raft log lost writes when it was reopened"
                 );
-                first
+                failed_attempt
             }
             Err(error) => {
                 tracing::error!(%error, "failed to reopen the raft log after the disk was full");
-                first
+                failed_attempt
             }
         }
     }
@@ -281,6 +286,7 @@ impl LogWriter {
         message
     }
 
+    /// Closes the file and syncs the high-water mark.
     fn finish(&mut self) {
         self.shared.table.close();
         if self.fatal_error.is_none()

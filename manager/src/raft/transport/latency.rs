@@ -1,7 +1,8 @@
 //! The limit on the round-trip time between managers, and the measurements that detect a violation.
 //!
-//! Each manager sends a `Greet` request to every other manager twice a second and times the response. The estimate is
-//! the minimum of the last few samples, so a TLS handshake or a short CPU stall does not count as network latency.
+//! Each manager sends a `Greet` request to every other manager twice a second and times the response. The
+//! estimate is the minimum of the last few samples, so a TLS handshake or a short CPU stall does not count as
+//! network latency.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,7 +14,8 @@ use crate::raft::types::RaftMember;
 /// The longest supported round trip between two managers.
 pub(crate) const MAX_ROUND_TRIP: Duration = Duration::from_millis(300);
 
-/// Heartbeats time out at this round trip. The distance to [`MAX_ROUND_TRIP`] is the margin for jitter and processing.
+/// Heartbeats time out at this round trip. The distance to [`MAX_ROUND_TRIP`] is the margin for jitter and
+/// processing.
 const TOO_SLOW: Duration = Duration::from_millis(HEARTBEAT_TIMEOUT_MS);
 
 /// Number of consecutive samples in an estimate.

@@ -59,9 +59,11 @@ const DEAD_AFTER: Duration = Duration::from_millis(1000);
 /// on a busy machine or a distant link.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// A cached connection to one peer, for one channel class.
 struct Link {
     channel: Channel,
     address: String,
+    /// This manager's key when the channel was opened.
     own_key: Option<Digest>,
     created: Instant,
     last_response: Option<Instant>,
@@ -86,7 +88,9 @@ pub(crate) struct PeerStatus {
 
 /// The connections from this manager to its peers, and their health.
 pub(crate) struct Links {
+    /// This manager's Raft id.
     pub(crate) me: u64,
+    /// The highest feature level that this manager supports.
     pub(crate) level: u32,
     pub(crate) round_trips: RoundTrips,
     pub(crate) started: Instant,
@@ -131,6 +135,8 @@ impl Links {
         self.lock().members = members;
     }
 
+    /// Returns a client on the cached connection. Dials again if the peer's address or this manager's key has
+    /// changed.
     pub(crate) async fn client(
         &self,
         to: &RaftMember,
@@ -187,6 +193,7 @@ impl Links {
         }
     }
 
+    /// Handles a request that timed out: drops the connection if it has not responded for too long.
     pub(crate) fn record_timeout(&self, to: u64, class: ChannelClass) {
         let dead = self.lock().links.get(&(to, class)).is_some_and(Link::is_dead);
         if dead {
@@ -225,6 +232,7 @@ impl Links {
     }
 
     pub(crate) fn record_version(&self, from: u64, version: String) {
+        // The first release does not report its version.
         let version = if version.is_empty() {
             FIRST_VERSION.to_owned()
         } else {
@@ -253,6 +261,7 @@ impl Links {
         self.lock().rival_at >= Some(since)
     }
 
+    /// Returns the header for a request to the manager `to`.
     pub(crate) fn envelope(&self, to: u64) -> RaftEnvelope {
         RaftEnvelope {
             format: FORMAT,

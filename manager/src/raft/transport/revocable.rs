@@ -14,7 +14,9 @@ use futures::{Stream, StreamExt};
 pub(super) struct RevokeGuard<T>(Arc<Mutex<RevocableStream<T>>>);
 
 struct RevocableStream<T> {
+    /// `None` once the stream is revoked.
     requests: Option<BoxStream<'static, T>>,
+    /// Wakes the connection on revocation, so that it sees the end of the stream.
     reader: Waker,
 }
 

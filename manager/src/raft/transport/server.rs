@@ -47,6 +47,7 @@ impl RaftRpcService {
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
+    /// Checks and converts one request of an append stream.
     fn validate_append(
         &self,
         message: Result<wire::RaftAppendRequest, Status>,
@@ -76,6 +77,7 @@ impl RaftRpcService {
         })
     }
 
+    /// Writes the chunks that follow `head` to a `.part` file and syncs it.
     async fn receive_snapshot(
         &self,
         head: &wire::RaftSnapshotHead,
