@@ -157,6 +157,7 @@ async fn name_candidates(
     candidates
 }
 
+/// Returns all names in the set: local contexts, or cluster objects fetched from a manager.
 async fn names(kind: &NameSet, line: &PartialCommandLine<'_>, env: &CompletionEnv) -> Vec<ObjectName> {
     let kinds = kind.object_types();
     if kinds.is_empty() {

@@ -139,10 +139,10 @@ async fn list(session: &Session, kind: ContentKind, args: ListArgs) -> anyhow::R
     let mut rows = session.cluster().await?.contents(kind, args.filters).await?;
     rows.sort_by(|a, b| natural_cmp(&a.name, &b.name));
     let headers = ["ID", "NAME", "VERSIONS", "USED BY", "CREATED", "UPDATED"];
-    print_list(&args.print, &headers, rows.iter().map(item).collect())
+    print_list(&args.print, &headers, rows.iter().map(list_item).collect())
 }
 
-fn item(row: &ContentRow) -> ListItem {
+fn list_item(row: &ContentRow) -> ListItem {
     ListItem {
         id: row.id.clone(),
         cells: vec![
@@ -158,7 +158,7 @@ fn item(row: &ContentRow) -> ListItem {
             "Name": row.name,
             "Labels": row.labels,
             "Versions": row.versions.iter().map(|v| v.number).collect::<Vec<_>>(),
-            "UsedBy": services(row).collect::<Vec<_>>(),
+            "UsedBy": current_users(row).collect::<Vec<_>>(),
             "CreatedAt": inspect::time(row.meta.created_at),
             "UpdatedAt": inspect::time(row.meta.updated_at),
         }),
@@ -166,7 +166,7 @@ fn item(row: &ContentRow) -> ListItem {
 }
 
 /// Returns the distinct services that currently use the secret or config.
-fn services(row: &ContentRow) -> impl Iterator<Item = &str> {
+fn current_users(row: &ContentRow) -> impl Iterator<Item = &str> {
     let current = row.users.iter().filter(|user| user.is_current);
     let names: BTreeSet<&str> = current.map(|user| user.service.as_str()).collect();
     names.into_iter()

@@ -82,12 +82,12 @@ enum EventFlow {
 
 pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<Exit> {
     let now = clock::now();
-    let moment = |moment: TimeArg| Timestamp::from_ms(moment.to_unix_ns(now.as_ms()) / 1_000_000);
+    let to_timestamp = |time: TimeArg| Timestamp::from_ms(time.to_unix_ns(now.as_ms()) / 1_000_000);
     let mut cluster = session.cluster().await?;
     let nodes = cluster.nodes(Vec::new()).await?.into_iter();
     let mut printer = EventPrinter {
-        since: args.since.map(moment),
-        until: args.until.map(moment),
+        since: args.since.map(to_timestamp),
+        until: args.until.map(to_timestamp),
         filters: parse_filters(&args.filters)?,
         format: args.format,
         nodes: nodes
@@ -109,6 +109,7 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<E
     }
 }
 
+/// Prints events until `--until` is reached or the output pipe closes. Reopens the watch whenever it ends.
 async fn follow(
     cluster: &mut ClusterClient,
     mut from: WatchStart,
@@ -239,14 +240,16 @@ impl EventPrinter {
             for (id, node_name) in &self.nodes {
                 row.message = row.message.replace(id, node_name);
             }
-            if self.matches_filters(&row) && write_stdout(&self.line(index, &row)?) == PipeState::Closed {
+            if self.matches_filters(&row)
+                && write_stdout(&self.format_line(index, &row)?) == PipeState::Closed
+            {
                 return Ok(EventFlow::Stop);
             }
         }
         Ok(EventFlow::Continue)
     }
 
-    fn line(&self, index: u64, row: &EventRow) -> anyhow::Result<String> {
+    fn format_line(&self, index: u64, row: &EventRow) -> anyhow::Result<String> {
         match &self.format {
             ListFormat::Table => Ok(format_text(row)),
             ListFormat::Json => Ok(format!("{}\n", row.to_json(index))),
@@ -270,8 +273,8 @@ impl EventPrinter {
 
     /// Decides whether to stop, given that all events up to `index` have been printed.
     fn caught_up(&self, index: u64) -> EventFlow {
-        let is_over = self.until.is_some_and(|until| clock::now() >= until);
-        match is_over && index >= self.start_index {
+        let until_has_passed = self.until.is_some_and(|until| clock::now() >= until);
+        match until_has_passed && index >= self.start_index {
             true => EventFlow::Stop,
             false => EventFlow::Continue,
         }
@@ -279,6 +282,7 @@ impl EventPrinter {
 
     fn matches_filters(&self, row: &EventRow) -> bool {
         self.filters.iter().all(|(key, values)| {
+            // `old` is the spelling that earlier releases printed, so that existing filters still match.
             let (value, old) = match key.as_str() {
                 "type" => (row.kind, row.kind),
                 "name" => (&*row.name, old_value("Name", &row.name)),

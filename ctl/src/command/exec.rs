@@ -67,7 +67,7 @@ pub struct ExecArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<Exit> {
-    let command = command(&args).map_err(usage_error)?;
+    let command = command_spec(&args).map_err(usage_error)?;
     let execution = async {
         let mut cluster = session.cluster().await?;
         let ExecSession { requests, responses } = cluster.exec(&args.task, &command).await?;
@@ -78,6 +78,7 @@ pub(crate) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<Exi
                 tokio::spawn(forward_stdin(requests));
                 print_output(responses).await
             }
+            // Wait only for the first response, which confirms that the command started.
             (AttachMode::Detached, _) => responses.next().await.transpose().map(|_| Exit::Success),
             (AttachMode::Output, _) => {
                 let result = print_output(responses).await;
@@ -94,7 +95,7 @@ pub(crate) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<Exi
     }
 }
 
-fn command(args: &ExecArgs) -> anyhow::Result<CommandSpec> {
+fn command_spec(args: &ExecArgs) -> anyhow::Result<CommandSpec> {
     if args.tty && args.interactive && !std::io::stdin().is_terminal() {
         anyhow::bail!("-t with -i requires a terminal on standard input: omit -t in scripts and pipes");
     }
@@ -168,8 +169,8 @@ async fn copy_output(
     mut out: impl AsyncWrite + Unpin,
     mut err: impl AsyncWrite + Unpin,
 ) -> anyhow::Result<Exit> {
-    while let Some(responses) = responses.next().await {
-        let written = match responses? {
+    while let Some(response) = responses.next().await {
+        let written = match response? {
             ExecResponse::Started => Ok(()),
             ExecResponse::Stdout(bytes) => write(&mut out, &bytes).await,
             ExecResponse::Stderr(bytes) => write(&mut err, &bytes).await,

@@ -64,26 +64,28 @@ impl<'a> ImageResolver<'a> {
         running: &BTreeMap<String, ServiceSpec>,
         flag: Option<ResolvePolicy>,
     ) -> anyhow::Result<()> {
-        let always =
+        let cluster_always_resolves =
             flag.is_none() && !running.is_empty() && self.cluster.spec().await?.always_resolve_images;
         for service in services.filter(|service| !service.template.container.image.contains('@')) {
             let container = &service.template.container;
             let current = running.get(&service.name).map(|spec| &spec.template);
             let current = current.filter(|template| template.container.image == container.image);
+            // In order of precedence: `--resolve-image never`, `pull_policy: always`, any other value of the
+            // flag, and the cluster's setting.
             let policy = match (flag, container.pull) {
                 (Some(ResolvePolicy::Never), _) => ResolvePolicy::Never,
                 (_, PullPolicy::Always) => ResolvePolicy::Always,
-                (None, PullPolicy::Missing) if always => ResolvePolicy::Always,
+                (None, PullPolicy::Missing) if cluster_always_resolves => ResolvePolicy::Always,
                 (flag, _) => flag.unwrap_or(ResolvePolicy::Changed),
             };
-            let is_default = flag.is_none() && container.pull == PullPolicy::Missing;
+            let warn_if_outdated = flag.is_none() && container.pull == PullPolicy::Missing;
             match (policy, current) {
                 (ResolvePolicy::Never, None) => {}
                 (ResolvePolicy::Never, Some(current)) => {
                     set_resolved_image(service, resolved_image_of(current))
                 }
                 (ResolvePolicy::Changed, Some(current)) => {
-                    self.keep_digest(service, current, is_default).await?
+                    self.keep_digest(service, current, warn_if_outdated).await?
                 }
                 (ResolvePolicy::Always | ResolvePolicy::Changed, _) => self.pin(service, current).await?,
             }
@@ -98,7 +100,7 @@ impl<'a> ImageResolver<'a> {
         current: Option<&TaskTemplate>,
     ) -> anyhow::Result<()> {
         let image = service.template.container.image.clone();
-        let is_first = !self.cache.contains_key(&image);
+        let is_first_lookup = !self.cache.contains_key(&image);
         let (mut resolved, failure) = self.look_up(&image).await?;
         if resolved.0.is_none() {
             let warning =
@@ -114,7 +116,7 @@ impl<'a> ImageResolver<'a> {
                  {failure}"
                     )
                 };
-            if is_first {
+            if is_first_lookup {
                 warn(&[warning]);
             }
         }
@@ -122,17 +124,18 @@ impl<'a> ImageResolver<'a> {
         Ok(())
     }
 
-    /// Keeps the digest of `current`. With `compare`, warns if the tag now points to another digest.
+    /// Keeps the digest of `current`, and looks up its platforms if they are unknown. With
+    /// `warn_if_outdated`, warns if the tag now points to another digest.
     async fn keep_digest(
         &mut self,
         service: &mut ServiceSpec,
         current: &TaskTemplate,
-        compare: bool,
+        warn_if_outdated: bool,
     ) -> anyhow::Result<()> {
         let image = &current.container.image;
         let (digest, mut platforms) = resolved_image_of(current);
         if let Some(digest) = &digest {
-            if compare
+            if warn_if_outdated
                 && let ((Some(newest), _), _) = self.look_up(image).await?
                 && newest != *digest
             {
@@ -157,6 +160,7 @@ impl<'a> ImageResolver<'a> {
         Ok(())
     }
 
+    /// Queries the registry, or the cache. Returns the result and an error message that is empty on success.
     async fn look_up(&mut self, image: &str) -> anyhow::Result<(ResolvedImage, String)> {
         if !self.cache.contains_key(image) {
             let (digest, platforms, failure) =

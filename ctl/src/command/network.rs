@@ -95,15 +95,15 @@ impl NetworkCommand {
 }
 
 async fn create(session: &Session, args: NetworkCreateArgs) -> anyhow::Result<Exit> {
-    let pairs = |texts: &[String]| {
+    let parse_pairs = |texts: &[String]| {
         texts
             .iter()
             .map(|t| flags::parse_key_value(t))
             .collect::<anyhow::Result<BTreeMap<_, _>>>()
     };
     let spec = NetworkSpec {
-        labels: pairs(&args.labels)?,
-        driver_options: pairs(&args.options)?,
+        labels: parse_pairs(&args.labels)?,
+        driver_options: parse_pairs(&args.options)?,
         name: args.name,
         driver: args.driver,
         internal: args.internal,
@@ -124,11 +124,11 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
     print_list(
         &args.print,
         &["ID", "NAME", "DRIVER", "SCOPE", "SUBNET", "ADDRESSES"],
-        rows.iter().map(item).collect(),
+        rows.iter().map(list_item).collect(),
     )
 }
 
-fn item(row: &NetworkRow) -> ListItem {
+fn list_item(row: &NetworkRow) -> ListItem {
     let (id, spec) = (row.network.id.to_string(), &row.network.spec);
     let subnet = row.network.subnet.map(|subnet| subnet.to_string());
     let subnet = subnet.unwrap_or_default();

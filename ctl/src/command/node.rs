@@ -132,9 +132,9 @@ impl NodeCommand {
 
 /// Simulates draining the node and prints where its tasks would move.
 async fn dry_run_drain(session: &Session, args: &NodeUpdateArgs) -> anyhow::Result<Exit> {
-    let reserves = args.reserve_cpu.is_some() || args.reserve_memory.is_some();
-    let labels = !args.label_add.is_empty() || !args.label_rm.is_empty();
-    let has_other_flags = args.role.is_some() || reserves || labels;
+    let has_reserve_flags = args.reserve_cpu.is_some() || args.reserve_memory.is_some();
+    let has_label_flags = !args.label_add.is_empty() || !args.label_rm.is_empty();
+    let has_other_flags = args.role.is_some() || has_reserve_flags || has_label_flags;
     if has_other_flags || args.availability.as_deref() != Some(DRAIN) {
         let message = "--dry-run requires --availability drain and cannot be combined with other changes: it shows \
              where tasks would move";

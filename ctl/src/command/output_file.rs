@@ -54,6 +54,7 @@ impl OutputFile {
         Err(usage_error(message))
     }
 
+    /// Creates a private temporary file next to `path`, which `commit` renames to `path`.
     fn temporary(path: &Path) -> io::Result<Self> {
         let temporary = path.with_added_extension(format!("{}.part", std::process::id()));
         let file = File::options()

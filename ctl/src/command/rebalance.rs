@@ -39,12 +39,12 @@ pub(crate) async fn run(session: &Session, args: RebalanceArgs) -> anyhow::Resul
 
 async fn rebalance(session: &Session, args: RebalanceArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let (moves, more) = cluster.rebalance(args.dry_run).await?;
+    let (moves, may_have_more) = cluster.rebalance(args.dry_run).await?;
     match args.wait.format {
         Format::Json => print_line(json!({"Type": "moves", "Tasks": outcomes_json(&moves)})),
-        Format::Table => write_stdout(&text(&moves, args.dry_run)),
+        Format::Table => write_stdout(&render_text(&moves, args.dry_run)),
     };
-    if more {
+    if may_have_more {
         warn(&[
             "more tasks may need to move: run the command again when this rebalance completes".to_owned(),
         ]);
@@ -71,8 +71,8 @@ async fn verify_moves(cluster: &mut ClusterClient, moves: &[TaskOutcome]) -> any
     let tasks = cluster.tasks(filters).await?;
     let running = tasks.iter().filter(|row| row.task.plan.desired.wants_to_run());
     let running: BTreeSet<String> = running.map(|row| row.task.id.to_string()).collect();
-    let unmoved = moves.iter().filter(|one| running.contains(&one.task));
-    let unmoved: Vec<&str> = unmoved.map(|one| one.name.as_str()).collect();
+    let unmoved = moves.iter().filter(|task_move| running.contains(&task_move.task));
+    let unmoved: Vec<&str> = unmoved.map(|task_move| task_move.name.as_str()).collect();
     if unmoved.is_empty() {
         return Ok(Exit::Success);
     }
@@ -84,7 +84,7 @@ async fn verify_moves(cluster: &mut ClusterClient, moves: &[TaskOutcome]) -> any
     Err(ExitError::with(Exit::RolloutFailed, message))
 }
 
-fn text(moves: &[TaskOutcome], dry_run: bool) -> String {
+fn render_text(moves: &[TaskOutcome], dry_run: bool) -> String {
     let verb = if dry_run { "would move" } else { "to move" };
     match moves.len() {
         0 => "No tasks need to move.\n".to_owned(),
@@ -94,7 +94,7 @@ fn text(moves: &[TaskOutcome], dry_run: bool) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::text;
+    use super::render_text;
     use crate::client::simulate::TaskOutcome;
 
     #[test]
@@ -106,13 +106,13 @@ mod tests {
             to: "h3".to_owned(),
             ..TaskOutcome::default()
         };
-        let output = text(std::slice::from_ref(&task_move), true);
+        let output = render_text(std::slice::from_ref(&task_move), true);
         assert!(
             output.starts_with("TASK    FROM   TO\nweb.3   h1     h3"),
             "{output}"
         );
         assert!(output.ends_with("\n1 task would move.\n"), "{output}");
-        assert!(text(&[task_move.clone(), task_move], false).ends_with("\n2 tasks to move.\n"));
-        assert_eq!(text(&[], false), "No tasks need to move.\n");
+        assert!(render_text(&[task_move.clone(), task_move], false).ends_with("\n2 tasks to move.\n"));
+        assert_eq!(render_text(&[], false), "No tasks need to move.\n");
     }
 }

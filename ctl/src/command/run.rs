@@ -74,6 +74,7 @@ async fn run_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
         Some(service) => job_from_service(&mut cluster, service, args.words).await?,
         None => job_from_image(args.words)?,
     };
+    // The default name ends with the random suffix of a request ID.
     spec.name = args
         .name
         .unwrap_or_else(|| format!("run-{}", &request_id()[15..]));
@@ -117,7 +118,7 @@ fn job_from_image(args: Vec<String>) -> anyhow::Result<ServiceSpec> {
     image::validate(&image).map_err(usage_error)?;
     let mut template = TaskTemplate::default();
     template.container.image = image;
-    Ok(job(template, args.collect()))
+    Ok(job_spec(template, args.collect()))
 }
 
 /// Builds a job spec from the task template of an existing service.
@@ -134,7 +135,7 @@ async fn job_from_service(
         // The health check tests the service's own process, which the command replaces.
         template.container.health = None;
     }
-    Ok(job(template, command))
+    Ok(job_spec(template, command))
 }
 
 /// Removes the settings that a job must not share with its service: host ports, network aliases, the per-node
@@ -148,7 +149,9 @@ fn strip_service_settings(template: &mut TaskTemplate) {
     template.container.hooks = Hooks::default();
 }
 
-fn job(mut template: TaskTemplate, command: Vec<String>) -> ServiceSpec {
+/// Builds an unnamed job that runs `template` once, without restarts. A non-empty `command` replaces the
+/// template's.
+fn job_spec(mut template: TaskTemplate, command: Vec<String>) -> ServiceSpec {
     if !command.is_empty() {
         template.container.command = Some(command);
     }
@@ -197,6 +200,7 @@ async fn follow(cluster: &mut ClusterClient, id: &str) -> anyhow::Result<Exit> {
 #[derive(Debug, Default)]
 struct LogCursor {
     task: String,
+    /// The timestamp from which to resume: just after the last printed line.
     next_ns: u64,
 }
 

@@ -45,7 +45,7 @@ pub(crate) async fn run(session: &Session, args: SimulateArgs) -> anyhow::Result
 pub(super) fn print_simulation(simulation: &Simulation, format: Format) -> Exit {
     match format {
         Format::Json => print_line(to_json(simulation)),
-        Format::Table => write_stdout(&text(simulation)),
+        Format::Table => write_stdout(&render_text(simulation)),
     };
     super::warn(&simulation.warnings);
     if simulation.unschedulable == 0 {
@@ -55,7 +55,7 @@ pub(super) fn print_simulation(simulation: &Simulation, format: Format) -> Exit 
     }
 }
 
-fn text(simulation: &Simulation) -> String {
+fn render_text(simulation: &Simulation) -> String {
     table(&simulation.tasks) + &summary(simulation)
 }
 
@@ -67,18 +67,18 @@ pub(super) fn table(outcomes: &[TaskOutcome]) -> String {
     }
     let has_reasons = outcomes.iter().any(|outcome| !outcome.reason.is_empty());
     let columns = if has_reasons { 4 } else { 3 };
-    let rows = outcomes.iter().map(|one| {
-        let to = match one.result.as_str() {
-            "moves" => one.to.clone(),
+    let rows = outcomes.iter().map(|task| {
+        let to = match task.result.as_str() {
+            "moves" => task.to.clone(),
             result => format!("({result})"),
         };
-        [one.name.clone(), one.from.clone(), to, one.reason.clone()][..columns].to_vec()
+        [task.name.clone(), task.from.clone(), to, task.reason.clone()][..columns].to_vec()
     });
     table::render(&["TASK", "FROM", "TO", "REASON"][..columns], rows) + "\n"
 }
 
 fn summary(simulation: &Simulation) -> String {
-    let moves = simulation.tasks.iter().filter(|one| one.result == "moves");
+    let moves = simulation.tasks.iter().filter(|task| task.result == "moves");
     let moved = count_of(moves.count() as u64, "task");
     let time = match simulation.duration_ms {
         0 => String::new(),
@@ -87,14 +87,14 @@ fn summary(simulation: &Simulation) -> String {
             format_duration(ms)
         ),
     };
-    let rest = match simulation.unschedulable {
+    let schedulability = match simulation.unschedulable {
         0 => "; all tasks can be scheduled".to_owned(),
         count => format!("; {} would be UNSCHEDULABLE", count_of(count, "task")),
     };
     if simulation.tasks.is_empty() {
         return "No tasks would be affected.\n".to_owned();
     }
-    format!("{moved} would move{time}{rest}.\n")
+    format!("{moved} would move{time}{schedulability}.\n")
 }
 
 /// Converts the task outcomes to JSON.
@@ -123,7 +123,7 @@ fn to_json(simulation: &Simulation) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use super::{text, to_json};
+    use super::{render_text, to_json};
     use crate::client::simulate::{Simulation, TaskOutcome};
 
     fn outcome(name: &str, end: &str, to: &str, reason: &str) -> TaskOutcome {
@@ -154,16 +154,19 @@ mod tests {
              \n\
              1 task would move within 2s, excluding image pulls and container starts; 1 task would be \
              UNSCHEDULABLE.\n";
-        assert_eq!(text(&simulation), expected);
+        assert_eq!(render_text(&simulation), expected);
         let task = &to_json(&simulation)["Tasks"][1];
         assert_eq!([&task["Result"], &task["End"]], ["pending", "waits"]);
         simulation.tasks.pop();
         (simulation.unschedulable, simulation.duration_ms) = (0, 0);
         assert!(
-            text(&simulation).ends_with("1 task would move; all tasks can be scheduled.\n"),
+            render_text(&simulation).ends_with("1 task would move; all tasks can be scheduled.\n"),
             "{}",
-            text(&simulation)
+            render_text(&simulation)
         );
-        assert_eq!(text(&Simulation::default()), "No tasks would be affected.\n");
+        assert_eq!(
+            render_text(&Simulation::default()),
+            "No tasks would be affected.\n"
+        );
     }
 }

@@ -167,6 +167,7 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
 
 async fn services(session: &Session, mut args: StackServicesArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
+    // Fail if the stack does not exist, instead of printing an empty list.
     cluster.stack(&args.stack).await?;
     args.list.filters.push(format!("stack={}", args.stack));
     let rows = cluster.services(args.list.filters.clone()).await?;

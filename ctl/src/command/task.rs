@@ -125,7 +125,7 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
         by_service.then_with(|| (slot, &other.id).cmp(&(other_slot, &item.id)))
     });
     // Indent the older tasks of each slot under the newest, as `docker service ps` does.
-    for slot in rows.chunk_by_mut(|one, next| (&one.0, &one.1) == (&next.0, &next.1)) {
+    for slot in rows.chunk_by_mut(|row, next| (&row.0, &row.1) == (&next.0, &next.1)) {
         for (_, _, older) in &mut slot[1..] {
             older.cells[NAME_COLUMN].insert_str(0, " \\_ ");
         }

@@ -88,7 +88,11 @@ pub(crate) async fn run(session: &Session, args: TopArgs) -> anyhow::Result<Exit
         format: args.format,
         quiet: false,
     };
-    print_list(&print, &HEADERS, rows(&before, &now).iter().map(item).collect())?;
+    print_list(
+        &print,
+        &HEADERS,
+        rows(&before, &now).iter().map(list_item).collect(),
+    )?;
     warn(&now.missing);
     Ok(Exit::Success)
 }
@@ -99,17 +103,17 @@ async fn run_live(
     mut before: UsageSnapshot,
 ) -> anyhow::Result<Exit> {
     let terminal = console::Term::stdout();
-    let mut drawn = 0;
+    let mut lines_drawn = 0;
     loop {
         let now = cluster.measure(targets).await?;
         let (height, width) = terminal.size();
         let lines = screen_lines(&before, &now, height.into(), width.into());
         // If clearing fails, the new table is printed below the old one.
-        terminal.clear_last_lines(drawn).ok();
+        terminal.clear_last_lines(lines_drawn).ok();
         if print_line(lines.join("\n")) == PipeState::Closed {
             return Ok(Exit::Success);
         }
-        drawn = lines.len();
+        lines_drawn = lines.len();
         before = now;
         tokio::time::sleep(REFRESH_INTERVAL).await;
     }
@@ -136,9 +140,12 @@ fn screen_lines(before: &UsageSnapshot, now: &UsageSnapshot, height: usize, widt
 /// Computes one row per task, sorted by descending CPU usage. A task without a previous sample has rates of
 /// zero.
 fn rows(before: &UsageSnapshot, now: &UsageSnapshot) -> Vec<UsageRow> {
-    let previous_by_task: BTreeMap<&str, &TaskUsage> =
-        before.tasks.iter().map(|one| (one.task.as_str(), one)).collect();
-    let to_row = |one: &TaskUsage| row(previous_by_task.get(one.task.as_str()).copied(), one);
+    let previous_by_task: BTreeMap<&str, &TaskUsage> = before
+        .tasks
+        .iter()
+        .map(|sample| (sample.task.as_str(), sample))
+        .collect();
+    let to_row = |sample: &TaskUsage| usage_row(previous_by_task.get(sample.task.as_str()).copied(), sample);
     let mut rows: Vec<UsageRow> = now.tasks.iter().map(to_row).collect();
     rows.sort_by(|a, b| {
         let busier = b.cpu_percent.total_cmp(&a.cpu_percent);
@@ -147,7 +154,7 @@ fn rows(before: &UsageSnapshot, now: &UsageSnapshot) -> Vec<UsageRow> {
     rows
 }
 
-fn row(before: Option<&TaskUsage>, now: &TaskUsage) -> UsageRow {
+fn usage_row(before: Option<&TaskUsage>, now: &TaskUsage) -> UsageRow {
     let (before, used) = (&before.unwrap_or(now).usage, &now.usage);
     let elapsed_ns = used.at_ns.saturating_sub(before.at_ns).max(1) as f64;
     // Saturate, so that a counter reset gives a rate of zero.
@@ -164,11 +171,11 @@ fn table(rows: &[UsageRow]) -> String {
     table::render(&HEADERS, rows.iter().map(cells))
 }
 
-fn item(row: &UsageRow) -> ListItem {
+fn list_item(row: &UsageRow) -> ListItem {
     ListItem {
         id: row.latest.task.clone(),
         cells: cells(row),
-        data: data(row),
+        data: to_json(row),
     }
 }
 
@@ -185,7 +192,7 @@ fn cells(row: &UsageRow) -> Vec<String> {
     ]
 }
 
-fn data(row: &UsageRow) -> Value {
+fn to_json(row: &UsageRow) -> Value {
     let round = |number: f64| (number * 100.0).round() / 100.0;
     json!({
         "ID": row.latest.task,
@@ -207,7 +214,7 @@ mod tests {
     use clap::Parser;
     use shoal_proto::usage::Usage;
 
-    use super::{TopArgs, data, rows, screen_lines, table};
+    use super::{TopArgs, rows, screen_lines, table, to_json};
     use crate::client::usage::{TaskUsage, UsageSnapshot};
     use crate::render::format::ListFormat;
 
@@ -252,7 +259,7 @@ mod tests {
                         web.1   h1     5.0     3MiB     1GiB    2KiB         0B       2\n\
                         web.3   h1     0.0     3MiB     1GiB    0B           0B       2\n";
         assert_eq!(shown, expected);
-        let data = data(&rows[0]);
+        let data = to_json(&rows[0]);
         assert_eq!(
             (&data["Name"], &data["CPUPercent"]),
             (&"web.2".into(), &150.0.into())

@@ -1,4 +1,7 @@
-//! `shoal version` and `shoal cluster upgrade`.
+//! `shoal version` and `shoal cluster upgrade`: print the release versions and the compatibility level.
+//!
+//! The cluster's level determines which features are enabled. `cluster upgrade --finish` raises it once every
+//! manager runs the new release.
 
 use clap::Args;
 use serde_json::json;
@@ -33,7 +36,7 @@ pub(crate) async fn run(session: &Session, args: &VersionArgs) -> anyhow::Result
     if args.output.format == Format::Json {
         let managers = cluster_status.iter().flat_map(|status| &status.managers);
         let managers: Vec<_> = managers
-            .map(|one| json!({"Hostname": one.hostname, "Version": one.version}))
+            .map(|manager| json!({"Hostname": manager.hostname, "Version": manager.version}))
             .collect();
         let client = json!({"Version": level::VERSION, "Level": level::CURRENT});
         let cluster = cluster_status.map(|status| json!({"Level": status.level, "Managers": managers}));

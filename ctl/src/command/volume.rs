@@ -115,7 +115,7 @@ async fn list(session: &Session, args: VolumeLsArgs) -> anyhow::Result<Exit> {
     if args.size {
         headers.insert(3, "SIZE");
     }
-    let items = listing.rows.iter().map(|row| item(row, sizes)).collect();
+    let items = listing.rows.iter().map(|row| list_item(row, sizes)).collect();
     print_list(&args.list.print, &headers, items)
 }
 
@@ -126,19 +126,22 @@ pub(super) fn warn_unresponsive_nodes(listing: &VolumeList) {
     warn(&listing.unresponsive.iter().map(missing).collect::<Vec<_>>());
 }
 
-fn item(row: &VolumeRow, sizes: VolumeSizes) -> ListItem {
-    let seen = row.observed.clone().unwrap_or_default();
+fn list_item(row: &VolumeRow, sizes: VolumeSizes) -> ListItem {
+    let observed = row.observed.clone().unwrap_or_default();
     let or_dash = |text: &str| table::or_dash(text).to_owned();
     let mut cells = vec![
         row.name.clone(),
         or_dash(&row.node),
-        or_dash(&seen.driver),
+        or_dash(&observed.driver),
         or_dash(&row.service),
-        or_dash(&seen.users.join(", ")),
+        or_dash(&observed.users.join(", ")),
         status(row).to_owned(),
     ];
     if sizes == VolumeSizes::Compute {
-        cells.insert(3, seen.size_bytes.map_or_else(|| "-".to_owned(), format_bytes));
+        cells.insert(
+            3,
+            observed.size_bytes.map_or_else(|| "-".to_owned(), format_bytes),
+        );
     }
     ListItem {
         id: row.name.clone(),
@@ -150,9 +153,12 @@ fn item(row: &VolumeRow, sizes: VolumeSizes) -> ListItem {
 /// Returns the `STATUS` column: a move in progress, or a mismatch between the cluster's record and the node's
 /// report.
 fn status(row: &VolumeRow) -> &'static str {
-    let local = row.observed.as_ref().is_some_and(|seen| seen.driver == "local");
+    let local = row
+        .observed
+        .as_ref()
+        .is_some_and(|observed| observed.driver == "local");
     match (&row.record, &row.observed) {
-        (Some(known), _) if known.copying().is_some() => "being moved",
+        (Some(record), _) if record.copying().is_some() => "being moved",
         (Some(_), _) if row.node.is_empty() => "its node has left the cluster",
         (Some(_), None) if row.node_responded => "missing on its node",
         (Some(_), None) => "no report from its node",
@@ -162,14 +168,16 @@ fn status(row: &VolumeRow) -> &'static str {
 }
 
 fn to_json(row: &VolumeRow) -> Value {
-    let seen = row.observed.clone().unwrap_or_default();
-    let known = row.record.as_ref();
+    let observed = row.observed.clone().unwrap_or_default();
+    let record = row.record.as_ref();
     let object = json!({
-        "Name": row.name, "Node": row.node, "NodeID": row.node_id, "Driver": seen.driver, "Service": row.service,
-        "Stack": row.stack, "Labels": seen.labels, "Options": seen.options, "Mountpoint": seen.mountpoint,
-        "CreatedAt": (seen.created_at.as_ms() > 0).then(|| inspect::time(seen.created_at)), "SizeBytes": seen.size_bytes,
-        "UsedBy": seen.users, "KnownSince": known.map(|known| inspect::time(known.meta.created_at)), "Status": status(row),
-        "MoveError": known.and_then(move_error),
+        "Name": row.name, "Node": row.node, "NodeID": row.node_id, "Driver": observed.driver,
+        "Service": row.service, "Stack": row.stack, "Labels": observed.labels, "Options": observed.options,
+        "Mountpoint": observed.mountpoint,
+        "CreatedAt": (observed.created_at.as_ms() > 0).then(|| inspect::time(observed.created_at)),
+        "SizeBytes": observed.size_bytes, "UsedBy": observed.users,
+        "KnownSince": record.map(|record| inspect::time(record.meta.created_at)), "Status": status(row),
+        "MoveError": record.and_then(move_error),
     });
     with_old_keys(Output::Volume, object)
 }

@@ -69,33 +69,38 @@ fn render_text(explanation: &Explanation) -> String {
     out
 }
 
-fn issues_table(all: &[Issue]) -> String {
-    let rows = all
-        .iter()
-        .map(|one| [one.name.as_str(), or_dash(&one.node), &one.status, &one.reason]);
+fn issues_table(issues: &[Issue]) -> String {
+    let rows = issues.iter().map(|issue| {
+        [
+            issue.name.as_str(),
+            or_dash(&issue.node),
+            &issue.status,
+            &issue.reason,
+        ]
+    });
     table::render(&["TASK", "NODE", "STATE", "REASON"], rows)
 }
 
 /// Renders the per-node scheduling results. Each obstacle gets its own row, so that a second one is not
 /// overlooked.
-fn node_results_table(all: &[NodeFilterResult]) -> String {
+fn node_results_table(results: &[NodeFilterResult]) -> String {
     let mut rows = Vec::new();
-    for one in all {
-        let mut obstacles = one.obstacles.iter().map(String::as_str);
-        rows.push([one.name.as_str(), obstacles.next().unwrap_or("eligible")]);
+    for result in results {
+        let mut obstacles = result.obstacles.iter().map(String::as_str);
+        rows.push([result.name.as_str(), obstacles.next().unwrap_or("eligible")]);
         rows.extend(obstacles.map(|obstacle| ["", obstacle]));
     }
     table::render(&["NODE", "RESULT"], rows)
 }
 
-fn render_fixes(all: &[Fix]) -> String {
-    let heading = match all {
+fn render_fixes(fixes: &[Fix]) -> String {
+    let heading = match fixes {
         [] => return String::new(),
         [_] => "\nSuggested fix:\n",
         _ => "\nSuggested fixes, closest fit first (any one is enough):\n",
     };
     let mut out = heading.to_owned();
-    for (index, fix) in all.iter().enumerate() {
+    for (index, fix) in fixes.iter().enumerate() {
         out.push_str(&format!("  {}. {}\n", index + 1, escape::line(&fix.description)));
         for command in &fix.commands {
             out.push_str(&format!("       {}\n", escape::line(command)));
@@ -106,24 +111,28 @@ fn render_fixes(all: &[Fix]) -> String {
 
 fn to_json(explanation: &Explanation) -> Value {
     let object = |object| with_old_keys(Output::Why, object);
-    let shortfall = |one: &Shortfall| {
+    let shortfall = |shortfall: &Shortfall| {
         object(json!({
-            "Resource": one.resource, "Required": one.required, "Free": one.free, "Capacity": one.capacity,
-            "Missing": one.missing,
+            "Resource": shortfall.resource, "Required": shortfall.required, "Free": shortfall.free,
+            "Capacity": shortfall.capacity, "Missing": shortfall.missing,
         }))
     };
-    let node = |one: &NodeFilterResult| {
-        let shortfalls: Vec<Value> = one.shortfalls.iter().map(shortfall).collect();
-        json!({"NodeID": one.node, "Hostname": one.name, "Obstacles": one.obstacles, "Shortfalls": shortfalls})
+    let node = |result: &NodeFilterResult| {
+        let shortfalls: Vec<Value> = result.shortfalls.iter().map(shortfall).collect();
+        json!({
+            "NodeID": result.node, "Hostname": result.name, "Obstacles": result.obstacles,
+            "Shortfalls": shortfalls,
+        })
     };
-    let fix = |one: &Fix| object(json!({"Description": one.description, "Commands": one.commands}));
-    let issue = |one: &Issue| {
+    let fix = |fix: &Fix| object(json!({"Description": fix.description, "Commands": fix.commands}));
+    let issue = |issue: &Issue| {
         object(json!({
-            "Name": one.name, "TaskID": one.task, "Node": one.node, "Status": one.status, "Reason": one.reason,
+            "Name": issue.name, "TaskID": issue.task, "Node": issue.node, "Status": issue.status,
+            "Reason": issue.reason,
         }))
     };
     let cause =
-        |one: &CausalLink| object(json!({"At": inspect::time(one.at), "Description": one.description}));
+        |link: &CausalLink| object(json!({"At": inspect::time(link.at), "Description": link.description}));
     object(json!({
         "Kind": explanation.kind,
         "ID": explanation.id,

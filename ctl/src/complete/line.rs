@@ -18,12 +18,14 @@ enum CursorContext<'a> {
 
 /// Parser state of a command line, up to the cursor.
 pub(super) struct PartialCommandLine<'a> {
+    /// The innermost subcommand so far.
     command: &'a Command,
     /// Subcommand names so far, without the program name.
     path: Vec<&'a str>,
     cursor: CursorContext<'a>,
     /// The option prefix when the value at the cursor is attached to its option, such as `--context=`.
     value_prefix: String,
+    /// The partial text at the cursor, without `value_prefix`.
     typed: String,
     /// Ids of the options given so far.
     options: BTreeSet<String>,
@@ -31,6 +33,7 @@ pub(super) struct PartialCommandLine<'a> {
     values: Vec<String>,
     /// Set after `--`, and within trailing arguments such as a container's command.
     positional_only: bool,
+    /// The values of `--host` and `--context`, which select the cluster to fetch names from.
     host: Option<String>,
     context: Option<String>,
 }
@@ -99,8 +102,8 @@ impl<'a> PartialCommandLine<'a> {
     fn consume_short(&mut self, word: &str) {
         let mut letters = word.chars().skip(1);
         while let Some(letter) = letters.next() {
-            let has = |arg: &&Arg| arg.get_short() == Some(letter);
-            let Some(option) = self.command.get_arguments().find(has) else {
+            let has_letter = |arg: &&Arg| arg.get_short() == Some(letter);
+            let Some(option) = self.command.get_arguments().find(has_letter) else {
                 return;
             };
             self.options.insert(option.get_id().to_string());
@@ -174,6 +177,7 @@ impl<'a> PartialCommandLine<'a> {
         }
     }
 
+    /// Returns whether the text at the cursor is the start of an option name.
     fn is_option(&self) -> bool {
         !self.positional_only && self.typed.starts_with('-')
     }
@@ -202,8 +206,8 @@ impl<'a> PartialCommandLine<'a> {
         let is_positional = matches!(self.cursor, CursorContext::Argument);
         let matches_name =
             |value: &String| value == name || value.split_once('=').is_some_and(|(n, _)| n == name);
-        let first = self.command.get_positionals().count().saturating_sub(1);
-        is_positional && self.values.iter().skip(first).any(matches_name)
+        let last_positional = self.command.get_positionals().count().saturating_sub(1);
+        is_positional && self.values.iter().skip(last_positional).any(matches_name)
     }
 
     /// Returns the value of the global `--host` option.
@@ -254,9 +258,9 @@ impl<'a> PartialCommandLine<'a> {
         let mut candidates = Vec::new();
         for arg in self.command.get_arguments().filter(is_available) {
             let description = arg.get_help().map(ToString::to_string).unwrap_or_default();
-            let find_long_option = arg.get_long().map(|name| format!("--{name}"));
+            let long = arg.get_long().map(|name| format!("--{name}"));
             let short = arg.get_short().map(|letter| format!("-{letter}"));
-            for word in [find_long_option, short].into_iter().flatten() {
+            for word in [long, short].into_iter().flatten() {
                 let description = description.clone();
                 candidates.push(Candidate { word, description });
             }
@@ -271,11 +275,11 @@ impl<'a> PartialCommandLine<'a> {
         let matching = listed
             .iter()
             .filter(|value| !value.is_hide_set() && value.get_name().starts_with(&self.typed));
-        let candidate = matching.map(|value| Candidate {
+        let candidates = matching.map(|value| Candidate {
             word: format!("{}{}", self.value_prefix, value.get_name()),
             description: value.get_help().map(ToString::to_string).unwrap_or_default(),
         });
-        candidate.collect()
+        candidates.collect()
     }
 }
 

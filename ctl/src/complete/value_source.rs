@@ -38,7 +38,7 @@ impl NameSet {
     pub(super) fn object_types(&self) -> Vec<NameQuery> {
         match self {
             Self::Contexts => Vec::new(),
-            Self::Objects(object_types) | Self::ScaleSpecs(object_types) => vec![object_types.clone()],
+            Self::Objects(query) | Self::ScaleSpecs(query) => vec![query.clone()],
             Self::ServicesAndTasks => vec![NameQuery::Services, NameQuery::Tasks],
             Self::All => vec![NameQuery::Services, NameQuery::Nodes, NameQuery::Tasks],
         }
@@ -115,6 +115,6 @@ fn for_stack_arg(verb: &str, id: &str, stack: Option<&str>) -> ValueSource {
     }
 }
 
-const fn names_of(named: NameQuery) -> ValueSource {
-    ValueSource::Names(NameSet::Objects(named))
+const fn names_of(query: NameQuery) -> ValueSource {
+    ValueSource::Names(NameSet::Objects(query))
 }

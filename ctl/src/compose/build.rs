@@ -120,6 +120,7 @@ pub fn build_order<'b>(
         build.flat_map(|build| build.base_services.values())
     };
     let mut ordered = Vec::new();
+    // Depth-first search. Each entry is a service and its base services that are not yet visited.
     let mut path = vec![(name, base_services(name))];
     while let Some((name, rest)) = path.last_mut() {
         let (name, next) = (*name, rest.next());
@@ -129,7 +130,7 @@ pub fn build_order<'b>(
                 ordered.extend(done.insert(name).then_some(name));
             }
             Some(base) if done.contains(base.as_str()) => {}
-            Some(base) if path.iter().any(|(one, _)| *one == base.as_str()) => {
+            Some(base) if path.iter().any(|(ancestor, _)| *ancestor == base.as_str()) => {
                 return Err(format!(
                     "circular build dependency between the images of {name} and {base}"
                 ));

@@ -52,6 +52,8 @@ pub fn check_subtree_keys(node: &Node, pattern: &str, path: KeyPath<'_>, finding
     walk(node, pattern, path, findings);
 }
 
+/// Checks the keys below `node`. `pattern` is its position in the key table, such as `services.*.ports[]`,
+/// and `path` its actual position, for messages.
 fn walk(node: &Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) {
     match &node.value {
         Value::Scalar(_) => {}

@@ -122,6 +122,7 @@ pub fn convert(model: &ComposeModel, stack: &str) -> ConvertedStack {
     out
 }
 
+/// The inputs of a conversion. `stack` is the stack's name.
 struct Converter<'a> {
     model: &'a ComposeModel,
     stack: &'a str,
@@ -183,8 +184,8 @@ impl Converter<'_> {
         }
         template.networks = self.networks(key, service);
         let ports = |mode| {
-            let all = service.ports.iter().map(|port| &port.value);
-            all.filter(move |port| port.mode == mode).map(|port| &port.spec)
+            let ports = service.ports.iter().map(|port| &port.value);
+            ports.filter(move |port| port.mode == mode).map(|port| &port.spec)
         };
         settings.ingress_ports = sorted_unique(ports(PortMode::Ingress).cloned());
         template.host_ports = sorted_unique(ports(PortMode::Host).map(to_host_port));
@@ -207,8 +208,8 @@ impl Converter<'_> {
     /// Converts `depends_on`. Dependencies on undefined or inactive services are dropped; validation has
     /// already reported them.
     fn dependencies(&self, service: &Service) -> Vec<Dependency> {
-        let all = service.depends_on.iter();
-        let deployed = all.filter(|(key, _)| self.model.services.contains_key(*key));
+        let declared = service.depends_on.iter();
+        let deployed = declared.filter(|(key, _)| self.model.services.contains_key(*key));
         deployed
             .map(|(key, dependency)| Dependency {
                 service: self.prefixed(key),
@@ -272,6 +273,8 @@ impl Converter<'_> {
         external.collect()
     }
 
+    /// Converts the service's network attachments. Its aliases on each network are its key, its `aliases:`
+    /// and its `container_name:`. The `host` and `none` networks have no aliases.
     fn networks(&self, key: &str, service: &Service) -> Vec<TaskNetwork> {
         let predefined = |network| TaskNetwork {
             network,

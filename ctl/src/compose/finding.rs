@@ -84,8 +84,11 @@ impl Finding {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Findings {
     list: Vec<Finding>,
+    /// The location and message of each finding so far, to detect duplicates.
     seen: HashSet<(Option<SourceSpan>, String)>,
+    /// The number of findings discarded because of `MAX_FINDINGS`.
     dropped: usize,
+    /// The number of errors in `list`.
     errors: usize,
     /// Locations of invalid values. Later findings at these locations are suppressed as follow-up errors.
     suppressed: HashSet<SourceSpan>,

@@ -162,16 +162,16 @@ pub fn load(options: &LoadOptions) -> Result<LoadedStack, Box<LoadReport>> {
 /// Runs the pipeline and collects findings in `report`. The result has an empty report, which the caller
 /// replaces.
 fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedStack> {
-    let mut run = LoadState::new(&mut report.sources, &mut report.findings);
-    (run.unset, run.external_includes) = (options.unset, options.outside);
-    let inputs = find_inputs(options, &mut run);
+    let mut state = LoadState::new(&mut report.sources, &mut report.findings);
+    (state.unset, state.external_includes) = (options.unset, options.outside);
+    let inputs = find_inputs(options, &mut state);
     let MergedProject {
         tree,
         variables,
         default_name,
-    } = merge_project(options, &inputs, &mut run);
+    } = merge_project(options, &inputs, &mut state);
     let ProjectInputs { base, env_files, .. } = inputs;
-    let scopes = run.scopes;
+    let scopes = state.scopes;
     let (sources, findings) = (&mut report.sources, &mut report.findings);
     let lookup = |name: &str| variables.get(name).cloned();
     let tree = tree?;
@@ -180,8 +180,8 @@ fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedSta
         return None;
     }
     let profiles = profiles(options, &variables);
-    let active = without_inactive(tree.clone(), &profiles);
-    check::check_keys(&active, findings);
+    let active_tree = without_inactive(tree.clone(), &profiles);
+    check::check_keys(&active_tree, findings);
     let mut reader = read::ModelReader {
         findings: &mut *findings,
         sources,
@@ -193,11 +193,11 @@ fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedSta
         images: options.images,
         profiles: &profiles,
     };
-    let mut model = read::model(&active, &mut reader);
+    let mut model = read::model(&active_tree, &mut reader);
     let mut builds = read::builds(&tree, &mut reader);
-    let mut unset = unset::find(&active, &reader);
+    let mut unset = unset::find(&active_tree, &reader);
     unset.append(&mut reader.env_files.unset);
-    let unset_in_configs = unset::find_in_configs(&active, &reader);
+    let unset_in_configs = unset::find_in_configs(&active_tree, &reader);
     let stack = stack_name(&variables, &model, findings);
     if options.images == ImageSource::Built {
         builds = build::assign_image_names(&mut model, builds, &stack, findings);
@@ -263,12 +263,12 @@ struct ProjectInputs {
 /// `COMPOSE_FILE` may select them.
 ///
 /// Each environment file is read only once, because it may be a pipe.
-fn find_inputs(options: &LoadOptions, run: &mut LoadState<'_>) -> ProjectInputs {
+fn find_inputs(options: &LoadOptions, state: &mut LoadState<'_>) -> ProjectInputs {
     let folder = project_dir(options, &options.files);
     let mut env_files = select_env_files(options, &folder);
-    let mut variables = project::variables(run, &options.env, &env_files);
+    let mut variables = project::variables(state, &options.env, &env_files);
     let files = if options.files.is_empty() {
-        let default_files = default_files::files(FilePath::new(""), &variables, run.findings);
+        let default_files = default_files::files(FilePath::new(""), &variables, state.findings);
         default_files.into_iter().map(ComposeInput::File).collect()
     } else {
         options.files.clone()
@@ -282,7 +282,7 @@ fn find_inputs(options: &LoadOptions, run: &mut LoadState<'_>) -> ProjectInputs 
     };
     let mut extra_files = select_env_files(options, &base);
     extra_files.retain(|path| !is_read(path));
-    variables = project::variables(run, &variables, &extra_files);
+    variables = project::variables(state, &variables, &extra_files);
     env_files.append(&mut extra_files);
     ProjectInputs {
         files,
@@ -317,9 +317,9 @@ struct MergedProject {
     default_name: String,
 }
 
-fn merge_project(options: &LoadOptions, inputs: &ProjectInputs, run: &mut LoadState<'_>) -> MergedProject {
+fn merge_project(options: &LoadOptions, inputs: &ProjectInputs, state: &mut LoadState<'_>) -> MergedProject {
     let mut variables = inputs.variables.clone();
-    let documents = project::parse_files(run, &inputs.files);
+    let documents = project::parse_files(state, &inputs.files);
     let default_name = project::name(&documents, &variables).unwrap_or_else(|| name_from_dir(&inputs.base));
     let name = explicit_name(options, &variables).unwrap_or_else(|| default_name.clone());
     variables.insert(PROJECT_NAME_VAR.to_owned(), name);
@@ -334,10 +334,10 @@ fn merge_project(options: &LoadOptions, inputs: &ProjectInputs, run: &mut LoadSt
             "no Compose file found (looked for {}); specify one with -c FILE",
             default_files::DEFAULT_NAMES.join(", ")
         );
-        run.findings.push(Finding::error("", message));
+        state.findings.push(Finding::error("", message));
     }
     MergedProject {
-        tree: project::expand_and_merge(run, &project, documents),
+        tree: project::expand_and_merge(state, &project, documents),
         variables: project.variables,
         default_name,
     }

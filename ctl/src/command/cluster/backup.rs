@@ -28,6 +28,7 @@ Examples:
   shoal cluster backup --passphrase-file passphrase.txt -o cluster.age
   shoal cluster backup --recipient age1... --directory /var/backups/shoal --keep 14";
 
+/// The `strftime` pattern of the file names that `--directory` generates. They sort by time.
 const NAME_FORMAT: &str = "shoal-%Y%m%dT%H%M%SZ.age";
 
 /// Arguments of `cluster backup`.
@@ -100,6 +101,7 @@ fn at_least_one(text: &str) -> Result<NonZero<usize>, &'static str> {
     text.parse().map_err(|_| "must be a whole number, 1 or more")
 }
 
+/// Selects the encryption: the `--recipient` keys, or else a passphrase from a file or the terminal.
 fn encryption(args: &ClusterBackupArgs) -> anyhow::Result<Encryption> {
     if !args.recipient.is_empty() {
         return Ok(Encryption::to_recipients(&args.recipient)?);
@@ -119,6 +121,7 @@ fn encryption(args: &ClusterBackupArgs) -> anyhow::Result<Encryption> {
     Ok(Encryption::with_passphrase(passphrase))
 }
 
+/// Reads a line from the terminal without echoing it.
 fn prompt(label: &str) -> io::Result<String> {
     let terminal = console::Term::stderr();
     if !terminal.is_term() || !io::stdin().is_terminal() {
@@ -135,7 +138,8 @@ fn timestamped_path(directory: &Path) -> PathBuf {
     directory.join(now.unwrap_or_default().strftime(NAME_FORMAT).to_string())
 }
 
-/// Encrypts the chunks into `output`. Returns the manifest, which is the first chunk, and the size of the plaintext.
+/// Encrypts the chunks into `output`. Each chunk comes with the total size of the backup. Returns the
+/// manifest, which is the first chunk, and the size of the plaintext.
 async fn save(
     chunks: impl Stream<Item = anyhow::Result<(Vec<u8>, u64)>>,
     encryption: Encryption,

@@ -30,7 +30,7 @@ pub(super) async fn run(session: &Session, args: ClusterStatusArgs) -> anyhow::R
     if args.output.format == Format::Json {
         print_line(to_json(&status));
     } else {
-        write_stdout(&(health_report(&status) + &summary(&status) + &managers(&status.managers)));
+        write_stdout(&(health_report(&status) + &summary(&status) + &managers_table(&status.managers)));
         write_stdout(&status.paused.as_ref().map(pause_report).unwrap_or_default());
         warn(&status.warnings);
     }
@@ -44,6 +44,7 @@ pub(super) async fn run(session: &Session, args: ClusterStatusArgs) -> anyhow::R
     }
 }
 
+/// Formats the `Health:` line and the table of problems. Empty if the leader does not report health.
 fn health_report(status: &ClusterStatus) -> String {
     let Some(health) = &status.health else {
         return String::new();
@@ -91,7 +92,7 @@ fn summary(status: &ClusterStatus) -> String {
     out
 }
 
-fn managers(managers: &[ManagerRow]) -> String {
+fn managers_table(managers: &[ManagerRow]) -> String {
     let rows = managers.iter().map(|manager| {
         let state = match manager {
             ManagerRow { disk_full: true, .. } => "disk full",
@@ -116,14 +117,17 @@ fn pause_report(paused: &PausedRestore) -> String {
     if paused.differences.is_empty() {
         return heading;
     }
-    let rows = paused.differences.iter().map(|one| [&one.node, &one.description]);
+    let rows = paused
+        .differences
+        .iter()
+        .map(|entry| [&entry.node, &entry.description]);
     let table = table::render(&["NODE", "DIFFERENCE FROM THE BACKUP"], rows);
     format!("{heading}\n{table}")
 }
 
 fn pause_json(paused: &PausedRestore) -> serde_json::Value {
     let differences = paused.differences.iter();
-    let differences = differences.map(|one| json!({"Node": one.node, "Description": one.description}));
+    let differences = differences.map(|entry| json!({"Node": entry.node, "Description": entry.description}));
     json!({
         "BackupAt": inspect::time(Timestamp::from_ms(paused.backup_at_ms)),
         "RestoredAt": inspect::time(Timestamp::from_ms(paused.restored_at_ms)),

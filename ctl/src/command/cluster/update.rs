@@ -99,17 +99,17 @@ pub(super) async fn run(session: &Session, args: ClusterUpdateArgs) -> anyhow::R
     let mut cluster = session.cluster().await?;
     let status = cluster.status().await?;
     let mut spec = status.spec.clone();
-    let lock = args.autolock.map(|on| match on {
+    let autolock = args.autolock.map(|on| match on {
         true => AutolockChange::On,
         false => AutolockChange::Off,
     });
     if apply(&mut spec, args)? {
         cluster.update_spec(&spec, status.version).await?;
         print_line(format_settings(&spec).trim_end());
-    } else if lock.is_none() {
+    } else if autolock.is_none() {
         bail!("nothing to change: specify a setting, such as --task-history-limit 10");
     }
-    if let Some(change) = lock {
+    if let Some(change) = autolock {
         super::keys::set_autolock(&mut cluster, change).await?;
     }
     Ok(Exit::Success)

@@ -25,7 +25,7 @@ pub(super) async fn run(session: &Session, args: DoctorArgs) -> anyhow::Result<E
     let diagnosis = session.cluster().await?.diagnose_network().await?;
     match args.output.format {
         Format::Json => print_line(to_json(&diagnosis)),
-        Format::Table => write_stdout(&text(&diagnosis)),
+        Format::Table => write_stdout(&render_text(&diagnosis)),
     };
     Ok(if diagnosis.findings.is_empty() {
         Exit::Success
@@ -35,7 +35,7 @@ pub(super) async fn run(session: &Session, args: DoctorArgs) -> anyhow::Result<E
 }
 
 /// Renders the report: the connectivity matrix, the node table and the findings.
-fn text(diagnosis: &NetworkDiagnosis) -> String {
+fn render_text(diagnosis: &NetworkDiagnosis) -> String {
     let names: Vec<&str> = diagnosis.nodes.iter().map(|node| node.name.as_str()).collect();
     let headers: Vec<&str> = ["FROM \\ TO"].into_iter().chain(names.iter().copied()).collect();
     let matrix = diagnosis.nodes.iter().map(|from| {
@@ -159,7 +159,7 @@ mod tests {
     use shoal_proto::net::probe::{ProbeStats, Reachability};
     use shoal_proto::time::Timestamp;
 
-    use super::{text, to_json};
+    use super::{render_text, to_json};
     use crate::client::diagnosis::{NetworkDiagnosis, NodeNetworkStatus, Repair};
 
     fn node(n: u64, lost: u32) -> NodeNetworkStatus {
@@ -200,7 +200,7 @@ mod tests {
             findings: Vec::new(),
             index: 9,
         };
-        let output = text(&diagnosis);
+        let output = render_text(&diagnosis);
         assert!(
             output.contains("1.23 ms, 10 % lost") && output.contains("no response"),
             "{output}"
@@ -212,7 +212,7 @@ mod tests {
         let row = |name: &str, by: &str| output.contains(&format!("{name}     1450         {by}"));
         assert!(row("h1", "userspace ") && row("h2", "-  "), "{output}");
         diagnosis.nodes[1].is_lagging = true;
-        let output = text(&diagnosis);
+        let output = render_text(&diagnosis);
         assert!(output.contains("7 of 9\n"), "{output}");
         diagnosis.findings = vec!["h1 <-> h2: why".to_owned()];
         diagnosis.nodes[0].firewall_rules = vec!["DOCKER-USER: accept".to_owned()];
@@ -223,7 +223,7 @@ mod tests {
             ago_ms,
         };
         diagnosis.nodes[1].repairs = vec![repair(1, 61_000), repair(4, 2_000)];
-        let output = text(&diagnosis);
+        let output = render_text(&diagnosis);
         let notes = "h1 maintains firewall rule: DOCKER-USER: accept\n\
              h1 has limited functionality: no IPv6\n\
              h2 repaired 1 minute ago: route 10.1.0.2/32\n\

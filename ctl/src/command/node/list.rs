@@ -28,7 +28,7 @@ pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Ex
         "MEMORY FREE",
         "LAST SEEN",
     ];
-    let mut items: Vec<ListItem> = rows.iter().map(item).collect();
+    let mut items: Vec<ListItem> = rows.iter().map(list_item).collect();
     // Most clusters have no generic resources, so hide the column when it is empty.
     if rows.iter().any(|row| !generic_resources(row).is_empty()) {
         headers.push("RESOURCES");
@@ -51,7 +51,7 @@ fn generic_resources(row: &NodeRow) -> String {
     pairs.collect::<Vec<_>>().join(" ")
 }
 
-fn item(row: &NodeRow) -> ListItem {
+fn list_item(row: &NodeRow) -> ListItem {
     let node = &row.node;
     let star = if row.is_self { " *" } else { "" };
     let manager = row.manager.as_ref().map_or("", manager_status);
@@ -133,6 +133,7 @@ fn capacity(row: &NodeRow) -> (String, String) {
     let Some((free, total)) = row.unreserved.as_ref().zip(total) else {
         return Default::default();
     };
+    // Round to two decimal places.
     let cores = |nano_cpus: u64| (nano_cpus as f64 / 1e7).round() / 100.0;
     let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
     (

@@ -79,7 +79,7 @@ async fn remove(cluster: &mut ClusterClient, node: &str, args: &NodeRmArgs) -> a
     let mut observer = cluster.clone();
     // The client's own notice about a slow call would not name the node.
     cluster.set_quiet();
-    let notice = async {
+    let slow_notice = async {
         sleep(NOTICE_DELAY).await;
         anstream::eprintln!(
             "waiting for the cluster to remove node {}",
@@ -90,7 +90,7 @@ async fn remove(cluster: &mut ClusterClient, node: &str, args: &NodeRmArgs) -> a
     let request = async {
         loop {
             match cluster.remove_node(&id, args.force, args.wait.detach).await {
-                // Retry after the manager's own timeout. The observer enforces `--timeout`.
+                // Retry after the manager's own timeout. `show_drain_progress` enforces `--timeout`.
                 Err(error) if exit::from_error(&error) == Exit::TimedOut => {}
                 Ok(response) if !args.force && !args.wait.detach => {
                     return wait_until_removed(cluster, &id, &response.warnings).await;
@@ -99,10 +99,11 @@ async fn remove(cluster: &mut ClusterClient, node: &str, args: &NodeRmArgs) -> a
             }
         }
     };
+    // The notice never completes, and the progress display ends only on a timeout or an interruption.
     tokio::select! {
         biased;
         result = request => result,
-        never = notice, if !args.wait.quiet => never,
+        never = slow_notice, if !args.wait.quiet => never,
         Err(error) = show_drain_progress(&mut observer, &id, args) => {
             Err(ExitError::with(exit::from_error(&error), format!("{error:#}; `shoal node rm --cancel {node}` cancels the removal")))
         }
@@ -118,6 +119,7 @@ async fn show_drain_progress(cluster: &mut ClusterClient, id: &str, args: &NodeR
     {
         return Err(error);
     }
+    // There is no more progress to show, so only enforce `--timeout` on the rest of the removal.
     timeout::with_timeout(Some(args.wait.timeout_ms()), std::future::pending()).await
 }
 

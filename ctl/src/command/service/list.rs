@@ -33,25 +33,26 @@ pub(crate) fn print_services(args: &ListArgs, mut rows: Vec<ServiceRow>) -> anyh
     let headers = [
         "ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS", "HEALTH", "UPDATE",
     ];
-    print_list(&args.print, &headers, rows.iter().map(item).collect())
+    print_list(&args.print, &headers, rows.iter().map(list_item).collect())
 }
 
-fn item(row: &ServiceRow) -> ListItem {
+fn list_item(row: &ServiceRow) -> ListItem {
     let service = &row.service;
     let tasks = format!("{}/{}", row.running, row.desired);
-    let job = |total: u64| format!("{tasks} ({}/{total} completed)", row.completed);
+    let job_progress = |total: u64| format!("{tasks} ({}/{total} completed)", row.completed);
     let (mode, replicas) = match service.settings.mode {
         SchedulingMode::Replicated { .. } => ("replicated", tasks),
         SchedulingMode::Global => ("global", tasks),
         SchedulingMode::ReplicatedJob {
             total_completions, ..
-        } => ("replicated-job", job(total_completions)),
-        SchedulingMode::GlobalJob => ("global-job", job(row.desired)),
+        } => ("replicated-job", job_progress(total_completions)),
+        SchedulingMode::GlobalJob => ("global-job", job_progress(row.desired)),
     };
     let published = ports::ingress(&service.settings.ingress_ports);
     ListItem {
         id: service.id.to_string(),
         cells: vec![
+            // Show only the end of the ID, as for tasks.
             service.id.text()[13..].to_owned(),
             service.name.clone(),
             mode.to_owned(),

@@ -119,7 +119,7 @@ async fn print_logs(
     flags: LogFlags,
 ) -> anyhow::Result<Exit> {
     let now_ms = clock::now().as_ms();
-    let mut options = options(&flags, now_ms).map_err(usage_error)?;
+    let mut options = log_options(&flags, now_ms).map_err(usage_error)?;
     let until_ns = flags.choice.until.map(|until| until.to_unix_ns(now_ms));
     let reading = async {
         let mut printer = LogPrinter::new(&flags, until_ns);
@@ -148,7 +148,7 @@ async fn sleep_until(until_ns: Option<u64>, now_ms: u64) {
     }
 }
 
-fn options(args: &LogFlags, now_ms: u64) -> anyhow::Result<LogOptions> {
+fn log_options(args: &LogFlags, now_ms: u64) -> anyhow::Result<LogOptions> {
     let tail = match args.tail.as_str() {
         "all" => None,
         number => Some(
@@ -157,16 +157,17 @@ fn options(args: &LogFlags, now_ms: u64) -> anyhow::Result<LogOptions> {
                 .with_context(|| format!("invalid --tail {number}: expected a number or all"))?,
         ),
     };
-    let ns = |moment: Option<TimeArg>| moment.map_or(0, |moment| moment.to_unix_ns(now_ms));
+    // Zero means no bound.
+    let to_ns = |time: Option<TimeArg>| time.map_or(0, |time| time.to_unix_ns(now_ms));
     Ok(LogOptions {
         follow: args.follow,
         tail,
-        since_ns: ns(args.choice.since),
-        until_ns: ns(args.choice.until),
+        since_ns: to_ns(args.choice.since),
+        until_ns: to_ns(args.choice.until),
     })
 }
 
-/// Prints log lines, each prefixed with its task's name.
+/// Prints log lines, each prefixed with its task's name. A long line may arrive split into several parts.
 struct LogPrinter<'a> {
     flags: &'a LogFlags,
     until_ns: Option<u64>,
@@ -247,6 +248,7 @@ impl<'a> LogPrinter<'a> {
         let unterminated = self.unterminated.remove(&line.stderr);
         let mut formatted = Vec::new();
         if unterminated.as_ref() != Some(&line.task) {
+            // Another task's split line is still open on this stream, so end it first.
             if unterminated.is_some() {
                 formatted.push(b'\n');
             }
@@ -276,6 +278,8 @@ impl<'a> LogPrinter<'a> {
         format!("{style}{name}{style:#} | {stamp}")
     }
 
+    /// Writes a line to the stream it came from. With `--raw` the bytes are unchanged; otherwise invalid
+    /// UTF-8 is replaced.
     fn write(&self, stderr: bool, bytes: &[u8]) -> anyhow::Result<PipeState> {
         let written = match (self.flags.raw, stderr) {
             (true, true) => write_raw(std::io::stderr(), bytes),

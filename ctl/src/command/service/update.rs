@@ -143,6 +143,7 @@ pub(crate) async fn create(session: &Session, args: ServiceCreateArgs) -> anyhow
     let image = positionals.next().unwrap_or_default();
     let command: Vec<String> = positionals.collect();
     let mut spec = ServiceSpec {
+        // The default name ends with the random suffix of a request ID.
         name: args
             .name
             .unwrap_or_else(|| format!("service-{}", &crate::clock::request_id()[15..])),
@@ -184,7 +185,7 @@ pub(crate) async fn prepare_image(
         cluster.validate_service(spec, id).await?;
         let credentials = credential
             .clone()
-            .map(|one| (registry_of(&image).to_owned(), one));
+            .map(|credential| (registry_of(&image).to_owned(), credential));
         let credentials = credentials.into_iter().collect();
         let current = existing
             .map(|detail| &*detail.revision.template)

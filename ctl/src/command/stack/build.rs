@@ -93,6 +93,7 @@ impl DockerCli {
                 );
                 continue;
             }
+            // First build the services that provide its base images. `visited` skips images already built.
             for name in build::build_order(builds, name, &mut visited).map_err(anyhow::Error::msg)? {
                 self.build(name, &builds[name]).await?;
             }
@@ -121,7 +122,7 @@ impl DockerCli {
         Ok(built_services)
     }
 
-    /// Pushes a built image if `build_all` requires it, and returns its digest, ID and platforms.
+    /// Pushes a built image if `mode` is `Push`, and returns its digest, ID and platforms.
     async fn push_and_inspect(
         &self,
         service: &str,
@@ -202,6 +203,7 @@ impl DockerCli {
         self.spawn(command)
     }
 
+    /// Returns the ID and the platform of a local image.
     async fn inspect(&self, image: &str) -> anyhow::Result<(String, Platform)> {
         let format = "{{.Id}} {{.Os}} {{.Architecture}}";
         let mut command = self.command(["image", "inspect", "--format", format, image]);

@@ -37,7 +37,7 @@ pub(crate) async fn run(session: &Session, args: StackConfigArgs) -> anyhow::Res
         write_stdout(&emit::to_yaml(&loaded.to_standalone_tree()));
         return Ok(Exit::Success);
     }
-    let images = pinned(session, &loaded).await?;
+    let images = pinned_images(session, &loaded).await?;
     write_stdout(&if args.lock_image_digests {
         emit::images(&images)
     } else {
@@ -47,7 +47,7 @@ pub(crate) async fn run(session: &Session, args: StackConfigArgs) -> anyhow::Res
 }
 
 /// Returns the image reference of each service, pinned to a digest, by service name.
-async fn pinned(session: &Session, loaded: &LoadedStack) -> anyhow::Result<BTreeMap<String, String>> {
+async fn pinned_images(session: &Session, loaded: &LoadedStack) -> anyhow::Result<BTreeMap<String, String>> {
     let mut cluster = session.cluster().await?;
     let mut cache: BTreeMap<&str, String> = BTreeMap::new();
     let mut images = BTreeMap::new();

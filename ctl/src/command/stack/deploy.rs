@@ -105,6 +105,7 @@ pub(super) struct PreparedStack {
     pub(super) stack: String,
     pub(super) converted: ConvertedStack,
     pub(super) credentials: Vec<RegistryCredential>,
+    /// The stack's services before the deploy.
     before: Vec<ServiceRow>,
 }
 
@@ -139,11 +140,11 @@ pub(super) async fn prepare(
     } else {
         BTreeMap::new()
     };
-    let before = services(&mut cluster, &loaded.stack).await?;
+    let before = stack_services(&mut cluster, &loaded.stack).await?;
     if options.stack.is_none() && before.is_empty() {
         warn_about_duplicate_stack(&mut cluster, &loaded).await?;
     }
-    let running = running(&mut cluster, &converted.spec.services, &before).await?;
+    let running = running_specs(&mut cluster, &converted.spec.services, &before).await?;
     if !options.allow_unset {
         unset::check(&loaded, &converted.spec.services, &running)?;
         unset::check_configs(&loaded, &mut cluster).await?;
@@ -177,7 +178,7 @@ async fn warn_about_duplicate_stack(cluster: &mut ClusterClient, loaded: &Loaded
     let (default_name, stack_name) = (&loaded.default_name, &loaded.stack);
     if default_name != stack_name
         && !default_name.is_empty()
-        && !services(cluster, default_name).await?.is_empty()
+        && !stack_services(cluster, default_name).await?.is_empty()
     {
         warn(&[format!(
             "COMPOSE_PROJECT_NAME creates a new stack {stack_name}, although stack {default_name} already \
@@ -238,7 +239,7 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
     print_result(&stack, &deployed, args.wait.format);
     let mut exit = Exit::Success;
     if !args.wait.detach {
-        let after = services(&mut cluster, &stack).await?;
+        let after = stack_services(&mut cluster, &stack).await?;
         let goals = goals(&deployed, &prepared.before, &after);
         exit = outcome::wait_and_report(&mut cluster, &deployed, goals, args.wait).await?;
     }
@@ -270,19 +271,19 @@ async fn dry_run(
         .iter()
         .find(|row| row.stack.name.eq_ignore_ascii_case(&stack));
     let newest = stored.and_then(|row| row.stack.revisions.last());
-    let number = newest.map_or(0, |revision| revision.number);
+    let latest_revision = newest.map_or(0, |revision| revision.number);
     let planned = cluster.deploy_stack(&converted.spec, deploy_options).await?;
     warn(&planned.warnings);
     print_plan(&plan::from_deployment(&planned), format);
     match format {
         Format::Json => {
-            let base_revision = json!({"Type": "plan", "Stack": stack, "Revision": number});
+            let base_revision = json!({"Type": "plan", "Stack": stack, "Revision": latest_revision});
             print_line(base_revision);
         }
-        Format::Table if planned.revision > number => {
+        Format::Table if planned.revision > latest_revision => {
             write_stdout(&format!(
                 "dry run: no changes made. To apply this plan only if the stack has not been deployed \
-                 since, add --if-revision {number}\n"
+                 since, add --if-revision {latest_revision}\n"
             ));
         }
         Format::Table => {}
@@ -305,12 +306,12 @@ pub(super) fn print_plan(changes: &[PlannedChange], format: Format) {
 }
 
 /// Lists the stack's services. The list is empty before the first deploy.
-async fn services(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<Vec<ServiceRow>> {
+async fn stack_services(cluster: &mut ClusterClient, stack: &str) -> anyhow::Result<Vec<ServiceRow>> {
     cluster.services(vec![format!("stack={stack}")]).await
 }
 
 /// Fetches the current spec of each service in `desired` that already exists, by name.
-async fn running(
+async fn running_specs(
     cluster: &mut ClusterClient,
     desired: &[ServiceSpec],
     before: &[ServiceRow],
@@ -338,7 +339,7 @@ async fn running(
 fn goals(deployed: &DeployResult, before: &[ServiceRow], after: &[ServiceRow]) -> BTreeMap<String, Goal> {
     let services = deployed.changes.iter().filter(|change| change.kind == "service");
     let waited_for = services.filter_map(|change| {
-        let (old, new) = (find(before, &change.id), find(after, &change.id));
+        let (old, new) = (find_service(before, &change.id), find_service(after, &change.id));
         if let Some(paused) = still_paused_rollout(old, new) {
             let (name, flag) = (&change.name, unpause_flag(paused));
             warn(&[format!(
@@ -352,11 +353,12 @@ fn goals(deployed: &DeployResult, before: &[ServiceRow], after: &[ServiceRow]) -
     waited_for.collect()
 }
 
-fn find<'r>(rows: &'r [ServiceRow], id: &str) -> Option<&'r Service> {
+fn find_service<'r>(rows: &'r [ServiceRow], id: &str) -> Option<&'r Service> {
     let row = rows.iter().find(|row| row.service.id.text() == *id);
     row.map(|row| &row.service)
 }
 
+/// Selects the wait goal for one service, from its state before and after the deploy.
 fn goal(change: &StackChange, before: Option<&Service>, after: Option<&Service>) -> Goal {
     if change.action == "removed" {
         return Goal::Removed;

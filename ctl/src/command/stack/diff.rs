@@ -93,12 +93,13 @@ async fn diff_revisions(session: &Session, args: &StackDiffArgs) -> anyhow::Resu
     };
     args.files.reject_file_flags()?;
     let mut cluster = session.cluster().await?;
+    // Revision 0 selects the latest.
     let to = cluster.stack_revision(stack, args.to.unwrap_or(0)).await?;
-    let number = match args.from {
+    let from_number = match args.from {
         Some(from) => from,
         None => previous_revision(&cluster.stack(stack).await?)?,
     };
-    let from = cluster.stack_revision(stack, number).await?;
+    let from = cluster.stack_revision(stack, from_number).await?;
     args.select
         .filter_diff(&to.name, plan::between_revisions(&from, &to))
 }

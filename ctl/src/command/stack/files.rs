@@ -74,25 +74,28 @@ impl ComposeFileArgs {
             Ok(loaded) => &loaded.report,
             Err(report) => report,
         };
-        anstream::eprint!("{}", diagnostic::text(&report.sources, &report.findings, style()));
+        anstream::eprint!(
+            "{}",
+            diagnostic::text(&report.sources, &report.findings, color_mode())
+        );
         result.map_err(|_| usage_error("the file cannot be deployed; fix the errors above"))
     }
 
     /// Loads the files without printing. With `--strict`, warnings become errors.
     fn try_load(&self, stack: Option<String>) -> anyhow::Result<Result<LoadedStack, Box<LoadReport>>> {
-        let result = compose::load(&self.options(stack)?);
+        let result = compose::load(&self.load_options(stack)?);
         if !self.strict {
             return Ok(result);
         }
-        let strict = |mut report: Box<LoadReport>| {
+        let promote_warnings = |mut report: Box<LoadReport>| {
             report.findings.promote_warnings();
             report
         };
         Ok(match result {
             Ok(loaded) if loaded.report.findings.count(Severity::Warning) > 0 => {
-                Err(strict(Box::new(loaded.report)))
+                Err(promote_warnings(Box::new(loaded.report)))
             }
-            result => result.map_err(strict),
+            result => result.map_err(promote_warnings),
         })
     }
 
@@ -119,7 +122,7 @@ impl ComposeFileArgs {
         first.map_or(Ok(()), |(option, _)| Err(requires_file_error(option)))
     }
 
-    fn options(&self, stack: Option<String>) -> anyhow::Result<LoadOptions> {
+    fn load_options(&self, stack: Option<String>) -> anyhow::Result<LoadOptions> {
         let files = self.files.iter();
         if files.clone().filter(|file| file.as_os_str() == "-").count() > 1 {
             return Err(usage_error(
@@ -161,6 +164,7 @@ pub(super) fn requires_file_error(option: &str) -> anyhow::Error {
     usage_error(format!("{option} requires a Compose file: specify one with -c"))
 }
 
+/// Converts a `-c` argument to an input. For `-`, reads standard input.
 fn input(path: &Path) -> anyhow::Result<ComposeInput> {
     if path.as_os_str() != "-" {
         return Ok(ComposeInput::File(path.to_owned()));
@@ -178,7 +182,7 @@ fn input(path: &Path) -> anyhow::Result<ComposeInput> {
     }
 }
 
-fn style() -> ColorMode {
+fn color_mode() -> ColorMode {
     if std::io::stderr().is_terminal() {
         ColorMode::Colour
     } else {

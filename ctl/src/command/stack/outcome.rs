@@ -38,6 +38,7 @@ pub(crate) async fn wait_and_report(
     Ok(exit)
 }
 
+/// Waits for the services, and then checks the result against the outcome that the managers recorded.
 async fn wait_for_outcome(
     cluster: &mut ClusterClient,
     deployed: &DeployResult,
@@ -52,8 +53,8 @@ async fn wait_for_outcome(
     resolve_outcome(cluster, deployed, observed, wait).await
 }
 
-/// Combines `observed`, the result of waiting for the services, with the outcome that the managers recorded. If
-/// the whole stack is rolling back, waits for the rollback too.
+/// Combines `observed`, the result of waiting for the services, with the outcome that the managers recorded.
+/// If the whole stack is rolling back, waits for the rollback too.
 async fn resolve_outcome(
     cluster: &mut ClusterClient,
     deployed: &DeployResult,
@@ -86,6 +87,7 @@ async fn resolve_outcome(
         let Some(outcome) = equivalent.first().and_then(|newest| newest.outcome.as_ref()) else {
             return superseded_error.map_or(observed, Err);
         };
+        // Return if the outcome is final. Otherwise wait for the next change, until this deadline.
         let deadline = match outcome.state {
             DeployState::RolledBack => return wait_for_rollback(cluster, &stack, outcome, wait).await,
             DeployState::RollingBack => start + timeout,

@@ -140,6 +140,7 @@ async fn find_volumes(cluster: &mut ClusterClient, stacks: &[String]) -> anyhow:
 /// Waits until the stacks' networks, secrets and configs are gone. They are deleted after the last task that
 /// uses them.
 async fn wait_until_gone(cluster: &mut ClusterClient, stacks: &[String]) -> anyhow::Result<()> {
+    // Do not wait for a stack with a task on an unreachable node, because that task keeps the objects in use.
     let mut awaited = Vec::new();
     for stack in stacks {
         let tasks = cluster.tasks(stack_filter(stack)).await?;
@@ -152,7 +153,7 @@ async fn wait_until_gone(cluster: &mut ClusterClient, stacks: &[String]) -> anyh
             None => awaited.push(stack.clone()),
         }
     }
-    let mut last = Vec::new();
+    let mut last_remaining = Vec::new();
     let mut changed_at = Instant::now();
     loop {
         let mut remaining = Vec::new();
@@ -162,14 +163,14 @@ async fn wait_until_gone(cluster: &mut ClusterClient, stacks: &[String]) -> anyh
         if remaining.is_empty() {
             return Ok(());
         }
-        if remaining != last {
-            last = remaining;
+        if remaining != last_remaining {
+            last_remaining = remaining;
             changed_at = Instant::now();
         }
         if changed_at.elapsed() > IN_USE_TIMEOUT {
             let message = format!(
                 "these objects are still in use outside the stack and are kept until they are unused: {}",
-                last.join(", ")
+                last_remaining.join(", ")
             );
             return Err(ExitError::with(Exit::RolloutFailed, message));
         }

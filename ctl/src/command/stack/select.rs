@@ -90,11 +90,16 @@ fn matches_name(requested: &str, stack: &str, name: &str) -> bool {
 }
 
 /// Returns the index of a service, given its short or full name.
-fn find(spec: &StackSpec, requested: &str) -> anyhow::Result<usize> {
-    let names: Vec<&str> = spec.services.iter().map(|one| one.name.as_str()).collect();
+fn service_index(spec: &StackSpec, requested: &str) -> anyhow::Result<usize> {
+    let names: Vec<&str> = spec
+        .services
+        .iter()
+        .map(|service| service.name.as_str())
+        .collect();
     find_name(&names, &spec.name, requested, "the file")
 }
 
+/// Returns the index of `requested` in `names`. `source` describes their origin in the error message.
 fn find_name(names: &[&str], stack: &str, requested: &str, source: &str) -> anyhow::Result<usize> {
     let index = names.iter().position(|name| matches_name(requested, stack, name));
     index.ok_or_else(|| {
@@ -113,7 +118,7 @@ fn set_replicas(spec: &mut StackSpec, text: &str) -> anyhow::Result<()> {
         let message = format!("invalid scale {text:?}; expected SERVICE=N, such as web=5");
         return Err(usage_error(message));
     };
-    let index = find(spec, service)?;
+    let index = service_index(spec, service)?;
     let settings = &mut spec.services[index].settings;
     if !matches!(settings.mode, SchedulingMode::Replicated { .. }) {
         let message = format!("service {service} is not replicated and cannot be scaled");
@@ -123,11 +128,12 @@ fn set_replicas(spec: &mut StackSpec, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Reduces the stack to the services in `only` and the objects that they use.
 fn keep_only(converted: &mut ConvertedStack, only: &[String]) -> anyhow::Result<()> {
     let spec = &mut converted.spec;
     let kept = only
         .iter()
-        .map(|requested| find(spec, requested))
+        .map(|requested| service_index(spec, requested))
         .collect::<anyhow::Result<BTreeSet<usize>>>()?;
     let mut index = 0..;
     spec.services

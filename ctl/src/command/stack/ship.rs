@@ -61,14 +61,15 @@ fn is_eligible(placement: &Placement, node: &Node) -> bool {
         return false;
     };
     let platforms = &placement.platforms;
-    let fits = platforms.is_empty()
+    let platform_matches = platforms.is_empty()
         || platforms
             .iter()
             .any(|item| item.runs_on(&description.os, &description.arch));
     let accepts_tasks = node.plan.availability != Availability::Drain && node.plan.removing_since.is_none();
-    accepts_tasks && fits && placement.constraints.iter().all(satisfied)
+    accepts_tasks && platform_matches && placement.constraints.iter().all(satisfied)
 }
 
+/// Streams the output of `docker save` to one node.
 async fn send(
     cluster: &mut ClusterClient,
     docker: &DockerCli,
@@ -82,6 +83,7 @@ async fn send(
     let archive = saving.stdout.take().context("standard output is piped")?;
     let sent = cluster.send_image(image, &node.id.text(), chunks(archive)).await;
     let saved = saving.try_wait().ok().flatten();
+    // If both failed, report the failure of `docker save`, which leaves the node with a truncated archive.
     match (sent, saved.filter(|status| !status.success())) {
         (Err(_), Some(status)) => anyhow::bail!("`docker save {image}` failed with {status}"),
         (sent, _) => sent.with_context(|| format!("failed to send image {image} to node {name}")),

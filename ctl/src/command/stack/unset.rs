@@ -47,7 +47,12 @@ pub(super) fn check(
             .zip(running.get(&name));
         specs.is_some_and(|(desired, running)| is_blanked(usage, desired, running))
     };
-    let describe = |one: &UnsetUse| format!("{} (for {} of service {})", one.variable, one.key, one.service);
+    let describe = |usage: &UnsetUse| {
+        format!(
+            "{} (for {} of service {})",
+            usage.variable, usage.key, usage.service
+        )
+    };
     reject_if_any(loaded.unset.iter().filter(blanks).map(describe))
 }
 
@@ -63,6 +68,8 @@ fn reject_if_any(blanked: impl Iterator<Item = String>) -> anyhow::Result<()> {
     )
 }
 
+/// Returns whether the value at `usage.key` lost content: its text is shorter than in the running service, or
+/// its number differs.
 fn is_blanked(usage: &UnsetUse, desired: &ServiceSpec, running: &ServiceSpec) -> bool {
     let (new, old) = (spec_value(&usage.key, desired), spec_value(&usage.key, running));
     match (new, old) {
@@ -93,8 +100,8 @@ fn spec_value(key: &str, spec: &ServiceSpec) -> Value {
         "logging" => json!(template.log_driver),
         "ports" => {
             let ingress = spec.settings.ingress_ports.iter().map(|port| port.published_port);
-            let all = ingress.chain(template.host_ports.iter().map(|port| port.published_port));
-            let published = all.filter(|port| *port != 0);
+            let ports = ingress.chain(template.host_ports.iter().map(|port| port.published_port));
+            let published = ports.filter(|port| *port != 0);
             published.map(|port| port.to_string()).collect()
         }
         "deploy.replicas" | "scale" => match spec.settings.mode {
@@ -103,6 +110,7 @@ fn spec_value(key: &str, spec: &ServiceSpec) -> Value {
         },
         "deploy.labels" => json!(spec.settings.labels),
         "deploy.placement" => json!(template.placement.constraints),
+        // Serialise to a string, because `text_len` ignores numbers.
         "deploy.resources" => json!(json!(template.resources).to_string()),
         _ => Value::Null,
     }

@@ -30,17 +30,17 @@ impl StackVolumes {
     }
 
     fn classify(rows: Vec<VolumeRow>, stacks: &[String], services: &[String]) -> Self {
-        let mut all = Self::default();
+        let mut volumes = Self::default();
         for row in rows {
             let record = row.record.as_ref();
             let used = record.is_some_and(|volume| services.contains(&volume.service.to_string()));
             if stacks.contains(&row.stack) {
-                all.owned.push(row);
+                volumes.owned.push(row);
             } else if used {
-                all.external.push(row);
+                volumes.external.push(row);
             }
         }
-        all
+        volumes
     }
 
     /// Returns the confirmation prompt that lists the volumes to delete, or `None` if there are none.

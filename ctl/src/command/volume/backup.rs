@@ -86,21 +86,22 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
     Ok(Exit::Success)
 }
 
+/// Writes the chunks to `output`, and commits it if the checksum matches. Returns the size in bytes.
 async fn write_verified<S>(chunks: S, mut output: OutputFile) -> anyhow::Result<u64>
 where
     S: Stream<Item = anyhow::Result<Vec<u8>>>,
 {
-    let (mut check, progress) = (BackupVerifier::default(), progress());
+    let (mut verifier, progress) = (BackupVerifier::default(), progress());
     let mut chunks = std::pin::pin!(chunks);
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
-        check.update(&chunk);
+        verifier.update(&chunk);
         output.write_all(&chunk).context("cannot write the backup")?;
         progress.inc(chunk.len() as u64);
     }
-    check
+    verifier
         .finish()
-        .map_err(|broken| anyhow::anyhow!("the received backup is invalid: {broken}"))?;
+        .map_err(|error| anyhow::anyhow!("the received backup is invalid: {error}"))?;
     let bytes = progress.position();
     output.commit().context("cannot write the backup")?;
     progress.finish_and_clear();
@@ -117,8 +118,8 @@ pub(super) async fn restore(session: &Session, args: RestoreArgs) -> anyhow::Res
     let read_error = || format!("cannot read {}", args.file.display());
     let mut file = File::open(&args.file).with_context(read_error)?;
     // Verify the checksum before contacting the cluster.
-    if let Err(broken) = check(&mut file).with_context(read_error)? {
-        let message = format!("{} is not a valid backup: {broken}", args.file.display());
+    if let Err(error) = verify_checksum(&mut file).with_context(read_error)? {
+        let message = format!("{} is not a valid backup: {error}", args.file.display());
         return Err(usage_error(message));
     }
     let length = file.stream_position().with_context(read_error)?;
@@ -156,13 +157,14 @@ fn interrupted_message(volume: &str, is_incomplete: bool) -> String {
     )
 }
 
-fn check(file: &mut File) -> std::io::Result<Result<(), TrailerError>> {
-    let mut check = BackupVerifier::default();
+/// Reads the file to its end. The outer error is an I/O error, and the inner one an invalid backup.
+fn verify_checksum(file: &mut File) -> std::io::Result<Result<(), TrailerError>> {
+    let mut verifier = BackupVerifier::default();
     let mut chunk = vec![0; CHUNK_BYTES_MAX];
     loop {
         match file.read(&mut chunk)? {
-            0 => return Ok(check.finish()),
-            bytes => check.update(&chunk[..bytes]),
+            0 => return Ok(verifier.finish()),
+            bytes => verifier.update(&chunk[..bytes]),
         }
     }
 }
@@ -187,7 +189,7 @@ mod tests {
     use futures::stream::iter;
     use shoal_proto::backup::Checksum;
 
-    use super::{OutputFile, check, chunks as sent, interrupted_message, progress, write_verified};
+    use super::{OutputFile, chunks as sent, interrupted_message, progress, verify_checksum, write_verified};
 
     fn chunks(bytes: &[u8]) -> Vec<anyhow::Result<Vec<u8>>> {
         bytes.chunks(10).map(|chunk| Ok(chunk.to_vec())).collect()
@@ -222,7 +224,7 @@ mod tests {
         assert_eq!(std::fs::read(&name).unwrap(), complete);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
         let mut file = std::fs::File::open(&name).unwrap();
-        assert_eq!(check(&mut file).unwrap(), Ok(()));
+        assert_eq!(verify_checksum(&mut file).unwrap(), Ok(()));
     }
 
     #[tokio::test]

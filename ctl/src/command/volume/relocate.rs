@@ -94,6 +94,8 @@ async fn wait_for_move(
     }
 }
 
+/// Formats the state of a volume's move, or returns an error if it failed. `node` is the name of the node
+/// that now holds the volume.
 fn progress_line(volume: &Volume, node: &str) -> anyhow::Result<String> {
     let name = &volume.name;
     let Some(Relocation { state, to, .. }) = &volume.relocation else {

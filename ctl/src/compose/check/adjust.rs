@@ -68,6 +68,7 @@ fn find_cycle_edges(model: &ComposeModel) -> Vec<(String, String)> {
         let service = model.services.get(name).into_iter();
         service.flat_map(|service| service.depends_on.keys())
     };
+    // Depth-first search: an edge to a service on the current path closes a cycle.
     let (mut back_edges, mut visited, mut on_path) = (Vec::new(), HashSet::new(), HashSet::new());
     for start in model.services.keys() {
         let mut path = Vec::new();

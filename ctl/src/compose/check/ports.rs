@@ -19,6 +19,7 @@ pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
         reject_dnsrr_ingress(name, service, findings);
         for port in &service.ports {
             let (published, protocol) = (port.value.spec.published_port, port.value.spec.protocol);
+            // The port number is assigned later, so it cannot conflict here.
             if published == 0 {
                 continue;
             }

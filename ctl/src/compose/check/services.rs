@@ -14,7 +14,7 @@ use crate::compose::model::{ComposeModel, DEFAULT_NETWORK, MountSource, Ownershi
 
 pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
     for (name, service) in &model.services {
-        references(model, name, service, findings);
+        check_references(model, name, service, findings);
         check_targets(name, service, findings);
         check_dependencies(model, name, service, findings);
         check_limits(name, service, findings);
@@ -45,7 +45,8 @@ fn undeclared_message<T>(kind: &str, name: &str, known: &BTreeMap<String, T>, fi
     format!("{name:?} is not declared under {kind}:; {hint}")
 }
 
-fn references(model: &ComposeModel, name: &str, service: &Service, findings: &mut Findings) {
+/// Reports references to undeclared networks, volumes, secrets and configs.
+fn check_references(model: &ComposeModel, name: &str, service: &Service, findings: &mut Findings) {
     for (network, attachment) in &service.networks {
         if network != DEFAULT_NETWORK && !model.networks.contains_key(network) {
             let message = undeclared_message("networks", network, &model.networks, findings);
@@ -101,7 +102,7 @@ fn check_targets(name: &str, service: &Service, findings: &mut Findings) {
         targets.extend(
             references
                 .iter()
-                .map(|at| (kind, folder, &at.value.file.path, at.span)),
+                .map(|reference| (kind, folder, &reference.value.file.path, reference.span)),
         );
     }
     let mut seen = BTreeMap::new();
@@ -214,6 +215,7 @@ fn check_dependencies(model: &ComposeModel, name: &str, service: &Service, findi
             ),
             // Only warn: Swarm ignores `depends_on`, so Swarm files may refer to services of other stacks.
             (None, _) => {
+                // Beyond the limit the warning is dropped, so skip the expensive search for a suggestion.
                 let is_shown = findings.count(Severity::Warning) < MAX_FINDINGS;
                 let near = did_you_mean(
                     other,

@@ -91,9 +91,9 @@ impl Converter<'_> {
         let base = local.source.rsplit('/').next().unwrap_or_default();
         let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         let base: String = base.chars().map(|c| if allowed(c) { c } else { '_' }).collect();
-        let path = Digest::of(local.source.as_bytes());
-        let short = data_encoding::HEXLOWER.encode(&path.as_bytes()[..4]);
-        let mut name = format!("{}_file_{short}_{base}", self.stack);
+        let path_digest = Digest::of(local.source.as_bytes());
+        let path_hash = data_encoding::HEXLOWER.encode(&path_digest.as_bytes()[..4]);
+        let mut name = format!("{}_file_{path_hash}_{base}", self.stack);
         name.truncate(CONTENT_NAME_MAX);
         name
     }

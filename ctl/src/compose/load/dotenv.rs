@@ -40,7 +40,7 @@ pub fn parse(sources: &Sources, file: FileId, lookup: Lookup<'_>, findings: &mut
     let mut out: Vec<EnvEntry> = Vec::new();
     let (mut defined, mut bytes) = (HashMap::new(), 0);
     while parser.find_next_line() {
-        match parser.variable(&defined, lookup, findings) {
+        match parser.entry(&defined, lookup, findings) {
             Ok(variable) => {
                 bytes += variable.value.as_ref().map_or(0, String::len);
                 if bytes > MAX_TOTAL_BYTES {
@@ -95,6 +95,7 @@ pub fn parse_raw(sources: &Sources, file: FileId, findings: &mut Findings) -> Ve
     out
 }
 
+/// A cursor over a file in Compose syntax. `line` and `column` start at 1.
 struct DotenvParser {
     chars: Vec<char>,
     offset: usize,
@@ -118,7 +119,8 @@ impl DotenvParser {
         false
     }
 
-    fn variable(
+    /// Parses one `NAME=value` entry. `defined` holds the variables from earlier lines.
+    fn entry(
         &mut self,
         defined: &HashMap<String, Option<String>>,
         lookup: Lookup<'_>,
@@ -179,6 +181,7 @@ impl DotenvParser {
         self.take_while(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-' | '[' | ']'))
     }
 
+    /// Parses the value after `=`. In an unquoted value, `#` starts a comment only after a blank.
     fn value(&mut self) -> Result<DotenvValue, Finding> {
         let blanks = self.skip_blanks();
         match self.peek() {
@@ -239,6 +242,7 @@ impl DotenvParser {
             'r' => "\r",
             't' => "\t",
             'v' => "\u{b}",
+            // Interpolation later turns `$$` into a literal `$`.
             '$' => "$$",
             '0' => return self.octal(),
             c if c == quote || c == '\\' => return c.to_string(),
@@ -314,7 +318,7 @@ enum DotenvValue {
 impl DotenvValue {
     fn into_text(self) -> String {
         match self {
-            Self::Interpolated(into_text) | Self::Literal(into_text) => into_text,
+            Self::Interpolated(text) | Self::Literal(text) => text,
         }
     }
 }

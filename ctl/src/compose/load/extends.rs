@@ -35,14 +35,14 @@ struct ExtendsFile {
 
 /// Resolves `extends:` chains, and caches parsed files and expanded services.
 struct ExtendsResolver<'r, 'a> {
-    run: &'r mut LoadState<'a>,
+    state: &'r mut LoadState<'a>,
     project: &'r Project,
     files: Vec<ExtendsFile>,
     expanded: HashMap<ServiceRef, Node>,
 }
 
 /// Expands every `extends:` in a file's tree.
-pub(super) fn expand(run: &mut LoadState<'_>, project: &Project, tree: &mut Node) {
+pub(super) fn expand(state: &mut LoadState<'_>, project: &Project, tree: &mut Node) {
     let extending = |entry: &&Entry| {
         entry
             .value
@@ -60,12 +60,12 @@ pub(super) fn expand(run: &mut LoadState<'_>, project: &Project, tree: &mut Node
         return;
     }
     let current_file = ExtendsFile {
-        services: by_name(tree),
+        services: services_by_name(tree),
         path: PathBuf::new(),
         external: None,
     };
     let mut resolver = ExtendsResolver {
-        run,
+        state,
         project,
         files: vec![current_file],
         expanded: HashMap::new(),
@@ -89,7 +89,7 @@ fn services(tree: &Node) -> Option<&Map> {
     tree.as_map()?.get("services")?.as_map()
 }
 
-fn by_name(tree: &Node) -> HashMap<String, Entry> {
+fn services_by_name(tree: &Node) -> HashMap<String, Entry> {
     let services = services(tree).into_iter().flat_map(|services| &services.entries);
     services.map(|entry| (entry.key.clone(), entry.clone())).collect()
 }
@@ -98,7 +98,7 @@ impl ExtendsResolver<'_, '_> {
     /// Returns a service merged with its chain of base services. `chain` holds the services being expanded,
     /// for cycle detection.
     fn service(&mut self, id: ServiceRef, chain: &mut Vec<ServiceRef>) -> Option<Node> {
-        if self.run.is_over_limit() {
+        if self.state.is_over_limit() {
             return None;
         }
         if let Some(expanded) = self.expanded.get(&id) {
@@ -113,9 +113,9 @@ impl ExtendsResolver<'_, '_> {
             let base = self.base(&id, &extends, chain);
             if let Some(base) = base {
                 let path = KeyPath::Root.key("services");
-                body = merge::merge_service(base, body, path.key(&id.1), self.run.findings);
+                body = merge::merge_service(base, body, path.key(&id.1), self.state.findings);
             }
-            if !self.run.count(&body) {
+            if !self.state.count(&body) {
                 return None;
             }
         }
@@ -124,8 +124,8 @@ impl ExtendsResolver<'_, '_> {
     }
 
     /// Returns a service's own definition, interpolated and normalised.
-    fn body(&mut self, (extends_file, name): &ServiceRef) -> Option<Node> {
-        let extends_file = &self.files[*extends_file];
+    fn body(&mut self, (file_index, name): &ServiceRef) -> Option<Node> {
+        let extends_file = &self.files[*file_index];
         let entry = extends_file.services.get(name)?;
         let Some((file, folder)) = &extends_file.external else {
             return Some(entry.value.clone());
@@ -139,7 +139,7 @@ impl ExtendsResolver<'_, '_> {
             value: Node::map_at(span, vec![entry.clone()]),
         };
         let mut single_service_tree = Node::map_at(span, vec![services]);
-        project::interpolate_and_normalise(self.run, self.project, *file, &mut single_service_tree);
+        project::interpolate_and_normalise(self.state, self.project, *file, &mut single_service_tree);
         relocate(&mut single_service_tree, folder, &self.project.dir);
         let body = self::services(&single_service_tree)?.get(name);
         body.cloned()
@@ -150,7 +150,7 @@ impl ExtendsResolver<'_, '_> {
         let path = KeyPath::Root.key("services");
         let path = path.key(&id.1);
         let path = path.key("extends");
-        check::check_subtree_keys(&extends.value, "services.*.extends", path, self.run.findings);
+        check::check_subtree_keys(&extends.value, "services.*.extends", path, self.state.findings);
         let result = self.resolve_reference(id, &extends.value).and_then(|base| {
             if base == *id || chain.contains(&base) {
                 return Err(format!("{} extends itself{}", base.1, via_suffix(id, &base)));
@@ -171,11 +171,11 @@ impl ExtendsResolver<'_, '_> {
             }
             Err(message) => {
                 let finding = Finding::error(path.to_string(), message);
-                self.run.findings.push(finding.at(extends.value.span));
+                self.state.findings.push(finding.at(extends.value.span));
                 // Suppress follow-up errors about keys that the services in the chain would have inherited.
-                for (extends_file, name) in chain.iter().chain([id]) {
-                    if let Some(entry) = self.files[*extends_file].services.get(name) {
-                        self.run.findings.suppress(entry.span);
+                for (file_index, name) in chain.iter().chain([id]) {
+                    if let Some(entry) = self.files[*file_index].services.get(name) {
+                        self.state.findings.suppress(entry.span);
                     }
                 }
                 None
@@ -193,16 +193,16 @@ impl ExtendsResolver<'_, '_> {
                 .map(|scalar| scalar.text.as_str())
         };
         let service = text("service").ok_or(expected)?;
-        let extends_file = match text("file") {
+        let file_index = match text("file") {
             Some(file) => self.open(id.0, file)?,
             None => id.0,
         };
-        let services = &self.files[extends_file].services;
+        let services = &self.files[file_index].services;
         if services.contains_key(service) {
-            return Ok((extends_file, service.to_owned()));
+            return Ok((file_index, service.to_owned()));
         }
         // Once the error limit is reached, skip the expensive search for a suggestion.
-        let names = services.keys().filter(|_| !self.run.findings.is_full());
+        let names = services.keys().filter(|_| !self.state.findings.is_full());
         let near = shoal_proto::suggest::nearest(service, names.map(String::as_str));
         let near = near.map_or_else(String::new, |near| format!("; did you mean {near}?"));
         let file_name = text("file").unwrap_or("this file");
@@ -225,12 +225,12 @@ impl ExtendsResolver<'_, '_> {
         {
             return Ok(index);
         }
-        let id = self.run.open_referenced(&display_path)?;
+        let id = self.state.open_referenced(&display_path)?;
         let parse_error = || format!("{file} cannot be read as a Compose file");
-        let tree = self.run.tree(id).ok_or_else(parse_error)?;
+        let tree = self.state.tree(id).ok_or_else(parse_error)?;
         let folder = display_path.parent().map(PathBuf::from).unwrap_or_default();
         self.files.push(ExtendsFile {
-            services: by_name(&tree),
+            services: services_by_name(&tree),
             path,
             external: Some((id, folder)),
         });

@@ -23,36 +23,39 @@ pub const MAX_DEPTH: usize = 16;
 /// One item of the `include:` list.
 struct IncludeItem {
     paths: Vec<String>,
+    /// The item's `project_directory:`.
     dir: Option<String>,
     env_files: Vec<String>,
 }
 
 /// Replaces a file's `include:` with the definitions from the included files.
-pub(super) fn expand(run: &mut LoadState<'_>, project: &Project, tree: &mut Node) {
+pub(super) fn expand(state: &mut LoadState<'_>, project: &Project, tree: &mut Node) {
     let Value::Map(map) = &mut tree.value else { return };
     let Some(include) = map.take("include").filter(|include| !include.value.is_null()) else {
         return;
     };
     let path = KeyPath::Root.key("include");
+    // A value that is not a list is treated as a single item.
     let pattern = if include.value.as_list().is_some() {
         "include"
     } else {
         "include[]"
     };
-    check::check_subtree_keys(&include.value, pattern, path, run.findings);
+    check::check_subtree_keys(&include.value, pattern, path, state.findings);
     let single = std::slice::from_ref(&include.value);
     for (index, node) in include.value.as_list().unwrap_or(single).iter().enumerate() {
         let path = path.item(index);
-        match item(node).and_then(|item| load_item(run, project, &item)) {
-            Ok(Some(included)) => import(run, map, included, node),
+        match parse_item(node).and_then(|item| load_item(state, project, &item)) {
+            Ok(Some(included)) => import(state, map, included, node),
             // The errors in the included file have already been reported.
             Ok(None) => {}
-            Err(message) => run.findings.error(node.span, path, message),
+            Err(message) => state.findings.error(node.span, path, message),
         }
     }
 }
 
-fn item(node: &Node) -> Result<IncludeItem, String> {
+/// Parses an item of `include:`, which is a path or a mapping with `path:`.
+fn parse_item(node: &Node) -> Result<IncludeItem, String> {
     let expected = || "expected the path of a Compose file, or a mapping with path:".to_owned();
     let texts = |node: &Node| -> Option<Vec<String>> {
         let single = std::slice::from_ref(node);
@@ -88,7 +91,11 @@ fn item(node: &Node) -> Result<IncludeItem, String> {
 }
 
 /// Loads an item's files as one tree, and rebases its relative paths onto the including project's directory.
-fn load_item(run: &mut LoadState<'_>, project: &Project, item: &IncludeItem) -> Result<Option<Node>, String> {
+fn load_item(
+    state: &mut LoadState<'_>,
+    project: &Project,
+    item: &IncludeItem,
+) -> Result<Option<Node>, String> {
     if project.include_stack.len() > MAX_DEPTH {
         return Err(format!("includes are nested more than {MAX_DEPTH} levels deep"));
     }
@@ -98,7 +105,7 @@ fn load_item(run: &mut LoadState<'_>, project: &Project, item: &IncludeItem) -> 
         files.push(project.dir.join(path));
     }
     for (path, display_path) in files.iter().zip(&item.paths) {
-        check_includable(run, project, path, display_path)?;
+        check_includable(state, project, path, display_path)?;
     }
     let first_file_dir = files[0].parent().map(PathBuf::from).unwrap_or_default();
     let dir = item
@@ -116,14 +123,14 @@ fn load_item(run: &mut LoadState<'_>, project: &Project, item: &IncludeItem) -> 
         named => named.iter().map(|path| project.dir.join(path)).collect(),
     };
     // The including project's variables take precedence over the included project's environment files.
-    let variables = project::variables(run, &project.variables, &env_files);
+    let variables = project::variables(state, &project.variables, &env_files);
     let inner = Project {
         variables: Rc::new(variables),
         dir,
         ..project.clone()
     };
     let files: Vec<ComposeInput> = files.into_iter().map(ComposeInput::File).collect();
-    let tree = project::tree(run, &inner, &files);
+    let tree = project::tree(state, &inner, &files);
     Ok(tree.map(|mut tree| {
         resolve_inherited_variables(&mut tree, &inner.variables);
         relocate(&mut tree, &inner.dir, &project.dir);
@@ -153,12 +160,12 @@ fn resolve_inherited_variables(tree: &mut Node, variables: &Variables) {
 /// Checks that a file may be included: it exists, does not form a cycle, and is inside the project directory
 /// unless `--include-outside` is set.
 fn check_includable(
-    run: &mut LoadState<'_>,
+    state: &mut LoadState<'_>,
     project: &Project,
     path: &std::path::Path,
     display_path: &str,
 ) -> Result<(), String> {
-    run.count_file()?;
+    state.count_file()?;
     let canonical = path
         .canonicalize()
         .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
@@ -170,7 +177,7 @@ fn check_includable(
         false => project.root_dir.clone(),
     };
     let inside = root.canonicalize().is_ok_and(|root| canonical.starts_with(root));
-    if inside || run.external_includes == ExternalIncludes::Allow {
+    if inside || state.external_includes == ExternalIncludes::Allow {
         return Ok(());
     }
     Err(format!(
@@ -193,7 +200,7 @@ pub(super) fn require_local(path: &str) -> Result<(), String> {
 }
 
 /// Copies the included definitions into `map`, and reports conflicts.
-fn import(run: &mut LoadState<'_>, map: &mut Map, included: Node, item: &Node) {
+fn import(state: &mut LoadState<'_>, map: &mut Map, included: Node, item: &Node) {
     let Value::Map(included) = included.value else {
         return;
     };
@@ -201,7 +208,8 @@ fn import(run: &mut LoadState<'_>, map: &mut Map, included: Node, item: &Node) {
         if section.key == "x-shoal" && !section.value.is_null() {
             let message = "is ignored in an included file; set it in the including file";
             let finding = Finding::warning(section.key.as_str(), message).at(section.span);
-            run.findings
+            state
+                .findings
                 .push(finding.with_related(item.span, "included here"));
         }
         // `name`, `version` and extension keys apply only to the file that contains them.
@@ -227,7 +235,8 @@ fn import(run: &mut LoadState<'_>, map: &mut Map, included: Node, item: &Node) {
             );
             let finding = Finding::error(format!("{}.{name}", section.key), message).at(span);
             let finding = finding.with_related(other, "defined here as well");
-            run.findings
+            state
+                .findings
                 .push(finding.with_related(item.span, "included here"));
         }
     }
@@ -236,6 +245,7 @@ fn import(run: &mut LoadState<'_>, map: &mut Map, included: Node, item: &Node) {
 /// A name that both files define differently, with the location of each definition.
 type IncludeConflict = (String, SourceSpan, SourceSpan);
 
+/// Adds the included definitions that `own` lacks, and returns the names that the two define differently.
 fn merge_sections(own: &mut Map, included_section: Map) -> Vec<IncludeConflict> {
     let entries = own.entries.iter().enumerate();
     let index: HashMap<String, usize> = entries

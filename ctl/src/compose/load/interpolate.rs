@@ -108,7 +108,7 @@ struct InterpolationContext<'a> {
 
 fn walk(node: &mut Node, path: KeyPath<'_>, context: &mut InterpolationContext<'_>) {
     match &mut node.value {
-        Value::Scalar(_) => scalar(node, path, context),
+        Value::Scalar(_) => interpolate_scalar(node, path, context),
         Value::List(items) => {
             for (index, item) in items.iter_mut().enumerate() {
                 walk(item, path.item(index), context);
@@ -128,7 +128,7 @@ fn walk(node: &mut Node, path: KeyPath<'_>, context: &mut InterpolationContext<'
     }
 }
 
-fn scalar(node: &mut Node, path: KeyPath<'_>, context: &mut InterpolationContext<'_>) {
+fn interpolate_scalar(node: &mut Node, path: KeyPath<'_>, context: &mut InterpolationContext<'_>) {
     let Value::Scalar(scalar) = &mut node.value else {
         return;
     };
@@ -172,12 +172,17 @@ fn scalar(node: &mut Node, path: KeyPath<'_>, context: &mut InterpolationContext
 /// The operator in `${NAME<operator>word}`.
 #[derive(Clone, Copy)]
 enum Operator {
+    /// `-`: use the word if the variable has no value.
     Default,
+    /// `?`: fail with the word as the message if the variable has no value.
     Required,
+    /// `+`: use the word if the variable has a value.
     Alternative,
 }
 
+/// A recursive-descent parser that interpolates one string.
 struct Expander<'t, 'l> {
+    /// The input that is not yet consumed.
     rest: &'t str,
     lookup: Lookup<'l>,
     unset: Vec<String>,
@@ -195,16 +200,16 @@ impl Expander<'_, '_> {
             )));
         }
         let mut out = String::new();
-        let mut braces = 0_usize;
+        let mut open_braces = 0_usize;
         while let Some(c) = self.rest.chars().next() {
             match c {
                 '$' => self.dollar(&mut out, depth)?,
-                '}' if depth > 0 && braces == 0 => return Ok(out),
+                '}' if depth > 0 && open_braces == 0 => return Ok(out),
                 _ => {
-                    braces = match c {
-                        '{' => braces + 1,
-                        '}' => braces.saturating_sub(1),
-                        _ => braces,
+                    open_braces = match c {
+                        '{' => open_braces + 1,
+                        '}' => open_braces.saturating_sub(1),
+                        _ => open_braces,
                     };
                     out.push(c);
                     self.rest = &self.rest[c.len_utf8()..];
@@ -224,6 +229,7 @@ impl Expander<'_, '_> {
         Ok(out)
     }
 
+    /// Expands the `$` expression at the start of the input, and appends the result to `out`.
     fn dollar(&mut self, out: &mut String, depth: usize) -> Result<(), InterpolationError> {
         let after = &self.rest[1..];
         if let Some(rest) = after.strip_prefix('$') {
@@ -261,6 +267,7 @@ impl Expander<'_, '_> {
         if self.consume("}") {
             return Ok(self.value_or_record_unset(&name, value));
         }
+        // With a colon before the operator, an empty value counts as unset.
         let present = if self.consume(":") {
             value.filter(|value| !value.is_empty())
         } else {
@@ -300,6 +307,7 @@ impl Expander<'_, '_> {
         Err(InterpolationError::Malformed(message))
     }
 
+    /// Expands the word after an operator, and consumes the closing brace. An unused word is only parsed.
     fn word(&mut self, depth: usize, is_used: bool) -> Result<String, InterpolationError> {
         let skipped = usize::from(!is_used);
         self.skip_depth += skipped;
@@ -310,6 +318,7 @@ impl Expander<'_, '_> {
         Ok(word)
     }
 
+    /// Consumes a variable name, if the input starts with one.
     fn name(&mut self) -> Option<String> {
         let end = self
             .rest

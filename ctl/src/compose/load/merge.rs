@@ -27,7 +27,7 @@ enum MergeRule {
     Logging,
     /// `disable` and `test` replace each other.
     HealthCheck,
-    /// `file`, `environment`, `content` and `external` replace each other.
+    /// `file`, `environment`, `content`, `external` and `driver` replace each other.
     Source,
 }
 
@@ -65,13 +65,13 @@ fn rule(pattern: &str) -> MergeRule {
 pub fn merge(trees: Vec<Node>, findings: &mut Findings) -> Option<Node> {
     let merged = trees
         .into_iter()
-        .reduce(|base, over| node(base, over, "", KeyPath::Root, findings))?;
+        .reduce(|base, over| merge_nodes(base, over, "", KeyPath::Root, findings))?;
     Some(apply_resets(merged))
 }
 
 /// Merges a service over the service that it extends, by the same rules as for files.
 pub fn merge_service(base: Node, over: Node, path: KeyPath<'_>, findings: &mut Findings) -> Node {
-    node(base, over, "services.*", path, findings)
+    merge_nodes(base, over, "services.*", path, findings)
 }
 
 /// Removes the values tagged `!reset`, and clears all tags.
@@ -96,7 +96,9 @@ fn apply_resets(mut node: Node) -> Node {
     node
 }
 
-fn node(base: Node, over: Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) -> Node {
+/// Merges the later value `over` into the earlier value `base`. `pattern`, such as `services.*.ports`,
+/// selects the rule, and `path` is used in messages.
+fn merge_nodes(base: Node, over: Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) -> Node {
     let replaced = matches!(over.tag, MergeTag::Override | MergeTag::Reset) || base.tag == MergeTag::Reset;
     if replaced || matches!(rule(pattern), MergeRule::Replace) || base.is_null() {
         return over;
@@ -208,7 +210,7 @@ fn merge_maps(base: Map, over: Map, pattern: &str, path: KeyPath<'_>, findings: 
         let slot = &mut merged.entries[*position];
         let earlier = std::mem::replace(&mut slot.value, Node::null_at(entry.span));
         let pattern = child_pattern(pattern, &entry.key);
-        slot.value = node(earlier, entry.value, &pattern, path.key(&entry.key), findings);
+        slot.value = merge_nodes(earlier, entry.value, &pattern, path.key(&entry.key), findings);
         slot.span = entry.span;
     }
     merged

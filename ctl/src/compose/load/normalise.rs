@@ -130,12 +130,13 @@ fn walk(node: &mut Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findin
     }
 }
 
+/// Converts one node to its long form, without descending into its children.
 fn reshape(node: &mut Node, shape: LongForm, path: KeyPath<'_>, findings: &mut Findings) {
     let span = node.span;
-    let scalar = node.as_scalar().is_some();
+    let is_scalar = node.as_scalar().is_some();
     match shape {
-        LongForm::List if scalar => *node = with_tag_of(node, Node::list_at(span, vec![node.clone()])),
-        LongForm::Nested(key) if scalar => {
+        LongForm::List if is_scalar => *node = with_tag_of(node, Node::list_at(span, vec![node.clone()])),
+        LongForm::Nested(key) if is_scalar => {
             let entry = Entry {
                 key: key.to_owned(),
                 span,
@@ -197,6 +198,7 @@ fn list_to_map(node: &mut Node, shape: LongForm, path: KeyPath<'_>, findings: &m
     *node = with_tag_of(node, Node::map_at(node.span, entries));
 }
 
+/// Converts `extra_hosts:` to a mapping from each host name to its list of addresses.
 fn normalise_hosts(node: &mut Node, path: KeyPath<'_>, findings: &mut Findings) {
     if let Value::Map(map) = &mut node.value {
         for entry in &mut map.entries {

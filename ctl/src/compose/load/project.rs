@@ -36,29 +36,30 @@ pub(super) struct RawDocument {
 }
 
 /// Parses and merges `files`. Returns `None` if none of them could be parsed.
-pub(super) fn tree(run: &mut LoadState<'_>, project: &Project, files: &[ComposeInput]) -> Option<Node> {
-    let raw_documents = parse_files(run, files);
-    expand_and_merge(run, project, raw_documents)
+pub(super) fn tree(state: &mut LoadState<'_>, project: &Project, files: &[ComposeInput]) -> Option<Node> {
+    let raw_documents = parse_files(state, files);
+    expand_and_merge(state, project, raw_documents)
 }
 
 /// Parses `files`. Files that cannot be read are reported and skipped.
-pub(super) fn parse_files(run: &mut LoadState<'_>, files: &[ComposeInput]) -> Vec<RawDocument> {
-    files.iter().flat_map(|input| documents(run, input)).collect()
+pub(super) fn parse_files(state: &mut LoadState<'_>, files: &[ComposeInput]) -> Vec<RawDocument> {
+    files.iter().flat_map(|input| documents(state, input)).collect()
 }
 
 /// Parses one file. Its YAML documents are later merged as if they were separate files.
-fn documents(run: &mut LoadState<'_>, input: &ComposeInput) -> Vec<RawDocument> {
+fn documents(state: &mut LoadState<'_>, input: &ComposeInput) -> Vec<RawDocument> {
     let (file, path) = match input {
-        ComposeInput::File(path) => match run.open(path) {
+        ComposeInput::File(path) => match state.open(path) {
             Ok(file) => (file, Some(canonical_path(path))),
             Err(message) => {
-                run.findings.push(Finding::error("", message));
+                state.findings.push(Finding::error("", message));
                 return Vec::new();
             }
         },
-        ComposeInput::Text(name, text) => (run.sources.add(name, text), None),
+        ComposeInput::Text(name, text) => (state.sources.add(name, text), None),
     };
-    run.trees(file)
+    state
+        .trees(file)
         .into_iter()
         .map(|tree| RawDocument {
             file,
@@ -84,7 +85,7 @@ pub(super) fn name(raw_documents: &[RawDocument], variables: &Variables) -> Opti
 
 /// Interpolates and expands each document, and merges the results.
 pub(super) fn expand_and_merge(
-    run: &mut LoadState<'_>,
+    state: &mut LoadState<'_>,
     project: &Project,
     raw_documents: Vec<RawDocument>,
 ) -> Option<Node> {
@@ -92,40 +93,40 @@ pub(super) fn expand_and_merge(
     for RawDocument { file, path, mut tree } in raw_documents {
         let mut inner = project.clone();
         inner.include_stack.extend(path);
-        interpolate_and_normalise(run, project, file, &mut tree);
-        include::expand(run, &inner, &mut tree);
-        extends::expand(run, project, &mut tree);
+        interpolate_and_normalise(state, project, file, &mut tree);
+        include::expand(state, &inner, &mut tree);
+        extends::expand(state, project, &mut tree);
         trees.push(tree);
     }
-    merge::merge(trees, run.findings)
+    merge::merge(trees, state.findings)
 }
 
 /// Interpolates and normalises a tree, and records the project's variables as the scope of its file.
 pub(super) fn interpolate_and_normalise(
-    run: &mut LoadState<'_>,
+    state: &mut LoadState<'_>,
     project: &Project,
     file: FileId,
     tree: &mut Node,
 ) {
-    run.scopes.insert(file, Rc::clone(&project.variables));
+    state.scopes.insert(file, Rc::clone(&project.variables));
     let lookup = |name: &str| project.variables.get(name).cloned();
-    interpolate::interpolate(tree, &lookup, run.unset, run.findings);
-    normalise::normalise(tree, run.findings);
+    interpolate::interpolate(tree, &lookup, state.unset, state.findings);
+    normalise::normalise(tree, state.findings);
 }
 
 /// Reads the environment files and returns their variables combined with `outer`, which takes precedence.
-pub(super) fn variables(run: &mut LoadState<'_>, outer: &Variables, files: &[PathBuf]) -> Variables {
+pub(super) fn variables(state: &mut LoadState<'_>, outer: &Variables, files: &[PathBuf]) -> Variables {
     let mut variables = Variables::new();
     for path in files {
-        let file = match run.open_env_file(path) {
+        let file = match state.open_env_file(path) {
             Ok(file) => file,
             Err(message) => {
-                run.findings.push(Finding::error("", message));
+                state.findings.push(Finding::error("", message));
                 continue;
             }
         };
         let lookup = |name: &str| outer.get(name).or_else(|| variables.get(name)).cloned();
-        let lines = dotenv::parse(run.sources, file, &lookup, run.findings);
+        let lines = dotenv::parse(state.sources, file, &lookup, state.findings);
         let assigned = lines
             .into_iter()
             .filter_map(|line| Some((line.name, line.value?)));

@@ -119,6 +119,7 @@ impl<'a> LoadState<'a> {
             .collect()
     }
 
+    /// Returns the tree if it is a mapping and fits within the limits. Otherwise reports an error.
     fn accept(&mut self, tree: Node) -> Option<Node> {
         if tree.as_map().is_none() {
             let message = format!("expected a mapping with services:, found {}", tree.type_name());

@@ -24,6 +24,7 @@ pub(super) fn find(tree: &Node, reader: &ModelReader<'_>) -> Vec<UnsetUse> {
             let parts: Vec<(String, Option<String>)> = match key {
                 "environment" | "deploy" => entries(value)
                     .map(|(name, inner)| {
+                        // An entry without a value takes it from the variable of the same name.
                         let is_unset_passthrough = key == "environment"
                             && inner.is_null()
                             && reader.variable(inner.span, name).is_none();

@@ -61,14 +61,14 @@ pub(super) fn read(
     }
     let context = reader.text(section, "context").unwrap_or_else(|| ".".to_owned());
     let context = resolve_context(reader, &context);
-    let dockerfile = reader.text(section, "dockerfile_inline");
+    let inline_dockerfile = reader.text(section, "dockerfile_inline");
     let (mut environment, mut bases) = (BTreeMap::new(), BTreeMap::new());
-    let mut options = options(reader, section);
+    let mut options = simple_options(reader, section);
     let secrets = secrets(reader, root, section, &mut environment);
     options.extend(build_args(reader, section, entry.span, &mut environment));
     options.extend(key_value_options(reader, root, section, &mut bases));
     options.extend(secrets);
-    match (reader.text(section, "dockerfile"), &dockerfile) {
+    match (reader.text(section, "dockerfile"), &inline_dockerfile) {
         (Some(_), Some(_)) => {
             let message = "dockerfile: and dockerfile_inline: are mutually exclusive";
             reader.error(entry.span, section.path, message);
@@ -90,7 +90,7 @@ pub(super) fn read(
         image: reader.text(&Section { map, path }, "image"),
         base_services: bases,
         context,
-        inline_dockerfile: dockerfile,
+        inline_dockerfile,
         options,
         environment,
         platforms,
@@ -127,7 +127,8 @@ fn platforms(
     (names, platforms)
 }
 
-fn options(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> Vec<String> {
+/// Returns the options for the scalar, list and boolean keys that map directly to a `docker build` option.
+fn simple_options(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> Vec<String> {
     let mut out = Vec::new();
     for (key, option) in SCALAR_OPTIONS {
         if let Some(value) = reader.text(section, key) {
@@ -231,7 +232,9 @@ fn contexts(
             ));
             continue;
         };
-        let body = services.and_then(|all| all.get(service)).and_then(Node::as_map);
+        let body = services
+            .and_then(|services| services.get(service))
+            .and_then(Node::as_map);
         let given = |key: &str| body.and_then(|body| body.get(key)).filter(|node| !node.is_null());
         if given("build").is_some() {
             bases.insert(name.clone(), service.to_owned());
