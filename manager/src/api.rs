@@ -113,6 +113,7 @@ pub struct ApiState {
     notices: notices::Notices,
     watchers: ConcurrencyLimit,
     log_readers: ConcurrencyLimit,
+    /// Limits dedicated streams to agents, such as those for exec and volume data.
     pipes: ConcurrencyLimit,
     log_pipes: ConcurrencyLimit,
     simulations: ConcurrencyLimit,

@@ -18,8 +18,8 @@
 //! During an update, a replacement may share its predecessor's reservation, so an update also works on a full
 //! cluster.
 //!
-//! `NodeCache` caches each node's usage between steps and indexes the nodes, so that most placements do not visit
-//! every node. The scheduler never moves an assigned task. To move one, the orchestrator creates a
+//! `NodeCache` caches each node's usage between steps and indexes the nodes, so that most placements do not
+//! visit every node. The scheduler never moves an assigned task. To move one, the orchestrator creates a
 //! replacement.
 
 pub mod explain;

@@ -260,8 +260,13 @@ impl Seen {
             self.tasks.remove(&task_id);
             return Ok(());
         }
+        // A repeated report keeps the earlier times, so that it does not look like progress.
         let (mut since, mut changed_at) = (progress.since, progress.since);
-        if let Some(before) = self.tasks.get(&task_id).filter(|it| it.state == progress.state) {
+        if let Some(before) = self
+            .tasks
+            .get(&task_id)
+            .filter(|stored| stored.state == progress.state)
+        {
             since = before.since;
             if before.message == progress.message {
                 changed_at = before.changed_at;
@@ -303,6 +308,7 @@ impl Seen {
         });
     }
 
+    /// Returns a node's entry. Fails if `session` is not the node's newest session.
     fn current(&mut self, node: NodeId, session: SessionId) -> Result<&mut SeenNode, SeenError> {
         match self.nodes.get_mut(&node) {
             Some(seen) if seen.session == session => Ok(seen),

@@ -5,8 +5,8 @@
 //! until the cluster is idle. Comparing the two states gives the outcome of each task. The real state is
 //! never modified.
 //!
-//! `preview_placement` uses the same mechanism to preview a proposed change. `spare` is a cheaper check of whether the
-//! cluster can lose any one node.
+//! `preview_placement` uses the same mechanism to preview a proposed change. `spare` is a cheaper check of
+//! whether the cluster can lose any one node.
 
 mod cluster;
 mod compare;
@@ -131,6 +131,7 @@ impl SimulatedEvent {
     }
 }
 
+/// Returns warnings for a loss of quorum, and for events that have no effect.
 fn warnings(state: &State, events: &BTreeSet<SimulatedEvent>) -> Vec<String> {
     let mut warnings = Vec::new();
     let managers: Vec<NodeId> = state
@@ -142,10 +143,10 @@ fn warnings(state: &State, events: &BTreeSet<SimulatedEvent>) -> Vec<String> {
         .iter()
         .filter(|id| events.contains(&SimulatedEvent::Kill(**id)))
         .count();
-    let left = managers.len() - killed;
-    if killed > 0 && left < managers.len() / 2 + 1 {
+    let alive = managers.len() - killed;
+    if killed > 0 && alive < managers.len() / 2 + 1 {
         warnings.push(format!(
-            "{killed} of {} managers would be lost, leaving {left} without quorum: running tasks continue, \
+            "{killed} of {} managers would be lost, leaving {alive} without quorum: running tasks continue, \
              but none of the changes below happen until quorum is restored",
             managers.len()
         ));

@@ -1,5 +1,5 @@
-//! Health evaluation. Listings, `shoal why`, events and metrics all display the health that [`StatusEvaluator`]
-//! derives from the state.
+//! Health evaluation. Listings, `shoal why`, events and metrics all display the health that
+//! [`StatusEvaluator`] derives from the state.
 //!
 //! ```text
 //! task ──► slot ──► service ──► stack
@@ -34,6 +34,7 @@ use crate::text;
 pub struct StatusEvaluator<'a> {
     state: &'a State,
     now: Timestamp,
+    /// The time since which the state may be missing changes. `None` if the state is current.
     unconfirmed_since: Option<Timestamp>,
     seen: Option<&'a Seen>,
 }
@@ -60,7 +61,8 @@ impl<'a> StatusEvaluator<'a> {
         }
     }
 
-    /// Adds the leader's sessions. A node that was ready under an earlier leader is `unknown` until it reconnects.
+    /// Adds the leader's sessions. A node that was ready under an earlier leader is `unknown` until it
+    /// reconnects.
     #[must_use]
     pub const fn with_sessions(self, seen: Option<&'a Seen>) -> Self {
         Self { seen, ..self }
@@ -85,11 +87,11 @@ impl<'a> StatusEvaluator<'a> {
             let reason = "its agent has not connected to the new leader yet";
             return Unknown.with_reason(reason, seen.leader_since());
         }
-        let network = status
+        let network_problem = status
             .description
             .as_ref()
             .and_then(|description| description.network_problems.first());
-        self.confirmed(match (status.state, node.full_disk(), network) {
+        self.confirmed(match (status.state, node.full_disk(), network_problem) {
             (NodeState::Down | NodeState::EngineDown, ..) => {
                 let reason = status
                     .reason
@@ -119,12 +121,12 @@ impl<'a> StatusEvaluator<'a> {
     #[must_use]
     pub fn stack(&self, stack: &Stack) -> Health {
         let services = self.state.live_services(stack.id);
-        let all: Vec<_> = services
+        let service_health: Vec<_> = services
             .iter()
             .map(|service| (&service.name, self.service(service).health.health))
             .collect();
-        let all_down = all.iter().all(|(_, health)| health.state == Down);
-        let worst = all
+        let all_down = service_health.iter().all(|(_, health)| health.state == Down);
+        let worst = service_health
             .into_iter()
             .max_by_key(|(_, health)| (health.state, health.since));
         self.confirmed(match worst {

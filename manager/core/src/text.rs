@@ -23,8 +23,8 @@ pub(crate) fn node_name(state: &State, id: NodeId) -> String {
 /// Returns the CLI argument that identifies a node: its name, or its id if the name is ambiguous.
 pub(crate) fn node_for_command(state: &State, id: NodeId) -> String {
     let name = node_name(state, id);
-    let same = state.nodes().filter(|node| node.name() == name).count();
-    if same > 1 { id.to_string() } else { name }
+    let same_name_count = state.nodes().filter(|node| node.name() == name).count();
+    if same_name_count > 1 { id.to_string() } else { name }
 }
 
 /// Returns a service's name, or its id if the service was deleted.

@@ -23,9 +23,9 @@ pub(super) async fn upload(
     let digest = Digest::of(&bytes);
     let cause = new_cause(caller.actor(), "upload");
     evict_unused(api, digest, bytes.len() as u64, &cause).await?;
-    for change in chunks_to_write(api, digest, &bytes) {
+    for chunk in chunks_to_write(api, digest, &bytes) {
         let mut group = Group::new();
-        group.change(Change::BlobChunk(change));
+        group.change(Change::BlobChunk(chunk));
         api.commit(cause.clone(), group).await?;
     }
     Ok(Response::new(wire::BlobUploaded {

@@ -41,6 +41,7 @@ pub struct CaService {
     raft: RaftHandle,
     machine: Arc<StateMachine>,
     peers: Peers,
+    /// Limits the rate of requests to issue and renew certificates.
     limit: Arc<RateLimiter>,
     ids: Arc<Mutex<IdSource>>,
 }

@@ -40,12 +40,14 @@ pub(super) fn tally_counted(obstacles: impl Iterator<Item = (Obstacle, u32)>) ->
         *nodes += count;
         merge_obstacle(kept, obstacle);
     }
-    let mut all: Vec<(Obstacle, u32)> = kinds.into_values().collect();
-    all.sort_by_key(|(_, nodes)| std::cmp::Reverse(*nodes));
-    all.truncate(OBSTACLES_MAX);
-    all
+    let mut counts: Vec<(Obstacle, u32)> = kinds.into_values().collect();
+    counts.sort_by_key(|(_, nodes)| std::cmp::Reverse(*nodes));
+    counts.truncate(OBSTACLES_MAX);
+    counts
 }
 
+/// Returns the key under which obstacles are counted together. The number identifies the kind of obstacle,
+/// and orders obstacles with equal counts.
 fn grouping_key(obstacle: &Obstacle) -> (u8, String) {
     match obstacle {
         Obstacle::NotReady => (0, String::new()),
@@ -76,23 +78,28 @@ fn merge_obstacle(kept: &mut Obstacle, other: Obstacle) {
     match (kept, other) {
         (
             Obstacle::Cpu {
-                missing_nano_cpus: one,
+                missing_nano_cpus: merged,
             },
             Obstacle::Cpu {
                 missing_nano_cpus: other,
             },
-        ) => *one = (*one).min(other),
-        (Obstacle::Memory { missing_bytes: one }, Obstacle::Memory { missing_bytes: other })
-        | (Obstacle::Pids { missing: one }, Obstacle::Pids { missing: other })
+        ) => *merged = (*merged).min(other),
+        (
+            Obstacle::Memory {
+                missing_bytes: merged,
+            },
+            Obstacle::Memory { missing_bytes: other },
+        )
+        | (Obstacle::Pids { missing: merged }, Obstacle::Pids { missing: other })
         | (
-            Obstacle::GenericResources { missing: one, .. },
+            Obstacle::GenericResources { missing: merged, .. },
             Obstacle::GenericResources { missing: other, .. },
         ) => {
-            *one = (*one).min(other);
+            *merged = (*merged).min(other);
         }
         // If different tasks hold the port on different nodes, report only the port.
-        (Obstacle::HostPort { holder: one, .. }, Obstacle::HostPort { holder: other, .. }) => {
-            *one = one.filter(|one| Some(*one) == other);
+        (Obstacle::HostPort { holder: merged, .. }, Obstacle::HostPort { holder: other, .. }) => {
+            *merged = merged.filter(|task| Some(*task) == other);
         }
         _ => {}
     }

@@ -36,7 +36,9 @@ pub struct PlacementRequest<'a> {
     pub template: &'a TaskTemplate,
     /// The resources and host ports that each task reserves.
     pub demand: TaskDemand,
+    /// Each constraint with its source text.
     constraints: Vec<(ParsedConstraint, &'a str)>,
+    /// The required plugins, as (type, name).
     plugins: Vec<(&'static str, &'a str)>,
     /// Replica counts for `max_skew`. `None` if the template sets no limit, or before `with_skew` is called.
     skew: Option<SkewCounter>,
@@ -175,8 +177,8 @@ impl<'a> PlacementRequest<'a> {
             .or_else(|| self.skew_obstacle(view))
     }
 
-    /// Returns all obstacles on a node, in the order of [`PlacementRequest::obstacle`]. If the node's agent has never
-    /// connected, only availability is checked.
+    /// Returns all obstacles on a node, in the order of [`PlacementRequest::obstacle`]. If the node's agent
+    /// has never connected, only availability is checked.
     #[must_use]
     pub fn obstacles(
         &self,
@@ -231,7 +233,7 @@ impl<'a> PlacementRequest<'a> {
         let platforms = placement
             .platforms
             .iter()
-            .map(|one| ["platform", &one.os, &one.arch]);
+            .map(|platform| ["platform", &platform.os, &platform.arch]);
         let plugins = self.plugins.iter().map(|(kind, name)| ["plugin", kind, name]);
         let mut cache_key = RequestKey::with_capacity(128);
         for field in constraints.chain(platforms).chain(plugins).flatten() {
@@ -335,6 +337,7 @@ impl<'a> PlacementRequest<'a> {
             .unwrap_or_default()
     }
 
+    /// Checks `max_replicas_per_node`, where 0 means no limit. The task `inherits` does not count.
     fn max_replicas(&self, view: &NodeView, inherits: Option<TaskId>) -> Option<Obstacle> {
         let limit = self.template.placement.max_replicas_per_node;
         let own = u32::from(inherits.is_some_and(|old| view.has_active_reservation(old)));
@@ -383,12 +386,12 @@ fn required_level(template: &TaskTemplate) -> u32 {
         .mounts
         .iter()
         .filter_map(|mount| mount.volume());
-    let by_names = if names.any(|name| name.contains("{{")) {
+    let volume_name_level = if names.any(|name| name.contains("{{")) {
         2
     } else {
         level::FIRST
     };
-    level::required(template).max(by_names)
+    level::required(template).max(volume_name_level)
 }
 
 fn parse_constraint(text: &str) -> ParsedConstraint {

@@ -36,8 +36,8 @@ pub fn allocate(
     }
 }
 
-/// Returns an obstacle for the first named resource in `allocated` that the node no longer advertises. A reduced
-/// count does not affect existing tasks.
+/// Returns an obstacle for the first named resource in `allocated` that the node no longer advertises. A
+/// reduced count does not affect existing tasks.
 #[must_use]
 pub fn find_withdrawn(node: &Node, allocated: &GenericResources) -> Option<Obstacle> {
     let advertised = node.status.description.as_ref()?.generic.as_ref()?;
@@ -174,6 +174,7 @@ impl<'v> Inventory<'v> {
         Ok(ResourceAmount::Named(in_order(names, &chosen)))
     }
 
+    /// Allocates the `requested` resources, each given by its name or by its index in the node's list.
     fn allocate_specific(&self, requested: &[String]) -> Result<ResourceAmount, Vec<Obstacle>> {
         let names = names_of(self.advertised);
         let find = |requested: &String| {
@@ -200,6 +201,7 @@ impl<'v> Inventory<'v> {
         }
     }
 
+    /// Returns the task that holds the named resource.
     fn holder(&self, name: &str) -> Option<TaskId> {
         let contains = |amount: &ResourceAmount| names_of(Some(amount)).iter().any(|held| held == name);
         let found = self.others.iter().find(|holder| contains(holder.amount));
@@ -214,6 +216,7 @@ fn names_of(amount: Option<&ResourceAmount>) -> &[String] {
     }
 }
 
+/// Returns the `chosen` names in the order of `names`.
 fn in_order(names: &[String], chosen: &BTreeSet<&String>) -> Vec<String> {
     names
         .iter()

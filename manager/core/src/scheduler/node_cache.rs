@@ -70,6 +70,7 @@ impl NodeCache {
         nodes
     }
 
+    /// Inserts a view at node number `number`, and renumbers the nodes after it.
     fn insert(&mut self, number: usize, view: NodeView) {
         // Ids increase over time, so most new nodes are appended and need no renumbering.
         if number < self.ids.len() {
@@ -89,6 +90,7 @@ impl NodeCache {
         self.renumber(|other| other - usize::from(other > number));
     }
 
+    /// Replaces each node number `n` in the index with `new(n)`.
     fn renumber(&mut self, new: impl Fn(usize) -> usize) {
         let positions = self.views.iter_mut().filter_map(|entry| entry.position.as_mut());
         self.buckets.renumber(positions, new);
@@ -128,9 +130,9 @@ impl NodeCache {
     /// Returns whether the cache reflects the task's current state, so that its node needs no refresh.
     #[must_use]
     pub fn reflects(&self, task: &Task) -> bool {
-        let counted = task.plan.node.and_then(|node| self.get(node)?.is_active(task.id));
+        let cached_active = task.plan.node.and_then(|node| self.get(node)?.is_active(task.id));
         let is_unfinished = !task.status.state.is_terminal();
-        counted == is_unfinished.then(|| task.plan.desired.wants_to_run())
+        cached_active == is_unfinished.then(|| task.plan.desired.wants_to_run())
     }
 
     /// Returns the view of a node.
@@ -148,6 +150,7 @@ impl NodeCache {
         let IndexedView { view, position } = &mut self.views[number];
         let before = Arc::clone(&view.node);
         change(view);
+        // A new node object may have another class or availability, so index it again.
         if !Arc::ptr_eq(&before, &view.node) {
             if let Some(position) = position.take() {
                 self.buckets.remove(position);
@@ -165,8 +168,8 @@ impl NodeCache {
         self.views.iter().map(|entry| &entry.view)
     }
 
-    /// Takes the suitability cache for `request`, with its index. The caller must return it with `return_suitability`
-    /// before taking another or refreshing nodes.
+    /// Takes the suitability cache for `request`, with its index. The caller must return it with
+    /// `return_suitability` before taking another or refreshing nodes.
     #[must_use]
     pub fn take_suitability(&mut self, request: &PlacementRequest<'_>) -> (usize, SuitabilityCache) {
         if self.request_keys.len() >= REQUEST_KEYS_MAX {

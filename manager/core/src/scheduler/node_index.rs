@@ -195,6 +195,7 @@ impl NodeIndex {
         self.edit(position.bucket, |entries| entries.insert(position.key, free));
     }
 
+    /// Returns the bucket for a class and free capacity, and creates it if necessary.
     fn bucket(&mut self, class: usize, free: CapacityBits) -> Bucket {
         let number = *self.bucket_ids.entry((class, free)).or_insert_with(|| {
             self.buckets.push(SortedDeque::default());
@@ -204,6 +205,7 @@ impl NodeIndex {
         Bucket { number, class, free }
     }
 
+    /// Applies `edit` to the nodes of a bucket, and keeps `heads` and `most_free` consistent.
     fn edit(&mut self, bucket: Bucket, edit: impl FnOnce(&mut SortedDeque<Resources>)) {
         self.most_free[bucket.number].take();
         let entries = &mut self.buckets[bucket.number];
@@ -275,6 +277,7 @@ impl NodeIndex {
         });
         let obstacle = |index: usize| request.obstacle(view(index), &VolumeBinding::Free, None);
         let requested = CapacityBits::of(request.demand.resources).cpu;
+        // With fewer bits than the bucket's free CPU, the request has enough CPU on every node.
         if requested == 0 || requested < bucket.free.cpu {
             obstacle(most_free.memory).filter(|obstacle| matches!(obstacle, Obstacle::Memory { .. }))
         } else {
@@ -282,8 +285,8 @@ impl NodeIndex {
         }
     }
 
-    /// Returns the least loaded node that has `requested` free and that `accepts` accepts. `class_suits` receives a class
-    /// id and one node of that class, and returns whether the class is suitable.
+    /// Returns the least loaded node that has `requested` free and that `accepts` accepts. `class_suits`
+    /// receives a class id and one node of that class, and returns whether the class is suitable.
     pub(super) fn first(
         &self,
         requested: Resources,
@@ -293,6 +296,7 @@ impl NodeIndex {
         let bits = CapacityBits::of(requested);
         let mut found: Option<SortKey> = None;
         for (head, bucket) in &self.heads.0 {
+            // Buckets are sorted by their first node, so no later bucket has a better node.
             if found.is_some_and(|found| found < *head) {
                 break;
             }
@@ -300,9 +304,9 @@ impl NodeIndex {
             if is_full || !class_suits(bucket.class, head.node()) {
                 continue;
             }
-            let limit = found;
+            let best_so_far = found;
             let entries = self.buckets[bucket.number].0.iter();
-            let better = entries.take_while(|(key, _)| limit.is_none_or(|limit| *key < limit));
+            let better = entries.take_while(|(key, _)| best_so_far.is_none_or(|best| *key < best));
             let fitting = better.filter(|(_, free)| {
                 requested.nano_cpus <= free.nano_cpus && requested.memory_bytes <= free.memory_bytes
             });

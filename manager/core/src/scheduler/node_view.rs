@@ -67,9 +67,11 @@ pub struct NodeView {
     used: Resources,
     /// Keyed by the original owner.
     reservations: VecMap<TaskId, Reservation>,
+    /// Keyed by the task that inherits the reservation.
     shared: BTreeMap<TaskId, SharedReservation>,
     active_total: u32,
     active_by_service: VecMap<ServiceId, u32>,
+    /// The times of task failures, by service and template digest.
     failures: BTreeMap<(ServiceId, Digest), Vec<Timestamp>>,
     /// Has entries only for tasks with host ports.
     ports: BTreeMap<TaskId, BTreeSet<HostPort>>,
@@ -123,6 +125,7 @@ impl NodeView {
         view
     }
 
+    /// Adds the reservation of an unfinished task, or records the failure of a terminal one.
     fn add_stored_task(&mut self, state: &State, task: &Task) {
         let Some(revision) = state.revision(task.plan.revision) else {
             return;
@@ -149,6 +152,7 @@ impl NodeView {
         self.add_to_reservation(root, task, demand);
     }
 
+    /// Adds `task` to the reservation owned by `root`, and creates that reservation if necessary.
     fn add_to_reservation(&mut self, root: TaskId, task: &Task, demand: &TaskDemand) {
         let (service, active) = (task.plan.service, task.plan.desired.wants_to_run());
         let before = self.usage_of(root);
@@ -208,6 +212,7 @@ impl NodeView {
         }
     }
 
+    /// Applies the change of one reservation to the node's used resources and replica counts.
     fn update_totals(&mut self, service: ServiceId, before: ReservationUsage, after: ReservationUsage) {
         let adjust = |used: &mut u64, before: u64, after: u64| *used = *used - before + after;
         let (old, new) = (before.resources, after.resources);
@@ -279,15 +284,15 @@ impl NodeView {
     #[must_use]
     pub fn capacity(&self) -> Resources {
         let description = self.node.status.description.as_ref();
-        let all = description
+        let total = description
             .map(|description| description.resources)
             .unwrap_or_default();
         let reserved = self.node.plan.reserved;
         Resources {
-            nano_cpus: all.nano_cpus.saturating_sub(reserved.nano_cpus),
-            memory_bytes: all.memory_bytes.saturating_sub(reserved.memory_bytes),
+            nano_cpus: total.nano_cpus.saturating_sub(reserved.nano_cpus),
+            memory_bytes: total.memory_bytes.saturating_sub(reserved.memory_bytes),
             // Zero means "not reported", so a reported capacity must stay at least 1.
-            pids: all.pids.saturating_sub(reserved.pids).max(all.pids.min(1)),
+            pids: total.pids.saturating_sub(reserved.pids).max(total.pids.min(1)),
         }
     }
 

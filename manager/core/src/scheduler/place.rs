@@ -58,11 +58,13 @@ pub fn needs_node(task: &Task) -> bool {
     task.plan.node.is_none() && task.plan.desired.wants_to_run() && !task.status.state.is_terminal()
 }
 
+/// Places the tasks of one revision, which share a request and a spread tree.
 struct PlacementBatch<'r, 'd> {
     draft: &'r mut Draft<'d>,
     nodes: &'r mut NodeCache,
     request: PlacementRequest<'r>,
     networks: BTreeSet<NetworkId>,
+    /// Built on first use, and dropped when its counts become stale.
     tree: Option<SpreadTree>,
     replacements: PendingReplacements,
     subject: SpreadSubject,
@@ -98,8 +100,9 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         }
     }
 
+    /// Assigns a node to each task, or marks the task as pending.
     fn run(&mut self, tasks: impl Iterator<Item = Arc<Task>>) {
-        let mut explained: Option<Reason> = None;
+        let mut shared_reason: Option<Reason> = None;
         for task in tasks {
             let id = task.id;
             let binding = volumes::binding(self.draft, self.request.template, &task);
@@ -108,12 +111,13 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             if let Some(node) = &previous_node {
                 self.request.remove_replica(node);
             }
+            // Tasks without requirements of their own fail for the same reason, so it is computed once.
             let shares_reason =
                 binding == VolumeBinding::Free && reuse == ReservationReuse::Never && previous_node.is_none();
             match self.find_node(&task, &binding, reuse) {
                 Some(placement) => self.allocate_and_assign(task, placement),
                 None if shares_reason && has_choice(&task) => {
-                    let reason = explained.get_or_insert_with(|| self.nodes.explain(&self.request));
+                    let reason = shared_reason.get_or_insert_with(|| self.nodes.explain(&self.request));
                     mark_pending(self.draft, &task, reason.clone());
                 }
                 None => {
@@ -121,6 +125,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
                     mark_pending(self.draft, &task, reason);
                 }
             }
+            // If the task stays pending, its slot still counts on the previous node.
             if let Some(node) = previous_node
                 && self.draft.task(id).is_some_and(needs_node)
             {
@@ -140,6 +145,9 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         Some(Arc::clone(&self.nodes.get(previous_node)?.node))
     }
 
+    /// Returns the node for a task, and the task whose reservation it reuses, if any. Global and rebalanced
+    /// tasks have a fixed node. Other tasks try a preferred reservation, the predecessor's node, the best
+    /// ranked node and a fallback reservation, in that order.
     fn find_node(
         &mut self,
         task: &Task,
@@ -180,6 +188,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         }
     }
 
+    /// Returns `(node, old)` if the task fits on `node`. The reservation of the task `old` counts as free.
     fn try_node(
         &self,
         node: NodeId,
@@ -193,6 +202,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
             .then_some((node, old))
     }
 
+    /// Returns the best ranked node that fits. Searches the index if possible, and else the spread tree.
     fn best_node(&mut self, binding: &VolumeBinding) -> Option<NodeId> {
         let can_use_index = self.can_use_index();
         if can_use_index && let Some(node) = self.least_loaded(binding) {
@@ -233,6 +243,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         is_simple && self.tree.is_none() && self.rejected_nodes <= REJECTED_NODES_MAX
     }
 
+    /// Searches the index for the least loaded node that fits and has no replica of the service.
     fn least_loaded(&mut self, binding: &VolumeBinding) -> Option<NodeId> {
         let (request, subject, rejected_nodes) = (&self.request, self.subject, &mut self.rejected_nodes);
         let (_, suitability) = self
@@ -278,6 +289,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         inherits: Option<TaskId>,
         addresses: Vec<(NetworkId, Ipv4Addr)>,
     ) {
+        // These placements bypass the tree, so its counts would be stale.
         if inherits.is_some() || !has_choice(&task) {
             self.tree = None;
         }
@@ -297,6 +309,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         task.plan.inherits_from = inherits;
         task.plan.addresses = addresses;
         task.plan.generic_resources = allocated;
+        // Clear the pending reason, unless the task still waits for a dependency.
         let pending = task.plan.pending.take();
         task.plan.pending = pending.filter(|reason| matches!(**reason, Reason::WaitsFor { .. }));
         task.status.state = TaskState::Assigned;
@@ -332,6 +345,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
         self.draft.task(old).filter(|_| prefers_same_node)?.plan.node
     }
 
+    /// Returns the pending reason for a task. For a global task, only its own node is checked.
     fn explain(&self, task: &Task, binding: &VolumeBinding, reuse: ReservationReuse) -> Reason {
         let old = reuse.old();
         let SlotKey::Node(node) = task.plan.slot else {
@@ -345,6 +359,7 @@ impl<'r, 'd> PlacementBatch<'r, 'd> {
     }
 }
 
+/// Returns whether a task may run on any node, unlike a global task.
 fn has_choice(task: &Task) -> bool {
     !matches!(task.plan.slot, SlotKey::Node(_))
 }

@@ -45,7 +45,7 @@ pub fn tasks_to_retry(
         .collect()
 }
 
-/// Returns whether a task fits on one of the `freed_nodes` nodes, ignoring volume bindings. Caches the result for
+/// Returns whether a task fits on one of the `freed_nodes`, ignoring volume bindings. Caches the result for
 /// identical requests.
 fn may_fit(
     draft: &Draft<'_>,

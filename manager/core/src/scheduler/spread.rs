@@ -38,6 +38,8 @@ pub struct SpreadTree {
     root: SpreadVertex,
 }
 
+/// A vertex of the tree. An inner vertex has only `branches`, one per label value, and a leaf has only
+/// `nodes`.
 #[derive(Debug, Default)]
 struct SpreadVertex {
     replicas: u32,
@@ -133,6 +135,7 @@ impl SpreadVertex {
         None
     }
 
+    /// Chooses from the branch with the fewest replicas. Drops branches in which no node fits.
     fn choose_in_branches(&mut self, fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
         loop {
             let least = self.branches.iter().min_by_key(|(_, branch)| branch.replicas)?;

@@ -184,7 +184,8 @@ pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Volum
     }
 }
 
-/// Returns the nodes with a copy of a volume that a slot may use. `previous_node` is the slot's previous volume node.
+/// Returns the nodes with a copy of a volume that a slot may use. `previous_node` is the slot's previous
+/// volume node.
 ///
 /// Each slot has its own copy, so copies that belong to other slots of the service are excluded.
 fn holders(
@@ -193,6 +194,7 @@ fn holders(
     service: ServiceId,
     previous_node: Option<NodeId>,
 ) -> BTreeSet<NodeId> {
+    // If only other services have the volume, the slot may use any of their copies.
     if volumes.iter().all(|(_, owner)| *owner != service) {
         return volumes.iter().map(|(node, _)| *node).collect();
     }

@@ -125,10 +125,10 @@ impl DryRunCluster {
         // Fake agents never miss a heartbeat, so ignore wake-ups for heartbeat deadlines.
         let immediate = step.wake_at.filter(|at| *at <= self.now);
         self.wake_at = immediate.or_else(|| self.leader.next_wake(self.now));
-        let decided = self.apply(step.groups);
+        let leader_wrote = self.apply(step.groups);
         let reported = self.report();
-        let again = self.wake_at.is_some_and(|at| at <= self.now);
-        decided || reported || again
+        let is_due_again = self.wake_at.is_some_and(|at| at <= self.now);
+        leader_wrote || reported || is_due_again
     }
 
     /// Applies the groups as one log entry. Returns whether there were any.
@@ -160,6 +160,7 @@ impl DryRunCluster {
         self.apply(reports)
     }
 
+    /// Returns the status report that the task's agent would send, if any.
     fn report_of(&self, task: &Task) -> Option<Group> {
         let node = task.plan.node.filter(|node| self.sessions.contains_key(node))?;
         let status = TaskStatus {
@@ -189,8 +190,8 @@ impl DryRunCluster {
         if !task.plan.desired.wants_to_run() {
             return Some(TaskState::Shutdown);
         }
-        let before = task.plan.inherits_from.and_then(|old| self.state.task(old));
-        let is_blocked = before.is_some_and(|old| !old.status.state.is_terminal());
+        let predecessor = task.plan.inherits_from.and_then(|old| self.state.task(old));
+        let is_blocked = predecessor.is_some_and(|old| !old.status.state.is_terminal());
         let next = if task.plan.desired == DesiredState::Ready || is_blocked {
             TaskState::Ready
         } else {

@@ -36,6 +36,7 @@ pub(super) fn task_outcomes(before: &State, after: &State, touched: &BTreeSet<No
     outcomes
 }
 
+/// Returns the outcome for a slot, or `None` if it had no serving task or still has the same one.
 fn slot_outcome(before: &State, after: &State, (service, slot): (ServiceId, SlotKey)) -> Option<TaskOutcome> {
     let old = serving_task(before, service, slot)?;
     let result = match serving_task(after, service, slot) {
@@ -57,33 +58,34 @@ fn serving_task(state: &State, service: ServiceId, slot: SlotKey) -> Option<&Arc
         let drained = node.plan.availability == Availability::Drain;
         node.status.state == NodeState::Ready && !drained && node.plan.removing_since.is_none()
     };
-    let fits = |task: &&Arc<Task>| {
+    let is_serving = |task: &&Arc<Task>| {
         let node = task.plan.node.and_then(|node| state.node(node));
         task.plan.desired.wants_to_run() && is_unfinished(task) && node.is_some_and(|node| may_stay(node))
     };
-    let filling = state.tasks_of_slot(service, slot).filter(fits);
-    filling.max_by_key(|task| (task.status.state == TaskState::Running, task.id))
+    let serving = state.tasks_of_slot(service, slot).filter(is_serving);
+    serving.max_by_key(|task| (task.status.state == TaskState::Running, task.id))
 }
 
+/// Returns the result for a slot that has no serving task after the simulation. `old` is its previous task.
 fn unreplaced_result(state: &State, old: &Task) -> SlotResult {
     let (service, slot) = (old.plan.service, old.plan.slot);
     let is_active = |task: &&Arc<Task>| task.plan.desired.wants_to_run() && is_unfinished(task);
-    let left: Vec<&Arc<Task>> = state.tasks_of_slot(service, slot).filter(is_active).collect();
-    let waiting = left.iter().find(|task| task.plan.node.is_none());
-    if let Some(task) = left.iter().find(|task| task.id == old.id) {
+    let active: Vec<&Arc<Task>> = state.tasks_of_slot(service, slot).filter(is_active).collect();
+    let waiting = active.iter().find(|task| task.plan.node.is_none());
+    if let Some(task) = active.iter().find(|task| task.id == old.id) {
         let pending = waiting
             .and_then(|task| task.plan.pending.as_deref())
             .or(task.plan.pending.as_deref());
-        let down = task.plan.node.and_then(|node| state.node(node));
-        let down = down.is_some_and(|node| node.status.state != NodeState::Ready);
-        return match (pending, down) {
+        let node = task.plan.node.and_then(|node| state.node(node));
+        let is_down = node.is_some_and(|node| node.status.state != NodeState::Ready);
+        return match (pending, is_down) {
             (Some(reason), false) => SlotResult::Stuck(text::reason(state, reason)),
             (Some(reason), true) => SlotResult::Pending(text::reason(state, reason)),
             (None, true) => SlotResult::Pending("waiting for its node to return".to_owned()),
             (None, false) => SlotResult::Stuck("not replaced yet".to_owned()),
         };
     }
-    if let Some(task) = waiting.or(left.first()) {
+    if let Some(task) = waiting.or(active.first()) {
         let reason = task
             .plan
             .pending

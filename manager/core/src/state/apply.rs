@@ -58,13 +58,13 @@ impl State {
         let (mut events, mut results) = (Vec::with_capacity(groups), Vec::with_capacity(groups));
         // Few proposals change an object twice, so track the written objects only for those.
         let mut touched = has_duplicate_targets(proposal).then(BTreeSet::new);
-        let shared = Arc::new(proposal.cause.clone());
+        let proposal_cause = Arc::new(proposal.cause.clone());
         for group in &proposal.groups {
-            let own = group.cause.clone().map(Arc::new);
+            let group_cause = group.cause.clone().map(Arc::new);
             let entry = WriteContext {
                 index,
                 now: proposal.now,
-                cause: own.unwrap_or_else(|| Arc::clone(&shared)),
+                cause: group_cause.unwrap_or_else(|| Arc::clone(&proposal_cause)),
             };
             results.push(self.apply_group(&entry, group, touched.as_mut(), &mut events));
         }
@@ -108,6 +108,8 @@ impl State {
         self.idempotency.get(request)
     }
 
+    /// Checks a group's guards and changes, then writes the changes. `touched` holds the targets that earlier
+    /// groups wrote, and is `None` if the proposal has no duplicate targets.
     fn apply_group(
         &mut self,
         entry: &WriteContext,
@@ -277,6 +279,7 @@ impl State {
 fn has_duplicate_targets(proposal: &Proposal) -> bool {
     let changes = proposal.groups.iter().flat_map(|group| &group.changes);
     let touched = changes.map(Change::target);
+    // Strictly ascending targets have no duplicates, which saves the allocation and the sort.
     if touched.clone().is_sorted_by(|one, next| one < next) {
         return false;
     }

@@ -64,8 +64,8 @@ impl EventBatch {
             .filter(|(id, _)| view.networks.contains_key(id));
         let tasks = own
             .map(|(_, position)| position)
-            .chain(published.flat_map(|(_, all)| all))
-            .chain(neighbours.flat_map(|(_, all)| all));
+            .chain(published.flat_map(|(_, positions)| positions))
+            .chain(neighbours.flat_map(|(_, positions)| positions));
         self.general()
             .chain(tasks.map(|position| &self.events[*position as usize]))
     }

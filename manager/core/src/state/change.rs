@@ -315,6 +315,7 @@ impl Change {
             Self::BlobDelete(digest) => WriteTarget::Blob(*digest),
         }
     }
+
     /// Describes the target of the change, for error messages.
     pub(crate) fn describe_target(&self) -> String {
         match self.target() {

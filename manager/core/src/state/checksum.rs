@@ -1,6 +1,7 @@
 //! A running checksum over all applied log entries. Tests compare it to detect managers that have diverged.
 //!
-//! The product neither computes nor reads it, and only carries its slot from one snapshot to the next.
+//! Builds without the `invariants` feature neither compute nor read it. They only copy the field from one
+//! snapshot to the next.
 
 use shoal_proto::digest::Digest;
 use shoal_proto::level::{self, Layout};

@@ -1,7 +1,7 @@
 //! Encodes proposals and snapshots: a header with the format and the level, then positional MessagePack.
 //!
-//! The content has exactly the fields of its level (see [`shoal_proto::level`]), and newer fields decode as their default. An
-//! unknown field, variant, format or level is an error, and is never dropped.
+//! The content has exactly the fields of its level (see [`shoal_proto::level`]), and newer fields decode as
+//! their default. An unknown field, variant, format or level is an error, and is never dropped.
 
 use std::io::{self, Read, Write};
 
@@ -13,6 +13,7 @@ use super::change::{Change, FORMAT, Proposal};
 use super::limit::{ENTRY_BYTES_MAX, LimitError, check_limit};
 use super::{LEVEL, Object, State};
 
+/// The format (2 bytes) and the level (4 bytes), both big-endian.
 const HEADER_BYTES: usize = 6;
 
 /// An error from encoding a proposal or snapshot.

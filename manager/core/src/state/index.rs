@@ -118,6 +118,7 @@ impl Indexes {
         }
     }
 
+    /// Inserts or removes the entries of an object in all indexes except `names`.
     fn update_entries(&mut self, object: &Object, edit: IndexEdit) {
         if let (Some(stack), false) = (object.stack(), matches!(object, Object::Stack(_))) {
             edit.on_multi(&mut self.stack_members, stack, object.key());
@@ -171,7 +172,10 @@ impl Indexes {
                 edit.on_multi(&mut self.volumes_by_service, volume.service, volume.id);
             }
             Object::Stack(stack) if stack.removed_at.is_none() => {
-                let referenced = stack.revisions.iter().flat_map(|one| one.services.values());
+                let referenced = stack
+                    .revisions
+                    .iter()
+                    .flat_map(|revision| revision.services.values());
                 // Stack revisions share unchanged service revisions, so insert or remove each id only once.
                 for revision in referenced.collect::<BTreeSet<_>>() {
                     edit.on_multi(&mut self.stack_history, *revision, stack.id);
@@ -223,6 +227,7 @@ fn has_same_placement(old: &Task, new: &Task) -> bool {
     old.plan.node == new.plan.node && old.plan.addresses == new.plan.addresses && ended(old) == ended(new)
 }
 
+/// Whether to add or remove entries, so that one function lists the index entries of an object for both.
 #[derive(Clone, Copy)]
 enum IndexEdit {
     Insert,

@@ -201,10 +201,10 @@ impl State {
     /// Returns all tasks of a revision, ordered by slot and then by id.
     pub fn tasks_of_revision(&self, revision: RevisionId) -> impl DoubleEndedIterator<Item = &Arc<Task>> {
         let is_used = self.indexes.task_counts.contains_key(&revision);
-        let service = self.revision(revision).filter(|_| is_used);
-        let tasks = service
+        let stored = self.revision(revision).filter(|_| is_used);
+        let tasks = stored
             .into_iter()
-            .flat_map(|of| self.tasks_of_service(of.service));
+            .flat_map(|stored| self.tasks_of_service(stored.service));
         tasks.filter(move |task| task.plan.revision == revision)
     }
 
@@ -347,6 +347,7 @@ impl State {
     }
 }
 
+/// Generates a lookup by id and an iterator for each table.
 macro_rules! tables {
     ($($one:ident, $all:ident, $key:ident, $value:ident;)*) => {
         impl State {

@@ -79,8 +79,10 @@ impl State {
         kept: &[StackRevision],
     ) -> Vec<Arc<Revision>> {
         let referenced = |deployments: &[StackRevision]| -> BTreeSet<RevisionId> {
-            let all = deployments.iter().flat_map(|one| one.services.values());
-            all.copied().collect()
+            let ids = deployments
+                .iter()
+                .flat_map(|deployment| deployment.services.values());
+            ids.copied().collect()
         };
         let kept = referenced(kept);
         let unreferenced = referenced(dropped).into_iter().filter(|id| !kept.contains(id));

@@ -133,8 +133,8 @@ impl<K: Ord + Clone, V: Ord + Clone> Default for MultiIndex<K, V> {
     }
 }
 
-/// A compact alternative to [`MultiIndex`] for indexes with an entry per task. It stores a sorted list per key,
-/// which takes a third of the memory. Lists are copied on write, so a key must not have more than a few
+/// A compact alternative to [`MultiIndex`] for indexes with an entry per task. It stores a sorted list per
+/// key, which takes a third of the memory. Lists are copied on write, so a key must not have more than a few
 /// thousand values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ListIndex<K: Ord, V>(OrdMap<K, Arc<Vec<V>>>);

@@ -17,7 +17,7 @@ const CHUNK_SIZE: &str = "bytes of a piece of content";
 const BLOB_SIZE: &str = "bytes of content";
 const STORE_SIZE: &str = "bytes of all content";
 
-/// Returns the wording for messages of a label that is stored in [`Conflict::Limit`].
+/// Translates a label that is stored in [`Conflict::Limit`] into the text for error messages.
 pub(super) fn limit_label(stored: &str) -> &str {
     match stored {
         CHUNK_SIZE => "chunk size in bytes",
@@ -80,10 +80,11 @@ impl State {
         )?;
         let stored = self.blob(&chunk.digest);
         if stored.is_none() {
-            let all = self.blobs_bytes() + chunk.total_bytes;
-            check_limit(STORE_SIZE, all, BLOB_STORE_BYTES_MAX)?;
+            let store_bytes = self.blobs_bytes() + chunk.total_bytes;
+            check_limit(STORE_SIZE, store_bytes, BLOB_STORE_BYTES_MAX)?;
         }
         let uploaded = stored.map_or(0, |blob| blob.bytes.0.len() as u64);
+        // Accept a chunk that is already stored, so that an upload can be retried.
         if stored.is_some_and(|blob| blob.is_complete() || chunk.offset + length <= uploaded) {
             return Ok(());
         }

@@ -18,6 +18,7 @@ use super::{EventBatch, State};
 #[derive(Debug, Clone)]
 pub struct EventRing {
     events_max: usize,
+    /// The total number of events in `entries`.
     events: usize,
     /// Events up to and including this index have been discarded.
     discarded_index: u64,

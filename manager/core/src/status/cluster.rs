@@ -67,9 +67,9 @@ impl StatusEvaluator<'_> {
         let failed = managers
             .iter()
             .filter_map(|manager| Some(entry("manager", &manager.name, manager.failure.clone()?)));
-        let mut all: Vec<Problem> = failed.collect();
+        let mut entries: Vec<Problem> = failed.collect();
         if self.unconfirmed_since.is_none() {
-            all.extend(
+            entries.extend(
                 self.state
                     .nodes()
                     .map(|node| entry("node", &node.name(), self.node(node))),
@@ -78,21 +78,21 @@ impl StatusEvaluator<'_> {
                 .state
                 .services()
                 .filter(|service| service.removed_at.is_none());
-            all.extend(
+            entries.extend(
                 services.map(|service| entry("service", &service.name, self.service(service).health.health)),
             );
         }
-        all.sort_by_key(|entry| Reverse(entry.health.state));
-        let health = self.summarize(Quorum::of(managers), &all);
-        all.retain(|entry| entry.health.state.is_problem());
+        entries.sort_by_key(|entry| Reverse(entry.health.state));
+        let health = self.summarize(Quorum::of(managers), &entries);
+        entries.retain(|entry| entry.health.state.is_problem());
         ClusterHealth {
             health,
-            problems: all,
+            problems: entries,
         }
     }
 
-    /// Derives the overall health. `all` must be sorted with the most severe entry first.
-    fn summarize(&self, quorum: Quorum, all: &[Problem]) -> Health {
+    /// Derives the overall health. `entries` must be sorted with the most severe entry first.
+    fn summarize(&self, quorum: Quorum, entries: &[Problem]) -> Health {
         if quorum.tolerance().is_none() {
             let Quorum { working, voters } = quorum;
             let reason = format!(
@@ -109,9 +109,9 @@ impl StatusEvaluator<'_> {
         {
             return Paused.with_reason("scheduling is paused after a restore", restore.restored_at);
         }
-        let problems = all.iter().filter(|entry| entry.health.state.is_problem());
+        let problems = entries.iter().filter(|entry| entry.health.state.is_problem());
         let first_problem_at = problems.clone().map(|entry| entry.health.since).min();
-        self.confirmed(match (all.first(), first_problem_at) {
+        self.confirmed(match (entries.first(), first_problem_at) {
             (Some(worst), Some(since)) => {
                 let state = if worst.health.state == Paused {
                     Paused
@@ -124,7 +124,7 @@ impl StatusEvaluator<'_> {
                 Updating.with_reason(format!("{kind} {name}: {}", health.reason), health.since)
             }
             _ => {
-                let latest = all.iter().map(|entry| entry.health.since).max();
+                let latest = entries.iter().map(|entry| entry.health.since).max();
                 Healthy.with_reason("", latest.unwrap_or_default())
             }
         })

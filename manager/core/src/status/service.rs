@@ -115,6 +115,7 @@ impl StatusEvaluator<'_> {
         slots.len() as u64
     }
 
+    /// Returns the health of a job from its state and the health of its slots.
     fn job(&self, job: &JobStatus, slots: &[Health]) -> Health {
         match (job.state, slots.iter().find(|slot| slot.state == Down)) {
             (JobState::Complete, _) => Healthy.with_reason("", job.since),
@@ -127,6 +128,7 @@ impl StatusEvaluator<'_> {
         }
     }
 
+    /// Returns the health of a service that is not a job, from the health of its slots and its rollout.
     fn combine(&self, scope: &ServiceContext<'_>, slots: &[Health], available: u64, desired: u64) -> Health {
         let is_short = available < desired || (scope.is_global() && available == 0);
         // For a global service, a slot on a lost node counts against the node, unless no other slot is left.
@@ -168,9 +170,9 @@ impl StatusEvaluator<'_> {
             RolloutState::Running => (Updating, "is in progress", None),
             RolloutState::Paused => (Paused, "has stopped", rollout.ended_at),
         };
-        let (kind, number) = (text::rollout_kind(rollout.direction), scope.desired.number);
+        let (kind, revision) = (text::rollout_kind(rollout.direction), scope.desired.number);
         let cause = text::because(self.state, rollout.reason.as_ref());
-        let reason = format!("the {kind} to revision {number} {verb}{cause}");
+        let reason = format!("the {kind} to revision {revision} {verb}{cause}");
         Some(state.with_reason(reason, since.unwrap_or(rollout.started_at)))
     }
 }

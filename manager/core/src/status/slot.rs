@@ -19,8 +19,8 @@ use crate::text;
 const STABLE_MS: u64 = 10_000;
 
 impl StatusEvaluator<'_> {
-    /// Returns `unknown`, with the reason, for an unfinished task whose node is down or removed. Returns `None`
-    /// if the task's reported state is valid.
+    /// Returns `unknown`, with the reason, for an unfinished task whose node is down or removed. Returns
+    /// `None` if the task's reported state is valid.
     pub(crate) fn unknown_task(&self, task: &Task) -> Option<Health> {
         let id = task.plan.node.filter(|_| is_unfinished(task))?;
         let (condition, since) = match self.state.node(id) {
@@ -94,6 +94,7 @@ impl StatusEvaluator<'_> {
         let last = tasks.last()?;
         let wanted = || tasks.iter().filter(|task| task.plan.desired.wants_to_run());
         if wanted().next().is_none() {
+            // A slot without an active task counts only if it has exhausted its restarts.
             let record = self.state.slot(last.plan.service, last.plan.slot)?;
             return restart::is_exhausted(&scope.service.settings.restart, record).then(|| {
                 self.unknown_task(last)
@@ -101,8 +102,8 @@ impl StatusEvaluator<'_> {
             });
         }
         // An old task that still runs keeps the slot available. Otherwise the newest task explains it best.
-        let each = wanted().rev().map(|task| self.task(scope, task));
-        each.min_by_key(|health| health.state != Healthy)
+        let task_health = wanted().rev().map(|task| self.task(scope, task));
+        task_health.min_by_key(|health| health.state != Healthy)
     }
 
     /// Returns the health of a task that should run.
@@ -113,12 +114,12 @@ impl StatusEvaluator<'_> {
         let Some(crashes) = self.crash_loop(task) else {
             return self.reported(scope, task);
         };
-        let last = task
+        let last_exit = task
             .plan
             .replaces()
             .map(|(_, reason)| format!(" ({})", text::reason(self.state, reason)));
         Down.with_reason(
-            format!("crashed {} times{}", crashes.count, last.unwrap_or_default()),
+            format!("crashed {} times{}", crashes.count, last_exit.unwrap_or_default()),
             crashes.since,
         )
     }

@@ -53,7 +53,8 @@ impl CaService {
         }
     }
 
-    fn application(
+    /// Converts a request for a certificate into the input of the admission decision.
+    fn admission_request(
         &self,
         caller: &Caller,
         key: Digest,
@@ -119,11 +120,11 @@ impl CaService {
     ) -> Result<wire::IssueCertificateResponse, Status> {
         self.check_rate_limit(caller)?;
         let key = PublicKey::from_csr(&request.csr).map_err(invalid_argument)?;
-        let application = self.application(caller, key.digest(), request)?;
-        let cause = new_cause(caller.actor(), format!("join of {}", application.hostname));
+        let join_request = self.admission_request(caller, key.digest(), request)?;
+        let cause = new_cause(caller.actor(), format!("join of {}", join_request.hostname));
         let decide = |state: &State, authority: &Authority| {
             let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
-            admit(state, authority, &application, &mut ids, now(state))
+            admit(state, authority, &join_request, &mut ids, now(state))
         };
         let (issued, warnings) = self.commit_and_sign(&cause, &key, decide).await?;
         let managers = self.machine.manager_addresses();
@@ -167,6 +168,7 @@ fn invalid_argument(error: impl ToString) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
+/// Signs a certificate for `key`, with the CA that currently signs for the identity's role.
 fn sign(state: &State, key: &PublicKey, identity: &Identity) -> Result<wire::Issued, Status> {
     let cluster = require_cluster(state)?;
     let authority = Authority::from_state(rotation::signer(cluster, identity.role()))

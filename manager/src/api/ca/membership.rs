@@ -23,6 +23,7 @@ use crate::state_machine::new_cause;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl CaService {
+    /// Handles `JoinRaft`: makes the caller a Raft voter, then records the membership in its node's plan.
     pub(super) async fn admit_manager(
         &self,
         caller: &Caller,
@@ -64,6 +65,7 @@ impl CaService {
         .await
     }
 
+    /// Makes `manager` a Raft voter, or updates its address if it already is one.
     async fn ensure_voter(&self, manager: RaftMember) -> Result<(), MembershipError> {
         let raft = &self.raft;
         let members = raft.members();
@@ -83,6 +85,7 @@ impl CaService {
         }
     }
 
+    /// Handles `LeaveRaft`: removes the caller from Raft, then demotes or deletes its node.
     pub(super) async fn release_manager(&self, caller: &Caller) -> Result<(), Status> {
         let id = caller.node()?;
         if self.machine.state().node(id).is_none() {
@@ -102,6 +105,7 @@ impl CaService {
         .await
     }
 
+    /// Commits the changes that `change` makes for a node, and retries on conflicts.
     async fn write_node(
         &self,
         caller: &Caller,

@@ -108,6 +108,7 @@ pub(super) async fn modify_cluster(
     written.await
 }
 
+/// Returns the warnings that `cluster status` prints.
 fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec<String> {
     let mut warnings = Vec::new();
     if let Some(full) = api.raft.disk().borrow().as_ref() {
@@ -116,7 +117,7 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
             "the disk of the responding manager is full: {path} needs {missing} more bytes free"
         ));
     }
-    let newest = api.raft.metrics().last_index.unwrap_or_default();
+    let last_index = api.raft.metrics().last_index.unwrap_or_default();
     for manager in managers {
         let name = if manager.hostname.is_empty() {
             &manager.node_id
@@ -130,10 +131,11 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
                 "the disk of manager {name} at {} is full: it cannot accept new log entries",
                 manager.addr
             ));
-        } else if newest.saturating_sub(manager.applied_index) > LAG_ENTRIES_MAX && view.age_ms.is_none() {
+        } else if last_index.saturating_sub(manager.applied_index) > LAG_ENTRIES_MAX && view.age_ms.is_none()
+        {
             warnings.push(format!(
                 "manager {name} is lagging by {} log entries",
-                newest - manager.applied_index
+                last_index - manager.applied_index
             ));
         }
     }
@@ -166,6 +168,7 @@ fn network_warnings(state: &State) -> impl Iterator<Item = String> {
     })
 }
 
+/// Returns a warning for each node that runs tasks whose records were lost in a cluster recovery.
 fn stray_task_warnings(api: &Api, state: &State) -> impl Iterator<Item = String> {
     state.nodes().filter_map(|node| {
         let tasks: Vec<_> = api.sessions.strays(node.id).into_values().collect();
@@ -177,6 +180,7 @@ fn stray_task_warnings(api: &Api, state: &State) -> impl Iterator<Item = String>
     })
 }
 
+/// Handles `PurgeCluster`: requests the removal of the tasks whose records were lost in a cluster recovery.
 pub(super) async fn purge(api: &Api, request: Request<wire::PurgeClusterRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let intent = WriteContext::new(&caller, &request.request_id, "cluster purge".to_owned())?;
@@ -192,8 +196,8 @@ pub(super) async fn purge(api: &Api, request: Request<wire::PurgeClusterRequest>
 /// Returns a warning for each node that has made no progress on its assignments for longer than the
 /// acknowledgement timeout.
 fn lag_warnings(api: &Api, view: &ReadView) -> Vec<String> {
-    let limit = Duration::from_millis(view.state.cluster_spec().ack_timeout_ms);
-    let nodes = api.sessions.lagging(limit).into_iter();
+    let ack_timeout = Duration::from_millis(view.state.cluster_spec().ack_timeout_ms);
+    let nodes = api.sessions.lagging(ack_timeout).into_iter();
     nodes
         .map(|(id, since)| {
             let (name, since) = (node_name(&view.state, id), since.as_secs());

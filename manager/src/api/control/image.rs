@@ -39,6 +39,7 @@ fn is_supported(node: &Node) -> bool {
         .is_some_and(|description| description.level >= 2)
 }
 
+/// Handles `InspectImage`. If no node has the image and the request allows it, pulls it on one node first.
 pub(super) async fn inspect(
     api: &Api,
     request: Request<wire::InspectImageRequest>,
@@ -46,8 +47,8 @@ pub(super) async fn inspect(
     let request = request.into_inner();
     let state = api.state();
     let inspection = inspect_on_all(api, &state, &request.image).await;
-    let puller = state.nodes().find(|node| is_ready(node) && is_supported(node));
-    let Some(node) = puller.filter(|_| request.pull && inspection.node_ids.is_empty()) else {
+    let pull_node = state.nodes().find(|node| is_ready(node) && is_supported(node));
+    let Some(node) = pull_node.filter(|_| request.pull && inspection.node_ids.is_empty()) else {
         return Ok(Response::new(inspection));
     };
     let pull = registry::with_credential(&state, &request.image, request.credential);
@@ -90,7 +91,7 @@ async fn inspect_on_all(api: &Api, state: &State, image: &str) -> wire::ImageIns
 /// Background loop that sends every node the list of images to keep. Active only on the leader, with image
 /// pruning enabled and scheduling not paused.
 pub(crate) async fn prune(api: Api) {
-    let (mut last, mut unchanged_checks) = (BTreeSet::new(), 0_u32);
+    let (mut last_keep, mut unchanged_checks) = (BTreeSet::new(), 0_u32);
     while api
         .stop
         .run_until_cancelled(tokio::time::sleep(PRUNE_INTERVAL))
@@ -106,17 +107,17 @@ pub(crate) async fn prune(api: Api) {
             continue;
         }
         let keep = kept_images(&state);
-        unchanged_checks = if keep == last {
+        unchanged_checks = if keep == last_keep {
             unchanged_checks.wrapping_add(1)
         } else {
             0
         };
-        last = keep;
+        last_keep = keep;
         if unchanged_checks % PERIODIC_PRUNE_CHECKS > PRUNE_ROUNDS {
             continue;
         }
         let request = AgentRequest::PruneImages(wire::PruneImages {
-            keep: last.iter().cloned().collect(),
+            keep: last_keep.iter().cloned().collect(),
         });
         let nodes: Vec<_> = state
             .nodes()
@@ -129,6 +130,7 @@ pub(crate) async fn prune(api: Api) {
     }
 }
 
+/// Returns the images that any stored revision refers to, by name and by digest.
 fn kept_images(state: &State) -> BTreeSet<String> {
     let mut images = BTreeSet::new();
     for container in state.revisions().map(|revision| &revision.template.container) {

@@ -102,9 +102,9 @@ pub(super) async fn check_mtu(api: &Api, new_networks: &[&NetworkSpec]) -> Resul
     let queries = state
         .nodes()
         .map(async |node| Some((query_network(api, node).await.ok()?, node.name())));
-    let report: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
+    let reports: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
     for (name, encrypted, mtu) in requested {
-        let limit = report.iter().map(|(report, node)| {
+        let limits = reports.iter().map(|(report, node)| {
             let limit = if encrypted {
                 report.sealed_mtu
             } else {
@@ -113,7 +113,7 @@ pub(super) async fn check_mtu(api: &Api, new_networks: &[&NetworkSpec]) -> Resul
             (limit, node)
         });
         // Zero means that the node does not know its MTU yet.
-        let lowest = limit.filter(|(limit, _)| *limit > 0).min();
+        let lowest = limits.filter(|(limit, _)| *limit > 0).min();
         if let Some((limit, node)) = lowest.filter(|(limit, _)| mtu > *limit) {
             return Err(Status::invalid_argument(format!(
                 "network {name} requests MTU {mtu}, but the maximum between nodes is {limit} (on {node}): \

@@ -40,7 +40,7 @@ pub(super) async fn list(
     let view = api.view(request.stale).await?;
     let managers = managers::rows(api, &view.state);
     let nodes = view.state.nodes().filter(|node| matches_filters(&filters, node));
-    let nodes = nodes.map(|node| row(api, &view, &managers, node)).collect();
+    let nodes = nodes.map(|node| node_row(api, &view, &managers, node)).collect();
     Ok(view.respond(wire::ListNodesResponse {
         nodes,
         index: view.index(),
@@ -48,12 +48,12 @@ pub(super) async fn list(
 }
 
 fn matches_filters(filters: &Filters, node: &Node) -> bool {
-    let none = BTreeMap::new();
+    let no_labels = BTreeMap::new();
     let engine_labels = node
         .status
         .description
         .as_ref()
-        .map_or(&none, |description| &description.engine_labels);
+        .map_or(&no_labels, |description| &description.engine_labels);
     filters.matches_id(&node.id.text())
         && filters.matches_name("name", &node.name())
         && filters.matches_labels("label", engine_labels)
@@ -62,7 +62,7 @@ fn matches_filters(filters: &Filters, node: &Node) -> bool {
         && filters.matches("role", |role| role == node.plan.role.to_string())
 }
 
-fn row(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus], node: &Arc<Node>) -> wire::NodeRow {
+fn node_row(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus], node: &Arc<Node>) -> wire::NodeRow {
     let state = &view.state;
     let running = state
         .tasks_on_node(node.id)
@@ -112,11 +112,12 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
         let node = refs::node(&api.state(), &request.r#ref)?;
         role::check(api, &node, role).await?;
     }
-    let mut promotion = None;
+    let mut promotion_token = None;
     let outcome = api
         .write(&intent, |plan| {
             let node = refs::node(plan.state, &request.r#ref)?;
             check_version(&format!("node {}", node.id), request.version, node.meta.version)?;
+            // Only an update that sets the availability cancels a pending removal.
             if node.plan.removing_since.is_some() && availability.is_none() {
                 let name = node.name();
                 return Err(Status::failed_precondition(format!(
@@ -126,7 +127,7 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
             let mut group = Group::new();
             let mut next = apply_changes(&node.plan, &request)?;
             if role == Some(NodeRole::Manager) && node.plan.role == NodeRole::Worker {
-                promotion = Some(role::token(&mut group, plan, &node)?);
+                promotion_token = Some(role::token(&mut group, plan, &node)?);
             }
             next.availability = availability.unwrap_or(next.availability);
             next.desired_role = role.unwrap_or(next.desired_role);
@@ -142,11 +143,12 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
     let mut done = outcome.to_done();
     if let Some(role) = role {
         let node = refs::node(&outcome.state, &request.r#ref)?.id;
-        done.warnings = role::wait_for_role(api, node, role, promotion).await?;
+        done.warnings = role::wait_for_role(api, node, role, promotion_token).await?;
     }
     Ok(Response::new(done))
 }
 
+/// Parses `text` as one of the `allowed` values. Empty text means that the field is not set.
 fn parse_choice<T: ToString + Copy>(
     field: &str,
     text: &str,

@@ -36,6 +36,7 @@ pub(super) async fn rebalance(
     Ok(Response::new(to_response(&outcome.state, moves, outcome.index)))
 }
 
+/// Builds the response. `more` is true if the list of moves was truncated.
 fn to_response(state: &State, (moves, more): (&[TaskMove], bool), index: u64) -> wire::Rebalanced {
     let context = ExplainContext::new(state, state.newest_time());
     let tasks = moves

@@ -103,6 +103,7 @@ fn parse_credential(credential: wire::RegistryCredential) -> Result<Registry, In
     })
 }
 
+/// Adds a write of the credentials to `group`, unless the same ones are already stored.
 fn put(group: &mut Group, state: &State, credentials: Registry) {
     match state.registry(&credentials.host) {
         Some(stored)

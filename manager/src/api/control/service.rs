@@ -1,4 +1,5 @@
-//! Service handlers. They validate requests and build responses; `shoal_core::ops::service` plans the changes.
+//! Service handlers. They validate requests and build responses; `shoal_core::ops::service` plans the
+//! changes.
 
 pub(super) mod port_conflicts;
 
@@ -69,6 +70,7 @@ const fn mode_name(mode: &SchedulingMode) -> &'static str {
     }
 }
 
+/// Builds the row of a service for a listing, with its image, task counts and health.
 fn row(view: &ReadView, service: &Arc<Service>) -> wire::ServiceRow {
     let (state, status) = (&view.state, view.status().service(service));
     let template = state
@@ -183,6 +185,7 @@ pub(super) async fn update(
 ) -> RpcResult<wire::ServiceWritten> {
     let level = client_level(&request);
     let (caller, mut request) = split_request(request)?;
+    // An older client omits the fields that it does not know, so keep their stored values.
     if level < level::CURRENT
         && let Some(stored) = stored_spec(&api.state(), &request.r#ref)
     {
@@ -300,8 +303,9 @@ pub(super) async fn scale(api: &Api, request: Request<wire::ScaleServicesRequest
     Ok(Response::new(outcome.to_done()))
 }
 
+/// Plans the scaling of all services as one transaction.
 fn plan_scaling(plan: &mut PlanContext<'_>, scales: &[wire::Scale], writer: &str) -> Result<Group, Status> {
-    let mut all = Group::new();
+    let mut group = Group::new();
     let mut seen = Vec::new();
     for entry in scales {
         let service = refs::service(plan.state, &entry.r#ref)?;
@@ -315,10 +319,10 @@ fn plan_scaling(plan: &mut PlanContext<'_>, scales: &[wire::Scale], writer: &str
         seen.push(service.id);
         let planned =
             revise::scale(&mut plan.revise_as(writer), service.id, entry.replicas).map_err(from_rejection)?;
-        all.guards.extend(planned.group.guards);
-        all.changes.extend(planned.group.changes);
+        group.guards.extend(planned.group.guards);
+        group.changes.extend(planned.group.changes);
     }
-    Ok(all)
+    Ok(group)
 }
 
 /// Records that are written in the same transaction as a service change.
@@ -357,14 +361,16 @@ async fn revise_service(
     to_response(&outcome, service_id)
 }
 
+/// Builds the response to a service write. `service_id` identifies the service if the write left it
+/// unchanged.
 fn to_response(outcome: &WriteOutcome, service_id: Option<ServiceId>) -> RpcResult<wire::ServiceWritten> {
-    let wrote = outcome
+    let written_service = outcome
         .first(ObjectKind::Service)
         .and_then(|object| match object.key {
             ObjectKey::Service(id) => Some((id, object.version)),
             _ => None,
         });
-    let (id, version) = match (wrote, service_id) {
+    let (id, version) = match (written_service, service_id) {
         (Some((id, version)), _) => (id, Some(version)),
         (None, Some(id)) => (id, None),
         (None, None) => return Err(Status::internal("the write result contains no service")),

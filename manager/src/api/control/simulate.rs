@@ -60,6 +60,7 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     result.await.map_err(error::internal)
 }
 
+/// Resolves the nodes to kill or drain. Fails if there are none, or if a node is in both lists.
 fn events(
     api: &Api,
     state: &State,

@@ -101,14 +101,14 @@ pub(super) async fn deploy(
     .await
     .map_err(|status| explain_deploy_race(api, &state, &spec.name, status))?;
     let state = api.state();
-    let missing = host_paths::missing_path_warnings(api, &state, &spec.services).await;
+    let path_warnings = host_paths::missing_path_warnings(api, &state, &spec.services).await;
     let spec_warnings = spec.services.iter().flat_map(|service| {
         let messages = admission_warnings(&state, &service.settings, &service.template);
         messages
             .into_iter()
             .map(|message| format!("service {}: {message}", service.name))
     });
-    let warnings = spec_warnings.chain(missing).chain(port_warnings);
+    let warnings = spec_warnings.chain(path_warnings).chain(port_warnings);
     response.get_mut().warnings.extend(warnings);
     if let Some((state, group)) = dry_run_plan {
         placement::add_predictions(api, (state, group), response.get_mut()).await?;
@@ -184,7 +184,7 @@ pub(super) async fn stop(
     request: Request<wire::StopStackRequest>,
 ) -> RpcResult<wire::StackDeployed> {
     let (caller, request) = split_request(request)?;
-    let (verb, presence) = match request.start {
+    let (verb, run_state) = match request.start {
         true => ("start", RunState::Started),
         false => ("stop", RunState::Stopped),
     };
@@ -194,7 +194,7 @@ pub(super) async fn stop(
     let stack_caller = stack_caller(&intent, &writer, false);
     commit_plan(api, &intent, &request.r#ref, |plan| {
         let stack = refs::stack(plan.state, &request.r#ref)?;
-        stack::stop::stop(plan, (&stack, &request.services), presence, stack_caller).map_err(from_rejection)
+        stack::stop::stop(plan, (&stack, &request.services), run_state, stack_caller).map_err(from_rejection)
     })
     .await
 }

@@ -64,6 +64,7 @@ pub(super) async fn list_pages(
     Ok(view.respond(Box::pin(futures::stream::iter(pages))))
 }
 
+/// Builds one response with a row for each of `tasks`.
 fn page(api: &Api, state: &State, tasks: &[Arc<Task>]) -> wire::ListTasksResponse {
     let task_progress = progress(api, tasks.iter().map(|task| task.id));
     wire::ListTasksResponse {
@@ -189,10 +190,10 @@ impl TaskSelector {
                 .unwrap_or_default()
         };
         let current = is_up_to_date(state, task);
-        let none = BTreeMap::new();
+        let no_labels = BTreeMap::new();
         let labels = state
             .template_of(task)
-            .map_or(&none, |template| &template.container.labels);
+            .map_or(&no_labels, |template| &template.container.labels);
         (self.nodes.is_empty() || is_on_node)
             && filters.matches_id(&task.id.text())
             && filters.matches_name("name", &task_name(state, task))
@@ -217,11 +218,11 @@ pub(crate) fn progress(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> Ta
     let tasks: Vec<TaskId> = tasks.into_iter().collect();
     let mut progress = reported_progress(api, tasks.iter().copied());
     let (state, now) = (api.state(), api.leader.with_seen(|_, now| now));
-    let loops = tasks.into_iter().filter_map(|id| {
+    let crash_loops = tasks.into_iter().filter_map(|id| {
         let message = crash_loop(&state, state.task(id)?, now?)?;
         Some((id, message))
     });
-    progress.extend(loops);
+    progress.extend(crash_loops);
     progress
 }
 
@@ -273,11 +274,8 @@ pub(crate) fn row(state: &State, task: &Arc<Task>, task_progress: &TaskProgress)
     }
 }
 
+/// Returns the names of the nodes that have not acknowledged the task's connection drain.
 fn unacked_node_names(state: &State, task: &Task) -> Vec<String> {
-    let unacked = task
-        .plan
-        .connection_drain
-        .iter()
-        .flat_map(|leaving| &leaving.unacked);
+    let unacked = task.plan.connection_drain.iter().flat_map(|drain| &drain.unacked);
     unacked.map(|id| node_name(state, *id)).collect()
 }

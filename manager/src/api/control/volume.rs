@@ -95,8 +95,8 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let state = api.linearizable_view().await?.state;
     let node_volumes = list_on_all_nodes(api, &state, false).await;
-    // A retry finds no volume if the first attempt removed it. The data is known to be gone only if every node
-    // has responded.
+    // A retry finds no volume if the first attempt removed it. The data is known to be gone only if every
+    // node has responded.
     let all_responded = node_volumes.values().all(Result::is_ok);
     let is_retry = state.idempotency_record(intent.request).is_some();
     let row = match select(
@@ -144,6 +144,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
             Ok(group)
         })
         .await?;
+    // `seen` is set if the node reported the volume, so there is data to delete.
     if row.seen.is_some() {
         remove_on_node(api, node, &row.name).await.map_err(|reason| {
             Status::failed_precondition(format!(
@@ -192,6 +193,7 @@ fn select(
 ) -> Result<wire::VolumeRow, Status> {
     let unresponsive_nodes = unresponsive_nodes(state, &node_volumes);
     let mut rows = rows::rows(state, node_volumes);
+    // A row has no hostname if its node was removed.
     let is_on_member = |row: &wire::VolumeRow| row.name == reference.0 && !row.hostname.is_empty();
     if candidates == VolumeCandidates::PreferMembers && rows.iter().any(is_on_member) {
         rows.retain(is_on_member);

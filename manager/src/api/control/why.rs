@@ -48,7 +48,7 @@ pub(super) async fn explain(
     let mut explanation =
         explanation.ok_or_else(|| Status::not_found(format!("{:?} no longer exists", request.r#ref)))?;
     explanation.facts.extend(unreplicated_facts(api, &view, target));
-    Ok(view.respond(message(&view, target, explanation)))
+    Ok(view.respond(explanation_to_wire(&view, target, explanation)))
 }
 
 impl ExplainTarget {
@@ -154,11 +154,11 @@ fn unreplicated_facts(api: &Api, view: &ReadView, target: ExplainTarget) -> Vec<
     match target {
         ExplainTarget::Task(id) => {
             let progress = task::reported_progress(api, [id]);
-            let ended = view
+            let has_ended = view
                 .state
                 .task(id)
                 .is_none_or(|task| task.status.state.is_terminal());
-            let report = progress.get(&id).filter(|_| !ended);
+            let report = progress.get(&id).filter(|_| !has_ended);
             report
                 .map(|report| format!("its agent reports: {report}"))
                 .into_iter()
@@ -178,8 +178,8 @@ fn unreplicated_facts(api: &Api, view: &ReadView, target: ExplainTarget) -> Vec<
                 .collect()
         }
         ExplainTarget::Node(id) => {
-            let limit = std::time::Duration::from_millis(view.state.cluster_spec().ack_timeout_ms);
-            let lagging = api.sessions.lagging(limit).into_iter();
+            let ack_timeout = std::time::Duration::from_millis(view.state.cluster_spec().ack_timeout_ms);
+            let lagging = api.sessions.lagging(ack_timeout).into_iter();
             lagging
                 .filter(|(node, _)| *node == id)
                 .map(|(_, since)| {
@@ -191,7 +191,11 @@ fn unreplicated_facts(api: &Api, view: &ReadView, target: ExplainTarget) -> Vec<
     }
 }
 
-fn message(view: &ReadView, target: ExplainTarget, explanation: Explanation) -> wire::Explanation {
+fn explanation_to_wire(
+    view: &ReadView,
+    target: ExplainTarget,
+    explanation: Explanation,
+) -> wire::Explanation {
     wire::Explanation {
         kind: target.kind().to_owned(),
         id: target.id(),
@@ -204,11 +208,11 @@ fn message(view: &ReadView, target: ExplainTarget, explanation: Explanation) -> 
             .map(node_result_to_wire)
             .collect(),
         verdicts_left_out: explanation.node_results_omitted as u64,
-        fixes: explanation.fixes.into_iter().map(fix).collect(),
+        fixes: explanation.fixes.into_iter().map(fix_to_wire).collect(),
         matters: explanation
             .issues
             .into_iter()
-            .map(|candidate| issue_to_wire(&view.state, candidate))
+            .map(|issue| issue_to_wire(&view.state, issue))
             .collect(),
         causes: explanation.causes.into_iter().map(cause_to_wire).collect(),
         index: view.index(),
@@ -216,6 +220,7 @@ fn message(view: &ReadView, target: ExplainTarget, explanation: Explanation) -> 
 }
 
 fn node_result_to_wire(result: NodeFilterResult) -> wire::NodeVerdict {
+    // Send only the obstacles that clients of every level can decode.
     let is_base_level = |obstacle: &&_| level::required(obstacle) == level::FIRST;
     wire::NodeVerdict {
         node_id: result.node.to_string(),
@@ -227,26 +232,26 @@ fn node_result_to_wire(result: NodeFilterResult) -> wire::NodeVerdict {
             .map(Into::into)
             .collect(),
         words: result.messages,
-        shortfalls: result.shortfalls.iter().map(shortfall).collect(),
+        shortfalls: result.shortfalls.iter().map(shortfall_to_wire).collect(),
     }
 }
 
-fn shortfall(short: &Shortfall) -> wire::Shortfall {
-    let resource = match short.kind {
+fn shortfall_to_wire(shortfall: &Shortfall) -> wire::Shortfall {
+    let resource = match shortfall.kind {
         ResourceKind::Cpus => "cpus",
         ResourceKind::Memory => "memory",
         ResourceKind::Pids => "pids",
     };
     wire::Shortfall {
         what: resource.to_owned(),
-        needs: short.needed,
-        free: short.free,
-        has: short.capacity,
-        missing: short.missing,
+        needs: shortfall.needed,
+        free: shortfall.free,
+        has: shortfall.capacity,
+        missing: shortfall.missing,
     }
 }
 
-fn fix(fix: Fix) -> wire::Fix {
+fn fix_to_wire(fix: Fix) -> wire::Fix {
     wire::Fix {
         words: fix.description,
         commands: fix.commands,

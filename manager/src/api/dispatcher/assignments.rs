@@ -13,7 +13,7 @@ pub(super) fn complete(set: &AssignmentSet, agent_level: u32) -> wire::Assignmen
         incarnation: set.incarnation,
         index: set.index,
         complete: true,
-        tasks: tasks(set.tasks.values(), agent_level),
+        tasks: tasks_to_wire(set.tasks.values(), agent_level),
         removed_tasks: Vec::new(),
         networks: set
             .networks
@@ -35,7 +35,7 @@ pub(super) fn incremental(difference: &AssignmentDiff, agent_level: u32) -> wire
         incarnation: difference.incarnation,
         index: difference.index,
         complete: false,
-        tasks: tasks(difference.tasks.iter(), agent_level),
+        tasks: tasks_to_wire(difference.tasks.iter(), agent_level),
         removed_tasks: difference.removed_tasks.iter().map(ToString::to_string).collect(),
         networks: difference
             .networks
@@ -53,7 +53,7 @@ pub(super) fn incremental(difference: &AssignmentDiff, agent_level: u32) -> wire
 
 /// Converts task assignments, and withholds any task that the agent would start without some of its options.
 /// The scheduler never places such a task, but the agent may have been downgraded since.
-fn tasks<'a>(
+fn tasks_to_wire<'a>(
     assignments: impl Iterator<Item = &'a Assignment>,
     agent_level: u32,
 ) -> Vec<wire::TaskAssignment> {
@@ -61,10 +61,10 @@ fn tasks<'a>(
         !assignment.task.plan.desired.wants_to_run()
             || level::missing_at(agent_level, &assignment.template).is_none()
     };
-    assignments.filter(is_safe).map(task).collect()
+    assignments.filter(is_safe).map(task_to_wire).collect()
 }
 
-fn task(assignment: &Assignment) -> wire::TaskAssignment {
+fn task_to_wire(assignment: &Assignment) -> wire::TaskAssignment {
     let contents = assignment.contents.iter().map(|content| wire::ContentRef {
         version_id: content.version.to_string(),
         digest: content.digest.to_string(),

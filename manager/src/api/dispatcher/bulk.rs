@@ -62,6 +62,7 @@ impl BulkState {
 struct BulkConnection {
     bulk_id: u64,
     open: watch::Sender<bool>,
+    /// Sends requests to the agent. `None` until the agent opens the connection.
     down: Option<RequestSender>,
     requests: BTreeMap<u64, PendingRequest>,
 }
@@ -69,6 +70,7 @@ struct BulkConnection {
 /// A request that the agent has not ended yet.
 #[derive(Debug)]
 struct PendingRequest {
+    /// The agent's response, held until its `End` message arrives.
     response: Option<AgentResponse>,
     result: oneshot::Sender<RequestResult>,
 }
@@ -202,6 +204,7 @@ pub(super) async fn attach(
     Ok(Box::pin(ReceiverStream::new(outbound)))
 }
 
+/// Delivers each response to its pending request, until the stream ends or has an invalid message.
 async fn route_responses(api: &Api, node: NodeId, inbound: &mut Streaming<wire::BulkUp>) {
     while let Ok(Some(wire::BulkUp {
         message: Some(response),
@@ -245,6 +248,7 @@ impl BulkConnections {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Marks a requested connection as open. Returns `false` if `bulk_id` is not the requested one.
     fn mark_open(&self, node: NodeId, bulk_id: u64, down: RequestSender) -> bool {
         let mut state = self.lock();
         let Some(connection) = state
@@ -298,6 +302,7 @@ impl BulkConnections {
         receiver.await.map_err(|_| DISCONNECTED)?
     }
 
+    /// Adds a pending request, and returns its id and the connection's sender.
     fn register(
         &self,
         node: NodeId,

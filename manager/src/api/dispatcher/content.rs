@@ -29,8 +29,8 @@ pub(super) fn fetch(
             "the content of version {version} is not available on this manager yet"
         ))
     })?;
-    let chunks = bytes.len().div_ceil(CHUNK_BYTES).max(1);
-    let stream = futures::stream::iter(0..chunks).map(move |index| {
+    let chunk_count = bytes.len().div_ceil(CHUNK_BYTES).max(1);
+    let stream = futures::stream::iter(0..chunk_count).map(move |index| {
         let end = bytes.len().min((index + 1) * CHUNK_BYTES);
         Ok(wire::ContentChunk {
             bytes: bytes[index * CHUNK_BYTES..end].to_vec(),

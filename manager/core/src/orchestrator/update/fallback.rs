@@ -50,9 +50,9 @@ impl<'a> RolloutProgress<'_, 'a> {
             None if ran(main) => must_move || !is_unfinished(main),
             None if !is_unfinished(main) => false,
             None => {
-                let before = main.plan.replaces();
+                let replaced = main.plan.replaces();
                 // Assume that a predecessor ran if it has already been deleted.
-                before.is_some_and(|(before, _)| self.scope.state.task(before).is_none_or(|task| ran(task)))
+                replaced.is_some_and(|(id, _)| self.scope.state.task(id).is_none_or(|task| ran(task)))
             }
         }
     }
@@ -66,9 +66,10 @@ impl<'a> RolloutProgress<'_, 'a> {
             return true;
         };
         let newest = slot_tasks.next.unwrap_or(main);
+        // The slot must not count against its own `max_skew` limit.
         let mut live = [newest, main].into_iter();
-        if let Some(counted) = live.find_map(|task| reserved_node(&self.capacity.nodes, task)) {
-            request.remove_replica(&counted.node);
+        if let Some(view) = live.find_map(|task| reserved_node(&self.capacity.nodes, task)) {
+            request.remove_replica(&view.node);
         }
         // If the main task is lost, the update replaces its substitute as well, so that reservation can be
         // reused.
@@ -95,6 +96,8 @@ impl<'a> RolloutProgress<'_, 'a> {
         true
     }
 
+    /// Returns a node that fits the new template, and the task whose reservation it would reuse, if any.
+    /// Tries the reservation of `old` first.
     fn find_node(
         &mut self,
         request: &PlacementRequest<'_>,
@@ -113,6 +116,7 @@ impl<'a> RolloutProgress<'_, 'a> {
         }
         let mut others = nodes.iter().enumerate().skip(self.skipped_nodes);
         let found = others.find(|(_, view)| fits(view, None));
+        // Without volumes or a skew limit, a node that was rejected for this slot fits no later slot.
         if binding == VolumeBinding::Free && !request.has_skew_limit() {
             self.skipped_nodes = found.map_or(usize::MAX, |(index, _)| index);
         }

@@ -16,8 +16,8 @@ impl RolloutProgress<'_, '_> {
         let (scope, slots, zone_positions) = (self.scope, self.slots, self.zone_positions());
         self.outdated.sort_by_cached_key(|key| {
             let slot_tasks = slots.get(key);
-            let can_stay = slot_tasks.and_then(|slot_tasks| slot_tasks.main);
-            let can_stay = can_stay.is_some_and(|main| scope.task_node_state(main).is_valid());
+            let main = slot_tasks.and_then(|slot_tasks| slot_tasks.main);
+            let can_stay = main.is_some_and(|main| scope.task_node_state(main).is_valid());
             (
                 slot_tasks.is_some_and(SlotTasks::is_running),
                 can_stay,
@@ -30,7 +30,7 @@ impl RolloutProgress<'_, '_> {
     /// Returns each slot's position within its zone, counting up-to-date slots first. A zone is a value of
     /// the service's first spread preference.
     fn zone_positions(&self) -> BTreeMap<SlotKey, u32> {
-        let first = self
+        let first_spread = self
             .scope
             .desired
             .template
@@ -38,18 +38,18 @@ impl RolloutProgress<'_, '_> {
             .spread
             .first()
             .filter(|_| !self.outdated.is_empty());
-        let Some(level) = first.and_then(|text| constraint::parse_spread(text).ok()) else {
+        let Some(zone_label) = first_spread.and_then(|text| constraint::parse_spread(text).ok()) else {
             return BTreeMap::new();
         };
         let outdated: BTreeSet<&SlotKey> = self.outdated.iter().collect();
-        let done = self.slots.keys().filter(|key| !outdated.contains(key));
+        let up_to_date = self.slots.keys().filter(|key| !outdated.contains(key));
         let mut counts = BTreeMap::new();
         let position = |key: &SlotKey| {
             let node = self.scope.state.node(self.slots.get(key)?.main?.plan.node?)?;
-            let count = counts.entry(label_value(&level, node)).or_insert(0);
+            let count = counts.entry(label_value(&zone_label, node)).or_insert(0);
             *count += 1;
             Some((*key, *count))
         };
-        done.chain(&self.outdated).filter_map(position).collect()
+        up_to_date.chain(&self.outdated).filter_map(position).collect()
     }
 }

@@ -43,12 +43,14 @@ impl RolloutProgress<'_, '_> {
         }
     }
 
+    /// Sets the rollout's reason to the reason why a new task is waiting, or clears it. Other kinds of reason
+    /// are never overwritten.
     fn update_wait_reason(&self, rollout: &mut Rollout) {
         let newest = self.slots.values();
         let newest = newest.filter_map(|slot_tasks| Some((slot_tasks, slot_tasks.next.or(slot_tasks.main)?)));
-        let mut fresh =
+        let mut replacements =
             newest.filter(|(_, task)| is_update_replacement(task) && self.scope.is_up_to_date(task));
-        let wait_reason = fresh.find_map(|(slot_tasks, task)| {
+        let wait_reason = replacements.find_map(|(slot_tasks, task)| {
             let pending = task.plan.pending.as_deref();
             pending.or_else(|| min_available_wait(slot_tasks))
         });

@@ -48,6 +48,7 @@ impl<'a> CanonicalEncoder<'a> {
         Ok(Emptiness::empty_if(bytes == [0; 8]))
     }
 
+    /// Writes the tag, the length and the bytes.
     fn text(self, tag: u8, bytes: &[u8]) -> EncodeResult {
         self.0.push(tag);
         self.0.extend((bytes.len() as u64).to_le_bytes());
@@ -55,6 +56,7 @@ impl<'a> CanonicalEncoder<'a> {
         Ok(Emptiness::empty_if(bytes.is_empty()))
     }
 
+    /// Starts a sequence, map or struct that is terminated by the byte `end`.
     fn compound(self, end: u8) -> CompoundEncoder<'a> {
         CompoundEncoder {
             out: self.0,
@@ -84,12 +86,14 @@ struct CompoundEncoder<'a> {
 }
 
 impl CompoundEncoder<'_> {
+    /// Writes an unnamed element. Unlike a field, it is written even if it is empty.
     fn item<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
         value.serialize(CanonicalEncoder(self.out))?;
         self.emptiness = Emptiness::NonEmpty;
         Ok(())
     }
 
+    /// Writes a struct field with its name, unless its value is empty.
     fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<()> {
         let before = self.out.len();
         CanonicalEncoder(self.out).text(b'f', name.as_bytes())?;

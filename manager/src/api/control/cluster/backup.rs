@@ -40,6 +40,7 @@ pub(crate) async fn stream(
     let chunks = std::iter::once(manifest)
         .chain(snapshot_chunks)
         .map(move |bytes| Ok(wire::BackupChunk { bytes, total_bytes }));
+    // This stream yields no item. It only runs the write after the last chunk.
     let recorded =
         futures::stream::once(record_backup_time(api.clone(), created_at)).filter_map(async |()| None);
     Ok(Response::new(Box::pin(
@@ -50,6 +51,7 @@ pub(crate) async fn stream(
 /// Records the backup time after the last chunk has been sent. A failure is only logged, because the backup
 /// is still valid.
 async fn record_backup_time(api: Api, created_at: Timestamp) {
+    // `last_backup_at` cannot be stored below cluster level 2.
     if api.state().level() < 2 {
         return;
     }

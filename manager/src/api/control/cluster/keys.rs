@@ -19,12 +19,13 @@ pub(crate) async fn rotate_ca(api: &Api, request: Request<wire::RotateCaRequest>
     let intent = WriteContext::new(&caller, &request.request_id, "cluster ca --rotate".to_owned())?;
     let next = Authority::create(api.cluster, api.leader.now());
     let next = next.map_err(error::internal)?.to_state();
-    let shut_out = OperatorRevocation {
+    // The rotation revokes all existing operator certificates except the caller's.
+    let revocation = OperatorRevocation {
         before: system_now().max(api.leader.now()),
         except: caller.key,
     };
     let outcome = modify_cluster(api, &intent, |cluster| {
-        rotation::begin(cluster, next.clone(), shut_out);
+        rotation::begin(cluster, next.clone(), revocation);
         Ok(())
     });
     Ok(Response::new(outcome.await?.to_done()))

@@ -43,10 +43,12 @@ pub(crate) async fn status(api: &Api, state: &State, with_differences: bool) -> 
     })
 }
 
+/// Returns whether the node has an agent that has not reconnected.
 fn is_absent(node: &Node) -> bool {
     volume::has_agent(node) && matches!(node.status.state, NodeState::Down | NodeState::Unknown)
 }
 
+/// Describes how a node and its tasks differ from the backup.
 fn compare_node(api: &Api, state: &State, restore: Restore, node: &Node) -> Vec<String> {
     if is_absent(node) {
         return vec!["has not reconnected; after a resume its tasks are replaced on other nodes".to_owned()];
@@ -60,10 +62,10 @@ fn compare_node(api: &Api, state: &State, restore: Restore, node: &Node) -> Vec<
             && task.status.state.is_terminal()
             && task.status.since >= restore.restored_at
     });
-    descriptions.extend(ended.map(|ended| {
+    descriptions.extend(ended.map(|task| {
         format!(
             "task {} is in the backup and no longer runs",
-            task_name(state, ended)
+            task_name(state, task)
         )
     }));
     let strays = api.sessions.strays(node.id).into_values();
@@ -73,6 +75,7 @@ fn compare_node(api: &Api, state: &State, restore: Restore, node: &Node) -> Vec<
     descriptions
 }
 
+/// Describes the volumes of a node that are in the backup, but are now gone or unreachable.
 fn missing_volumes<'a>(
     state: &'a State,
     node: &'a Node,

@@ -14,10 +14,10 @@ pub(super) async fn check(api: &Api, view: &ReadView) -> Result<wire::Spare, Sta
     let (state, now) = (Arc::clone(&view.state), api.leader.now());
     let result = tokio::task::spawn_blocking(move || check_spare_capacity(&state, now)).await;
     let result = result.map_err(error::internal)?;
-    Ok(message(view, result))
+    Ok(to_wire(view, result))
 }
 
-fn message(view: &ReadView, result: SpareCapacity) -> wire::Spare {
+fn to_wire(view: &ReadView, result: SpareCapacity) -> wire::Spare {
     let mut message = wire::Spare {
         nodes: result.nodes as u64,
         checked: result.checked as u64,

@@ -11,15 +11,16 @@ use shoal_proto::wire;
 
 /// Returns one entry per version and service, newest version first.
 pub(super) fn users<I: ContentId>(state: &State, content: &Content<I>) -> Vec<wire::ContentUser> {
+    // Maps (version number, service name) to whether the service uses that version now.
     let mut in_use: BTreeMap<(u64, String), bool> = BTreeMap::new();
     for revision in state.revisions_using(&content.id.key()) {
         let service = service_name(state, revision);
-        let now = is_active(state, revision);
+        let is_used_now = is_active(state, revision);
         for version in content.id.versions_in(&revision.template.container) {
             let Some(version) = content.versions.iter().find(|entry| entry.id == version) else {
                 continue;
             };
-            *in_use.entry((version.number, service.clone())).or_default() |= now;
+            *in_use.entry((version.number, service.clone())).or_default() |= is_used_now;
         }
     }
     let user = |((version, service), now)| wire::ContentUser {

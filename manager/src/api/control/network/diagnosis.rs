@@ -29,17 +29,17 @@ pub(crate) async fn diagnose(
     let state = &view.state;
     let mut nodes: Vec<&Node> = state.nodes().map(AsRef::as_ref).collect();
     nodes.sort_by_key(|node| (node.name(), node.id));
-    let late = late(api, state);
+    let late = lagging_nodes(api, state);
     let queries = nodes.iter().map(|node| query_network(api, node));
-    let (response, late) = tokio::join!(join_all(queries), late);
+    let (responses, late) = tokio::join!(join_all(queries), late);
     let reports: Vec<NodeNetworkReport> = nodes
         .iter()
-        .zip(&response)
+        .zip(&responses)
         .map(|(node, response)| node_report(node, response, late.contains(&node.id)))
         .collect::<Result<_, _>>()?;
     let nodes = nodes
         .into_iter()
-        .zip(response)
+        .zip(responses)
         .map(|(node, response)| {
             let (error, response) = match response {
                 Ok(response) => (String::new(), Some(response)),
@@ -90,13 +90,13 @@ fn node_report(
 
 /// Returns the ready nodes that have not applied their assignments up to the index of `state`, after a short
 /// grace period.
-async fn late(api: &Api, state: &State) -> BTreeSet<NodeId> {
+async fn lagging_nodes(api: &Api, state: &State) -> BTreeSet<NodeId> {
     let ready: Vec<NodeId> = state
         .nodes()
         .filter(|node| node.status.state == NodeState::Ready)
         .map(|node| node.id)
         .collect();
-    let since = tokio::time::Instant::now();
+    let started_at = tokio::time::Instant::now();
     loop {
         let index = state.index();
         let late = api
@@ -106,7 +106,7 @@ async fn late(api: &Api, state: &State) -> BTreeSet<NodeId> {
                     .collect::<BTreeSet<_>>()
             })
             .unwrap_or_default();
-        if late.is_empty() || since.elapsed() >= APPLY_TIMEOUT {
+        if late.is_empty() || started_at.elapsed() >= APPLY_TIMEOUT {
             return late;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

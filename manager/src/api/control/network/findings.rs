@@ -64,7 +64,7 @@ fn mtu_mismatch(reports: &[NodeNetworkReport]) -> Option<String> {
     if sizes.len() < 2 {
         return None;
     }
-    let with = |size: &u32| {
+    let describe_size = |size: &u32| {
         let names: Vec<&str> = reports
             .iter()
             .filter(|report| report.tunnel_mtu == *size)
@@ -72,7 +72,7 @@ fn mtu_mismatch(reports: &[NodeNetworkReport]) -> Option<String> {
             .collect();
         format!("{size} bytes on {}", names.join(", "))
     };
-    let list: Vec<String> = sizes.iter().map(with).collect();
+    let list: Vec<String> = sizes.iter().map(describe_size).collect();
     Some(format!(
         "tunnel MTUs differ: {}; set the same MTU on all hosts",
         list.join("; ")
@@ -82,42 +82,42 @@ fn mtu_mismatch(reports: &[NodeNetworkReport]) -> Option<String> {
 /// Reports connectivity problems between pairs of nodes. A problem that is the same in both directions is
 /// reported once.
 fn pair_problems(reports: &[NodeNetworkReport]) -> Vec<String> {
-    let names: BTreeMap<NodeId, &NodeNetworkReport> =
+    let reports_by_node: BTreeMap<NodeId, &NodeNetworkReport> =
         reports.iter().map(|report| (report.node, report)).collect();
-    let mut troubles = BTreeMap::new();
+    let mut problems_by_pair = BTreeMap::new();
     for report in reports {
         for reach in &report.reaches {
-            if let Some(trouble) = reach.problem() {
-                troubles.insert((report.node, reach.node), (trouble, reach.overlay.loss_percent()));
+            if let Some(problem) = reach.problem() {
+                problems_by_pair.insert((report.node, reach.node), (problem, reach.overlay.loss_percent()));
             }
         }
     }
     let mut lines = Vec::new();
-    for ((from, to), (trouble, loss)) in &troubles {
+    for ((from, to), (problem, loss)) in &problems_by_pair {
         // Skip peers that were removed in the meantime.
-        let (Some(report), Some(other)) = (names.get(from), names.get(to)) else {
+        let (Some(report), Some(other)) = (reports_by_node.get(from), reports_by_node.get(to)) else {
             continue;
         };
-        let reverse = troubles
+        let is_symmetric = problems_by_pair
             .get(&(*to, *from))
-            .is_some_and(|(reverse, _)| reverse == trouble);
-        if reverse && to < from {
+            .is_some_and(|(reverse, _)| reverse == problem);
+        if is_symmetric && to < from {
             continue;
         }
-        let arrow = if reverse { "<->" } else { "->" };
+        let arrow = if is_symmetric { "<->" } else { "->" };
         lines.push(format!(
             "{} {arrow} {}: {}",
             report.name,
             other.name,
-            describe_trouble(*trouble, report, *loss)
+            describe_problem(*problem, report, *loss)
         ));
     }
     lines.sort();
     lines
 }
 
-fn describe_trouble(trouble: ConnectivityProblem, from: &NodeNetworkReport, loss_percent: u32) -> String {
-    match trouble {
+fn describe_problem(problem: ConnectivityProblem, from: &NodeNetworkReport, loss_percent: u32) -> String {
+    match problem {
         ConnectivityProblem::Host => format!(
             "unreachable both directly and through the overlay: check that the host is up and that UDP \
              ports {PROBE_PORT} (probes) and {OVERLAY_PORT} (tunnel) are open between the nodes"

@@ -28,6 +28,7 @@ pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
     let (caller, request) = split_request(request)?;
     let intent = WriteContext::new(&caller, &request.request_id, format!("node rm {}", request.r#ref))?;
     let state = api.state();
+    // Skip the checks on a retry, because the node may already be gone.
     if state.idempotency_record(intent.request).is_none() {
         let node = refs::node(&state, &request.r#ref)?;
         if !request.force {
@@ -104,13 +105,13 @@ fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
 /// finishes the removal.
 async fn wait_for_removal(api: &Api, id: NodeId) -> Result<Option<String>, Status> {
     let name = node_name(&api.state(), id);
-    let mut leads = api.leader.watch_term();
+    let mut leader_term = api.leader.watch_term();
     let is_removing = |state: &State| state.node(id).and_then(|node| node.plan.removing_since).is_some();
-    let ended = api.wait_for(|state| (!is_removing(state)).then_some(()));
+    let removal_ended = api.wait_for(|state| (!is_removing(state)).then_some(()));
     tokio::select! {
-        _ = tokio::time::timeout(DRAIN_TIMEOUT, ended) => {}
+        _ = tokio::time::timeout(DRAIN_TIMEOUT, removal_ended) => {}
         // A leader that removes its own node transfers leadership first, and never sees the removal complete.
-        _ = leads.wait_for(Option::is_none) => {
+        _ = leader_term.wait_for(Option::is_none) => {
             return Ok(Some(format!("the leader changed; the new leader continues the removal of node {name}, see `shoal node ls`")));
         }
     }
@@ -125,6 +126,7 @@ async fn wait_for_removal(api: &Api, id: NodeId) -> Result<Option<String>, Statu
     }
 }
 
+/// Removes the node from Raft if it is a manager, and deletes it without a drain.
 async fn force_remove(api: &Api, intent: &WriteContext, node: &Node) -> Result<wire::Done, Status> {
     if let Some(manager) = &node.plan.manager {
         api.raft.ensure_removed(manager.raft_id).await?;

@@ -89,12 +89,12 @@ pub(super) async fn wait_for_role(
             .send_command(node, Message::Promote(wire::Promote { token, managers }))?;
     }
     let name = node_name(&api.state(), node);
-    let mut leads = api.leader.watch_term();
+    let mut leader_term = api.leader.watch_term();
     let has_role = |state: &State| state.node(node).is_none_or(|node| node.plan.role == role);
     let reached = api.wait_for(|state| has_role(state).then_some(()));
     let reached = tokio::select! {
         reached = tokio::time::timeout(ROLE_CHANGE_TIMEOUT, reached) => reached,
-        () = async { _ = leads.wait_for(Option::is_none).await } => {
+        () = async { _ = leader_term.wait_for(Option::is_none).await } => {
             return Ok(vec![format!("the leader changed; the new leader continues the role change of node {name}, see `shoal \
                  node ls`")]);
         }

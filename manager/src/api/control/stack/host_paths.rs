@@ -19,11 +19,11 @@ use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent};
 /// Returns the active, connected nodes that are suitable for the template, regardless of the tasks that
 /// already run on them.
 pub(super) fn eligible_nodes(api: &Api, state: &State, template: &TaskTemplate) -> Vec<NodeId> {
-    let fit = PlacementRequest::for_template(template);
+    let placement = PlacementRequest::for_template(template);
     let nodes = state.nodes().filter(|node| {
         node.plan.availability == Availability::Active
             && api.sessions.is_open(node.id)
-            && fit.suitability(node).is_none()
+            && placement.suitability(node).is_none()
     });
     nodes.map(|node| node.id).collect()
 }
@@ -33,7 +33,7 @@ pub(super) async fn missing_path_warnings(api: &Api, state: &State, services: &[
     let mut paths_by_node: BTreeMap<NodeId, BTreeSet<&str>> = BTreeMap::new();
     let mut checks = Vec::new();
     for service in services {
-        let paths: BTreeSet<&str> = paths(&service.template).collect();
+        let paths: BTreeSet<&str> = bind_sources(&service.template).collect();
         if paths.is_empty() {
             continue;
         }
@@ -75,7 +75,7 @@ pub(super) async fn missing_path_warnings(api: &Api, state: &State, services: &[
 
 /// Returns the bind mount sources to check. Skips those that are created on demand, and templated ones, which
 /// differ by node.
-fn paths(template: &TaskTemplate) -> impl Iterator<Item = &str> {
+fn bind_sources(template: &TaskTemplate) -> impl Iterator<Item = &str> {
     let mounts = template.container.mounts.iter();
     mounts.filter_map(|mount| match &mount.kind {
         MountKind::Bind {

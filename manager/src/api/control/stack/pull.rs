@@ -46,7 +46,7 @@ pub(crate) async fn pull(
     };
     let images_by_node = images_by_node(api, &state, &stack)?;
     let total = images_by_node.values().map(|images| images.len() as u64).sum();
-    let (out, pulled) = mpsc::channel(RESULT_BUFFER);
+    let (results_tx, results) = mpsc::channel(RESULT_BUFFER);
     let permit = std::sync::Arc::new(permit);
     for (node, images) in images_by_node {
         let name = node_name(&state, node);
@@ -54,14 +54,14 @@ pub(crate) async fn pull(
             .into_iter()
             .map(|image| pull_request(&state, &request, image))
             .collect();
-        let (api, out, permit) = (api.clone(), out.clone(), permit.clone());
+        let (api, results_tx, permit) = (api.clone(), results_tx.clone(), permit.clone());
         tokio::spawn(async move {
             for pull_request in queries {
                 let image = pull_request.image.clone();
                 let pulling = send_request(&api, node, AgentRequest::Pull(pull_request));
                 let error = tokio::select! {
                     pulled = pulling => pulled.err().unwrap_or_default(),
-                    () = out.closed() => return,
+                    () = results_tx.closed() => return,
                 };
                 let result = wire::ImagePulled {
                     node_name: name.clone(),
@@ -69,14 +69,14 @@ pub(crate) async fn pull(
                     error,
                     total,
                 };
-                if out.send(Ok(result)).await.is_err() {
+                if results_tx.send(Ok(result)).await.is_err() {
                     return;
                 }
             }
             drop(permit);
         });
     }
-    Ok(Response::new(Box::pin(ReceiverStream::new(pulled))))
+    Ok(Response::new(Box::pin(ReceiverStream::new(results))))
 }
 
 /// Returns the state that would result from deploying `spec`.
@@ -116,18 +116,18 @@ fn images_by_node(
     let revisions = services
         .iter()
         .filter_map(|service| state.revision(service.revision));
-    let images = revisions.map(|revision| &revision.template);
-    let images: Vec<_> = images
+    let templates = revisions.map(|revision| &revision.template);
+    let templates: Vec<_> = templates
         .filter(|template| template.container.pull != PullPolicy::Never)
         .collect();
-    if images.is_empty() && !services.is_empty() {
+    if templates.is_empty() && !services.is_empty() {
         return Err(Status::failed_precondition(format!(
             "stack {} has no images to pull from a registry: they were sent to the nodes, or must already \
              exist there",
             stack.name
         )));
     }
-    for template in images {
+    for template in templates {
         for node in eligible_nodes(api, state, template) {
             images_by_node
                 .entry(node)
@@ -144,6 +144,8 @@ fn images_by_node(
     Ok(images_by_node)
 }
 
+/// Builds the agent request for an image, with the client's credential for its registry or else the stored
+/// one.
 fn pull_request(state: &State, request: &wire::PullStackRequest, image: String) -> wire::ResolveImageOnNode {
     let mut given = request.credentials.iter();
     let given = given.find(|credential| credential.host == registry_of(&image));

@@ -11,7 +11,7 @@ pub(super) fn deployed(result: StackResponse, index: u64) -> wire::StackDeployed
         id: result.id.to_string(),
         revision: result.revision,
         index,
-        changes: result.changes.into_iter().map(change).collect(),
+        changes: result.changes.into_iter().map(change_to_wire).collect(),
         warnings: result.warnings,
         names: result.names.map(names),
     }
@@ -25,8 +25,8 @@ pub(super) fn names(names: SpecNames) -> wire::SpecNames {
     }
 }
 
-fn change(change: StackChange) -> wire::StackChange {
-    let set_back = change
+fn change_to_wire(change: StackChange) -> wire::StackChange {
+    let reverted = change
         .reverted_settings
         .into_iter()
         .map(|drift| wire::SettingDrift {
@@ -43,7 +43,7 @@ fn change(change: StackChange) -> wire::StackChange {
         after: change.after.as_ref().map(Into::into),
         rolls: change.replaces_tasks,
         scaled_by: change.scaled_by,
-        set_back: set_back.collect(),
+        set_back: reverted.collect(),
         digest: change
             .digest
             .map(|(before, after)| wire::DigestChange { before, after }),

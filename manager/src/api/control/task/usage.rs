@@ -63,6 +63,8 @@ pub(crate) async fn measure(
     Ok(Response::new(measured))
 }
 
+/// Resolves each reference to the tasks of a service, the tasks on a node, or one task. Without references,
+/// returns all tasks.
 fn select_tasks(api: &Api, state: &State, refs: &[String]) -> Result<Vec<Arc<Task>>, Status> {
     if refs.is_empty() {
         return Ok(state.tasks().cloned().collect());

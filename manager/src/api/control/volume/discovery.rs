@@ -43,18 +43,19 @@ pub(crate) async fn discover(
     external: &[String],
 ) -> Result<DiscoveredVolumes, Status> {
     let state = api.state();
-    let unknown = |name: &str| !name.contains("{{") && !is_recorded(&state, name);
+    // Templated names differ by task, so they cannot be looked up.
+    let is_unrecorded = |name: &str| !name.contains("{{") && !is_recorded(&state, name);
     let with_slots = services
         .iter()
         .filter_map(|service| Some((service, slots(&service.settings.mode)?)));
     let mounts: Vec<(&ServiceSpec, u64, &str)> = with_slots
         .flat_map(|(service, slots)| node_bound(&service.template).map(move |name| (service, slots, name)))
-        .filter(|(.., name)| unknown(name))
+        .filter(|(.., name)| is_unrecorded(name))
         .collect();
     let external: Vec<&str> = external
         .iter()
         .map(String::as_str)
-        .filter(|name| unknown(name))
+        .filter(|name| is_unrecorded(name))
         .collect();
     let changed = changed_options(&state, services);
     if mounts.is_empty() && external.is_empty() && changed.is_empty() {
@@ -70,11 +71,11 @@ pub(crate) async fn discover(
     }
     let mut discovered = DiscoveredVolumes::default();
     for (service, slots, name) in mounts {
-        let fit = PlacementRequest::for_template(&service.template);
+        let placement = PlacementRequest::for_template(&service.template);
         let is_suitable = |node: &NodeId| {
             state
                 .node(*node)
-                .is_some_and(|node| fit.suitability(node).is_none())
+                .is_some_and(|node| placement.suitability(node).is_none())
         };
         let nodes: Vec<NodeId> = inventory.nodes(name).filter(is_suitable).collect();
         if nodes.len() as u64 > slots {
@@ -153,10 +154,10 @@ struct VolumeInventory(NodeVolumes);
 
 impl VolumeInventory {
     fn nodes(&self, name: &str) -> impl Iterator<Item = NodeId> {
-        let has = move |(_, result): &(&NodeId, &Result<Vec<wire::VolumeSeen>, String>)| {
+        let has_volume = move |(_, result): &(&NodeId, &Result<Vec<wire::VolumeSeen>, String>)| {
             result.iter().flatten().any(|volume| volume.name == name)
         };
-        self.0.iter().filter(has).map(|(node, _)| *node)
+        self.0.iter().filter(has_volume).map(|(node, _)| *node)
     }
 
     /// Fails if the volume exists with other driver options. The Docker Engine keeps an existing volume's

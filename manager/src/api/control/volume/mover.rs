@@ -1,4 +1,5 @@
-//! Background job that executes volume moves on the leader. [`shoal_core::ops::relocation`] describes the steps.
+//! Background job that executes volume moves on the leader. [`shoal_core::ops::relocation`] describes the
+//! steps.
 //!
 //! A move always terminates. It fails if one of its nodes is lost or the copy fails repeatedly, and the
 //! volume then stays on its source node. A new leader restarts the copy.
@@ -32,11 +33,12 @@ const OPERATOR: &str = "volume move";
 /// Runs one job for each volume that is being moved. Any change to the volume or to the leadership term
 /// restarts the job.
 pub(in crate::api) async fn run(api: Api) {
-    let (mut leads, mut applied) = (api.leader.watch_term(), api.machine.applied());
+    let (mut leader_term, mut applied) = (api.leader.watch_term(), api.machine.applied());
+    // Keyed by volume id, volume version and leadership term.
     let mut jobs: BTreeMap<(VolumeId, u64, u64), AbortOnDropHandle<()>> = BTreeMap::new();
     loop {
         let state = api.state();
-        let term = *leads.borrow_and_update();
+        let term = *leader_term.borrow_and_update();
         let mut previous = std::mem::take(&mut jobs);
         for (term, volume) in term
             .into_iter()
@@ -48,14 +50,19 @@ pub(in crate::api) async fn run(api: Api) {
             if !matches!(relocation.state, RelocationState::Failed(_)) {
                 let key = (volume.id, volume.meta.version, term);
                 let start = || {
-                    AbortOnDropHandle::new(tokio::spawn(job(api.clone(), volume.clone(), relocation.clone())))
+                    AbortOnDropHandle::new(tokio::spawn(run_step(
+                        api.clone(),
+                        volume.clone(),
+                        relocation.clone(),
+                    )))
                 };
                 jobs.insert(key, previous.remove(&key).unwrap_or_else(start));
             }
         }
+        // Dropping the remaining handles aborts the outdated jobs.
         drop((previous, state));
         tokio::select! {
-            Ok(()) = leads.changed() => {}
+            Ok(()) = leader_term.changed() => {}
             Ok(()) = applied.changed(), if term.is_some() => {}
             () = api.stop.cancelled() => return,
         }
@@ -63,12 +70,12 @@ pub(in crate::api) async fn run(api: Api) {
 }
 
 /// Executes the current step of a move and records its result.
-async fn job(api: Api, volume: Arc<Volume>, relocation: Relocation) {
+async fn run_step(api: Api, volume: Arc<Volume>, relocation: Relocation) {
     let result = tokio::select! {
         result = with_retries(&api, &volume, &relocation) => result,
         error = node_lost(&api, &relocation) => Err(error),
     };
-    let next = |state: &State| {
+    let record_result = |state: &State| {
         let mut group = Group::new();
         match (&result, &relocation.state) {
             (Ok(()), RelocationState::Copying) => return relocation::complete(state, &volume, &relocation),
@@ -81,7 +88,7 @@ async fn job(api: Api, volume: Arc<Volume>, relocation: Relocation) {
         group
     };
     let intent = WriteContext::for_leader(&api, format!("volume move {}", volume.name));
-    while let Err(status) = api.write(&intent, |plan| Ok(next(plan.state))).await {
+    while let Err(status) = api.write(&intent, |plan| Ok(record_result(plan.state))).await {
         tracing::warn!(
             volume = volume.name,
             error = status.message(),
@@ -91,6 +98,7 @@ async fn job(api: Api, volume: Arc<Volume>, relocation: Relocation) {
     }
 }
 
+/// Copies the volume or deletes its source, depending on the step. Makes up to `ATTEMPTS_MAX` attempts.
 async fn with_retries(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(), String> {
     let mut attempt = 1;
     loop {
@@ -120,6 +128,7 @@ fn needed_nodes(relocation: &Relocation) -> impl Iterator<Item = shoal_proto::id
     std::iter::once(relocation.from).chain(destination)
 }
 
+/// Waits until a node that the current step needs is down or removed, and returns the error message.
 async fn node_lost(api: &Api, relocation: &Relocation) -> String {
     api.wait_for(|state| {
         needed_nodes(relocation).find_map(|id| match state.node(id) {
@@ -133,7 +142,7 @@ async fn node_lost(api: &Api, relocation: &Relocation) -> String {
 /// Waits until no task uses the volume, then pipes it from the source agent to the destination agent. The
 /// destination verifies the checksum, and creates the volume only after all data has arrived.
 async fn copy(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(), Status> {
-    let ended: BTreeSet<TaskId> = api
+    let ended_tasks: BTreeSet<TaskId> = api
         .wait_for(|state| {
             let users = relocation::users(state, volume);
             users
@@ -156,11 +165,12 @@ async fn copy(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(),
     };
     let source = Pipe::open(api, relocation.from, bulk_down::Message::SaveVolume(save)).await?;
     let destination = Pipe::open(api, relocation.to, bulk_down::Message::FillVolume(fill)).await?;
+    // The first chunk is empty and only signals the start of the transfer.
     let chunks = source.download().skip(1).map_ok(|chunk| chunk.bytes);
     destination.upload(chunks.boxed()).await?;
 
     // A scheduling step that began before the move may have placed one more task on the source.
-    if relocation::users(&api.state(), volume).any(|task| !ended.contains(&task.id)) {
+    if relocation::users(&api.state(), volume).any(|task| !ended_tasks.contains(&task.id)) {
         return Err(Status::aborted("a task used the volume during the copy"));
     }
     Ok(())

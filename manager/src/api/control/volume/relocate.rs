@@ -82,6 +82,7 @@ fn needs_copy(volume: &Volume, to: NodeId) -> bool {
     volume.node != to
 }
 
+/// Returns the current records of `volumes`. Fails if one was removed.
 fn reload(state: &State, volumes: &[Arc<Volume>]) -> Result<Vec<Arc<Volume>>, Status> {
     let read = |id: VolumeId| {
         state
@@ -92,6 +93,7 @@ fn reload(state: &State, volumes: &[Arc<Volume>]) -> Result<Vec<Arc<Volume>>, St
     volumes.iter().map(|volume| read(volume.id)).collect()
 }
 
+/// Returns the record of the volume to move. `from` selects the source if several nodes have the name.
 fn find(
     state: &State,
     node_volumes: &NodeVolumes,
@@ -122,6 +124,7 @@ fn find(
     }
 }
 
+/// Returns whether the volume is a directory of the `local` driver, with no device or share mounted.
 fn is_plain_directory(reported: &wire::VolumeSeen) -> bool {
     reported.driver == "local"
         && !["type", "device", "o"]
@@ -137,6 +140,8 @@ fn driver_backed_message(reported: &wire::VolumeSeen) -> String {
     )
 }
 
+/// Checks that the source node has the volume as a plain directory that no running container other than a
+/// task uses, and that `to` has no volume of that name.
 fn check_nodes(state: &State, node_volumes: &NodeVolumes, volume: &Volume, to: &Node) -> Result<(), String> {
     let name = &volume.name;
     let find_on = |node: &Node| match node_volumes.get(&node.id) {
@@ -183,6 +188,7 @@ fn check_nodes(state: &State, node_volumes: &NodeVolumes, volume: &Volume, to: &
     Ok(())
 }
 
+/// Marks the moves as failed. Only a move that is still copying can be cancelled.
 fn cancel(volumes: &[Arc<Volume>]) -> Result<Group, Status> {
     let mut group = Group::new();
     for volume in volumes {

@@ -28,7 +28,7 @@ pub(crate) fn rows(state: &State, node_volumes: NodeVolumes) -> Vec<wire::Volume
             answered: node_volumes.get(&volume.node).is_some_and(Result::is_ok),
             known: Some(volume.as_ref().into()),
             service_name: service.map(|service| service.name.clone()).unwrap_or_default(),
-            ..row(state, &volume.name, volume.node)
+            ..empty_row(state, &volume.name, volume.node)
         };
         rows.insert((volume.name.clone(), volume.node), row);
     }
@@ -37,7 +37,7 @@ pub(crate) fn rows(state: &State, node_volumes: NodeVolumes) -> Vec<wire::Volume
             let key = (reported.name.clone(), node);
             let entry = rows
                 .entry(key)
-                .or_insert_with(|| row(state, &reported.name, node));
+                .or_insert_with(|| empty_row(state, &reported.name, node));
             entry.answered = true;
             entry.stack_name = reported.labels.get(NAMESPACE_LABEL).cloned().unwrap_or_default();
             entry.seen = Some(reported);
@@ -48,7 +48,7 @@ pub(crate) fn rows(state: &State, node_volumes: NodeVolumes) -> Vec<wire::Volume
     rows
 }
 
-fn row(state: &State, name: &str, node: NodeId) -> wire::VolumeRow {
+fn empty_row(state: &State, name: &str, node: NodeId) -> wire::VolumeRow {
     let hostname = state.node(node).map(|node| node.name().into_owned());
     wire::VolumeRow {
         name: name.to_owned(),

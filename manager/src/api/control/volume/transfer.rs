@@ -88,8 +88,9 @@ pub(crate) async fn restore(
                     let id = plan.ids.volume(plan.now);
                     // If no service mounts the volume, use an id that belongs to no service. Any service that
                     // mounts it later can then use the data.
-                    let user = user(plan.state, &name).unwrap_or_else(|| plan.ids.service(plan.now));
-                    Volume::new(id, &name, node, user)
+                    let service =
+                        mounting_service(plan.state, &name).unwrap_or_else(|| plan.ids.service(plan.now));
+                    Volume::new(id, &name, node, service)
                 },
                 |existing| Volume::clone(existing),
             );
@@ -104,7 +105,7 @@ pub(crate) async fn restore(
 }
 
 /// Returns a service that mounts the volume in its current revision.
-fn user(state: &State, name: &str) -> Option<ServiceId> {
+fn mounting_service(state: &State, name: &str) -> Option<ServiceId> {
     let mounts = |service: &&std::sync::Arc<shoal_proto::object::service::Service>| {
         let revision = state.revision(service.revision);
         service.removed_at.is_none()
@@ -119,7 +120,7 @@ fn user(state: &State, name: &str) -> Option<ServiceId> {
 /// Returns the node to restore to: the node that has the volume, else the requested node, else the only node
 /// with an agent.
 async fn target_node(api: &Api, start: &wire::RestoreVolumeStart) -> Result<NodeId, Status> {
-    let missing = match resolve(api, (&start.name, &start.node)).await {
+    let not_found = match resolve(api, (&start.name, &start.node)).await {
         Ok(row) => return node_of(&row),
         Err(status) if status.code() == tonic::Code::NotFound => status,
         Err(status) => return Err(status),
@@ -133,7 +134,7 @@ async fn target_node(api: &Api, start: &wire::RestoreVolumeStart) -> Result<Node
         (Some(only), None) => Ok(only.id),
         _ => Err(Status::invalid_argument(format!(
             "{}; pass --node to choose the node to create it on",
-            missing.message()
+            not_found.message()
         ))),
     }
 }
