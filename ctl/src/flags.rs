@@ -112,6 +112,7 @@ impl Flag {
         self
     }
 
+    /// Makes `service update` accept this flag too, under `name`.
     const fn on_update(mut self, name: &'static str) -> Self {
         self.update_name = Some(name);
         self
@@ -195,6 +196,7 @@ pub fn any_of(matches: &ArgMatches, names: &[&str]) -> bool {
     names.iter().any(|name| matches.contains_id(name))
 }
 
+/// Applies one occurrence of a flag.
 fn apply_one(spec: &mut ServiceSpec, flag: Flag, value: &str) -> anyhow::Result<()> {
     match (flag.action, value) {
         (FlagAction::Set(set), _) => set(spec, value)?,

@@ -21,15 +21,17 @@ pub(crate) fn validate(text: &str) -> Result<(), String> {
             return invalid("expected sha256: and 64 hexadecimal digits after @");
         }
     }
-    let slash = rest.rfind('/').map_or(0, |index| index + 1);
-    let (name, tag) = match rest[slash..].rfind(':') {
-        Some(index) => (&rest[..slash + index], Some(&rest[slash + index + 1..])),
+    // Look for the tag only in the last path component, because an earlier colon starts the registry's port.
+    let last_part = rest.rfind('/').map_or(0, |index| index + 1);
+    let (name, tag) = match rest[last_part..].rfind(':') {
+        Some(index) => (&rest[..last_part + index], Some(&rest[last_part + index + 1..])),
         None => (rest, None),
     };
     let is_tag_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
     if tag.is_some_and(|tag| tag.is_empty() || tag.len() > 128 || !tag.chars().all(is_tag_char)) {
         return invalid("the part after the last colon is not a tag");
     }
+    // As in Docker, the first component is a registry only if it looks like a host name.
     let path = match name.split_once('/') {
         Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => path,
         _ => name,
@@ -43,7 +45,7 @@ pub(crate) fn validate(text: &str) -> Result<(), String> {
     if path.chars().any(|c| c.is_ascii_uppercase()) {
         return invalid("image names must be lowercase");
     }
-    let part = |part: &str| {
+    let is_valid_part = |part: &str| {
         let is_inner_char =
             |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-');
         let is_edge_char = |c: Option<char>| c.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
@@ -51,7 +53,7 @@ pub(crate) fn validate(text: &str) -> Result<(), String> {
             && is_edge_char(part.chars().last())
             && part.chars().all(is_inner_char)
     };
-    if !path.split('/').all(part) {
+    if !path.split('/').all(is_valid_part) {
         return invalid("expected [registry/]name[:tag][@digest]");
     }
     Ok(())

@@ -107,6 +107,7 @@ pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
             });
         }
         let mut notes = notes(change);
+        // No changed field replaces tasks, so the replacement must come from an earlier, paused update.
         if change_kind == ChangeKind::Rolled && fields.iter().all(|field| field.effect == TaskImpact::InPlace)
         {
             notes.insert(0, "resumes the paused update".to_owned());
@@ -122,6 +123,7 @@ pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
     deployed.changes.iter().map(change).collect()
 }
 
+/// Returns the remarks on a change: reverted drift, kept replicas, new image digests and predicted placement.
 fn notes(change: &StackChange) -> Vec<String> {
     let mut notes = Vec::new();
     if let Some((cause, at)) = &change.drift {
@@ -192,7 +194,7 @@ pub fn between_revisions(from: &StackRevisionDetail, to: &StackRevisionDetail) -
         }
         let replaces_tasks = fields.iter().any(|field| field.effect != TaskImpact::InPlace);
         let is_in =
-            |detail: &StackRevisionDetail, changes: bool| changes || detail.pruned_services.contains(name);
+            |detail: &StackRevisionDetail, has_spec: bool| has_spec || detail.pruned_services.contains(name);
         let change_kind = match (is_in(from, old.is_some()), is_in(to, new.is_some())) {
             (false, _) => ChangeKind::Created,
             (true, false) => ChangeKind::Removed,

@@ -34,8 +34,10 @@ struct DockerConfig {
     cred_helpers: Option<BTreeMap<String, String>>,
 }
 
+/// One entry of `auths` in `config.json`.
 #[derive(Deserialize)]
 struct AuthEntry {
+    /// `user:password` in base64.
     auth: Option<String>,
     username: Option<String>,
     password: Option<String>,
@@ -68,6 +70,7 @@ pub(crate) fn for_image(image: &str) -> anyhow::Result<RegistryCredential> {
     })
 }
 
+/// Finds the login through `config.json` and the credential helpers that it names.
 fn login_from_file(host: &str) -> anyhow::Result<Login> {
     let path = config_file()?;
     let text = match std::fs::read_to_string(&path) {
@@ -127,6 +130,8 @@ impl DockerConfig {
         }
         match result {
             Ok(Some(login)) => Ok(Some(login)),
+            // If the helper fails or has no entry, use `auths`. If that has none either, return the result of
+            // the helper.
             missing => self.stored_login(host)?.map_or(missing, |login| Ok(Some(login))),
         }
     }
@@ -143,6 +148,7 @@ impl DockerConfig {
         exact.or_else(|| auths.iter().find(|(key, _)| is_for_host(key)))
     }
 
+    /// Returns the login stored in `auths`, without running a credential helper.
     fn stored_login(&self, host: &str) -> anyhow::Result<Option<Login>> {
         let Some((_, entry)) = self.entry(host) else {
             return Ok(None);
@@ -158,6 +164,7 @@ impl DockerConfig {
     }
 }
 
+/// Returns the key under which the docker CLI stores the credentials for `host`.
 fn key_of(host: &str) -> &str {
     if host == "docker.io" { DOCKER_HUB_KEY } else { host }
 }
@@ -171,6 +178,7 @@ fn non_empty_login(username: &str, password: &str) -> Option<Login> {
     (!username.is_empty() && !password.is_empty()).then(|| (username.to_owned(), password.to_owned()))
 }
 
+/// Decodes an `auth` field.
 fn decode(auth: &str) -> anyhow::Result<Option<Login>> {
     // `base64` wraps long output, and the docker CLI ignores the line breaks.
     let auth = auth.replace(['\r', '\n'], "");

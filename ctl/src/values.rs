@@ -44,16 +44,16 @@ pub fn parse_duration_ms(text: &str) -> Result<u64, ParseValueError> {
         return Err(invalid());
     }
     while !rest.is_empty() {
-        let digits = rest
+        let number_len = rest
             .find(|c: char| !c.is_ascii_digit() && c != '.')
             .ok_or_else(invalid)?;
-        let number: f64 = rest[..digits].parse().map_err(|_| invalid())?;
-        rest = &rest[digits..];
-        let letters = rest
+        let number: f64 = rest[..number_len].parse().map_err(|_| invalid())?;
+        rest = &rest[number_len..];
+        let unit_len = rest
             .find(|c: char| c.is_ascii_digit() || c == '.')
             .unwrap_or(rest.len());
-        total_ns += number * unit_ns(&rest[..letters]).ok_or_else(invalid)?;
-        rest = &rest[letters..];
+        total_ns += number * unit_ns(&rest[..unit_len]).ok_or_else(invalid)?;
+        rest = &rest[unit_len..];
     }
     Ok((total_ns / 1e6).ceil() as u64)
 }
@@ -90,11 +90,11 @@ pub fn format_duration(ms: u64) -> String {
 pub fn parse_bytes(text: &str) -> Result<u64, ParseValueError> {
     let invalid = || ParseValueError::Bytes(text.to_owned());
     let text = text.trim();
-    let digits = text
+    let number_len = text
         .find(|c: char| !c.is_ascii_digit() && c != '.')
         .unwrap_or(text.len());
-    let number: f64 = text[..digits].parse().map_err(|_| invalid())?;
-    let unit = text[digits..].trim().to_ascii_lowercase();
+    let number: f64 = text[..number_len].parse().map_err(|_| invalid())?;
+    let unit = text[number_len..].trim().to_ascii_lowercase();
     let power = match unit.trim_end_matches('b').trim_end_matches('i') {
         "" => 0,
         "k" => 1,

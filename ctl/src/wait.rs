@@ -126,9 +126,9 @@ where
         Format::Json => ProgressMode::Json,
         Format::Table => ProgressMode::detect(),
     };
-    let drains = goals.values().any(|goal| *goal == Goal::Drained);
+    let has_drain = goals.values().any(|goal| *goal == Goal::Drained);
     // Watch all services, because those affected by a drain are not known in advance.
-    let watched_ids = if drains {
+    let watched_ids = if has_drain {
         Vec::new()
     } else {
         goals.keys().cloned().collect()
@@ -155,19 +155,19 @@ where
             {
                 waiting.skip_unhealthy(&mut snapshots);
             }
-            if let Some(end) = waiting.step(snapshots) {
-                return anyhow::Ok(Some(end));
+            if let Some(outcome) = waiting.step(snapshots) {
+                return anyhow::Ok(Some(outcome));
             }
             report::print_new_failures(cluster, &mut waiting).await;
             changes.next(cluster).await;
             Ok(None)
         };
-        let ended = tokio::select! {
-            ended = step => ended?,
+        let outcome = tokio::select! {
+            result = step => result?,
             _ = &mut interrupted => Some(WaitOutcome::Interrupted),
         };
-        if let Some(end) = ended {
-            return report::finish(cluster, &mut waiting, end).await;
+        if let Some(outcome) = outcome {
+            return report::finish(cluster, &mut waiting, outcome).await;
         }
     }
 }
@@ -190,6 +190,7 @@ enum WaitOutcome {
 struct WaitState {
     display: ProgressDisplay,
     goals: BTreeMap<String, Goal>,
+    /// The snapshots from the latest poll.
     last: Vec<Progress>,
     stall_detector: StallDetector,
     last_progress_at: Instant,
@@ -259,6 +260,7 @@ impl WaitState {
         }
     }
 
+    /// Processes the snapshots of one poll and updates the display. Returns the outcome if the wait is over.
     fn step(&mut self, mut snapshots: Vec<Progress>) -> Option<WaitOutcome> {
         if let Some(gone) = self.gone(&snapshots) {
             return Some(WaitOutcome::Deleted(gone));
@@ -274,15 +276,15 @@ impl WaitState {
             }
             self.display.show(&self.last);
         }
-        let end = self.end().or_else(|| self.crash_loop());
-        if end.is_none()
+        let outcome = self.end().or_else(|| self.crash_loop());
+        if outcome.is_none()
             && self.last_progress_at.elapsed() > STILL_WAITING_AFTER
             && !self.printed_still_waiting
         {
             self.printed_still_waiting = true;
             self.display.print_still_waiting(&self.last);
         }
-        end
+        outcome
     }
 
     fn warn_of_down_nodes(&mut self, snapshots: &[Progress]) {
@@ -317,8 +319,12 @@ impl WaitState {
     /// Counts tasks that have disappeared from the listing as done. A removed service's tasks are pruned soon
     /// after they stop, and a drain lists only the tasks still on the node.
     fn count_pruned_tasks(&self, snapshots: &mut [Progress]) {
-        let removed = |id: &str| matches!(self.goals.get(id), Some(Goal::Removed | Goal::Drained));
-        for progress in snapshots.iter_mut().filter(|progress| removed(&progress.id)) {
+        let is_removal_or_drain =
+            |id: &str| matches!(self.goals.get(id), Some(Goal::Removed | Goal::Drained));
+        for progress in snapshots
+            .iter_mut()
+            .filter(|progress| is_removal_or_drain(&progress.id))
+        {
             let last = self.last.iter().find(|last| last.id == progress.id);
             let pruned = last.map_or(0, |last| last.total.saturating_sub(progress.total));
             progress.total += pruned;
@@ -337,12 +343,14 @@ impl WaitState {
         Some(named.map_or_else(|| gone.clone(), Progress::subject))
     }
 
+    /// Returns the outcome once no service is in progress, or `TimedOut` after too long without progress.
+    /// Returns `None` to keep waiting.
     fn end(&self) -> Option<WaitOutcome> {
         let timed_out = || (self.last_progress_at.elapsed() >= self.timeout).then_some(WaitOutcome::TimedOut);
         if self.last.iter().any(|p| p.state == ProgressState::InProgress) {
             return timed_out();
         }
-        let (mut failed, mut rolled_back, mut waits) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut failed, mut rolled_back, mut blocked) = (Vec::new(), Vec::new(), Vec::new());
         for progress in &self.last {
             let name = &progress.name;
             match &progress.state {
@@ -353,11 +361,11 @@ impl WaitState {
                 {
                     rolled_back.push(format!("{name} was rolled back: {reason}"));
                 }
-                ProgressState::Blocked(blocker) => waits.push(format!("{name} {blocker}")),
+                ProgressState::Blocked(blocker) => blocked.push(format!("{name} {blocker}")),
                 ProgressState::RolledBack(_) | ProgressState::Converged | ProgressState::InProgress => {}
             }
         }
-        match (failed.is_empty(), rolled_back.is_empty(), waits.is_empty()) {
+        match (failed.is_empty(), rolled_back.is_empty(), blocked.is_empty()) {
             (true, true, true) => Some(WaitOutcome::Done),
             (true, true, false) => timed_out(),
             (true, false, true) => Some(WaitOutcome::RolledBack(rolled_back.join("; "))),
@@ -365,7 +373,7 @@ impl WaitState {
             // them too.
             _ => {
                 failed.append(&mut rolled_back);
-                failed.append(&mut waits);
+                failed.append(&mut blocked);
                 Some(WaitOutcome::Failed(failed.join("; ")))
             }
         }

@@ -39,20 +39,20 @@ pub(super) static FLAGS: &[Flag] = &[
         "hostname",
         "web-{{.Task.Slot}}",
         "Hostname of the container",
-        Set(|s, v| text(&mut container(s).hostname, v)),
+        Set(|s, v| set_text(&mut container(s).hostname, v)),
     ),
     Flag::new(
         "workdir",
         "/srv",
         "Working directory",
-        Set(|s, v| text(&mut container(s).dir, v)),
+        Set(|s, v| set_text(&mut container(s).dir, v)),
     )
     .short('w'),
     Flag::new(
         "user",
         "1000:1000",
         "User to run as, USER[:GROUP]",
-        Set(|s, v| text(&mut container(s).user, v)),
+        Set(|s, v| set_text(&mut container(s).user, v)),
     )
     .short('u'),
     Flag::update(
@@ -91,7 +91,7 @@ pub(super) static FLAGS: &[Flag] = &[
         "stop-signal",
         "SIGINT",
         "Signal that stops the container",
-        Set(|s, v| text(&mut container(s).stop_signal, v)),
+        Set(|s, v| set_text(&mut container(s).stop_signal, v)),
     ),
     Flag::new(
         "stop-grace-period",
@@ -206,7 +206,8 @@ pub(super) static FLAGS: &[Flag] = &[
     Flag::create("ulimit", "nofile=1024:2048", "Set a ulimit", Set(ulimit_add)).on_update("ulimit-add"),
 ];
 
-fn text(field: &mut Option<String>, value: &str) -> anyhow::Result<()> {
+/// Sets an optional string. An empty value clears it.
+fn set_text(field: &mut Option<String>, value: &str) -> anyhow::Result<()> {
     *field = (!value.is_empty()).then(|| value.to_owned());
     Ok(())
 }
@@ -264,6 +265,7 @@ pub(crate) fn set_env_from_file(list: &mut Vec<String>, path: &str) -> anyhow::R
     Ok(())
 }
 
+/// Applies `NAME=SOFT[:HARD]`, replacing any ulimit of that name.
 fn ulimit_add(spec: &mut ServiceSpec, entry: &str) -> anyhow::Result<()> {
     let (name, limits) = parse_key_value(entry)?;
     let (soft, hard) = limits.split_once(':').unwrap_or((&limits, &limits));

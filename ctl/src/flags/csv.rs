@@ -67,6 +67,7 @@ impl CsvFields {
     }
 }
 
+/// Splits at commas outside double quotes, and removes the quotes.
 fn split(text: &str) -> anyhow::Result<Vec<String>> {
     let mut fields = vec![String::new()];
     let mut quoted = false;

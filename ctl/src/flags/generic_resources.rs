@@ -31,6 +31,7 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
 ];
 
+/// Applies `KIND=QUANTITY`.
 fn add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let (kind, quantity) = generic::parse_request(text)?;
     let requests = &mut spec.template.generic;
@@ -42,6 +43,7 @@ fn add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Removes the request for a kind. A trailing `=QUANTITY` is ignored.
 fn remove(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let name = text.split('=').next().unwrap_or_default();
     let kind = generic::kind(name)?;

@@ -80,6 +80,7 @@ pub(super) static FLAGS: &[Flag] = &[
     ),
 ];
 
+/// Returns the health check for editing. Creates it if absent, and re-enables it if it was disabled.
 fn health(spec: &mut ServiceSpec) -> &mut HealthCheck {
     let health = container(spec).health.get_or_insert_with(HealthCheck::default);
     if health.test.first().is_some_and(|test| test == "NONE") {

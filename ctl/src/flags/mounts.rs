@@ -59,11 +59,11 @@ fn mount_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let read_only = fields.take_flag(&["readonly", "ro"])?;
     let source = fields.take(&["source", "src"])?.unwrap_or_default();
     let kind = match kind.as_str() {
-        "bind" => bind(&mut fields, source)?,
-        "volume" => volume(&mut fields, source)?,
-        "tmpfs" if source.is_empty() => tmpfs(&mut fields)?,
+        "bind" => parse_bind_mount(&mut fields, source)?,
+        "volume" => parse_volume_mount(&mut fields, source)?,
+        "tmpfs" if source.is_empty() => parse_tmpfs_mount(&mut fields)?,
         "tmpfs" => bail!("a tmpfs mount has no source: remove source={source}"),
-        "image" => image(&mut fields, source)?,
+        "image" => parse_image_mount(&mut fields, source)?,
         other => bail!("invalid mount type {other}: use bind, volume, tmpfs or image"),
     };
     fields.finish("type, source, target, readonly, bind-propagation, bind-create-src, bind-recursive, volume-driver, volume-opt, volume-label, volume-nocopy, volume-subpath, tmpfs-size, tmpfs-mode, image-subpath")?;
@@ -79,7 +79,7 @@ fn mount_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn bind(fields: &mut CsvFields, source: String) -> anyhow::Result<MountKind> {
+fn parse_bind_mount(fields: &mut CsvFields, source: String) -> anyhow::Result<MountKind> {
     if !source.starts_with('/') {
         bail!("source={source} is not an absolute host path");
     }
@@ -97,7 +97,7 @@ fn bind(fields: &mut CsvFields, source: String) -> anyhow::Result<MountKind> {
     })
 }
 
-fn volume(fields: &mut CsvFields, name: String) -> anyhow::Result<MountKind> {
+fn parse_volume_mount(fields: &mut CsvFields, name: String) -> anyhow::Result<MountKind> {
     fn pairs<T: FromIterator<(String, String)>>(texts: Vec<String>) -> anyhow::Result<T> {
         texts.iter().map(|t| parse_key_value(t)).collect()
     }
@@ -111,17 +111,19 @@ fn volume(fields: &mut CsvFields, name: String) -> anyhow::Result<MountKind> {
     })
 }
 
-fn image(fields: &mut CsvFields, image: String) -> anyhow::Result<MountKind> {
+fn parse_image_mount(fields: &mut CsvFields, image: String) -> anyhow::Result<MountKind> {
     crate::image::validate(&image).map_err(|reason| anyhow!("source: {reason}"))?;
     let subpath = fields.take(&["image-subpath"])?.unwrap_or_default();
     Ok(MountKind::Image { image, subpath })
 }
 
-fn tmpfs(fields: &mut CsvFields) -> anyhow::Result<MountKind> {
+fn parse_tmpfs_mount(fields: &mut CsvFields) -> anyhow::Result<MountKind> {
     let size_bytes = fields
         .take(&["tmpfs-size"])?
         .map_or(Ok(0), |t| values::parse_bytes(&t))?;
-    let mode = fields.take(&["tmpfs-mode"])?.map_or(Ok(0), |t| mode(&t))?;
+    let mode = fields
+        .take(&["tmpfs-mode"])?
+        .map_or(Ok(0), |t| parse_octal_mode(&t))?;
     Ok(MountKind::Tmpfs {
         size_bytes,
         mode,
@@ -129,7 +131,7 @@ fn tmpfs(fields: &mut CsvFields) -> anyhow::Result<MountKind> {
     })
 }
 
-fn mode(text: &str) -> anyhow::Result<u32> {
+fn parse_octal_mode(text: &str) -> anyhow::Result<u32> {
     values::parse_file_mode(text, 8).map_err(anyhow::Error::msg)
 }
 
@@ -155,7 +157,7 @@ fn parse_file_reference(
         gid: fields.take(&["gid"])?.unwrap_or_default(),
         mode: fields
             .take(&["mode"])?
-            .map_or(Ok(DEFAULT_FILE_MODE), |t| mode(&t))?,
+            .map_or(Ok(DEFAULT_FILE_MODE), |t| parse_octal_mode(&t))?,
     };
     fields.finish("source, target, uid, gid, mode")?;
     Ok((name, file))

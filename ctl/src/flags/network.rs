@@ -157,6 +157,7 @@ fn port_range(text: &str) -> anyhow::Result<RangeInclusive<u16>> {
     values::parse_port_range(text).map_err(anyhow::Error::msg)
 }
 
+/// Applies `--publish` in the short syntax (`8080:80`) or the long one (`published=8080,target=80`).
 fn publish_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     if !text.contains('=') {
         return publish(spec, &short_syntax::port(text), "ingress", None);
@@ -218,6 +219,8 @@ fn publish(
     Ok(())
 }
 
+/// Removes the ingress and host-mode ports with this container port and protocol. The published port in
+/// `text`, if any, is ignored.
 pub(super) fn publish_rm(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let short = short_syntax::port(text);
     let wanted = protocol(&short.protocol)?;

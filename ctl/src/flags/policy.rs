@@ -208,6 +208,7 @@ fn replicas(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Applies `SERVICE[:CONDITION]`. An existing dependency on that service gets the new condition.
 fn depends_on(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let (service, condition) = match text.split_once(':') {
         None => (text, Condition::Started),

@@ -14,6 +14,7 @@ use super::fields::SpecFields;
 use crate::client::SpecNames;
 use crate::values::format_duration;
 
+/// Adds all fields of `container` to `fields`.
 pub(super) fn add(fields: &mut SpecFields, container: &ContainerSpec, names: &SpecNames) {
     let digest = container.image_digest.as_ref();
     let pinned = digest.map(|digest| format!("{}@{digest}", container.image));
@@ -48,6 +49,7 @@ pub(super) fn add(fields: &mut SpecFields, container: &ContainerSpec, names: &Sp
         PullPolicy::Never => fields.scalar("pull_policy", "never"),
     }
     for variable in &container.env {
+        // A bare name unsets the image's variable. Text output shows the marker as `(unset)`.
         let (name, value) = variable.split_once('=').unwrap_or((variable, "(taken out)"));
         fields.scalar(&format!("environment.{name}"), value);
     }
@@ -71,14 +73,14 @@ pub(super) fn add(fields: &mut SpecFields, container: &ContainerSpec, names: &Sp
         fields.entry(&format!("configs.{}", used.name), &used.file.path, value);
     }
     if let Some(check) = &container.health {
-        healthcheck(fields, check);
+        add_healthcheck(fields, check);
     }
-    hooks(fields, "post_start", &container.hooks.post_start);
-    hooks(fields, "pre_stop", &container.hooks.pre_stop);
-    engine(fields, &container.engine);
+    add_hooks(fields, "post_start", &container.hooks.post_start);
+    add_hooks(fields, "pre_stop", &container.hooks.pre_stop);
+    add_engine_options(fields, &container.engine);
 }
 
-fn engine(fields: &mut SpecFields, options: &EngineOptions) {
+fn add_engine_options(fields: &mut SpecFields, options: &EngineOptions) {
     let format_swap = |bytes| u64::try_from(bytes).map_or("-1".to_owned(), format_size);
     fields.optional("ipc", options.ipc.as_str());
     fields.optional("pid", options.pid.as_str());
@@ -110,7 +112,7 @@ fn engine(fields: &mut SpecFields, options: &EngineOptions) {
     }
 }
 
-fn healthcheck(fields: &mut SpecFields, check: &HealthCheck) {
+fn add_healthcheck(fields: &mut SpecFields, check: &HealthCheck) {
     let test = (!check.test.is_empty()).then(|| format_argv(&check.test));
     fields.optional("healthcheck.test", test);
     fields.duration("healthcheck.interval", check.interval_ms);
@@ -121,7 +123,7 @@ fn healthcheck(fields: &mut SpecFields, check: &HealthCheck) {
 }
 
 /// Adds one field for each lifecycle hook, such as `post_start.1`.
-fn hooks(fields: &mut SpecFields, phase: &str, hooks: &[Hook]) {
+fn add_hooks(fields: &mut SpecFields, phase: &str, hooks: &[Hook]) {
     for (index, hook) in hooks.iter().enumerate() {
         let mut parts = vec![format_argv(&hook.argv)];
         parts.extend(labelled("user ", &hook.user));

@@ -103,6 +103,7 @@ impl SpecFields {
         }
     }
 
+    /// Adds the service settings, which change without replacing tasks.
     fn settings(&mut self, settings: &ServiceSettings) {
         let ServiceSettings {
             mode,
@@ -125,7 +126,7 @@ impl SpecFields {
             EndpointMode::Vip => self.scalar("deploy.endpoint_mode", "vip"),
             EndpointMode::DnsRoundRobin => self.scalar("deploy.endpoint_mode", "dnsrr"),
         }
-        self.list("ports", ingress_ports.iter().map(ingress_port));
+        self.list("ports", ingress_ports.iter().map(format_ingress_port));
         self.optional("drain", drain_ms.map(format_duration));
         self.nonzero("deploy.x-shoal.min_available", min_available);
         for dependency in depends_on {
@@ -195,6 +196,7 @@ impl SpecFields {
         self.duration("deploy.restart_policy.window", *window_ms);
     }
 
+    /// Adds the task template. A placement change replaces only misplaced tasks, and any other replaces all.
     fn template(&mut self, template: &TaskTemplate, names: &SpecNames) {
         let TaskTemplate {
             container,
@@ -306,7 +308,7 @@ fn format_resource_request(request: &ResourceRequest) -> String {
     text
 }
 
-fn ingress_port(port: &IngressPort) -> String {
+fn format_ingress_port(port: &IngressPort) -> String {
     let IngressPort {
         name,
         prefer,

@@ -57,12 +57,15 @@ fn group_key(finding: &Finding) -> String {
 
 /// Returns the findings in order, with frequent warnings grouped at the position of their first occurrence.
 fn groups(findings: &Findings) -> Vec<Vec<&Finding>> {
-    let mut kinds: BTreeMap<String, Vec<&Finding>> = BTreeMap::new();
+    let mut warnings_by_key: BTreeMap<String, Vec<&Finding>> = BTreeMap::new();
     let sorted = findings.sorted();
-    for &finding in sorted.iter().filter(|one| one.level == Severity::Warning) {
-        kinds.entry(group_key(finding)).or_default().push(finding);
+    for &finding in sorted.iter().filter(|finding| finding.level == Severity::Warning) {
+        warnings_by_key
+            .entry(group_key(finding))
+            .or_default()
+            .push(finding);
     }
-    let group = |finding| match kinds.get(&group_key(finding)) {
+    let group = |finding| match warnings_by_key.get(&group_key(finding)) {
         Some(group) if finding.level == Severity::Warning && group.len() >= MIN_GROUP_SIZE => {
             std::ptr::eq(group[0], finding).then(|| group.clone())
         }
@@ -128,14 +131,14 @@ fn snippet<'a>(
     let start = byte_offset(&line, span.column - 1);
     let end = byte_offset(&line, span.column - 1 + span.width).max(start);
     // Choose a window of at most `MAX_LINE` characters that contains the start of the span.
-    let from = if line.len() > MAX_LINE {
+    let window_start = if line.len() > MAX_LINE {
         byte_offset(&line, (span.column - 1).saturating_sub(MAX_LINE / 2))
     } else {
         0
     };
-    let window = &line[from..];
+    let window = &line[window_start..];
     let window = &window[..byte_offset(window, MAX_LINE)];
-    let range = (start - from).min(window.len())..(end - from).min(window.len());
+    let range = (start - window_start).min(window.len())..(end - window_start).min(window.len());
     let annotation = annotation_kind.span(range);
     let annotation = if label.is_empty() {
         annotation

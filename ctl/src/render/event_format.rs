@@ -151,6 +151,8 @@ fn lifecycle_events(object: &WatchedObject, name: &str, exists: bool) -> Vec<Eve
     }
 }
 
+/// Returns the events for a task that replaces another, gets a new pending reason, starts running, terminates
+/// or becomes unhealthy.
 fn task_events(before: Option<&TaskRow>, row: &TaskRow) -> Vec<EventRow> {
     let (task, old) = (&row.task, before.map(|row| &row.task));
     let (state, on_node) = (task.status.state, suffix(" on ", &row.node));
@@ -194,7 +196,7 @@ fn task_events(before: Option<&TaskRow>, row: &TaskRow) -> Vec<EventRow> {
 fn node_events(before: &Node, after: &Node) -> Vec<EventRow> {
     let mut events = Vec::new();
     let mut add = |at, event| events.push(EventRow::new("node", &after.name(), Some(at), event));
-    let (status, plan, changed) = (&after.status, &after.plan, after.meta.updated_at);
+    let (status, plan, changed_at) = (&after.status, &after.plan, after.meta.updated_at);
     if before.status.state != status.state {
         let is_shutting_down = text_or_empty(status.reason.as_ref()) == HOST_SHUTDOWN;
         let message = match status.state {
@@ -213,10 +215,10 @@ fn node_events(before: &Node, after: &Node) -> Vec<EventRow> {
             Availability::Drain => "is drained",
         };
         let by = author_suffix(&after.meta);
-        add(changed, event(plan.availability, format!("{message}{by}")));
+        add(changed_at, event(plan.availability, format!("{message}{by}")));
     }
     if before.plan.role != plan.role {
-        add(changed, event(plan.role, format!("is now a {}", plan.role)));
+        add(changed_at, event(plan.role, format!("is now a {}", plan.role)));
     }
     events
 }

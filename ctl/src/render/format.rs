@@ -64,8 +64,8 @@ fn parse_list_format(text: &str) -> Result<ListFormat, String> {
         "table" => Ok(ListFormat::Table),
         "json" => Ok(ListFormat::Json),
         _ => match text.strip_prefix("table ") {
-            Some(columns) => template(columns).map(ListFormat::Columns),
-            None => template(text).map(ListFormat::Rows),
+            Some(columns) => parse_template(columns).map(ListFormat::Columns),
+            None => parse_template(text).map(ListFormat::Rows),
         },
     }
 }
@@ -74,11 +74,12 @@ fn parse_list_format(text: &str) -> Result<ListFormat, String> {
 pub fn parse_inspect_format(text: &str) -> Result<InspectFormat, String> {
     match text {
         "json" => Ok(InspectFormat::Json),
-        _ => template(text).map(InspectFormat::Template),
+        _ => parse_template(text).map(InspectFormat::Template),
     }
 }
 
-fn template(text: &str) -> Result<FormatTemplate, String> {
+/// Parses a Go template. Text without `{{` is rejected as a probable misspelling of a format name.
+fn parse_template(text: &str) -> Result<FormatTemplate, String> {
     if !text.contains("{{") {
         let suggestion = did_you_mean(text, ["json", "table"].into_iter());
         return Err(format!(
@@ -107,6 +108,7 @@ pub(super) fn columns(template: &FormatTemplate, items: &[ListItem]) -> anyhow::
     let Some(first) = items.first() else {
         return Ok(String::new());
     };
+    // Render the header from the field names. If that fails, as for a nested field, use the first row.
     let header = template
         .render(&header_values(&first.data))
         .or_else(|_| template.render(&first.data))?;

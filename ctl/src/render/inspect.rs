@@ -77,6 +77,7 @@ fn common_fields(id: String, meta: &Meta) -> Value {
     })
 }
 
+/// Adds the top-level fields of the object `more` to the object `base`.
 fn merge(mut base: Value, more: Value) -> Value {
     if let (Value::Object(base), Value::Object(more)) = (&mut base, more) {
         base.extend(more);
@@ -84,12 +85,12 @@ fn merge(mut base: Value, more: Value) -> Value {
     base
 }
 
-fn dependency(on: &Dependency) -> Value {
+fn dependency(dependency: &Dependency) -> Value {
     json!({
-        "Service": on.service,
-        "Condition": on.condition.to_string(),
-        "Required": on.required,
-        "Restart": on.restart,
+        "Service": dependency.service,
+        "Condition": dependency.condition.to_string(),
+        "Required": dependency.required,
+        "Restart": dependency.restart,
     })
 }
 
@@ -195,6 +196,7 @@ fn mode(mode: &SchedulingMode) -> Value {
     }
 }
 
+/// Builds `UpdateConfig` or `RollbackConfig`.
 fn policy(policy: &UpdatePolicy) -> Value {
     let action = match policy.failure_action {
         FailureAction::Pause => "pause",
@@ -217,6 +219,7 @@ fn policy(policy: &UpdatePolicy) -> Value {
     })
 }
 
+/// Builds `UpdateStatus`, with Swarm's state names.
 fn rollout(rollout: &Rollout) -> Value {
     let state = match (rollout.direction, rollout.state) {
         (RolloutDirection::Update, RolloutState::Running) => "updating",
@@ -257,10 +260,10 @@ pub fn node(row: &NodeRow) -> Value {
         })
     });
     let manager = node.plan.manager.as_ref().map(|planned| {
-let seen = row.manager.as_ref();
-let is_reachable = seen.is_some_and(|seen| seen.reachable);
+let observed = row.manager.as_ref();
+let is_reachable = observed.is_some_and(|status| status.reachable);
 let reachability = if is_reachable { "reachable" } else { "unreachable" };
-json!({"Addr": planned.addr, "Leader": seen.is_some_and(|seen| seen.leader), "Reachability": reachability}) });
+json!({"Addr": planned.addr, "Leader": observed.is_some_and(|status| status.leader), "Reachability": reachability}) });
     merge(
         common_fields(node.id.to_string(), &node.meta),
         json!({
@@ -279,6 +282,7 @@ json!({"Addr": planned.addr, "Leader": seen.is_some_and(|seen| seen.leader), "Re
     )
 }
 
+/// Converts one version of a secret or config to JSON, with the services that refer to it.
 fn version(row: &ContentRow, version: &ContentVersion) -> Value {
     let users = |is_current: bool| -> Vec<&str> {
         let users = row.users.iter().filter(|user| user.version == version.number);

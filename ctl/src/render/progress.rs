@@ -48,6 +48,7 @@ impl ProgressMode {
 pub struct ProgressDisplay {
     mode: ProgressMode,
     bar: ProgressBar,
+    /// The lines already printed, by service or node id.
     printed: BTreeMap<String, PrintedLines>,
 }
 
@@ -55,7 +56,9 @@ pub struct ProgressDisplay {
 /// identical failures.
 #[derive(Debug, Default)]
 struct PrintedLines {
+    /// The slot count as displayed, such as `2/3 running`.
     count: String,
+    /// The slot summaries of each printed line.
     lines: BTreeSet<Vec<String>>,
 }
 

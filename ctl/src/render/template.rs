@@ -93,9 +93,12 @@ fn missing_field_message(key: &str, data: &Json) -> String {
     let mut names = BTreeSet::new();
     collect_field_names(data, &mut names);
     let suggestion = did_you_mean(key, names.into_iter());
-    let top = data.as_object().into_iter().flat_map(|fields| fields.keys());
-    let top: Vec<&str> = top.take(MAX_LISTED_FIELDS).map(String::as_str).collect();
-    format!("unknown field .{key}{suggestion} (fields are {})", top.join(", "))
+    let top_level = data.as_object().into_iter().flat_map(|fields| fields.keys());
+    let top_level: Vec<&str> = top_level.take(MAX_LISTED_FIELDS).map(String::as_str).collect();
+    format!(
+        "unknown field .{key}{suggestion} (fields are {})",
+        top_level.join(", ")
+    )
 }
 
 /// Collects the field names at every depth.
@@ -117,13 +120,13 @@ type TemplateFunction = fn(&[Value]) -> Result<Value, TemplateError>;
 /// The functions that Docker adds to Go's built-in ones.
 const FUNCTIONS: [(&str, TemplateFunction); 8] = [
     ("json", |arguments| match arguments {
-        [value] => Ok(text(as_json(value).to_string())),
+        [value] => Ok(string_value(as_json(value).to_string())),
         _ => exec_error("json takes one argument"),
     }),
     ("join", |arguments| match arguments {
         [Value::List(parts), Value::String(separator)] => {
             let parts: Vec<String> = parts.iter().map(ToString::to_string).collect();
-            Ok(text(parts.join(separator)))
+            Ok(string_value(parts.join(separator)))
         }
         _ => exec_error("join takes a list and a separator: {{join .List \", \"}}"),
     }),
@@ -144,14 +147,18 @@ const FUNCTIONS: [(&str, TemplateFunction); 8] = [
     ("pad", |arguments| match arguments {
         [Value::String(inner), before, after] => {
             let spaces = |count: &Value| " ".repeat(as_count(count).unwrap_or(0).min(1_000));
-            Ok(text(format!("{}{inner}{}", spaces(before), spaces(after))))
+            Ok(string_value(format!(
+                "{}{inner}{}",
+                spaces(before),
+                spaces(after)
+            )))
         }
         _ => exec_error("pad takes a string and two numbers: {{pad .Name 1 1}}"),
     }),
     ("truncate", |arguments| match arguments {
         [Value::String(whole), max_chars] => {
             let max_chars = as_count(max_chars).unwrap_or(usize::MAX);
-            Ok(text(whole.chars().take(max_chars).collect()))
+            Ok(string_value(whole.chars().take(max_chars).collect()))
         }
         _ => exec_error("truncate takes a string and a number: {{truncate .ID 8}}"),
     }),
@@ -165,7 +172,7 @@ fn exec_error(message: &str) -> Result<Value, TemplateError> {
     Err(TemplateError::Exec(message.to_owned()))
 }
 
-fn text(text: String) -> Value {
+fn string_value(text: String) -> Value {
     Value::String(text.into())
 }
 
@@ -175,11 +182,12 @@ fn map_string(
     change: impl Fn(&str) -> String,
 ) -> Result<Value, TemplateError> {
     match arguments {
-        [value] => Ok(text(change(&value.to_string()))),
+        [value] => Ok(string_value(change(&value.to_string()))),
         _ => exec_error(&format!("{name} takes one string")),
     }
 }
 
+/// Converts the first letter of each word to upper case.
 fn title(input: &str) -> String {
     let mut out = String::new();
     for letter in input.chars() {

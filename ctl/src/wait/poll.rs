@@ -74,12 +74,12 @@ async fn poll_node(cluster: &mut ClusterClient, id: &str) -> anyhow::Result<Opti
         .map(|row| row.task.plan.service.to_string())
         .collect();
     let filters: Vec<String> = services.iter().map(|id| format!("service={id}")).collect();
-    let all = if filters.is_empty() {
+    let service_tasks = if filters.is_empty() {
         Vec::new()
     } else {
         cluster.tasks(filters).await.or_else(not_found_as_empty)?
     };
-    Ok(Some(progress::for_drain(id, &node.name(), &all)))
+    Ok(Some(progress::for_drain(id, &node.name(), &service_tasks)))
 }
 
 /// Treats a `NotFound` task listing as empty, because the managers no longer know a fully deleted service.

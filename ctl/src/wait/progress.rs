@@ -188,11 +188,13 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
 
 fn down_nodes<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> BTreeSet<String> {
     tasks
-        .filter(|row| !is_known(row))
+        .filter(|row| !is_status_known(row))
         .map(|row| row.node.clone())
         .collect()
 }
 
+/// Returns the message for a rollback or pause that the cluster started by itself. Returns `None` if an
+/// operator requested it.
 fn decision(row: &ServiceRow) -> Option<String> {
     let (name, rollout) = (&row.service.name, row.service.rollout.as_ref()?);
     let reason = rollout
@@ -240,7 +242,7 @@ fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<TaskFailure> {
     let rollout = row.service.rollout.as_ref();
     let started_at = rollout.map(|rollout| rollout.started_at).unwrap_or_default();
     let is_current = |t: &&TaskRow| t.up_to_date && t.task.status.since >= started_at;
-    let wanted = || last_failed(tasks.iter().filter(is_current));
+    let current_failure = || last_failed(tasks.iter().filter(is_current));
     // A paused rollback has itself failed, so its own tasks are the relevant ones.
     let rollback = rollout.filter(|rollout| {
         let is_automatic = !matches!(rollout.reason, None | Some(Reason::Operator(_)));
@@ -256,9 +258,9 @@ fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<TaskFailure> {
                     is_recovered: rollback.state == RolloutState::Completed,
                     ..failure
                 })
-                .or_else(wanted)
+                .or_else(current_failure)
         }
-        _ => wanted(),
+        _ => current_failure(),
     }
 }
 
@@ -294,7 +296,7 @@ pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Optio
 /// Computes the progress of a service removal. Returns `None` once no task records remain.
 #[must_use]
 pub fn for_removal(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
-    let last = per_slot(tasks.iter().filter(|row| is_known(row)), |row| {
+    let last = per_slot(tasks.iter().filter(|row| is_status_known(row)), |row| {
         (is_alive(row), row.task.id)
     });
     let remaining = last.values().filter(|row| is_alive(row)).count() as u64;
@@ -314,21 +316,21 @@ pub fn for_removal(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
     })
 }
 
-/// Computes the progress of a node drain. `all` must contain every task of the affected services, because the
-/// status of a task's replacement explains why it is still on the node.
+/// Computes the progress of a node drain. `tasks` must contain every task of the affected services, because
+/// the status of a task's replacement explains why it is still on the node.
 #[must_use]
-pub fn for_drain(id: &str, node: &str, all: &[TaskRow]) -> Progress {
+pub fn for_drain(id: &str, node: &str, tasks: &[TaskRow]) -> Progress {
     let is_on_node = |row: &&TaskRow| row.task.plan.node.is_some_and(|node| node.text() == *id);
-    let remaining: Vec<&TaskRow> = all
+    let remaining: Vec<&TaskRow> = tasks
         .iter()
         .filter(is_on_node)
-        .filter(|row| is_alive(row) && is_known(row))
+        .filter(|row| is_alive(row) && is_status_known(row))
         .collect();
     let slots = remaining.iter().map(|row| {
-        let successor = all.iter().find(|other| {
-            let same = (other.task.plan.service, other.task.plan.slot)
+        let successor = tasks.iter().find(|other| {
+            let same_slot = (other.task.plan.service, other.task.plan.slot)
                 == (row.task.plan.service, row.task.plan.slot);
-            same && other.task.id > row.task.id && other.task.plan.desired.wants_to_run()
+            same_slot && other.task.id > row.task.id && other.task.plan.desired.wants_to_run()
         });
         let mut line = slot_status(row);
         if let Some(next) = successor.map(slot_status) {
@@ -343,7 +345,7 @@ pub fn for_drain(id: &str, node: &str, all: &[TaskRow]) -> Progress {
         phase: Phase::Moved,
         slots: slots.collect(),
         state: ProgressState::converged_if(remaining.is_empty()),
-        down_nodes: down_nodes(all.iter().filter(is_on_node)),
+        down_nodes: down_nodes(tasks.iter().filter(is_on_node)),
         ..Progress::default()
     }
 }
@@ -351,7 +353,7 @@ pub fn for_drain(id: &str, node: &str, all: &[TaskRow]) -> Progress {
 /// Returns true if the task is running as desired, or has completed and will not be restarted.
 fn is_settled(row: &TaskRow) -> bool {
     match row.task.status.state {
-        TaskState::Running => row.task.plan.desired.wants_to_run() && is_known(row),
+        TaskState::Running => row.task.plan.desired.wants_to_run() && is_status_known(row),
         TaskState::Complete => final_stop_reason(row).is_some(),
         _ => false,
     }
@@ -362,9 +364,11 @@ fn is_settled(row: &TaskRow) -> bool {
 fn is_between_runs(row: &TaskRow, tasks: &[TaskRow]) -> bool {
     let plan = &row.task.plan;
     let is_held = plan.desired == DesiredState::Ready && plan.start_after.is_some() && plan.pending.is_none();
-    let before = plan.replaces().map(|(id, _)| id);
+    let predecessor = plan.replaces().map(|(id, _)| id);
     let is_done = |other: &TaskRow| {
-        Some(other.task.id) == before && other.up_to_date && other.task.status.state == TaskState::Complete
+        Some(other.task.id) == predecessor
+            && other.up_to_date
+            && other.task.status.state == TaskState::Complete
     };
     is_held && !row.task.status.state.is_terminal() && tasks.iter().any(is_done)
 }
@@ -380,7 +384,8 @@ fn newest_per_slot(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
 
 /// Returns, for each slot, the newest task that is marked for removal but may still have a container.
 fn stopping(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
-    let is_leaving = |t: &&TaskRow| t.task.plan.desired == DesiredState::Remove && is_alive(t) && is_known(t);
+    let is_leaving =
+        |t: &&TaskRow| t.task.plan.desired == DesiredState::Remove && is_alive(t) && is_status_known(t);
     per_slot(tasks.iter().filter(is_leaving), |row| row.task.id)
 }
 
@@ -389,16 +394,18 @@ pub(crate) fn per_slot<'a, R: Ord>(
     tasks: impl Iterator<Item = &'a TaskRow>,
     rank: impl Fn(&TaskRow) -> R,
 ) -> BTreeMap<SlotKey, &'a TaskRow> {
-    let mut first: BTreeMap<SlotKey, &TaskRow> = BTreeMap::new();
+    let mut best: BTreeMap<SlotKey, &TaskRow> = BTreeMap::new();
     for row in tasks {
-        let entry = first.entry(row.task.plan.slot).or_insert(row);
+        let entry = best.entry(row.task.plan.slot).or_insert(row);
         if rank(row) > rank(entry) {
             *entry = row;
         }
     }
-    first
+    best
 }
 
+/// Computes the overall state of a service. `newest` has the newest task of each slot, `done` counts the
+/// up-to-date slots, and `is_monitored` is true during the monitor period.
 fn state(
     row: &ServiceRow,
     tasks: &[TaskRow],
@@ -424,25 +431,28 @@ fn state(
     if done >= row.desired {
         let wanted = newest
             .values()
-            .filter(|t| t.task.plan.desired.wants_to_run() && is_known(t));
+            .filter(|t| t.task.plan.desired.wants_to_run() && is_status_known(t));
         // After a scale-down, surplus tasks are marked to stop only on the leader's next reconcile pass.
         let too_many = wanted.count() as u64 > row.desired;
         let is_leaving = |t: &TaskRow| !t.task.plan.desired.wants_to_run() || !t.up_to_date;
         return if is_monitored
             || too_many
-            || tasks.iter().any(|t| is_leaving(t) && is_alive(t) && is_known(t))
+            || tasks
+                .iter()
+                .any(|t| is_leaving(t) && is_alive(t) && is_status_known(t))
         {
             ProgressState::InProgress
         } else {
             rolled_back.map_or(ProgressState::Converged, ProgressState::RolledBack)
         };
     }
-    let ended: Vec<&&TaskRow> = newest
+    // The service has failed once every slot is either done or has a task that will not be restarted.
+    let failed_for_good: Vec<&&TaskRow> = newest
         .values()
         .filter(|t| final_stop_reason(t).is_some() && !is_settled(t))
         .collect();
-    match ended.first() {
-        Some(first) if done + ended.len() as u64 >= row.desired => {
+    match failed_for_good.first() {
+        Some(first) if done + failed_for_good.len() as u64 >= row.desired => {
             let reason_text = text_or_empty(final_stop_reason(first));
             let line = slot_status(first);
             ProgressState::Failed(format!("{} {}; {reason_text}", line.slot, line.describe()))
@@ -457,7 +467,7 @@ fn is_alive(row: &TaskRow) -> bool {
 }
 
 /// Returns false while the task's node is down.
-const fn is_known(row: &TaskRow) -> bool {
+const fn is_status_known(row: &TaskRow) -> bool {
     row.unknown_since.is_none()
 }
 
@@ -465,11 +475,11 @@ const fn is_known(row: &TaskRow) -> bool {
 fn final_stop_reason(row: &TaskRow) -> Option<&Reason> {
     let plan = &row.task.plan;
     let reason = plan.stop_reason.as_deref().or(plan.pending.as_deref())?;
-    let last = matches!(
+    let is_final = matches!(
         reason,
         Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired
     );
-    (row.task.status.state.is_terminal() && last).then_some(reason)
+    (row.task.status.state.is_terminal() && is_final).then_some(reason)
 }
 
 pub(crate) fn slot_status(row: &TaskRow) -> SlotStatus {
@@ -494,8 +504,8 @@ pub(crate) fn slot_status(row: &TaskRow) -> SlotStatus {
 #[must_use]
 pub fn note(row: &TaskRow) -> String {
     let task = &row.task;
-    let ended = task.status.state.is_terminal();
-    let reason = if ended {
+    let is_terminal = task.status.state.is_terminal();
+    let reason = if is_terminal {
         task.status.reason.as_deref()
     } else {
         task.plan.pending.as_deref()
@@ -504,7 +514,7 @@ pub fn note(row: &TaskRow) -> String {
         let is_own_node = |id| task.plan.node == Some(id) && !row.node.is_empty();
         return reason.describe(|id| is_own_node(id).then(|| row.node.clone()));
     }
-    if ended && matches!(task.status.state, TaskState::Shutdown | TaskState::Complete) {
+    if is_terminal && matches!(task.status.state, TaskState::Shutdown | TaskState::Complete) {
         return String::new();
     }
     if row.progress.is_empty() {

@@ -35,6 +35,7 @@ pub(super) async fn print_new_failures(cluster: &mut ClusterClient, waiting: &mu
     report(cluster, waiting, failures).await;
 }
 
+/// Copies each failure with its service id, so that the caller can then borrow the wait state mutably.
 fn clone_failures<'a>(
     failures: impl Iterator<Item = (&'a Progress, &'a TaskFailure)>,
 ) -> Vec<(String, TaskFailure)> {
@@ -43,6 +44,7 @@ fn clone_failures<'a>(
         .collect()
 }
 
+/// Prints the failures and the rollback or pause messages that have not been printed yet.
 async fn report(cluster: &mut ClusterClient, waiting: &mut WaitState, failures: Vec<(String, TaskFailure)>) {
     for (service, failure) in failures {
         if waiting.failures.len() < MAX_FAILURES && waiting.failures.insert(service) {
@@ -56,6 +58,7 @@ async fn report(cluster: &mut ClusterClient, waiting: &mut WaitState, failures: 
     }
 }
 
+/// Prints a failure and the end of the task's log. The log is skipped if it cannot be fetched in time.
 async fn print_failure(cluster: &mut ClusterClient, display: &ProgressDisplay, failure: &TaskFailure) {
     display.print(&failure.message);
     let options = LogOptions {
@@ -74,14 +77,15 @@ async fn print_failure(cluster: &mut ClusterClient, display: &ProgressDisplay, f
     }
 }
 
+/// Stops the display, prints any remaining failures, and converts the outcome into the result of the command.
 pub(super) async fn finish(
     cluster: &mut ClusterClient,
     waiting: &mut WaitState,
-    end: WaitOutcome,
+    outcome: WaitOutcome,
 ) -> anyhow::Result<Exit> {
     waiting.display.finish();
     if matches!(
-        end,
+        outcome,
         WaitOutcome::RolledBack(_) | WaitOutcome::Failed(_) | WaitOutcome::Crashing(_)
     ) {
         let failures = clone_failures(waiting.failed_services());
@@ -106,7 +110,7 @@ pub(super) async fn finish(
         )
     });
     let continues = format!("the operation continues in the background{hint}");
-    let (exit, message) = match end {
+    let (exit, message) = match outcome {
         WaitOutcome::Done => return Ok(Exit::Success),
         WaitOutcome::Crashing(reason) => {
             return Err(ExitError::with(Exit::RolloutFailed, reason).context(CrashLoop));

@@ -23,11 +23,12 @@ impl StallDetector {
     /// Records a state and returns true if it is new. Task ids and error messages are ignored. The agent's
     /// progress messages, such as a pull percentage, are part of the state.
     pub(crate) fn record(&mut self, services: &[Progress]) -> bool {
-        self.seen.len() < MAX_STATES && self.seen.insert(state(services))
+        self.seen.len() < MAX_STATES && self.seen.insert(state_key(services))
     }
 }
 
-fn state(services: &[Progress]) -> String {
+/// Serialises the parts of a snapshot in which a change counts as progress.
+fn state_key(services: &[Progress]) -> String {
     let mut out = String::new();
     for progress in services {
         let Progress {

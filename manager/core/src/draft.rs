@@ -53,8 +53,10 @@ pub struct Draft<'a> {
     pub(super) slots: BTreeMap<(ServiceId, SlotKey), Slot>,
     pub(super) services: BTreeMap<ServiceId, Service>,
     pub(crate) revisions: BTreeMap<RevisionId, Arc<Revision>>,
+    /// The volumes created in this step, by name and node, each with the slot whose group writes it.
     pub(super) volumes: BTreeMap<(String, NodeId), (Volume, SlotKey)>,
     pub(super) deleted: BTreeSet<ObjectKey>,
+    /// The tasks that this step assigns to a node.
     pub(super) placed: Vec<(TaskId, NodeId)>,
     /// The leader's in-memory reports from agents. `None` is treated as no reports.
     pub(crate) seen: Option<&'a Seen>,
@@ -65,6 +67,7 @@ pub struct Draft<'a> {
     /// Network address pools, including this step's allocations and releases.
     pub(crate) pools: AddressPools,
 
+    /// The assigned tasks stopped since the last call of `take_stopped`.
     stopped: Vec<(TaskId, NodeId)>,
     /// Cache of the reason why each service waits for a dependency.
     pub(super) dependency_waits: BTreeMap<ServiceId, Option<Reason>>,
@@ -396,7 +399,7 @@ impl<'a> Draft<'a> {
         for ((_, key), slot) in self
             .slots
             .range(first..)
-            .take_while(|((of, _), _)| *of == service)
+            .take_while(|((owner, _), _)| *owner == service)
         {
             volume_nodes.insert(*key, slot.volume_node);
         }

@@ -37,6 +37,7 @@ impl SecretOrConfig {
     }
 }
 
+/// Reads one top-level secret or config. Its data is loaded only if the stack owns it.
 pub(super) fn read(
     reader: &mut ModelReader<'_>,
     kind: SecretOrConfig,
@@ -66,7 +67,7 @@ pub(super) fn read(
     );
     content.labels = reader.text_map(&section, "labels");
     if content.owner == Ownership::Stack {
-        content.bytes = bytes(reader, kind, span, &section);
+        content.bytes = load_data(reader, kind, span, &section);
         if let Some(driver) = reader.spanned_text(&section, "template_driver") {
             let bytes = content.bytes.as_deref().unwrap_or_default();
             match content_template::validate(Some(&driver.value), bytes) {
@@ -78,7 +79,9 @@ pub(super) fn read(
     content
 }
 
-fn bytes(
+/// Loads the data from `file:`, `environment:` or `content:`, exactly one of which must be set, and checks
+/// its size.
+fn load_data(
     reader: &mut ModelReader<'_>,
     kind: SecretOrConfig,
     span: SourceSpan,
@@ -90,7 +93,7 @@ fn bytes(
         SecretOrConfig::Secret => None,
         SecretOrConfig::Config => reader.spanned_text(section, "content"),
     };
-    let (bytes, from) = match (file, variable, content) {
+    let (bytes, source_span) = match (file, variable, content) {
         (Some(file), None, None) => (from_file(reader, kind, section, &file)?, file.span),
         (None, Some(variable), None) => {
             let Some(value) = reader.variable(variable.span, &variable.value) else {
@@ -117,10 +120,10 @@ fn bytes(
     };
     if bytes.len() > kind.limit_bytes() {
         let message = format!("has {} bytes, the limit is {}", bytes.len(), kind.limit_bytes());
-        return reader.reject(from, section.path, message);
+        return reader.reject(source_span, section.path, message);
     }
     if bytes.is_empty() && kind == SecretOrConfig::Secret {
-        return reader.reject(from, section.path, "the secret is empty");
+        return reader.reject(source_span, section.path, "the secret is empty");
     }
     Some(bytes)
 }

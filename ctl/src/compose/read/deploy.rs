@@ -95,6 +95,7 @@ fn replicas(
     replicas.or(scale)
 }
 
+/// Reads `deploy.placement` with its `x-shoal` extensions, and the service's `platform:`.
 fn placement(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, deploy: &Section<'_, '_>) -> Placement {
     let section = &reader.section_or_empty(deploy, "placement");
     let extension = &reader.section_or_empty(section, "x-shoal");
@@ -136,11 +137,11 @@ fn read_resources(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> Re
 
 /// Reads a process limit. Negative values, such as -1, mean unlimited and are returned as zero.
 fn pids(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, key: &str) -> u64 {
-    let read = |text: &str| match text.parse::<i64>() {
+    let parse_limit = |text: &str| match text.parse::<i64>() {
         Ok(number) => Ok(u64::try_from(number).unwrap_or(0)),
         Err(_) => Err(format!("{text:?} is not a number of processes")),
     };
-    reader.parse(section, key, read).unwrap_or(0)
+    reader.parse(section, key, parse_limit).unwrap_or(0)
 }
 
 /// Parses a CPU count into billionths of a core. Accepts fractions such as `1/4`, as Swarm does.
@@ -161,6 +162,7 @@ fn nano_cpus(text: &str) -> Result<u64, String> {
     }
 }
 
+/// Reads `deploy.restart_policy`. The condition may also use the names of `restart:`, such as `always`.
 fn restart_policy(reader: &mut ModelReader<'_>, deploy: &Section<'_, '_>) -> Option<RestartPolicy> {
     let s = &reader.section(deploy, "restart_policy")?;
     let default = RestartPolicy::default();
@@ -213,12 +215,15 @@ fn restart(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> Option<Re
 /// `deploy.resources` take precedence.
 fn apply_legacy_limits(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, spec: &mut ResourceSpec) {
     let cpus = reader.parse(service, "cpus", nano_cpus).unwrap_or(0);
-    let share = quota(reader, service);
+    let quota_cpus = quota(reader, service);
     let memory = reader.bytes(service, "mem_limit").unwrap_or_default();
     let reserved = reader.bytes(service, "mem_reservation").unwrap_or_default();
     let pids = pids(reader, service, "pids_limit");
     for (amount, legacy) in [
-        (&mut spec.limits.nano_cpus, if cpus == 0 { share } else { cpus }),
+        (
+            &mut spec.limits.nano_cpus,
+            if cpus == 0 { quota_cpus } else { cpus },
+        ),
         (&mut spec.limits.memory_bytes, memory),
         (&mut spec.reservations.memory_bytes, reserved),
         (&mut spec.limits.pids, pids),

@@ -8,13 +8,15 @@ use crate::compose::model::Service;
 
 /// Reads the Engine options from the section `s` of one service.
 pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> EngineOptions {
-    let cgroup = reader.parse(s, "cgroup", namespace);
-    let legacy_cgroup = reader.parse(s, "cgroupns_mode", namespace);
+    let cgroup = reader.parse(s, "cgroup", parse_namespace_mode);
+    let legacy_cgroup = reader.parse(s, "cgroupns_mode", parse_namespace_mode);
     EngineOptions {
-        ipc: reader.parse(s, "ipc", ipc).unwrap_or_default(),
-        pid: reader.parse(s, "pid", namespace).unwrap_or_default(),
-        uts: reader.parse(s, "uts", namespace).unwrap_or_default(),
-        users: reader.parse(s, "userns_mode", namespace).unwrap_or_default(),
+        ipc: reader.parse(s, "ipc", parse_ipc_mode).unwrap_or_default(),
+        pid: reader.parse(s, "pid", parse_namespace_mode).unwrap_or_default(),
+        uts: reader.parse(s, "uts", parse_namespace_mode).unwrap_or_default(),
+        users: reader
+            .parse(s, "userns_mode", parse_namespace_mode)
+            .unwrap_or_default(),
         cgroup: cgroup.or(legacy_cgroup).unwrap_or_default(),
         cgroup_parent: reader.text(s, "cgroup_parent").unwrap_or_default(),
         cpuset: reader.parse(s, "cpuset", engine::cpuset).unwrap_or_default(),
@@ -49,7 +51,7 @@ pub(super) fn check(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, service: 
     }
 }
 
-fn namespace(text: &str) -> Result<NamespaceMode, String> {
+fn parse_namespace_mode(text: &str) -> Result<NamespaceMode, String> {
     match text {
         "private" => Ok(NamespaceMode::Private),
         "host" => Ok(NamespaceMode::Host),
@@ -57,7 +59,7 @@ fn namespace(text: &str) -> Result<NamespaceMode, String> {
     }
 }
 
-fn ipc(text: &str) -> Result<IpcMode, String> {
+fn parse_ipc_mode(text: &str) -> Result<IpcMode, String> {
     match text {
         "none" => Ok(IpcMode::None),
         "private" => Ok(IpcMode::Private),
@@ -89,6 +91,7 @@ fn swap(text: &str) -> Result<i64, String> {
     i64::try_from(bytes).map_err(|_| format!("{text:?} is too large"))
 }
 
+/// Reads `blkio_config:`.
 fn block_io(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>) -> BlockIo {
     let io = &reader.section_or_empty(service_section, "blkio_config");
     let weight = |text: &str| engine::weight(number(text)?);

@@ -29,6 +29,7 @@ pub struct EnvFileCache {
 }
 
 impl EnvFileCache {
+    /// Reads a file on first use and registers it in `sources`.
     fn open(&mut self, path: PathBuf, sources: &mut Sources) -> Result<FileId, String> {
         let opened = self.texts.entry(path).or_insert_with_key(|path| {
             let text = file::read_to_string(path, MAX_FILE_BYTES)?;
@@ -93,6 +94,8 @@ pub(super) fn inline_variables(
     out
 }
 
+/// Reads one inline variable. A key without a value takes it from the variables used for interpolation, and
+/// yields `Some(None)` if it is unset there. Returns `None` after reporting an error.
 fn variable(
     reader: &mut ModelReader<'_>,
     name: &str,
@@ -138,6 +141,7 @@ fn is_ambiguous_yaml(scalar: &Scalar) -> bool {
     octal || radix || float || is_date(text)
 }
 
+/// Returns whether `text` starts with `YYYY-MM-DD`.
 fn is_date(text: &str) -> bool {
     let bytes = text.as_bytes();
     bytes.len() >= 10
@@ -163,10 +167,10 @@ fn files(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, key: &str) -> 
         return out;
     };
     for (index, item) in reader.items(node, list).iter().enumerate() {
-        let Some(file) = file(reader, item, list.item(index)) else {
+        let Some(file) = read_file_ref(reader, item, list.item(index)) else {
             continue;
         };
-        let lines = lines(reader, &file, list.item(index));
+        let lines = load_entries(reader, &file, list.item(index));
         reader.env_files.entries_used += lines.len();
         if reader.env_files.entries_used > MAX_VALUES {
             let message = format!(
@@ -180,14 +184,18 @@ fn files(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, key: &str) -> 
     out
 }
 
+/// One item of `env_file:` or `label_file:`.
 struct EnvFileRef {
     path: String,
     span: SourceSpan,
+    /// Whether a missing file is an error.
     required: bool,
+    /// Set by `format: raw`, which turns off quoting and interpolation.
     raw: bool,
 }
 
-fn file(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<EnvFileRef> {
+/// Reads one item, which is either a path or a mapping with `path:`.
+fn read_file_ref(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<EnvFileRef> {
     if let Some(scalar) = item.as_scalar() {
         return Some(EnvFileRef {
             path: scalar.text.clone(),
@@ -213,7 +221,8 @@ fn file(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<
     })
 }
 
-fn lines(reader: &mut ModelReader<'_>, file: &EnvFileRef, path: KeyPath<'_>) -> Rc<[EnvEntry]> {
+/// Returns the parsed entries of a file, from the cache if possible. A missing optional file has none.
+fn load_entries(reader: &mut ModelReader<'_>, file: &EnvFileRef, path: KeyPath<'_>) -> Rc<[EnvEntry]> {
     let full = reader.resolve_path(&file.path);
     if !file.required && !full.exists() {
         return Rc::default();

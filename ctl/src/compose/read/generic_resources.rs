@@ -66,6 +66,7 @@ fn quantity(text: &str) -> Result<Quantity, String> {
     }
 }
 
+/// Reads one item of `devices:` or `gpus:`. Without `count:` or `device_ids:`, it requests all devices.
 fn read_device(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<Request> {
     let section = reader.as_section(item, path)?;
     let count = reader.parse_spanned(&section, "count", quantity);
@@ -105,7 +106,7 @@ fn kind_of(capabilities: &[String]) -> Option<String> {
         |capability: &String| GPU_CAPABILITIES.contains(&capability.to_ascii_lowercase().as_str());
     let is_gpu = |capability: &String| capability.eq_ignore_ascii_case(GPU);
     match capabilities {
-        all if all.iter().any(is_gpu) || all.iter().all(is_gpu_capability) => Some(GPU.to_owned()),
+        list if list.iter().any(is_gpu) || list.iter().all(is_gpu_capability) => Some(GPU.to_owned()),
         [capability] => Some(capability.to_ascii_lowercase()),
         _ => None,
     }

@@ -77,6 +77,8 @@ pub(in crate::compose) fn volume_advice(source: &str, target: &str) -> String {
     format!("For data, write `- {name}:{target}` here, and add `{name}:` under the top-level volumes:")
 }
 
+/// Loads every file of a local directory. Rejects a writable mount of an empty directory or of the whole
+/// project, because the nodes get only a read-only copy.
 fn read_directory(
     reader: &mut ModelReader<'_>,
     source: &str,
@@ -140,6 +142,8 @@ fn list_files(root: &FilePath) -> Result<Vec<String>, String> {
     Ok(files)
 }
 
+/// Loads a local file with its mode. `owner` is set only if the file is shipped as a secret. An error is a
+/// phrase that follows the file name, such as `is a directory`.
 fn read_file(reader: &mut ModelReader<'_>, source: &str) -> Result<LocalFile, String> {
     let failed = |error: std::io::Error| format!("cannot be read on this machine: {error}");
     let full = reader.resolve_path(source);
@@ -192,13 +196,13 @@ fn execute_bits(metadata: &Metadata) -> u32 {
 
 /// Other platforms have no Unix permission bits, so no file counts as private.
 #[cfg(not(unix))]
-fn private_permissions(_about: &Metadata) -> Option<(u32, (u32, u32))> {
+fn private_permissions(_metadata: &Metadata) -> Option<(u32, (u32, u32))> {
     None
 }
 
 /// Other platforms have no execute bit, so every file is marked executable.
 #[cfg(not(unix))]
-fn execute_bits(_about: &Metadata) -> u32 {
+fn execute_bits(_metadata: &Metadata) -> u32 {
     EXECUTABLE
 }
 

@@ -33,6 +33,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> V
     mounts
 }
 
+/// Reads one item of `volumes:`, in either syntax.
 fn volume(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option<Mount> {
     let Some(scalar) = item.as_scalar() else {
         let section = reader.as_section(item, path)?;
@@ -44,6 +45,8 @@ fn volume(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Optio
     from_short(reader, item, path, short)
 }
 
+/// Converts `[source:]target[:options]`. The source is a path on the node if it is absolute, a local path if
+/// it is relative or starts with `~`, and otherwise a volume name.
 fn from_short(
     reader: &mut ModelReader<'_>,
     item: &Node,
@@ -86,8 +89,8 @@ fn from_short(
         Some(source) if source.is_empty() => {
             return reader.reject(item.span, path, "the source before the colon is empty");
         }
-        key => MountSource::Node(MountKind::Volume {
-            name: key.unwrap_or_default(),
+        volume_name => MountSource::Node(MountKind::Volume {
+            name: volume_name.unwrap_or_default(),
             driver: String::new(),
             driver_options: BTreeMap::new(),
             labels: BTreeMap::new(),
@@ -102,6 +105,7 @@ fn from_short(
     })
 }
 
+/// Reads the long syntax, a mapping with `type:`, `source:` and `target:`.
 fn from_long(reader: &mut ModelReader<'_>, item: &Node, section: &Section<'_, '_>) -> Option<Mount> {
     let path = section.path;
     let kind = reader
@@ -198,12 +202,12 @@ fn tmpfs(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option
     };
     let (target, options) = scalar.text.split_once(':').unwrap_or((&scalar.text, ""));
     let (mut size_bytes, mut mode, mut read_only) = (0, 0, false);
-    let mut others = Vec::new();
+    let mut passed_through = Vec::new();
     for option in options.split(',').filter(|option| !option.is_empty()) {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
         let result = match name {
             "size" if value.ends_with('%') => {
-                others.push(option);
+                passed_through.push(option);
                 Ok(())
             }
             "size" => crate::values::parse_bytes(value)
@@ -220,12 +224,12 @@ fn tmpfs(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option
             "defaults" | "rw" | "noexec" | "nosuid" | "nodev" => Ok(()),
             "exec" | "suid" | "dev" | "atime" | "noatime" | "nodiratime" | "relatime" | "strictatime"
             | "sync" | "async" => {
-                others.push(option);
+                passed_through.push(option);
                 Ok(())
             }
             "uid" | "gid" | "nr_inodes" | "nr_blocks" => value
                 .parse::<u32>()
-                .map(|_| others.push(option))
+                .map(|_| passed_through.push(option))
                 .map_err(|_| format!("{name}= takes a number, not {value:?}")),
             other => Err(format!(
                 "unknown tmpfs option {other:?}; expected size=, mode=, uid=, gid=, exec or ro"
@@ -235,7 +239,7 @@ fn tmpfs(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Option
             reader.error(item.span, path, message);
         }
     }
-    let options = others.join(",");
+    let options = passed_through.join(",");
     let source = MountSource::Node(MountKind::Tmpfs {
         size_bytes,
         mode,

@@ -99,6 +99,7 @@ fn encrypted(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &
     }
 }
 
+/// Reads `ipam:`. Only the first IPv4 subnet and its gateway are used.
 fn ipam(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &mut NetworkSpec) {
     let ipam = reader.section_or_empty(section, "ipam");
     reader.parse(&ipam, "driver", |text| match text {

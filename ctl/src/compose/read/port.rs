@@ -99,6 +99,8 @@ fn prefer(reader: &mut ModelReader<'_>, port: &Section<'_, '_>, mode: PortMode) 
     })
 }
 
+/// Parses an entry into one port for each published port. A published range maps either to a target range of
+/// the same length or to a single target port. Published port 0 means automatic allocation.
 fn expand(raw: &RawPort) -> Result<Vec<Port>, String> {
     let parts = &raw.parts;
     let protocol = values::parse_protocol(&parts.protocol)?;
@@ -113,9 +115,11 @@ fn expand(raw: &RawPort) -> Result<Vec<Port>, String> {
         "" | "0" => vec![0; targets.len()],
         text => parse_range(text, parts)?,
     };
-    let (from, to) = (published.len(), targets.len());
-    if to != 1 && to != from {
-        return Err(format!("cannot map a range of {from} ports to a range of {to}"));
+    let (published_count, target_count) = (published.len(), targets.len());
+    if target_count != 1 && target_count != published_count {
+        return Err(format!(
+            "cannot map a range of {published_count} ports to a range of {target_count}"
+        ));
     }
     let port = |(published_port, container_port)| Port {
         mode: raw.mode,

@@ -28,8 +28,8 @@ pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> PullPol
 /// which takes the age from a separate key.
 fn is_age_based(policy: &str) -> bool {
     let every = policy.strip_prefix("every_");
-    let age = every.is_some_and(|age| age.starts_with(|c: char| c.is_ascii_digit()));
-    age || matches!(policy, "daily" | "weekly" | "refresh")
+    let is_interval = every.is_some_and(|age| age.starts_with(|c: char| c.is_ascii_digit()));
+    is_interval || matches!(policy, "daily" | "weekly" | "refresh")
 }
 
 fn parse_pull_policy(text: &str) -> Result<PullPolicy, String> {

@@ -129,15 +129,16 @@ fn hostname(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<String>
     })
 }
 
+/// Accepts a signal number from 1 to 64, or anything that looks like a signal name, such as `SIGRTMIN+3`.
 fn parse_signal(text: &str) -> Result<String, String> {
     let upper = text.to_ascii_uppercase();
     let text = if upper.starts_with("SIG") { &upper } else { text };
     let name = text.strip_prefix("SIG").unwrap_or(text);
-    let number = text.parse::<u8>().is_ok_and(|number| (1..=64).contains(&number));
-    let is_valid = name
+    let is_number = text.parse::<u8>().is_ok_and(|number| (1..=64).contains(&number));
+    let has_name_chars = name
         .chars()
         .all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || matches!(c, '+' | '-'));
-    if number || (is_valid && name.starts_with(|c: char| c.is_ascii_uppercase())) {
+    if is_number || (has_name_chars && name.starts_with(|c: char| c.is_ascii_uppercase())) {
         return Ok(text.to_owned());
     }
     Err(format!(
@@ -154,6 +155,7 @@ fn parse_oom_score(text: &str) -> Result<i64, String> {
     }
 }
 
+/// Parses `os/arch` and ignores any variant. A bare common architecture, such as `arm64`, implies Linux.
 pub(super) fn parse_platform(text: &str) -> Result<Platform, String> {
     if ["amd64", "x86_64", "arm64", "aarch64", "arm"].contains(&text) {
         return parse_platform(&format!("linux/{text}"));
@@ -247,6 +249,7 @@ fn dns(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> DnsConfig {
     }
 }
 
+/// Reads `ulimits:`. A single value sets both the soft and the hard limit, and -1 means unlimited.
 pub(super) fn ulimits(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<Ulimit> {
     let section = reader.section_or_empty(s, "ulimits");
     let ulimit = |entry: &Entry| {
@@ -301,6 +304,7 @@ fn logging(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<LogDrive
     })
 }
 
+/// Reads `network_mode:`. Returns `None` unless it is `host` or `none` and `networks:` is absent.
 fn network_mode(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<Spanned<NetworkTarget>> {
     let (node, path) = s.get("network_mode")?;
     let mode = match node.as_scalar().map(|scalar| scalar.text.as_str()) {
@@ -345,6 +349,7 @@ fn by_name<T>(
     out
 }
 
+/// Reads the settings of one entry of a service's `networks:`.
 fn attachment(reader: &mut ModelReader<'_>, _network: &str, section: &Section<'_, '_>) -> NetworkAttachment {
     let mut driver_options = reader.text_map(section, "driver_opts");
     let name = reader.parse(section, "interface_name", |text| {
@@ -366,6 +371,7 @@ fn attachment(reader: &mut ModelReader<'_>, _network: &str, section: &Section<'_
     }
 }
 
+/// Reads the settings of one entry of `depends_on:`.
 fn dependency(reader: &mut ModelReader<'_>, service: &str, section: &Section<'_, '_>) -> Dependency {
     let condition = reader.parse(section, "condition", |text| match text {
         "service_started" => Ok(Condition::Started),

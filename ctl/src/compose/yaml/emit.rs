@@ -120,10 +120,14 @@ fn scalar_text(scalar: &Scalar) -> String {
 
 /// Returns `text` unquoted if YAML can only parse it as that string, and double-quoted otherwise.
 fn quoted_if_needed(text: &str) -> String {
-    let simple = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '/' | '.' | '-' | '+' | '@' | '=');
-    let starts = text.starts_with(|c: char| c.is_ascii_alphabetic() || matches!(c, '/' | '_'));
+    let is_safe_char =
+        |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '/' | '.' | '-' | '+' | '@' | '=');
+    let has_safe_start = text.starts_with(|c: char| c.is_ascii_alphabetic() || matches!(c, '/' | '_'));
     let keywords = ["true", "false", "yes", "no", "on", "off", "null", "y", "n"];
-    if starts && text.chars().all(simple) && !keywords.contains(&text.to_ascii_lowercase().as_str()) {
+    if has_safe_start
+        && text.chars().all(is_safe_char)
+        && !keywords.contains(&text.to_ascii_lowercase().as_str())
+    {
         return text.to_owned();
     }
     let mut out = String::from("\"");

@@ -23,11 +23,11 @@ pub fn check_input(text: &str, file: FileId) -> Option<Finding> {
         return Some(empty_file_error(file));
     }
     for (number, line) in text.lines().enumerate() {
-        let bad = line
+        let control_char = line
             .chars()
             .enumerate()
             .find(|(_, c)| c.is_control() && *c != '\t' && *c != '\r');
-        if let Some((column, c)) = bad {
+        if let Some((column, c)) = control_char {
             let span = SourceSpan {
                 file,
                 line: number + 1,
@@ -58,6 +58,9 @@ pub fn empty_file_error(file: FileId) -> Finding {
 
 /// Returns an error for the first line indented with a tab. Lines inside brackets, block scalars and quoted
 /// strings are exempt.
+///
+/// `multiline` has the first and last line of each multi-line scalar, in order. The keys of `in_brackets` are
+/// the lines that continue a bracket or quote.
 #[must_use]
 pub fn check_tab_indentation(
     text: &str,
@@ -70,8 +73,12 @@ pub fn check_tab_indentation(
         while blocks.next_if(|(_, last)| *last < number).is_some() {}
         let content = line.trim_start();
         let indent = &line[..line.len() - content.len()];
-        let inside = blocks.peek().is_some_and(|(first, _)| *first < number);
-        if content.is_empty() || content.starts_with('#') || inside || in_brackets.contains_key(&number) {
+        let in_multiline_scalar = blocks.peek().is_some_and(|(first, _)| *first < number);
+        if content.is_empty()
+            || content.starts_with('#')
+            || in_multiline_scalar
+            || in_brackets.contains_key(&number)
+        {
             continue;
         }
         if let Some(column) = indent.find('\t') {

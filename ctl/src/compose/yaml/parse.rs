@@ -49,9 +49,9 @@ pub fn documents(sources: &Sources, file: FileId, findings: &mut Findings) -> Ve
         build(text, TreeBuilder::new(file, BTreeMap::new())).or_else(|finding| match reindent::indent(text) {
             // If both attempts fail, report the error on the later line, as Docker would.
             Some(indented) => {
-                build(&indented.text, TreeBuilder::new(file, indented.added)).map_err(|later| {
-                    if line_of(&later) > line_of(&finding) {
-                        later
+                build(&indented.text, TreeBuilder::new(file, indented.added)).map_err(|retry_error| {
+                    if line_of(&retry_error) > line_of(&finding) {
+                        retry_error
                     } else {
                         finding
                     }
@@ -75,6 +75,8 @@ pub fn documents(sources: &Sources, file: FileId, findings: &mut Findings) -> Ve
     }
 }
 
+/// Parses `text` and checks it for tab indentation. A tab error replaces a parser error unless it is more
+/// than one line later, because the tab is the likely cause.
 fn build(text: &str, mut builder: TreeBuilder) -> Result<TreeBuilder, Finding> {
     let result = builder.run(text);
     let tab = hints::check_tab_indentation(text, builder.file, &builder.multiline, &builder.added_indent);
@@ -102,6 +104,7 @@ struct Anchor {
 /// A list or mapping that is still being parsed.
 struct OpenCollection {
     span: SourceSpan,
+    /// The parser's anchor id, or 0 if the collection has no anchor.
     anchor: usize,
     tag: MergeTag,
     contents: CollectionContents,
@@ -115,8 +118,11 @@ enum CollectionContents {
     List(Vec<Node>),
     Map {
         entries: Vec<Entry>,
+        /// The key whose value comes next. `None` while a key is expected.
         key: Option<(String, SourceSpan)>,
+        /// The location of each key so far, for reporting duplicates.
         seen: HashMap<String, SourceSpan>,
+        /// The mappings named by `<<:`. They are merged in when the mapping ends.
         merged: Vec<Node>,
     },
 }
@@ -124,10 +130,13 @@ enum CollectionContents {
 /// Builds trees from the YAML parser's events, and enforces the limits.
 struct TreeBuilder {
     file: FileId,
+    /// The stack of unfinished collections, outermost first.
     open: Vec<OpenCollection>,
     anchors: HashMap<usize, Anchor>,
     documents: Vec<Node>,
+    /// Number of values so far, checked against `MAX_NODES`.
     nodes: usize,
+    /// Size of the text so far, checked against `MAX_TEXT_BYTES`.
     bytes: usize,
     /// The number of spaces that reindenting added, by line number. Used to map columns back to the original
     /// text.
@@ -153,6 +162,7 @@ impl TreeBuilder {
         }
     }
 
+    /// Feeds all parser events for `text` to the builder. Stops at the first error.
     fn run(&mut self, text: &str) -> Result<(), Finding> {
         let mut parser = Parser::new_from_str(text);
         while let Some(event) = parser.next_event() {
@@ -215,6 +225,7 @@ impl TreeBuilder {
         }
     }
 
+    /// Opens a list or mapping.
     fn start(
         &mut self,
         span: SourceSpan,
@@ -238,6 +249,7 @@ impl TreeBuilder {
         Ok(())
     }
 
+    /// Closes the innermost collection and applies its merge keys.
     fn end(&mut self) -> Result<(), Finding> {
         let open = self
             .open
@@ -257,6 +269,7 @@ impl TreeBuilder {
         self.finish(node, open.anchor, open.nodes, open.height)
     }
 
+    /// Expands an alias into a copy of the anchored value.
     fn alias(&mut self, id: usize, span: SourceSpan) -> Result<(), Finding> {
         let Some(anchor) = self.anchors.get(&id) else {
             return Err(Finding::error("", "recursive alias: it is inside the value it refers to").at(span));
@@ -270,6 +283,7 @@ impl TreeBuilder {
         self.finish(self.anchors[&id].node.clone(), 0, nodes, height)
     }
 
+    /// Adds to the running totals, and fails if either exceeds its limit.
     fn charge_limits(&mut self, nodes: usize, bytes: usize, span: SourceSpan) -> Result<(), Finding> {
         self.nodes += nodes;
         self.bytes += bytes;
@@ -299,6 +313,7 @@ impl TreeBuilder {
         }
         let previous_count = self.duplicate_keys.len();
         self.add_to_parent(node, nodes, height)?;
+        // If that found a duplicate key, replace the bare key in the finding with its full path.
         if let Some(finding) = self.duplicate_keys.get(previous_count) {
             let path = self.path(&finding.key);
             self.duplicate_keys[previous_count].key = path;
@@ -321,6 +336,8 @@ impl TreeBuilder {
         format!("{path}.{key}").trim_start_matches('.').to_owned()
     }
 
+    /// Adds a value to the innermost open collection, or as a document if none is open. In a mapping, values
+    /// alternate between a key and its value.
     fn add_to_parent(&mut self, node: Node, nodes: usize, height: usize) -> Result<(), Finding> {
         let Some(open) = self.open.last_mut() else {
             if self.documents.len() >= MAX_DOCUMENTS {
@@ -374,6 +391,8 @@ impl TreeBuilder {
         self.span(yaml_span.start.line(), yaml_span.start.col(), width)
     }
 
+    /// Builds a span in the original text from the parser's position, whose column is zero-based and includes
+    /// any added indentation.
     fn span(&self, line: usize, column: usize, width: usize) -> SourceSpan {
         SourceSpan {
             file: self.file,

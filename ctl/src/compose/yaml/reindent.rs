@@ -64,13 +64,14 @@ fn split_value(line: &str) -> (Option<usize>, &str) {
     (column, rest)
 }
 
+/// Returns the text after the colon if `text` starts with a mapping key.
 fn after_key(text: &str) -> Option<&str> {
     match text.chars().next()? {
         '[' | '{' => None,
         quote @ ('"' | '\'') => text[1..].split_once(quote)?.1.trim_start().strip_prefix(':'),
         _ => {
-            let code = text.find(" #").unwrap_or(text.len());
-            let mut after_colons = text[..code]
+            let comment_start = text.find(" #").unwrap_or(text.len());
+            let mut after_colons = text[..comment_start]
                 .match_indices(':')
                 .map(|(index, _)| &text[index + 1..]);
             after_colons.find(|after| after.starts_with(char::is_whitespace))
@@ -81,6 +82,7 @@ fn after_key(text: &str) -> Option<&str> {
 /// Scanner state that tracks unclosed brackets and quotes across lines.
 #[derive(Debug, Default)]
 struct FlowScanner {
+    /// Number of unclosed `[` and `{`.
     brackets: usize,
     quote: Option<char>,
     /// Whether the scanner is inside a plain scalar, where a quote is an ordinary character.

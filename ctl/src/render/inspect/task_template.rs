@@ -120,7 +120,7 @@ fn container(spec: &ContainerSpec) -> Value {
         .image_digest
         .as_ref()
         .map_or_else(|| spec.image.clone(), |d| format!("{}@{d}", spec.image));
-    let all = json!({
+    let fields = json!({
         "Image": image,
         "Labels": spec.labels,
         "Command": spec.entrypoint,
@@ -157,7 +157,7 @@ fn container(spec: &ContainerSpec) -> Value {
         "PostStart": spec.hooks.post_start.iter().map(hook).collect::<Vec<_>>(),
         "PreStop": spec.hooks.pre_stop.iter().map(hook).collect::<Vec<_>>(),
     });
-    without_empty(all)
+    without_empty(fields)
 }
 
 /// Converts a lifecycle hook, using the field names of a Docker exec.
@@ -173,27 +173,27 @@ fn hook(hook: &Hook) -> Value {
 
 /// Converts the options that Swarm services lack, using the field names of Docker containers.
 fn engine(options: &EngineOptions) -> Value {
-    let rates = |of: &[DeviceRate], amount: &str| {
-        let convert = |of: &DeviceRate| json!({"Path": of.path, amount: of.rate});
-        of.iter().map(convert).collect::<Vec<_>>()
+    let rates = |devices: &[DeviceRate], value_key: &str| {
+        let convert = |device: &DeviceRate| json!({"Path": device.path, value_key: device.rate});
+        devices.iter().map(convert).collect::<Vec<_>>()
     };
-    let text = |text: &String| (!text.is_empty()).then(|| text.clone());
-    let number = |number: u64| (number != 0).then_some(number);
+    let non_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
+    let nonzero = |number: u64| (number != 0).then_some(number);
     let io = &options.block_io;
-    let all = json!({
+    let fields = json!({
         "IpcMode": options.ipc.as_str(),
         "PidMode": options.pid.as_str(),
         "UTSMode": options.uts.as_str(),
         "UsernsMode": options.users.as_str(),
         "CgroupnsMode": options.cgroup.as_str(),
-        "CgroupParent": text(&options.cgroup_parent),
-        "Domainname": text(&options.domain_name),
-        "CpusetCpus": text(&options.cpuset),
-        "CpuShares": number(options.cpu_shares),
+        "CgroupParent": non_empty(&options.cgroup_parent),
+        "Domainname": non_empty(&options.domain_name),
+        "CpusetCpus": non_empty(&options.cpuset),
+        "CpuShares": nonzero(options.cpu_shares),
         "MemorySwap": options.memory_swap_bytes,
         "MemorySwappiness": options.swappiness,
         "OomKillDisable": options.oom_kill_disable,
-        "BlkioWeight": number(io.weight.into()),
+        "BlkioWeight": nonzero(io.weight.into()),
         "BlkioWeightDevice": rates(&io.device_weights, "Weight"),
         "BlkioDeviceReadBps": rates(&io.read_bps, "Rate"),
         "BlkioDeviceWriteBps": rates(&io.write_bps, "Rate"),
@@ -201,10 +201,10 @@ fn engine(options: &EngineOptions) -> Value {
         "BlkioDeviceWriteIOps": rates(&io.write_iops, "Rate"),
         "DeviceCgroupRules": options.device_rules,
         "StorageOpt": options.storage,
-        "Runtime": text(&options.runtime),
+        "Runtime": non_empty(&options.runtime),
         "Annotations": options.annotations,
     });
-    without_empty(all)
+    without_empty(fields)
 }
 
 fn health(check: &HealthCheck) -> Value {
@@ -263,6 +263,8 @@ fn mount(mount: &Mount) -> Value {
     value
 }
 
+/// Builds `Secrets` or `Configs`. `kind` is `Secret` or `Config`, and `uses` yields the id, name and target
+/// of each.
 fn files<'a>(
     kind: &str,
     uses: impl Iterator<Item = (Option<String>, &'a String, &'a FileTarget)>,

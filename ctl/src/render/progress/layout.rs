@@ -70,14 +70,18 @@ pub(super) fn lines(services: &[Progress], screen: Screen) -> Vec<String> {
 }
 
 fn lines_at_level(services: &[Progress], detail: DetailLevel) -> Vec<String> {
-    let name = services.iter().map(|p| p.title().chars().count()).max();
-    let count = services.iter().map(|p| p.count_text().chars().count()).max();
-    let (name, count) = (name.unwrap_or(0), count.unwrap_or(0));
+    let name_width = services.iter().map(|p| p.title().chars().count()).max();
+    let count_width = services.iter().map(|p| p.count_text().chars().count()).max();
+    let (name_width, count_width) = (name_width.unwrap_or(0), count_width.unwrap_or(0));
     let header = |p: &Progress| {
-        let monitored = p
+        let countdown = p
             .monitor_countdown()
-            .map_or_else(String::new, |monitored| format!("  {monitored}"));
-        format!("{:<name$}  {:<count$}{monitored}", p.title(), p.count_text())
+            .map_or_else(String::new, |text| format!("  {text}"));
+        format!(
+            "{:<name_width$}  {:<count_width$}{countdown}",
+            p.title(),
+            p.count_text()
+        )
     };
     let mut out = Vec::new();
     match detail {
@@ -118,11 +122,11 @@ fn with_slot_status(header: &str, progress: &Progress) -> String {
 }
 
 fn is_failing(progress: &Progress) -> bool {
-    let ended = matches!(
+    let has_stopped = matches!(
         progress.state,
         ProgressState::Paused(_) | ProgressState::Failed(_)
     );
-    ended || progress.slots.iter().any(has_failed)
+    has_stopped || progress.slots.iter().any(has_failed)
 }
 
 fn has_failed(slot: &SlotStatus) -> bool {

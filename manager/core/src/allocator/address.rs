@@ -133,6 +133,7 @@ pub fn next_free(
             && gateway != Some(*address)
             && state.address_holders(network.id, *address).next().is_none()
     };
+    // Try the offsets 1 to `size`, beginning just after `start`. Offset 0 is the network address.
     (0..size)
         .filter_map(|step| subnet.nth((start + step) % size + 1))
         .find(free)

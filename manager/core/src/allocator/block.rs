@@ -23,7 +23,7 @@ pub fn prefix(network: &Network, subnet: Subnet) -> u8 {
     if !network.spec.attachable {
         return 32;
     }
-    // 1/256 of the subnet.
+    // A block is 1/256 of the subnet, limited to `ATTACHABLE_BITS`.
     let bits = 24_u8.saturating_sub(subnet.prefix());
     32 - bits.clamp(*ATTACHABLE_BITS.start(), *ATTACHABLE_BITS.end())
 }
@@ -46,6 +46,7 @@ pub fn next_free(network: &Network) -> Result<Option<Subnet>, NetworkFull> {
         return Ok(None);
     };
     let (prefix, size) = (prefix(network, subnet), size(network, subnet));
+    // The index of the first block in the upper half. `start` is relative to it.
     let first = subnet.subnet_count(prefix) / 2;
     let allocated = || network.blocks.values().map(|block| block.subnet);
     let index_of =

@@ -168,6 +168,7 @@ pub fn size(subnet: Subnet) -> u16 {
     u16::try_from(usable).map_or(OVERLAY_NUMBER_MAX, |usable| usable.min(OVERLAY_NUMBER_MAX))
 }
 
+/// Returns the first number after `last` that is not taken, wrapping around from `size` to 1.
 fn next_free(taken: &BTreeSet<u16>, last: u16, size: u16) -> Option<OverlayNumber> {
     let after_last = last.saturating_add(1)..=size;
     after_last

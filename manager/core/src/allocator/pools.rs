@@ -19,17 +19,23 @@ use crate::state::{Group, Guard, Object, ObjectKey, State};
 /// The allocation state of the networks that one step has used.
 #[derive(Debug, Default)]
 pub struct AddressPools {
+    /// The networks that have been loaded so far.
     open: BTreeMap<NetworkId, NetworkPool>,
     frees_at: Option<Timestamp>,
 }
 
+/// One network's allocation state within a step.
 #[derive(Debug)]
 struct NetworkPool {
+    /// The network as stored in the state.
     before: Arc<Network>,
+    /// The working copy, with this step's changes to blocks and quarantined addresses.
     network: Network,
     /// Computed on the first address request, because most networks are loaded only for their blocks.
     search: Option<AddressSearch>,
+    /// The error of a failed address search, cached so that later requests do not search again.
     full: Option<NetworkFull>,
+    /// The nodes that got a task on the network in this step. They keep their blocks.
     new_task_nodes: BTreeSet<NodeId>,
 }
 
@@ -40,6 +46,7 @@ struct AddressSearch {
     excluded: BTreeSet<Ipv4Addr>,
     /// When the first address leaves quarantine.
     quarantine_ends_at: Option<Timestamp>,
+    /// The address allocated last. The search continues after it.
     last: Option<Ipv4Addr>,
 }
 
@@ -56,6 +63,7 @@ impl AddressPools {
         node: NodeId,
     ) -> Result<Vec<(NetworkId, Ipv4Addr)>, NetworkFull> {
         let mut addresses = Vec::with_capacity(networks.len());
+        // Check every network before allocating on any, so that a failure leaves nothing allocated.
         for id in networks {
             let Some(pool) = self.open(state, *id) else {
                 continue;
@@ -160,6 +168,7 @@ impl AddressPools {
         group.addresses_free(task);
     }
 
+    /// Returns a network's pool, loading it on first use. Returns `None` if the network does not exist.
     fn open(&mut self, state: &State, id: NetworkId) -> Option<&mut NetworkPool> {
         match self.open.entry(id) {
             Entry::Occupied(open) => Some(open.into_mut()),
@@ -187,6 +196,7 @@ impl NetworkPool {
         if let Some(full) = &self.full {
             return Err(full.clone());
         }
+        // A node that is new to the network also needs a free block.
         if !self.network.blocks.contains_key(&node) {
             block::next_free(&self.network)?;
         }

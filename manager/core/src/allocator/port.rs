@@ -107,7 +107,7 @@ pub fn allocate(
                 previous_ports(before, port),
                 port.protocol,
             )?,
-            named => named,
+            explicit => explicit,
         };
         claimed.insert((port.protocol, published_port));
         ports.push(IngressPort {
@@ -129,8 +129,8 @@ pub fn validate_host_mode(
     ingress_ports: &[IngressPort],
     template: &TaskTemplate,
 ) -> Result<(), PortError> {
-    let named = template.host_ports.iter().filter(|port| port.published_port != 0);
-    for port in named {
+    let explicit = template.host_ports.iter().filter(|port| port.published_port != 0);
+    for port in explicit {
         let holders = state.port_holders(port.protocol, port.published_port);
         let others = holders.filter(|holder| *holder != service);
         let other = others.filter_map(|id| state.service(id)).find(|other| {
@@ -201,6 +201,7 @@ fn previous_ports(before: &[IngressPort], port: &IngressPort) -> impl Iterator<I
         .filter(|number| (AUTOMATIC_FIRST..=AUTOMATIC_LAST).contains(number))
 }
 
+/// Returns the first free port among `previous_ports`, or else the lowest free one in the automatic range.
 fn allocate_automatic(
     state: &State,
     service: ServiceId,
@@ -217,6 +218,7 @@ fn allocate_automatic(
         .ok_or(PortError::Exhausted { protocol })
 }
 
+/// Returns a service other than `service` that publishes the port.
 fn other_holder(state: &State, service: ServiceId, protocol: Protocol, port: u16) -> Option<ServiceId> {
     state
         .port_holders(protocol, port)

@@ -188,6 +188,7 @@ pub fn allocate(state: &State, spec: &NetworkSpec) -> Result<Subnet, SubnetError
     }
 }
 
+/// Parses the requested subnet, and validates its size and gateway.
 fn parse_requested(spec: &NetworkSpec) -> Result<Subnet, SubnetError> {
     let network = || spec.name.clone();
     if spec.subnet.contains(':') {
@@ -253,6 +254,7 @@ pub fn usage(state: &State) -> Option<Usage> {
     (size > 0).then_some(Usage { used, size })
 }
 
+/// Builds the error for exhausted pools, with counts of what occupies the pools' subnets.
 fn exhausted(
     spec: &NetworkSpec,
     cluster_spec: &ClusterSpec,

@@ -27,6 +27,7 @@ pub fn warnings(state: &State) -> Vec<String> {
     warnings
 }
 
+/// Appends up to `PER_KIND_MAX` warnings, and one line that counts the rest.
 fn extend_bounded(warnings: &mut Vec<String>, mut more: impl Iterator<Item = String>) {
     warnings.extend(more.by_ref().take(PER_KIND_MAX));
     match more.count() {

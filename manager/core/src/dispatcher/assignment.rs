@@ -62,8 +62,8 @@ pub struct Assignment {
     pub credential: Option<Arc<Registry>>,
     /// The log driver to use if the template specifies none. Shared by the node's tasks.
     pub default_log_driver: Arc<LogDriver>,
-    /// The volumes that the task's node held at the last restore. They may have been deleted after the backup, and must not be
-    /// created empty.
+    /// The volumes that the task's node held at the last restore. They may have been deleted after the
+    /// backup, and must not be created empty.
     pub required_volumes: Vec<String>,
 }
 
@@ -162,6 +162,8 @@ pub(super) fn assignment(
     })
 }
 
+/// Returns the template's volumes that were on the task's node before the last restore. Skips names with
+/// placeholders.
 fn required_volumes(state: &State, task: &Task, template: &TaskTemplate) -> Vec<String> {
     let Some(restore) = state.cluster().and_then(|cluster| cluster.restore) else {
         return Vec::new();

@@ -27,11 +27,11 @@ pub struct ContentRef {
 pub fn contents_of(state: &State, container: &ContainerSpec) -> Vec<ContentRef> {
     let secrets = container.secrets.iter().filter_map(|used| {
         let secret = state.secret(used.secret?)?;
-        version(&secret.versions, used.version?)
+        find_version(&secret.versions, used.version?)
     });
     let configs = container.configs.iter().filter_map(|used| {
         let config = state.config(used.config?)?;
-        version(&config.versions, used.version?)
+        find_version(&config.versions, used.version?)
     });
     let mut contents: Vec<_> = secrets.chain(configs).collect();
     contents.sort();
@@ -52,7 +52,7 @@ pub fn may_fetch(state: &State, node: NodeId, version: VersionId) -> Option<Dige
         .map(|content| content.digest)
 }
 
-fn version(versions: &[ContentVersion], id: VersionId) -> Option<ContentRef> {
+fn find_version(versions: &[ContentVersion], id: VersionId) -> Option<ContentRef> {
     let stored = versions.iter().find(|version| version.id == id)?;
     Some(ContentRef {
         version: id,

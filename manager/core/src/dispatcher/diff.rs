@@ -225,6 +225,7 @@ fn changed_networks(
         .collect()
 }
 
+/// Returns the keys of `old` that are not in `new`.
 fn missing<K: Ord + Copy, V>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<K> {
     old.keys().filter(|key| !new.contains_key(key)).copied().collect()
 }

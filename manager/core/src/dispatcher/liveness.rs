@@ -83,6 +83,7 @@ pub struct LivenessCache(Option<LivenessScan>);
 #[derive(Debug)]
 struct LivenessScan {
     state: State,
+    /// The value of `Seen::revision` at the time of the scan.
     revision: (Timestamp, u64),
     /// The earliest deadline.
     due: Option<Timestamp>,
@@ -137,6 +138,7 @@ fn evaluate(
     }
 }
 
+/// Adds a node's wake-up time to `step`, and a status change if its state differs from the stored one.
 fn record(step: &mut ReconcileStep, node: &Node, liveness: Liveness, now: Timestamp) {
     if let Some(at) = liveness.wake_at {
         step.wake_by(at);
@@ -161,6 +163,7 @@ struct Liveness {
     wake_at: Option<Timestamp>,
 }
 
+/// Evaluates a node that has a session with this leader, from its heartbeats and its Engine's responsiveness.
 fn evaluate_with_session(node: &Node, session: &SeenNode, spec: &ClusterSpec, now: Timestamp) -> Liveness {
     if session.epoch != node.status.epoch {
         // The session's epoch is not committed yet. Wait for it.
@@ -192,7 +195,7 @@ fn evaluate_with_session(node: &Node, session: &SeenNode, spec: &ClusterSpec, no
     let message = format!(
         "Docker Engine on node {} has not responded for {}",
         node.name(),
-        seconds(spec.engine_grace_ms)
+        format_seconds(spec.engine_grace_ms)
     );
     let reason = Some(Reason::Other(message));
     Liveness {
@@ -208,25 +211,28 @@ fn evaluate_without_session(node: &Node, seen: &Seen, spec: &ClusterSpec, now: T
     if matches!(node.status.state, NodeState::Unknown | NodeState::Down) {
         return unchanged(node, None);
     }
-    let (leader_since, usual_ms) = (seen.leader_since(), heartbeat_timeout_ms(spec));
+    let (leader_since, timeout_ms) = (seen.leader_since(), heartbeat_timeout_ms(spec));
     // If both the manager and the agent of a host are unreachable, the host most likely failed before the
     // election. Its deadline is shorter: 2.5 heartbeat periods by default. A live agent abandons a frozen
     // manager within that time, counted from the freeze.
-    let failed_host_ms = usual_ms.saturating_sub(spec.heartbeat_period_ms / 2);
+    let failed_host_ms = timeout_ms.saturating_sub(spec.heartbeat_period_ms / 2);
     let limit_ms = if seen.is_manager_unreachable(node.id) {
         failed_host_ms
     } else {
-        // A large cluster takes longer to reconnect, so each agent's first session extends the deadline of the remaining nodes.
-        let arriving_ms = (seen.last_first_session_at() + spec.heartbeat_period_ms.saturating_mul(2))
+        // A large cluster takes longer to reconnect, so each agent's first session extends the deadline of
+        // the remaining nodes.
+        let reconnect_ms = (seen.last_first_session_at() + spec.heartbeat_period_ms.saturating_mul(2))
             .ms_since(leader_since);
-        usual_ms.saturating_mul(NEW_LEADER_FACTOR).max(arriving_ms)
+        timeout_ms.saturating_mul(NEW_LEADER_FACTOR).max(reconnect_ms)
     };
     let deadline = leader_since + limit_ms;
     if now >= deadline {
         down(node, limit_ms)
     } else {
-        let early = Some(leader_since + failed_host_ms).filter(|at| node.plan.manager.is_some() && *at > now);
-        unchanged(node, early.or(Some(deadline)))
+        // For a manager node, also wake at the shorter deadline, in case its manager is unreachable by then.
+        let early_check =
+            Some(leader_since + failed_host_ms).filter(|at| node.plan.manager.is_some() && *at > now);
+        unchanged(node, early_check.or(Some(deadline)))
     }
 }
 
@@ -242,7 +248,7 @@ fn down(node: &Node, timeout_ms: u64) -> Liveness {
     let message = format!(
         "no heartbeat from node {} for {}",
         node.name(),
-        seconds(timeout_ms)
+        format_seconds(timeout_ms)
     );
     Liveness {
         state: NodeState::Down,
@@ -251,7 +257,7 @@ fn down(node: &Node, timeout_ms: u64) -> Liveness {
     }
 }
 
-fn seconds(ms: u64) -> String {
+fn format_seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
 }
 

@@ -57,16 +57,17 @@ fn decide_one(state: &State, node: NodeId, applied: AppliedVersion, id: TaskId) 
     let Some(cluster) = state.cluster() else {
         return ContainerDecision::Keep;
     };
+    // An operator's purge allows removals on an agent whose applied set is from an older incarnation.
     let purged = cluster.recovery == Some(Recovery::Purged) && cluster.incarnation > applied.incarnation;
     if (cluster.incarnation != applied.incarnation && !purged) || is_stray(state, id) {
         return ContainerDecision::Keep;
     }
     // Indexes of different incarnations are not comparable.
-    let behind = !purged && state.index() < applied.index;
+    let state_is_behind = !purged && state.index() < applied.index;
     match state.task(id) {
         Some(task) if task.plan.node.is_some_and(|other| other != node) => ContainerDecision::Remove,
         Some(_) => ContainerDecision::Keep,
-        None if behind || id.created_at() > state.newest_time() => ContainerDecision::Keep,
+        None if state_is_behind || id.created_at() > state.newest_time() => ContainerDecision::Keep,
         None => ContainerDecision::Remove,
     }
 }

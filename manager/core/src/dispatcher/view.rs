@@ -66,14 +66,16 @@ pub fn routes_to(view: &View, task: TaskId) -> bool {
 /// because its view has all of the task's addresses.
 #[must_use]
 pub fn receives_traffic(state: &State, task: &Task) -> bool {
-    let known = task.plan.node.zip(state.service(task.plan.service));
-    known.is_some_and(|(node, service)| {
+    let node_and_service = task.plan.node.zip(state.service(task.plan.service));
+    node_and_service.is_some_and(|(node, service)| {
         let builder = ViewBuilder::new(state, node);
         let endpoint = builder.endpoint(task, &builder.service(service));
         endpoint.is_some_and(|endpoint| is_routable(&endpoint))
     })
 }
 
+/// Returns whether the endpoint is ready and has a usable address. An address on the ingress network counts
+/// only if the routing mesh uses it.
 fn is_routable(endpoint: &Endpoint) -> bool {
     let is_usable = |network: &NetworkId| *network != ingress_network() || endpoint.mesh == Some(*network);
     endpoint.state == EndpointState::Ready && endpoint.addresses.keys().any(is_usable)
@@ -143,9 +145,9 @@ impl<'a> ViewBuilder<'a> {
                 .tasks_on_network(*network)
                 .filter(|task| is_unfinished(task));
             services.extend(tasks.map(|task| task.plan.service));
-            let named = state.revisions_using(&ObjectKey::Network(*network));
+            let revisions = state.revisions_using(&ObjectKey::Network(*network));
             services.extend(
-                named
+                revisions
                     .filter(|revision| {
                         let service = state.service(revision.service);
                         service.is_some_and(|service| service.revision == revision.id)
@@ -204,6 +206,8 @@ impl<'a> ViewBuilder<'a> {
         network != ingress_network() && self.attached().contains(&network)
     }
 
+    /// Builds the view of a service: its published ports, and its virtual IPs and aliases on the networks
+    /// where this node resolves names.
     fn service(&self, service: &Service) -> view::ViewService {
         let template = self
             .state
@@ -243,14 +247,14 @@ impl<'a> ViewBuilder<'a> {
 
     /// Builds the endpoint of a task. Returns `None` if the task is terminal or has no address that this node
     /// can reach.
-    fn endpoint(&self, task: &Task, source: &view::ViewService) -> Option<Endpoint> {
+    fn endpoint(&self, task: &Task, service: &view::ViewService) -> Option<Endpoint> {
         let node = task.plan.node.filter(|_| is_unfinished(task))?;
         let own = node == self.node;
         let template = self.state.template_of(task);
-        let publishes = !source.ports.is_empty();
+        let publishes = !service.ports.is_empty();
         let mesh = template
             .filter(|_| publishes)
-            .and_then(|source| mesh_network(self.state, source));
+            .and_then(|template| mesh_network(self.state, template));
         let is_visible =
             |network: &NetworkId| own || self.resolves_names_on(*network) || mesh == Some(*network);
         let addresses = task
@@ -270,10 +274,12 @@ impl<'a> ViewBuilder<'a> {
                 SlotKey::Node(_) => None,
             },
             node,
-            aliases: template.map(|source| self.aliases(source)).unwrap_or_default(),
+            aliases: template
+                .map(|template| self.aliases(template))
+                .unwrap_or_default(),
             names: self.dns_names(
                 task,
-                source,
+                service,
                 template.and_then(|template| template.container.hostname.as_deref()),
             ),
             mesh: mesh.filter(|network| addresses.contains_key(network)),
@@ -321,9 +327,10 @@ impl<'a> ViewBuilder<'a> {
         self.attached().contains(&network) || meshes(view).any(|mesh| mesh == network)
     }
 
+    /// Builds the networks of the view: the node's own, and the routing mesh networks of the endpoints.
     fn networks(&self, view: &View) -> BTreeMap<NetworkId, view::ViewNetwork> {
-        let all: BTreeSet<NetworkId> = self.attached().iter().copied().chain(meshes(view)).collect();
-        let networks = all.into_iter().filter_map(|id| self.state.network(id));
+        let ids: BTreeSet<NetworkId> = self.attached().iter().copied().chain(meshes(view)).collect();
+        let networks = ids.into_iter().filter_map(|id| self.state.network(id));
         networks
             .filter_map(|network| Some((network.id, self.network(network, view.overlay.prefix)?)))
             .collect()
@@ -385,6 +392,7 @@ impl<'a> ViewBuilder<'a> {
         }
     }
 
+    /// Returns whether the service's current revision uses a network on which this node resolves names.
     fn shares_network(&self, service: &Service) -> bool {
         let revision = self.state.revision(service.revision);
         revision.is_some_and(|revision| {

@@ -39,23 +39,24 @@ impl Draft<'_> {
         }
         merge_by_slot(&mut groups);
         self.guard_service_versions(&mut groups);
-        let mut all = self.pools.groups();
-        all.extend(groups.into_iter().map(|(_, group)| group));
-        all.extend(self.deletions());
-        all.extend(self.service_changes());
-        all.retain(|group| !group.is_empty());
-        all
+        let mut ordered = self.pools.groups();
+        ordered.extend(groups.into_iter().map(|(_, group)| group));
+        ordered.extend(self.deletions());
+        ordered.extend(self.service_changes());
+        ordered.retain(|group| !group.is_empty());
+        ordered
     }
 
+    /// Guards each group by the stored version of its service. `groups` must be sorted by service.
     fn guard_service_versions(&self, groups: &mut [SlotGroup]) {
-        let is_same = |((one, _), _): &SlotGroup, ((next, _), _): &SlotGroup| one == next;
+        let is_same_service = |((first, _), _): &SlotGroup, ((next, _), _): &SlotGroup| first == next;
         let find = |((id, _), _): &SlotGroup| self.state.service(*id);
         // Look up all services before reading any, so that the cache misses overlap.
         let services: Vec<_> = groups
-            .chunk_by(is_same)
+            .chunk_by(is_same_service)
             .map(|service_groups| find(&service_groups[0]))
             .collect();
-        for (service_groups, service) in groups.chunk_by_mut(is_same).zip(services) {
+        for (service_groups, service) in groups.chunk_by_mut(is_same_service).zip(services) {
             let Some(version) = service.map(|service| service.meta.version) else {
                 continue;
             };
@@ -74,6 +75,8 @@ impl Draft<'_> {
         }
     }
 
+    /// Appends a group for each changed task, guarded by the revision, nodes and addresses that the change
+    /// depends on.
     fn task_changes(&self, groups: &mut Vec<SlotGroup>) {
         for task in self.tasks.values() {
             if self.deleted.contains(&ObjectKey::Task(task.id)) {
@@ -118,6 +121,7 @@ impl Draft<'_> {
         }
     }
 
+    /// Returns the task's stop reason if this step set it.
     fn new_stop_reason<'t>(&self, task: &'t Task) -> Option<&'t Reason> {
         let reason = task.plan.stop_reason.as_deref()?;
         self.state
@@ -131,14 +135,15 @@ impl Draft<'_> {
     /// Returns the lost node of the task's predecessor, if this step starts the task without waiting for the
     /// predecessor to stop. The start must conflict if the node recovers first.
     fn skipped_predecessor_node(&self, task: &Task) -> Option<&Arc<Node>> {
-        let (older, _) = task.plan.replaces()?;
+        let (predecessor, _) = task.plan.replaces()?;
         let before = self.state.task(task.id);
-        let held = before.is_none_or(|before| before.plan.desired == DesiredState::Ready);
-        let is_released = held && matches!(task.plan.desired, DesiredState::Running | DesiredState::Complete);
-        let older = self
-            .task(older)
-            .filter(|older| is_released && is_unfinished(older))?;
-        let node = older.plan.node.and_then(|node| self.state.node(node))?;
+        let was_held = before.is_none_or(|before| before.plan.desired == DesiredState::Ready);
+        let is_released =
+            was_held && matches!(task.plan.desired, DesiredState::Running | DesiredState::Complete);
+        let predecessor = self
+            .task(predecessor)
+            .filter(|predecessor| is_released && is_unfinished(predecessor))?;
+        let node = predecessor.plan.node.and_then(|node| self.state.node(node))?;
         is_lost(node).then_some(node)
     }
 
@@ -152,6 +157,7 @@ impl Draft<'_> {
         })
     }
 
+    /// Returns one group per changed service, including its new revisions.
     fn service_changes(&self) -> impl Iterator<Item = Group> {
         self.services.values().map(|service| {
             let mut group = Group::new();

@@ -83,7 +83,7 @@ pub(super) fn fixes(query: &PlacementQuery<'_>) -> Vec<Fix> {
             candidates.extend(FixCandidate::of(query, view, &obstacles, target));
         }
     }
-    candidates.sort_by_cached_key(|one| (one.cost(), one.view.node.name().into_owned(), one.view.id()));
+    candidates.sort_by_cached_key(|fix| (fix.cost(), fix.view.node.name().into_owned(), fix.view.id()));
     let mut found: Vec<Vec<Remedy>> = Vec::new();
     for candidate in candidates.iter().take(CANDIDATES_MAX) {
         let changes = candidate.changes();
@@ -171,10 +171,10 @@ impl<'a> FixCandidate<'a> {
                 Some(weight::PORT)
             }
             Obstacle::MaxReplicas { .. } => {
-                let reuses = query
+                let reuses_reservation = query
                     .predecessor
                     .is_some_and(|old| view.has_active_reservation(old));
-                let others = view.replicas(query.task.plan.service) - u32::from(reuses);
+                let others = view.replicas(query.task.plan.service) - u32::from(reuses_reservation);
                 self.service.max_replicas = Some(u64::from(others) + 1);
                 Some(weight::MAX_REPLICAS)
             }
@@ -203,8 +203,12 @@ impl<'a> FixCandidate<'a> {
             return Some(weight::CHANGE_LABEL);
         }
         self.node.labels_add.insert(name.to_owned(), value.to_owned());
-        let has = self.view.node.plan.labels.contains_key(name);
-        Some(if has { weight::CHANGE_LABEL } else { weight::LABEL })
+        let has_label = self.view.node.plan.labels.contains_key(name);
+        Some(if has_label {
+            weight::CHANGE_LABEL
+        } else {
+            weight::LABEL
+        })
     }
 
     /// Frees enough capacity for all pending tasks. The first call resolves all CPU, memory and PID shortfalls.
@@ -222,12 +226,12 @@ impl<'a> FixCandidate<'a> {
         let others = self.view.reserved_by_other_services(self.query.task.plan.service);
         let shortfalls = self.query.shortfalls(self.view);
         let mut freed = Resources::default();
-        for short in &shortfalls {
-            let missing = short.missing + short.needed * (self.query.pending_count - 1);
-            if missing > short.kind.get(&others) {
+        for shortfall in &shortfalls {
+            let missing = shortfall.missing + shortfall.needed * (self.query.pending_count - 1);
+            if missing > shortfall.kind.get(&others) {
                 return None;
             }
-            *short.kind.get_mut(&mut freed) = missing;
+            *shortfall.kind.get_mut(&mut freed) = missing;
         }
         self.host.push(Remedy::FreeCapacity(self.view.id(), freed));
         Some((weight::FREE_CAPACITY + severity(&shortfalls)?).min(weight::MAX_REPLICAS))
@@ -242,14 +246,14 @@ impl<'a> FixCandidate<'a> {
         let shortfalls = self.query.shortfalls(self.view);
         let mut reservations = self.query.template.resources.reservations;
         let mut weight = weight::RESERVE_LESS;
-        for short in &shortfalls {
+        for shortfall in &shortfalls {
             let free = match self.query.pending_count {
-                1 => short.free,
-                _ => largest_fitting_reservation(self.query, short.kind).unwrap_or(short.free),
+                1 => shortfall.free,
+                _ => largest_fitting_reservation(self.query, shortfall.kind).unwrap_or(shortfall.free),
             };
-            let left = short.kind.round_down(free);
-            *short.kind.get_mut(&mut reservations) = left;
-            if left == 0 {
+            let lowered = shortfall.kind.round_down(free);
+            *shortfall.kind.get_mut(&mut reservations) = lowered;
+            if lowered == 0 {
                 weight = weight::RESERVE_NOTHING;
             }
         }
@@ -272,25 +276,26 @@ impl<'a> FixCandidate<'a> {
         Some(weight::RESERVE_LESS)
     }
 
+    /// Returns the total weight plus `CHANGE_COST` for each kind of change.
     fn cost(&self) -> u64 {
         let changes = self.changes();
-        let kinds = changes.chunk_by(|one, next| discriminant(one) == discriminant(next));
+        let kinds = changes.chunk_by(|a, b| discriminant(a) == discriminant(b));
         self.weight + kinds.count() as u64 * CHANGE_COST
     }
 
     fn changes(&self) -> Vec<Remedy> {
-        let mut all = Vec::new();
+        let mut changes = Vec::new();
         if self.node != NodeEdit::default() {
-            all.push(Remedy::Node(self.view.id(), self.node.clone()));
+            changes.push(Remedy::Node(self.view.id(), self.node.clone()));
         }
         if self.service != ServiceEdit::default() {
-            all.push(Remedy::Service(
+            changes.push(Remedy::Service(
                 self.query.task.plan.service,
                 self.service.clone(),
             ));
         }
-        all.extend(self.host.iter().cloned());
-        all
+        changes.extend(self.host.iter().cloned());
+        changes
     }
 
     /// Returns whether the scheduler's filters accept the node after all changes are applied.
@@ -309,14 +314,14 @@ impl<'a> FixCandidate<'a> {
         self.service.apply(&mut template);
         // A node that becomes eligible also affects `max_skew` for the other nodes, so rebuild the request.
         let request = self.query.request_for(&template, Some(&view));
-        let left = request.obstacles(&view, &self.query.binding, self.query.predecessor);
-        left.iter().all(|obstacle| self.released.contains(obstacle))
+        let remaining = request.obstacles(&view, &self.query.binding, self.query.predecessor);
+        remaining.iter().all(|obstacle| self.released.contains(obstacle))
     }
 }
 
 /// Rates the worst shortfall with one point for each 2% of the reservation that is missing.
 fn severity(shortfalls: &[Shortfall]) -> Option<u64> {
-    let points = |short: &Shortfall| short.missing.saturating_mul(50) / short.needed.max(1);
+    let points = |shortfall: &Shortfall| shortfall.missing.saturating_mul(50) / shortfall.needed.max(1);
     shortfalls.iter().map(points).max()
 }
 
@@ -343,6 +348,7 @@ fn largest_fitting_reservation(query: &PlacementQuery<'_>, kind: ResourceKind) -
         0 => replicas,
         limit => limit,
     };
+    // Binary search between zero and the current reservation.
     let (mut low, mut high) = (0, kind.get(&query.template.resources.reservations));
     while low < high {
         let middle = high - (high - low) / 2;
@@ -396,8 +402,8 @@ fn new_node(query: &PlacementQuery<'_>) -> Option<SuggestedNode> {
 /// these zones.
 fn zones(query: &PlacementQuery<'_>) -> BTreeSet<(String, String)> {
     let placement = &query.template.placement;
-    let over = placement.spread.first().filter(|_| placement.max_skew > 0);
-    let Some(Ok(NodeAttribute::NodeLabel(name))) = over.map(|over| constraint::parse_spread(over)) else {
+    let spread = placement.spread.first().filter(|_| placement.max_skew > 0);
+    let Some(Ok(NodeAttribute::NodeLabel(name))) = spread.map(|text| constraint::parse_spread(text)) else {
         return BTreeSet::new();
     };
     let nodes = query.ctx.state.nodes();

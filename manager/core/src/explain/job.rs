@@ -24,9 +24,9 @@ pub(super) fn progress(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>, run
             done + count(JobSlotStage::Active) + exhausted
         ),
     };
-    for (number, label) in [(running, "running"), (exhausted, "out of retries")] {
-        if number > 0 {
-            progress += &format!(", {number} {label}");
+    for (tasks, label) in [(running, "running"), (exhausted, "out of retries")] {
+        if tasks > 0 {
+            progress += &format!(", {tasks} {label}");
         }
     }
     progress

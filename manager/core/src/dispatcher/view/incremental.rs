@@ -30,6 +30,8 @@ pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<
             stale.record(state, event);
         }
     }
+    // The order matters: a changed service can make endpoints stale, and a changed endpoint can make networks
+    // stale.
     for id in stale.task_set_changed {
         let is_visible = state
             .service(id)
@@ -48,9 +50,9 @@ pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<
             .zip(service)
             .and_then(|(task, service)| builder.endpoint(task, service));
         let mesh = |endpoint: Option<&Endpoint>| endpoint.and_then(|endpoint| endpoint.mesh);
-        let (was, is) = (mesh(view.endpoints.get(&id)), mesh(endpoint.as_ref()));
-        if was != is {
-            stale.meshes.extend(was.into_iter().chain(is));
+        let (old_mesh, new_mesh) = (mesh(view.endpoints.get(&id)), mesh(endpoint.as_ref()));
+        if old_mesh != new_mesh {
+            stale.meshes.extend(old_mesh.into_iter().chain(new_mesh));
         }
         set(&mut view.endpoints, &mut change.endpoints, id, endpoint);
     }
@@ -91,6 +93,7 @@ struct StaleViewEntries {
 }
 
 impl StaleViewEntries {
+    /// Marks the entries that `event` may have changed.
     fn record(&mut self, state: &State, event: &StateEvent) {
         match event.object() {
             Object::Task(task) => {
@@ -117,6 +120,8 @@ impl StaleViewEntries {
     }
 }
 
+/// Recomputes a service's entry. If the service enters or leaves the view, or starts or stops publishing
+/// ports, adds its tasks to `tasks` so that their endpoints are recomputed.
 fn update_service(
     builder: &ViewBuilder<'_>,
     view: &mut View,
@@ -128,8 +133,9 @@ fn update_service(
         .service(id)
         .filter(|service| builder.includes_service(service));
     let service = stored.map(|service| builder.service(service));
-    let publishes =
-        |service: Option<&shoal_proto::net::view::ViewService>| service.map(|of| !of.ports.is_empty());
+    let publishes = |service: Option<&shoal_proto::net::view::ViewService>| {
+        service.map(|service| !service.ports.is_empty())
+    };
     let (before, after) = (publishes(view.services.get(&id)), publishes(service.as_ref()));
     if before != after {
         let reachable = builder.candidate_tasks(id, before == Some(true) || after == Some(true));
@@ -138,23 +144,24 @@ fn update_service(
     set(&mut view.services, &mut change.services, id, service);
 }
 
+/// Sets `key` to `value`, or removes it for `None`, and records any change in `diff`.
 fn set<K: Ord + Copy, V: Clone + PartialEq>(
-    all: &mut BTreeMap<K, V>,
+    entries: &mut BTreeMap<K, V>,
     diff: &mut MapDiff<K, V>,
     key: K,
     value: Option<V>,
 ) {
-    if all.get(&key) == value.as_ref() {
+    if entries.get(&key) == value.as_ref() {
         return;
     }
     match value {
         Some(value) => {
             diff.changed.insert(key, value.clone());
-            all.insert(key, value);
+            entries.insert(key, value);
         }
         None => {
             diff.removed.push(key);
-            all.remove(&key);
+            entries.remove(&key);
         }
     }
 }
