@@ -1,8 +1,8 @@
 //! The file format of `shoal cluster backup`.
 //!
-//! A backup is an [age](https://age-encryption.org/v1) file. age authenticates the content in chunks and marks the last one, so
-//! it detects any change or truncation. The plaintext is a [`Manifest`] as one line of JSON, followed by a snapshot of the
-//! cluster's state in the managers' stored format.
+//! A backup is an [age](https://age-encryption.org/v1) file. age authenticates the content in chunks and
+//! marks the last one, so it detects any change or truncation. The plaintext is a [`Manifest`] as one line of
+//! JSON, followed by a snapshot of the cluster's state in the managers' stored format.
 
 use std::fmt;
 use std::fs::File;
@@ -286,6 +286,8 @@ pub fn read(
     Ok(manifest)
 }
 
+/// Returns the keys to decrypt with: the passphrase if `has_passphrase`, and otherwise the private keys in
+/// the identity file.
 fn identities(
     has_passphrase: bool,
     keys: KeyFiles<'_>,
@@ -405,7 +407,8 @@ mod tests {
     fn a_truncated_or_altered_backup_is_refused() {
         let identity = Identity::generate();
         let backup = encrypt_to(&identity, 1);
-        // The last chunk is the rest of the plaintext and a 16-byte tag. Without it the file ends at a chunk boundary.
+        // The last chunk is the rest of the plaintext and a 16-byte tag. Without it the file ends at a chunk
+        // boundary.
         let last_chunk = manifest(1).to_line().len() + SNAPSHOT.len() - 65_536 + 16;
         let mut altered = backup.clone();
         altered[30_000] ^= 1;

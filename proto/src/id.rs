@@ -84,8 +84,9 @@ fn creation_time(id: [u8; 16]) -> Timestamp {
 
 fn to_text(id: [u8; 16]) -> IdText {
     let number = u128::from_be_bytes(id);
-    let (above, last) = (number / GROUP, (number % GROUP) as u64);
-    let (first, middle) = ((above / GROUP) as usize, (above % GROUP) as u64);
+    // Split the 25 digits into groups of 1, 12 and 12. Only the first digit keeps the fill value below.
+    let (high, last) = (number / GROUP, (number % GROUP) as u64);
+    let (first, middle) = ((high / GROUP) as usize, (high % GROUP) as u64);
     let mut characters = [DIGITS[first]; ID_LEN];
     write_group(&mut characters[1..=GROUP_LEN], middle);
     write_group(&mut characters[1 + GROUP_LEN..], last);
@@ -157,6 +158,7 @@ impl Visitor<'_> for IdVisitor {
     }
 }
 
+/// Defines a distinct id type for each name.
 macro_rules! ids {
     ($($(#[$doc:meta])* $name:ident;)*) => {$(
         $(#[$doc])*

@@ -22,7 +22,8 @@ pub const LEVEL_METADATA: &str = "shoal-level";
 /// The response metadata that is present while scheduling is paused after a restore.
 pub const PAUSED_METADATA: &str = "shoal-paused";
 
-/// The error metadata that is present if the manager has been unable to reach a quorum for longer than an election takes.
+/// The error metadata that is present if the manager has been unable to reach a quorum for longer than an
+/// election takes.
 pub const NO_QUORUM_METADATA: &str = "shoal-no-quorum";
 
 mod generated {

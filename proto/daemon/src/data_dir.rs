@@ -30,6 +30,7 @@ pub enum DataDirError {
     },
 }
 
+/// Returns a suffix for the error message if the file system is read-only, and otherwise an empty string.
 fn sandbox_hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::ReadOnlyFilesystem => {
@@ -85,7 +86,7 @@ fn delete_contents(dir: &Path) -> Result<(), DataDirError> {
         }
         delete_contents(&path)?;
         match fs::remove_dir(&path).map_err(|error| (error.kind(), error)) {
-            // The directory is a mount point or contains one.
+            // A directory that is a mount point, or contains one or a `lost+found`, stays in place.
             Ok(()) | Err((io::ErrorKind::ResourceBusy | io::ErrorKind::DirectoryNotEmpty, _)) => {}
             Err((_, error)) => return Err(DataDirError::at(&path)(error)),
         }

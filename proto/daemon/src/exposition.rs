@@ -1,4 +1,5 @@
-//! Labelled metrics in Prometheus's text format. They are computed at each scrape, so a deleted object leaves no series.
+//! Labelled metrics in Prometheus's text format. They are computed at each scrape, so a deleted object leaves
+//! no series.
 
 use std::fmt::{Display, Write as _};
 
@@ -6,6 +7,7 @@ use std::fmt::{Display, Write as _};
 #[derive(Debug, Default)]
 pub struct Exposition {
     text: String,
+    /// The name of the family that `sample` adds to.
     family: &'static str,
 }
 
@@ -25,18 +27,18 @@ impl Exposition {
     /// Adds a sample to the current family.
     pub fn sample(&mut self, labels: &[(&str, &str)], value: impl Display) {
         self.text.push_str(self.family);
-        for (position, (name, label)) in labels.iter().enumerate() {
+        for (position, (name, label_value)) in labels.iter().enumerate() {
             self.text
                 .extend([if position == 0 { "{" } else { "," }, name, "=\""]);
-            if label.contains(['\\', '"', '\n']) {
+            if label_value.contains(['\\', '"', '\n']) {
                 self.text.push_str(
-                    &label
+                    &label_value
                         .replace('\\', "\\\\")
                         .replace('"', "\\\"")
                         .replace('\n', "\\n"),
                 );
             } else {
-                self.text.push_str(label);
+                self.text.push_str(label_value);
             }
             self.text.push('"');
         }

@@ -39,6 +39,7 @@ pub async fn collect_until(
     let collector: Collector = Arc::new(collect);
     *slot() = Some(Arc::clone(&collector));
     until.await;
+    // A later call may have replaced the collector. That one must stay registered.
     slot().take_if(|current| Arc::ptr_eq(current, &collector));
 }
 
@@ -101,6 +102,7 @@ pub async fn serve(
     .await
 }
 
+/// Binds `address` and serves `router` in a new task until `stop` is cancelled.
 async fn listen(
     address: SocketAddr,
     router: Router,
@@ -119,6 +121,7 @@ async fn listen(
     }))
 }
 
+/// Drains histogram samples periodically. Returns at once if there is no recorder.
 async fn upkeep(metrics: Option<PrometheusHandle>) {
     while let Some(metrics) = &metrics {
         tokio::time::sleep(UPKEEP_INTERVAL).await;

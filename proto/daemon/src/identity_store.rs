@@ -133,23 +133,30 @@ impl IdentityStore {
         Ok((member, joined.warnings))
     }
 
+    /// Sends the join request. If autolock keeps the other daemon's key out of the directory, the request
+    /// goes through that daemon's local socket. Otherwise it goes to `command.address` over TLS.
     async fn request_certificate(
         &self,
         command: &JoinCommand,
         applicant: Applicant,
     ) -> Result<JoinOutcome, IdentityStoreError> {
-        let (role, other) = (self.kind.role(), self.kind.sibling().role());
-        if let Some(socket) = self.sibling_socket.as_ref().filter(|_| self.dir.lacks_key(other)) {
+        let (role, sibling_role) = (self.kind.role(), self.kind.sibling().role());
+        if let Some(socket) = self
+            .sibling_socket
+            .as_ref()
+            .filter(|_| self.dir.lacks_key(sibling_role))
+        {
             let channel = dial_local(socket).await.map_err(|_| IdentityStoreError::Locked)?;
             return match join_over_channel(channel, &command.token, role, applicant).await {
+                // A locked manager does not serve the CA service on its socket.
                 Err(JoinError::Rejected(status)) if status.code() == tonic::Code::Unimplemented => {
                     Err(IdentityStoreError::Locked)
                 }
-                other => Ok(other?),
+                result => Ok(result?),
             };
         }
         let sibling = match self.dir.membership(self.machine)? {
-            Some(_) => self.dir.credentials(other)?.map(LiveCredentials::new),
+            Some(_) => self.dir.credentials(sibling_role)?.map(LiveCredentials::new),
             None => None,
         };
         Ok(join(

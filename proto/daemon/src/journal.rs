@@ -1,7 +1,8 @@
 //! Log priorities for the systemd journal.
 //!
-//! journald stores every line of a service's standard error as `info`, unless the line starts with a syslog priority
-//! such as `<4>`. It strips that prefix. See `sd-daemon(3)` and `$JOURNAL_STREAM` in `systemd.exec(5)`.
+//! journald stores every line of a service's standard error as `info`, unless the line starts with a syslog
+//! priority such as `<4>`. It strips that prefix. See `sd-daemon(3)` and `$JOURNAL_STREAM` in
+//! `systemd.exec(5)`.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
@@ -15,7 +16,8 @@ pub(crate) fn is_stderr() -> bool {
     std::env::var("JOURNAL_STREAM").is_ok_and(|stream| is_stream(&stream, io::stderr()))
 }
 
-// Child processes inherit the variable even when their output is redirected, so its presence is not enough.
+/// Returns whether `file` is the stream that `JOURNAL_STREAM` names. Child processes inherit the variable
+/// even when their output is redirected, so its presence is not enough.
 fn is_stream(device_and_inode: &str, file: impl AsFd) -> bool {
     rustix::fs::fstat(file).is_ok_and(|stat| device_and_inode == format!("{}:{}", stat.st_dev, stat.st_ino))
 }
@@ -48,7 +50,8 @@ impl<'a, M: MakeWriter<'a>> MakeWriter<'a> for WithPriority<M> {
     }
 }
 
-/// Prefixes each line with a syslog priority. Expects one whole event per write, which is how the formatter writes.
+/// Prefixes each line with a syslog priority. Expects one whole event per write, which is how the formatter
+/// writes.
 pub(crate) struct PriorityWriter<W> {
     output: W,
     prefix: &'static [u8],

@@ -53,6 +53,7 @@ impl LocalService {
         LocalServer::new(self).max_decoding_message_size(usize::MAX)
     }
 
+    /// Queues the command that `make` builds for the daemon's main loop, and waits for its result.
     async fn command<T>(&self, make: impl FnOnce(Responder<T>) -> DaemonCommand) -> Result<T, Status> {
         let (responder, response) = oneshot::channel();
         let stopping = || Status::unavailable("the daemon is stopping");
@@ -85,7 +86,7 @@ impl Local for LocalService {
             .await?;
         Ok(Response::new(wire::InitResponse {
             cluster_id: outcome.membership.cluster.to_string(),
-            node_id: node_of(&outcome.membership),
+            node_id: node_id_text(&outcome.membership),
             already: outcome.change == MembershipChange::Unchanged,
             warnings: outcome.warnings,
         }))
@@ -140,15 +141,15 @@ impl Local for LocalService {
         &self,
         request: Request<wire::LeaveRequest>,
     ) -> Result<Response<wire::LeaveResponse>, Status> {
-        let command = if request.into_inner().force {
+        let mode = if request.into_inner().force {
             LeaveMode::Forced
         } else {
             LeaveMode::Graceful
         };
-        let left = self
-            .command(|responder| DaemonCommand::Leave(command, responder))
+        let leftovers = self
+            .command(|responder| DaemonCommand::Leave(mode, responder))
             .await?;
-        Ok(Response::new(wire::LeaveResponse { left }))
+        Ok(Response::new(wire::LeaveResponse { left: leftovers }))
     }
 
     async fn unlock(
@@ -166,12 +167,12 @@ impl Local for LocalService {
         &self,
         request: Request<wire::RecoverRequest>,
     ) -> Result<Response<wire::RecoverResponse>, Status> {
-        let command = if request.get_ref().force {
+        let mode = if request.get_ref().force {
             RecoverMode::Forced
         } else {
             RecoverMode::DryRun
         };
-        self.command(|responder| DaemonCommand::Recover(command, responder))
+        self.command(|responder| DaemonCommand::Recover(mode, responder))
             .await?;
         Ok(Response::new(wire::RecoverResponse {}))
     }
@@ -188,7 +189,7 @@ impl Local for LocalService {
             cluster_id: membership
                 .map(|current| current.cluster.to_string())
                 .unwrap_or_default(),
-            node_id: membership.map(node_of).unwrap_or_default(),
+            node_id: membership.map(node_id_text).unwrap_or_default(),
             managers: membership
                 .map(|current| current.managers.clone())
                 .unwrap_or_default(),
@@ -207,7 +208,7 @@ fn parse_token(text: &str) -> Result<JoinToken, Status> {
 fn join_response(outcome: MembershipOutcome) -> Response<wire::JoinResponse> {
     Response::new(wire::JoinResponse {
         cluster_id: outcome.membership.cluster.to_string(),
-        node_id: node_of(&outcome.membership),
+        node_id: node_id_text(&outcome.membership),
         already: outcome.change == MembershipChange::Unchanged,
         warnings: outcome.warnings,
     })
@@ -223,7 +224,7 @@ fn join_command(request: wire::JoinRequest) -> Result<JoinCommand, Status> {
     })
 }
 
-fn node_of(membership: &Membership) -> String {
+fn node_id_text(membership: &Membership) -> String {
     membership.node.map(|node| node.to_string()).unwrap_or_default()
 }
 

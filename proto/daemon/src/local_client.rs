@@ -17,6 +17,7 @@ use tonic::transport::Channel;
 use crate::command::{DaemonPhase, LeaveMode, RecoverMode, RestoreCommand};
 use crate::kind::DaemonKind;
 
+/// How long `wait_until_running` polls the daemon.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

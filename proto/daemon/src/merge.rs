@@ -28,6 +28,7 @@ pub struct Merge<T> {
     live: PendingStreams<T>,
     /// The buffered items, ordered by timestamp and then by arrival.
     heads: BTreeMap<(u64, u64), Head<T>>,
+    /// The number of items received so far, which is the arrival order in the keys of `heads`.
     received: u64,
     backlog_timeout: Option<Duration>,
     /// Deadline for the backlog streams to produce their next item.
@@ -44,6 +45,7 @@ enum Stage {
     Live,
 }
 
+/// The buffered next item of a stream, and the rest of that stream.
 struct Head<T> {
     item: T,
     rest: TimedStream<T>,
@@ -99,6 +101,7 @@ impl<T> Merge<T> {
         }
     }
 
+    /// Buffers the item that a stream produced, or drops the stream if it has ended.
     fn receive(&mut self, (item, rest): (Option<(u64, T)>, TimedStream<T>), stage: Stage) {
         let Some((time, item)) = item else { return };
         self.received += 1;
@@ -106,6 +109,7 @@ impl<T> Merge<T> {
             .insert((time, self.received), Head { item, rest, stage });
     }
 
+    /// Takes the earliest buffered item, and resumes polling its stream.
     fn pop_earliest(&mut self) -> Option<T> {
         self.deadline = None;
         self.last_emitted = Instant::now();
@@ -157,7 +161,7 @@ mod tests {
         stream::iter(times.to_vec()).map(|time| (time, time)).boxed()
     }
 
-    async fn all(mut merge: Merge<u64>) -> Vec<u64> {
+    async fn collect_all(mut merge: Merge<u64>) -> Vec<u64> {
         let mut received = Vec::new();
         while let Some(item) = merge.next().await {
             received.push(item);
@@ -172,7 +176,7 @@ mod tests {
             merge.add(stream_of(&[1, 4, 5]));
             merge.add(stream_of(&[]));
             merge.add(stream_of(&[2, 3, 6]));
-            assert_eq!(all(merge).await, [1, 2, 3, 4, 5, 6]);
+            assert_eq!(collect_all(merge).await, [1, 2, 3, 4, 5, 6]);
         }
     }
 

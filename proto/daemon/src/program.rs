@@ -29,8 +29,8 @@ pub trait FatalError: Display {
     fn needs_operator(&self) -> bool;
 }
 
-/// Logs to standard error with the filter in `SHOAL_LOG`, or `default_filter` if that is unset. Lines for the journal carry a
-/// priority and no timestamp, because journald adds its own.
+/// Logs to standard error with the filter in `SHOAL_LOG`, or `default_filter` if that is unset. Lines for the
+/// journal carry a priority and no timestamp, because journald adds its own.
 pub fn log_to_stderr(default_filter: &str) {
     let filter = EnvFilter::try_from_env("SHOAL_LOG").unwrap_or_else(|_| EnvFilter::new(default_filter));
     let log = tracing_subscriber::fmt()

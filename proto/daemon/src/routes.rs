@@ -47,10 +47,14 @@ pub fn resolvers(text: &str) -> Vec<Ipv4Addr> {
     unique
 }
 
+/// Implements [`host_subnets`] for the given routing table. Keeps at most `ROUTES_MAX` subnets.
 fn parse(text: &str, resolvers: &[Ipv4Addr]) -> Vec<Subnet> {
-    let single = |address: &Ipv4Addr| Subnet::new(*address, 32).ok();
-    let resolvers = resolvers.iter().filter_map(single);
-    let mut routes: Vec<Subnet> = entries(text).filter_map(route).chain(resolvers).collect();
+    let to_host_subnet = |address: &Ipv4Addr| Subnet::new(*address, 32).ok();
+    let resolvers = resolvers.iter().filter_map(to_host_subnet);
+    let mut routes: Vec<Subnet> = entries(text)
+        .filter_map(destination_subnet)
+        .chain(resolvers)
+        .collect();
     routes.sort_by_key(|route| (route.prefix(), route.first()));
     let mut unique: Vec<Subnet> = Vec::new();
     for route in routes {
@@ -61,12 +65,13 @@ fn parse(text: &str, resolvers: &[Ipv4Addr]) -> Vec<Subnet> {
     unique
 }
 
-fn route(line: RouteEntry<'_>) -> Option<Subnet> {
-    let prefix = u8::try_from(line.mask.to_bits().leading_ones()).ok()?;
-    if line.device.starts_with(DEVICE_PREFIX) || prefix == 0 {
+/// Returns an entry's destination, or `None` for a default route or a route of a Shoal device.
+fn destination_subnet(entry: RouteEntry<'_>) -> Option<Subnet> {
+    let prefix = u8::try_from(entry.mask.to_bits().leading_ones()).ok()?;
+    if entry.device.starts_with(DEVICE_PREFIX) || prefix == 0 {
         return None;
     }
-    Subnet::new(line.destination, prefix).ok()
+    Subnet::new(entry.destination, prefix).ok()
 }
 
 /// An entry of `/proc/net/route`. Each network namespace has its own table.
@@ -93,15 +98,15 @@ pub fn entries(text: &str) -> impl Iterator<Item = RouteEntry<'_>> {
         let mut words = line.split_ascii_whitespace();
         Some(RouteEntry {
             device: words.next()?,
-            destination: address(words.next()?)?,
-            gateway: address(words.next()?)?,
+            destination: parse_hex_address(words.next()?)?,
+            gateway: parse_hex_address(words.next()?)?,
             metric: words.nth(3)?.parse().ok()?,
-            mask: address(words.next()?)?,
+            mask: parse_hex_address(words.next()?)?,
         })
     })
 }
 
-fn address(hex: &str) -> Option<Ipv4Addr> {
+fn parse_hex_address(hex: &str) -> Option<Ipv4Addr> {
     let number = u32::from_str_radix(hex, 16).ok()?;
     Some(Ipv4Addr::from(number.to_ne_bytes()))
 }
@@ -124,7 +129,7 @@ mod tests {
         text
     }
 
-    fn words(text: &str) -> Vec<String> {
+    fn subnet_texts(text: &str) -> Vec<String> {
         parse(text, &[]).iter().map(ToString::to_string).collect()
     }
 
@@ -137,7 +142,10 @@ mod tests {
             ("tun0", [10, 0, 0, 0], 8),
             ("*", [172, 16, 0, 0], 12),
         ]);
-        assert_eq!(words(&text), ["10.0.0.0/8", "172.16.0.0/12", "192.168.7.0/24"]);
+        assert_eq!(
+            subnet_texts(&text),
+            ["10.0.0.0/8", "172.16.0.0/12", "192.168.7.0/24"]
+        );
     }
 
     #[test]
@@ -162,12 +170,12 @@ mod tests {
             ("eth1", [10, 1, 2, 0], 24),
             ("eth1", [10, 2, 0, 0], 24),
         ]);
-        assert_eq!(words(&text), ["10.1.0.0/16", "10.2.0.0/24"]);
+        assert_eq!(subnet_texts(&text), ["10.1.0.0/16", "10.2.0.0/24"]);
     }
 
     #[test]
     fn tolerates_malformed_lines_and_the_real_table() {
-        assert!(words("Iface\tDestination\nnonsense\neth0 zz 0 0 0 0 0 zz\n").is_empty());
+        assert!(subnet_texts("Iface\tDestination\nnonsense\neth0 zz 0 0 0 0 0 zz\n").is_empty());
         assert!(host_subnets(&[]).iter().all(|route| route.prefix() > 0));
     }
 }

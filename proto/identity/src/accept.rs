@@ -136,18 +136,24 @@ pub fn accept(
     ReceiverStream::new(incoming)
 }
 
+/// The state of the accept loop.
 struct Acceptor {
     tls: TlsAcceptor,
     limits: AcceptLimits,
+    /// One permit for each handshake that may run concurrently.
     handshakes: Arc<Semaphore>,
+    /// The number of open connections from each address.
     open: Arc<Mutex<HashMap<IpAddr, usize>>>,
     on_reject: RejectCallback,
+    /// Passes established connections to tonic.
     ready: mpsc::Sender<io::Result<TlsConnection>>,
 }
 
 impl Acceptor {
+    /// Accepts connections until tonic drops the stream.
     async fn run(&self, listener: TcpListener) {
         while !self.ready.is_closed() {
+            // Take the permit before accepting, so that excess connections wait in the kernel's queue.
             let permit = self
                 .handshakes
                 .clone()
@@ -189,7 +195,7 @@ impl Acceptor {
                 // A client that dials several managers at once closes all connections but the fastest.
                 Ok(Err(error)) if is_hang_up(&error) => {}
                 Ok(Err(error)) => {
-                    let cause = cause(&error);
+                    let cause = describe_failure(&error);
                     on_reject(RejectedConnection::Handshake { peer, cause });
                 }
                 Err(_) => on_reject(RejectedConnection::Timeout { peer, limit }),
@@ -204,7 +210,7 @@ fn is_hang_up(error: &io::Error) -> bool {
 }
 
 /// Describes a handshake failure, preferring the error from the certificate verifier.
-fn cause(error: &io::Error) -> String {
+fn describe_failure(error: &io::Error) -> String {
     if let Some(rejection) = find_verify_error(error) {
         return format!("client certificate rejected: {rejection}");
     }
@@ -232,7 +238,7 @@ async fn tls_handshake(
 ) -> io::Result<TlsConnection> {
     stream.set_nodelay(true)?;
     let stream = tls.accept(stream).await?;
-    let presented = match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
+    let client_cert = match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
         None => None,
         Some(der) => {
             let certificate = Certificate::from_der(der).map_err(io::Error::other)?;
@@ -241,10 +247,7 @@ async fn tls_handshake(
     };
     Ok(TlsConnection {
         stream,
-        peer: ConnectionPeer::Tls {
-            address,
-            client_cert: presented,
-        },
+        peer: ConnectionPeer::Tls { address, client_cert },
         _guard: guard,
     })
 }
@@ -257,6 +260,7 @@ struct ConnectionGuard {
 }
 
 impl ConnectionGuard {
+    /// Counts a new connection. Returns `None` if `address` already has `limit` connections.
     fn acquire(open: &Arc<Mutex<HashMap<IpAddr, usize>>>, address: IpAddr, limit: usize) -> Option<Self> {
         let mut counts = open.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(address).or_default();

@@ -96,6 +96,8 @@ where
 }
 
 impl<S> AuthorizedService<S> {
+    /// Identifies the caller and checks it against the call table. For a forwarded request, this is the
+    /// original caller.
     fn authorize<B>(&self, request: &http::Request<B>) -> Result<Caller, Status> {
         let method = request.uri().path();
         let peer = request
@@ -121,13 +123,15 @@ impl<S> AuthorizedService<S> {
         }
     }
 
+    /// Returns the original caller from the forwarding header. `direct`, the sender of the header, must be a
+    /// current manager with a valid certificate.
     fn forwarded_caller(&self, direct: &Caller, header: &str) -> Result<Caller, Status> {
         let deny = |reason: &str| {
             Err(Status::permission_denied(format!(
                 "forwarded call refused: {reason}"
             )))
         };
-        let Some(via) = direct
+        let Some(forwarder) = direct
             .identity()
             .filter(|identity| identity.role() == Role::Manager)
         else {
@@ -144,7 +148,7 @@ impl<S> AuthorizedService<S> {
                 "forwarded call refused: the forwarding manager is not a current member",
             ));
         }
-        match parse(header, via.cluster, via) {
+        match parse(header, forwarder.cluster, forwarder) {
             Some(caller) => Ok(caller),
             None => deny("cannot parse the forwarded caller"),
         }
@@ -155,6 +159,7 @@ impl<S> AuthorizedService<S> {
 /// `superseded`.
 pub const DENIED_METADATA: &str = "shoal-denied";
 
+/// Builds the gRPC status for a denial, with its reason in [`DENIED_METADATA`].
 fn deny(method: &str, caller: &Caller, denied: AccessDenied) -> Status {
     let caller_name = match &caller.principal {
         Principal::Anonymous => "an anonymous caller".to_owned(),

@@ -23,7 +23,8 @@ pub struct AllowedCallers(u8);
 impl AllowedCallers {
     /// Any caller, even without a certificate.
     pub const ANYONE: Self = Self(1);
-    /// Agents. The handler takes the node id from the certificate, or checks it with [`Caller::require_node`].
+    /// Agents. The handler takes the node id from the certificate, or checks it with
+    /// [`Caller::require_node`].
     pub const AGENT: Self = Self(2);
     /// Callers with a manager certificate.
     pub const MANAGER: Self = Self(4);
@@ -261,6 +262,8 @@ pub fn authorize(
     }
 }
 
+/// Checks the expiry and membership of a caller whose role is allowed. A removed member is denied even the
+/// methods that are open to anyone.
 fn authorize_member(
     allow: AllowedCallers,
     validity: Validity,

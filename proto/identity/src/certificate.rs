@@ -236,6 +236,7 @@ fn first_in_pem(pem: &str) -> Result<CertificateDer<'static>, MalformedCertifica
 fn to_pem(der: &[u8]) -> String {
     let body = data_encoding::BASE64.encode(der);
     let mut out = String::from("-----BEGIN CERTIFICATE-----\n");
+    // PEM lines have 64 characters.
     for start in (0..body.len()).step_by(64) {
         out.push_str(&body[start..(start + 64).min(body.len())]);
         out.push('\n');
@@ -272,6 +273,7 @@ fn read_signed_at(name: &X509Name<'_>) -> Option<SignedAt> {
     SignedAt::parse(part.as_str().ok()?)
 }
 
+/// Returns the only value of a subject attribute. `part` names the attribute in the error.
 fn single_value<'a>(
     mut values: impl Iterator<Item = &'a x509_parser::x509::AttributeTypeAndValue<'a>>,
     part: &'static str,

@@ -1,4 +1,4 @@
-//! The system clock for certificate validity checks. No other file in this module reads the time.
+//! The system clock for certificate validity checks. No other file in this crate reads the time.
 
 use rustls::pki_types::UnixTime;
 

@@ -42,6 +42,7 @@ pub struct Credentials {
     roots: TrustedRoots,
     certificate: Certificate,
     key: PrivateKey,
+    /// The chain and signing key in the form that rustls presents in a handshake.
     certified_key: Arc<CertifiedKey>,
 }
 
@@ -181,6 +182,7 @@ pub(super) fn anonymous_config(verifier: Arc<PinnedVerifier>) -> Arc<ClientConfi
     client_config(verifier, Arc::new(NoClientCert))
 }
 
+/// Returns a verifier that trusts only the root certificate with this digest, as taken from a join token.
 pub(super) fn pinned_verifier(digest: Digest) -> Arc<PinnedVerifier> {
     Arc::new(PinnedVerifier {
         digest,
@@ -213,6 +215,7 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
         .clone()
 }
 
+/// Presents the current certificate in each handshake, so that a swap needs no new TLS configuration.
 #[derive(Debug)]
 struct CertResolver(LiveCredentials);
 

@@ -69,7 +69,7 @@ pub fn dial_lazy(address: &str, expect: ExpectedPeer, live: &LiveCredentials) ->
     endpoint().connect_with_connector_lazy(service_fn(move |_: http::Uri| {
         let (address, tls) = (address.clone(), tls.clone());
         async move {
-            let opened = open(address, tls).await;
+            let opened = open_tls(address, tls).await;
             if opened.is_err() {
                 tokio::time::sleep(CONNECT_FAILURE_DELAY).await;
             }
@@ -146,7 +146,7 @@ async fn open_local(path: PathBuf) -> io::Result<TokioIo<tokio::net::UnixStream>
 async fn connect(address: &str, config: Arc<ClientConfig>) -> Result<Channel, DialError> {
     let tls = TlsConnector::from(config);
     let target = address.to_owned();
-    let connector = service_fn(move |_: http::Uri| open(target.clone(), tls.clone()));
+    let connector = service_fn(move |_: http::Uri| open_tls(target.clone(), tls.clone()));
     endpoint()
         .connect_with_connector(connector)
         .await
@@ -163,9 +163,10 @@ fn endpoint() -> Endpoint {
         .tcp_nodelay(true)
 }
 
-async fn open(address: String, tls: TlsConnector) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
+async fn open_tls(address: String, tls: TlsConnector) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
     let stream = TcpStream::connect(&address).await?;
     stream.set_nodelay(true)?;
+    // rustls requires a server name, but the verifiers ignore it.
     let name = ServerName::try_from("shoal.invalid").expect("a constant name is valid");
     Ok(TokioIo::new(tls.connect(name, stream).await?))
 }
@@ -191,6 +192,7 @@ pub fn find_verify_error(error: &(dyn std::error::Error + 'static)) -> Option<Ve
         if let Some(found) = as_verify_error(error) {
             return Some(found);
         }
+        // `io::Error::source` skips the error that it wraps, so unwrap that one explicitly.
         next = match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
             Some(inner) => Some(inner),
             None => error.source(),

@@ -213,9 +213,10 @@ impl IdentityDir {
             source,
         };
         let certificate = Certificate::from_pem(&pem).map_err(malformed)?;
-        let (_, after) = pem.split_once(PEM_END).unwrap_or_default();
-        let roots = match TrustedRoots::from_pem(after).map_err(malformed)? {
-            Some(own) => own,
+        // Prefer the roots that follow the certificate in its file. Use `ca.pem` only if there are none.
+        let (_, roots_pem) = pem.split_once(PEM_END).unwrap_or_default();
+        let roots = match TrustedRoots::from_pem(roots_pem).map_err(malformed)? {
+            Some(roots) => roots,
             None => self.roots()?.ok_or_else(|| missing(self.path.join(ROOT_FILE)))?,
         };
         let key = keys
@@ -344,6 +345,7 @@ impl IdentityDir {
         let Identity { cluster, subject } = credentials.identity();
         self.write_credentials(credentials)?;
         let node = subject.node();
+        // An operator's identity has no node, and is not bound to a machine.
         let machine = node.and(machine);
         self.write_membership(&Membership {
             format: IDENTITY_FORMAT,
@@ -355,6 +357,8 @@ impl IdentityDir {
         self.clear_previous_membership()
     }
 
+    /// Reads the key for `certificate`. If neither key file matches, returns the current key, so that the
+    /// caller reports the mismatch.
     fn load_key(&self, role: Role, certificate: &Certificate) -> Result<PrivateKey, IdentityDirError> {
         let (current, next) = (self.key_file(role), self.next_key_file(role));
         if let Some(key) = read_key(&current)?
@@ -408,6 +412,7 @@ impl IdentityDir {
         self.write(&self.path.join(file), text.as_bytes())
     }
 
+    /// Replaces a file atomically and durably.
     fn write(&self, path: &Path, content: &[u8]) -> Result<(), IdentityDirError> {
         let failed = |source| IdentityDirError::Io {
             path: path.to_owned(),
@@ -420,6 +425,7 @@ impl IdentityDir {
         self.rename(&temporary, path)
     }
 
+    /// Renames a file and syncs the directory.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), IdentityDirError> {
         fs::rename(from, to)
             .and_then(|()| fs::File::open(&self.path)?.sync_all())
@@ -446,6 +452,7 @@ fn missing(path: PathBuf) -> IdentityDirError {
     }
 }
 
+/// Reads a file. Returns `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<String>, IdentityDirError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
@@ -469,6 +476,7 @@ fn read_key(path: &Path) -> Result<Option<PrivateKey>, IdentityDirError> {
         })
 }
 
+/// Deletes a file. A missing file is not an error.
 fn remove(path: &Path) -> Result<(), IdentityDirError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(IdentityDirError::Io {
@@ -502,6 +510,7 @@ fn write_private(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = options.open(path)?;
     #[cfg(unix)]
     {
+        // The mode above applies only if the file is new.
         use std::os::unix::fs::PermissionsExt as _;
         file.set_permissions(fs::Permissions::from_mode(0o600))?;
     }

@@ -123,7 +123,7 @@ pub async fn join_over_channel(
 ) -> Result<JoinOutcome, JoinError> {
     check_role(token, role)?;
     let key = PrivateKey::generate()?;
-    let request = issue_request(token, &key, applicant)?;
+    let request = build_issue_request(token, &key, applicant)?;
     request_certificate(channel, request, key, role).await
 }
 
@@ -148,18 +148,19 @@ pub async fn reconnect(
             found: pinned.cluster,
         });
     }
+    // Copy the key, which is not `Clone`.
     let key = PrivateKey::from_der(&current.key().to_der())?;
     let request = wire::IssueCertificateRequest {
         reconnection: Some(wire::Reconnection {
             node_id: current.identity().subject.id().to_string(),
             has_manager,
         }),
-        ..issue_request(token, &key, applicant)?
+        ..build_issue_request(token, &key, applicant)?
     };
     request_certificate(pinned.channel, request, key, Role::Worker).await
 }
 
-fn issue_request(
+fn build_issue_request(
     token: &JoinToken,
     key: &PrivateKey,
     applicant: Applicant,
@@ -180,6 +181,7 @@ fn issue_request(
     })
 }
 
+/// Sends the request, and checks that the returned certificate matches `key` and `role`.
 async fn request_certificate(
     channel: Channel,
     request: wire::IssueCertificateRequest,

@@ -18,8 +18,8 @@ pub struct KeyError {
     source: rcgen::Error,
 }
 
-/// A P-256 private key. Its `Debug` output shows only the public key digest. Its PKCS#8 encoding and its PEM and
-/// DER exports are zeroized on drop.
+/// A P-256 private key. Its `Debug` output shows only the public key digest. Its PKCS#8 encoding and its PEM
+/// and DER exports are zeroized on drop.
 pub struct PrivateKey {
     pair: Zeroizing<rcgen::KeyPair>,
 }

@@ -37,9 +37,9 @@ pub use subject::{ExpectedPeer, Identity, InvalidRole, Role, Subject};
 // returns the renewal time.
 pub use credentials::{Credentials, CredentialsError, LiveCredentials};
 
-// Clients. `dial(addr, Expect::manager(cluster).node(id), &live).await?` returns a tonic `Channel`; omit
-// `.node(…)` to accept any manager. `dial_lazy` connects on the first request. `dial_local(socket)` connects
-// to a daemon's Unix socket.
+// Clients. `dial(addr, ExpectedPeer::manager(cluster).node(id), &live).await?` returns a tonic `Channel`;
+// omit `.node(…)` to accept any manager. `dial_lazy` connects on the first request. `dial_local(socket)`
+// connects to a daemon's Unix socket.
 #[cfg(unix)]
 pub use dial::dial_local;
 pub use dial::{
@@ -63,7 +63,7 @@ pub use token::{InvalidToken, JoinToken, SECRET_LEN};
 //   `serve_with_incoming`, and add `AuthorizationLayer` to the builder. For a Unix socket, wrap each
 //   connection in `LocalConn`.
 // - A handler gets the caller from `Caller::from_request(&request)?`. `caller.node()?` returns an agent's
-//   node, and `caller.must_be(node)?` verifies it.
+//   node, and `caller.require_node(node)?` verifies it.
 // - To forward a request to the leader, connect as a manager and call
 //   `request.metadata_mut().insert(FORWARDED_FOR, caller.to_forwarded())`.
 // - A denial carries its reason in the `DENIED_METADATA` metadata; see `is_removed` and `is_expired`.

@@ -31,7 +31,7 @@ impl Role {
     /// All roles, in the order in which the documentation lists them.
     pub const ALL: [Self; 3] = [Self::Worker, Self::Manager, Self::Operator];
 
-    /// Returns the name used in certificates, join tokens and file names.
+    /// Returns the name used in certificates and join tokens.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

@@ -101,6 +101,7 @@ pub(super) fn check_chain(
     let untrusted = || VerifyError::UntrustedCa(certificate.identity().to_string());
     roots.add_parsable_certificates(trusted.certificates());
     let parsed = ParsedCertificate::try_from(der).map_err(|_| MalformedCertificate::Encoding("DER"))?;
+    // rustls also checks the validity period. Pass a time inside it, so that only the chain can fail.
     let verify_time = UnixTime::since_unix_epoch(Duration::from_millis(certificate.not_after().as_ms()));
     let algorithms = provider().signature_verification_algorithms.all;
     verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], verify_time, algorithms)
@@ -143,6 +144,7 @@ fn check_not_expired(certificate: &Certificate, now: Timestamp) -> Result<(), Ve
     }
 }
 
+/// Checks a server certificate's cluster, role, node and validity period against `expect`.
 fn check_expected(
     certificate: &Certificate,
     expect: &ExpectedPeer,
@@ -256,6 +258,7 @@ impl ServerCertVerifier for MemberVerifier {
 #[derive(Debug)]
 pub(super) struct PinnedVerifier {
     pub(super) digest: Digest,
+    /// The matching root and the cluster ID, set by the first successful handshake.
     pub(super) verified: OnceLock<(RootCertificate, ClusterId)>,
 }
 
@@ -263,11 +266,11 @@ impl PinnedVerifier {
     fn check(
         &self,
         leaf: &CertificateDer<'_>,
-        rest: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: Timestamp,
     ) -> Result<(), VerifyError> {
         let mismatch = || VerifyError::CaMismatch(self.digest);
-        let root = rest
+        let root = intermediates
             .iter()
             .find(|der| Digest::of(der) == self.digest)
             .ok_or_else(mismatch)?;

@@ -1,6 +1,7 @@
 //! Encodes a value as MessagePack without the fields that a level lacks.
 //!
-//! [`LevelFilter`] wraps the MessagePack serializer and passes everything through, except for the members in [`ADDITIONS`].
+//! [`LevelFilter`] wraps the MessagePack serializer and passes everything through, except for the members in
+//! [`ADDITIONS`].
 
 use std::cell::Cell;
 
@@ -58,6 +59,7 @@ pub fn encode(
 /// A struct or enum name, and the variant for a struct variant.
 type Owner = (&'static str, Option<&'static str>);
 
+/// The target level of one `encode` call, shared by all of its filters.
 struct LevelLimit {
     level: u32,
     /// The cause of a failure, which serde's error type cannot carry.
@@ -69,6 +71,7 @@ impl LevelLimit {
         self.wrap_fields(inner, ("", None))
     }
 
+    /// Wraps the serializer of the fields of `owner`.
     const fn wrap_fields<T>(&self, inner: T, owner: Owner) -> LevelFilter<'_, T> {
         LevelFilter {
             inner,
@@ -77,6 +80,7 @@ impl LevelLimit {
         }
     }
 
+    /// Returns the fields or variants of a type that were added after the target level.
     fn newer_members(&self, (name, variant): Owner) -> impl Iterator<Item = &'static Addition> {
         let is_owner = move |owner: &str| match variant {
             Some(variant) => owner.split_once("::") == Some((name, variant)),
@@ -92,6 +96,7 @@ impl LevelLimit {
         self.newer_members(owner).find(|added| added.member == member)
     }
 
+    /// Records `addition` as the cause of the failure, and returns an error that aborts the encoding.
     fn reject<E: ser::Error>(&self, addition: &'static Addition) -> E {
         self.exceeded.set(Some(addition));
         E::custom(addition.feature)
@@ -107,6 +112,7 @@ impl LevelLimit {
 struct LevelFilter<'a, T> {
     inner: T,
     limit: &'a LevelLimit,
+    /// The type whose fields are being serialized. It is empty outside structs and struct variants.
     owner: Owner,
 }
 
@@ -116,6 +122,7 @@ impl<T: Serialize + ?Sized> Serialize for LevelFilter<'_, &T> {
     }
 }
 
+/// Implements serializer methods that delegate unchanged, for values that contain no other values.
 macro_rules! pass_through {
     ($($method:ident($($value:ident: $type:ty)?)),+) => {$(
         fn $method(self $(, $value: $type)?) -> Result<S::Ok, S::Error> {
@@ -239,6 +246,7 @@ impl<'a, S: Serializer> Serializer for LevelFilter<'a, S> {
     }
 }
 
+/// Implements the serializers of sequences, tuples and maps, which only wrap each element in the filter.
 macro_rules! collections {
     ($($trait:ident { $($method:ident),+ })+) => {$(
         impl<S: ser::$trait> ser::$trait for LevelFilter<'_, S> {
@@ -264,6 +272,8 @@ collections! {
     SerializeMap { serialize_key, serialize_value }
 }
 
+/// Implements the serializers of structs. A field above the level is omitted if it has its default value, and
+/// is an error otherwise.
 macro_rules! structs {
     ($($trait:ident),+) => {$(
         impl<S: ser::$trait> ser::$trait for LevelFilter<'_, S> {

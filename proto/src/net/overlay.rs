@@ -76,8 +76,8 @@ impl OverlayNumber {
     /// Returns the node's address inside WireGuard. It has the same offset in the upper half of the subnet as
     /// the node's unencrypted address has in the lower half.
     ///
-    /// Returns `None` if the prefix is longer than [`ENCRYPTED_PREFIX_MAX`], because the addresses of two nodes
-    /// could then collide.
+    /// Returns `None` if the prefix is longer than [`ENCRYPTED_PREFIX_MAX`], because the addresses of two
+    /// nodes could then collide.
     #[must_use]
     pub fn wireguard_address_in(self, subnet: Subnet) -> Option<Ipv4Addr> {
         if subnet.prefix() > ENCRYPTED_PREFIX_MAX {

@@ -123,6 +123,7 @@ impl ProbeStats {
     }
 
     fn is_lossy(&self) -> bool {
+        // With fewer probes, the percentage is not meaningful.
         self.sent >= BROKEN_AFTER && self.loss_percent() >= LOSS_PERCENT
     }
 }

@@ -342,10 +342,10 @@ impl<K: Ord + Copy, V: Clone + PartialEq> MapDiff<K, V> {
         }
     }
 
-    /// Returns changes that add every entry of `all`.
-    fn full(all: &BTreeMap<K, V>) -> Self {
+    /// Returns changes that add every entry of `map`.
+    fn full(map: &BTreeMap<K, V>) -> Self {
         Self {
-            changed: all.clone(),
+            changed: map.clone(),
             removed: Vec::new(),
         }
     }
@@ -357,15 +357,15 @@ impl<K: Ord + Copy, V: Clone + PartialEq> MapDiff<K, V> {
     }
 
     /// Applies the changes to a map. A key that is both removed and changed stays in the map.
-    pub fn apply_to(self, all: &mut BTreeMap<K, V>) {
-        if all.is_empty() {
-            *all = self.changed;
+    pub fn apply_to(self, map: &mut BTreeMap<K, V>) {
+        if map.is_empty() {
+            *map = self.changed;
             return;
         }
         for key in self.removed {
-            all.remove(&key);
+            map.remove(&key);
         }
-        all.extend(self.changed);
+        map.extend(self.changed);
     }
 }
 

@@ -91,12 +91,12 @@ impl Cluster {
     /// Returns the trusted root certificates in PEM. The root that signs node certificates comes first.
     #[must_use]
     pub fn roots_pem(&self) -> String {
-        let second = match &self.rotation {
+        let second_root = match &self.rotation {
             Some(RootRotation::Announced(next)) => &next.certificate_pem,
             Some(RootRotation::Retiring { certificate_pem }) => certificate_pem,
             None => "",
         };
-        format!("{}{second}", self.ca.certificate_pem)
+        format!("{}{second_root}", self.ca.certificate_pem)
     }
 }
 
@@ -201,7 +201,8 @@ pub struct ClusterSpec {
     /// Whether services may use options that give them control of the host.
     #[serde(default)]
     pub privileged: PrivilegedPolicy,
-    /// Whether clients resolve image tags at every deploy, rather than only when the image in the file changed.
+    /// Whether clients resolve image tags at every deploy, rather than only when the image in the file
+    /// changed.
     #[serde(default)]
     pub always_resolve_images: bool,
     /// Whether nodes delete images that they pulled and that no retained revision references.

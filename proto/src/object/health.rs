@@ -1,4 +1,5 @@
-//! The health of a task, service, stack, node or cluster. `shoal_core::status` derives it, and it is never stored.
+//! The health of a task, service, stack, node or cluster. `shoal_core::status` derives it, and it is never
+//! stored.
 
 use std::fmt;
 
@@ -69,7 +70,8 @@ impl fmt::Display for HealthState {
     }
 }
 
-/// A health state with its explanation. The default is `unknown`, which also stands for a manager that reports no health.
+/// A health state with its explanation. The default is `unknown`, which also stands for a manager that
+/// reports no health.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Health {
     /// The state.

@@ -121,6 +121,7 @@ pub struct QuarantinedAddress {
 /// so that quarantine cannot exhaust a network.
 #[must_use]
 pub const fn quarantine_max(subnet: Subnet) -> usize {
+    // Tasks use half of the subnet.
     (subnet.size() / 8) as usize
 }
 
@@ -159,12 +160,12 @@ impl Network {
     /// quarantined addresses.
     #[must_use]
     pub fn for_node(&self, node: NodeId) -> Self {
-        let own = self.blocks.get(&node).map(|block| {
+        let own_block = self.blocks.get(&node).map(|block| {
             let idle_since = None;
             (node, AddressBlock { idle_since, ..*block })
         });
         Self {
-            blocks: own.into_iter().collect(),
+            blocks: own_block.into_iter().collect(),
             quarantined: Vec::new(),
             meta: self.meta.clone(),
             spec: self.spec.clone(),

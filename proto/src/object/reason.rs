@@ -201,14 +201,15 @@ pub enum Obstacle {
     VolumeMoving(String),
 }
 
-/// Returns the suffix of a task id that tables display.
+/// Returns the last 12 characters of a task id, which are random. Tables display this form.
 #[must_use]
 pub fn short_id(task: TaskId) -> String {
     task.text()[13..].to_owned()
 }
 
 impl Obstacle {
-    /// Describes the obstacle in a sentence about `count` nodes, which `nodes` names: `2 nodes are not ready`.
+    /// Describes the obstacle in a sentence about `count` nodes, which `nodes` names: `2 nodes are not
+    /// ready`.
     fn sentence(&self, nodes: &str, count: u32) -> String {
         // For several nodes, a shortfall is the smallest one.
         let (is, has, does, needs) = match count {
@@ -269,7 +270,7 @@ impl fmt::Display for NetworkPart {
     }
 }
 
-fn no_suitable_node(f: &mut fmt::Formatter<'_>, obstacles: &[(Obstacle, u32)]) -> fmt::Result {
+fn write_no_suitable_node(f: &mut fmt::Formatter<'_>, obstacles: &[(Obstacle, u32)]) -> fmt::Result {
     let sentences = obstacles.iter().map(|(obstacle, count)| match count {
         1 => obstacle.sentence("1 node", 1),
         _ => obstacle.sentence(&format!("{count} nodes"), *count),
@@ -281,7 +282,7 @@ fn no_suitable_node(f: &mut fmt::Formatter<'_>, obstacles: &[(Obstacle, u32)]) -
     )
 }
 
-const fn goal(condition: Condition) -> &'static str {
+const fn condition_phrase(condition: Condition) -> &'static str {
     match condition {
         Condition::Started => "to run",
         Condition::Healthy => "to be healthy",
@@ -290,8 +291,8 @@ const fn goal(condition: Condition) -> &'static str {
 }
 
 impl Reason {
-    /// Formats the reason with node names. `node_name` returns `None` for an unknown node, which is then shown
-    /// by its id, as `Display` shows every node.
+    /// Formats the reason with node names. `node_name` returns `None` for an unknown node, which is then
+    /// shown by its id, as `Display` shows every node.
     pub fn describe(&self, node_name: impl Fn(NodeId) -> Option<String>) -> String {
         let text = self.to_string();
         // Free-form reasons also contain ids, so the text is searched instead of the fields.
@@ -307,7 +308,7 @@ impl fmt::Display for Reason {
             Self::NoSuitableNode(obstacles) if obstacles.is_empty() => {
                 write!(f, "no suitable node: the cluster has no nodes")
             }
-            Self::NoSuitableNode(obstacles) => no_suitable_node(f, obstacles),
+            Self::NoSuitableNode(obstacles) => write_no_suitable_node(f, obstacles),
             Self::RestartDelay { delay_ms } => {
                 write!(f, "waiting {:.1} s before restarting", *delay_ms as f64 / 1e3)
             }
@@ -367,7 +368,7 @@ impl fmt::Display for Reason {
                 condition,
                 obstacle,
             } => {
-                write!(f, "waiting for {service} {}", goal(*condition))?;
+                write!(f, "waiting for {service} {}", condition_phrase(*condition))?;
                 obstacle.as_ref().map_or(Ok(()), |cause| {
                     write!(f, ", which requires intervention: {cause}")
                 })

@@ -328,8 +328,8 @@ pub fn addresses_overlap(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
     let (Some(one), Some(other)) = (one, other) else {
         return true;
     };
-    let any = one.is_unspecified() || other.is_unspecified();
-    one == other || any && one.is_ipv4() == other.is_ipv4()
+    let has_wildcard = one.is_unspecified() || other.is_unspecified();
+    one == other || has_wildcard && one.is_ipv4() == other.is_ipv4()
 }
 
 /// A service in the cluster state.

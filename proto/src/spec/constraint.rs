@@ -67,19 +67,20 @@ pub fn parse_spread(text: &str) -> Result<NodeAttribute, SpreadError> {
     comparison::parse_label_key(&text.to_ascii_lowercase(), text).ok_or_else(|| SpreadError(text.to_owned()))
 }
 
+/// Parses an expression that may nest at most `depth` more levels.
 fn parse_nested(text: &str, depth: usize) -> Result<Constraint, ConstraintError> {
     let text = text.trim();
     let depth = depth
         .checked_sub(1)
         .ok_or_else(|| ConstraintError::TooDeep(text.to_owned()))?;
-    let each = |parts: Vec<&str>| -> Result<Vec<Constraint>, ConstraintError> {
+    let parse_parts = |parts: Vec<&str>| -> Result<Vec<Constraint>, ConstraintError> {
         parts.into_iter().map(|part| parse_nested(part, depth)).collect()
     };
     if let Some(parts) = split_top_level(text, "||") {
-        return each(parts).map(Constraint::Any);
+        return parse_parts(parts).map(Constraint::Any);
     }
     if let Some(parts) = split_top_level(text, "&&") {
-        return each(parts).map(Constraint::All);
+        return parse_parts(parts).map(Constraint::All);
     }
     if let Some(rest) = text.strip_prefix('!') {
         return Ok(Constraint::Not(Box::new(parse_nested(rest, depth)?)));
@@ -95,12 +96,12 @@ fn split_top_level<'t>(text: &'t str, operator: &str) -> Option<Vec<&'t str>> {
     if !text.contains(operator) {
         return None;
     }
-    let (mut parts, mut open, mut begin) = (Vec::new(), 0_usize, 0);
+    let (mut parts, mut open_parens, mut begin) = (Vec::new(), 0_usize, 0);
     for (index, character) in text.char_indices() {
         match character {
-            '(' => open += 1,
-            ')' => open = open.saturating_sub(1),
-            _ if open == 0 && index >= begin && text[index..].starts_with(operator) => {
+            '(' => open_parens += 1,
+            ')' => open_parens = open_parens.saturating_sub(1),
+            _ if open_parens == 0 && index >= begin && text[index..].starts_with(operator) => {
                 parts.push(&text[begin..index]);
                 begin = index + operator.len();
             }
@@ -119,8 +120,8 @@ impl Constraint {
         match self {
             Self::Comparison(comparison) => comparison.matches(node),
             Self::Not(other) => !other.matches(node),
-            Self::All(all) => all.iter().all(|one| one.matches(node)),
-            Self::Any(any) => any.iter().any(|one| one.matches(node)),
+            Self::All(parts) => parts.iter().all(|part| part.matches(node)),
+            Self::Any(parts) => parts.iter().any(|part| part.matches(node)),
         }
     }
 

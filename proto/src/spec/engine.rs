@@ -143,6 +143,7 @@ impl EngineOptions {
                  deploy.resources.limits.memory";
             return Some(("oom_kill_disable", message.to_owned()));
         }
+        // An unset or unlimited (-1) swap limit cannot conflict.
         let swap = self
             .memory_swap_bytes
             .and_then(|bytes| u64::try_from(bytes).ok())?;

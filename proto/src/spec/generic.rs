@@ -139,9 +139,9 @@ impl ResourceAmount {
             Self::Named(names) => names,
         };
         validate_names(kind, names)?;
-        let number = names.iter().any(|name| name.parse::<i64>().is_ok());
+        let has_number = names.iter().any(|name| name.parse::<i64>().is_ok());
         let kind = kind.to_owned();
-        if number {
+        if has_number {
             return Err(GenericResourceError::Mixed { kind });
         }
         Ok(())
@@ -197,23 +197,25 @@ pub fn kind(text: &str) -> Result<String, GenericResourceError> {
 /// Fails on a missing or invalid kind, count or name.
 pub fn parse(text: &str) -> Result<GenericResources, GenericResourceError> {
     let mut values = BTreeMap::<String, Vec<&str>>::new();
-    let mut last = None;
+    // An item without `KIND=` belongs to the preceding kind.
+    let mut current_kind = None;
     for item in text.split(',').map(str::trim) {
         let value = match item.split_once('=') {
             Some((name, value)) => {
-                last = Some(kind(name)?);
+                current_kind = Some(kind(name)?);
                 value.trim()
             }
             None => item,
         };
-        let kind = last
+        let kind = current_kind
             .clone()
             .ok_or_else(|| GenericResourceError::NoKind(text.to_owned()))?;
         values.entry(kind).or_default().push(value);
     }
     let amount = |(kind, values): (String, Vec<&str>)| {
         let amount = match values.as_slice() {
-            [one] if one.parse::<i64>().is_ok() => ResourceAmount::Count(one.parse().unwrap_or(0)),
+            // A negative number becomes zero, which validation rejects.
+            [count] if count.parse::<i64>().is_ok() => ResourceAmount::Count(count.parse().unwrap_or(0)),
             names => ResourceAmount::Named(names.iter().map(|name| (*name).to_owned()).collect()),
         };
         amount.validate(&kind)?;
@@ -233,6 +235,7 @@ pub fn parse_request(text: &str) -> Result<(String, Quantity), GenericResourceEr
     let kind = kind(name)?;
     let quantity = match value.trim() {
         "all" => Quantity::All,
+        // A negative number becomes zero, which validation rejects.
         number if number.parse::<i64>().is_ok() => Quantity::Count(number.parse().unwrap_or(0)),
         names => Quantity::Specific(names.split(',').map(|name| name.trim().to_owned()).collect()),
     };

@@ -45,7 +45,7 @@ pub struct UnknownPlaceholder {
 
 impl UnknownPlaceholder {
     fn new(name: &str) -> Self {
-        let all = || {
+        let list_valid = || {
             format!(
                 "; valid placeholders are {} and {LABELS}.NAME",
                 PLACEHOLDERS.join(", ")
@@ -54,7 +54,7 @@ impl UnknownPlaceholder {
         let near = did_you_mean(name, PLACEHOLDERS.into_iter());
         Self {
             name: name.to_owned(),
-            suggestion: if near.is_empty() { all() } else { near },
+            suggestion: if near.is_empty() { list_valid() } else { near },
         }
     }
 }
@@ -67,9 +67,12 @@ pub fn parse_segments(text: &str) -> Result<Vec<Segment<'_>>, UnknownPlaceholder
     let mut out = Vec::new();
     let mut rest = text;
     while let Some((before, name, after)) = split_at_braces(rest) {
-        let segment = segment(name)?;
-        let whole = &rest[before.len()..rest.len() - after.len()];
-        out.extend([Segment::Text(before), segment.unwrap_or(Segment::Text(whole))]);
+        let segment = parse_expression(name)?;
+        let with_braces = &rest[before.len()..rest.len() - after.len()];
+        out.extend([
+            Segment::Text(before),
+            segment.unwrap_or(Segment::Text(with_braces)),
+        ]);
         rest = after;
     }
     out.push(Segment::Text(rest));
@@ -85,7 +88,7 @@ fn split_at_braces(text: &str) -> Option<(&str, &str, &str)> {
 
 /// Parses the expression between two braces. Returns `None` if it is not a Shoal placeholder and must pass
 /// through.
-fn segment(expression: &str) -> Result<Option<Segment<'_>>, UnknownPlaceholder> {
+fn parse_expression(expression: &str) -> Result<Option<Segment<'_>>, UnknownPlaceholder> {
     // Go's `{{-` and `-}}` trim adjacent whitespace. The markers are accepted here, but have no effect.
     let name = expression.trim_start_matches('-').trim_end_matches('-').trim();
     // A string literal is Swarm's escape for braces: `{{"{{"}}`.
@@ -95,6 +98,7 @@ fn segment(expression: &str) -> Result<Option<Segment<'_>>, UnknownPlaceholder> 
     if let Some(key) = label_key(name) {
         return Ok(Some(Segment::Label(key)));
     }
+    // A prefix is reserved after `index` too, but only as a whole word: `.ServiceName` passes through.
     let path = name.strip_prefix("index").map_or(name, str::trim_start);
     let has_prefix = |start: &&str| {
         let rest = path.strip_prefix(*start);

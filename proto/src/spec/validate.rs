@@ -175,7 +175,7 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     if spec.settings.mode.is_job()
         && policies
             .into_iter()
-            .any(|policies| *policies != UpdatePolicy::default())
+            .any(|policy| *policy != UpdatePolicy::default())
     {
         return Err(SpecError::JobWithUpdatePolicy(spec.name.clone()));
     }
@@ -193,8 +193,11 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
 #[cfg(feature = "wire")]
 pub fn validate_request(spec: &ServiceSpec) -> Result<(), String> {
     let decoded = ServiceSpec::try_from(crate::wire::ServiceSpec::from(spec)).map_err(|invalid| {
-        let outer = ["template.container.", "template.", "settings."];
-        let field = outer.iter().find_map(|outer| invalid.path.strip_prefix(outer));
+        // Shorten the path by removing the messages that enclose the field.
+        let prefixes = ["template.container.", "template.", "settings."];
+        let field = prefixes
+            .iter()
+            .find_map(|prefix| invalid.path.strip_prefix(prefix));
         format!("{}: {}", field.unwrap_or(&invalid.path), invalid.problem)
     })?;
     validate(&decoded).map_err(|error| error.to_string())
@@ -211,8 +214,9 @@ pub fn validate_change(before: &Service, spec: &ServiceSpec) -> Result<(), SpecE
             requested: spec.name.clone(),
         });
     }
-    let same = std::mem::discriminant(&before.settings.mode) == std::mem::discriminant(&spec.settings.mode);
-    if same {
+    let same_kind =
+        std::mem::discriminant(&before.settings.mode) == std::mem::discriminant(&spec.settings.mode);
+    if same_kind {
         Ok(())
     } else {
         Err(SpecError::ModeChange(before.name.clone()))
@@ -229,9 +233,9 @@ pub fn check_replicas(replicas: u64) -> Result<(), SpecError> {
 
 fn check_name(name: &str) -> Result<(), SpecError> {
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    let end = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
-    let ends = end(name.chars().next()) && end(name.chars().last());
-    if ends && name.len() <= SERVICE_NAME_MAX && name.chars().all(is_name_char) {
+    let is_valid_end = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
+    let has_valid_ends = is_valid_end(name.chars().next()) && is_valid_end(name.chars().last());
+    if has_valid_ends && name.len() <= SERVICE_NAME_MAX && name.chars().all(is_name_char) {
         return Ok(());
     }
     Err(SpecError::Name(name.to_owned()))
@@ -385,7 +389,7 @@ fn check_duplicate_ports(ingress: &[IngressPort], host: &[HostPort]) -> Result<(
 /// Validates the placeholders in every field that the agent renders: environment, hostname and mounts.
 fn check_placeholders(container: &ContainerSpec) -> Result<(), SpecError> {
     let mount_strings = container.mounts.iter().flat_map(|mount| {
-        let (named, texts): (&String, Vec<&String>) = match &mount.kind {
+        let (source, options): (&String, Vec<&String>) = match &mount.kind {
             MountKind::Bind { source, .. } => (source, Vec::new()),
             MountKind::Volume {
                 name,
@@ -393,9 +397,10 @@ fn check_placeholders(container: &ContainerSpec) -> Result<(), SpecError> {
                 labels,
                 ..
             } => (name, driver_options.values().chain(labels.values()).collect()),
+            // These kinds have no source with placeholders, so the destination stands in for it.
             MountKind::Tmpfs { .. } | MountKind::Image { .. } => (&mount.destination, Vec::new()),
         };
-        texts.into_iter().chain([named, &mount.destination])
+        options.into_iter().chain([source, &mount.destination])
     });
     let mut texts = container
         .env

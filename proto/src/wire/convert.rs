@@ -38,7 +38,7 @@ use crate::id::InvalidId;
 
 /// An invalid value in an incoming message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}{problem}", prefix(path))]
+#[error("{}{problem}", path_prefix(path))]
 pub struct InvalidField {
     /// The field's path, such as `template.container.mounts[2].destination`. Empty for the message itself.
     pub path: String,
@@ -46,7 +46,7 @@ pub struct InvalidField {
     pub problem: String,
 }
 
-fn prefix(path: &str) -> String {
+fn path_prefix(path: &str) -> String {
     if path.is_empty() {
         String::new()
     } else {

@@ -1,7 +1,8 @@
 //! Finds unknown and newer fields in encoded messages.
 //!
-//! prost drops the fields that it does not know, so a request could succeed without the option that its sender relied on.
-//! The functions here walk the encoded bytes with a table of all messages, which `build.rs` generates from the `.proto` files.
+//! prost drops the fields that it does not know, so a request could succeed without the option that its
+//! sender relied on. The functions here walk the encoded bytes with a table of all messages, which `build.rs`
+//! generates from the `.proto` files.
 
 use std::marker::PhantomData;
 
@@ -14,6 +15,7 @@ use tonic_prost::ProstEncoder;
 
 use crate::level;
 
+/// The schemas of all messages, sorted by name.
 static MESSAGES: &[MessageSchema] = include!(concat!(env!("OUT_DIR"), "/schema.rs"));
 
 struct MessageSchema {
@@ -36,9 +38,10 @@ struct Field {
 /// One occurrence of a field in an encoded message.
 struct Record<'a> {
     number: u32,
+    /// The field's schema, or `None` if this build does not know the number.
     field: Option<&'static Field>,
     /// The encoded key and value.
-    whole: &'a [u8],
+    encoded: &'a [u8],
     /// The schema and bytes of the nested message, if the field is a message.
     nested: Option<(&'static MessageSchema, &'a [u8])>,
 }
@@ -65,11 +68,11 @@ impl MessageSchema {
                 let length = usize::try_from(encoding::decode_varint(&mut value).ok()?).ok()?;
                 Some((&MESSAGES[position], value.get(..length)?))
             });
-            let whole = &start[..start.len() - bytes.len()];
+            let encoded = &start[..start.len() - bytes.len()];
             Some(Record {
                 number,
                 field,
-                whole,
+                encoded,
                 nested,
             })
         })
@@ -108,14 +111,15 @@ impl MessageSchema {
             .map(|(path, level)| NewerField { path, level })
     }
 
-    /// Encodes the fields of `stored` that are above `level` and missing from `request`, ready to be merged into it.
+    /// Encodes the fields of `stored` that are above `level` and missing from `request`, ready to be merged
+    /// into it.
     fn carry_over(&'static self, stored: &[u8], request: &[u8], level: u32) -> Result<Vec<u8>, NewerField> {
         let mut carried = Vec::new();
         for record in self.records(stored) {
             let Some(field) = record.field else { continue };
             let requested = self.records(request).find(|other| other.number == record.number);
             if field.level > level && requested.is_none() {
-                carried.extend(record.whole);
+                carried.extend(record.encoded);
             }
             // If the client removed a nested message, its newer fields are dropped too.
             let (Some((schema, stored)), Some((_, request))) =
@@ -181,6 +185,7 @@ pub fn keep_newer_fields<M: Name>(stored: &M, mut request: M, level: u32) -> Res
     Ok(request)
 }
 
+/// Decodes a message. Rejects an operator request that contains an unknown field.
 fn decode<M: Name + Default>(bytes: &[u8]) -> Result<M, Status> {
     // The gRPC specification maps a parse error to INTERNAL. Decoding first also bounds the recursion below.
     let message = M::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;

@@ -124,7 +124,7 @@ pub(super) fn parse(text: &str) -> Result<Comparison, ConstraintError> {
             value: value.to_owned(),
         });
     }
-    let subject = subject(text, key, value)?;
+    let subject = parse_attribute(text, key, value)?;
     Ok(Comparison {
         subject,
         operator,
@@ -157,24 +157,25 @@ impl Comparison {
         }
     }
 
+    /// Returns whether the node's attribute equals the value, ignoring case and regardless of the operator.
     fn is_equal(&self, node: &Node) -> bool {
-        let known = node.status.description.as_ref();
+        let description = node.status.description.as_ref();
         let same = |actual: &str| actual.eq_ignore_ascii_case(&self.value);
         match &self.subject {
             NodeAttribute::Id => same(&node.id.text()),
-            NodeAttribute::Hostname => same(known.map_or("", |d| d.hostname.as_str())),
+            NodeAttribute::Hostname => same(description.map_or("", |d| d.hostname.as_str())),
             NodeAttribute::Ip(block) => node.status.addr.is_some_and(|address| block.contains(&address)),
             NodeAttribute::Role => same(match node.plan.role {
                 NodeRole::Worker => "worker",
                 NodeRole::Manager => "manager",
             }),
-            NodeAttribute::Os => same(known.map_or("", |d| d.os.as_str())),
+            NodeAttribute::Os => same(description.map_or("", |d| d.os.as_str())),
             NodeAttribute::Arch => {
-                known.is_some_and(|d| normalize_arch(&d.arch) == normalize_arch(&self.value))
+                description.is_some_and(|d| normalize_arch(&d.arch) == normalize_arch(&self.value))
             }
             NodeAttribute::NodeLabel(name) => same(node.plan.labels.get(name).map_or("", String::as_str)),
             NodeAttribute::EngineLabel(name) => same(
-                known
+                description
                     .and_then(|d| d.engine_labels.get(name))
                     .map_or("", String::as_str),
             ),
@@ -198,6 +199,7 @@ pub fn normalize_arch(arch: &str) -> Cow<'_, str> {
     normalized.into()
 }
 
+/// Splits a comparison into key, operator and value at the first `==` or `!=`.
 fn split(text: &str) -> Result<(&str, Operator, &str), ConstraintError> {
     let equal = text.find("==").map(|index| (index, Operator::Equal));
     let not_equal = text.find("!=").map(|index| (index, Operator::NotEqual));
@@ -209,12 +211,14 @@ fn split(text: &str) -> Result<(&str, Operator, &str), ConstraintError> {
     Ok((text[..index].trim(), operator, text[index + 2..].trim()))
 }
 
-fn subject(text: &str, key: &str, value: &str) -> Result<NodeAttribute, ConstraintError> {
+/// Returns the node attribute that `key` names, and validates `value` for `node.ip` and `node.role`. `text`
+/// is the whole comparison, for error messages.
+fn parse_attribute(text: &str, key: &str, value: &str) -> Result<NodeAttribute, ConstraintError> {
     let lower = key.to_ascii_lowercase();
     let unknown = || ConstraintError::UnknownKey {
         text: text.to_owned(),
         key: key.to_owned(),
-        hint: hint(key),
+        hint: unknown_key_hint(key),
     };
     match lower.as_str() {
         "node.id" => Ok(NodeAttribute::Id),
@@ -238,7 +242,8 @@ fn subject(text: &str, key: &str, value: &str) -> Result<NodeAttribute, Constrai
     }
 }
 
-/// Parses a label key. The prefix is case-insensitive and the label name is case-sensitive.
+/// Parses a label key. The prefix is case-insensitive and the label name is case-sensitive. `lower` is `key`
+/// in lower case.
 pub(super) fn parse_label_key(lower: &str, key: &str) -> Option<NodeAttribute> {
     let named = |prefix: &str| {
         let name = key.get(prefix.len()..)?;
@@ -249,7 +254,7 @@ pub(super) fn parse_label_key(lower: &str, key: &str) -> Option<NodeAttribute> {
         .or_else(|| named("engine.labels.").map(NodeAttribute::EngineLabel))
 }
 
-fn hint(key: &str) -> String {
+fn unknown_key_hint(key: &str) -> String {
     let known = KEYS.split(", ").map(|known| known.trim_end_matches(".NAME"));
     match nearest(key_prefix(key), known) {
         Some(near) => format!("did you mean {near}?"),
@@ -259,8 +264,8 @@ fn hint(key: &str) -> String {
 
 /// Strips the label name from a key: `node.labels.zone` becomes `node.labels`.
 fn key_prefix(key: &str) -> &str {
-    let second = key.match_indices('.').nth(1).map(|(index, _)| index);
-    match second {
+    let second_dot = key.match_indices('.').nth(1).map(|(index, _)| index);
+    match second_dot {
         Some(index) if !key.starts_with("node.platform") => &key[..index],
         _ => key,
     }

@@ -178,8 +178,8 @@ pub(super) fn condition(g: &mut Gen) -> Condition {
 }
 
 fn reason(g: &mut Gen) -> Reason {
-    let mut all = reasons(g);
-    all.swap_remove(g.below(all.len() as u64) as usize)
+    let mut variants = reasons(g);
+    variants.swap_remove(g.below(variants.len() as u64) as usize)
 }
 
 pub(super) fn node(g: &mut Gen) -> Node {

@@ -58,7 +58,11 @@ enums! {
 messages! {
     Meta = Meta { version, changed_at, created_at as created_at_ms, updated_at as updated_at_ms, cause };
     Cause = Cause { actor, action };
-    Resources = Resources { nano_cpus where amount, memory_bytes where amount, pids where amount };
+    Resources = Resources {
+        nano_cpus where resource_amount,
+        memory_bytes where resource_amount,
+        pids where resource_amount,
+    };
     ResourceSpec = ResourceSpec { reservations, limits };
     LogDriver = LogDriver { name, options };
     Platform = Platform { os, arch };
@@ -86,7 +90,7 @@ oneofs! {
 /// Maximum amount of one resource. It keeps sums far from overflow and fits the Engine's signed integers.
 const AMOUNT_MAX: u64 = 1 << 53;
 
-fn amount(value: &u64) -> Checked {
+fn resource_amount(value: &u64) -> Checked {
     ensure(*value <= AMOUNT_MAX, || {
         format!("{value} exceeds the limit of {AMOUNT_MAX}")
     })

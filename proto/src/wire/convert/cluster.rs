@@ -39,6 +39,8 @@ impl Convert<u32> for u8 {
     }
 }
 
+/// Checks that each address pool fits at least one subnet, that the pools are disjoint, and that the overlay
+/// subnet has a supported size.
 fn check_addressing(spec: &ClusterSpec) -> Checked {
     let (pools, prefix, overlay) = (&spec.address_pools, spec.address_pool_prefix, spec.overlay_subnet);
     for (index, pool) in pools.iter().enumerate() {

@@ -8,11 +8,11 @@ use crate::wire;
 
 messages! {
     EngineOptions = EngineOptions {
-        device_rules where each(|rule: &String| accepted(engine::validate_device_rule(rule))),
+        device_rules where each(|rule: &String| to_checked(engine::validate_device_rule(rule))),
         cpuset where optional_cpuset,
         memory_swap_bytes where if_set(|bytes| ensure(*bytes >= -1, || "must be at least -1 (unlimited)")),
         ipc, pid, uts, users, cgroup, cgroup_parent, cpu_shares,
-        swappiness where if_set(|percent| accepted(engine::swappiness(*percent))),
+        swappiness where if_set(|percent| to_checked(engine::swappiness(*percent))),
         oom_kill_disable, block_io, storage,
         runtime where runtime_name,
         annotations, domain_name,
@@ -26,7 +26,7 @@ messages! {
 }
 
 /// Adapts the result of a check in `spec::engine`.
-fn accepted<T>(result: Result<T, String>) -> Checked {
+fn to_checked<T>(result: Result<T, String>) -> Checked {
     result.map(drop).map_err(|problem| InvalidField::new("", problem))
 }
 
@@ -34,15 +34,15 @@ fn optional_cpuset(cpuset: &str) -> Checked {
     if cpuset.is_empty() {
         return Ok(());
     }
-    accepted(engine::cpuset(cpuset))
+    to_checked(engine::cpuset(cpuset))
 }
 
 fn runtime_name(runtime: &str) -> Checked {
-    accepted(engine::runtime(runtime))
+    to_checked(engine::runtime(runtime))
 }
 
 fn io_weight(weight: &u32) -> Checked {
-    accepted(engine::weight(*weight))
+    to_checked(engine::weight(*weight))
 }
 
 fn device_weight(device: &wire::DeviceRate) -> Checked {

@@ -67,7 +67,7 @@ impl Convert<Option<wire::GenericResources>> for GenericResources {
 
 impl Convert<Vec<wire::GenericWish>> for ResourceRequests {
     fn to_wire(&self) -> Vec<wire::GenericWish> {
-        let out = self.iter().map(|(kind, request)| wire::GenericWish {
+        let requests = self.iter().map(|(kind, request)| wire::GenericWish {
             kind: kind.clone(),
             quantity: Some(match &request.quantity {
                 Quantity::Count(count) => generic_wish::Quantity::Count(*count),
@@ -78,7 +78,7 @@ impl Convert<Vec<wire::GenericWish>> for ResourceRequests {
             capabilities: request.capabilities.clone(),
             options: request.options.clone(),
         });
-        out.collect()
+        requests.collect()
     }
 
     fn from_wire(requests: Vec<wire::GenericWish>, field: &str) -> Result<Self, InvalidField> {
@@ -111,13 +111,13 @@ fn by_kind<W, D>(
         let problem = format!("has {} kinds: the limit is {KINDS_MAX}", list.len());
         return Err(InvalidField::new("", problem));
     }
-    let mut out = BTreeMap::new();
+    let mut map = BTreeMap::new();
     for (index, entry) in list.into_iter().enumerate() {
         let (kind, value) = convert(entry).map_err(|error| error.at_index(index))?;
-        if out.contains_key(&kind) {
+        if map.contains_key(&kind) {
             return Err(InvalidField::new("", format!("{kind} is listed twice")).at_index(index));
         }
-        out.insert(kind, value);
+        map.insert(kind, value);
     }
-    Ok(out)
+    Ok(map)
 }

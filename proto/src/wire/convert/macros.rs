@@ -64,7 +64,8 @@ macro_rules! messages {
     )+};
 }
 
-/// Like `messages!`, for a pair that is sent as a message with two fields: `(A, B) = Wire { first, second };`.
+/// Like `messages!`, for a pair that is sent as a message with two fields:
+/// `(A, B) = Wire { first, second };`.
 macro_rules! pairs {
     ($($domain:ty = $wire:ident { $($field:ident $(where $check:expr)?),+ };)+) => {$(
         impl From<&$domain> for wire::$wire {
@@ -148,8 +149,8 @@ macro_rules! oneofs {
     )+};
 }
 
-/// Implements `From` in both directions, and `Convert`, for enums without data: `Domain = Wire { A, B as C }`.
-/// `as` gives a variant another name on the wire.
+/// Implements `From` in both directions, and `Convert`, for enums without data:
+/// `Domain = Wire { A, B as C }`. `as` gives a variant another name on the wire.
 macro_rules! enums {
     (@variant $wire:ident $name:ident $($unused:ident)?) => { wire::$wire::$name };
     ($($domain:ident = $wire:ident { $($variant:ident $(as $name:ident)?),+ $(,)? })+) => {$(
@@ -177,8 +178,8 @@ macro_rules! enums {
     )+};
 }
 
-/// Implements `Convert` for types that have `From` and `TryFrom`, so that they can be fields of other messages.
-/// If such a field is not an `Option`, an absent message is treated as one with all fields empty.
+/// Implements `Convert` for types that have `From` and `TryFrom`, so that they can be fields of other
+/// messages. If such a field is not an `Option`, an absent message is treated as one with all fields empty.
 macro_rules! nested {
     ($($domain:ty = $wire:ident),+) => {$(
         impl Convert<wire::$wire> for $domain {

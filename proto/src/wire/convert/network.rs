@@ -34,6 +34,7 @@ fn network_driver(driver: &str) -> Checked {
     ensure(matches!(driver, "" | "overlay" | "bridge"), problem)
 }
 
+/// Checks that a subnet is empty, or is in CIDR form with at least four addresses.
 fn requested_subnet(subnet: &str) -> Checked {
     let is_valid = subnet.split_once('/').is_some_and(|(address, bits)| {
         matches!(

@@ -60,6 +60,7 @@ impl Convert<u32> for Option<OverlayNumber> {
     }
 }
 
+/// Omits the root digests and the next key, which the API does not expose.
 impl From<&NodeKeys> for wire::NodeKeys {
     fn from(keys: &NodeKeys) -> Self {
         Self {

@@ -38,6 +38,7 @@ pairs! {
     (u16, u16) = ChosenPort { container_port where nonzero_port, node_port where nonzero_port };
 }
 
+/// Rejects an absent message, which would otherwise be converted as an empty one.
 fn present<W>(message: &Option<W>) -> Checked {
     required(message.as_ref(), "").map(drop)
 }

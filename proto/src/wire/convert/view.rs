@@ -60,7 +60,8 @@ impl From<(&NodeId, &Peer)> for wire::Peer {
 impl TryFrom<wire::Peer> for (NodeId, Peer) {
     type Error = InvalidField;
     fn try_from(peer: wire::Peer) -> Result<Self, InvalidField> {
-        // As lenient as the check of a node's description, or one odd hostname would invalidate every view.
+        // This check must accept every hostname that a node's description may have. Otherwise one unusual
+        // hostname would invalidate every view.
         max_bytes(HOSTNAME_MAX)(&peer.name).in_field("name")?;
         let node = Convert::from_wire(peer.node, "node")?;
         let value = Peer {

@@ -55,16 +55,19 @@ impl Gen {
         if self.flag() { Some(make(self)) } else { None }
     }
 
+    /// Returns zero to two generated values.
     pub(crate) fn list<T>(&mut self, mut make: impl FnMut(&mut Self) -> T) -> Vec<T> {
         (0..self.below(3)).map(|_| make(self)).collect()
     }
 
+    /// Returns free-form text, which may contain spaces, `=` and non-ASCII characters.
     pub(crate) fn word(&mut self) -> String {
         self.choose(&["a", "web", "über", "x=y", "with space", ""])
             .to_owned()
             + &self.below(1_000).to_string()
     }
 
+    /// Returns a string that is valid as an object name.
     pub(crate) fn name(&mut self) -> String {
         format!("n{}_{}.x", self.below(1_000), self.below(10))
     }
