@@ -63,7 +63,8 @@ impl IdSource {
     }
 }
 
-macro_rules! makers {
+/// Defines one `IdSource` method per id type.
+macro_rules! id_methods {
     ($($method:ident -> $id:ident,)*) => {
         impl IdSource {
             $(
@@ -76,7 +77,7 @@ macro_rules! makers {
     };
 }
 
-makers! {
+id_methods! {
     cluster -> ClusterId,
     node -> NodeId,
     service -> ServiceId,

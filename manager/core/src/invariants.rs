@@ -88,6 +88,7 @@ impl fmt::Display for Violation {
     }
 }
 
+/// A check of one transition. It pushes one message per violation.
 type TransitionCheck = fn(&Transition<'_>, &mut Vec<String>);
 
 /// Checked after every entry.
@@ -112,6 +113,7 @@ const ENTRY_CHECKS: [(u8, &str, TransitionCheck); 18] = [
     (0, "settings", settings::check),
 ];
 
+/// A check of a settled state. It pushes one message per violation.
 type SettledCheck = fn(&State, &mut Vec<String>);
 
 /// Checked once the faults have stopped and the cluster has settled.
@@ -139,24 +141,25 @@ const DECISION_CHECKS: [(u8, &str, TransitionCheck); 9] = [
 /// Returns the invariants that one log entry violates.
 #[must_use]
 pub fn check(transition: &Transition<'_>) -> Vec<Violation> {
-    run(&ENTRY_CHECKS, transition)
+    run_checks(&ENTRY_CHECKS, transition)
 }
 
 /// Returns the decision rules that a leader step violates. `transition` must lead from the state that the
 /// leader read to that state with all of the step's groups applied and no other change.
 #[must_use]
 pub fn check_decisions(transition: &Transition<'_>) -> Vec<Violation> {
-    run(&DECISION_CHECKS, transition)
+    run_checks(&DECISION_CHECKS, transition)
 }
 
-fn run<T>(rules: &[(u8, &'static str, impl Fn(&T, &mut Vec<String>))], subject: &T) -> Vec<Violation> {
-    let mut all = Vec::new();
+/// Runs each check in a table on `subject`, and tags its messages with the invariant's number and name.
+fn run_checks<T>(rules: &[(u8, &'static str, impl Fn(&T, &mut Vec<String>))], subject: &T) -> Vec<Violation> {
+    let mut found = Vec::new();
     for (number, property, rule) in rules {
         let mut messages = Vec::new();
         rule(subject, &mut messages);
-        all.extend(violations(*number, property, messages));
+        found.extend(violations(*number, property, messages));
     }
-    all
+    found
 }
 
 fn violations(number: u8, property: &'static str, messages: Vec<String>) -> Vec<Violation> {
@@ -171,7 +174,7 @@ fn violations(number: u8, property: &'static str, messages: Vec<String>) -> Vec<
 /// Returns the convergence invariants that a settled cluster violates.
 #[must_use]
 pub fn check_settled(state: &State) -> Vec<Violation> {
-    run(&SETTLED_CHECKS, state)
+    run_checks(&SETTLED_CHECKS, state)
 }
 
 /// Returns the old and new versions of the tasks that an entry created or changed.

@@ -43,7 +43,7 @@ pub struct Leader {
     /// The state that the previous step read.
     last_state: State,
     liveness: LivenessCache,
-    /// Dirty services.
+    /// Services that changed, or whose tasks or nodes changed, and that must be reconciled.
     dirty_services: BTreeSet<ServiceId>,
     /// Whether an assigned task changed, or the last step proposed such a change.
     tasks_changed: bool,
@@ -51,21 +51,27 @@ pub struct Leader {
     stale_nodes: BTreeSet<NodeId>,
     /// Nodes on which a task released capacity.
     freed_nodes: BTreeSet<NodeId>,
+    /// Tasks that need a node.
     unplaced: BTreeSet<TaskId>,
+    /// Tasks added to `unplaced` since the scheduler last ran.
     newly_unplaced: BTreeSet<TaskId>,
     /// Placements and stops that the last step proposed. The scheduler's cache already includes them.
     in_flight: Vec<(TaskId, NodeId)>,
     /// Whether a node or a volume changed, which may unblock any pending task.
     retry_all: bool,
+    /// When the scheduler last retried all pending tasks.
     retried_all_at: Timestamp,
+    /// When each service must be reconciled again, even if nothing changes.
     service_timers: BTreeMap<ServiceId, Timestamp>,
     /// Services that wait for dependencies. They become dirty whenever any service does.
     dependent: BTreeSet<ServiceId>,
+    /// The scheduler's view of each node.
     nodes: NodeCache,
     /// Nodes without an overlay number.
     unnumbered: BTreeSet<NodeId>,
-    /// Dirty networks.
+    /// Networks whose address blocks must be reconciled.
     dirty_networks: BTreeSet<NetworkId>,
+    /// When each network's address blocks must be reconciled again.
     network_timers: BTreeMap<NetworkId, Timestamp>,
     /// Draining tasks that some node has not yet acknowledged, with their services.
     unacked: BTreeMap<TaskId, ServiceId>,
@@ -89,31 +95,31 @@ enum RetryScope {
 
 /// Returns whether a node is unchanged in every field that affects placement or eviction. A new session, for
 /// example, changes only the epoch.
-fn is_same_for_scheduling(was: Option<&Arc<Node>>, is: Option<&Arc<Node>>) -> bool {
-    let (Some(was), Some(is)) = (was, is) else {
+fn is_same_for_scheduling(old: Option<&Arc<Node>>, new: Option<&Arc<Node>>) -> bool {
+    let (Some(old), Some(new)) = (old, new) else {
         return false;
     };
-    was.plan == is.plan
-        && was.status.state == is.status.state
-        && was.status.addr == is.status.addr
-        && was.status.description == is.status.description
+    old.plan == new.plan
+        && old.status.state == new.status.state
+        && old.status.addr == new.status.addr
+        && old.status.description == new.status.description
 }
 
 /// Returns whether a task was only reported again, unchanged, in a new epoch. This happens to all tasks of a
 /// node when it reconnects, and to all tasks in the cluster after a leader change.
-fn is_repeated_report(was: Option<&Arc<Task>>, is: Option<&Arc<Task>>) -> bool {
-    let (Some(was), Some(is)) = (was, is) else {
+fn is_repeated_report(old: Option<&Arc<Task>>, new: Option<&Arc<Task>>) -> bool {
+    let (Some(old), Some(new)) = (old, new) else {
         return false;
     };
-    if was.status.epoch == is.status.epoch || was.plan != is.plan {
+    if old.status.epoch == new.status.epoch || old.plan != new.plan {
         return false;
     }
     let expected = TaskStatus {
-        epoch: is.status.epoch,
-        version: is.status.version,
-        ..was.status.clone()
+        epoch: new.status.epoch,
+        version: new.status.version,
+        ..old.status.clone()
     };
-    expected == is.status
+    expected == new.status
 }
 
 impl Leader {
@@ -182,6 +188,7 @@ impl Leader {
         retry_scope: RetryScope,
         step: &mut ReconcileStep,
     ) {
+        // Move the id source out, so that the draft can borrow it while `self` is borrowed mutably.
         let mut ids = std::mem::replace(&mut self.ids, IdSource::from_seed(0));
         let mut draft = Draft::new(state, &mut ids, now);
         draft.seen = Some(seen);
@@ -220,29 +227,29 @@ impl Leader {
                 .extend(state.services().map(|service| service.id));
         }
         self.mark_node_changes(state, &older);
-        for (was, is) in state.services_since(&older) {
-            let id = was.or(is).map(|service| service.id);
+        for (old, new) in state.services_since(&older) {
+            let id = old.or(new).map(|service| service.id);
             self.dirty_services.extend(id);
-            if is.is_some_and(|service| !service.waits_for.is_empty()) {
+            if new.is_some_and(|service| !service.waits_for.is_empty()) {
                 self.dependent.extend(id);
             } else if let Some(id) = id {
                 self.dependent.remove(&id);
             }
         }
-        for (was, is) in state.revisions_since(&older) {
+        for (old, new) in state.revisions_since(&older) {
             self.dirty_services
-                .extend(was.or(is).map(|revision| revision.service));
+                .extend(old.or(new).map(|revision| revision.service));
         }
-        for (was, is) in state.slots_since(&older) {
-            self.dirty_services.extend(was.or(is).map(|slot| slot.service));
+        for (old, new) in state.slots_since(&older) {
+            self.dirty_services.extend(old.or(new).map(|slot| slot.service));
         }
-        for (was, is) in state.tasks_since(&older) {
-            if !is_repeated_report(was, is) {
-                self.mark_task(was.map(|task| &**task), is.map(|task| &**task));
+        for (old, new) in state.tasks_since(&older) {
+            if !is_repeated_report(old, new) {
+                self.mark_task(old.map(|task| &**task), new.map(|task| &**task));
             }
         }
-        for (was, is) in state.networks_since(&older) {
-            self.dirty_networks.extend(was.or(is).map(|network| network.id));
+        for (old, new) in state.networks_since(&older) {
+            self.dirty_networks.extend(old.or(new).map(|network| network.id));
         }
         self.mark_volume_changes(state, &older);
         self.nodes.refresh(state, &std::mem::take(&mut self.stale_nodes));
@@ -251,6 +258,7 @@ impl Leader {
         }
     }
 
+    /// If any volume changed, retries all pending tasks and marks the affected services as dirty.
     fn mark_volume_changes(&mut self, state: &State, older: &State) {
         if state.volumes_since(older).next().is_none() {
             return;
@@ -260,15 +268,17 @@ impl Leader {
         let lost = state.nodes().filter(|node| is_lost(node)).map(|node| node.id);
         let sources = state
             .volumes_since(older)
-            .filter_map(|(_, is)| Some(is?.copying()?.from));
+            .filter_map(|(_, new)| Some(new?.copying()?.from));
         let tasks = lost.chain(sources).flat_map(|node| state.tasks_on_node(node));
         self.dirty_services.extend(tasks.map(|task| task.plan.service));
     }
 
+    /// If a node changed in a way that affects scheduling, retries all pending tasks and marks the node and
+    /// all global services as dirty.
     fn mark_node_changes(&mut self, state: &State, older: &State) {
         let changed = state.nodes_since(older);
-        let changed = changed.filter(|(was, is)| !is_same_for_scheduling(*was, *is));
-        let changed: Vec<NodeId> = changed.filter_map(|(was, is)| Some(was.or(is)?.id)).collect();
+        let changed = changed.filter(|(old, new)| !is_same_for_scheduling(*old, *new));
+        let changed: Vec<NodeId> = changed.filter_map(|(old, new)| Some(old.or(new)?.id)).collect();
         if changed.is_empty() {
             return;
         }
@@ -281,6 +291,8 @@ impl Leader {
         }
     }
 
+    /// Marks a node's cache entry as stale and the services of its tasks as dirty. If the node was removed,
+    /// also marks all networks, which may hold address blocks for it.
     fn mark_node(&mut self, state: &State, id: NodeId) {
         self.stale_nodes.insert(id);
         match state.node(id) {
@@ -296,31 +308,34 @@ impl Leader {
             .extend(state.tasks_on_node(id).map(|task| task.plan.service));
     }
 
-    fn mark_task(&mut self, was: Option<&Task>, is: Option<&Task>) {
-        for task in [was, is].into_iter().flatten() {
+    /// Records the effects of one task change. `old` is `None` for a created task, and `new` for a deleted
+    /// one.
+    fn mark_task(&mut self, old: Option<&Task>, new: Option<&Task>) {
+        for task in [old, new].into_iter().flatten() {
             self.dirty_services.insert(task.plan.service);
             self.tasks_changed |= task.plan.node.is_some();
         }
         // Most reports do not change a node's free capacity. A deleted task always invalidates the node,
         // because it may have counted as a failure there.
-        if !is.is_some_and(|task| self.nodes.reflects(task)) {
-            let sides = [was, is].into_iter().flatten();
-            self.stale_nodes.extend(sides.filter_map(|task| task.plan.node));
+        if !new.is_some_and(|task| self.nodes.reflects(task)) {
+            let versions = [old, new].into_iter().flatten();
+            self.stale_nodes
+                .extend(versions.filter_map(|task| task.plan.node));
         }
         let is_active = |task: &Task| !task.status.state.is_terminal() && task.plan.node.is_some();
-        let counted = |task: &Task| is_active(task) && task.plan.desired.wants_to_run();
-        let ended = was.is_some_and(is_active) && !is.is_some_and(is_active);
-        if ended || (was.is_some_and(counted) && !is.is_some_and(counted)) {
-            self.freed_nodes.extend(was.and_then(|task| task.plan.node));
+        let is_replica = |task: &Task| is_active(task) && task.plan.desired.wants_to_run();
+        let ended = old.is_some_and(is_active) && !new.is_some_and(is_active);
+        if ended || (old.is_some_and(is_replica) && !new.is_some_and(is_replica)) {
+            self.freed_nodes.extend(old.and_then(|task| task.plan.node));
         }
-        if was.is_some_and(is_active) != is.is_some_and(is_active) {
-            let addresses = was.into_iter().chain(is).flat_map(|task| &task.plan.addresses);
+        if old.is_some_and(is_active) != new.is_some_and(is_active) {
+            let addresses = old.into_iter().chain(new).flat_map(|task| &task.plan.addresses);
             self.dirty_networks.extend(addresses.map(|(network, _)| *network));
         }
-        let Some(id) = was.or(is).map(|task| task.id) else {
+        let Some(id) = old.or(new).map(|task| task.id) else {
             return;
         };
-        if is.is_some_and(scheduler::needs_node) {
+        if new.is_some_and(scheduler::needs_node) {
             if self.unplaced.insert(id) {
                 self.newly_unplaced.insert(id);
             }
@@ -379,8 +394,8 @@ impl Leader {
 
     /// Returns which pending tasks this step should retry.
     fn retry_scope(&self, now: Timestamp) -> RetryScope {
-        let address = self.address_free_at.is_some_and(|at| at <= now);
-        if self.retry_all || address || self.retried_all_at + RETRY_ALL_INTERVAL_MS <= now {
+        let address_freed = self.address_free_at.is_some_and(|at| at <= now);
+        if self.retry_all || address_freed || self.retried_all_at + RETRY_ALL_INTERVAL_MS <= now {
             RetryScope::All
         } else if self.tasks_changed {
             RetryScope::Unblocked

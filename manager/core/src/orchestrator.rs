@@ -102,6 +102,7 @@ pub fn reconcile(draft: &mut Draft<'_>, capacity: &mut TentativeCapacity, id: Se
     reaper::reap(draft, id, &tasks, &kept);
 }
 
+/// Reconciles a service that has not been removed. Returns the slots that the reaper must keep.
 fn reconcile_live(
     draft: &mut Draft<'_>,
     capacity: &mut TentativeCapacity,
@@ -163,6 +164,8 @@ pub fn promote_placed(draft: &mut Draft<'_>) {
     }
 }
 
+/// Returns whether a prepared replacement may start now: its restart delay is over, and its predecessor has
+/// stopped or may overlap with it.
 fn may_start(draft: &Draft<'_>, id: TaskId) -> bool {
     let Some(task) = draft
         .task(id)
@@ -189,6 +192,7 @@ fn may_start(draft: &Draft<'_>, id: TaskId) -> bool {
     surge::may_start_first(draft.state, service, task, reason) && !paused && is_unfinished(old)
 }
 
+/// Stops all tasks of a surplus slot.
 fn remove_slot(draft: &mut Draft<'_>, slot_tasks: &SlotTasks<'_>, surplus: &SlotRemoval) {
     let (desired, reason) = match surplus {
         SlotRemoval::ScaledDown => (DesiredState::Remove, Reason::ScaledDown),
@@ -206,6 +210,7 @@ fn remove_slot(draft: &mut Draft<'_>, slot_tasks: &SlotTasks<'_>, surplus: &Slot
     }
 }
 
+/// Stops the tasks of a removed service without draining connections, once its dependents have stopped.
 fn remove_all_tasks(draft: &mut Draft<'_>, service: ServiceId) {
     if dependents_are_stopping(draft, service) {
         return draft.wake_by(draft.now + DEPENDENTS_POLL_MS);
@@ -237,7 +242,7 @@ fn dependents_are_stopping(draft: &Draft<'_>, id: ServiceId) -> bool {
                 .settings
                 .depends_on
                 .iter()
-                .any(|on| on.service == service.name)
+                .any(|dependency| dependency.service == service.name)
     };
     others
         .filter(is_dependent)

@@ -39,6 +39,7 @@ impl ExplainContext<'_> {
     }
 }
 
+/// Returns the first line of the explanation, such as `ready for 5 min; it accepts tasks`.
 fn summary(ctx: &ExplainContext<'_>, node: &Node) -> String {
     let status = &node.status;
     let since = text::since(ctx.now, status.since);
@@ -59,6 +60,7 @@ fn summary(ctx: &ExplainContext<'_>, node: &Node) -> String {
     }
 }
 
+/// Describes the node's task count, unreserved capacity and volumes, one sentence each.
 fn facts(ctx: &ExplainContext<'_>, node: &Node) -> Vec<String> {
     let (mut assigned, mut stopping) = (0, 0);
     for task in ctx
@@ -114,6 +116,7 @@ fn rejected_task_issue(ctx: &ExplainContext<'_>, id: NodeId, task: &Task) -> Opt
     })
 }
 
+/// Suggests recovering a node that is not ready, and activating one that is paused or drained.
 fn fixes(ctx: &ExplainContext<'_>, node: &Node) -> Vec<Fix> {
     let mut fixes = Vec::new();
     if node.status.state != NodeState::Ready && node.status.description.is_some() {

@@ -48,6 +48,7 @@ pub(super) struct PlacementQuery<'a> {
     pub(super) predecessor: Option<TaskId>,
     /// The number of the service's tasks that have no node, including this one. A fix must place all of them.
     pub(super) pending_count: u64,
+    /// The service's tasks that are being replaced, which affect the replica counts for `max_skew`.
     replacements: PendingReplacements,
     /// The node of the running predecessor, where the slot counts for spreading until this task is placed.
     previous_node: Option<NodeId>,
@@ -168,8 +169,8 @@ impl<'a> PlacementQuery<'a> {
         }
         let demand = &self.request.demand;
         let missing = view.shortfall(demand, self.predecessor);
-        let short = |kind: &ResourceKind| kind.get(&missing) > 0;
-        let of = |kind: ResourceKind| Shortfall {
+        let is_short = |kind: &ResourceKind| kind.get(&missing) > 0;
+        let shortfall = |kind: ResourceKind| Shortfall {
             kind,
             // A reused reservation may be larger than the request.
             needed: kind
@@ -179,7 +180,11 @@ impl<'a> PlacementQuery<'a> {
             capacity: kind.get(&view.capacity()),
             missing: kind.get(&missing),
         };
-        RESOURCE_KINDS.into_iter().filter(short).map(of).collect()
+        RESOURCE_KINDS
+            .into_iter()
+            .filter(is_short)
+            .map(shortfall)
+            .collect()
     }
 }
 

@@ -31,18 +31,21 @@ impl Explanation {
                 self.suggest_return(ctx, data_node, &outcome);
                 lost_volume_fixes(ctx, service, data_node, &names)
             }
+            // The node is up, but the service's constraints exclude it.
             Some(node) if unpin_command(state, service, node).is_some() => {
                 Vec::from_iter(move_fix(ctx, service, data_node, &names))
             }
             Some(_) => Vec::new(),
+            // The node was removed from the cluster.
             None => lost_volume_fixes(ctx, service, data_node, &names),
         };
         self.fixes.extend_from_slice(&fixes);
         !fixes.is_empty()
     }
 
-    /// Makes the recovery of a node the first fix. If placement also needs other changes on that node, the
-    /// existing fixes already include the recovery and are kept instead.
+    /// Makes the recovery of a node the first fix, with `outcome` appended to its description. If placement
+    /// also needs other changes on that node, the existing fixes already include the recovery and are kept
+    /// instead.
     fn suggest_return(&mut self, ctx: &ExplainContext<'_>, node: NodeId, outcome: &str) {
         let recover = Remedy::RecoverNode(node);
         let mut fix = Fix::of_node(ctx, recover.clone());
@@ -110,7 +113,8 @@ fn lost_volume_fixes(
     )];
     if ctx.state.node(data_node).is_some() {
         restore = format!("if node {node} does not return, {restore}");
-        // The volumes of a member cannot be removed while it is down, and a removed node has no name.
+        // The volumes of a down node cannot be removed, so remove the node first. It then has no name, which
+        // is why `volume rm` uses its id.
         discard = format!("remove node {node} (ID {data_node}), {discard}");
         let argument = text::node_for_command(ctx.state, data_node);
         discard_commands.insert(0, format!("shoal node rm --force {argument}"));

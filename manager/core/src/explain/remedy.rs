@@ -194,24 +194,24 @@ impl NodeEdit {
 
     fn instructions(&self, ctx: &ExplainContext<'_>, id: NodeId) -> Instructions {
         let name = ctx.node_name(id);
-        let mut all = Instructions::for_command("shoal node update");
+        let mut update = Instructions::for_command("shoal node update");
         if let Some(node) = ctx.state.node(id).filter(|_| self.activate) {
             let step = format!(
                 "change the availability of node {name} from {} to active",
                 node.plan.availability
             );
-            all.add(step, Some("--availability active".to_owned()));
+            update.add(step, Some("--availability active".to_owned()));
         }
         for (key, value) in &self.labels_add {
             let flag = format!("--label-add {}", shell_quote(&format!("{key}={value}")));
-            all.add(format!("set the label {key}={value} on node {name}"), Some(flag));
+            update.add(format!("set the label {key}={value} on node {name}"), Some(flag));
         }
         for key in &self.labels_rm {
             let flag = format!("--label-rm {}", shell_quote(key));
-            all.add(format!("remove the label {key} from node {name}"), Some(flag));
+            update.add(format!("remove the label {key} from node {name}"), Some(flag));
         }
-        all.add_argument(Some(text::node_for_command(ctx.state, id)));
-        all
+        update.add_argument(Some(text::node_for_command(ctx.state, id)));
+        update
     }
 }
 
@@ -235,7 +235,7 @@ impl ServiceEdit {
     }
 
     fn instructions(&self, name: String, template: &TaskTemplate) -> Instructions {
-        let mut all = Instructions::for_command("shoal service update");
+        let mut update = Instructions::for_command("shoal service update");
         let old = template.resources.reservations;
         let new = self.reservations.unwrap_or(old);
         for kind in RESOURCE_KINDS
@@ -251,7 +251,7 @@ impl ServiceEdit {
                 (ResourceKind::Memory, bytes) => Some(format!("--reserve-memory {bytes}")),
                 (ResourceKind::Pids, _) => None,
             };
-            all.add(
+            update.add(
                 format!("reserve {after} {kind} for {name} instead of {before}"),
                 flag,
             );
@@ -262,29 +262,29 @@ impl ServiceEdit {
                     "request {count} {kind} for {name} instead of {}",
                     request.quantity
                 );
-                all.add(step, Some(format!("--generic-resource-add {kind}={count}")));
+                update.add(step, Some(format!("--generic-resource-add {kind}={count}")));
             }
         }
         for text in &self.constraints_rm {
             let flag = format!("--constraint-rm {}", shell_quote(text));
-            all.add(format!("remove the constraint {text} from {name}"), Some(flag));
+            update.add(format!("remove the constraint {text} from {name}"), Some(flag));
         }
         if let Some(to) = self.max_replicas {
             let flag = format!("--replicas-max-per-node {to}");
-            all.add(
+            update.add(
                 format!("raise max_replicas_per_node of {name} to {to}"),
                 Some(flag),
             );
         }
         if let Some(to) = self.max_skew {
             let flag = format!("--max-skew {to}");
-            all.add(format!("raise max_skew of {name} to {to}"), Some(flag));
+            update.add(format!("raise max_skew of {name} to {to}"), Some(flag));
         }
         if let Some(Platform { os, arch }) = &self.platform {
-            all.add(format!("give {name} an image that supports {os}/{arch}"), None);
+            update.add(format!("give {name} an image that supports {os}/{arch}"), None);
         }
-        all.add_argument(Some(name));
-        all
+        update.add_argument(Some(name));
+        update
     }
 }
 

@@ -55,23 +55,23 @@ impl ResourceKind {
 
     /// Formats an amount with its unit but without the resource name, such as `512 MiB`.
     #[must_use]
-    pub fn format(self, number: u64) -> String {
+    pub fn format(self, amount: u64) -> String {
         match self {
-            Self::Cpus => format_decimal(number, 1_000_000_000),
-            Self::Memory => format_bytes(number),
-            Self::Pids => number.to_string(),
+            Self::Cpus => format_decimal(amount, 1_000_000_000),
+            Self::Memory => format_bytes(amount),
+            Self::Pids => amount.to_string(),
         }
     }
 
     /// Rounds down to a value that an operator would type: whole MiB, or hundredths of a core.
     #[must_use]
-    pub const fn round_down(self, number: u64) -> u64 {
+    pub const fn round_down(self, amount: u64) -> u64 {
         let step = match self {
             Self::Cpus => 10_000_000,
             Self::Memory => 1 << 20,
             Self::Pids => 1,
         };
-        number / step * step
+        amount / step * step
     }
 }
 
@@ -87,7 +87,7 @@ impl fmt::Display for ResourceKind {
 
 impl fmt::Display for Shortfall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let show = |number| self.kind.format(number);
+        let show = |amount| self.kind.format(amount);
         write!(
             f,
             "the task needs {} {}, but the node has {} free of {}: short by {}",
@@ -109,28 +109,28 @@ pub(super) fn format_amounts(resources: &Resources) -> Vec<String> {
 }
 
 /// Formats a size in the largest unit that does not exceed it.
-fn format_bytes(number: u64) -> String {
+fn format_bytes(amount: u64) -> String {
     const UNITS: [(u64, &str); 4] = [
         (1 << 40, "TiB"),
         (1 << 30, "GiB"),
         (1 << 20, "MiB"),
         (1 << 10, "KiB"),
     ];
-    let unit = UNITS.iter().find(|(unit, _)| number >= *unit);
+    let unit = UNITS.iter().find(|(unit, _)| amount >= *unit);
     match unit {
         // Keep the decimals, because rounding would hide a small shortfall.
-        Some((unit, name)) if number.is_multiple_of(*unit) || number / unit < 1_000 => {
-            format!("{} {name}", format_decimal(number, *unit))
+        Some((unit, name)) if amount.is_multiple_of(*unit) || amount / unit < 1_000 => {
+            format!("{} {name}", format_decimal(amount, *unit))
         }
-        Some((unit, name)) => format!("{} {name}", number / unit),
-        None => format!("{number} bytes"),
+        Some((unit, name)) => format!("{} {name}", amount / unit),
+        None => format!("{amount} bytes"),
     }
 }
 
-/// Formats `number / unit` with at most two decimals and no trailing zeros. Rounds up, so that a nonzero
+/// Formats `amount / unit` with at most two decimals and no trailing zeros. Rounds up, so that a nonzero
 /// value never shows as zero.
-fn format_decimal(number: u64, unit: u64) -> String {
-    let hundredths = (u128::from(number) * 100).div_ceil(u128::from(unit));
+fn format_decimal(amount: u64, unit: u64) -> String {
+    let hundredths = (u128::from(amount) * 100).div_ceil(u128::from(unit));
     let text = format!("{}.{:02}", hundredths / 100, hundredths % 100);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }

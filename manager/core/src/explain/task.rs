@@ -115,9 +115,9 @@ fn hold_reason(ctx: &ExplainContext<'_>, task: &Task) -> Option<String> {
         );
         return crash_loop(ctx.state, task, ctx.now).or(Some(delay));
     }
-    let (before, _) = task.plan.replaces().filter(|_| task.plan.node.is_some())?;
-    let before = ctx.state.task(before).filter(|before| is_unfinished(before))?;
-    let (id, state) = (text::short_id(before.id), state_label(ctx, before));
+    let (old, _) = task.plan.replaces().filter(|_| task.plan.node.is_some())?;
+    let old = ctx.state.task(old).filter(|old| is_unfinished(old))?;
+    let (id, state) = (text::short_id(old.id), state_label(ctx, old));
     Some(format!("waiting for the task that it replaces ({id}, {state})"))
 }
 
@@ -149,6 +149,7 @@ fn end_reason(ctx: &ExplainContext<'_>, task: &Task) -> String {
     }
 }
 
+/// Describes the task's replacement, its health check, and the restart history and data node of its slot.
 fn facts(ctx: &ExplainContext<'_>, task: &Task) -> Vec<String> {
     let mut facts = Vec::new();
     let mut tasks = ctx.state.tasks_of_slot(task.plan.service, task.plan.slot);
@@ -162,12 +163,12 @@ fn facts(ctx: &ExplainContext<'_>, task: &Task) -> Vec<String> {
     }
     if let Some(slot) = ctx.state.slot(task.plan.service, task.plan.slot) {
         if slot.attempts_total > 0 {
-            let (tasks, number) = (
+            let (tasks, revision) = (
                 text::count(slot.attempts_total, "task"),
                 ctx.revision_number(slot.revision),
             );
             facts.push(format!(
-                "{tasks} of revision {number} exited or failed in this slot"
+                "{tasks} of revision {revision} exited or failed in this slot"
             ));
         }
         if let Some(data_node) = slot.volume_node {

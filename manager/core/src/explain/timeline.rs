@@ -45,7 +45,7 @@ pub(super) fn of_task(ctx: &ExplainContext<'_>, task: &Task) -> Vec<TimelineEntr
         let before = task.plan.replaces().map(|(before, _)| before);
         next = before.and_then(|before| ctx.state.task(before)).map(Arc::as_ref);
     }
-    causes.extend(revisions.into_iter().filter_map(|id| revision(ctx, id)));
+    causes.extend(revisions.into_iter().filter_map(|id| revision_entry(ctx, id)));
     sort_and_truncate(causes)
 }
 
@@ -53,7 +53,9 @@ pub(super) fn of_task(ctx: &ExplainContext<'_>, task: &Task) -> Vec<TimelineEntr
 /// behind its current tasks.
 pub(super) fn of_service(ctx: &ExplainContext<'_>, service: &Service) -> Vec<TimelineEntry> {
     let revisions = ctx.state.revisions_of(service.id).rev().take(3);
-    let mut causes: Vec<TimelineEntry> = revisions.filter_map(|one| revision(ctx, one.id)).collect();
+    let mut causes: Vec<TimelineEntry> = revisions
+        .filter_map(|revision| revision_entry(ctx, revision.id))
+        .collect();
     if let Some(rollout) = &service.rollout {
         causes.extend(rollout_entries(ctx, rollout));
     }
@@ -128,24 +130,25 @@ fn node_lost(ctx: &ExplainContext<'_>, id: NodeId) -> Option<TimelineEntry> {
 
 /// Returns an entry for the creation of a revision. It names the deployment (`deploy 14 of stack shop`) or
 /// the command.
-fn revision(ctx: &ExplainContext<'_>, id: RevisionId) -> Option<TimelineEntry> {
-    let found = ctx.state.revision(id)?;
+fn revision_entry(ctx: &ExplainContext<'_>, id: RevisionId) -> Option<TimelineEntry> {
+    let revision = ctx.state.revision(id)?;
     let mut text = format!(
         "revision {} ({}) created",
-        found.number, found.template.container.image
+        revision.number, revision.template.container.image
     );
-    let origin = describe_deployment(ctx, found).or_else(|| text::cause(ctx.state, &found.meta.cause));
+    let origin = describe_deployment(ctx, revision).or_else(|| text::cause(ctx.state, &revision.meta.cause));
     text.extend(origin.map(|origin| format!(": {origin}")));
-    Some(entry(found.meta.created_at, text))
+    Some(entry(revision.meta.created_at, text))
 }
 
+/// Names the first stack deployment that used `revision`, such as `deploy 14 of stack shop by ann`.
 fn describe_deployment(ctx: &ExplainContext<'_>, revision: &Revision) -> Option<String> {
     let stack = ctx.state.service(revision.service)?.stack?;
     let stack = ctx.state.stack(stack)?;
     let first = stack
         .revisions
         .iter()
-        .find(|one| one.services.get(&revision.service) == Some(&revision.id))?;
+        .find(|deployed| deployed.services.get(&revision.service) == Some(&revision.id))?;
     let deploy = format!("deploy {} of stack {}", first.number, stack.name);
     Some(match first.deployed_by.as_str() {
         "" => deploy,
@@ -153,6 +156,7 @@ fn describe_deployment(ctx: &ExplainContext<'_>, revision: &Revision) -> Option<
     })
 }
 
+/// Returns the entries for the start of a rollout, and for its pause or completion.
 fn rollout_entries(ctx: &ExplainContext<'_>, rollout: &Rollout) -> Vec<TimelineEntry> {
     let (from, to) = (ctx.revision_number(rollout.from), ctx.revision_number(rollout.to));
     let kind = text::rollout_kind(rollout.direction);

@@ -1,5 +1,8 @@
 //! Invariant 34: an address has one holder, comes from the correct half of its subnet, and is not reused
 //! during its quarantine. Network subnets do not overlap, and neither do node blocks.
+//!
+//! The lower half of a subnet holds the addresses of tasks and services. The upper half is divided into
+//! per-node blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -23,7 +26,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     }
     let allocated = transition.events.iter().filter_map(|event| {
         let before = held_addresses(event.before());
-        held_addresses(event.after()).filter(|now| before != Some(*now))
+        held_addresses(event.after()).filter(|after| before != Some(*after))
     });
     let allocated: BTreeSet<(NetworkId, Ipv4Addr)> = allocated.flatten().copied().collect();
     if !allocated.is_empty() {
@@ -52,6 +55,7 @@ fn held_addresses(object: Option<&Object>) -> Option<&[(NetworkId, Ipv4Addr)]> {
     Some(addresses.as_slice()).filter(|addresses| !addresses.is_empty())
 }
 
+/// Checks that subnets are disjoint, and that each network's node blocks are disjoint and in its upper half.
 fn check_subnets(state: &State, violations: &mut Vec<String>) {
     let subnets = state
         .networks()
@@ -97,10 +101,10 @@ fn check_holders(state: &State, allocated: &BTreeSet<(NetworkId, Ipv4Addr)>, vio
     let active = state.tasks().filter(|task| !task.status.state.is_terminal());
     let tasks = active.map(|task| (ObjectKey::Task(task.id), &task.plan.addresses));
     for (holder, addresses) in services.chain(tasks) {
-        for (network, address) in addresses.iter().filter(|one| allocated.contains(one)) {
+        for (network, address) in addresses.iter().filter(|held| allocated.contains(held)) {
             let in_range = state
                 .network(*network)
-                .is_none_or(|of| is_for_tasks(of, *address));
+                .is_none_or(|stored| is_for_tasks(stored, *address));
             if !in_range {
                 violations.push(format!(
                     "{holder} has {address}, which is outside the allocatable range of network {network}"
@@ -115,6 +119,7 @@ fn check_holders(state: &State, allocated: &BTreeSet<(NetworkId, Ipv4Addr)>, vio
     }
 }
 
+/// Returns whether `address` is in the lower half of the network's subnet and is not the network address.
 fn is_for_tasks(network: &Network, address: Ipv4Addr) -> bool {
     let lower = network.subnet.and_then(|subnet| half(subnet, 0));
     lower.is_some_and(|lower| lower.contains(address) && lower.first() != address)
@@ -128,14 +133,14 @@ fn check_quarantine(transition: &Transition<'_>, violations: &mut Vec<String>) {
         return;
     }
     let now = transition.after.newest_time();
-    let ended = transition
+    let recently_ended = transition
         .before
         .tasks()
         .filter(|task| task.status.state.is_terminal() && now.ms_since(task.status.since) < QUARANTINE_MS);
-    for task in ended {
+    for task in recently_ended {
         let addresses = &task.plan.addresses;
         for placed in &placed {
-            let shared = addresses.iter().find(|one| placed.plan.addresses.contains(one));
+            let shared = addresses.iter().find(|held| placed.plan.addresses.contains(held));
             if let Some((_, address)) = shared {
                 violations.push(format!(
                     "task {} has {address}, which task {} released and is still quarantined",
@@ -146,6 +151,7 @@ fn check_quarantine(transition: &Transition<'_>, violations: &mut Vec<String>) {
     }
 }
 
+/// Returns the lower (`which` is 0) or upper (`which` is 1) half of a subnet.
 fn half(subnet: Subnet, which: u64) -> Option<Subnet> {
     subnet.nth_subnet(subnet.prefix() + 1, which)
 }
@@ -166,7 +172,7 @@ mod tests {
     use crate::fixture::Fixture;
     use crate::state::Change;
 
-    fn with(network: NetworkId, last: u8) -> impl FnOnce(&mut Task) {
+    fn with_address(network: NetworkId, last: u8) -> impl FnOnce(&mut Task) {
         move |task| task.plan.addresses = vec![(network, Ipv4Addr::new(10, 1, 0, last))]
     }
 
@@ -175,9 +181,9 @@ mod tests {
         let mut fixture = Fixture::new();
         let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/24"));
         let web = fixture.service("web", 2);
-        fixture.task_with(web, 1, Some(node), with(network, 7));
+        fixture.task_with(web, 1, Some(node), with_address(network, 7));
         assert!(fixture.violations().is_empty());
-        fixture.task_with(web, 2, Some(node), with(network, 7));
+        fixture.task_with(web, 2, Some(node), with_address(network, 7));
         assert_eq!(fixture.violations(), ["address"]);
     }
 
@@ -186,7 +192,7 @@ mod tests {
         let mut fixture = Fixture::new();
         let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/24"));
         let web = fixture.service("web", 2);
-        fixture.task_with(web, 1, Some(node), with(network, 128));
+        fixture.task_with(web, 1, Some(node), with_address(network, 128));
         assert_eq!(fixture.violations(), ["address"]);
     }
 
@@ -196,10 +202,10 @@ mod tests {
             let mut fixture = Fixture::new();
             let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/24"));
             let web = fixture.service("web", 2);
-            let old = fixture.task_with(web, 1, Some(node), with(network, 7));
+            let old = fixture.task_with(web, 1, Some(node), with_address(network, 7));
             fixture.report(old, node, TaskState::Failed, 1);
             fixture.now = fixture.now + later_ms;
-            fixture.task_with(web, 2, Some(node), with(network, 7));
+            fixture.task_with(web, 2, Some(node), with_address(network, 7));
             assert_eq!(fixture.violations().first().copied(), expected);
         }
     }

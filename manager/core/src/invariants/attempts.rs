@@ -55,12 +55,13 @@ fn count_own_faults(transition: &Transition<'_>, slot: &Slot) -> u64 {
     handled.count() as u64
 }
 
+/// Checks that a new task's restart delay starts at a recorded attempt or is inherited from its predecessor.
 fn check_delay(transition: &Transition<'_>, task: &Task, violations: &mut Vec<String>) {
     let Some((since, _)) = task.plan.start_after() else {
         return;
     };
-    let sides = [transition.before, transition.after];
-    let counted = sides
+    let states = [transition.before, transition.after];
+    let counted = states
         .iter()
         .filter_map(|state| state.slot(task.plan.service, task.plan.slot))
         .any(|slot| slot.attempts.contains(&since));
@@ -75,6 +76,7 @@ fn check_delay(transition: &Transition<'_>, task: &Task, violations: &mut Vec<St
     }
 }
 
+/// Checks that a task stopped with `AttemptsExhausted` ended by its own fault.
 fn check_exhausted(before: &Task, after: &Task, violations: &mut Vec<String>) {
     let exhausted = matches!(
         after.plan.stop_reason.as_deref(),

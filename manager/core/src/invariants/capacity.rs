@@ -66,10 +66,10 @@ pub(super) fn total_reserved(state: &State, node: NodeId) -> Resources {
 /// Returns how much of a resource the node offers to tasks, excluding the amount reserved for the host.
 /// `None` if the node does not report the resource.
 pub(super) fn limit(node: &Node, amount: ResourceAccessor) -> Option<u64> {
-    let all = amount(&node.status.description.as_ref()?.resources);
-    let left = all.saturating_sub(amount(&node.plan.reserved));
+    let reported = amount(&node.status.description.as_ref()?.resources);
+    let for_tasks = reported.saturating_sub(amount(&node.plan.reserved));
     // A node reports zero for an unknown amount.
-    (all > 0).then(|| left.max(1))
+    (reported > 0).then(|| for_tasks.max(1))
 }
 
 fn reserved_for(state: &State, task: &Task) -> Resources {
@@ -79,10 +79,11 @@ fn reserved_for(state: &State, task: &Task) -> Resources {
         .unwrap_or_default()
 }
 
-fn raise_to(reservation: &mut Resources, by: Resources) {
-    reservation.nano_cpus = reservation.nano_cpus.max(by.nano_cpus);
-    reservation.memory_bytes = reservation.memory_bytes.max(by.memory_bytes);
-    reservation.pids = reservation.pids.max(by.pids);
+/// Raises each amount in `reservation` to at least the amount in `minimum`.
+fn raise_to(reservation: &mut Resources, minimum: Resources) {
+    reservation.nano_cpus = reservation.nano_cpus.max(minimum.nano_cpus);
+    reservation.memory_bytes = reservation.memory_bytes.max(minimum.memory_bytes);
+    reservation.pids = reservation.pids.max(minimum.pids);
 }
 
 /// Checks only the resources that the new tasks reserve. A node that has lost capacity keeps its tasks, and
@@ -125,6 +126,7 @@ fn reservation_owner(state: &State, task: &Task) -> TaskId {
     owner.id
 }
 
+/// Checks that each fixed host port on `node` has one holder.
 fn check_ports(state: &State, node: NodeId, violations: &mut Vec<String>) {
     let mut holders = BTreeMap::<(Protocol, u16), (TaskId, &HostPort)>::new();
     for task in active_tasks(state, node) {

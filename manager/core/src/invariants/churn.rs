@@ -29,6 +29,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     }
 }
 
+/// Checks the restart delay, the crash loop backoff and the attempt limit of a new task, if it replaces one
+/// that ended by its own fault.
 fn check_new(transition: &Transition<'_>, task: &Task, violations: &mut Vec<String>) {
     let ended = task
         .plan

@@ -21,7 +21,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     }
 }
 
-/// The tasks of a removed node may also be deleted, because no agent will report on them again.
+/// Returns whether a task is terminal, unassigned or on a removed node, whose agent will never report again.
 fn may_be_deleted(transition: &Transition<'_>, task: &Task) -> bool {
     let node_exists = |node| transition.before.node(node).is_some();
     task.status.state.is_terminal() || !task.plan.node.is_some_and(node_exists)

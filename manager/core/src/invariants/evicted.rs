@@ -14,7 +14,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         let Some(reason) = after.plan.stop_reason.as_deref().filter(|_| newly_stopped) else {
             continue;
         };
-        let Some((node, is_true)) = claim(transition, reason) else {
+        let Some((node, is_true)) = evaluate_reason(transition, reason) else {
             continue;
         };
         if after.plan.node.is_some() && after.plan.node != Some(node) {
@@ -32,10 +32,10 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
 }
 
 /// Returns the node that `reason` refers to, and whether the reason is true before or after the entry.
-fn claim(transition: &Transition<'_>, reason: &Reason) -> Option<(NodeId, bool)> {
-    let sides = [transition.before, transition.after];
+fn evaluate_reason(transition: &Transition<'_>, reason: &Reason) -> Option<(NodeId, bool)> {
+    let states = [transition.before, transition.after];
     let is_true = |node: NodeId, predicate: fn(&State, NodeId) -> bool| {
-        sides.iter().any(|state| predicate(state, node))
+        states.iter().any(|state| predicate(state, node))
     };
     match reason {
         Reason::NodeDown(node) => Some((*node, is_true(*node, is_lost))),

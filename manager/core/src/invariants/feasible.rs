@@ -41,8 +41,8 @@ pub(super) fn is_feasible(state: &State, task: &Task, node: &Node) -> bool {
         SlotKey::Number(_) => true,
     };
     state.template_of(task).is_some_and(|template| {
-        let bounded = template.placement.max_skew > 0;
-        slot_allows && !bounded && is_eligible(template, node) && has_capacity(state, task, template, node)
+        let has_skew = template.placement.max_skew > 0;
+        slot_allows && !has_skew && is_eligible(template, node) && has_capacity(state, task, template, node)
     })
 }
 
@@ -56,16 +56,17 @@ pub(super) fn is_eligible(template: &TaskTemplate, node: &Node) -> bool {
     is_schedulable(node) && !needs_drivers && has_platform && meets_constraints(template, node)
 }
 
+/// Returns whether `node` has room for `task`: replica limit, reservations, generic resources and host ports.
 fn has_capacity(state: &State, task: &Task, template: &TaskTemplate, node: &Node) -> bool {
     let requested = template.resources.reservations;
     let reserved = total_reserved(state, node.id);
     let fits = |amount: ResourceAccessor| {
-        let all = amount(&reserved) + amount(&requested);
-        amount(&requested) == 0 || limit(node, amount).is_some_and(|limit| all <= limit)
+        let needed = amount(&reserved) + amount(&requested);
+        amount(&requested) == 0 || limit(node, amount).is_some_and(|limit| needed <= limit)
     };
-    let copies = active_tasks(state, node.id).filter(|other| other.plan.service == task.plan.service);
+    let replicas = active_tasks(state, node.id).filter(|other| other.plan.service == task.plan.service);
     let max_replicas = template.placement.max_replicas_per_node;
-    let below_max = max_replicas == 0 || (copies.count() as u64) < max_replicas;
+    let below_max = max_replicas == 0 || (replicas.count() as u64) < max_replicas;
     let mut requests = template.generic.iter();
     below_max
         && RESOURCE_KINDS.iter().all(|(_, amount)| fits(*amount))
@@ -73,7 +74,7 @@ fn has_capacity(state: &State, task: &Task, template: &TaskTemplate, node: &Node
         && template
             .host_ports
             .iter()
-            .all(|port| is_free(state, node.id, port))
+            .all(|port| is_port_free(state, node.id, port))
 }
 
 fn has_generic_resources(state: &State, node: &Node, (kind, request): (&str, &ResourceRequest)) -> bool {
@@ -86,14 +87,14 @@ fn has_generic_resources(state: &State, node: &Node, (kind, request): (&str, &Re
     allocated.map(ResourceAmount::size).sum::<u64>() + requested <= advertised.map_or(0, ResourceAmount::size)
 }
 
-fn is_free(state: &State, node: NodeId, port: &HostPort) -> bool {
-    let same = |other: &HostPort| {
+fn is_port_free(state: &State, node: NodeId, port: &HostPort) -> bool {
+    let conflicts = |other: &HostPort| {
         other.published_port == port.published_port
             && other.protocol == port.protocol
             && port.published_port != 0
     };
     let mut templates = active_tasks(state, node).filter_map(|other| state.template_of(other));
-    !templates.any(|template| template.host_ports.iter().any(same))
+    !templates.any(|template| template.host_ports.iter().any(conflicts))
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ pub fn check_guards(before: &State, proposal: &Proposal, applied: &Applied) -> V
     if applied.repeated {
         return Vec::new();
     }
+    // Objects that earlier groups of this entry wrote. `before` is outdated for them, so they are skipped.
     let mut written = BTreeSet::new();
     let mut violations = Vec::new();
     for (group, result) in proposal.groups.iter().zip(&applied.results) {
@@ -38,6 +39,7 @@ pub fn check_guards(before: &State, proposal: &Proposal, applied: &Applied) -> V
     violations
 }
 
+/// Returns the key and a description of the mismatch, if a version or absence guard fails in `before`.
 fn failed_guard<'g>(before: &State, guard: &'g Guard) -> Option<(&'g ObjectKey, String)> {
     let (key, expected, version): (_, _, fn(&Object) -> u64) = match guard {
         Guard::At { key, version } => (key, *version, |object| object.meta().version),

@@ -30,7 +30,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             continue;
         };
         let [before, after] =
-            [transition.before, transition.after].map(|state| active(state, service).len() as u64);
+            [transition.before, transition.after].map(|state| active_slots(state, service).len() as u64);
+        // A job may already be above a limit that was lowered, so only an increase is a violation.
         if max_concurrent > 0 && after > max_concurrent.max(before) {
             violations.push(format!(
                 "job {} has {after} tasks at once, {max_concurrent} are allowed",
@@ -41,7 +42,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
 }
 
 /// Returns the slots with a task that should run and has not completed.
-fn active(state: &State, service: &Service) -> BTreeSet<SlotKey> {
+fn active_slots(state: &State, service: &Service) -> BTreeSet<SlotKey> {
     let tasks = state.tasks_of_service(service.id);
     let active =
         tasks.filter(|task| task.plan.desired.wants_to_run() && task.status.state != TaskState::Complete);

@@ -48,6 +48,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     }
 }
 
+/// Checks that the tasks of a completed rollout ran for the monitor period, except in slots that failed.
 fn check_completed(state: &State, service: &Service, rollout: &Rollout, violations: &mut Vec<String>) {
     let ended_at = rollout.ended_at.unwrap_or(service.meta.updated_at);
     for task in state.tasks_of_service(service.id) {
@@ -73,6 +74,7 @@ fn is_monitored(task: &Task) -> bool {
     task.plan.desired.wants_to_run() && task.plan.connection_drain.is_none()
 }
 
+/// Checks that every task ran a revision for the monitor period before that revision was marked good.
 fn check_good(state: &State, service: &Service, violations: &mut Vec<String>) {
     let monitor_ms = match &service.rollout {
         Some(rollout) => policy(service, rollout).monitor_ms,
@@ -135,6 +137,7 @@ fn check_not_missed(transition: &Transition<'_>, task: &Task, violations: &mut V
     }
 }
 
+/// Returns whether `task` failed by its own fault before it ran or during the monitor period.
 fn failed_early(transition: &Transition<'_>, task: &Task) -> bool {
     let Some(service) = transition.before.service(task.plan.service) else {
         return false;
@@ -171,6 +174,7 @@ fn is_equivalent(state: &State, actual: RevisionId, desired: RevisionId) -> bool
     })
 }
 
+/// Returns whether the task's node had been ready for at least `RECENT_MS` at the time `at`.
 fn is_node_stable(state: &State, task: &Task, at: Timestamp) -> bool {
     let node = task.plan.node.and_then(|node| state.node(node));
     node.is_some_and(|node| node.status.state == NodeState::Ready && node.status.since + RECENT_MS <= at)

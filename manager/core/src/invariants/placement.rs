@@ -10,6 +10,7 @@ use super::rules::{is_active, is_available};
 use super::{Transition, newly_placed};
 use shoal_proto::spec::constraint::{normalize_arch, parse};
 
+/// Invariant 20: the node of each newly assigned task meets its constraints, platforms and replica limit.
 pub(super) fn check_suitable(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for task in newly_placed(transition) {
         let node = task.plan.node.and_then(|node| transition.before.node(node));
@@ -22,11 +23,11 @@ pub(super) fn check_suitable(transition: &Transition<'_>, violations: &mut Vec<S
             continue;
         };
         check_node(task, template, node, violations);
-        let limit = template.placement.max_replicas_per_node;
-        let copies = copies(transition, task, node.id);
-        if limit > 0 && copies > limit {
+        let max = template.placement.max_replicas_per_node;
+        let replicas = count_replicas(transition, task, node.id);
+        if max > 0 && replicas > max {
             violations.push(format!(
-                "task {} is replica {copies} of at most {limit} on node {}",
+                "task {} is replica {replicas} of at most {max} on node {}",
                 task.id, node.id
             ));
         }
@@ -62,7 +63,7 @@ pub(super) fn matches_platform(platform: &Platform, node: &Node) -> bool {
 /// Counts the service's tasks that should run on `node`, excluding those that pass their reservation to a
 /// replacement. Also excludes tasks of a newer revision placed in the same entry: they were placed later,
 /// under their own limit.
-fn copies(transition: &Transition<'_>, task: &Task, node: NodeId) -> u64 {
+fn count_replicas(transition: &Transition<'_>, task: &Task, node: NodeId) -> u64 {
     let state = transition.after;
     let came_later = |other: &Task| {
         other.plan.revision > task.plan.revision
@@ -71,17 +72,22 @@ fn copies(transition: &Transition<'_>, task: &Task, node: NodeId) -> u64 {
                 .task(other.id)
                 .is_none_or(|before| before.plan.node.is_none())
     };
-    let wanted = |other: &&std::sync::Arc<Task>| {
+    let is_counted = |other: &&std::sync::Arc<Task>| {
         other.plan.node == Some(node) && !came_later(other) && is_active(other)
     };
-    let all: Vec<_> = state.tasks_of_service(task.plan.service).filter(wanted).collect();
+    let on_node: Vec<_> = state
+        .tasks_of_service(task.plan.service)
+        .filter(is_counted)
+        .collect();
     let is_not_inherited = |other: &&&std::sync::Arc<Task>| {
-        !all.iter()
+        !on_node
+            .iter()
             .any(|replacement| replacement.plan.inherits_from == Some(other.id))
     };
-    all.iter().filter(is_not_inherited).count() as u64
+    on_node.iter().filter(is_not_inherited).count() as u64
 }
 
+/// Invariant 22: the node of each newly assigned task accepts new tasks.
 pub(super) fn check_available(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for task in newly_placed(transition) {
         let Some(node) = task.plan.node.and_then(|node| transition.before.node(node)) else {

@@ -78,7 +78,8 @@ fn needs_global_task(state: &State, service: &Service, node: &Node) -> bool {
         .tasks_of_slot(service.id, SlotKey::Node(node.id))
         .any(|task| task.plan.desired.wants_to_run());
     let revision = state.revision(service.revision);
-    has_task || (is_available(node) && revision.is_some_and(|of| meets_constraints(&of.template, node)))
+    has_task
+        || (is_available(node) && revision.is_some_and(|stored| meets_constraints(&stored.template, node)))
 }
 
 /// Counts the slots that run, that wait with a reason, or that the restart policy leaves empty.
@@ -101,9 +102,10 @@ fn filled_slots(state: &State, service: &Service) -> usize {
     for slot in exhausted.filter(|slot| belongs(slot.key)) {
         slots.insert(slot.key, true);
     }
-    slots.values().filter(|fine| **fine).count()
+    slots.values().filter(|is_filled| **is_filled).count()
 }
 
+/// Returns whether a task runs, has a pending reason, or is on a node that is not ready.
 pub(super) fn is_running_or_explained(state: &State, task: &Task) -> bool {
     let node = task.plan.node.and_then(|node| state.node(node));
     let lost = node.is_some_and(|node| node.status.state != NodeState::Ready);
@@ -162,6 +164,7 @@ pub(super) fn check_one_task_per_slot(state: &State, violations: &mut Vec<String
     }
 }
 
+/// Returns whether a replacement waits for a paused rollout, or for a predecessor with a pending reason.
 fn has_to_wait(state: &State, task: &Task) -> bool {
     let service = state.service(task.plan.service);
     let rollout = service.and_then(|service| service.rollout.as_ref());
@@ -208,6 +211,7 @@ fn has_pending_replacement(state: &State, task: &Task) -> bool {
     others.any(|next| replaces(next, task) && next.plan.desired.wants_to_run() && next.plan.pending.is_some())
 }
 
+/// Returns whether the task's node is ready. Also true if the task has no node or its node was removed.
 fn is_node_ready(state: &State, task: &Task) -> bool {
     let node = task.plan.node.and_then(|node| state.node(node));
     node.is_none_or(|node| node.status.state == NodeState::Ready)

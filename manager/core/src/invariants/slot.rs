@@ -44,16 +44,17 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     }
 }
 
+/// Checks that a slot has at most two active tasks, and that one of two replaces the other.
 fn check_slot(state: &State, service: ServiceId, slot: SlotKey, violations: &mut Vec<String>) {
     let tasks = state.tasks_of_slot(service, slot).filter(|task| is_active(task));
-    let wanted: Vec<&Task> = tasks.map(AsRef::as_ref).collect();
-    if wanted.len() > 2 {
+    let active: Vec<&Task> = tasks.map(AsRef::as_ref).collect();
+    if active.len() > 2 {
         violations.push(format!(
             "slot {slot} of service {service} has {} tasks that should run",
-            wanted.len()
+            active.len()
         ));
     }
-    if let [older, younger] = wanted[..]
+    if let [older, younger] = active[..]
         && !replaces(younger, older)
         && !replaces(older, younger)
     {

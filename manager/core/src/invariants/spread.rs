@@ -17,31 +17,33 @@ use super::{Transition, newly_placed};
 use crate::scheduler::spread::label_value;
 use crate::state::State;
 
+/// Invariant 20: a zone that received a task is at most `max_skew` tasks ahead of every other eligible zone.
+/// A zone is one value of the label in the first spread preference.
 pub(super) fn check_skew(transition: &Transition<'_>, violations: &mut Vec<String>) {
-    for (template, tasks) in placed(transition) {
+    for (template, tasks) in placed_by_service(transition) {
         let placement = &template.placement;
         let spread_key = placement.spread.first().filter(|_| placement.max_skew > 0);
         let Some(spread_key) = spread_key.and_then(|text| constraint::parse_spread(text).ok()) else {
             continue;
         };
-        let value = |node: NodeId| Some(label_value(&spread_key, transition.before.node(node)?));
-        let [was, now] = [transition.before, transition.after].map(|state| {
+        let zone_of = |node: NodeId| Some(label_value(&spread_key, transition.before.node(node)?));
+        let [before, after] = [transition.before, transition.after].map(|state| {
             let slot_nodes = slot_nodes(state, tasks[0].plan.service).into_iter();
-            let slot_nodes = slot_nodes.filter_map(|(slot, node)| Some((slot, value(node)?)));
+            let slot_nodes = slot_nodes.filter_map(|(slot, node)| Some((slot, zone_of(node)?)));
             slot_nodes.collect::<BTreeSet<_>>()
         });
         // A task that counted when the last task was placed may have moved later in the step.
-        let combined = &was | &now;
+        let combined = &before | &after;
         let count = |slot_nodes: &BTreeSet<(SlotKey, &str)>, wanted: &str| {
             slot_nodes.iter().filter(|(_, value)| *value == wanted).count() as u64
         };
         let nodes = transition.before.nodes();
         let eligible = nodes.filter(|node| is_eligible(template, node));
         let eligible: BTreeSet<&str> = eligible.map(|node| label_value(&spread_key, node)).collect();
-        for zone in tasks.iter().filter_map(|task| value(task.plan.node?)) {
+        for zone in tasks.iter().filter_map(|task| zone_of(task.plan.node?)) {
             let others = eligible.iter().copied().filter(|other| *other != zone);
             let least = others.map(|other| count(&combined, other)).min();
-            let ahead = least.map_or(0, |least| count(&now, zone).saturating_sub(least));
+            let ahead = least.map_or(0, |least| count(&after, zone).saturating_sub(least));
             if ahead > placement.max_skew {
                 violations.push(format!(
                     "service {} has {ahead} more tasks in {zone:?} than in another zone; the limit is {}",
@@ -52,9 +54,11 @@ pub(super) fn check_skew(transition: &Transition<'_>, violations: &mut Vec<Strin
     }
 }
 
+/// Invariant 21: no task was placed in a domain with two or more tasks more than that of another feasible
+/// node. A domain is a zone if the service has a spread preference, and otherwise a node.
 pub(super) fn check_even(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let (before, after) = (transition.before, transition.after);
-    for (template, tasks) in placed(transition) {
+    for (template, tasks) in placed_by_service(transition) {
         if !tasks.iter().all(|task| is_placed_by_spread(task)) {
             continue;
         }
@@ -93,7 +97,7 @@ pub(super) fn check_even(transition: &Transition<'_>, violations: &mut Vec<Strin
 
 /// Returns the tasks that the entry assigned, grouped by service. Skips a service with tasks of several
 /// revisions, because they may fit on different nodes.
-fn placed<'a>(transition: &Transition<'a>) -> Vec<(&'a TaskTemplate, Vec<&'a Task>)> {
+fn placed_by_service<'a>(transition: &Transition<'a>) -> Vec<(&'a TaskTemplate, Vec<&'a Task>)> {
     let mut services = BTreeMap::<ServiceId, Vec<&'a Task>>::new();
     for task in newly_placed(transition) {
         services.entry(task.plan.service).or_default().push(task);
@@ -119,14 +123,14 @@ fn is_placed_by_spread(task: &Task) -> bool {
     matches!(task.plan.slot, SlotKey::Number(_)) && !pinned && task.plan.inherits_from.is_none()
 }
 
-fn wanted(state: &State, service: ServiceId) -> impl Iterator<Item = &Arc<Task>> {
+fn active_tasks(state: &State, service: ServiceId) -> impl Iterator<Item = &Arc<Task>> {
     let tasks = state.tasks_of_service(service);
     tasks.filter(|task| task.plan.desired.wants_to_run() && !task.status.state.is_terminal())
 }
 
 /// Returns the node of the newest assigned task in each slot.
 fn slot_nodes(state: &State, service: ServiceId) -> BTreeMap<SlotKey, NodeId> {
-    let placed = || wanted(state, service).filter(|task| task.plan.node.is_some());
+    let placed = || active_tasks(state, service).filter(|task| task.plan.node.is_some());
     let replaced: BTreeSet<TaskId> = placed().filter_map(|task| predecessor(task)).collect();
     let newest = placed().filter(|task| !replaced.contains(&task.id));
     newest
@@ -136,11 +140,11 @@ fn slot_nodes(state: &State, service: ServiceId) -> BTreeMap<SlotKey, NodeId> {
 
 /// Counts, per node, the tasks that have no replacement, assigned or not.
 fn unreplaced_counts(state: &State, service: ServiceId) -> BTreeMap<NodeId, u64> {
-    let replaced: BTreeSet<TaskId> = wanted(state, service)
+    let replaced: BTreeSet<TaskId> = active_tasks(state, service)
         .filter_map(|task| predecessor(task))
         .collect();
     let mut counts = BTreeMap::new();
-    for task in wanted(state, service).filter(|task| !replaced.contains(&task.id)) {
+    for task in active_tasks(state, service).filter(|task| !replaced.contains(&task.id)) {
         if let Some(node) = task.plan.node {
             *counts.entry(node).or_default() += 1;
         }

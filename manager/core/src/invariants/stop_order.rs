@@ -22,6 +22,8 @@ use crate::orchestrator::up_to_date::is_up_to_date;
 use crate::state::State;
 use crate::state::predicates::node_of;
 
+/// Invariant 30: a moved or superseded task is stopped only while another task of its slot runs, unless
+/// `stops_first` allows it.
 pub(super) fn check_surge(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for task in stopped_running_tasks(transition) {
         let moves = match task.plan.stop_reason.as_deref() {
@@ -58,6 +60,7 @@ fn stops_first(state: &State, task: &Task) -> bool {
     })
 }
 
+/// Invariant 16: a scale-down removes idle slots, which have no running task, before running ones.
 pub(super) fn check_scale_down(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for task in stopped_running_tasks(transition) {
         let service = transition.after.service(task.plan.service);
@@ -83,6 +86,7 @@ pub(super) fn check_scale_down(transition: &Transition<'_>, violations: &mut Vec
     }
 }
 
+/// Invariant 25: an update replaces outdated tasks that are not running before those that are.
 pub(super) fn check_update_order(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let (before, after) = (transition.before, transition.after);
     for (_, task) in changed_tasks(transition).filter(|(before, _)| before.is_none()) {
@@ -90,10 +94,10 @@ pub(super) fn check_update_order(transition: &Transition<'_>, violations: &mut V
             continue;
         };
         // A task on a drained node must be replaced anyway.
-        let works = |older: &Arc<Task>| is_running(older) && is_on_eligible_node(before, older);
-        let working = before.task(older).is_some_and(works);
-        let rolled = |service: &&Arc<Service>| working && !service.settings.mode.is_job();
-        let Some(service) = after.service(task.plan.service).filter(rolled) else {
+        let is_serving = |older: &Arc<Task>| is_running(older) && is_on_eligible_node(before, older);
+        let was_serving = before.task(older).is_some_and(is_serving);
+        let applies = |service: &&Arc<Service>| was_serving && !service.settings.mode.is_job();
+        let Some(service) = after.service(task.plan.service).filter(applies) else {
             continue;
         };
         let waits =

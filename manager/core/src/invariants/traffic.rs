@@ -19,7 +19,7 @@ const DRAIN_MS: u64 = 2_000;
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let (observed, after) = (transition.before, transition.after);
-    let ready = || {
+    let ready_nodes = || {
         observed
             .nodes()
             .filter(|node| node.status.state == NodeState::Ready)
@@ -33,13 +33,13 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         // Computing every node's view is expensive, and rarely needed because most tasks have already
         // drained.
         if views.is_empty() && receives_traffic(observed, before) {
-            views = ready().map(|node| view_for(observed, node.id)).collect();
+            views = ready_nodes().map(|node| view_for(observed, node.id)).collect();
         }
         let sender = views.iter().find(|view| routes_to(view, before.id));
         let mut others = after.tasks_of_service(before.plan.service);
-        let last =
-            !others.any(|other| other.id != before.id && is_on_ready_node(after, other) && is_ready(other));
-        if let Some(view) = sender.filter(|_| !last) {
+        let is_last =
+            !others.any(|other| other.id != before.id && is_on_ready_node(after, other) && is_serving(other));
+        if let Some(view) = sender.filter(|_| !is_last) {
             let (task, node) = (before.id, view.node);
             violations.push(format!(
                 "task {task} was stopped while node {node} still routes to it"
@@ -49,7 +49,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     }
 }
 
-fn is_ready(task: &Task) -> bool {
+/// Returns whether a task accepts connections: it has started, and is not stopping, draining or unhealthy.
+fn is_serving(task: &Task) -> bool {
     let wanted = task.plan.desired.wants_to_run() && task.plan.connection_drain.is_none();
     wanted
         && task.status.running_since.is_some()
@@ -57,6 +58,7 @@ fn is_ready(task: &Task) -> bool {
         && task.status.healthy != Some(false)
 }
 
+/// Checks that a healthy draining task got the full drain period, counted from the acknowledgement.
 fn check_drained(transition: &Transition<'_>, task: &Task, violations: &mut Vec<String>) {
     let drain = task.plan.connection_drain.as_deref();
     let Some(drain) = drain.filter(|_| !task.status.state.is_terminal()) else {

@@ -9,7 +9,8 @@ use crate::state::{Object, State, StateEvent, fold_name};
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let state = transition.after;
-    let changed = |of: fn(&Object) -> bool| transition.events.iter().map(StateEvent::object).any(of);
+    let changed =
+        |is_kind: fn(&Object) -> bool| transition.events.iter().map(StateEvent::object).any(is_kind);
     if transition.events.iter().any(sets_name) {
         let names = state.objects().filter_map(|object| {
             let name = fold_name(object.unique_name()?);
@@ -53,9 +54,9 @@ fn published_ports(state: &State) -> impl Iterator<Item = (shoal_proto::object::
         .map(|port| (port.protocol, port.published_port))
 }
 
-fn check_unique<T: Ord + Debug>(kind: &str, all: impl Iterator<Item = T>, violations: &mut Vec<String>) {
+fn check_unique<T: Ord + Debug>(kind: &str, values: impl Iterator<Item = T>, violations: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
-    for value in all {
+    for value in values {
         if seen.contains(&value) {
             violations.push(format!("duplicate {kind} {value:?}"));
         }

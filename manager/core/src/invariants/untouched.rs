@@ -12,13 +12,13 @@ use crate::state::State;
 #[must_use]
 pub fn check_untouched(before: &State, after: &State) -> Vec<Violation> {
     let mut messages = Vec::new();
-    for (was, is) in after.tasks_since(before) {
-        match (was, is) {
-            (None, Some(is)) => messages.push(format!("task {} was created", is.id)),
-            (Some(was), None) => messages.push(format!("task {} was deleted", was.id)),
-            (Some(was), Some(is)) => {
-                if let Some(message) = changed_field(was, is) {
-                    messages.push(format!("{message} of task {} changed", is.id));
+    for (old_task, new_task) in after.tasks_since(before) {
+        match (old_task, new_task) {
+            (None, Some(new_task)) => messages.push(format!("task {} was created", new_task.id)),
+            (Some(old_task), None) => messages.push(format!("task {} was deleted", old_task.id)),
+            (Some(old_task), Some(new_task)) => {
+                if let Some(message) = changed_field(old_task, new_task) {
+                    messages.push(format!("{message} of task {} changed", new_task.id));
                 }
             }
             (None, None) => {}
@@ -29,9 +29,9 @@ pub fn check_untouched(before: &State, after: &State) -> Vec<Violation> {
 
 /// Returns the name of the first field that differs. Ignores the epoch, which increases with every new
 /// session.
-fn changed_field(was: &Task, is: &Task) -> Option<&'static str> {
-    let (old, new) = (&was.status, &is.status);
-    if was.plan != is.plan {
+fn changed_field(old_task: &Task, new_task: &Task) -> Option<&'static str> {
+    let (old, new) = (&old_task.status, &new_task.status);
+    if old_task.plan != new_task.plan {
         Some("the plan")
     } else if old.state != new.state {
         Some("the state")

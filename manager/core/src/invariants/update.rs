@@ -49,6 +49,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     }
 }
 
+/// Returns whether a start-first update stops a running task before its replacement runs. A replacement that
+/// inherits the reservation is exempt, because it cannot start first.
 fn stopped_too_early(transition: &Transition<'_>, before: &Task, after: &Task) -> bool {
     let for_update =
         is_stop_requested(before, after) && after.plan.stop_reason.as_deref() == Some(&Reason::Updated);

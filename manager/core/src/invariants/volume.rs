@@ -59,9 +59,11 @@ fn held_elsewhere(transition: &Transition<'_>, task: &Task, (name, node): (&str,
         slots.any(|slot| slot.key != task.plan.slot && slot.volume_node == Some(node))
     };
     let mut own = volumes.iter().filter(|volume| volume.service == service);
-    let free = own.clone().find(|volume| !belongs_to_other_slot(volume.node));
+    let unclaimed = own.clone().find(|volume| !belongs_to_other_slot(volume.node));
+    // If the service has volumes of this name, only one that no other slot uses counts. Otherwise, any volume
+    // of this name counts.
     match own.next() {
-        Some(_) => free.map(|volume| volume.node),
+        Some(_) => unclaimed.map(|volume| volume.node),
         None => volumes.first().map(|volume| volume.node),
     }
 }

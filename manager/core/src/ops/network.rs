@@ -37,7 +37,7 @@ pub fn create(
 
 /// Returns the Compose keys of the fields in which two specs differ.
 pub(crate) fn differences(one: &NetworkSpec, other: &NetworkSpec) -> Vec<&'static str> {
-    let all = [
+    let fields = [
         ("name", one.name != other.name),
         ("labels", one.labels != other.labels),
         ("driver", one.driver != other.driver),
@@ -48,6 +48,6 @@ pub(crate) fn differences(one: &NetworkSpec, other: &NetworkSpec) -> Vec<&'stati
         ("gateway", one.gateway != other.gateway),
         ("enable_ipv6", one.ipv6 != other.ipv6),
     ];
-    let different = all.into_iter().filter(|(_, different)| *different);
+    let different = fields.into_iter().filter(|(_, different)| *different);
     different.map(|(name, _)| name).collect()
 }

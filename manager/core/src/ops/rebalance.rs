@@ -79,12 +79,14 @@ pub fn rebalance(state: &State, now: Timestamp) -> RebalancePlan {
         .services()
         .filter_map(|service| MovableTasks::for_service(state, service, now))
         .collect();
+    // Phase 1: even out the replicas of each service.
     for spread in &mut spreads {
-        while let Some(task_move) = search.best(spread) {
+        while let Some(task_move) = search.best_for_service(spread) {
             search.add_move(spread, task_move);
         }
     }
-    // Nodes with no useful move. They are checked again after other moves have changed the load.
+    // Phase 2: even out the total number of tasks per node. `balanced` holds the nodes with no useful move.
+    // They are checked again after other moves have changed the load.
     let mut balanced = BTreeSet::new();
     let mut moved = false;
     loop {
@@ -137,6 +139,7 @@ pub fn request_moves(state: &State, moves: &[TaskMove]) -> Group {
 /// The search state, with the nodes as they would be after the moves planned so far.
 struct RebalanceSearch {
     nodes: NodeCache,
+    /// Number of node pairs compared so far. Limited by `COMPARISONS_MAX`.
     comparisons: usize,
     plan: RebalancePlan,
 }
@@ -178,6 +181,7 @@ impl RebalanceSearch {
         });
     }
 
+    /// Adds a move to the plan, and removes its task from the service's movable tasks.
     fn add_move(&mut self, spread: &mut MovableTasks<'_>, task_move: TaskMove) {
         if let Some(task) = spread.movable.get_mut(&task_move.from).and_then(Vec::pop) {
             self.apply_move(task, spread.request.template, task_move);
@@ -196,7 +200,7 @@ impl RebalanceSearch {
     }
 
     /// Returns the move that most improves the spread of one service.
-    fn best(&mut self, spread: &MovableTasks<'_>) -> Option<TaskMove> {
+    fn best_for_service(&mut self, spread: &MovableTasks<'_>) -> Option<TaskMove> {
         let replicas = |view: &NodeView| view.replicas(spread.service.id);
         let least = self.least(replicas);
         // With preferences, a move can help even if the nodes have equal replica counts.
@@ -243,25 +247,25 @@ impl RebalanceSearch {
         if self.limit_reached() {
             return None;
         }
-        let (nodes, here) = (&self.nodes, self.nodes.get(from)?);
+        let (nodes, source) = (&self.nodes, self.nodes.get(from)?);
         // Unfinished moves already count at their destinations. Remove this task from its source too.
         let mut request =
             PlacementRequest::clone(&spread.request).with_skew(nodes.iter(), &PendingReplacements::default());
-        request.remove_replica(&here.node);
+        request.remove_replica(&source.node);
         let branches = spread.branches(nodes);
         let mut best: Option<(Vec<i64>, NodeId)> = None;
         for to in nodes.iter().filter(|to| to.id() != from) {
             self.comparisons += 1;
-            let gain = spread.gain(&branches, here, to);
+            let gain = spread.gain(&branches, source, to);
             // When spreading a service, total node load only breaks ties between destinations. It does not
             // justify a move.
             let deciding_len = match goal {
                 BalanceGoal::Replicas => gain.len() - 1,
                 BalanceGoal::NodeLoad => gain.len(),
             };
-            let first = gain[..deciding_len].iter().find(|part| **part != 0);
-            let helps = first.is_some_and(|part| *part > 0);
-            let better = best.as_ref().is_none_or(|(most, _)| gain > *most);
+            let first_change = gain[..deciding_len].iter().find(|part| **part != 0);
+            let helps = first_change.is_some_and(|part| *part > 0);
+            let better = best.as_ref().is_none_or(|(best_gain, _)| gain > *best_gain);
             if helps && better && request.obstacle(to, &VolumeBinding::Free, None).is_none() {
                 best = Some((gain, to.id()));
             }
@@ -278,7 +282,9 @@ impl RebalanceSearch {
 struct MovableTasks<'a> {
     service: &'a Arc<Service>,
     request: Arc<PlacementRequest<'a>>,
+    /// The digest of the service's desired template.
     digest: Digest,
+    /// The node labels of the service's spread preferences, most significant first.
     levels: Vec<NodeAttribute>,
     /// Tasks by node. The last task of each list is moved first.
     movable: BTreeMap<NodeId, Vec<&'a Arc<Task>>>,
@@ -330,6 +336,7 @@ impl<'a> MovableTasks<'a> {
         branches
     }
 
+    /// Returns the node's value for each spread preference, such as its zone and then its rack.
     fn path<'n>(&self, view: &'n NodeView) -> Vec<&'n str> {
         self.levels
             .iter()
@@ -354,6 +361,7 @@ impl<'a> MovableTasks<'a> {
         to: &'n NodeView,
     ) -> Vec<i64> {
         let (from_path, to_path) = (self.path(from), self.path(to));
+        // Subtract the moved task, so that a move helps only if the counts differ by two or more.
         let improvement = |here: u32, there: u32| i64::from(here) - 1 - i64::from(there);
         let mut gain = Vec::with_capacity(from_path.len() + 3);
         for depth in 1..=from_path.len() {

@@ -25,7 +25,7 @@ use crate::state::predicates::is_global;
 use crate::state::{Group, State};
 use crate::text;
 
-fn mounts(template: &TaskTemplate, volume: &Volume) -> bool {
+fn mounts_volume(template: &TaskTemplate, volume: &Volume) -> bool {
     node_bound(template).any(|name| name == volume.name)
 }
 
@@ -36,7 +36,7 @@ pub fn services<'s>(
 ) -> impl Iterator<Item = (&'s Service, &'s TaskTemplate)> {
     let live = state.services().filter(|service| service.removed_at.is_none());
     live.filter_map(|service| Some((&**service, &*state.revision(service.revision)?.template)))
-        .filter(|(_, template)| mounts(template, volume))
+        .filter(|(_, template)| mounts_volume(template, volume))
 }
 
 /// Returns the tasks on the volume's node that mount it, including terminal tasks.
@@ -45,7 +45,7 @@ pub fn users<'s>(state: &'s State, volume: &'s Volume) -> impl Iterator<Item = &
     tasks.filter(|task| {
         state
             .template_of(task)
-            .is_some_and(|template| mounts(template, volume))
+            .is_some_and(|template| mounts_volume(template, volume))
     })
 }
 
@@ -130,6 +130,8 @@ pub(crate) fn unpin_command(state: &State, service: &Service, node: &Node) -> Op
     (!flags.is_empty()).then(|| format!("shoal service update --detach{flags} {}", service.name))
 }
 
+/// Checks that a service that mounts `volume` can follow it to the node `to`. `moved` holds all volumes of
+/// the request, and must include every other local volume that the service mounts on the source.
 fn validate_service(
     state: &State,
     (service, template): (&Service, &TaskTemplate),
@@ -154,7 +156,7 @@ fn validate_service(
     }
     let others = node_bound(template).flat_map(|name| state.volumes_named(name));
     let mut others = others.filter(|other| other.node == volume.node);
-    match others.find(|other| !moved.iter().any(|one| one.id == other.id)) {
+    match others.find(|other| !moved.iter().any(|listed| listed.id == other.id)) {
         Some(other) => Err(format!(
             "service {service_name} also mounts volume {}: name both volumes, so that they move together",
             other.name

@@ -26,6 +26,7 @@ pub struct ServiceContext<'a> {
     pub service: &'a Arc<Service>,
     /// The revision that the service's tasks should run.
     pub desired: &'a Arc<Revision>,
+    /// Cache of the placement requirements of each revision.
     requests: RefCell<BTreeMap<RevisionId, Option<Arc<PlacementRequest<'a>>>>>,
     /// Cache of whether each revision differs from the desired one only in its placement.
     placement_only_diffs: RefCell<BTreeMap<RevisionId, bool>>,

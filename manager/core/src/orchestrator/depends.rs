@@ -148,6 +148,7 @@ pub fn reason(state: &State, service: &Service) -> Option<Reason> {
     })
 }
 
+/// Evaluates one dependency of the service `waiting`. A missing optional dependency counts as met.
 fn evaluate(state: &State, waiting: &Service, dependency: &Dependency) -> DependencyState {
     let Some(target) = state.service_named(&dependency.service) else {
         return if dependency.required {
@@ -156,7 +157,7 @@ fn evaluate(state: &State, waiting: &Service, dependency: &Dependency) -> Depend
             DependencyState::Met
         };
     };
-    if let Some(unready) = rollout_state(waiting, target) {
+    if let Some(unready) = state_from_rollout(waiting, target) {
         return unready;
     }
     let Some(scope) = ServiceContext::new(state, target) else {
@@ -174,7 +175,7 @@ fn evaluate(state: &State, waiting: &Service, dependency: &Dependency) -> Depend
 /// Returns the dependency's state if its rollout determines it. A rollout must complete first. If it failed
 /// and rolled back after `waiting` was deployed, the dependency is stuck, because it lacks the version that
 /// `waiting` was deployed with.
-fn rollout_state(waiting: &Service, target: &Service) -> Option<DependencyState> {
+fn state_from_rollout(waiting: &Service, target: &Service) -> Option<DependencyState> {
     let rollout = target.rollout.as_ref()?;
     let cause = || rollout.reason.clone().unwrap_or(Reason::Updated);
     let deployed_at = waiting
@@ -210,12 +211,12 @@ pub(crate) fn all_slots_match(scope: &ServiceContext<'_>, fits: impl Fn(&Task) -
     for task in scope.state.tasks_of_service(scope.service.id) {
         *slots.entry(task.plan.slot).or_default() |= fits(task);
     }
-    let fit = slots.values().filter(|fits| **fits).count() as u64;
+    let matching = slots.values().filter(|fits| **fits).count() as u64;
     match scope.service.settings.mode {
-        SchedulingMode::Replicated { replicas } => fit >= replicas,
+        SchedulingMode::Replicated { replicas } => matching >= replicas,
         SchedulingMode::ReplicatedJob {
             total_completions, ..
-        } => fit >= total_completions,
+        } => matching >= total_completions,
         // Ignore the slots of nodes that are no longer eligible. They hold only history.
         SchedulingMode::Global | SchedulingMode::GlobalJob => {
             job::eligible_nodes(scope).all(|node| slots.get(&SlotKey::Node(node.id)) == Some(&true))

@@ -66,10 +66,10 @@ fn eviction_by(state: &State, task: &Task) -> Option<(TaskId, Timestamp)> {
     match reason {
         Reason::NodeDown(_) => Some((old, task.meta.created_at)),
         Reason::Updated if matches!(task.plan.desired, DesiredState::Running | DesiredState::Complete) => {
-            let before = state.task(old).filter(|old| is_unfinished(old))?;
-            let node = state.node(before.plan.node?)?;
+            let old_task = state.task(old).filter(|old| is_unfinished(old))?;
+            let node = state.node(old_task.plan.node?)?;
             let caused_by_loss = matches!(
-                before.plan.stop_reason.as_deref(),
+                old_task.plan.stop_reason.as_deref(),
                 None | Some(Reason::NodeDown(_))
             );
             // `updated_at` is the time when the task was allowed to start, or later if its plan changed

@@ -127,9 +127,9 @@ pub(super) fn reconcile<'a>(
     }
     update_status(draft, scope, slots, &stages, &job_plan);
     reconcile_slots(draft, scope, slots, &stages, &job_plan.desired);
-    let gone: BTreeSet<&SlotKey> = job_plan.desired.surplus.iter().map(|(key, _)| key).collect();
-    let left = slots.keys().filter(|key| !gone.contains(key));
-    left.chain(&job_plan.desired.create).copied().collect()
+    let removed: BTreeSet<&SlotKey> = job_plan.desired.surplus.iter().map(|(key, _)| key).collect();
+    let remaining = slots.keys().filter(|key| !removed.contains(key));
+    remaining.chain(&job_plan.desired.create).copied().collect()
 }
 
 /// Stops the tasks of older iterations. Returns `true` if there were none to stop, so the new iteration can
@@ -167,7 +167,7 @@ fn plan_replicated(
     let total = usize::try_from(total).unwrap_or(usize::MAX);
     let concurrency = match concurrency {
         0 => usize::MAX,
-        some => usize::try_from(some).unwrap_or(usize::MAX),
+        limit => usize::try_from(limit).unwrap_or(usize::MAX),
     };
     let count = |wanted: JobSlotStage| stages.values().filter(|stage| **stage == wanted).count();
     let filled = stages
@@ -189,19 +189,19 @@ fn plan_replicated(
     let mut create: Vec<SlotKey> = successors.chain(fresh).copied().collect();
     create.sort_unstable();
     let budget = step_budget(stages.len());
-    let more = create.len() > budget;
+    let truncated = create.len() > budget;
     create.truncate(budget);
-    let gone = stages
+    let unwanted = stages
         .keys()
         .filter(|key| !kept.contains(key) && free.binary_search(key).is_err());
-    let surplus = gone.map(|key| (*key, SlotRemoval::ScaledDown)).collect();
+    let surplus = unwanted.map(|key| (*key, SlotRemoval::ScaledDown)).collect();
     JobPlan {
         deferred: free.len() - create.len(),
         desired: DesiredSlots {
             kept,
             create,
             surplus,
-            truncated: more,
+            truncated,
         },
     }
 }
@@ -232,6 +232,7 @@ pub fn eligible_nodes<'a>(scope: &ServiceContext<'a>) -> impl Iterator<Item = &'
     nodes.filter(move |node| filter::availability(node).is_none() && ineligible_reason(scope, node).is_none())
 }
 
+/// Runs the slot reconciler on the active slots and on those that need a new task.
 fn reconcile_slots<'a>(
     draft: &mut Draft<'_>,
     scope: &ServiceContext<'a>,
@@ -239,12 +240,14 @@ fn reconcile_slots<'a>(
     stages: &BTreeMap<SlotKey, JobSlotStage>,
     desired: &DesiredSlots,
 ) {
-    let is_first = |key: &&SlotKey| {
+    // Treat a slot from an older iteration as being updated, so that its restart history does not hold it
+    // back.
+    let has_old_iteration = |key: &&SlotKey| {
         let last = slots.get(key).and_then(|slot_tasks| slot_tasks.all.last());
         last.is_some_and(|last| last.plan.revision != scope.desired.id)
     };
     let plan = RolloutPlan {
-        begin: desired.create.iter().filter(is_first).copied().collect(),
+        begin: desired.create.iter().filter(has_old_iteration).copied().collect(),
         ..RolloutPlan::default()
     };
     let active = desired
@@ -253,8 +256,8 @@ fn reconcile_slots<'a>(
         .filter(|key| stages.get(key) == Some(&JobSlotStage::Active));
     let empty: Vec<SlotTasks<'_>> = desired.create.iter().copied().map(SlotTasks::empty).collect();
     let created = empty.iter().map(|empty| slots.get(&empty.key).unwrap_or(empty));
-    let all = active.filter_map(|key| slots.get(key)).chain(created);
-    SlotReconciler::new(draft, scope, &plan).reconcile_all(all, desired.truncated);
+    let open = active.filter_map(|key| slots.get(key)).chain(created);
+    SlotReconciler::new(draft, scope, &plan).reconcile_all(open, desired.truncated);
 }
 
 /// Stops leftover tasks in completed slots and updates the job status.

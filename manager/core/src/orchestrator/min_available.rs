@@ -38,10 +38,10 @@ fn shortage(draft: &Draft<'_>, task: &Task) -> Option<Reason> {
     if min_available == 0 || !is_available(draft, task) {
         return None;
     }
-    let all = draft.state.tasks_of_service(service.id);
-    let all: Vec<&Task> = all.filter_map(|other| draft.task(other.id)).collect();
+    let tasks = draft.state.tasks_of_service(service.id);
+    let tasks: Vec<&Task> = tasks.filter_map(|other| draft.task(other.id)).collect();
     let slots_where = |predicate: &dyn Fn(&Task) -> bool| {
-        let matching = all.iter().filter(|other| predicate(other));
+        let matching = tasks.iter().filter(|other| predicate(other));
         matching.map(|other| other.plan.slot).collect::<BTreeSet<_>>()
     };
     let others = slots_where(&|other| {

@@ -20,7 +20,7 @@ use crate::state::predicates::is_unfinished;
 pub fn reap(draft: &mut Draft<'_>, service: ServiceId, tasks: &[&Arc<Task>], slots: &BTreeSet<SlotKey>) {
     let state = draft.state;
     let spec = state.cluster_spec();
-    for slot_tasks in tasks.chunk_by(|revision, next| revision.plan.slot == next.plan.slot) {
+    for slot_tasks in tasks.chunk_by(|task, next| task.plan.slot == next.plan.slot) {
         if draft.is_full() {
             return draft.wake_by(draft.now);
         }
@@ -89,6 +89,7 @@ fn delete_removed_service(draft: &mut Draft<'_>, service: &Arc<Service>, no_task
     draft.delete(ObjectKey::Service(service.id));
 }
 
+/// Deletes the revisions older than the newest `limit`, unless the service, a task or a stack refers to them.
 fn reap_revisions(draft: &mut Draft<'_>, service: &Arc<Service>, limit: usize) {
     let surplus = draft.state.revisions_of(service.id).count().saturating_sub(limit);
     if surplus == 0 {

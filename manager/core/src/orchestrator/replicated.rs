@@ -15,10 +15,14 @@ use crate::draft::Draft;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RemovalPriority {
     Running,
+    /// The task runs but is draining its connections.
     Draining,
+    /// The task has a node but is not running.
     Assigned,
+    /// The task's node is down, drained, unsuitable or removed.
     Lost,
     Unassigned,
+    /// The restart policy leaves the slot empty.
     Exhausted,
 }
 

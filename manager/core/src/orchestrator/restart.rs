@@ -44,6 +44,7 @@ pub fn decide(policy: &RestartPolicy, slot: Option<&Slot>, ended: &Task, now: Ti
         return RestartDecision::Restart;
     }
     RestartDecision::DoNotRestart(Reason::AttemptsExhausted {
+        // Report the number of restarts, which excludes the exit that was just recorded.
         attempts: attempts - 1,
         max_attempts: policy.max_attempts,
     })

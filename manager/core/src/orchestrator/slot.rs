@@ -57,9 +57,9 @@ pub fn classify_slots<'a>(
     tasks: &[&'a Arc<Task>],
 ) -> BTreeMap<SlotKey, SlotTasks<'a>> {
     let mut slots = BTreeMap::new();
-    for all in tasks.chunk_by(|one, next| one.plan.slot == next.plan.slot) {
-        let key = all[0].plan.slot;
-        slots.insert(key, SlotTasks::classify(scope, key, all.to_vec()));
+    for slot_tasks in tasks.chunk_by(|task, next| task.plan.slot == next.plan.slot) {
+        let key = slot_tasks[0].plan.slot;
+        slots.insert(key, SlotTasks::classify(scope, key, slot_tasks.to_vec()));
     }
     let records = scope.state.slots_of(scope.service.id);
     for exhausted in records.filter(|slot| slot.exhausted.is_some()) {
@@ -71,6 +71,8 @@ pub fn classify_slots<'a>(
 }
 
 impl<'a> SlotTasks<'a> {
+    /// Picks `main` and `next` among the slot's active tasks. `next` must replace another active task. Of the
+    /// others, `main` is the one on a usable node that has progressed furthest.
     fn classify(scope: &ServiceContext<'a>, key: SlotKey, all: Vec<&'a Arc<Task>>) -> Self {
         let live = all.iter().copied();
         let mut live = live.filter(|task| task.plan.desired.wants_to_run());

@@ -135,13 +135,14 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         let exhausted = self.scope.exhausted_slot(slot_tasks.key).is_some();
         // Include `retry`: a slot that failed in the rollout never appears in `begin` again, and the rollout
         // waits for it.
-        let begins = self.plan.begin.contains(&slot_tasks.key) || self.plan.retry.contains(&slot_tasks.key);
-        if exhausted && !begins {
+        let is_updating =
+            self.plan.begin.contains(&slot_tasks.key) || self.plan.retry.contains(&slot_tasks.key);
+        if exhausted && !is_updating {
             return;
         }
         let start_after = self
             .restart_delay(slot_tasks.key, self.scope.desired.id)
-            .filter(|_| !begins);
+            .filter(|_| !is_updating);
         if slot.is_some_and(|slot| slot.exhausted.is_some()) {
             let revision = self.scope.desired.id;
             restart::reset_attempts(
@@ -160,15 +161,16 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             TaskNodeState::Lost(_) | TaskNodeState::NodeRemoved(_) => false,
         };
         let leaving = slot_tasks.stopping_task().filter(is_blocking);
-        let before = leaving.or(slot_tasks.all.last().copied().filter(|_| begins));
-        let before = before.map(|task| {
-            let stop_reason = task.plan.stop_reason.as_deref().filter(|_| !begins);
+        let replaces = leaving.or(slot_tasks.all.last().copied().filter(|_| is_updating));
+        let replaces = replaces.map(|task| {
+            let stop_reason = task.plan.stop_reason.as_deref().filter(|_| !is_updating);
             (task.id, stop_reason.cloned().unwrap_or(Reason::Updated))
         });
         let start = StartMode::new(leaving.is_some(), start_after);
-        self.create(slot_tasks.key, self.scope.desired.id, before, start);
+        self.create(slot_tasks.key, self.scope.desired.id, replaces, start);
     }
 
+    /// Reconciles a slot whose only active task is `main`: restarts, evicts, moves, updates or promotes it.
     fn reconcile_single(&mut self, slot_tasks: &SlotTasks<'a>, main: &'a Arc<Task>) {
         self.pin_volumes(main);
         if !is_unfinished(main) {
@@ -236,12 +238,12 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
     /// revision, or the update's revision once the own one has exhausted its attempts. Returns `None` if no
     /// attempt is left.
     fn replacement_revision(&self, slot_tasks: &SlotTasks<'a>, main: &Task) -> Option<RevisionId> {
-        let (own, wanted) = (self.revision_for(main), self.scope.desired.id);
+        let (own, desired) = (self.revision_for(main), self.scope.desired.id);
         let is_exhausted = |revision| self.is_exhausted_for(slot_tasks.key, revision);
         let last = slot_tasks.all.last();
         let took_over = last.is_some_and(|last| update::replaces_lost_outdated(self.scope, last));
         let chosen = if !self.scope.is_paused() && (took_over || is_exhausted(own)) {
-            wanted
+            desired
         } else {
             own
         };
@@ -269,6 +271,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         exhausted.is_some_and(|slot| slot.revision == revision)
     }
 
+    /// Replaces `main` if the rollout selected its slot, and otherwise promotes it if it is prepared and due.
     fn update_or_promote(&mut self, slot_tasks: &SlotTasks<'a>, main: &'a Arc<Task>) {
         if self.plan.begin.contains(&slot_tasks.key) {
             self.begin_update(main);
@@ -382,8 +385,8 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
     /// Returns the revision for a replacement of `task`. During a rollout an outdated task restarts with its
     /// own revision, because only the rollout updates slots.
     fn revision_for(&self, task: &Task) -> RevisionId {
-        let rollout = self.scope.is_paused() || self.scope.running_rollout().is_some();
-        if rollout && !self.scope.is_up_to_date(task) {
+        let in_rollout = self.scope.is_paused() || self.scope.running_rollout().is_some();
+        if in_rollout && !self.scope.is_up_to_date(task) {
             task.plan.revision
         } else {
             self.scope.desired.id
@@ -393,10 +396,10 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
     /// Returns the start and length of the restart delay that still applies after a task with this revision's
     /// template failed in the slot.
     fn restart_delay(&self, key: SlotKey, revision: RevisionId) -> Option<(Timestamp, u64)> {
-        let content = |id| self.scope.state.revision(id).map(|revision| revision.digest);
+        let digest = |id| self.scope.state.revision(id).map(|revision| revision.digest);
         let slot = self
             .slot(key)
-            .filter(|slot| content(slot.revision) == content(revision));
+            .filter(|slot| digest(slot.revision) == digest(revision));
         restart::restart_delay(&self.scope.service.settings.restart, slot, self.draft.now)
     }
 

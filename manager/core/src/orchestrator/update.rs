@@ -137,7 +137,9 @@ struct RolloutProgress<'r, 'a> {
     slots: &'r BTreeMap<SlotKey, SlotTasks<'a>>,
     /// Outdated slots that have not been started, in replacement order.
     outdated: Vec<SlotKey>,
+    /// Outdated slots that failed in this rollout.
     retry: BTreeSet<SlotKey>,
+    /// Number of slots being replaced, which count against the parallelism.
     in_progress: u64,
     /// Whether a slot is unfinished but does not count against the parallelism. For example, its new task is
     /// pending as the old one was, or it failed and is being retried while the old one runs.
@@ -146,6 +148,7 @@ struct RolloutProgress<'r, 'a> {
     may_be_placed: u64,
     /// The time at which the rollout stops waiting for an old task to stop.
     stop_deadline: Option<Timestamp>,
+    /// Slots that count against the failure ratio.
     failed: Vec<SlotKey>,
     /// The failed slots that missed the progress deadline.
     overdue: Vec<SlotKey>,
@@ -197,6 +200,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         progress
     }
 
+    /// Records whether a slot has failed, is in progress, is lagging or is outdated.
     fn classify_slot(&mut self, slot_tasks: &SlotTasks<'a>, draft: &Draft<'_>) {
         let (slot, now) = (draft.slot(self.scope.service.id, slot_tasks.key), draft.now);
         let overdue = self.check_deadline(slot_tasks, draft);
@@ -207,9 +211,9 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         if failed {
             self.failed.push(slot_tasks.key);
         }
-        let is_fresh = |task: &&Arc<Task>| is_update_replacement(task) && self.scope.is_up_to_date(task);
-        let fresh = slot_tasks.live().find(is_fresh);
-        self.begun |= failed || fresh.is_some_and(|task| Some(task.meta.created_at) >= started);
+        let is_new_task = |task: &&Arc<Task>| is_update_replacement(task) && self.scope.is_up_to_date(task);
+        let new_task = slot_tasks.live().find(is_new_task);
+        self.begun |= failed || new_task.is_some_and(|task| Some(task.meta.created_at) >= started);
         if !failed {
             self.extend_monitoring(slot_tasks);
         }
@@ -220,7 +224,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
                 .or(self.old_task_deadline(slot_tasks).filter(|until| *until > now));
             return;
         }
-        let only_pending = fresh.is_some() && is_only_pending(self.scope.state, slot_tasks);
+        let only_pending = new_task.is_some() && is_only_pending(self.scope.state, slot_tasks);
         self.may_be_placed += u64::from(only_pending);
         // A slot that missed the deadline delays completion only while its old task is still active.
         self.lagging |= !overdue && (only_pending || self.is_restarting(slot_tasks));
@@ -261,11 +265,11 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         let pair = slot_tasks.next.is_some_and(|next| is_update_replacement(next));
         let mut live = slot_tasks.live();
         let is_replacing = live.any(|task| {
-            let fresh = is_update_replacement(task)
+            let is_new_task = is_update_replacement(task)
                 && scope.is_up_to_date(task)
                 && is_unfinished(task)
                 && !is_only_pending(self.scope.state, slot_tasks);
-            fresh && (task.status.running_since.is_none() || pair) && !self.on_lost_node(task)
+            is_new_task && (task.status.running_since.is_none() || pair) && !self.on_lost_node(task)
         });
         is_replacing
             || self
@@ -296,12 +300,15 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
             .max()
     }
 
+    /// Returns whether the rollout has yet to replace the slot and can do so. An empty slot is outdated if it
+    /// exhausted its restarts with another template. One that exhausted them with the desired template is
+    /// not.
     fn is_outdated(&self, slot_tasks: &SlotTasks<'a>, slot: Option<&Slot>) -> bool {
-        let is_exhausted_with = |wanted: bool| {
+        let is_exhausted_with = |desired_template: bool| {
             let policy = &self.scope.service.settings.restart;
             slot.is_some_and(|slot| {
                 restart::is_exhausted(policy, slot)
-                    && self.scope.has_desired_template(slot.revision) == wanted
+                    && self.scope.has_desired_template(slot.revision) == desired_template
             })
         };
         match (slot_tasks.main, slot_tasks.next) {

@@ -124,8 +124,8 @@ pub(super) fn waits_after_settings_change(before: &Service, settings: &ServiceSe
         .collect()
 }
 
-fn contains_dependency(all: &[Dependency], dependency: &Dependency) -> bool {
-    all.iter()
+fn contains_dependency(list: &[Dependency], dependency: &Dependency) -> bool {
+    list.iter()
         .any(|other| same_name(&other.service, &dependency.service))
 }
 
@@ -135,13 +135,13 @@ fn same_name(first: &str, other: &str) -> bool {
 
 /// Returns a dependency path from the service `name` back to itself, if one exists.
 fn find_cycle_through(state: &State, name: &str, dependencies: &[Dependency]) -> Option<Vec<String>> {
-    let next = |path: &[String], all: &[Dependency]| -> Vec<Vec<String>> {
-        let longer = all
+    let extend_path = |path: &[String], edges: &[Dependency]| -> Vec<Vec<String>> {
+        let longer = edges
             .iter()
             .map(|dependency| [path, std::slice::from_ref(&dependency.service)].concat());
         longer.collect()
     };
-    let mut stack = next(&[name.to_owned()], dependencies);
+    let mut stack = extend_path(&[name.to_owned()], dependencies);
     let mut seen = BTreeSet::new();
     while let Some(path) = stack.pop() {
         let last = path.last()?;
@@ -149,7 +149,7 @@ fn find_cycle_through(state: &State, name: &str, dependencies: &[Dependency]) ->
             return Some(path);
         }
         if let Some(other) = state.service_named(last).filter(|other| seen.insert(other.id)) {
-            stack.extend(next(&path, &other.settings.depends_on));
+            stack.extend(extend_path(&path, &other.settings.depends_on));
         }
     }
     None
@@ -164,9 +164,9 @@ fn find_cycle<'a>(waiting: &[DependencyNode<'a>]) -> Vec<&'a str> {
         let Some(next) = waiting.iter().copied().find(is_next) else {
             break;
         };
-        let before = path.iter().position(|(name, _)| *name == next.0);
+        let visited_at = path.iter().position(|(name, _)| *name == next.0);
         path.push(next);
-        if let Some(index) = before {
+        if let Some(index) = visited_at {
             path.drain(..index);
             break;
         }

@@ -44,12 +44,12 @@ pub(super) fn validate(state: &State, service: &str, template: &TaskTemplate) ->
 fn find_privileged_option(template: &TaskTemplate) -> Option<String> {
     let container = &template.container;
     let engine = &container.engine;
-    let on_host = template
+    let host_network = template
         .networks
         .iter()
         .any(|used| used.network == NetworkTarget::Host);
     // This unmasks kernel paths through which a container can start a process on the host.
-    let all_paths = container
+    let unmasks_paths = container
         .security_opt
         .iter()
         .any(|option| option == "systempaths=unconfined");
@@ -62,10 +62,10 @@ fn find_privileged_option(template: &TaskTemplate) -> Option<String> {
         (engine.uts == NamespaceMode::Host, "uts: host"),
         (engine.users == NamespaceMode::Host, "userns_mode: host"),
         (engine.cgroup == NamespaceMode::Host, "cgroup: host"),
-        (on_host, "network_mode: host"),
+        (host_network, "network_mode: host"),
         (!engine.cgroup_parent.is_empty(), "cgroup_parent"),
         (!engine.device_rules.is_empty(), "device_cgroup_rules"),
-        (all_paths, "security_opt: systempaths=unconfined"),
+        (unmasks_paths, "security_opt: systempaths=unconfined"),
         (hooks.any(|hook| hook.privileged), "a hook with privileged: true"),
     ];
     let key = keys.into_iter().find(|(is_set, _)| *is_set);

@@ -124,8 +124,8 @@ pub fn update(
     service.addresses = address::virtual_ips(request.state, &service, &spec.template, request.now)?;
     let mut group = Group::new();
     let current = request.state.revision(before.revision);
-    let same = current.is_some_and(|current| current.digest == template_digest(&spec.template));
-    if !same {
+    let same_template = current.is_some_and(|current| current.digest == template_digest(&spec.template));
+    if !same_template {
         privilege::validate(request.state, &spec.name, &spec.template)?;
         let number = before.last_revision_number + 1;
         let revision = new_revision(request, id, number, spec.template);
@@ -301,6 +301,7 @@ pub fn remove(request: &mut ReviseRequest<'_>, id: ServiceId) -> Result<ServiceP
     Ok(finish_plan(before, service, Group::new()))
 }
 
+/// Returns the service, or `NotFound` if it does not exist or is being removed.
 pub(super) fn live_service(state: &State, id: ServiceId) -> Result<&Arc<Service>, ReviseError> {
     let service = state.service(id).filter(|service| service.removed_at.is_none());
     service.ok_or(ReviseError::NotFound(id))
@@ -322,6 +323,8 @@ fn new_revision(
     }
 }
 
+/// Returns the target of a rollback: revision number `to`, or the default target. Fails if it does not exist
+/// or has the current template.
 fn older_revision(state: &State, service: &Service, to: Option<u64>) -> Result<Revision, ReviseError> {
     let name = || service.name.clone();
     let older = match to {
@@ -413,6 +416,7 @@ fn change_settings(request: &ReviseRequest<'_>, service: &mut Service, settings:
     }
 }
 
+/// Determines the effect of changing `before` into `service`, and adds the service to `group` if it changed.
 pub(super) fn finish_plan(before: &Arc<Service>, service: Service, mut group: Group) -> ServicePlan {
     let effect = if service.revision != before.revision || service.rollout != before.rollout {
         ServiceEffect::Rollout

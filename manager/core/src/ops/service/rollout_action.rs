@@ -115,6 +115,7 @@ pub fn apply_rollout_action(
     Ok(finish_plan(before, service, Group::new()))
 }
 
+/// Returns the rollout running again, with its reason from before the pause. Grants a pending approval.
 fn resumed(rollout: &Rollout, now: Timestamp) -> Rollout {
     Rollout {
         state: RolloutState::Running,

@@ -89,6 +89,7 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
         remove_unused(&mut draft, spec)?;
     }
     let settings = declared_settings(&draft, spec, last);
+    // Nothing changed, so the stack gets no new revision.
     if let Some(last) = last.filter(|last| draft.group.is_empty() && last.settings == settings) {
         return Ok(draft.finish(last.number));
     }
@@ -109,6 +110,7 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
         draft.group.delete(orphan);
     }
     validate_size(&draft.group)?;
+    // `add` returns the number of revisions kept. If that is one, all earlier revisions were pruned.
     if history::add(&mut draft.group, plan.state, stack, revision) == 1 && number > 1 {
         draft.warnings.push("the stack is too large to keep its previous revision, so it cannot be rolled back as a whole; split it into smaller stacks".to_owned());
     }
@@ -201,6 +203,7 @@ fn new_stack(id: StackId, spec: &StackSpec) -> Stack {
     }
 }
 
+/// Creates the file's missing networks. Fails if an existing one differs, because networks are immutable.
 fn plan_networks(
     draft: &mut StackTransaction<'_>,
     plan: &mut PlanContext<'_>,
@@ -232,22 +235,23 @@ fn plan_networks(
     Ok(())
 }
 
+/// Creates or updates one secret or config.
 fn plan_content<I: ContentId>(
     draft: &mut StackTransaction<'_>,
     plan: &mut PlanContext<'_>,
     desired: &ContentSpec,
 ) -> Result<(), PlanError> {
-    let bytes = match draft.caller.mode {
+    let blob_check = match draft.caller.mode {
         RequestMode::Apply => BlobCheck::Required,
         RequestMode::DryRun => BlobCheck::Skipped,
     };
     let mut group = Group::new();
     let (id, kind) = if let Some(stored) = I::named(&draft.scratch, &desired.name) {
         draft.check_owner(I::NAME, &desired.name, stored.stack)?;
-        let kind = put_changed(&mut group, plan, stored, (desired, bytes))?;
+        let kind = put_changed(&mut group, plan, stored, (desired, blob_check))?;
         (stored.id, kind)
     } else {
-        let id = put_new::<I>(&mut group, plan, (desired, bytes), Some(draft.stack))?;
+        let id = put_new::<I>(&mut group, plan, (desired, blob_check), Some(draft.stack))?;
         (id, ChangeKind::Created)
     };
     draft.add_part(group)?;
@@ -294,6 +298,7 @@ fn remove_unused(draft: &mut StackTransaction<'_>, spec: &StackSpec) -> Result<(
     Ok(())
 }
 
+/// Creates or updates one service, and records its drift since `last`, the stack's newest revision.
 fn plan_service(
     draft: &mut StackTransaction<'_>,
     plan: &mut PlanContext<'_>,
@@ -314,8 +319,8 @@ fn plan_service(
         settings: settings::for_deployment(&stored.settings, &desired.settings, before),
         ..desired.clone()
     };
-    let restarts = draft.force_update(&stored, &spec.settings);
-    spec.template.force_update = spec.template.force_update.max(restarts);
+    let force_update = draft.force_update(&stored, &spec.settings);
+    spec.template.force_update = spec.template.force_update.max(force_update);
     draft.revise(plan.ids, (name, ChangeKind::Updated), |request| {
         revise::update(request, stored.id, spec)
     })?;

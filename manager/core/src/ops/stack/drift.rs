@@ -58,12 +58,12 @@ fn reverted_revision_meta(
     let current = state.revision(before.revision)?;
     let (deployed, next) = (state.revision(deployed)?, state.revision(next)?);
     let [deployed_json, current_json, next_json] =
-        [deployed, current, next].map(|revision| content(&revision.template));
+        [deployed, current, next].map(|revision| comparable(&revision.template));
     reverts(&deployed_json, &current_json, &next_json).then(|| current.meta.clone())
 }
 
 /// Converts a template to JSON for comparison. Ignores `force_update`, so that a restart is not drift.
-fn content(template: &TaskTemplate) -> Value {
+fn comparable(template: &TaskTemplate) -> Value {
     let content = TaskTemplate {
         force_update: 0,
         ..template.clone()
@@ -71,8 +71,8 @@ fn content(template: &TaskTemplate) -> Value {
     serde_json::to_value(content).expect("templates are made of plain data")
 }
 
-/// Returns whether the third value reverts any change between the first two: a changed field changes again,
-/// an added list entry is dropped, or a removed list entry returns.
+/// Returns whether `next` reverts any change from `deployed` to `current`: a changed field changes again, an
+/// added list entry is dropped, or a removed list entry returns.
 fn reverts(deployed: &Value, current: &Value, next: &Value) -> bool {
     match (deployed, current, next) {
         (Value::Object(deployed), Value::Object(current), Value::Object(next)) => {

@@ -276,7 +276,7 @@ impl StackFixture {
     }
 
     pub(super) fn restart(&mut self, services: &[&str]) -> Result<Vec<String>, PlanError> {
-        let services: Vec<String> = services.iter().map(|one| (*one).to_owned()).collect();
+        let services: Vec<String> = services.iter().map(|name| (*name).to_owned()).collect();
         let planned = self.planned(RequestMode::Apply, |plan, caller| {
             rollback::restart(plan, (plan.state.stack_named("shop").unwrap(), &services), caller)
         })?;
@@ -286,21 +286,21 @@ impl StackFixture {
     pub(super) fn plan_stop(
         &mut self,
         services: &[&str],
-        presence: RunState,
+        run_state: RunState,
     ) -> Result<StackPlan, PlanError> {
-        let services: Vec<String> = services.iter().map(|one| (*one).to_owned()).collect();
+        let services: Vec<String> = services.iter().map(|name| (*name).to_owned()).collect();
         self.planned(RequestMode::Apply, |plan, caller| {
             stop::stop(
                 plan,
                 (plan.state.stack_named("shop").unwrap(), &services),
-                presence,
+                run_state,
                 caller,
             )
         })
     }
 
-    pub(super) fn stop(&mut self, services: &[&str], presence: RunState) -> Result<Vec<String>, PlanError> {
-        let planned = self.plan_stop(services, presence)?;
+    pub(super) fn stop(&mut self, services: &[&str], run_state: RunState) -> Result<Vec<String>, PlanError> {
+        let planned = self.plan_stop(services, run_state)?;
         Ok(self.commit(planned))
     }
 }

@@ -47,10 +47,10 @@ pub fn reconcile_stack(
             DeployProgress::Failed(service, reason) => {
                 // An operator who rolls back one service has taken over, so there is no automatic rollback.
                 let is_automatic = !matches!(reason, Reason::Operator(_));
-                let back = is_automatic
+                let rolls_back = is_automatic
                     && newest.on_failure == StackFailureAction::Rollback
                     && last_good(stack).is_some();
-                let next = if back {
+                let next = if rolls_back {
                     DeployState::RollingBack
                 } else {
                     DeployState::Failed
@@ -60,12 +60,12 @@ pub fn reconcile_stack(
         },
         DeployState::RollingBack => {
             let mut plan = PlanContext { state, ids, now };
-            let back = roll_back(&mut plan, stack);
-            Some(back.unwrap_or_else(|reason| {
-                let (service, first) = outcome.failure.clone().unzip();
-                let first = first.map_or_else(String::new, |first| format!("{first}; "));
-                let both = Reason::Other(format!("{first}the rollback failed: {reason}"));
-                transition(DeployState::Failed, Some((service.unwrap_or_default(), both)))
+            let planned = roll_back(&mut plan, stack);
+            Some(planned.unwrap_or_else(|reason| {
+                let (service, original) = outcome.failure.clone().unzip();
+                let original = original.map_or_else(String::new, |original| format!("{original}; "));
+                let combined = Reason::Other(format!("{original}the rollback failed: {reason}"));
+                transition(DeployState::Failed, Some((service.unwrap_or_default(), combined)))
             }))
         }
         DeployState::Failed => match evaluate(state, newest, now) {
@@ -108,6 +108,8 @@ fn last_good(stack: &Stack) -> Option<u64> {
     found.map(|revision| revision.number)
 }
 
+/// Plans the automatic rollback to the last good revision. Returns the group and its description, or an error
+/// message.
 fn roll_back(plan: &mut PlanContext<'_>, stack: &Stack) -> Result<(Group, String), String> {
     let to = last_good(stack).ok_or_else(|| "no earlier successful revision".to_owned())?;
     let request = StackRollbackRequest {
@@ -124,6 +126,7 @@ fn roll_back(plan: &mut PlanContext<'_>, stack: &Stack) -> Result<(Group, String
     Ok((planned.group, format!("stack rollback --to {to} {}", stack.name)))
 }
 
+/// Returns the group that stores the outcome of the stack's newest revision, and its description.
 fn set_outcome(
     stack: &Stack,
     state: DeployState,

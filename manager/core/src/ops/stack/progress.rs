@@ -58,6 +58,7 @@ pub(super) fn is_converged_unmonitored(state: &State, revision: &StackRevision, 
     evaluate_stack(state, revision, now, ConvergenceRule::Immediate) == DeployProgress::Converged
 }
 
+/// Combines the results of all services. The first failure decides; otherwise all must have converged.
 fn evaluate_stack(
     state: &State,
     revision: &StackRevision,
@@ -76,6 +77,8 @@ fn evaluate_stack(
     overall
 }
 
+/// Evaluates one service of the deployment `revision`. The first check that applies decides: a rollback by an
+/// operator, the rollout, unmet dependencies, exhausted slots, convergence, and then the progress deadline.
 fn evaluate_service(
     (state, revision): (&State, &StackRevision),
     service: &Arc<Service>,
@@ -98,6 +101,7 @@ fn evaluate_service(
         }
         match rollout.state {
             RolloutState::Completed => {}
+            // The rollout was paused before this deployment, so the deployment does not wait for it.
             RolloutState::Paused if !caused_by_deploy && rollout.approval != Approval::Pending => {
                 return DeployProgress::Converged;
             }
@@ -154,12 +158,12 @@ fn rolled_back_by<'s>(state: &'s State, revision: &StackRevision, service: &Serv
         .rollout
         .as_ref()
         .filter(|rollout| rollout.direction == RolloutDirection::Rollback)?;
-    let (deployed, wanted) = (
+    let (deployed, desired) = (
         state.revision(*revision.services.get(&service.id)?)?,
         state.revision(service.revision)?,
     );
-    match &wanted.meta.cause.actor {
-        Actor::Operator(name) if wanted.digest != deployed.digest => Some(name),
+    match &desired.meta.cause.actor {
+        Actor::Operator(name) if desired.digest != deployed.digest => Some(name),
         _ => None,
     }
 }
@@ -205,6 +209,7 @@ struct PreexistingProblems<'f, 'a> {
 }
 
 impl PreexistingProblems<'_, '_> {
+    /// Returns whether both `since` and the service's desired revision are older than the deployment.
     fn predates_deploy(&self, since: Timestamp) -> bool {
         let created_at = self.scope.desired.meta.created_at;
         created_at < self.revision.created_at && since < self.revision.created_at

@@ -75,7 +75,7 @@ pub fn rollback(
         .filter_map(|(_, id)| detail::service(plan.state, target, *id));
     let target_specs: Vec<ServiceSpec> = target_specs.collect();
     let ordered = sort_by_dependencies(&target_specs)?;
-    wanted.sort_by_key(|(name, _)| ordered.iter().position(|one| one.name == *name));
+    wanted.sort_by_key(|(name, _)| ordered.iter().position(|spec| spec.name == *name));
     // Remove services first, to free their ports.
     let named: BTreeSet<String> = wanted.iter().map(|(name, _)| fold_name(name)).collect();
     draft.remove_others(plan.ids, &named)?;
@@ -126,6 +126,8 @@ struct StackRestorer<'s> {
 }
 
 impl StackRestorer<'_> {
+    /// Plans the rollback of one service, or recreates it if it was removed, and records its baseline
+    /// settings.
     fn restore_service(
         &mut self,
         draft: &mut StackTransaction<'_>,
@@ -137,7 +139,7 @@ impl StackRestorer<'_> {
                 "the spec of service {name} at that revision is no longer stored"
             ))
         })?;
-        if let Some(missing) = missing(&draft.scratch, &target_spec.template) {
+        if let Some(missing) = find_missing(&draft.scratch, &target_spec.template) {
             return Err(
                 self.cannot_roll_back(&format!("service {name} used {missing}, which no longer exists"))
             );
@@ -190,9 +192,9 @@ impl StackRestorer<'_> {
 
 /// Describes the first network, secret version or config version that the template needs and that no longer
 /// exists.
-fn missing(state: &State, template: &TaskTemplate) -> Option<String> {
+fn find_missing(state: &State, template: &TaskTemplate) -> Option<String> {
     let lacks = |versions: Option<&[ContentVersion]>, id: Option<VersionId>| {
-        versions.is_none_or(|versions| id.is_some_and(|id| versions.iter().all(|one| one.id != id)))
+        versions.is_none_or(|versions| id.is_some_and(|id| versions.iter().all(|stored| stored.id != id)))
     };
     for used in &template.networks {
         // The ingress network is checked later, when the service is created.
@@ -272,6 +274,7 @@ pub(super) fn select_services(
     services.iter().map(find).collect()
 }
 
+/// Plans the restart of one service by incrementing `force_update`, which creates a new revision.
 fn restart_one(
     draft: &mut StackTransaction<'_>,
     ids: &mut IdSource,

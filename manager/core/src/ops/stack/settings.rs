@@ -16,7 +16,7 @@ pub(super) fn for_deployment(
     let kept_scale = current.mode.scale().filter(|_| is_scale_unchanged);
     ServiceSettings {
         mode: kept_scale
-            .and_then(|number| requested.mode.scaled(number))
+            .and_then(|count| requested.mode.scaled(count))
             .unwrap_or_else(|| requested.mode.clone()),
         ..requested.clone()
     }
@@ -38,8 +38,8 @@ pub(super) fn overwritten(
     names
 }
 
-/// Reverts the settings that a deployment changed from `previously_requested` to `requested`, and keeps later changes by
-/// other writers. Returns the new settings and the baseline for the next deployment.
+/// Reverts the settings that a deployment changed from `previously_requested` to `requested`, and keeps later
+/// changes by other writers. Returns the new settings and the baseline for the next deployment.
 pub(super) fn revert(
     current: &ServiceSettings,
     requested: &ServiceSettings,
@@ -64,14 +64,14 @@ fn without_assigned_ports(current: &ServiceSettings, requested: &ServiceSettings
 
 /// Three-way merge by field. Takes `theirs` where `ours` equals `base`, and `ours` otherwise.
 fn merge(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSettings) -> ServiceSettings {
-    macro_rules! each {
+    macro_rules! merge_fields {
         ($($field:ident),+) => {
             ServiceSettings {
                 $($field: if ours.$field == base.$field { theirs } else { ours }.$field.clone()),+
             }
         };
     }
-    each!(
+    merge_fields!(
         mode,
         labels,
         update,

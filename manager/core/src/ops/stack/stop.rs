@@ -18,13 +18,13 @@ use crate::ops::{ChangeKind, PlanContext, PlanError};
 pub fn stop(
     plan: &mut PlanContext<'_>,
     (stack, services): (&Stack, &[String]),
-    presence: RunState,
+    run_state: RunState,
     caller: StackCaller<'_>,
 ) -> Result<StackPlan, PlanError> {
     let live = plan.state.live_services(stack.id);
     let selected = select_services(&stack.name, &live, services)?;
     let mut draft = StackTransaction::new(plan, caller, stack.id);
-    let action = match presence {
+    let action = match run_state {
         RunState::Stopped => ChangeKind::Stopped,
         RunState::Started => ChangeKind::Started,
     };
@@ -37,7 +37,7 @@ pub fn stop(
             continue;
         }
         draft.revise(plan.ids, (&service.name, action), |request| {
-            stop::set_run_state(request, service.id, presence)
+            stop::set_run_state(request, service.id, run_state)
         })?;
     }
     let newest = history::find(stack, 0)?.number;

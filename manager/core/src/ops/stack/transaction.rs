@@ -49,13 +49,17 @@ pub struct StackPlan {
 
 /// A stack transaction under construction, and the state that it would produce.
 pub(super) struct StackTransaction<'a> {
+    /// A copy of the state with the parts so far applied.
     pub(super) scratch: State,
+    /// The guards and changes of the parts so far.
     pub(super) group: Group,
+    /// The effect on each object, for the response.
     pub(super) changes: Vec<StackChange>,
     /// Warnings for the operator.
     pub(super) warnings: Vec<String>,
     pub(super) stack: StackId,
     pub(super) caller: StackCaller<'a>,
+    /// The state before the transaction.
     before: &'a State,
     now: Timestamp,
     /// Case-folded names of the existing services that get new tasks.
@@ -96,8 +100,8 @@ impl<'a> StackTransaction<'a> {
         self.changes.push(StackChange::new(key, name, change_kind));
     }
 
-    /// Plans a change to one service and adds it to the transaction. Records it as `change_kind`, or as unchanged if
-    /// it has no effect.
+    /// Plans a change to one service and adds it to the transaction. Records it as `change_kind`, or as
+    /// unchanged if it has no effect.
     pub(super) fn revise(
         &mut self,
         ids: &mut IdSource,

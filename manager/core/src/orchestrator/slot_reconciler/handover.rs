@@ -14,20 +14,21 @@ use crate::orchestrator::context::TaskNodeState;
 use crate::state::predicates::is_unfinished;
 
 impl<'a> SlotReconciler<'_, '_, 'a> {
+    /// Abandons the replacement if it has ended or is no longer usable, and otherwise advances the handover.
     pub(super) fn reconcile_pair(&mut self, main: &'a Arc<Task>, next: &'a Arc<Task>) {
         let cause = next
             .plan
             .replaces()
             .map_or(Reason::Updated, |(_, cause)| cause.clone());
-        let moves = matches!(cause, Reason::Rebalanced(_));
-        if !is_unfinished(next) && moves {
+        let is_rebalance = matches!(cause, Reason::Rebalanced(_));
+        if !is_unfinished(next) && is_rebalance {
             // A failed rebalance move does not count as an attempt, because the slot was healthy.
             return self.abandon_replacement(main, next, restart::end_reason(next));
         }
         if !is_unfinished(next) {
             return self.next_ended(next);
         }
-        if moves && next.plan.node.is_none() {
+        if is_rebalance && next.plan.node.is_none() {
             let pending_reason = next.plan.pending.as_deref().cloned();
             return self.abandon_replacement(main, next, pending_reason.unwrap_or(cause));
         }
@@ -78,9 +79,9 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
 
     /// Decides which task should run when neither has ended and the replacement's node is usable.
     fn choose_active_task(&mut self, main: &'a Arc<Task>, next: &'a Arc<Task>, cause: Reason) {
-        let updates = cause == Reason::Updated;
+        let is_update = cause == Reason::Updated;
         let is_running = is_running(next);
-        let moves = matches!(cause, Reason::Rebalanced(_)) && self.scope.move_target(main).is_some();
+        let is_rebalance = matches!(cause, Reason::Rebalanced(_)) && self.scope.move_target(main).is_some();
         match self.scope.task_node_state(main) {
             TaskNodeState::NodeRemoved(reason) => {
                 self.draft.orphan(main.id, reason.clone());
@@ -88,9 +89,9 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
                 self.promote_after_delay(next);
             }
             // The old task's node may recover before the replacement runs.
-            TaskNodeState::Lost(_) if !is_running && (updates || matches!(cause, Reason::NodeDown(_))) => {
+            TaskNodeState::Lost(_) if !is_running && (is_update || matches!(cause, Reason::NodeDown(_))) => {
                 // A replacement created for the node failure has already counted against the eviction limit.
-                let counts = updates && next.plan.desired == DesiredState::Ready;
+                let counts = is_update && next.plan.desired == DesiredState::Ready;
                 if !counts || self.try_acquire_eviction() {
                     self.promote_after_delay(next);
                 }
@@ -99,12 +100,12 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
                 self.draft.stop(main.id, DesiredState::Shutdown, reason);
                 self.promote_after_delay(next);
             }
-            TaskNodeState::Valid if moves => self.hand_over(main, next, cause),
-            TaskNodeState::Valid if !is_running && (!updates || self.was_promoted_early(next, &cause)) => {
+            TaskNodeState::Valid if is_rebalance => self.hand_over(main, next, cause),
+            TaskNodeState::Valid if !is_running && (!is_update || self.was_promoted_early(next, &cause)) => {
                 self.abandon_replacement(main, next, Reason::Superseded(main.id));
             }
             // The node is suitable again, but the replacement is already running. Keep only the replacement.
-            TaskNodeState::Valid if !updates => {
+            TaskNodeState::Valid if !is_update => {
                 self.draft
                     .stop(main.id, DesiredState::Shutdown, Reason::Superseded(next.id));
             }
@@ -131,6 +132,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         self.draft.stop(next.id, DesiredState::Shutdown, reason);
     }
 
+    /// Counts the attempt of a replacement that has ended, and retires it. The old task stays in the slot.
     fn next_ended(&mut self, next: &'a Arc<Task>) {
         if self.defer_until_delay_ends(next) {
             return;
@@ -148,6 +150,8 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         self.promote_after_delay(next);
     }
 
+    /// Advances the handover. With start-first, promotes `next` and stops `main` once `next` runs. With
+    /// stop-first, stops `main` once `next` is prepared; `next` is normally promoted in a later step.
     fn hand_over(&mut self, main: &'a Arc<Task>, next: &'a Arc<Task>, cause: Reason) {
         let is_running = is_running(next);
         let paused = cause == Reason::Updated && self.scope.is_paused() && !is_running;
@@ -171,6 +175,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
             return self.keep_serving(main);
         }
         self.draft.stop(main.id, DesiredState::Shutdown, cause);
+        // `min_available` or a connection drain may have deferred the stop.
         if self
             .draft
             .task(main.id)
@@ -178,6 +183,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         {
             return;
         }
+        // No need to wait: the agent orders tasks that share a reservation, and an unassigned task never ran.
         if next.plan.inherits_from == Some(main.id) || main.plan.node.is_none() {
             self.draft.promote(next.id);
         }

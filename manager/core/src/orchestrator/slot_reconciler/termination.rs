@@ -11,6 +11,8 @@ use super::super::update;
 use super::{SlotReconciler, StartMode};
 
 impl<'a> SlotReconciler<'_, '_, 'a> {
+    /// Retires the slot's ended task, and creates a replacement if the rollout or the restart policy calls
+    /// for one.
     pub(super) fn handle_termination(&mut self, main: &'a Arc<Task>) {
         if self.defer_until_delay_ends(main) {
             return;
@@ -28,9 +30,9 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         let slot = self.draft.slot(main.plan.service, main.plan.slot);
         let delayed = slot.filter(|_| main.status.fault == Fault::Own);
         let start_after = restart::restart_delay(policy, delayed, self.draft.now);
-        let before = Some((main.id, reason));
+        let replaces = Some((main.id, reason));
         let start = StartMode::new(false, start_after);
-        self.create(main.plan.slot, self.revision_for(main), before, start);
+        self.create(main.plan.slot, self.revision_for(main), replaces, start);
     }
 
     /// Returns whether `task` failed before its own restart delay ended, and if so schedules a wake-up for
@@ -50,11 +52,11 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         let (service, key, revision) = (task.plan.service, task.plan.slot, task.plan.revision);
         let now = self.draft.now;
         if task.status.fault == Fault::Own {
-            let counts = update::counts_as_failure(self.scope, task);
+            let fails_update = update::counts_as_failure(self.scope, task);
             let slot = self.draft.slot_mut(service, key, revision);
             restart::record_attempt(slot, revision, now);
             crash_loop::record(slot, task, now);
-            if counts {
+            if fails_update {
                 slot.update_failed_at = Some(now);
             }
         }

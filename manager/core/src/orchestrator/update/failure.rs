@@ -1,5 +1,6 @@
-//! Automatic rollback and the other failure actions (pause, continue), which apply when too many slots of a rollout
-//! have failed. A rollback by an operator is in `ops/service/revise.rs`, and that of a stack in `ops/stack/rollback.rs`.
+//! Automatic rollback and the other failure actions (pause, continue), which apply when too many slots of a
+//! rollout have failed. A rollback by an operator is in `ops/service/revise.rs`, and that of a stack in
+//! `ops/stack/rollback.rs`.
 
 use std::sync::Arc;
 
@@ -22,6 +23,7 @@ use crate::state::template_digest;
 const WHOLE_PPM: u64 = 1_000_000;
 
 impl RolloutProgress<'_, '_> {
+    /// Returns whether the share of failed slots exceeds the policy's `max_failure_ratio_ppm`.
     pub(super) fn too_many_failures(&self) -> bool {
         let accepted = u64::from(self.scope.policy().max_failure_ratio_ppm) * self.slots.len() as u64;
         self.failed.len() as u64 * WHOLE_PPM > accepted
