@@ -120,8 +120,8 @@ impl SecretFiles {
 
     /// Writes a task's files, replacing existing ones, and returns their paths in the same order.
     ///
-    /// Only numeric owners are applied here. An owner given by name is set with [`SecretFiles::set_owner`] once the
-    /// container's `/etc/passwd` and `/etc/group` can be read.
+    /// Only numeric owners are applied here. An owner given by name is set with [`SecretFiles::set_owner`]
+    /// once the container's `/etc/passwd` and `/etc/group` can be read.
     ///
     /// # Errors
     /// Fails on a file system error.
@@ -193,33 +193,34 @@ fn write_file(path: &Path, file: &NewFile<'_>) -> io::Result<()> {
         .mode(0o600)
         .open(path)?;
     out.write_all(file.bytes)?;
-    let number = |text: &str| {
+    // An empty owner means root. A name yields `None`, which leaves the owner for `set_owner` to set.
+    let numeric_id = |text: &str| {
         if text.is_empty() {
             Some(0)
         } else {
             text.parse().ok()
         }
     };
-    chown(path, number(&file.target.uid), number(&file.target.gid))?;
+    chown(path, numeric_id(&file.target.uid), numeric_id(&file.target.gid))?;
     out.set_permissions(fs::Permissions::from_mode(file.target.mode & 0o7777))
 }
 
 fn task_dirs(root: &Path) -> Result<Vec<(TaskId, PathBuf)>, SecretsError> {
-    let failed = io_error(root);
+    let to_error = io_error(root);
     let entries = match fs::read_dir(root) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(to_error(error)),
     };
-    let mut out = Vec::new();
+    let mut dirs = Vec::new();
     for entry in entries {
-        let entry = entry.map_err(&failed)?;
+        let entry = entry.map_err(&to_error)?;
         // Skip entries that are not named after a task id: the agent did not create them.
         if let Some(task) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
-            out.push((task, entry.path()));
+            dirs.push((task, entry.path()));
         }
     }
-    Ok(out)
+    Ok(dirs)
 }
 
 /// Looks up a user or group name in the content of `/etc/passwd` or `/etc/group` and returns its numeric id.

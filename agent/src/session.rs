@@ -120,6 +120,7 @@ impl SessionContext {
         list
     }
 
+    /// Replaces the known manager addresses and stores them on disk. Ignores an empty list.
     fn save_managers(&self, mut managers: Vec<String>) {
         managers.truncate(MANAGERS_MAX);
         if managers.is_empty() {
@@ -186,12 +187,12 @@ async fn reconnect_loop(
     description: &describe::DescriptionReceiver,
 ) -> String {
     let (mut backoff, mut log_limiter) = (Backoff::RECONNECT, FailureLogLimiter::default());
-    let mut hint: Option<String> = None;
+    let mut leader_hint: Option<String> = None;
     let mut previous: Option<String> = None;
     let mut redirects = 0;
     loop {
         let mut tried = Vec::new();
-        for address in dial_order(hint.take(), context.candidates(), previous.as_ref()) {
+        for address in dial_order(leader_hint.take(), context.candidates(), previous.as_ref()) {
             if tried.contains(&address) {
                 continue;
             }
@@ -207,13 +208,13 @@ async fn reconnect_loop(
                 NextStep::Removed(message) => return message,
                 NextStep::FollowRedirect(leader) if redirects < REDIRECTS_MAX => {
                     redirects += 1;
-                    hint = Some(leader);
+                    leader_hint = Some(leader);
                     break;
                 }
                 NextStep::FollowRedirect(_) | NextStep::TryNextManager => {}
             }
         }
-        if hint.is_none() {
+        if leader_hint.is_none() {
             redirects = 0;
             backoff.sleep().await;
         }
@@ -234,6 +235,7 @@ enum NextStep {
     TryNextManager,
 }
 
+/// Reports why a session ended and decides what to do next. Renews an expired certificate.
 async fn handle_disconnect(
     context: &SessionContext,
     log_limiter: &mut FailureLogLimiter,

@@ -223,15 +223,16 @@ impl TaskRecord {
         status.version += 1;
     }
 
-    fn end(&mut self, state: TaskState, end: Termination, now: Timestamp) {
+    /// Moves the task to the terminal `state`, unless it has already ended.
+    fn end(&mut self, state: TaskState, termination: Termination, now: Timestamp) {
         if self.status.state.is_terminal() {
             return;
         }
-        self.status.fault = end.fault;
-        self.status.exit_code = end.exit_code.or(self.status.exit_code);
+        self.status.fault = termination.fault;
+        self.status.exit_code = termination.exit_code.or(self.status.exit_code);
         self.status.healthy = None;
-        self.status.reason = end.reason.map(Box::new);
-        self.advance(state, &end.message, now);
+        self.status.reason = termination.reason.map(Box::new);
+        self.advance(state, &termination.message, now);
     }
 
     /// Applies a job's outcome. Every outcome except a progress update completes the job.
@@ -262,6 +263,8 @@ impl TaskRecord {
         self.job = None;
     }
 
+    /// Handles a failed job. An unreachable Engine only causes a retry; the effect of other errors depends on
+    /// the job.
     fn handle_failure(&mut self, error: &EngineError, now: Timestamp) {
         let message = error.to_string();
         if error.is_unreachable() {
@@ -298,6 +301,7 @@ impl TaskRecord {
         (RETRY_FIRST_MS << self.tries.min(10)).min(RETRY_MAX_MS)
     }
 
+    /// Schedules a retry with backoff, and shows `message` and the task's warning in its status.
     fn defer(&mut self, message: &str, now: Timestamp) {
         self.not_before = Some(now + self.backoff_ms());
         self.tries += 1;
@@ -339,6 +343,8 @@ impl TaskRecord {
         action
     }
 
+    /// Cancels a preparation or `post_start` job if the task should no longer run. Other jobs run to their
+    /// end.
     fn cancel_if_unneeded(&self, desired: DesiredTask<'_>) -> Option<TaskAction> {
         let should_run =
             matches!(desired, DesiredTask::Assigned(assigned, _) if assigned.desired.wants_to_run());
@@ -347,6 +353,7 @@ impl TaskRecord {
         (is_cancellable && !should_run).then_some(TaskAction::Cancel(self.task))
     }
 
+    /// Steps a task that should run. `blocked` is the reason why it may not start yet, if any.
     fn step_running(
         &mut self,
         assigned: &AssignedTask,
@@ -382,6 +389,7 @@ impl TaskRecord {
         TaskAction::PostStart(self.task, container)
     }
 
+    /// Prepares a task that has never started, and fails one whose container has disappeared since its start.
     fn step_without_container(&mut self, env: &NodeEnv) -> Option<TaskAction> {
         if let Some(started) = &self.started {
             // After a reboot, attribute the missing container to the reboot instead of a manual removal.
@@ -398,6 +406,7 @@ impl TaskRecord {
         Some(TaskAction::Prepare(self.task))
     }
 
+    /// Starts a created container, unless the task should stay `Ready` or is blocked.
     fn step_created(
         &mut self,
         assigned: &AssignedTask,
@@ -426,6 +435,8 @@ impl TaskRecord {
         Some(TaskAction::Start(self.task, container.to_owned()))
     }
 
+    /// Steps a task that should stop: stops its container, ends the task, then removes the container.
+    /// `assigned` is `None` if the managers have removed the task.
     fn step_stopped(
         &mut self,
         assigned: Option<&AssignedTask>,
@@ -452,6 +463,7 @@ impl TaskRecord {
         Some(TaskAction::Remove(self.task, seen.id.clone()))
     }
 
+    /// Ends the task as `Shutdown`, with the managers' reason for the stop.
     fn shut_down(
         &mut self,
         assigned: Option<&AssignedTask>,
@@ -462,13 +474,13 @@ impl TaskRecord {
         let message = reason
             .as_ref()
             .map_or_else(|| "shutdown".to_owned(), ToString::to_string);
-        let end = Termination {
+        let termination = Termination {
             exit_code: container.and_then(|seen| seen.exit_code),
             fault: Fault::None,
             message,
             reason,
         };
-        self.end(TaskState::Shutdown, end, now);
+        self.end(TaskState::Shutdown, termination, now);
     }
 }
 

@@ -29,6 +29,7 @@ pub(crate) fn cluster() -> ClusterId {
     ClusterId::new(at(7), 7)
 }
 
+/// Returns the ids and host properties of the test node.
 pub(crate) fn facts() -> NodeInfo {
     NodeInfo {
         cluster: cluster(),
@@ -43,6 +44,7 @@ pub(crate) fn facts() -> NodeInfo {
     }
 }
 
+/// Returns the assignment of task `n`, in slot `n` of the service `stack_web`.
 pub(crate) fn assigned(n: u64, desired: DesiredState) -> AssignedTask {
     let mut template = TaskTemplate::default();
     IMAGE.clone_into(&mut template.container.image);
@@ -71,6 +73,7 @@ pub(crate) fn assigned(n: u64, desired: DesiredState) -> AssignedTask {
     }
 }
 
+/// Returns a complete assignment set at this Raft index.
 pub(crate) fn update(index: u64, tasks: Vec<AssignedTask>) -> AssignmentUpdate {
     let mut update = AssignmentUpdate {
         cluster: Some(cluster()),

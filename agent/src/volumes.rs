@@ -132,8 +132,8 @@ async fn find(
     cluster: ClusterId,
     name: &str,
 ) -> Result<Option<ObservedVolume>, VolumeError> {
-    let all = engine.volumes(cluster).await?;
-    Ok(all.into_iter().find(|volume| volume.plan.name == name))
+    let volumes = engine.volumes(cluster).await?;
+    Ok(volumes.into_iter().find(|volume| volume.plan.name == name))
 }
 
 fn in_use_error(volume: &ObservedVolume, user: &VolumeUser, remedy: &str) -> VolumeError {
@@ -184,16 +184,16 @@ pub async fn backup(
 ) -> Result<(), VolumeError> {
     let volume = ensure_no_writer(engine, cluster, (name, live)).await?;
     let mut files = engine.read_volume(cluster, name).await?;
-    let mut pack = archive::BackupEncoder::new(&volume.plan.labels);
+    let mut encoder = archive::BackupEncoder::new(&volume.plan.labels);
     while let Some(chunk) = files.next().await {
-        for packed in pack.add(&chunk?) {
-            out.send(packed).await.map_err(|_| VolumeError::Interrupted)?;
+        for compressed in encoder.add(&chunk?) {
+            out.send(compressed).await.map_err(|_| VolumeError::Interrupted)?;
         }
     }
     // Check again, because a task may have started during the backup.
     ensure_no_writer(engine, cluster, (name, live)).await?;
-    for packed in pack.finish() {
-        out.send(packed).await.map_err(|_| VolumeError::Interrupted)?;
+    for compressed in encoder.finish() {
+        out.send(compressed).await.map_err(|_| VolumeError::Interrupted)?;
     }
     Ok(())
 }
@@ -232,6 +232,7 @@ pub async fn backup_with_hooks(
     saved.and(after)
 }
 
+/// Returns the volume. Fails if it is missing, or if a container can write to it and `live` forbids that.
 async fn ensure_no_writer(
     engine: &dyn Engine,
     cluster: ClusterId,

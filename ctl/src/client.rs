@@ -101,6 +101,7 @@ pub struct ClusterClient {
     channel: Channel,
     control: Control,
     freshness: Freshness,
+    /// Whether the last response reported that scheduling is paused.
     paused: bool,
     /// Whether any call has succeeded.
     has_responded: bool,
@@ -111,6 +112,7 @@ pub struct ClusterClient {
 }
 
 type Control = ControlClient<InterceptedService<Channel, LevelInterceptor>>;
+/// Adds this client's compatibility level to the metadata of each request.
 type LevelInterceptor = fn(tonic::Request<()>) -> Result<tonic::Request<()>, Status>;
 
 /// Metadata key of every response: the comma-separated `host:port` of all managers.
@@ -205,6 +207,7 @@ impl ClusterClient {
         Ok(self.brief_status().await?.index)
     }
 
+    /// Fetches the short form of the cluster status with a linearizable read.
     async fn brief_status(&mut self) -> anyhow::Result<wire::ClusterStatus> {
         let request = wire::GetClusterStatusRequest {
             stale: false,
@@ -226,6 +229,7 @@ impl ClusterClient {
         }
     }
 
+    /// Saves the manager list from a response's metadata in the context, if it has changed.
     fn update_managers(&mut self, metadata: &MetadataMap) {
         let advertised = metadata
             .get(MANAGERS_METADATA)

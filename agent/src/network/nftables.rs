@@ -17,24 +17,26 @@ const CT_TIMEOUT_POLICY: &str = "policy = { time_wait : 1, close : 1 };";
 pub fn script(family: IpFamily, changes: &[NftChange]) -> String {
     let table = format!("{} {TABLE}", family.nft_keyword());
     let mut text = String::new();
-    let mut open: Option<(&str, &str)> = None;
+    // The verb and set of the element list that still needs its closing brace.
+    let mut open_list: Option<(&str, &str)> = None;
     for change in changes {
         let element = element(change);
         // Consecutive elements of a set share one line, so that `nft` reads thousands of them as one command.
-        let same = open.is_some() && open == element.as_ref().map(|(verb, set, _)| (*verb, *set));
-        if open.is_some() && !same {
+        let continues_list =
+            open_list.is_some() && open_list == element.as_ref().map(|(verb, set, _)| (*verb, *set));
+        if open_list.is_some() && !continues_list {
             text.push_str(" }\n");
         }
         match &element {
-            Some((_, _, element)) if same => text.extend([", ", element]),
+            Some((_, _, element)) if continues_list => text.extend([", ", element]),
             Some((verb, set, element)) => {
                 text.extend([verb, " element ", &table, " ", set, " { ", element]);
             }
             None => text.extend([line((family, &table), change).as_str(), "\n"]),
         }
-        open = element.map(|(verb, set, _)| (verb, set));
+        open_list = element.map(|(verb, set, _)| (verb, set));
     }
-    if open.is_some() {
+    if open_list.is_some() {
         text.push_str(" }\n");
     }
     text
@@ -50,13 +52,14 @@ fn element(change: &NftChange) -> Option<(&'static str, &str, String)> {
     }
 }
 
+/// Renders a change to a table, set or chain as `nft` commands.
 fn line((family, table): (IpFamily, &str), change: &NftChange) -> String {
     match change {
         NftChange::AddTable => format!("add table {table}"),
         NftChange::RemoveTable => format!("delete table {table}"),
         NftChange::AddCtTimeout(name) => {
-            let of = family.nft_keyword();
-            format!("add ct timeout {table} {name} {{ protocol tcp; l3proto {of}; {CT_TIMEOUT_POLICY} }}")
+            let ip = family.nft_keyword();
+            format!("add ct timeout {table} {name} {{ protocol tcp; l3proto {ip}; {CT_TIMEOUT_POLICY} }}")
         }
         NftChange::AddSet(name, kind) => {
             let keyword = kind.value.map_or("set", |_| "map");

@@ -157,8 +157,8 @@ impl NodeNetwork {
             tunnel_mtu: self.reconcile_status.borrow().mtu,
         };
         let narrowed = match &self.published {
-            PublishedView::Set(known, same, _) if *same == inputs && *known == index => return,
-            PublishedView::Set(_, same, narrowed) if *same == inputs => Arc::clone(narrowed),
+            PublishedView::Set(last_index, last, _) if *last == inputs && *last_index == index => return,
+            PublishedView::Set(_, last, narrowed) if *last == inputs => Arc::clone(narrowed),
             _ => self.publish(&inputs),
         };
         self.dns.set_custom_resolvers(custom_resolvers(local));
@@ -198,13 +198,13 @@ impl NodeNetwork {
 
     /// Waits until the status of a component changes.
     pub async fn changed(&mut self) {
-        let ended = tokio::select! {
+        let closed = tokio::select! {
             changed = self.reconcile_status.changed() => changed.is_err(),
             changed = self.firewall_status.changed() => changed.is_err(),
             changed = self.wireguard_status.changed() => changed.is_err(),
             changed = self.features.missing.changed() => changed.is_err(),
         };
-        if ended {
+        if closed {
             // The channels close only when the agent shuts down.
             std::future::pending::<()>().await;
         }
@@ -230,8 +230,8 @@ impl NodeNetwork {
     /// Returns the current status.
     #[must_use]
     pub fn status(&self) -> NetworkStatus {
-        // Do not borrow inside the struct expression: that borrow lasts to its end, and a second borrow of the same channel
-        // deadlocks when the sender writes between the two.
+        // Do not borrow inside the struct expression: that borrow lasts to its end, and a second borrow of
+        // the same channel deadlocks when the sender writes between the two.
         let wireguard = self.wireguard_status.borrow().clone();
         let firewall = self.firewall_status.borrow().clone();
         let reconcile = self.reconcile_status.borrow().clone();
@@ -260,7 +260,7 @@ impl NodeNetwork {
     pub fn warn(&self, local: &mut LocalState) {
         let view = local.assignments.view.as_ref();
         let network = |id: &NetworkId| view?.networks.get(id);
-        let encrypted = |id| network(id).is_some_and(|of| of.encryption == TrafficEncryption::Encrypted);
+        let encrypted = |id| network(id).is_some_and(|net| net.encryption == TrafficEncryption::Encrypted);
         let has_ipv6 = |id| network(id).is_some_and(|network| network.prefix.is_some());
         let wireguard_problem = self.wireguard_status.borrow().problem.clone();
         let misrouted = view.map(|view| misrouted_tasks(&local.assignments, view, local.containers.values()));
@@ -281,6 +281,7 @@ impl NodeNetwork {
         }
     }
 
+    /// Returns the service's port problem, else the node's first network outage, else an empty string.
     fn warning(&self, service: ServiceId) -> String {
         let (reconcile, firewall) = (self.reconcile_status.borrow(), self.firewall_status.borrow());
         let outage = reconcile.problems.first().or(firewall.problems.first());

@@ -91,9 +91,9 @@ impl ProbeTargets {
     /// Collects the other nodes in a view.
     #[must_use]
     pub fn from_view(view: &View, tunnel_mtu: u32) -> Self {
-        let own = view.local_peer().and_then(|this| this.key);
+        let local_key = view.local_peer().and_then(|local| local.key);
         let addresses = |(id, peer, overlay): (NodeId, &Peer, Ipv4Addr)| {
-            let encrypted = own.and(peer.key);
+            let encrypted = local_key.and(peer.key);
             let encrypted = encrypted.and_then(|_| peer.number.wireguard_address_in(view.overlay.subnet));
             let addresses = PeerAddresses {
                 host: peer.host,
@@ -177,6 +177,7 @@ impl Probes {
             .await;
     }
 
+    /// Binds `address`, retrying until that succeeds, and runs the probe loop.
     async fn run_at(&self, address: SocketAddr) {
         loop {
             match UdpSocket::bind(address).await {
@@ -202,19 +203,19 @@ impl Probes {
         rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut round, mut buffer) = (0_u64, vec![0; PACKET_MAX]);
         let mut peers = self.0.peers.subscribe();
-        let mut known = allowed_sources(&peers.borrow());
+        let mut allowed = allowed_sources(&peers.borrow());
         loop {
             tokio::select! {
-                Ok(()) = peers.changed() => known = allowed_sources(&peers.borrow()),
+                Ok(()) = peers.changed() => allowed = allowed_sources(&peers.borrow()),
                 _ = rounds.tick() => {
-                    let now = self.0.peers.borrow().clone();
-                    self.probe_round(socket, port, &now, round).await;
+                    let targets = self.0.peers.borrow().clone();
+                    self.probe_round(socket, port, &targets, round).await;
                     round += 1;
                 }
                 received = socket.recv_from(&mut buffer) => {
                     // A receive error may only report an ICMP error for an earlier packet, so keep going.
                     let Ok((length, from)) = received else { continue };
-                    if known.contains(&from.ip()) {
+                    if allowed.contains(&from.ip()) {
                         self.handle_packet(socket, &buffer[..length], from).await;
                     }
                 }
@@ -222,6 +223,7 @@ impl Probes {
         }
     }
 
+    /// Drops the history of paths that no longer exist, then sends one round's probes.
     async fn probe_round(&self, socket: &UdpSocket, port: u16, peers: &ProbeTargets, round: u64) {
         self.history().retain(|id, path| {
             let peer = peers.others.get(id);

@@ -77,8 +77,9 @@ impl Default for ReconcileTiming {
 
 /// Maximum wait for a task to be removed from load balancing.
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum wait for a stopping task's external connections to finish, followed by the polling interval.
+/// Maximum wait for a stopping task's external connections to finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between two counts of those connections.
 const DRAIN_POLL: Duration = Duration::from_millis(50);
 /// Maximum wait for the reconciler to set up a bridge, tunnel or port.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -122,7 +123,8 @@ pub struct ReconcileStatus {
     pub problems: Vec<String>,
     /// Recent repairs of objects that another program removed, oldest first.
     pub repairs: Vec<Repair>,
-    /// Set while a repair keeps repeating without effect. The network may work regardless, so `applied` still advances.
+    /// Set while a repair keeps repeating without effect. The network may work regardless, so `applied` still
+    /// advances.
     pub unsettled: Option<String>,
     /// The reason why a published port is unavailable, by service.
     pub ports: BTreeMap<ServiceId, String>,
@@ -152,7 +154,7 @@ impl NetworkReconciler {
     pub fn start(kernel: Arc<dyn Kernel>, timing: ReconcileTiming) -> (Self, JoinHandle<()>) {
         let (targets, targets_rx) = watch::channel(NetworkTarget::default());
         let (status, status_rx) = watch::channel(ReconcileStatus::default());
-        let work = ReconcileLoop {
+        let reconcile_loop = ReconcileLoop {
             kernel: Arc::clone(&kernel),
             targets: targets_rx,
             status,
@@ -172,7 +174,7 @@ impl NetworkReconciler {
             targets,
             status: status_rx,
         };
-        (reconciler, tokio::spawn(work.run()))
+        (reconciler, tokio::spawn(reconcile_loop.run()))
     }
 
     /// Sets the target state.
@@ -257,6 +259,7 @@ enum PendingRead {
     Full,
 }
 
+/// The state of the background task behind a `NetworkReconciler`.
 struct ReconcileLoop {
     kernel: Arc<dyn Kernel>,
     targets: watch::Receiver<NetworkTarget>,
@@ -271,12 +274,15 @@ struct ReconcileLoop {
     repairs: Vec<Repair>,
     ineffective: IneffectiveRepairs,
     last_full_read: Option<Instant>,
+    /// The read that kernel events have made necessary.
     due: PendingRead,
     timing: ReconcileTiming,
+    /// The delay after the next failed pass.
     retry_ms: u64,
 }
 
 impl ReconcileLoop {
+    /// Runs a pass after each new target, kernel event or timeout, until all handles are dropped.
     async fn run(mut self) {
         let mut events = None;
         loop {
@@ -290,7 +296,7 @@ impl ReconcileLoop {
             }
             let view = self.targets.borrow().view();
             let wait = self.reconcile().await;
-            let due = Instant::now() + wait;
+            let next_pass = Instant::now() + wait;
             loop {
                 tokio::select! {
                     changed = self.targets.changed() => match changed {
@@ -298,8 +304,8 @@ impl ReconcileLoop {
                         Ok(()) => {}
                         Err(_) => return,
                     },
-                    event = next(&mut events) => self.handle_events(event, &mut events),
-                    () = tokio::time::sleep_until(due) => {}
+                    event = next_event(&mut events) => self.handle_events(event, &mut events),
+                    () = tokio::time::sleep_until(next_pass) => {}
                 }
                 break;
             }
@@ -413,7 +419,7 @@ impl ReconcileLoop {
     /// Reads the kernel, computes the difference and applies it. Returns the errors of the operations that
     /// failed.
     async fn apply_view(&mut self, view: Option<&View>) -> Result<Vec<String>, KernelError> {
-        let host = view.and_then(View::local_peer).map(|this| this.host);
+        let host = view.and_then(View::local_peer).map(|local| local.host);
         let last_read = self.last_full_read;
         self.refresh(host).await?;
         self.remove_stale_bridges(view).await;
@@ -434,6 +440,7 @@ impl ReconcileLoop {
             return Ok(failure_messages(&failed));
         }
         ops.iter().for_each(|op| observed.apply(op));
+        // A full read found nothing to repair, so any earlier repairs have settled.
         if ops.is_empty() && self.last_full_read != last_read {
             self.ineffective = IneffectiveRepairs::default();
         }
@@ -503,7 +510,7 @@ impl ReconcileLoop {
     /// Refreshes the cached kernel state with a partial or a full read, if one is due.
     async fn refresh(&mut self, host: Option<Ipv4Addr>) -> Result<(), KernelError> {
         let since = self.last_full_read.map(|last_full_read| last_full_read.elapsed());
-        let after = |ms| since.is_none_or(|since| since >= Duration::from_millis(ms));
+        let older_than = |ms| since.is_none_or(|since| since >= Duration::from_millis(ms));
         let due = std::mem::replace(&mut self.due, PendingRead::None);
         let resync_min_ms = self.resync_min_ms();
         if let Some(observed) = self.observed.as_mut() {
@@ -513,11 +520,12 @@ impl ReconcileLoop {
             }
             // Deleting a tunnel device also deletes its addresses, neighbours and routes, so a changed device
             // needs a full read.
-            let same = devices == (observed.plain.device, observed.encrypted.device);
-            if same && due < PendingRead::Full && !after(self.timing.resync_ms) {
+            let unchanged = devices == (observed.plain.device, observed.encrypted.device);
+            if unchanged && due < PendingRead::Full && !older_than(self.timing.resync_ms) {
                 return Ok(());
             }
-            if same && !after(resync_min_ms) {
+            // Full reads are rate-limited, so postpone this one.
+            if unchanged && !older_than(resync_min_ms) {
                 self.due = PendingRead::Full;
                 return Ok(());
             }
@@ -528,6 +536,8 @@ impl ReconcileLoop {
         Ok(())
     }
 
+    /// Logs the pass's errors and returns the delay until the next pass. Backs off while there are errors or
+    /// unavailable ports.
     fn next_delay(&mut self) -> Duration {
         let status = self.status.borrow();
         for problem in &status.problems {
@@ -549,7 +559,7 @@ impl ReconcileLoop {
 }
 
 /// Receives the next kernel event. Never completes if there is no subscription.
-async fn next(events: &mut Option<mpsc::UnboundedReceiver<KernelEvent>>) -> Option<KernelEvent> {
+async fn next_event(events: &mut Option<mpsc::UnboundedReceiver<KernelEvent>>) -> Option<KernelEvent> {
     match events {
         Some(events) => events.recv().await,
         None => std::future::pending().await,
@@ -559,11 +569,14 @@ async fn next(events: &mut Option<mpsc::UnboundedReceiver<KernelEvent>>) -> Opti
 /// Returns the distinct error messages. If a kernel feature is missing, the follow-up errors about missing
 /// objects and sysctls are omitted.
 fn failure_messages(failed: &[(&NetworkOp, KernelError)]) -> Vec<String> {
-    let lacks = failed
+    let lacks_feature = failed
         .iter()
         .any(|(_, error)| matches!(error, KernelError::MissingFeature(_)));
-    let follows = |error: &KernelError| matches!(error, KernelError::Missing(_) | KernelError::Sysctl(..));
-    let reported = failed.iter().filter(|(_, error)| !(lacks && follows(error)));
+    let is_follow_up =
+        |error: &KernelError| matches!(error, KernelError::Missing(_) | KernelError::Sysctl(..));
+    let reported = failed
+        .iter()
+        .filter(|(_, error)| !(lacks_feature && is_follow_up(error)));
     let reported: BTreeSet<String> = reported.map(|(_, error)| error_chain(error)).collect();
     reported.into_iter().collect()
 }

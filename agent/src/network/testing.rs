@@ -53,7 +53,7 @@ pub(super) fn view(nodes: u8, networks: u8) -> View {
         key: None,
         ipv6: None,
     };
-    let carried = |n: u8| ViewNetwork {
+    let view_network = |n: u8| ViewNetwork {
         name: format!("net{n}"),
         subnet: Subnet::containing(address(n, 0), 20).expect("a valid prefix length"),
         blocks: (1..=nodes).map(|k| (node(k), block(n, k))).collect(),
@@ -80,7 +80,7 @@ pub(super) fn view(nodes: u8, networks: u8) -> View {
         },
         node: node(1),
         peers: (1..=nodes).map(|k| (node(k), peer(k))).collect(),
-        networks: (1..=networks).map(|n| (network(n), carried(n))).collect(),
+        networks: (1..=networks).map(|n| (network(n), view_network(n))).collect(),
         services: BTreeMap::new(),
         endpoints: BTreeMap::new(),
     }
@@ -167,8 +167,8 @@ pub(super) fn local(view: &View, ports: usize) -> HostNetwork {
 
 /// Encrypts network `n` and gives every node a key.
 pub(super) fn encrypt(view: &mut View, n: u8) {
-    if let Some(of) = view.networks.get_mut(&network(n)) {
-        of.encryption = TrafficEncryption::Encrypted;
+    if let Some(entry) = view.networks.get_mut(&network(n)) {
+        entry.encryption = TrafficEncryption::Encrypted;
     }
     for (k, id) in (1..).zip(view.peers.clone().keys()) {
         view.peers[id].key = WireGuardKey::from_bytes([k; 32]);
@@ -190,8 +190,8 @@ pub(super) fn enable_ipv6(view: &mut View, n: u8) {
     for (k, id) in (1..).zip(view.peers.clone().keys()) {
         view.peers[id].ipv6 = Some([host6(k)].into());
     }
-    if let Some(of) = view.networks.get_mut(&network(n)) {
-        of.prefix = prefix;
+    if let Some(entry) = view.networks.get_mut(&network(n)) {
+        entry.prefix = prefix;
     }
 }
 
@@ -199,6 +199,7 @@ pub(super) fn enable_ipv6(view: &mut View, n: u8) {
 pub(super) fn views() -> impl Strategy<Value = View> {
     let tasks = prop::collection::vec((0..12_u8, 1..4_u8, 1..4_u8, 1..5_u8, 0..2_u8), 0..12);
     let ports = prop::collection::vec((0..3_u8, 1..4_u8, 1..4_u8), 0..4);
+    // The numbers of the encrypted network and of the dual-stack network. Zero means none.
     let kinds = (0..4_u8, 0..4_u8);
     (1..5_u8, 1..4_u8, tasks, ports, kinds).prop_map(|(nodes, networks, tasks, ports, (encrypted, dual))| {
         let mut cluster = view(nodes, networks);

@@ -45,13 +45,13 @@ struct RenderState {
     failed_argument: OnceLock<String>,
 }
 
-/// Renders `file`. `all` holds all secrets and configs of the same task.
+/// Renders `file`. `task_files` holds all secrets and configs of the same task.
 ///
 /// # Errors
 /// Returns a message with the file's name and, if known, the line and column.
 pub(crate) fn render(
     file: &SourceFile,
-    all: &Arc<Vec<SourceFile>>,
+    task_files: &Arc<Vec<SourceFile>>,
     values: &PlaceholderValues,
     env: &[String],
 ) -> Result<RenderedFile, String> {
@@ -63,7 +63,7 @@ pub(crate) fn render(
     let text = std::str::from_utf8(&file.bytes)
         .map_err(|error| with_context(format!(": invalid UTF-8 at byte {}", error.valid_up_to())))?;
     let state = Arc::new(RenderState::default());
-    let rendered = execute(text, new_template(all, env, &state), values);
+    let rendered = execute(text, new_template(task_files, env, &state), values);
     let failed_argument = state.failed_argument.get().map(String::as_str);
     let bytes = rendered.map_err(|error| with_context(format_error(text, &error, failed_argument)))?;
     let kind = if state.uses_secret.load(Ordering::Relaxed) {
@@ -81,7 +81,7 @@ fn execute(text: &str, template: Template, values: &PlaceholderValues) -> Result
 }
 
 /// Returns an empty Go template with the functions that Swarm adds to the language.
-fn new_template(all: &Arc<Vec<SourceFile>>, env: &[String], state: &Arc<RenderState>) -> Template {
+fn new_template(task_files: &Arc<Vec<SourceFile>>, env: &[String], state: &Arc<RenderState>) -> Template {
     let pairs = env.iter().filter_map(|pair| pair.split_once('='));
     let env: BTreeMap<String, String> = pairs.map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
     let variable = lookup_function(state, "environment variable", move |name| {
@@ -89,12 +89,12 @@ fn new_template(all: &Arc<Vec<SourceFile>>, env: &[String], state: &Arc<RenderSt
         env.get(name).cloned().ok_or(known)
     });
     let secret_state = state.clone();
-    let secrets = file_lookup(all, FileKind::Secret);
+    let secrets = file_lookup(task_files, FileKind::Secret);
     let secret = lookup_function(state, "secret", move |name| {
         secret_state.uses_secret.store(true, Ordering::Relaxed);
         secrets(name)
     });
-    let config = lookup_function(state, "config", file_lookup(all, FileKind::Config));
+    let config = lookup_function(state, "config", file_lookup(task_files, FileKind::Config));
     Template::new("")
         .missing_key(MissingKey::Error)
         .max_range_iters(RANGE_ITERATIONS_MAX)
@@ -105,6 +105,7 @@ fn new_template(all: &Arc<Vec<SourceFile>>, env: &[String], state: &Arc<RenderSt
         .func("index", index)
 }
 
+/// The value, or the known names if the requested one is not among them.
 type LookupResult = Result<String, Vec<String>>;
 
 /// Builds a template function that looks up one name. If the name is unknown, the error lists the known
@@ -135,12 +136,12 @@ fn lookup_function(
 
 /// Returns a function that looks up the task's secrets or configs by target path.
 fn file_lookup(
-    all: &Arc<Vec<SourceFile>>,
+    task_files: &Arc<Vec<SourceFile>>,
     kind: FileKind,
 ) -> impl Fn(&str) -> LookupResult + Send + Sync + 'static {
-    let all = all.clone();
+    let task_files = task_files.clone();
     move |name| {
-        let mut candidates = all.iter().filter(|file| file.kind == kind);
+        let mut candidates = task_files.iter().filter(|file| file.kind == kind);
         let found = candidates
             .clone()
             .find(|file| file.paths.iter().any(|path| path == name));
@@ -241,6 +242,7 @@ fn format_error(text: &str, error: &TemplateError, failed_argument: Option<&str>
 
 /// Returns the 1-based line and column of the first occurrence of `needle` between `{{` and `}}`.
 fn position_of(text: &str, needle: &str) -> Option<(usize, usize)> {
+    // Inside an action, the nearest preceding delimiter is `{{`.
     let is_in_action = |offset: &usize| text[..*offset].rfind("{{") > text[..*offset].rfind("}}");
     let offset = text
         .match_indices(needle)

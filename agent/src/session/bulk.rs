@@ -80,6 +80,7 @@ struct BulkRequest {
     input: mpsc::Sender<BulkInput>,
 }
 
+/// Opens the bulk connection `bulk_id` to the manager at `address`, and serves requests until it closes.
 pub(super) async fn run(context: SessionContext, address: String, bulk_id: u64) {
     if let Err(error) = serve(&context, &address, bulk_id).await {
         tracing::warn!(address, error = error.to_string(), "bulk connection failed");
@@ -107,8 +108,8 @@ async fn serve(context: &SessionContext, address: &str, bulk_id: u64) -> Result<
     }
 }
 
-/// Spawns `handle_request` for each incoming request and routes input to it. Cancels the unfinished requests when the
-/// stream ends.
+/// Spawns `handle_request` for each incoming request and routes input to it. Cancels the unfinished
+/// requests when the stream ends.
 async fn dispatch<A, F>(
     down: &mut (impl Stream<Item = Result<wire::BulkDown, tonic::Status>> + Unpin),
     out: &BulkSender,
@@ -165,6 +166,7 @@ async fn send(out: &BulkSender, message: Up) -> Result<()> {
     sent.map_err(|_| anyhow!("the bulk connection is closed"))
 }
 
+/// Runs one request, then sends its end message, which carries the error if there was one.
 async fn handle_request(
     context: SessionContext,
     out: Responder,
@@ -178,6 +180,7 @@ async fn handle_request(
     out.send(Up::End(wire::BulkEnd { request, error })).await.ok();
 }
 
+/// Calls the handler for the type of the request.
 async fn route(
     context: &SessionContext,
     out: &Responder,

@@ -40,6 +40,7 @@ fn required<T>(value: Option<T>, field: &str) -> Result<T, InvalidField> {
     value.ok_or_else(|| InvalidField::new(field, "is missing"))
 }
 
+/// Decodes an assignment update. A task that cannot be decoded is rejected without failing the whole update.
 pub(super) fn update(set: wire::Assignments) -> Result<AssignmentUpdate, InvalidField> {
     let mut update = AssignmentUpdate {
         kind: if set.complete {
@@ -80,12 +81,13 @@ pub(super) fn update(set: wire::Assignments) -> Result<AssignmentUpdate, Invalid
     Ok(update)
 }
 
+/// Decodes one task's assignment.
 fn assigned(assignment: wire::TaskAssignment) -> Result<AssignedTask, InvalidField> {
     let task = Task::try_from(required(assignment.task, "task")?).map_err(|error| error.within("task"))?;
     let template = required(assignment.template, "template")?;
     let template = TaskTemplate::try_from(template).map_err(|error| error.within("template"))?;
     let log = assignment.default_log_driver.map(LogDriver::try_from).transpose();
-    let mut out = AssignedTask {
+    let mut decoded = AssignedTask {
         task: task.id,
         service: task.plan.service,
         service_name: assignment.service_name,
@@ -113,12 +115,12 @@ fn assigned(assignment: wire::TaskAssignment) -> Result<AssignedTask, InvalidFie
     for content in assignment.contents {
         let version = parse(&content.version_id, "contents.version_id")?;
         let digest: Digest = parse(&content.digest, "contents.digest")?;
-        out.contents.insert(version, digest);
+        decoded.contents.insert(version, digest);
         if content.template {
-            out.templates.insert(version);
+            decoded.templates.insert(version);
         }
     }
-    Ok(out)
+    Ok(decoded)
 }
 
 pub(super) fn credentials(credential: wire::RegistryCredential) -> RegistryCredentials {
@@ -181,13 +183,19 @@ pub(super) fn description(
     } else {
         total_memory_bytes()
     };
-    let or = |text: String, other: &str| if text.is_empty() { other.to_owned() } else { text };
+    let non_empty_or = |text: String, fallback: &str| {
+        if text.is_empty() {
+            fallback.to_owned()
+        } else {
+            text
+        }
+    };
     NodeDescription {
         // Always use the host's own name, because the Engine may run in a different environment from the
         // agent.
         hostname: node_info.hostname.clone(),
-        os: or(info.os, &node_info.os),
-        arch: or(info.arch, &node_info.arch),
+        os: non_empty_or(info.os, &node_info.os),
+        arch: non_empty_or(info.arch, &node_info.arch),
         machine: machine.unwrap_or_default(),
         resources: Resources {
             nano_cpus: cpus.saturating_mul(NANO_CPUS),
@@ -242,6 +250,7 @@ fn total_memory_bytes() -> u64 {
     kib.unwrap_or(0).saturating_mul(1_024)
 }
 
+/// Returns the lower of the kernel's pid and thread limits, or 0 if neither can be read.
 fn pid_limit() -> u64 {
     let read = |path: &&str| fs::read_to_string(path).ok()?.trim().parse().ok();
     let paths = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];

@@ -35,6 +35,7 @@ const FREE_INODES_MIN: u64 = 100;
 /// The latest node description, or `None` before the first poll.
 pub(super) type DescriptionReceiver = watch::Receiver<Option<NodeDescription>>;
 
+/// Rebuilds the description every `PERIOD_MS` and publishes it if it has changed.
 pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<NodeDescription>>) {
     let mut info = EngineInfo::default();
     let mut outages = Vec::new();
@@ -46,8 +47,8 @@ pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<No
             Err(_) => tracing::warn!("Docker Engine info request timed out after {ENGINE_TIMEOUT_MS} ms"),
         }
         let mut current = convert::description(&context.node_info, context.machine, info.clone());
-        let waits = is_manager_waiting(&context.manager_socket);
-        current.has_standby_manager = timeout(Duration::from_millis(MANAGER_TIMEOUT_MS), waits)
+        let standby_check = is_manager_waiting(&context.manager_socket);
+        current.has_standby_manager = timeout(Duration::from_millis(MANAGER_TIMEOUT_MS), standby_check)
             .await
             .unwrap_or(false);
         let key = wireguard.borrow_and_update().key;
@@ -88,7 +89,8 @@ pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<No
 /// Returns whether the file system of `path` has too little space or too few inodes to create a container.
 fn is_full(path: &Path) -> bool {
     rustix::fs::statvfs(path).is_ok_and(|disk| {
-        // The daemons run as root, which may also use the reserved blocks. Some file systems report no inodes at all.
+        // The daemons run as root, which may also use the reserved blocks. Some file systems report no
+        // inodes at all.
         disk.f_bfree.saturating_mul(disk.f_frsize) < FREE_BYTES_MIN
             || (disk.f_files > 0 && disk.f_ffree < FREE_INODES_MIN)
     })

@@ -19,6 +19,7 @@ use super::bulk::{BulkInput, Responder};
 use crate::engine::exec::{ExecGuard, ExecOutput};
 use crate::engine::{ContainerState, Engine, EngineStream};
 
+/// Finds the task's running container and runs the requested command in it.
 pub(super) async fn run(
     context: &SessionContext,
     out: &Responder,

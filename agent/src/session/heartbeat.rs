@@ -30,7 +30,7 @@ pub(super) struct HeartbeatTarget {
 pub(super) struct HeartbeatHandle {
     /// The current session. `None` pauses the heartbeats.
     pub(super) target: watch::Sender<Option<HeartbeatTarget>>,
-    /// Publishes the reason each time that a session's heartbeats fail.
+    /// Publishes the reason each time a session's heartbeats fail.
     pub(super) failures: watch::Sender<String>,
 }
 

@@ -61,8 +61,8 @@ async fn forward_chunks(
                 "the image upload was interrupted",
             )),
         };
-        let last = chunk.is_err();
-        if sender.send(chunk).await.is_err() || last {
+        let is_interrupted = chunk.is_err();
+        if sender.send(chunk).await.is_err() || is_interrupted {
             return;
         }
     }

@@ -60,6 +60,7 @@ struct LoggedTask {
     name: String,
 }
 
+/// Returns the notice that replaces a task's log if that cannot be read.
 fn missing(task: &LoggedTask, reason: &str) -> LogLine {
     LogLine {
         task_id: task.id.clone(),
@@ -102,16 +103,24 @@ async fn read_tail(
     };
     // The Engine applies `tail` to the end of the log, regardless of the `until` time. Count the lines in
     // range first, then read them again and skip the older ones.
-    let all = wire::LogOptions {
+    let without_tail = wire::LogOptions {
         tail: None,
         ..options
     };
-    let until_now = wire::LogOptions { follow: false, ..all };
+    let until_now = wire::LogOptions {
+        follow: false,
+        ..without_tail
+    };
     let lines = read_range(engine, container, until_now).await?.count().await;
     let older = lines.saturating_sub(usize::try_from(tail).unwrap_or(usize::MAX));
-    Ok(read_range(engine, container, all).await?.skip(older).boxed())
+    Ok(read_range(engine, container, without_tail)
+        .await?
+        .skip(older)
+        .boxed())
 }
 
+/// Reads the lines between `since_ns` and `until_ns`, where 0 means no end. The Engine query takes whole
+/// seconds and no end time, so the exact range is applied here.
 async fn read_range(
     engine: &dyn Engine,
     container: &str,
@@ -135,7 +144,9 @@ fn time_of(line: &EngineResult<LogLine>) -> Option<u64> {
     line.as_ref().ok().map(|line| line.time_ns)
 }
 
+/// Splits a stream of output chunks into lines.
 fn lines(chunks: EngineStream<LogChunk>) -> impl Stream<Item = EngineResult<LogLine>> + Send + 'static {
+    // The final `None` flushes output that has no trailing newline.
     let chunks = chunks.map(Some).chain(stream::once(ready(None)));
     let lines = chunks.scan(LineAssembler::default(), |lines, chunk| {
         let complete: Vec<EngineResult<LogLine>> = match chunk {
@@ -151,10 +162,12 @@ fn lines(chunks: EngineStream<LogChunk>) -> impl Stream<Item = EngineResult<LogL
 /// Reassembles output chunks into lines, separately for stdout and stderr.
 #[derive(Default)]
 struct LineAssembler {
+    /// The start time and bytes of the unfinished line. The key is `true` for stderr.
     partial: BTreeMap<bool, (u64, Vec<u8>)>,
 }
 
 impl LineAssembler {
+    /// Adds a chunk and returns the lines that it completes.
     fn push(&mut self, chunk: LogChunk) -> Vec<LogLine> {
         let time_ns = clock::parse_rfc3339_ns(&chunk.time).unwrap_or(0);
         let (since, partial) = self.partial.entry(chunk.stderr).or_default();

@@ -97,10 +97,10 @@ impl Reporter {
             .take(BATCH_MAX)
             .collect();
         if !batch.is_empty() {
-            let full = batch
+            let statuses = batch
                 .into_iter()
                 .filter_map(|task| Some((task, self.latest.get(&task)?.clone())));
-            return Some(Report::Tasks(full.collect()));
+            return Some(Report::Tasks(statuses.collect()));
         }
         self.unknown_changed.then(|| {
             self.unknown_changed = false;

@@ -39,6 +39,7 @@ fn envelope(message: Up) -> wire::SessionUp {
     }
 }
 
+/// One attempt at a session with the manager at `address`.
 pub(super) struct SessionStream<'a> {
     pub(super) context: &'a SessionContext,
     pub(super) heartbeats: &'a HeartbeatHandle,
@@ -49,6 +50,7 @@ pub(super) struct SessionStream<'a> {
 }
 
 impl SessionStream<'_> {
+    /// Opens the session and serves it. Returns why it ended.
     pub(super) async fn run(&mut self, mut described: DescriptionReceiver) -> DisconnectReason {
         let description = describe::latest(self.context, &mut described).await;
         let hello = envelope(Up::Hello(self.hello((&description).into())));
@@ -72,20 +74,22 @@ impl SessionStream<'_> {
         }
     }
 
+    /// Builds the first message, with the node's latest accepted assignment version and all task statuses.
     fn hello(&self, description: wire::NodeDescription) -> wire::Hello {
-        let seen = self.context.agent.progress.borrow().accepted;
+        let accepted = self.context.agent.progress.borrow().accepted;
         let statuses = self.context.agent.outbox.reporter().start_session();
         wire::Hello {
             description: Some(description),
             boot_id: self.context.node_info.boot.clone(),
-            incarnation: seen.incarnation,
-            index: seen.index,
+            incarnation: accepted.incarnation,
+            index: accepted.index,
             reports: Some(convert::encode_reports(statuses, self.context.node_info.epoch)),
             clock_ms: clock::wall().as_ms(),
             advertise: self.context.advertise.clone(),
         }
     }
 
+    /// Handles the manager's messages and sends reports until the stream or the heartbeats fail.
     async fn serve(
         &mut self,
         up: mpsc::Sender<wire::SessionUp>,
@@ -180,6 +184,7 @@ impl SessionStream<'_> {
         None
     }
 
+    /// Handles the acceptance of the session: records the epoch and starts the heartbeats.
     fn welcome(&mut self, welcome: wire::Welcome) {
         self.epoch = Some(welcome.epoch);
         self.context.agent.send(ManagerCommand::Session(welcome.epoch));

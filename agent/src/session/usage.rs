@@ -24,6 +24,7 @@ const STATS_TIMEOUT: Duration = Duration::from_secs(3);
 /// default.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// Returns the usage of each of the cluster's running containers on this node.
 async fn measure_all(engine: &dyn Engine, cluster: ClusterId) -> EngineResult<Vec<(ListedContainer, Usage)>> {
     let mut running = engine.list(cluster).await?;
     running.retain(|container| container.state == ContainerState::Running);
@@ -36,6 +37,7 @@ async fn measure_all(engine: &dyn Engine, cluster: ClusterId) -> EngineResult<Ve
     Ok(measured.into_iter().flatten().collect())
 }
 
+/// Serves a usage request of `shoal top`.
 pub(super) async fn measure(context: &SessionContext, out: &Responder) -> Result<()> {
     let measured = measure_all(&*context.engine, context.node_info.cluster).await?;
     let request = out.request;
@@ -57,7 +59,9 @@ pub fn export(context: &SessionContext, stop: CancellationToken) -> impl Future<
     health::collect_until(collect, stop.cancelled_owned())
 }
 
+/// Renders the tasks' usage in the Prometheus text format.
 async fn metrics(engine: Arc<dyn Engine>, cluster: ClusterId) -> String {
+    // The name, help text and value of a metric.
     type Family = (&'static str, &'static str, fn(&Usage) -> f64);
     const FAMILIES: [Family; 5] = [
         (

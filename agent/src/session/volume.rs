@@ -115,11 +115,11 @@ fn encode_volume(volume: ObservedVolume, size_bytes: Option<u64>) -> wire::Volum
         mountpoint: volume.mountpoint,
         created_at_ms: volume.created_at.as_ms(),
         size_bytes,
-        users: volume.users.into_iter().map(user).collect(),
+        users: volume.users.into_iter().map(encode_user).collect(),
     }
 }
 
-fn user(user: VolumeUser) -> wire::VolumeUser {
+fn encode_user(user: VolumeUser) -> wire::VolumeUser {
     let task_id = match user.owner {
         ContainerOwner::Task(task) => task.to_string(),
         ContainerOwner::VolumeHelper | ContainerOwner::Foreign => String::new(),

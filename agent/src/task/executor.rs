@@ -93,7 +93,9 @@ pub struct Executor {
     files: SecretFiles,
     content: Arc<dyn ContentSource>,
     events: mpsc::UnboundedSender<ExecutorEvent>,
+    /// Limits the concurrent jobs to `JOBS_MAX`.
     permits: Arc<Semaphore>,
+    /// The latest job of each task, so that it can be cancelled.
     running: Arc<Mutex<BTreeMap<TaskId, JoinHandle<()>>>>,
 }
 
@@ -172,12 +174,12 @@ impl Executor {
     async fn inspect_now(&self, container: String, task: TaskId) {
         let inspection = async {
             let observed = self.engine.inspect(&container).await?;
-            let ended = observed
+            let exited_or_gone = observed
                 .as_ref()
                 .is_none_or(|observed| observed.state == ContainerState::Exited);
             // Fetch the instance id after the inspection. An Engine that is shutting down stops its
             // containers and then fails this call, so their exits are not blamed on the tasks.
-            let instance = if ended {
+            let instance = if exited_or_gone {
                 Some(self.engine.instance_id().await?)
             } else {
                 None
@@ -233,6 +235,7 @@ impl Executor {
         }
     }
 
+    /// Runs the preparation steps that the module documentation lists.
     async fn prepare(
         &self,
         assigned: &AssignedTask,
@@ -280,6 +283,7 @@ impl Executor {
         false
     }
 
+    /// Defers the task while a required volume is missing, so that it does not start with an empty one.
     async fn check_required_volumes(
         &self,
         cluster: ClusterId,
@@ -336,6 +340,7 @@ impl Executor {
         Ok(())
     }
 
+    /// Starts the container. Rewords an error that a low memory limit or a port conflict has caused.
     async fn start(&self, task: TaskId, container: String, template: &TaskTemplate) -> JobResult {
         let permit = self.permits.acquire().await;
         let started = self.engine.start(&container).await;

@@ -198,7 +198,7 @@ impl ResourceInventory {
             for name in names_of(&amount) {
                 self.attachments.insert((kind.clone(), name), attachments.clone());
             }
-            let all = match (self.resources.remove(&kind), amount) {
+            let merged = match (self.resources.remove(&kind), amount) {
                 (None, amount) => amount,
                 (Some(ResourceAmount::Named(mut names)), ResourceAmount::Named(more)) => {
                     names.extend(more);
@@ -206,8 +206,8 @@ impl ResourceInventory {
                 }
                 _ => return Err(GenericResourceError::Mixed { kind }.to_string()),
             };
-            all.validate(&kind).map_err(|error| error.to_string())?;
-            self.resources.insert(kind, all);
+            merged.validate(&kind).map_err(|error| error.to_string())?;
+            self.resources.insert(kind, merged);
         }
         // With more kinds, the managers would reject the entire node description.
         if self.resources.len() > KINDS_MAX {
@@ -229,6 +229,7 @@ impl ResourceInventory {
     }
 }
 
+/// Parses `driver=NAME` or a device in the form `HOST[:CONTAINER[:PERMISSIONS]]`.
 fn parse_attachment(field: &str) -> Result<ResourceAttachment, String> {
     if let Some(driver) = field.strip_prefix("driver=").filter(|driver| !driver.is_empty()) {
         return Ok(ResourceAttachment::Driver(driver.to_owned()));
@@ -262,6 +263,8 @@ impl ResourceAttachment {
         }
     }
 
+    /// Adds the device, or a device request for the resource `name`, to `plan`. A driver that the service
+    /// requests overrides the host's. Resources with the same driver share one request.
     fn add_to(&self, plan: &mut ContainerPlan, (kind, name): (&str, &str), wanted: Option<&ResourceRequest>) {
         let driver = match self {
             Self::Device(device) => {
@@ -285,8 +288,8 @@ impl ResourceAttachment {
             request.ids.push(name.to_owned());
             return;
         }
-        let more = wanted.iter().flat_map(|wanted| &wanted.capabilities).cloned();
-        let capabilities: BTreeSet<String> = more.chain([kind.to_owned()]).collect();
+        let extra = wanted.iter().flat_map(|wanted| &wanted.capabilities).cloned();
+        let capabilities: BTreeSet<String> = extra.chain([kind.to_owned()]).collect();
         plan.device_requests.push(DeviceRequest {
             driver: driver.clone(),
             ids: vec![name.to_owned()],

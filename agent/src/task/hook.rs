@@ -49,14 +49,14 @@ pub(crate) async fn pre_stop(
         return grace_ms;
     }
     let started = Instant::now();
-    let all = async {
+    let run_hooks = async {
         for hook in hooks {
             if let Err(error) = run(engine, container, hook).await {
                 tracing::warn!(container, %error, "pre_stop hook failed");
             }
         }
     };
-    if tokio::time::timeout(Duration::from_millis(grace_ms), all)
+    if tokio::time::timeout(Duration::from_millis(grace_ms), run_hooks)
         .await
         .is_err()
     {
@@ -72,6 +72,7 @@ pub(crate) async fn pre_stop(
         .max(MIN_REMAINING_GRACE_MS.min(grace_ms))
 }
 
+/// Runs one hook, and fails if its exit code is not zero.
 async fn run(engine: &Arc<dyn Engine>, container: &str, hook: &Hook) -> EngineResult<()> {
     let ExecResult { code, output } = exec::run(engine, container, &hook.command()).await?;
     if code == 0 {

@@ -45,6 +45,8 @@ impl TaskRecord {
         self.post_start != PostStartState::Done && !assigned.template.container.hooks.post_start.is_empty()
     }
 
+    /// Records ports and health. The task becomes `Running` once its hooks are done and its health check, if
+    /// any, passes.
     fn observe_running(
         &mut self,
         desired: DesiredTask<'_>,
@@ -52,8 +54,8 @@ impl TaskRecord {
         env: &NodeEnv,
         instance: &str,
     ) {
-        let is_known = |started: &RunEnvironment| started.boot == env.boot && started.instance == instance;
-        if !self.started.as_ref().is_some_and(is_known) {
+        let is_current = |started: &RunEnvironment| started.boot == env.boot && started.instance == instance;
+        if !self.started.as_ref().is_some_and(is_current) {
             self.started = Some(env.run_environment());
         }
         let healthy = seen.health.as_ref().map(|health| *health == Health::Healthy);
@@ -86,10 +88,13 @@ impl TaskRecord {
         }
     }
 
+    /// Ends the task according to the cause of the exit: a stop by the agent, a reboot, an Engine restart or
+    /// the task's own process.
     fn observe_exit(&mut self, seen: &ObservedContainer, env: &NodeEnv, instance: &str) {
         let exit_code = seen.exit_code;
         let external = |reason: Reason| Termination::external(exit_code, reason);
         let (state, termination) = match &self.stop_cause {
+            // `step_stopped` ends the task as `Shutdown`.
             Some(StopCause::Requested) => return,
             Some(StopCause::Unhealthy(output)) => {
                 let message = format!("unhealthy container: {output}");

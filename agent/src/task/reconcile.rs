@@ -122,8 +122,10 @@ fn create_missing_records(local: &mut LocalState, env: &NodeEnv) {
             .template
             .get_or_insert_with(|| Arc::clone(&assigned.template));
     }
-    let left = local.containers.values().map(|seen| seen.task);
-    for task in left.filter(|task| local.shutdown.is_some() || local.assignments.removed.contains(task)) {
+    let container_tasks = local.containers.values().map(|seen| seen.task);
+    for task in
+        container_tasks.filter(|task| local.shutdown.is_some() || local.assignments.removed.contains(task))
+    {
         local
             .records
             .entry(task)
@@ -137,9 +139,9 @@ struct ContainersByTask<'c>(Vec<&'c ObservedContainer>);
 
 impl<'c> ContainersByTask<'c> {
     fn new(containers: &'c BTreeMap<String, ObservedContainer>) -> Self {
-        let mut all: Vec<&ObservedContainer> = containers.values().collect();
-        all.sort_by_key(|seen| (seen.task, seen.state != ContainerState::Running));
-        Self(all)
+        let mut sorted: Vec<&ObservedContainer> = containers.values().collect();
+        sorted.sort_by_key(|seen| (seen.task, seen.state != ContainerState::Running));
+        Self(sorted)
     }
 
     /// Returns the containers of `task`.
@@ -154,6 +156,7 @@ impl<'c> ContainersByTask<'c> {
     }
 }
 
+/// Steps one task's state machine, and adds its action and retry time to the plan.
 fn step_task(
     local: &mut LocalState,
     by_task: &ContainersByTask<'_>,
@@ -271,7 +274,7 @@ fn find_unknown_containers(
     plan: &mut ReconcilePlan,
 ) {
     let mut leftovers = BTreeMap::new();
-    for list in by_task.0.chunk_by(|one, next| one.task == next.task) {
+    for list in by_task.0.chunk_by(|previous, next| previous.task == next.task) {
         let task = list[0].task;
         let Assignments {
             tasks, removed, kept, ..
@@ -330,14 +333,14 @@ fn prune_records(local: &mut LocalState, by_task: &ContainersByTask<'_>) {
         assignments.tasks.contains_key(task) || record.job.is_some() || by_task.contains(*task)
     });
     let gone = |task: &&TaskId| !records.contains_key(task) && !by_task.contains(**task);
-    let ended: Vec<TaskId> = assignments
+    let gone_tasks: Vec<TaskId> = assignments
         .removed
         .iter()
         .chain(&assignments.kept)
         .filter(gone)
         .copied()
         .collect();
-    for task in ended {
+    for task in gone_tasks {
         assignments.clear_marks(task);
     }
 }

@@ -52,12 +52,14 @@ pub struct PersistedState {
     pub epoch: u64,
 }
 
+/// The format field alone, which can be decoded even from the file of a newer agent.
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "Header")]
 struct StateHeader {
     format: u32,
 }
 
+/// The state file as it is written.
 #[derive(Serialize)]
 #[serde(rename = "Outgoing")]
 struct StateFileRef<'a> {
@@ -65,6 +67,7 @@ struct StateFileRef<'a> {
     saved: &'a PersistedState,
 }
 
+/// The state file as it is read, after its format has been checked.
 #[derive(Deserialize)]
 #[serde(rename = "Incoming")]
 struct StateFile {
@@ -132,6 +135,7 @@ impl StateStore {
         }
     }
 
+    /// Moves a corrupt state file aside and returns an empty state.
     fn quarantine(&self, error: &rmp_serde::decode::Error) -> Result<PersistedState, StoreError> {
         let moved_to = self.path.with_added_extension("damaged");
         tracing::error!(path = %self.path.display(), %error, aside = %moved_to.display(), "state file is corrupt; moving it aside");

@@ -22,8 +22,10 @@ pub struct Sweeper {
     engine: Arc<dyn Engine>,
     files: SecretFiles,
     cluster: ClusterId,
+    /// The tasks whose files the last successful sweep kept. `None` before the first one.
     wanted: Option<BTreeSet<TaskId>>,
     last_network_scan: Timestamp,
+    /// When each network was first seen unused, by name.
     unused_since: Arc<Mutex<BTreeMap<String, Timestamp>>>,
     grace_ms: u64,
     /// Whether the last scan found no network of the cluster.
@@ -73,6 +75,7 @@ impl Sweeper {
                 Err(error) => tracing::error!(%error, "failed to remove files of terminated tasks"),
             }
         }
+        // Without a grace period, the node is leaving, so scan every 200 ms.
         let period_ms = NETWORK_PERIOD_MS.min(self.grace_ms.max(200));
         if now.ms_since(self.last_network_scan) >= period_ms {
             self.last_network_scan = now;

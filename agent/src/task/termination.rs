@@ -29,10 +29,12 @@ impl Termination {
         }
     }
 
+    /// Creates a termination without an exit code, for which the task is at fault.
     pub(super) fn task_error(message: String) -> Self {
         Self::exit(None, message)
     }
 
+    /// Creates a termination that is attributed to the task itself.
     pub(super) fn exit(exit_code: Option<i64>, message: String) -> Self {
         let reason = Some(Reason::TaskEnded {
             exit_code,

@@ -121,7 +121,7 @@ async fn unpack(
     // The Engine stops reading at the end of the tar archive, before the trailer, so the checksum is verified
     // in a separate task.
     let (engine_tx, engine_rx) = mpsc::channel(1);
-    let mut checking = tokio::spawn(check(incoming, engine_tx));
+    let mut checking = tokio::spawn(forward_and_verify(incoming, engine_tx));
     let archive = ReceiverStream::new(engine_rx).map(Ok).boxed();
     let unpacked = engine.write_volume(cluster, staged, archive).await;
     // If the Engine failed, wait only briefly. A truncated backup is the better error to report, but after an
@@ -146,19 +146,20 @@ async fn unpack(
     })
 }
 
-async fn check(
+/// Forwards the chunks to the Engine, and verifies the checksum after the last one.
+async fn forward_and_verify(
     (first, mut incoming): (Bytes, BackupChunks),
     engine_tx: mpsc::Sender<Bytes>,
 ) -> Result<(), VolumeError> {
-    let mut check = BackupVerifier::default();
+    let mut verifier = BackupVerifier::default();
     let mut next = Some(first);
     while let Some(chunk) = next {
-        check.update(&chunk);
+        verifier.update(&chunk);
         // The Engine may have finished reading or failed. It reports a failure itself.
         engine_tx.send(chunk).await.ok();
         next = incoming.recv().await;
     }
-    Ok(check.finish()?)
+    Ok(verifier.finish()?)
 }
 
 /// Swaps the content of the staging volume and the target volume.

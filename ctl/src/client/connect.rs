@@ -66,6 +66,7 @@ impl ConnectTarget {
         }
     }
 
+    /// Like `find_in`, but uses the local socket if there is no context store and no target was named.
     fn find_with_fallback(
         contexts: anyhow::Result<ContextStore>,
         host: Option<&str>,
@@ -79,6 +80,7 @@ impl ConnectTarget {
         }
     }
 
+    /// Parses a `unix://` host. Returns `None` for any other.
     fn socket(host: Option<&str>) -> Option<Self> {
         let path = host?.strip_prefix("unix://")?;
         Some(Self::Socket(PathBuf::from(path)))
@@ -164,8 +166,8 @@ impl ConnectTarget {
     }
 
     /// Saves the cluster's manager list in the context, so that the context outlives the manager it was
-    /// created with. The list always includes `connected_address`, which may be the only address that works from this
-    /// workstation.
+    /// created with. The list always includes `connected_address`, which may be the only address that works
+    /// from this workstation.
     pub(super) fn save_managers(&self, advertised: &str, connected_address: Option<&str>) {
         let Self::Context { name, folder, .. } = self else {
             return;
@@ -202,10 +204,12 @@ fn dial_order(mut addresses: Vec<String>, failed_address: Option<&str>) -> Vec<S
     addresses
 }
 
+/// Parses the comma-separated manager list, and puts `connected_address` first if the list lacks it.
 fn merge_managers(advertised: &str, connected_address: Option<&str>) -> Vec<String> {
     let mut managers: Vec<String> = advertised
         .split(',')
         .filter(|address| !address.is_empty())
+        // Leave room for `connected_address`.
         .take(MANAGERS_MAX - 1)
         .map(str::to_owned)
         .collect();
@@ -242,6 +246,8 @@ impl StoredContext {
         })
     }
 
+    /// Connects to the first of `addresses` that responds, and renews the certificate if `mode` allows and it
+    /// is due.
     async fn connect(
         self,
         name: &str,
@@ -250,7 +256,7 @@ impl StoredContext {
         mode: ConnectMode,
     ) -> anyhow::Result<ManagerConnection> {
         check_not_expired(name, &self.credentials, clock::now())?;
-        let expect = ExpectedPeer::manager(self.membership.cluster);
+        let expected_peer = ExpectedPeer::manager(self.membership.cluster);
         let live = LiveCredentials::new(self.credentials);
         let delay = match mode {
             ConnectMode::Full => race::ATTEMPT_DELAY,
@@ -258,7 +264,7 @@ impl StoredContext {
         };
         let dialing = race::dial_first(addresses, delay, |address| {
             let live = live.clone();
-            async move { dial(&address, expect, &live).await }
+            async move { dial(&address, expected_peer, &live).await }
         });
         let (address, channel) = dialing.await.map_err(|AllAttemptsFailed(reasons)| {
             let reasons = reasons.join("; ");

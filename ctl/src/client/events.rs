@@ -130,6 +130,7 @@ impl EventStream {
     }
 }
 
+/// Decodes the object in an event. Returns `None` for a deletion, a revision or a stream marker.
 fn decode_object(payload: What) -> anyhow::Result<Option<WatchedObject>> {
     Ok(Some(match payload {
         What::Node(node) => WatchedObject::Node(Box::new(decode(node)?)),

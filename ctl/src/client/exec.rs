@@ -60,7 +60,7 @@ impl ClusterClient {
             command: Some(command.into()),
         };
         let start = futures::stream::iter([exec_up::Message::Start(start)]);
-        let up = start.chain(ReceiverStream::new(receiver).map(message));
+        let up = start.chain(ReceiverStream::new(receiver).map(encode_request));
         let up = up.map(|message| wire::ExecUp {
             message: Some(message),
         });
@@ -71,7 +71,7 @@ impl ClusterClient {
     }
 }
 
-fn message(request: ExecRequest) -> exec_up::Message {
+fn encode_request(request: ExecRequest) -> exec_up::Message {
     match request {
         ExecRequest::Stdin(bytes) => exec_up::Message::Input(bytes),
         ExecRequest::Resize(size) => exec_up::Message::Resize(size.into()),

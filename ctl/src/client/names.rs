@@ -60,14 +60,14 @@ impl ClusterClient {
     /// # Errors
     /// Fails if no manager responds.
     pub async fn names(&mut self, query: &NameQuery) -> anyhow::Result<Vec<ObjectName>> {
-        let all = self.list_request(Vec::new());
+        let request = self.list_request(Vec::new());
         match query {
             NameQuery::Services => self.service_names(None).await,
             NameQuery::ServicesOf(stack) => self.service_names(Some(stack)).await,
             NameQuery::Tasks => self.task_names().await,
             NameQuery::Nodes => self.node_names().await,
             NameQuery::Stacks => {
-                let response = self.call(all, async |c, r| c.list_stacks(r).await).await?;
+                let response = self.call(request, async |c, r| c.list_stacks(r).await).await?;
                 let name = |row: wire::StackRow| {
                     let (stack, summary) = (row.stack?, format!("{} services", row.services));
                     Some(ObjectName::new(stack.name, &stack.id, summary))
@@ -75,17 +75,17 @@ impl ClusterClient {
                 Ok(response.stacks.into_iter().filter_map(name).collect())
             }
             NameQuery::Networks => {
-                let response = self.call(all, async |c, r| c.list_networks(r).await).await?;
-                let name = |one: wire::Network| Some(ObjectName::new(one.spec?.name, &one.id, one.subnet));
+                let response = self.call(request, async |c, r| c.list_networks(r).await).await?;
+                let name = |net: wire::Network| Some(ObjectName::new(net.spec?.name, &net.id, net.subnet));
                 Ok(response.networks.into_iter().filter_map(name).collect())
             }
             NameQuery::Secrets => {
-                let response = self.call(all, async |c, r| c.list_secrets(r).await).await?;
+                let response = self.call(request, async |c, r| c.list_secrets(r).await).await?;
                 let name = |secret: wire::Secret| ObjectName::new(secret.name, &secret.id, "");
                 Ok(response.secrets.into_iter().map(name).collect())
             }
             NameQuery::Configs => {
-                let response = self.call(all, async |c, r| c.list_configs(r).await).await?;
+                let response = self.call(request, async |c, r| c.list_configs(r).await).await?;
                 let name = |config: wire::Config| ObjectName::new(config.name, &config.id, "");
                 Ok(response.configs.into_iter().map(name).collect())
             }

@@ -121,8 +121,8 @@ impl ClusterClient {
         response.nodes.into_iter().map(node_row).collect()
     }
 
-    /// Replaces the node ids in a message with names. The names are fetched for the first message that contains an
-    /// id, and never again, so that polling adds no requests. An unknown node keeps its id.
+    /// Replaces the node ids in a message with names. The names are fetched for the first message that
+    /// contains an id, and never again, so that polling adds no requests. An unknown node keeps its id.
     pub async fn name_nodes(&mut self, message: &mut String) {
         let mut words = message.split(|c: char| !c.is_ascii_alphanumeric());
         if !words.any(|word| word.parse::<NodeId>().is_ok()) {

@@ -43,6 +43,7 @@ impl ClusterClient {
         call.await
     }
 
+    /// The retry loop. Reconnects between attempts, and processes the metadata of the successful response.
     async fn retry<Q, A, F>(&mut self, request: Q, method: F) -> anyhow::Result<A>
     where
         Q: Clone,
@@ -61,12 +62,12 @@ impl ClusterClient {
                 Err(status) => status,
             };
             let fail_fast = !self.has_responded && status.metadata().contains_key(wire::NO_QUORUM_METADATA);
-            let limit = if fail_fast {
+            let retry_timeout = if fail_fast {
                 NO_QUORUM_RETRY_TIMEOUT
             } else {
                 RETRY_TIMEOUT
             };
-            if !is_retryable(&status) || start.elapsed() >= limit {
+            if !is_retryable(&status) || start.elapsed() >= retry_timeout {
                 return Err(status_to_error(status));
             }
             sleep(RETRY_DELAY).await;

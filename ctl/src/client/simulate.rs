@@ -122,14 +122,14 @@ impl ClusterClient {
     }
 }
 
-fn task_outcome(task_outcome: wire::TaskFate) -> TaskOutcome {
+fn task_outcome(message: wire::TaskFate) -> TaskOutcome {
     TaskOutcome {
-        name: task_outcome.name,
-        task: task_outcome.task_id,
-        service: task_outcome.service_id,
-        from: task_outcome.node_name,
-        result: legacy::current_value("End", &task_outcome.end),
-        to: task_outcome.to_node_name,
-        reason: task_outcome.reason,
+        name: message.name,
+        task: message.task_id,
+        service: message.service_id,
+        from: message.node_name,
+        result: legacy::current_value("End", &message.end),
+        to: message.to_node_name,
+        reason: message.reason,
     }
 }

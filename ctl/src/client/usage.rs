@@ -39,13 +39,13 @@ impl ClusterClient {
         };
         let response = self.call(request, async |c, r| c.measure_tasks(r).await).await?;
         Ok(UsageSnapshot {
-            tasks: response.tasks.into_iter().map(usage).collect(),
+            tasks: response.tasks.into_iter().map(task_usage).collect(),
             missing: response.missing,
         })
     }
 }
 
-fn usage(task: wire::MeasuredTask) -> TaskUsage {
+fn task_usage(task: wire::MeasuredTask) -> TaskUsage {
     let usage = task.usage.unwrap_or_default();
     TaskUsage {
         usage: (&usage).into(),

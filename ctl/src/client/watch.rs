@@ -37,6 +37,7 @@ impl ChangeWatcher {
             self.stream = self.open(cluster).await;
         }
         match self.stream.as_mut() {
+            // The watch could not be opened, so fall back to faster polling.
             None => tokio::time::sleep(MAX_POLL_INTERVAL / 4).await,
             Some(stream) => match timeout(MAX_POLL_INTERVAL, next_change(stream)).await {
                 Ok(true) => debounce(stream).await,
@@ -67,6 +68,7 @@ async fn next_change(stream: &mut Streaming<wire::WatchEvent>) -> bool {
     }
 }
 
+/// Discards further changes for `DEBOUNCE_WINDOW`.
 async fn debounce(stream: &mut Streaming<wire::WatchEvent>) {
     let drain = async { while next_change(stream).await {} };
     // The timeout is the normal exit. It ends the debounce window.

@@ -35,6 +35,7 @@ pub struct StackWaitArgs {
     stack: String,
 }
 
+/// Runs `shoal service wait`.
 pub(super) async fn services(session: &Session, args: ServiceWaitArgs) -> anyhow::Result<Exit> {
     let attach = async {
         let mut cluster = session.cluster().await?;
@@ -60,6 +61,7 @@ fn goal(service: &Service) -> Goal {
     }
 }
 
+/// Runs `shoal stack wait`.
 pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Result<Exit> {
     let attach = async {
         let mut cluster = session.cluster().await?;

@@ -88,25 +88,26 @@ pub(crate) fn record_repair(history: &mut Vec<Repair>, objects: String) {
         return;
     }
     tracing::warn!("restored network state that another program removed: {objects}");
-    history.retain(|one| one.last.elapsed() < RETENTION);
-    let before = history.iter().position(|one| one.objects == objects);
-    let before = before.map_or(0, |index| history.remove(index).count);
+    history.retain(|repair| repair.last.elapsed() < RETENTION);
+    let existing = history.iter().position(|repair| repair.objects == objects);
+    let previous_count = existing.map_or(0, |index| history.remove(index).count);
     if history.len() >= HISTORY_MAX {
         history.remove(0);
     }
     history.push(Repair {
         objects,
-        count: before + 1,
+        count: previous_count + 1,
         last: Instant::now(),
     });
 }
 
+/// Lists the objects that the operations restore, such as `device shlvx, route 10.128.8.17/32 and 2 more`.
 fn describe(ops: &[NetworkOp]) -> String {
     // For each kind of object, keep the first name and count the rest.
     let mut kinds = BTreeMap::<&str, (String, usize)>::new();
     for (kind, name) in ops.iter().filter_map(restored_object) {
-        let same = kinds.entry(kind).or_insert_with(|| (name.clone(), 0));
-        same.1 += usize::from(same.0 != name);
+        let (first, more) = kinds.entry(kind).or_insert_with(|| (name.clone(), 0));
+        *more += usize::from(*first != name);
     }
     let kinds = kinds.into_iter().map(|(kind, (first, more))| match more {
         0 => format!("{kind} {first}"),

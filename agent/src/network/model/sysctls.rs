@@ -20,11 +20,11 @@ pub fn sysctls(local: &HostNetwork, tunnel_kinds: &[TunnelKind]) -> BTreeMap<Str
     for bridge in local.bridges.keys() {
         // The node answers ARP for remote tasks, and for isolated ports on the same bridge.
         wanted.push((format!("net/ipv4/conf/{bridge}/proxy_arp"), "1"));
-        let neighbours = match local.bridging {
+        let pvlan = match local.bridging {
             Bridging::Plain => "1",
             Bridging::Filtered => "0",
         };
-        wanted.push((format!("net/ipv4/conf/{bridge}/proxy_arp_pvlan"), neighbours));
+        wanted.push((format!("net/ipv4/conf/{bridge}/proxy_arp_pvlan"), pvlan));
         // By default, the kernel delays a proxy ARP reply by up to 0.8 s.
         wanted.push((format!("net/ipv4/neigh/{bridge}/proxy_delay"), "0"));
         // Lets local processes reach tasks at `127.0.0.1:PORT`. The ruleset blocks traffic from tasks to

@@ -73,8 +73,9 @@ pub fn dual_stack(view: &View) -> Option<(FamilyAddressing, View)> {
     }
     for (id, service) in &mut dual_stack.services {
         service.addresses.retain(|id, _| networks.contains_key(id));
-        let known = published.get(id).copied();
-        if !known.unwrap_or(!service.addresses.is_empty()) {
+        // A service without tasks keeps its ports if it has a virtual IP on a dual-stack network.
+        let is_published = published.get(id).copied();
+        if !is_published.unwrap_or(!service.addresses.is_empty()) {
             service.ports.clear();
         }
     }

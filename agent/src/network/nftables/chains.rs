@@ -11,6 +11,9 @@
 //! | forward | `pass` | clamps the TCP MSS |
 //! | postrouting (NAT) | `leave` | masquerading |
 //! | postrouting | `seal` | drops cleartext traffic of encrypted networks |
+//!
+//! In chain and set names, `sealed` means encrypted. `shl*` matches all of Shoal's devices. The contents of
+//! each `@set` are described in `ruleset`.
 
 use std::collections::BTreeMap;
 
@@ -33,6 +36,7 @@ const PRIORITY_FILTER: i32 = -5;
 /// Runs after source NAT, when a packet has its final addresses.
 const PRIORITY_AFTER_SNAT: i32 = 105;
 
+/// The lookup key of a published port: protocol and destination port.
 const TRANSPORT: &str = "meta l4proto . th dport";
 
 /// Returns all static chains by name.
@@ -154,6 +158,7 @@ fn from_task(family: IpFamily) -> Vec<String> {
     ]
 }
 
+/// Redirects containers' DNS queries to the agent's DNS server, then load-balances all other traffic.
 fn prerouting_nat(family: IpFamily) -> Vec<String> {
     let ip = family.nft_keyword();
     vec![
@@ -167,6 +172,7 @@ fn prerouting_nat(family: IpFamily) -> Vec<String> {
     ]
 }
 
+/// Sends connections to virtual IPs and published ports to the DNAT chain that picks a ready task.
 fn balance(family: IpFamily) -> Vec<String> {
     let ip = family.nft_keyword();
     let virtual_ips = [
@@ -183,6 +189,7 @@ fn balance(family: IpFamily) -> Vec<String> {
     virtual_ips.into_iter().chain(loopback).chain(ports).collect()
 }
 
+/// Masquerades traffic that leaves the cluster, and connections whose replies would not return to this node.
 fn postrouting_nat(family: IpFamily) -> Vec<String> {
     let ip = family.nft_keyword();
     vec![
@@ -277,6 +284,7 @@ fn encryption_guard(view: &View, addressing: FamilyAddressing) -> Vec<String> {
     ]
 }
 
+/// Rules for packets with a source address in an encrypted network.
 fn from_encrypted() -> Vec<String> {
     vec![
         format!("oifname \"{VXLAN_DEVICE}\" drop"),
@@ -285,6 +293,7 @@ fn from_encrypted() -> Vec<String> {
     ]
 }
 
+/// Rules for packets with a destination address in an encrypted network.
 fn to_encrypted() -> Vec<String> {
     vec![
         format!("oifname \"{VXLAN_DEVICE}\" drop"),

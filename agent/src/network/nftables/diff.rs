@@ -19,22 +19,22 @@ pub(crate) fn difference(
         return Vec::from_iter(observed.map(|_| vec![NftChange::RemoveTable]));
     };
     let empty = ObservedRuleset::default();
-    let mut first = Vec::new();
+    let mut updates = Vec::new();
     let observed = match observed {
         Some(observed) if is_compatible(desired, observed) => observed,
         Some(_) => {
             // Another version or an administrator declared the table differently. Recreate it atomically.
-            first.extend([NftChange::RemoveTable, NftChange::AddTable]);
+            updates.extend([NftChange::RemoveTable, NftChange::AddTable]);
             &empty
         }
         None => {
-            first.push(NftChange::AddTable);
+            updates.push(NftChange::AddTable);
             &empty
         }
     };
-    declare(&mut first, desired, observed);
-    elements(&mut first, desired, observed);
-    let mut transactions = vec![first, leftovers(desired, observed)];
+    declare(&mut updates, desired, observed);
+    elements(&mut updates, desired, observed);
+    let mut transactions = vec![updates, leftovers(desired, observed)];
     transactions.retain(|changes| !changes.is_empty());
     transactions
 }
@@ -58,6 +58,7 @@ fn set_types(table: &Ruleset) -> impl Iterator<Item = (&String, SetType)> {
     sets.chain(table.pools.keys().map(|name| (name, POOL)))
 }
 
+/// Adds the missing timeout policies, sets and chains, and replaces the rules of chains that differ.
 fn declare(changes: &mut Vec<NftChange>, desired: &Ruleset, observed: &ObservedRuleset) {
     let ct_timeouts = desired.ct_timeouts.difference(&observed.ct_timeouts);
     changes.extend(ct_timeouts.map(|name| NftChange::AddCtTimeout(name.clone())));
@@ -75,18 +76,20 @@ fn declare(changes: &mut Vec<NftChange>, desired: &Ruleset, observed: &ObservedR
     }
 }
 
+/// Updates the elements of every desired set, map and pool.
 fn elements(changes: &mut Vec<NftChange>, desired: &Ruleset, observed: &ObservedRuleset) {
-    let none = Elements::new();
+    let empty = Elements::new();
     for (name, set) in &desired.sets {
-        let existing = observed.sets.get(name).map_or(&none, |(_, elements)| elements);
+        let existing = observed.sets.get(name).map_or(&empty, |(_, elements)| elements);
         set_elements(changes, name, &set.elements, existing);
     }
     for (name, pool) in &desired.pools {
-        let existing = observed.sets.get(name).map_or(&none, |(_, elements)| elements);
+        let existing = observed.sets.get(name).map_or(&empty, |(_, elements)| elements);
         set_elements(changes, name, &assign_indexes(pool, existing), existing);
     }
 }
 
+/// Updates the elements of one set. A map element with a new value is removed and added again.
 fn set_elements(changes: &mut Vec<NftChange>, set: &str, desired: &Elements, observed: &Elements) {
     let stale = observed
         .iter()

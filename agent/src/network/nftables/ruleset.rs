@@ -17,7 +17,7 @@ use crate::network::model::naming;
 use crate::network::model::nft::{NftChain, Ruleset, SetType};
 use crate::network::model::view::{self, EndpointState, ExternalAccess, Isolation, TrafficEncryption, View};
 
-/// Subnets of the networks and of the overlay.
+/// `@subnets`: the subnets of the networks and of the overlay. `@sealed`: those of the encrypted networks.
 const SUBNETS: SetType = SetType::ranges("address");
 /// For each bridge, the subnet that its tasks may reach directly.
 const OWN: SetType = SetType::ranges("ifname . address");
@@ -25,11 +25,11 @@ const OWN: SetType = SetType::ranges("ifname . address");
 const CLOSED: SetType = SetType::set("ifname");
 /// This node's gateway address on each bridge.
 const GATEWAYS: SetType = SetType::set("ifname . address");
-/// Task addresses that may reply but not open connections.
+/// `@answering`: task addresses that may reply but not open connections.
 const REPLY_ONLY: SetType = SetType::set("address");
 /// Host addresses of the other nodes.
 const PEERS: SetType = SetType::set("address");
-/// Maps a peer's MAC address to its connection mark.
+/// `@entries`: maps a peer's MAC address to its connection mark.
 const PEER_MARKS: SetType = SetType::map("ether_addr", "mark");
 /// Protocols that virtual IPs balance.
 const TRANSPORTS: SetType = SetType::set("inet_proto");
@@ -37,8 +37,8 @@ const TRANSPORTS: SetType = SetType::set("inet_proto");
 const VIRTUAL: SetType = SetType::set("address");
 /// Maps each virtual IP with ready tasks to its DNAT chain.
 const BALANCED: SetType = SetType::map("address", "verdict");
-/// Each local task address paired with itself. Matches hairpin connections, where a task calls its own
-/// service and is picked.
+/// `@selves`: each local task address paired with itself. Matches hairpin connections, where a task calls its
+/// own service and is picked.
 const HAIRPIN: SetType = SetType::set("address . address");
 /// Ports published on all addresses: the set of all of them, then the map of those with ready tasks.
 const CLAIMED: SetType = SetType::set("inet_proto . inet_service");
@@ -47,7 +47,7 @@ const OPEN: SetType = SetType::map("inet_proto . inet_service", "verdict");
 const CLAIMED_AT: SetType = SetType::set("address . inet_proto . inet_service");
 const OPEN_AT: SetType = SetType::map("address . inet_proto . inet_service", "verdict");
 
-/// For each bridge, the address block of standalone containers.
+/// `@by_hand`: for each bridge, the address block of standalone containers.
 const STANDALONE: SetType = SetType::ranges("ifname . address");
 /// The default resolver of standalone containers.
 const RESOLVERS: SetType = SetType::set("address");
@@ -80,6 +80,7 @@ pub fn build(view: &View, addressing: FamilyAddressing) -> Ruleset {
             continue;
         };
         let name = pool_name(service, network);
+        // The chain for `pool-SERVICE-NETWORK` is `vip-SERVICE-NETWORK`.
         let chain = name.replacen("pool", "vip", 1);
         let address = addressing.address(address).to_string();
         ruleset.add_element("balanced", address, Some(goto(&chain)));
@@ -237,6 +238,7 @@ fn dnat_chain(family: IpFamily, (pool, members): (&str, usize), (protocols, port
     NftChain::new(None, vec![format!("meta l4proto {protocols} dnat {ip} to {to}")])
 }
 
+/// Returns a port's set key, such as `tcp . 80`, or `10.0.0.1 . tcp . 80` if it is bound to one address.
 fn key(port: &IngressPort) -> String {
     let key = format!("{} . {}", port.protocol, port.published_port);
     bound_to(port).map_or(key.clone(), |address| format!("{address} . {key}"))

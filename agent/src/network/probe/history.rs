@@ -21,8 +21,10 @@ pub(super) struct ProbeHistory {
 
 #[derive(Debug, Clone, Copy)]
 struct SentProbe {
+    /// The sequence number.
     number: u64,
     at_us: u64,
+    /// The round-trip time, or `None` if no reply has arrived in time.
     rtt_us: Option<u64>,
 }
 
@@ -82,6 +84,7 @@ impl ProbeHistory {
     }
 }
 
+/// Computes loss and median latency over the probes that got a reply or timed out.
 fn summarize(probes: &VecDeque<SentProbe>, now_us: u64) -> ProbeStats {
     let is_finished = |probe: &&SentProbe| {
         probe.rtt_us.is_some() || now_us.saturating_sub(probe.at_us) > TIMEOUT_MS * 1_000

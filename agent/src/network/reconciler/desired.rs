@@ -74,15 +74,16 @@ impl DesiredNetworkState {
         addressing: FamilyAddressing,
         (address, local): (Ipv4Addr, &HostNetwork),
     ) {
-        let fits =
-            |end: &TunnelState<VxlanDevice>| end.device.is_some_and(|device| device.mtu >= MIN_IPV6_MTU);
+        let fits_ipv6 = |tunnel: &TunnelState<VxlanDevice>| {
+            tunnel.device.is_some_and(|device| device.mtu >= MIN_IPV6_MTU)
+        };
         let mut tunnel_kinds = TunnelKind::ALL.to_vec();
-        tunnel_kinds.retain(|kind| fits(self.tunnel(*kind)));
+        tunnel_kinds.retain(|kind| fits_ipv6(self.tunnel(*kind)));
         if !tunnel_kinds.contains(&TunnelKind::Plain) {
             return;
         }
         for tunnel_kind in &tunnel_kinds {
-            let end = self.tunnel_mut(*tunnel_kind);
+            let tunnel = self.tunnel_mut(*tunnel_kind);
             let to_ipv6 = |ip: &IpAddr| match ip {
                 IpAddr::V4(ip) => addressing.address(*ip),
                 IpAddr::V6(ip) => IpAddr::V6(*ip),
@@ -93,22 +94,22 @@ impl DesiredNetworkState {
                 // gateway that is on-link on another device.
                 TunnelKind::Encrypted => view.overlay.subnet.prefix() + 1,
             };
-            let both = |interface: &IpNet| match interface {
+            let with_ipv6 = |interface: &IpNet| match interface {
                 IpNet::V4(ipv4) => [*interface, addressing.with_prefix(ipv4.addr(), length)],
                 IpNet::V6(_) => [*interface; 2],
             };
-            end.addresses = end.addresses.iter().flat_map(both).collect();
-            let neighbours = end.neighbours.iter();
+            tunnel.addresses = tunnel.addresses.iter().flat_map(with_ipv6).collect();
+            let neighbours = tunnel.neighbours.iter();
             let neighbours: Vec<_> = neighbours.map(|(ip, link)| (to_ipv6(ip), *link)).collect();
-            end.neighbours.extend(neighbours);
+            tunnel.neighbours.extend(neighbours);
         }
         self.routes
             .extend(routes((view, addressing), address, &tunnel_kinds));
         self.rules.extend(rules(view, addressing.family()));
-        let carried: BTreeSet<_> = view::local_networks(view)
+        let in_view: BTreeSet<_> = view::local_networks(view)
             .map(|(id, _)| naming::bridge(id))
             .collect();
-        let bridges = local.bridges.keys().filter(|bridge| carried.contains(*bridge));
+        let bridges = local.bridges.keys().filter(|bridge| in_view.contains(*bridge));
         self.link_local = bridges.cloned().collect();
         self.sysctls
             .extend(sysctls6(local, &tunnel_kinds, self.link_local.iter()));
@@ -121,11 +122,11 @@ impl DesiredNetworkState {
 /// Returns the NDP proxy entries for the node's bridges: virtual IPs, containers on other nodes, and local
 /// containers on isolated ports.
 fn proxies(view: &View, addressing: FamilyAddressing, local: &HostNetwork) -> BTreeSet<NdpProxy> {
-    let proxied = view.endpoints.values().filter(|end| {
+    let proxied = view.endpoints.values().filter(|endpoint| {
         // A local task that its neighbours reach directly responds to solicitations itself.
-        end.node != view.node || local.bridging == Bridging::Plain
+        endpoint.node != view.node || local.bridging == Bridging::Plain
     });
-    let tasks = proxied.flat_map(|end| &end.addresses);
+    let tasks = proxied.flat_map(|endpoint| &endpoint.addresses);
     let virtual_ips = view.services.values().flat_map(|service| &service.addresses);
     let addresses = tasks
         .chain(virtual_ips)
@@ -136,8 +137,9 @@ fn proxies(view: &View, addressing: FamilyAddressing, local: &HostNetwork) -> BT
         blocks.flat_map(|(node, block)| {
             // Skip this node's gateway, for which the kernel responds without a proxy entry.
             let first = u64::from(*node == view.node);
-            let all = (first..block.size().min(PROXIED_BLOCK_ADDRESSES_MAX)).filter_map(|nth| block.nth(nth));
-            all.map(|address| (*id, address))
+            let addresses =
+                (first..block.size().min(PROXIED_BLOCK_ADDRESSES_MAX)).filter_map(|nth| block.nth(nth));
+            addresses.map(|address| (*id, address))
         })
     });
     let proxies = addresses.chain(standalone).filter_map(|(network, address)| {
@@ -153,6 +155,7 @@ fn proxies(view: &View, addressing: FamilyAddressing, local: &HostNetwork) -> BT
     proxies.collect()
 }
 
+/// Returns the unencrypted VXLAN tunnel, with a static neighbour and FDB entry for each peer.
 fn plain_tunnel(
     view: &View,
     this_node: &Peer,
@@ -188,9 +191,9 @@ fn plain_tunnel(
 /// Returns the encrypted tunnel. It has no device if the node has no encrypted network or WireGuard is not
 /// up, and such traffic is then not sent at all.
 fn encrypted_tunnel(view: &View, this_node: &Peer, local: &HostNetwork) -> TunnelState<VxlanDevice> {
-    let own =
+    let own_address =
         view::has_encrypted_network(view).then(|| this_node.number.wireguard_address_in(view.overlay.subnet));
-    let (Some(address), Some(over)) = (own.flatten(), local.wireguard) else {
+    let (Some(address), Some(wireguard_index)) = (own_address.flatten(), local.wireguard) else {
         return TunnelState::default();
     };
     let others = || view::encrypted_peers(view);
@@ -201,7 +204,7 @@ fn encrypted_tunnel(view: &View, this_node: &Peer, local: &HostNetwork) -> Tunne
                 port: ENCRYPTED_PORT,
                 local: address,
                 address: this_node.number.mac(),
-                lower_device: Some(over),
+                lower_device: Some(wireguard_index),
             },
             mtu: encrypted_mtu(tunnel_mtu(local.underlay_mtu)),
         }),
@@ -239,10 +242,11 @@ fn routes(
             next_hop,
         })
     };
-    let tasks = view.endpoints.values().flat_map(|end| {
-        let addresses = end.addresses.iter();
-        addresses
-            .filter_map(move |(network, address)| via(*network, &end.node, addressing.host_prefix(*address)))
+    let tasks = view.endpoints.values().flat_map(|endpoint| {
+        let addresses = endpoint.addresses.iter();
+        addresses.filter_map(move |(network, address)| {
+            via(*network, &endpoint.node, addressing.host_prefix(*address))
+        })
     });
     let blocks = view.networks.iter().flat_map(|(id, network)| {
         let blocks = network.blocks.iter();
@@ -292,22 +296,24 @@ fn rules(view: &View, family: IpFamily) -> BTreeSet<RoutingRule> {
         ..rule(preference, action)
     };
     let to_end = RoutingAction::Goto(naming::RULE_END);
+    // Packets from a bridge jump to the section of rules for the tunnel that its network uses.
     let enter = view::local_networks(view).map(|(id, _)| {
-        let part = match view::tunnel_for(view, id) {
+        let section = match view::tunnel_for(view, id) {
             TunnelKind::Plain => naming::RULE_PLAIN,
             TunnelKind::Encrypted => naming::RULE_ENCRYPTED,
         };
         RoutingRule {
             input_device: Some(naming::bridge(id)),
-            ..rule(naming::RULE_ENTER, RoutingAction::Goto(part))
+            ..rule(naming::RULE_ENTER, RoutingAction::Goto(section))
         }
     });
-    let mut parts = vec![(TunnelKind::Plain, naming::RULE_PLAIN_NODE)];
+    let mut sections = vec![(TunnelKind::Plain, naming::RULE_PLAIN_NODE)];
     if view::has_encrypted_network(view) {
-        parts.push((TunnelKind::Encrypted, naming::RULE_ENCRYPTED_NODE));
+        sections.push((TunnelKind::Encrypted, naming::RULE_ENCRYPTED_NODE));
     }
+    // In each section, a peer's connection mark selects the table that routes through that peer.
     let nodes = view::overlay_peers(view).flat_map(|(_, peer, _)| {
-        parts.iter().map(move |&(kind, preference)| {
+        sections.iter().map(move |&(kind, preference)| {
             let table = RoutingAction::Table(naming::routing_table(kind, peer.number));
             marked(preference, (naming::mark(peer.number), naming::MARK_MASK), table)
         })

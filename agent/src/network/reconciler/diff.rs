@@ -31,7 +31,7 @@ pub fn diff(desired: &DesiredNetworkState, observed: &ObservedNetworkState) -> V
     let observed = &*remaining;
     let tunnels = TunnelKind::ALL.map(|kind| (kind, (desired.tunnel(kind), observed.tunnel(kind))));
     for (kind, states) in tunnels {
-        device(&mut ops, kind, states);
+        configure_device(&mut ops, kind, states);
         add_device_entries(&mut ops, kind, states);
     }
     let (late_routes, late_rules) = routing(&mut ops, desired, observed);
@@ -64,7 +64,8 @@ fn must_remove_device(desired: &TunnelState<VxlanDevice>, observed: &TunnelState
     actual.tunnel.is_none() || actual.tunnel != wanted
 }
 
-fn device(ops: &mut Vec<NetworkOp>, kind: TunnelKind, (desired, observed): TunnelStates) {
+/// Creates the tunnel device or corrects its MTU, and brings it up.
+fn configure_device(ops: &mut Vec<NetworkOp>, kind: TunnelKind, (desired, observed): TunnelStates) {
     let Some(wanted) = desired.device else {
         return;
     };
@@ -78,6 +79,7 @@ fn device(ops: &mut Vec<NetworkOp>, kind: TunnelKind, (desired, observed): Tunne
     }
 }
 
+/// Adds or corrects the tunnel's addresses, neighbours and FDB entries.
 fn add_device_entries(ops: &mut Vec<NetworkOp>, kind: TunnelKind, (desired, observed): TunnelStates) {
     let wanted = desired.addresses.difference(&observed.addresses);
     ops.extend(wanted.map(|address| NetworkOp::AddAddress(kind, *address)));
@@ -96,6 +98,7 @@ fn add_device_entries(ops: &mut Vec<NetworkOp>, kind: TunnelKind, (desired, obse
     }
 }
 
+/// Removes the tunnel's obsolete neighbours, FDB entries and addresses.
 fn remove_device_entries(ops: &mut Vec<NetworkOp>, kind: TunnelKind, (desired, observed): TunnelStates) {
     let obsolete = |address: &&_| !desired.neighbours.contains_key(*address);
     let neighbours = observed.neighbours.keys().filter(obsolete);
@@ -119,10 +122,10 @@ fn routing(
 ) -> (Vec<NetworkOp>, Vec<NetworkOp>) {
     let routes = desired.routes.iter();
     let destinations: BTreeSet<_> = routes.map(|route| (route.table, route.destination)).collect();
-    let mut late = Vec::new();
+    let mut late_routes = Vec::new();
     for route in observed.routes.difference(&desired.routes) {
         let replaced = destinations.contains(&(route.table, route.destination));
-        let list = if replaced { &mut *ops } else { &mut late };
+        let list = if replaced { &mut *ops } else { &mut late_routes };
         list.push(NetworkOp::RemoveRoute(*route));
     }
     let wanted = desired.routes.difference(&observed.routes);
@@ -138,9 +141,10 @@ fn routing(
     let wanted = desired.rules.iter().rev();
     let wanted = wanted.filter(|rule| !observed.rules.contains(*rule));
     ops.extend(wanted.map(|rule| NetworkOp::AddRule(rule.clone())));
-    (late, late_rules)
+    (late_routes, late_rules)
 }
 
+/// Sets the sysctls and bridge port modes that differ, and adds missing link-local addresses and NDP proxies.
 fn settings(ops: &mut Vec<NetworkOp>, desired: &DesiredNetworkState, observed: &ObservedNetworkState) {
     let mismatched = desired.sysctls.iter();
     let mismatched = mismatched.filter(|(path, value)| observed.sysctls.get(*path) != Some(value));

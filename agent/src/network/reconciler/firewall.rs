@@ -70,6 +70,7 @@ impl FirewallReconciler {
     }
 }
 
+/// Syncs the firewalls whenever the desired state changes, and at least every `POLL_INTERVAL`.
 async fn run(
     (kernel, probes): (Arc<dyn Kernel>, Probes),
     mut desired_rx: watch::Receiver<DesiredFirewall>,
@@ -77,6 +78,7 @@ async fn run(
 ) {
     loop {
         let desired = desired_rx.borrow_and_update().clone();
+        // The outer `None` skips the sync. The inner `None` removes all rules.
         let allow_rules = match &desired {
             DesiredFirewall::Unknown => None,
             DesiredFirewall::Allow(allow_rules) => Some(Some(allow_rules)),

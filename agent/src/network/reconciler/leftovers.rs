@@ -18,6 +18,7 @@ use crate::network::model::{HostNetwork, NetworkOp};
 /// with that subnet. Other unknown bridges stay, because the Engine keeps an unused network for a while and
 /// may use it again.
 pub(super) fn stale_bridges(view: Option<&View>, local: &HostNetwork) -> Vec<NetworkOp> {
+    // Stale: its gateway address is in the subnet of a network that has another bridge on this host.
     let is_stale = |bridge: &String| {
         view.is_none_or(|view| {
             let mut gateways = local.gateways.iter().filter(|(name, _)| name == bridge);

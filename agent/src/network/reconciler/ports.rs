@@ -60,9 +60,10 @@ impl PortReservations {
     /// service.
     pub(super) fn reserve(&mut self, view: &mut View) -> BTreeMap<ServiceId, String> {
         let ipv6 = ipv6(view);
-        let all = view.services.iter();
-        let all = all.flat_map(|(id, service)| service.ports.iter().map(|port| keys(port, ipv6(*id))));
-        let wanted: BTreeSet<PortKey> = all.flat_map(Result::unwrap_or_default).collect();
+        let services = view.services.iter();
+        let port_keys =
+            services.flat_map(|(id, service)| service.ports.iter().map(|port| keys(port, ipv6(*id))));
+        let wanted: BTreeSet<PortKey> = port_keys.flat_map(Result::unwrap_or_default).collect();
         self.0.retain(|key, _| wanted.contains(key));
         let mut problems = BTreeMap::new();
         for (id, service) in &mut view.services {
@@ -82,8 +83,8 @@ impl PortReservations {
     /// Starts listening on the bound TCP sockets, which locks out other processes. Call it after the ruleset
     /// is applied. A port that another process took in between is retried by the next `reserve`.
     pub(super) fn listen(&mut self) {
-        let all = std::mem::take(&mut self.0).into_iter();
-        let reserved = all.filter_map(|(key, reservation)| match reservation {
+        let previous = std::mem::take(&mut self.0).into_iter();
+        let reserved = previous.filter_map(|(key, reservation)| match reservation {
             PortReservation::Bound(socket) => match listen(&socket, 0) {
                 Ok(()) => Some((key, PortReservation::Exclusive { _socket: socket })),
                 Err(error) => {
@@ -133,6 +134,7 @@ pub fn check_conflict(port: &IngressPort) -> Option<String> {
     conflict(port, std::process::id())
 }
 
+/// Like `check_conflict`, but ignores a port that is held by the process `agent_pid`.
 fn conflict(port: &IngressPort, agent_pid: u32) -> Option<String> {
     // The reservation is released immediately.
     let problem = PortReservations::default()

@@ -56,14 +56,14 @@ impl WireguardReconciler {
             key: Keyring::stored_public_key(&keys),
             ..WireguardStatus::default()
         });
-        let work = WireguardLoop {
+        let reconcile_loop = WireguardLoop {
             kernel,
             path: keys,
             keys: None,
             before: None,
             status: status_tx,
         };
-        let _task = AbortOnDropHandle::new(tokio::spawn(work.run(target_rx)));
+        let _task = AbortOnDropHandle::new(tokio::spawn(reconcile_loop.run(target_rx)));
         Self {
             target,
             status,
@@ -88,8 +88,10 @@ impl WireguardReconciler {
     }
 }
 
+/// The state of the background task behind a `WireguardReconciler`.
 struct WireguardLoop {
     kernel: Arc<dyn Kernel>,
+    /// Path of the key file.
     path: PathBuf,
     keys: Option<Keyring>,
     /// The configuration of the last pass, if it succeeded.
@@ -100,12 +102,12 @@ struct WireguardLoop {
 impl WireguardLoop {
     async fn run(mut self, mut target: watch::Receiver<WireguardTarget>) {
         loop {
-            let now = target.borrow_and_update().clone();
-            if let Some(status) = self.reconcile(&now).await {
+            let current = target.borrow_and_update().clone();
+            if let Some(status) = self.reconcile(&current).await {
                 self.publish(status);
             }
             // There is no need to poll while WireGuard is unused.
-            let idle = matches!(now, WireguardTarget::Nothing) || self.status.borrow().cleared;
+            let idle = matches!(current, WireguardTarget::Nothing) || self.status.borrow().cleared;
             let pause = if idle { Duration::MAX } else { POLL_INTERVAL };
             if let Ok(Err(_)) = tokio::time::timeout(pause, target.changed()).await {
                 return;
@@ -113,6 +115,7 @@ impl WireguardLoop {
         }
     }
 
+    /// Runs one pass and returns the new status, or `None` if no view has arrived yet.
     async fn reconcile(&mut self, target: &WireguardTarget) -> Option<WireguardStatus> {
         let config = match target {
             WireguardTarget::Nothing => return None,
@@ -161,15 +164,16 @@ impl WireguardLoop {
         }
     }
 
+    /// Builds the device's desired configuration, after loading and rotating the node's key if needed.
     fn config(&mut self, view: &View) -> Result<WireguardConfig, String> {
-        let this = view
+        let local = view
             .local_peer()
             .ok_or("encrypted networks: this node has not been assigned a node number yet")?;
         let subnet = view.overlay.subnet;
-        let address = this.number.wireguard_address_in(subnet).ok_or_else(|| {
+        let address = local.number.wireguard_address_in(subnet).ok_or_else(|| {
             format!("encrypted networks: overlay subnet {subnet} is too small, it must be a /{ENCRYPTED_PREFIX_MAX} or larger")
         })?;
-        let advertised = this.key;
+        let advertised = local.key;
         let keys = self.keys(advertised);
         let keys = keys.map_err(|error| format!("encrypted networks: {}", error_chain(&error)))?;
         let peers = view::encrypted_peers(view).filter_map(|(_, peer, address)| {
@@ -178,7 +182,8 @@ impl WireguardLoop {
         });
         Ok(WireguardConfig {
             key: keys.active(advertised),
-            host: this.host,
+            host: local.host,
+            // WireGuard addresses take one half of the overlay subnet.
             address: IpNet::new_assert(address.into(), subnet.prefix() + 1),
             port: WIREGUARD_PORT,
             peers: peers.collect(),
@@ -198,15 +203,20 @@ impl WireguardLoop {
         Ok(keys)
     }
 
-    fn publish(&self, now: WireguardStatus) {
-        let previous = send_if_changed(&self.status, now.clone());
-        if let Some(problem) = now.problem.as_ref().filter(|_| previous.problem != now.problem) {
+    /// Publishes the status, and logs a new problem, key or backend.
+    fn publish(&self, status: WireguardStatus) {
+        let previous = send_if_changed(&self.status, status.clone());
+        if let Some(problem) = status
+            .problem
+            .as_ref()
+            .filter(|_| previous.problem != status.problem)
+        {
             tracing::warn!("{problem}");
         }
-        if now.key.is_some() && now.key != previous.key {
+        if status.key.is_some() && status.key != previous.key {
             tracing::info!("encrypted networks: using a new WireGuard key");
         }
-        if let Some(backend) = now.backend.filter(|_| now.backend != previous.backend) {
+        if let Some(backend) = status.backend.filter(|_| status.backend != previous.backend) {
             tracing::info!(?backend, "encrypted networks: WireGuard backend selected");
         }
     }

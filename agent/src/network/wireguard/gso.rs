@@ -92,6 +92,7 @@ impl UdpSend for GsoSender {
                 packets.drain(..batched);
                 continue;
             }
+            // Send the leading unbatchable packets, or the batch that the kernel rejected, without GSO.
             let mut singles = packets.drain(..unbatched_len.max(batched)).collect();
             self.socket.send_many_to(buffer, &mut singles).await?;
         }

@@ -199,6 +199,8 @@ impl Keyring {
     }
 }
 
+/// Parses the key file: the header, then a `BASE64_KEY CREATED_MS` line per key. Returns `None` if it is
+/// malformed or holds no key.
 fn parse(text: &str) -> Option<Vec<(PrivateKey, Timestamp)>> {
     let lines = text
         .strip_prefix(FILE_HEADER)?

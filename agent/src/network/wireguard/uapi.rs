@@ -52,6 +52,7 @@ pub async fn apply_and_get(socket: &Path, change: Option<&WireguardChange>) -> R
     parse_response(&exchange(socket, GET).await?)
 }
 
+/// Sends one request over a new connection and returns the whole response.
 async fn exchange(socket: &Path, request: &str) -> Result<Zeroizing<String>, UapiError> {
     let exchange = async {
         let mut stream = UnixStream::connect(socket).await?;
@@ -63,12 +64,13 @@ async fn exchange(socket: &Path, request: &str) -> Result<Zeroizing<String>, Uap
         limited.read_to_string(&mut response).await?;
         Ok(response)
     };
-    let limit = Duration::from_millis(TIMEOUT_MS);
-    tokio::time::timeout(limit, exchange)
+    let timeout = Duration::from_millis(TIMEOUT_MS);
+    tokio::time::timeout(timeout, exchange)
         .await
         .map_err(|_| UapiError::Timeout)?
 }
 
+/// Encodes a change as a UAPI `set` request.
 fn encode_set(change: &WireguardChange) -> Zeroizing<String> {
     let mut lines = Vec::from_iter(change.port.map(|port| format!("listen_port={port}")));
     for key in &change.removed {
@@ -95,7 +97,8 @@ fn encode_set(change: &WireguardChange) -> Zeroizing<String> {
 fn parse_response(response: &str) -> Result<SeenDevice, UapiError> {
     let mut seen = SeenDevice::default();
     let mut errno = None;
-    let mut last = None;
+    // Peer fields belong to the preceding `public_key` line.
+    let mut current_peer = None;
     for line in response.lines().filter(|line| !line.is_empty()) {
         let malformed = || UapiError::Malformed(line.split('=').next().unwrap_or_default().to_owned());
         let (name, value) = line.split_once('=').ok_or_else(malformed)?;
@@ -109,11 +112,11 @@ fn parse_response(response: &str) -> Result<SeenDevice, UapiError> {
                 let key = decode_key(value)
                     .and_then(WireGuardKey::from_bytes)
                     .ok_or_else(malformed)?;
-                last = Some(key);
+                current_peer = Some(key);
                 seen.peers.insert(key, SeenPeer::default());
             }
             "endpoint" | "allowed_ip" => {
-                let peer = last
+                let peer = current_peer
                     .and_then(|key| seen.peers.get_mut(&key))
                     .ok_or_else(malformed)?;
                 match name {

@@ -56,14 +56,16 @@ pub enum UserspaceError {
 /// # Errors
 /// Fails if the device or the control socket cannot be created.
 pub async fn run(name: &str, path: &Path) -> Result<(), UserspaceError> {
-    let device = |source| UserspaceError::Device {
+    let device_error = |source| UserspaceError::Device {
         name: name.to_owned(),
         source,
     };
     let (client, server) = UapiServer::new();
     let build = gotatun::device::build().with_udp(GsoSocketFactory::with_buffers(BUFFER_BYTES));
-    let build = build.with_uapi(server).with_ip(create_tun(name).map_err(device)?);
-    let mut tunnel = build.build().await.map_err(device)?;
+    let build = build
+        .with_uapi(server)
+        .with_ip(create_tun(name).map_err(device_error)?);
+    let mut tunnel = build.build().await.map_err(device_error)?;
     // Bind the socket after creating the device, so that only the device's owner listens on it.
     let listener = listen(path).map_err(|source| UserspaceError::Socket {
         path: path.to_owned(),
@@ -98,8 +100,8 @@ async fn wait_for_deletion(name: &str) {
     let Ok(socket) = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)) else {
         return std::future::pending().await;
     };
-    let first = name_to_index(&socket, name);
-    while first.is_ok() && name_to_index(&socket, name) == first {
+    let initial_index = name_to_index(&socket, name);
+    while initial_index.is_ok() && name_to_index(&socket, name) == initial_index {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -107,8 +109,8 @@ async fn wait_for_deletion(name: &str) {
 /// Binds the control socket. Only root may access it, because private keys pass through it.
 fn listen(path: &Path) -> io::Result<UnixListener> {
     if let Some(folder) = path.parent() {
-        let mut make = std::fs::DirBuilder::new();
-        make.recursive(true).mode(0o700).create(folder)?;
+        let mut builder = std::fs::DirBuilder::new();
+        builder.recursive(true).mode(0o700).create(folder)?;
     }
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -15,11 +15,13 @@ use crate::task::JobOutcome;
 use crate::task::assignments::AssignedTask;
 
 impl Executor {
+    /// Fetches, renders and writes the task's files, and sets their host paths in `plan`.
     pub(super) async fn write_files(
         &self,
         assigned: &AssignedTask,
         plan: &mut ContainerPlan,
     ) -> Result<(), JobOutcome> {
+        // Fetch all files before rendering any, because a template can include the others.
         let mut raw = Vec::new();
         for ((version, name, kind, target), bound) in files_of(assigned).zip(&plan.files) {
             raw.push(SourceFile {
@@ -50,6 +52,7 @@ impl Executor {
         Ok(())
     }
 
+    /// Fetches one secret or config and verifies its digest. Defers the task if either step fails.
     async fn fetch_content(
         &self,
         assigned: &AssignedTask,
@@ -95,6 +98,7 @@ impl Executor {
         Ok(())
     }
 
+    /// Returns the numeric id of `owner`. A name is looked up in the container's `database` file.
     async fn resolve_id(
         &self,
         container: &str,
@@ -118,6 +122,7 @@ impl Executor {
     }
 }
 
+/// Returns whether an owner needs no name lookup. An empty owner stands for id 0.
 fn is_number(text: &str) -> bool {
     text.is_empty() || text.parse::<u32>().is_ok()
 }

@@ -101,7 +101,7 @@ pub struct StackRevisionDetail {
 }
 
 pub(super) fn decode_deploy_result(response: wire::StackDeployed) -> anyhow::Result<DeployResult> {
-    let changes = response.changes.into_iter().map(change);
+    let changes = response.changes.into_iter().map(decode_change);
     Ok(DeployResult {
         id: response.id,
         revision: response.revision,
@@ -112,7 +112,7 @@ pub(super) fn decode_deploy_result(response: wire::StackDeployed) -> anyhow::Res
     })
 }
 
-fn change(change: wire::StackChange) -> anyhow::Result<StackChange> {
+fn decode_change(change: wire::StackChange) -> anyhow::Result<StackChange> {
     let drifted_at = Timestamp::from_ms(change.drifted_at_ms);
     let cause = change.drifted_by.map(decode).transpose()?;
     let by_name = |setting: wire::SettingDrift| {
