@@ -80,7 +80,7 @@ pub(super) fn for_arg(path: &[&str], arg: &Arg, stack: Option<&str>) -> ValueSou
         "secret" if id == "names" => names_of(NameQuery::Secrets),
         "config" if id == "names" => names_of(NameQuery::Configs),
         "volume" if id == "volumes" || id == "volume" => names_of(NameQuery::Volumes),
-        "volume" if id == "node" => names_of(NameQuery::Nodes),
+        "volume" if ["node", "from", "to"].contains(&id) => names_of(NameQuery::Nodes),
         "registry" if id == "registry" => names_of(NameQuery::Registries),
         _ => ValueSource::None,
     }

@@ -242,7 +242,7 @@ fn dependents_are_stopping(draft: &Draft<'_>, id: ServiceId) -> bool {
                 .settings
                 .depends_on
                 .iter()
-                .any(|dependency| dependency.service == service.name)
+                .any(|dependency| dependency.service.eq_ignore_ascii_case(&service.name))
     };
     others
         .filter(is_dependent)

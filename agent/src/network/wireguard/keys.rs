@@ -142,9 +142,9 @@ impl Keyring {
             return self.add(now);
         }
         if is_advertised && self.keys.len() > 1 {
-            let newest = self.keys.split_off(self.keys.len() - 1);
-            self.write(&newest)?;
-            self.keys = newest;
+            let newest = self.keys.len() - 1;
+            self.write(&self.keys[newest..])?;
+            self.keys.drain(..newest);
         }
         Ok(())
     }
@@ -250,6 +250,21 @@ mod tests {
             Keyring::open(path, BEGIN),
             Err(KeyError::Corrupt { .. })
         ));
+    }
+
+    #[test]
+    fn a_failed_write_keeps_the_advertised_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("keys");
+        let mut ring = Keyring::open(path.clone(), BEGIN).unwrap();
+        let later = BEGIN + ROTATION_AGE_MS;
+        ring.rotate(Some(ring.newest()), later).unwrap();
+        let advertised = ring.newest();
+        // A file cannot replace a directory.
+        std::fs::remove_file(&path).unwrap();
+        std::fs::create_dir(&path).unwrap();
+        ring.rotate(Some(advertised), later).unwrap_err();
+        assert_eq!(ring.newest(), advertised);
     }
 
     #[test]

@@ -152,7 +152,7 @@ fn default_failure_action(draft: &StackTransaction<'_>) -> StackFailureAction {
     let changed = draft
         .changes
         .iter()
-        .filter(|change| change.kind != ChangeKind::Unchanged);
+        .filter(|change| change.kind != ChangeKind::Unchanged && matches!(change.key, ObjectKey::Service(_)));
     let services = changed.filter_map(|change| draft.scratch.service_named(&change.name));
     let mut actions = services.map(|stored| stored.settings.update.failure_action);
     if actions.any(|action| action == FailureAction::Rollback) {
