@@ -2,7 +2,7 @@
 //! so a partial backup is never mistaken for a complete one.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, IsTerminal as _, Write};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -24,6 +24,11 @@ impl OutputFile {
         let cannot_write = || format!("cannot write {}", path.display());
         let stream = |file| Self { file, rename: None };
         if [Path::new("-"), Path::new("/dev/stdout")].contains(&path) {
+            if io::stdout().is_terminal() {
+                return Err(usage_error(
+                    "cannot write a binary backup to a terminal: redirect standard output, or specify a file",
+                ));
+            }
             let stdout = io::stdout().as_fd().try_clone_to_owned();
             return Ok(stream(stdout.with_context(cannot_write)?.into()));
         }

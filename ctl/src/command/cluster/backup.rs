@@ -74,11 +74,6 @@ pub(super) async fn backup(session: &Session, args: ClusterBackupArgs) -> anyhow
         .output
         .or_else(|| args.directory.as_deref().map(timestamped_path))
         .expect("clap requires one");
-    if path == Path::new("-") && io::stdout().is_terminal() {
-        return Err(usage_error(
-            "cannot write a binary backup to a terminal: redirect standard output, or specify a file",
-        ));
-    }
     let output = OutputFile::create(&path)?;
     let is_file = output.is_file();
     let saving = async { save(session.cluster().await?.backup().await?, encryption, output).await };
