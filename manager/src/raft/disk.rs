@@ -70,7 +70,7 @@ impl DiskMonitor {
             // Start in the full state, as if the reserve had been released earlier.
             disk.full.send_replace(Some(disk.shortage(0)));
         }
-        disk.check(0);
+        disk.adjust_reserve(0);
         disk
     }
 
@@ -84,7 +84,7 @@ impl DiskMonitor {
 
     /// Checks the free space for an upcoming write of `need_bytes`, and releases or restores the reserve
     /// accordingly.
-    pub(crate) fn check(&self, need_bytes: u64) {
+    pub(crate) fn adjust_reserve(&self, need_bytes: u64) {
         let _guard = self.reserve_lock.lock().expect("lock is not poisoned");
         let free = match (self.probe)(&self.dir) {
             Ok(free) => free,
@@ -230,14 +230,14 @@ mod tests {
         assert_eq!(fs::metadata(dir.path().join("reserve")).unwrap().len(), MIB);
 
         free_space.store(MIB / 8, Ordering::SeqCst);
-        disk.check(0);
+        disk.adjust_reserve(0);
         let full = disk.full().unwrap();
         assert_eq!(full.path, dir.path());
         assert_eq!(full.missing_bytes, MIB + MIB / 2 - (MIB / 8 + MIB));
         assert!(!dir.path().join("reserve").exists());
 
         free_space.store(100 * MIB, Ordering::SeqCst);
-        disk.check(0);
+        disk.adjust_reserve(0);
         assert_eq!(disk.full(), None);
         assert!(dir.path().join("reserve").exists());
     }
@@ -253,9 +253,9 @@ mod tests {
     fn counts_the_upcoming_write() {
         let dir = tempfile::tempdir().unwrap();
         let (disk, _) = disk(dir.path(), 2 * MIB);
-        disk.check(MIB);
+        disk.adjust_reserve(MIB);
         assert_eq!(disk.full(), None);
-        disk.check(2 * MIB);
+        disk.adjust_reserve(2 * MIB);
         assert!(disk.full().is_some());
     }
 }

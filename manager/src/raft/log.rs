@@ -400,7 +400,7 @@ impl RaftLogStorage<Types> for Log {
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.shared.view().committed = committed;
         // A stale commit index after a crash is harmless, because the leader sends the current one.
-        self.queue.write_lazily(LogChange::Committed(committed))
+        self.queue.write_commit_index(LogChange::Committed(committed))
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {

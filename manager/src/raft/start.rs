@@ -250,7 +250,7 @@ async fn poll_disk(disk: Arc<DiskMonitor>) {
     loop {
         tokio::time::sleep(DISK_CHECK_INTERVAL).await;
         let monitor = disk.clone();
-        if let Err(error) = tokio::task::spawn_blocking(move || monitor.check(0)).await {
+        if let Err(error) = tokio::task::spawn_blocking(move || monitor.adjust_reserve(0)).await {
             tracing::error!(%error, "disk space monitoring stopped");
             return;
         }

@@ -125,7 +125,7 @@ impl RaftSnapshotBuilder<Types> for MachineSnapshotBuilder {
         let expected_bytes = newest.map_or(0, |newest| newest.size_bytes);
         let stored = tokio::task::spawn_blocking(move || {
             let write = || snapshots.commit(&snapshots.write_with(&meta, &encoder)?);
-            disk.check(expected_bytes);
+            disk.adjust_reserve(expected_bytes);
             match write() {
                 // Release the reserve and retry, because a snapshot lets the log shrink.
                 Err(e) if is_no_space(&e) => {

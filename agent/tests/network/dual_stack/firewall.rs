@@ -38,22 +38,22 @@ COMMIT
 /// for it.
 struct Ipv6Firewall {
     load: String,
-    read: &'static str,
+    list: &'static str,
     expected_chain: &'static str,
 }
 
-fn ip6tables(program: &str, read: &'static str, expected_chain: &'static str) -> Ipv6Firewall {
+fn ip6tables(program: &str, list: &'static str, expected_chain: &'static str) -> Ipv6Firewall {
     let load = [UFW6, DOCKER].map(|rules| format!("{program}-restore --noflush <<'X'\n{rules}X\n"));
     Ipv6Firewall {
         load: load.concat(),
-        read,
+        list,
         expected_chain,
     }
 }
 
 /// Lists the firewall's rules without comments and counters.
 fn rules(node: &NetNamespace, firewall: &Ipv6Firewall) -> Vec<String> {
-    let text = node.run(firewall.read);
+    let text = node.run(firewall.list);
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     let lines = lines.map(|line| line.split(" [").next().unwrap_or_default().to_owned());
     lines.collect()
@@ -72,6 +72,8 @@ fn flush_neighbours(bed: &Bed) {
     }
 }
 
+/// Runs on the topology of `Bed`, in four phases: the firewall blocks cluster traffic; the allow rules let it pass;
+/// networks stay isolated; and clearing the rules restores the firewall.
 fn assert_cluster_traffic_passes(name: &str, firewall: &Ipv6Firewall) {
     with_dual_stack(name, |bed| {
         bed.settle_as(&READY, dual_stack_view);
@@ -79,21 +81,20 @@ fn assert_cluster_traffic_passes(name: &str, firewall: &Ipv6Firewall) {
             node.run(&firewall.load);
         }
         let before = rules(&bed.nodes[0], firewall);
-        let neighbour = at(address(1, 102));
+        let [virtual_ip, task1, task2] = [2, 101, 102].map(|host| at(address(1, host)));
         assert!(
-            http_get(&bed.containers["caller1"], &neighbour).is_err(),
+            http_get(&bed.containers["caller1"], &task2).is_err(),
             "the firewall blocks traffic without the allow rules"
         );
         for (index, node) in bed.nodes.iter().enumerate() {
             allow_cluster_traffic(node, &dual_stack_view(index, &READY), firewall.expected_chain);
         }
         flush_neighbours(&bed);
-        let response = http_get(&bed.containers["caller1"], &neighbour);
+        let response = http_get(&bed.containers["caller1"], &task2);
         assert!(
             response.is_ok(),
             "a task is reachable by address on the same network: {response:?}"
         );
-        let virtual_ip = at(address(1, 2));
         for from in ["caller1", "caller2", "task1", "task2"] {
             assert_eq!(
                 sample_backends(&bed.containers[from], &virtual_ip).0,
@@ -102,8 +103,13 @@ fn assert_cluster_traffic_passes(name: &str, firewall: &Ipv6Firewall) {
             );
         }
         for entry in ["[fd99::11]:8001", "[fd99::12]:8001"] {
-            let seen = sample_backends(&bed.client, entry);
-            assert_eq!(seen, (both_tasks(), bracketed_set(&["fd99::99"])), "{entry}");
+            let (backends, client_addresses) = sample_backends(&bed.client, entry);
+            assert_eq!(backends, both_tasks(), "{entry}");
+            assert_eq!(
+                client_addresses,
+                bracketed_set(&["fd99::99"]),
+                "the client's own address is preserved"
+            );
         }
         let outsider = &bed.containers["stranger"];
         assert_eq!(
@@ -114,7 +120,7 @@ fn assert_cluster_traffic_passes(name: &str, firewall: &Ipv6Firewall) {
         bed.client.run("ip -6 route add fd12:3456:789a::/48 via fd99::11");
         for from in [outsider, &bed.client] {
             assert!(
-                http_get(from, &at(address(1, 101))).is_err(),
+                http_get(from, &task1).is_err(),
                 "a task address is unreachable from outside its network"
             );
         }
@@ -140,16 +146,16 @@ fn assert_cluster_traffic_passes(name: &str, firewall: &Ipv6Firewall) {
 
 #[test]
 fn works_with_ip6tables_nft() {
-    let read = "ip6tables-nft-save -t filter";
-    let firewall = ip6tables("ip6tables-nft", read, "ip6tables (nft) DOCKER-USER");
-    assert_cluster_traffic_passes("walls6", &firewall);
+    let list = "ip6tables-nft-save -t filter";
+    let firewall = ip6tables("ip6tables-nft", list, "ip6tables (nft) DOCKER-USER");
+    assert_cluster_traffic_passes("ip6-nft", &firewall);
 }
 
 #[test]
 fn works_with_ip6tables_legacy() {
-    let read = "ip6tables-legacy-save -t filter";
-    let firewall = ip6tables("ip6tables-legacy", read, "ip6tables (legacy) DOCKER-USER");
-    assert_cluster_traffic_passes("old-walls6", &firewall);
+    let list = "ip6tables-legacy-save -t filter";
+    let firewall = ip6tables("ip6tables-legacy", list, "ip6tables (legacy) DOCKER-USER");
+    assert_cluster_traffic_passes("ip6-legacy", &firewall);
 }
 
 #[test]
@@ -160,8 +166,8 @@ fn works_with_firewalld_over_ipv6() {
     let rules = FIREWALLD.replace("ct state invalid drop", accept_ndp);
     let firewall = Ipv6Firewall {
         load: format!("nft -f - <<'X'\n{rules}X\n"),
-        read: "nft list table inet firewalld",
+        list: "nft list table inet firewalld",
         expected_chain: "inet firewalld filter_FORWARD",
     };
-    assert_cluster_traffic_passes("zones6", &firewall);
+    assert_cluster_traffic_passes("ip6-zones", &firewall);
 }

@@ -2,6 +2,12 @@
 //!
 //! The view contains the networks that the node's tasks are attached to, the services and endpoints on those
 //! networks, and every service that publishes ports. The agent derives its packet forwarding from the view.
+//!
+//! This file builds a whole view. The `incremental` module patches a view from state events instead, and uses the
+//! predicates here to tell which events matter. Both must give the same result.
+//!
+//! A published port of 0 has not been allocated yet, and is left out. A node's *block* is the part of a network's
+//! subnet that holds its gateway and its standalone containers.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,7 +97,7 @@ fn overlay(state: &State) -> Overlay {
 }
 
 /// Returns the routing mesh network of each endpoint that has one, with duplicates.
-fn meshes(view: &View) -> impl Iterator<Item = NetworkId> + '_ {
+fn mesh_networks(view: &View) -> impl Iterator<Item = NetworkId> + '_ {
     let endpoints = view.endpoints.values();
     endpoints.filter_map(|endpoint| endpoint.mesh)
 }
@@ -324,12 +330,17 @@ impl<'a> ViewBuilder<'a> {
 
     /// Returns whether `network` is one of [`Self::networks`].
     fn includes_network(&self, view: &View, network: NetworkId) -> bool {
-        self.attached().contains(&network) || meshes(view).any(|mesh| mesh == network)
+        self.attached().contains(&network) || mesh_networks(view).any(|mesh| mesh == network)
     }
 
     /// Builds the networks of the view: the node's own, and the routing mesh networks of the endpoints.
     fn networks(&self, view: &View) -> BTreeMap<NetworkId, view::ViewNetwork> {
-        let ids: BTreeSet<NetworkId> = self.attached().iter().copied().chain(meshes(view)).collect();
+        let ids: BTreeSet<NetworkId> = self
+            .attached()
+            .iter()
+            .copied()
+            .chain(mesh_networks(view))
+            .collect();
         let networks = ids.into_iter().filter_map(|id| self.state.network(id));
         networks
             .filter_map(|network| Some((network.id, self.network(network, view.overlay.prefix)?)))
@@ -368,8 +379,8 @@ impl<'a> ViewBuilder<'a> {
 
     /// Returns whether `event` changes an object that is in the view or belongs in it.
     fn is_affected_by(&self, view: &View, event: &StateEvent) -> bool {
-        let mut sides = [event.before(), event.after()].into_iter().flatten();
-        sides.any(|object| self.is_relevant(view, object))
+        let mut before_and_after = [event.before(), event.after()].into_iter().flatten();
+        before_and_after.any(|object| self.is_relevant(view, object))
     }
 
     /// Returns whether `object` is in the view or belongs in it.

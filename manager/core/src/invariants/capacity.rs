@@ -128,7 +128,7 @@ fn reservation_owner(state: &State, task: &Task) -> TaskId {
 
 /// Checks that each fixed host port on `node` has one holder.
 fn check_ports(state: &State, node: NodeId, violations: &mut Vec<String>) {
-    let mut holders = BTreeMap::<(Protocol, u16), (TaskId, &HostPort)>::new();
+    let mut holders = BTreeMap::<(Protocol, u16), Vec<(TaskId, &HostPort)>>::new();
     for task in active_tasks(state, node) {
         let ports = state
             .template_of(task)
@@ -136,16 +136,17 @@ fn check_ports(state: &State, node: NodeId, violations: &mut Vec<String>) {
             .unwrap_or_default();
         for port in ports.iter().filter(|port| port.published_port != 0) {
             let owner = reservation_owner(state, task);
-            let before = holders.insert((port.protocol, port.published_port), (owner, port));
-            if let Some((other, held)) = before
-                && other != owner
-                && addresses_overlap(held.host_ip, port.host_ip)
-            {
+            let earlier = holders.entry((port.protocol, port.published_port)).or_default();
+            let conflict = earlier
+                .iter()
+                .find(|(other, held)| *other != owner && addresses_overlap(held.host_ip, port.host_ip));
+            if let Some((other, _)) = conflict {
                 let number = port.published_port;
                 violations.push(format!(
                     "port {number} of node {node} is allocated to both {other} and {owner}"
                 ));
             }
+            earlier.push((owner, port));
         }
     }
 }

@@ -1,6 +1,10 @@
 //! The log's writer thread. It writes all queued changes as one batch with a single sync (group commit).
 //!
 //! Votes and entries share the queue, so they reach the disk in the order in which Raft submitted them.
+//! The commit index waits for the next batch instead of causing a sync, because a stale one is harmless after a crash.
+//!
+//! A second file, the high-water mark, counts the synced batches, so that the next start can detect lost writes. If
+//! the disk is full, the writer releases the reserved space and retries once.
 
 use std::io;
 use std::sync::Arc;
@@ -50,8 +54,8 @@ enum WriterCommand {
         completion: WriteCompletion,
         _permit: OwnedSemaphorePermit,
     },
-    // A change that does not need its own sync.
-    Lazy(LogChange),
+    /// A new commit index, which replaces any earlier one that is still waiting.
+    CommitIndex(LogChange),
     Close(oneshot::Sender<()>),
 }
 
@@ -65,14 +69,14 @@ impl WriteQueue {
     pub(crate) fn start(
         shared: Arc<LogShared>,
         high_water_mark: HighWaterMark,
-        writes: u64,
+        batch_count: u64,
     ) -> io::Result<Self> {
         let (commands, receiver) = channel();
         let writer = LogWriter {
             shared,
             high_water_mark,
-            writes,
-            lazy: None,
+            batch_count,
+            commit_index: None,
             fatal_error: None,
         };
         std::thread::Builder::new()
@@ -106,10 +110,10 @@ impl WriteQueue {
             .map_err(|_| closed_error())
     }
 
-    /// Queues a change to be written with the next batch. It replaces an earlier lazy change.
-    pub(crate) fn write_lazily(&self, change: LogChange) -> io::Result<()> {
+    /// Queues the commit index, to be written with the next batch.
+    pub(crate) fn write_commit_index(&self, change: LogChange) -> io::Result<()> {
         self.commands
-            .send(WriterCommand::Lazy(change))
+            .send(WriterCommand::CommitIndex(change))
             .map_err(|_| closed_error())
     }
 
@@ -132,9 +136,9 @@ struct LogWriter {
     shared: Arc<LogShared>,
     high_water_mark: HighWaterMark,
     /// The number of batches ever written to the file.
-    writes: u64,
-    /// The latest lazy change, which waits for the next batch.
-    lazy: Option<LogChange>,
+    batch_count: u64,
+    /// The latest commit index, which waits for the next batch.
+    commit_index: Option<LogChange>,
     // The first permanent write error. All later writes fail with it.
     fatal_error: Option<String>,
 }
@@ -181,13 +185,13 @@ impl LogWriter {
     // dropped.
     fn next_batch(&mut self, receiver: &Receiver<WriterCommand>) -> Option<WriteBatch> {
         let mut batch = WriteBatch::default();
-        let first = if self.lazy.is_none() {
+        let first = if self.commit_index.is_none() {
             receiver.recv().ok()?
         } else {
             match receiver.recv_timeout(COMMITTED_WAIT) {
                 Ok(command) => command,
                 Err(RecvTimeoutError::Timeout) => {
-                    batch.changes.extend(self.lazy.take());
+                    batch.changes.extend(self.commit_index.take());
                     return Some(batch);
                 }
                 Err(RecvTimeoutError::Disconnected) => return None,
@@ -201,7 +205,7 @@ impl LogWriter {
             }
         }
         if !batch.changes.is_empty() || batch.close.is_some() {
-            batch.changes.extend(self.lazy.take());
+            batch.changes.extend(self.commit_index.take());
         }
         Some(batch)
     }
@@ -218,7 +222,7 @@ impl LogWriter {
                 batch.bytes += bytes;
                 batch.completions.push((completion, _permit));
             }
-            WriterCommand::Lazy(change) => self.lazy = Some(change),
+            WriterCommand::CommitIndex(change) => self.commit_index = Some(change),
             WriterCommand::Close(sender) => batch.close = Some(sender),
         }
     }
@@ -231,15 +235,15 @@ impl LogWriter {
         if changes.is_empty() {
             return Ok(());
         }
-        self.shared.disk.check(bytes as u64);
-        let mut result = self.shared.table.write(&changes, self.writes + 1);
+        self.shared.disk.adjust_reserve(bytes as u64);
+        let mut result = self.shared.table.write(&changes, self.batch_count + 1);
         if result.is_err() && self.shared.table.last_failure() == Some(IoFailure::NoSpace) {
             result = self.write_from_reserve(&changes, result);
         }
         match result {
             Ok(()) => {
-                self.writes += 1;
-                if let Err(error) = self.high_water_mark.record(&self.shared.sealer, self.writes) {
+                self.batch_count += 1;
+                if let Err(error) = self.high_water_mark.record(&self.shared.sealer, self.batch_count) {
                     tracing::warn!(%error, "failed to write the raft log's high-water mark");
                 }
                 Ok(())
@@ -258,13 +262,15 @@ impl LogWriter {
     ) -> Result<(), TableError> {
         self.shared.disk.handle_no_space();
         match self.shared.table.reopen() {
-            Ok(writes) if writes == self.writes => self.shared.table.write(changes, self.writes + 1),
+            Ok(writes) if writes == self.batch_count => {
+                self.shared.table.write(changes, self.batch_count + 1)
+            }
             // The batch was committed, and only a later step failed.
-            Ok(writes) if writes == self.writes + 1 => Ok(()),
+            Ok(writes) if writes == self.batch_count + 1 => Ok(()),
             Ok(writes) => {
                 tracing::error!(
                     writes,
-                    expected = self.writes,
+                    expected = self.batch_count,
                     "the raft log lost writes when it was reopened"
                 );
                 failed_attempt
@@ -280,6 +286,7 @@ impl LogWriter {
         let message = format!("the raft log no longer accepts writes: {error}");
         tracing::error!(%error, "the raft log no longer accepts writes");
         if self.shared.table.last_failure() == Some(IoFailure::Sync) {
+            // After a failed sync the page cache may differ from the disk, so the next start rewrites the log.
             self.shared.mark_suspect();
         }
         self.fatal_error = Some(message.clone());

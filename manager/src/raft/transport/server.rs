@@ -32,10 +32,13 @@ type RpcResult<T> = Result<Response<T>, Status>;
 #[derive(Clone)]
 pub struct RaftRpcService {
     pub(crate) raft: Raft,
+    /// This manager's Raft id.
     pub(crate) me: u64,
+    /// The newest compatibility level that this build supports.
     pub(crate) level: u32,
     pub(crate) disk: Arc<DiskMonitor>,
     pub(crate) snapshots: Arc<SnapshotStore>,
+    /// The connections to the other managers, and their health.
     pub(crate) links: Arc<Links>,
 }
 
@@ -57,7 +60,7 @@ impl RaftRpcService {
         if let (true, Some(full)) = (self.has_new_command(&request), self.disk.full()) {
             // Only new commands are rejected. Heartbeats pass, so this manager keeps following and voting,
             // and catches up once it has space. A new leader's blank entry also passes and takes a few bytes
-            // of the reserve, because reads cannot be served until it is committed.
+            // of the space reserved for a full disk, because reads cannot be served until it is committed.
             return Err(Status::resource_exhausted(format!(
                 "the disk is full: {} needs {} more bytes free",
                 full.path.display(),
@@ -90,7 +93,7 @@ impl RaftRpcService {
                 "a snapshot of {size} bytes is over the limit of {MAX_SNAPSHOT_BYTES} bytes"
             )));
         }
-        self.disk.check(head.size_bytes);
+        self.disk.adjust_reserve(head.size_bytes);
         let mut writer = self.snapshots.create(meta).map_err(|e| storage_error(&e))?;
         let mut received = 0;
         while received < head.size_bytes {
@@ -192,6 +195,7 @@ impl RaftService for RaftRpcService {
             .pre_vote(vote_request_from_wire(request.get_ref())?)
             .await
             .map_err(stopped_error)?;
+        // `Links` uses granted pre-votes to detect a rival candidate with a higher id.
         if let (true, Some(envelope)) = (response.vote_granted, &request.get_ref().envelope) {
             self.links.record_granted_pre_vote(envelope.from);
         }
@@ -226,6 +230,7 @@ impl RaftService for RaftRpcService {
         }))
     }
 
+    /// A keep-alive between managers, outside Raft. Returns this manager's level, version and disk status.
     async fn greet(&self, request: Request<wire::RaftGreetRequest>) -> RpcResult<wire::RaftGreetResponse> {
         let greeting = request.get_ref();
         check_envelope(greeting.envelope.as_ref(), self.me)?;
