@@ -13,7 +13,7 @@ mod wire {
     use std::fmt::Write as _;
     use std::path::Path;
 
-    use protox::prost_reflect::{DescriptorPool, MessageDescriptor};
+    use protox::prost_reflect::{DescriptorPool, MethodDescriptor};
 
     const PACKAGE: &str = "shoal.v1";
 
@@ -74,19 +74,21 @@ mod wire {
         let operator_services = pool
             .services()
             .filter(|service| ["Control", "Local"].contains(&service.name()));
-        let requests: Vec<MessageDescriptor> = operator_services
-            .flat_map(|service| service.methods().map(|method| method.input()).collect::<Vec<_>>())
+        let methods: Vec<MethodDescriptor> = operator_services
+            .flat_map(|service| service.methods().collect::<Vec<_>>())
             .collect();
 
         let mut table = String::from("&[\n");
         for message in &messages {
-            let (name, is_request) = (
-                &message.full_name()[PACKAGE.len() + 1..],
-                requests.contains(message),
-            );
+            let name = &message.full_name()[PACKAGE.len() + 1..];
+            let request_of: Vec<String> = methods
+                .iter()
+                .filter(|method| method.input() == *message)
+                .map(|method| format!("/{}/{}", method.parent_service().full_name(), method.name()))
+                .collect();
             writeln!(
                 table,
-                "MessageSchema {{ name: {name:?}, is_request: {is_request}, fields: &["
+                "MessageSchema {{ name: {name:?}, request_of: &{request_of:?}, fields: &["
             )?;
             for field in message.fields() {
                 let (number, name) = (field.number(), field.name());

@@ -8,11 +8,12 @@ use crate::command::cluster::ClusterCommand;
 use crate::command::content::ContentCommand;
 use crate::command::network::NetworkCommand;
 use crate::command::node::NodeCommand;
+use crate::command::operator::OperatorCommand;
 use crate::command::service::ServiceCommand;
 use crate::command::stack::StackCommand;
 use crate::command::volume::VolumeCommand;
 use crate::command::{
-    completion, context, events, exec, rebalance, registry, run, simulate, top, version, why,
+    audit, completion, context, events, exec, rebalance, registry, run, simulate, top, version, why,
 };
 use crate::exit::{Exit, usage_error};
 use crate::session::Session;
@@ -92,6 +93,12 @@ pub enum TopLevelCommand {
     /// Manage the registry credentials stored in the cluster
     #[command(subcommand)]
     Registry(registry::RegistryCommand),
+    /// Manage who may use the cluster: named operators, roles and grants
+    #[command(subcommand)]
+    Operator(OperatorCommand),
+    /// Show who did what: changes, execs, log reads, backups and denied calls
+    #[command(after_help = audit::HELP)]
+    Audit(audit::AuditArgs),
     /// Manage this workstation's connections to clusters
     #[command(subcommand)]
     Context(context::ContextCommand),
@@ -138,7 +145,7 @@ impl Cli {
     pub async fn run(self) -> anyhow::Result<Exit> {
         if self.stale && !self.noun.is_read_only() {
             let message = "--stale only applies to read-only commands: status, ls, ps, inspect, services, history, \
-                 why, version";
+                 why, audit, version";
             return Err(usage_error(message));
         }
         let freshness = if self.stale {
@@ -168,6 +175,8 @@ impl Cli {
             TopLevelCommand::Config(command) => command.run(&session, ContentKind::Config).await,
             TopLevelCommand::Volume(command) => command.run(&session).await,
             TopLevelCommand::Registry(command) => command.run(&session).await,
+            TopLevelCommand::Operator(command) => command.run(&session).await,
+            TopLevelCommand::Audit(args) => audit::run(&session, args).await,
             TopLevelCommand::Context(command) => command.run().await,
             TopLevelCommand::Version(args) => version::run(&session, &args).await,
             TopLevelCommand::Completion(args) => Ok(completion::print_script(&args)),
@@ -195,6 +204,8 @@ impl TopLevelCommand {
                 | Self::Config(ContentCommand::Ls(_) | ContentCommand::Inspect(_))
                 | Self::Volume(VolumeCommand::Ls(_) | VolumeCommand::Inspect(_))
                 | Self::Why(_)
+                | Self::Operator(OperatorCommand::Ls(_))
+                | Self::Audit(_)
                 | Self::Version(_)
         )
     }

@@ -25,6 +25,7 @@ mod image;
 mod keys;
 mod names;
 mod node;
+mod operator;
 mod race;
 mod retry;
 mod service;
@@ -38,7 +39,7 @@ pub(crate) mod why;
 
 use std::collections::BTreeMap;
 
-pub use connect::{ConnectTarget, LOCAL_SOCKET};
+pub use connect::{CREDENTIAL_VARIABLE, ConnectTarget, LOCAL_SOCKET};
 pub use events::{EventStream, WatchItem, WatchStart, WatchedObject};
 pub use image::LocalImage;
 pub use keys::CaStatus;
@@ -49,7 +50,9 @@ use shoal_proto::id::NodeId;
 use shoal_proto::level;
 use shoal_proto::wire::{self, control_client::ControlClient};
 pub use shoal_proto::wire::{
-    Done, LogOptions, PausedRestore, RegistryRow, SpecNames, UpdateNodeRequest as NodeUpdate,
+    AddOperatorRequest as NewOperator, Done, JoinToken as IssuedToken, ListAuditRecordsRequest as AuditQuery,
+    LogOptions, Operator as OperatorRow, PausedRestore, RegistryRow, SpecNames, StringList,
+    UpdateNodeRequest as NodeUpdate, UpdateOperatorRequest as OperatorUpdate,
     autolock_request::Change as AutolockChange,
 };
 pub use stack::types::{DeployResult, StackChange, StackRevisionDetail};
@@ -294,6 +297,7 @@ fn status_to_error(status: Status) -> anyhow::Error {
             "a manager is too old for this command: install Shoal {} on every manager (`shoal version` lists them)",
             level::VERSION
         ),
+        Code::PermissionDenied | Code::Unauthenticated => ExitError::with(Exit::Denied, message),
         Code::NotFound => NotFound(message).into(),
         Code::OutOfRange => ExitError::with(Exit::StalePlan, message),
         Code::DeadlineExceeded => ExitError::with(Exit::TimedOut, message),

@@ -8,6 +8,7 @@
 //! continue after a failure and report all failed names at the end.
 
 pub mod attach;
+pub mod audit;
 pub mod cluster;
 pub mod completion;
 pub mod content;
@@ -18,6 +19,7 @@ mod images;
 mod log_filter;
 pub mod network;
 pub mod node;
+pub mod operator;
 mod output_file;
 pub mod rebalance;
 pub mod registry;

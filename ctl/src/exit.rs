@@ -25,6 +25,8 @@ pub enum Exit {
     StalePlan,
     /// A requested check found a difference or a health problem.
     CheckFailed,
+    /// The operator lacks the role or grant for the request, or has no access any more.
+    Denied,
     /// Interrupted by Ctrl-C. The operation continues in the cluster.
     Interrupted,
     /// Exit code of a command run in a task's container or as a one-off task. As in Docker, 125 means that it
@@ -46,6 +48,7 @@ impl Exit {
             Self::NoManager => 6,
             Self::StalePlan => 7,
             Self::CheckFailed => 8,
+            Self::Denied => 9,
             Self::Interrupted => 130,
             Self::Command(code) => code,
         }
@@ -89,11 +92,11 @@ pub fn interrupted() -> anyhow::Error {
 }
 
 /// Maps an error to exit code 125, as Docker does. Commands that forward a remote command's exit code use
-/// this to distinguish their own failures. Usage errors and interruptions keep their codes.
+/// this to distinguish their own failures. Usage errors, denials and interruptions keep their codes.
 #[must_use]
 pub fn into_exec_failure(error: anyhow::Error) -> anyhow::Error {
     match from_error(&error) {
-        Exit::Usage | Exit::Interrupted => error,
+        Exit::Usage | Exit::Denied | Exit::Interrupted => error,
         _ => ExitError::with(Exit::Command(125), format!("{error:#}")),
     }
 }

@@ -58,6 +58,17 @@ pub fn parse_duration_ms(text: &str) -> Result<u64, ParseValueError> {
     Ok((total_ns / 1e6).ceil() as u64)
 }
 
+/// Like [`parse_duration_ms`], and also accepts a whole number of days, such as `90d`. Docker has no such unit.
+///
+/// # Errors
+/// Fails if the text is neither.
+pub fn parse_days_or_duration_ms(text: &str) -> Result<u64, ParseValueError> {
+    match text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()) {
+        Some(days) => Ok(u64::from(days) * 86_400_000),
+        None => parse_duration_ms(text),
+    }
+}
+
 fn unit_ns(unit: &str) -> Option<f64> {
     Some(match unit {
         "ns" => 1.0,

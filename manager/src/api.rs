@@ -9,19 +9,23 @@
 //!                                     -> write: plan, propose to Raft, retry on conflict
 //! ```
 //!
-//! There are three services:
+//! There are four services:
 //!
 //! - `Control` (`control`) serves operators.
 //! - `Dispatcher` (`dispatcher`) holds the agents' sessions.
 //! - `Ca` (`ca`) issues certificates and lets managers join and leave the Raft group.
+//! - `Audit` (`audit`) receives the audit records of followers.
 //!
 //! Reads are linearizable unless the request allows a stale read. Each write carries a request id, which
 //! makes retries idempotent.
 //!
-//! The authorization layer checks every request before it reaches this module. Handlers convert between
+//! The authorization layer checks the caller's role before a request reaches this module. `access` then confines
+//! a deployer to its stacks, and `redact` hides confidential values in responses. Handlers convert between
 //! generated protobuf types and domain types, so the generated types go no further. They leave all scheduling
 //! and orchestration decisions to `shoal-core`.
 
+mod access;
+mod audit;
 mod blob;
 pub mod ca;
 pub(crate) mod control;
@@ -35,6 +39,7 @@ mod managers;
 pub mod metrics;
 mod notices;
 mod read;
+mod redact;
 mod refs;
 mod watch;
 mod write;
@@ -63,6 +68,7 @@ use crate::leader::LeaderHandle;
 use crate::raft::{Dial, RaftHandle};
 use crate::state_machine::StateMachine;
 
+pub use audit::Auditor;
 pub use forward::Forwarder;
 
 type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
@@ -83,6 +89,8 @@ pub struct ApiConfig {
     pub leader: LeaderHandle,
     /// Opens connections to other managers.
     pub dial: Arc<dyn Dial>,
+    /// Writes the audit log.
+    pub auditor: Auditor,
     /// Cancelled on shutdown, which ends open sessions and watches.
     pub stop: CancellationToken,
 }
@@ -106,6 +114,8 @@ pub struct ApiState {
     pub(crate) machine: Arc<StateMachine>,
     pub(crate) raft: RaftHandle,
     pub(crate) leader: LeaderHandle,
+    pub(crate) auditor: Auditor,
+    uploads: access::Uploads,
     pub(crate) ids: Mutex<IdSource>,
     pub(crate) sessions: dispatcher::Sessions,
     pub(crate) reports: dispatcher::ReportQueue,
@@ -135,6 +145,8 @@ impl Api {
             machine: config.machine,
             raft: config.raft,
             leader: config.leader,
+            auditor: config.auditor,
+            uploads: access::Uploads::default(),
             ids: Mutex::new(IdSource::from_entropy(rand::random())),
             sessions: dispatcher::Sessions::default(),
             reports,

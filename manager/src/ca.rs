@@ -21,6 +21,7 @@ mod admit;
 mod authority;
 mod csr;
 mod membership;
+mod operator;
 mod rate_limit;
 pub mod rotation;
 mod token;
@@ -31,6 +32,7 @@ pub use admit::{
 pub use authority::{Authority, AuthorityError, ROOT_LIFETIME_MS};
 pub use csr::{CSR_MAX_BYTES, CsrError, PublicKey};
 pub use membership::{StateMembership, local_membership_state, log_position, membership_state};
+pub use operator::NAMED_CERTIFICATE_LIFETIME_MS;
 pub use rate_limit::{RateLimited, RateLimiter};
 pub use token::{
     TokenError, TokenGrant, TooManyTokens, add_one_use_token, one_use_token, reusable_token, rotate_token,

@@ -15,8 +15,7 @@ use shoal_daemon::identity_store::{IdentityStore, IdentityStoreError};
 use shoal_daemon::local::LocalService;
 use shoal_daemon::socket::LocalSocket;
 use shoal_identity::{
-    AcceptLimits, AuthorizationLayer, Credentials, Identity, LiveCredentials, MembershipLookup,
-    MembershipState, accept,
+    AcceptLimits, AuthorizationLayer, Credentials, Identity, LiveCredentials, MembershipState, accept,
 };
 use shoal_proto::id::NodeId;
 use shoal_proto::object::Actor;
@@ -27,8 +26,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-use crate::api::ca::CaService;
-use crate::api::{Api, ApiConfig, Forwarder};
+use crate::api::ca::{CaConfig, CaService};
+use crate::api::{Api, ApiConfig, Auditor, Forwarder};
 use crate::ca::{StateMembership, local_membership_state};
 use crate::daemon::autolock;
 use crate::daemon::gauges;
@@ -114,6 +113,8 @@ pub struct Manager {
     pub machine: Arc<StateMachine>,
     /// The CA service, which signs only while this manager is the leader.
     pub ca: CaService,
+    /// Writes the audit log.
+    pub auditor: Auditor,
     config: ManagerConfig,
     tasks: BackgroundTasks,
     _raft_runtime: RaftRuntime,
@@ -150,19 +151,23 @@ impl Manager {
         let is_recovering = raft_config.sole_member.is_some();
         let (raft_runtime, raft) =
             RaftRuntime::start(raft_config, machine.clone(), Arc::new(peers.clone())).await?;
-        let ca = CaService::new(
+        let node = identity.node().expect("a manager's certificate names its node");
+        let auditor = Auditor::new(node, raft.clone(), machine.clone(), Arc::new(peers.clone()));
+        let ca = CaService::new(CaConfig {
             identity,
-            raft.clone(),
-            machine.clone(),
-            peers.clone(),
-            config.join_rate,
-        );
+            raft: raft.clone(),
+            machine: machine.clone(),
+            peers: peers.clone(),
+            auditor: auditor.clone(),
+            join_rate: config.join_rate,
+        });
         let mut manager = Self {
             identity,
             live_credentials,
             raft,
             machine,
             ca,
+            auditor,
             config,
             tasks: BackgroundTasks::default(),
             _raft_runtime: raft_runtime,
@@ -209,7 +214,8 @@ impl Manager {
     fn start_servers(&mut self, listener: TcpListener, local: LocalService, peers: Peers) {
         let stop = self.tasks.stop.clone();
         let machine = self.machine.clone();
-        let members: Arc<dyn MembershipLookup> = Arc::new(StateMembership(move || machine.state()));
+        let authorization = AuthorizationLayer::new(Arc::new(StateMembership(move || machine.state())))
+            .with_observer(Arc::new(self.auditor.clone()));
         let api = self.start_api(peers);
         let forward = api.forward_layer();
         let scraped = api.clone();
@@ -226,8 +232,9 @@ impl Manager {
         let remote_routes = routes
             .clone()
             .add_service(api.dispatcher())
+            .add_service(self.auditor.server())
             .add_service(self.raft.service().into_server());
-        let remote = server_builder(&members, limits, forward.clone()).add_routes(remote_routes);
+        let remote = server_builder(&authorization, limits, forward.clone()).add_routes(remote_routes);
         self.spawn(async move { log_server_exit("tls", remote.serve_with_incoming(incoming).await) });
 
         let incoming = self
@@ -235,8 +242,8 @@ impl Manager {
             .socket
             .incoming()
             .take_until(stop.clone().cancelled_owned());
-        let local_server =
-            server_builder(&members, limits, forward).add_routes(routes.add_service(local.into_server()));
+        let local_server = server_builder(&authorization, limits, forward)
+            .add_routes(routes.add_service(local.into_server()));
         self.spawn(async move { log_server_exit("local", local_server.serve_with_incoming(incoming).await) });
 
         let identity_store = self.config.identity_store.clone();
@@ -263,7 +270,7 @@ impl Manager {
         ));
     }
 
-    /// Creates the API for operators and agents, and spawns the leader and housekeeping loops.
+    /// Creates the API for operators and agents, and spawns the leader, audit and housekeeping loops.
     fn start_api(&mut self, peers: Peers) -> Api {
         let stop = self.tasks.stop.clone();
         let (raft, machine) = (self.raft.clone(), self.machine.clone());
@@ -275,6 +282,7 @@ impl Manager {
             raft: raft.clone(),
             leader: leader.clone(),
             dial: Arc::new(peers),
+            auditor: self.auditor.clone(),
             stop: stop.clone(),
         };
         self.spawn(leader::run(
@@ -283,6 +291,7 @@ impl Manager {
             StepRunner::for_core(),
             stop.clone(),
         ));
+        self.spawn(self.auditor.clone().run(stop.clone()));
         self.spawn(housekeeping::run(leader, raft, machine, stop));
         Api::new(config)
     }
@@ -370,7 +379,7 @@ type LayeredServer = Server<tower::layer::util::Stack<Forwarder, AuthorizationSt
 
 /// Returns a server builder with the middleware stack: authorization first, then forwarding to the leader.
 fn server_builder(
-    members: &Arc<dyn MembershipLookup>,
+    authorization: &AuthorizationLayer,
     limits: AcceptLimits,
     forward: Forwarder,
 ) -> LayeredServer {
@@ -380,7 +389,7 @@ fn server_builder(
         .http2_max_header_list_size(HEADERS_MAX_BYTES)
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
-        .layer(AuthorizationLayer::new(members.clone()))
+        .layer(authorization.clone())
         .layer(forward)
 }
 

@@ -56,6 +56,13 @@ pub const ADDITIONS: &[Addition] = &[
     added(2, "Cluster", "restore", "a restored cluster"),
     added(
         2,
+        "Cluster",
+        "shared_access_revoked",
+        "`shoal operator revoke --shared`",
+    ),
+    added(2, "ClusterSpec", "allowed_host_access", "`--allow`"),
+    added(
+        2,
         "ClusterSpec",
         "always_resolve_images",
         "`--resolve-images always`",
@@ -68,6 +75,7 @@ pub const ADDITIONS: &[Addition] = &[
         "domain_name",
         "`domainname` without `hostname`",
     ),
+    added(2, "Kind", "Operator", "a named operator"),
     added(2, "NodeDescription", "full_disk", "a node's full disk"),
     added(2, "NodeDescription", "level", "an agent's level"),
     added(
@@ -76,8 +84,11 @@ pub const ADDITIONS: &[Addition] = &[
         "network_problems",
         "a node's network problems",
     ),
+    added(2, "Object", "Operator", "a named operator"),
+    added(2, "ObjectKey", "Operator", "a named operator"),
     added(2, "Obstacle", "AgentTooOld", "placement by an agent's level"),
     added(2, "Obstacle", "VolumeMoving", "`shoal volume move`"),
+    added(2, "Proposal", "audit", "the audit log"),
     added(2, "Reason", "VolumeMoving", "`shoal volume move`"),
     added(2, "Volume", "relocation", "`shoal volume move`"),
 ];

@@ -1,13 +1,16 @@
 //! The metadata common to all objects in the cluster state, and the list of object kinds.
 
+pub mod audit;
 pub mod cluster;
 pub mod config;
 pub mod container_id;
 pub mod content;
+pub mod grant;
 pub mod health;
 pub mod job;
 pub mod network;
 pub mod node;
+pub mod operator;
 pub mod reason;
 pub mod registry;
 pub mod secret;
@@ -54,7 +57,7 @@ pub enum Actor {
     /// The leader, reconciling an earlier request.
     #[default]
     Leader,
-    /// An operator, identified by the name in its certificate, or by `local` on the manager's Unix socket.
+    /// An operator: its name, its id if it has no name, or `local:USER` on a manager's Unix socket.
     Operator(String),
     /// A node, acting on its own behalf.
     Node(crate::id::NodeId),
@@ -88,6 +91,8 @@ pub enum ObjectKind {
     Stack,
     /// Credentials for a registry.
     Registry,
+    /// An operator.
+    Operator,
 }
 
 impl std::fmt::Display for ObjectKind {
@@ -105,6 +110,7 @@ impl std::fmt::Display for ObjectKind {
             Self::Volume => "volume",
             Self::Stack => "stack",
             Self::Registry => "registry",
+            Self::Operator => "operator",
         })
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use rand::seq::SliceRandom as _;
 use shoal_identity::{
-    Credentials, ExpectedPeer, IdentityDir, LiveCredentials, MANAGERS_MAX, Membership, Role, dial, renew,
-    with_default_port,
+    Credentials, ExpectedPeer, IdentityDir, LiveCredentials, MANAGERS_MAX, Membership, PortableCredential,
+    Role, dial, renew, with_default_port,
 };
 use shoal_proto::time::Timestamp;
 use tonic::transport::Channel;
@@ -16,10 +16,13 @@ use tonic::transport::Channel;
 use super::race::{self, AllAttemptsFailed};
 use crate::clock;
 use crate::context::ContextStore;
-use crate::exit::{Exit, ExitError};
+use crate::exit::{Exit, ExitError, usage_error};
 
 /// Path of the local manager's Unix socket, which is reserved for root.
 pub const LOCAL_SOCKET: &str = "/run/shoal/manager.sock";
+
+/// The environment variable with a credential that takes the place of a context.
+pub const CREDENTIAL_VARIABLE: &str = "SHOAL_CREDENTIAL";
 
 /// The cluster endpoint to connect to.
 #[derive(Debug, Clone)]
@@ -35,6 +38,8 @@ pub enum ConnectTarget {
         /// The `--host` address. If set, no other manager is tried.
         only: Option<String>,
     },
+    /// The managers of the credential in [`CREDENTIAL_VARIABLE`], over mTLS. Nothing is written to disk.
+    Credential(PortableCredential),
 }
 
 /// Trades certificate upkeep against connection latency.
@@ -54,19 +59,36 @@ pub(super) struct ManagerConnection {
 }
 
 impl ConnectTarget {
-    /// Resolves the target. In order of precedence: `host` (`--host` or `SHOAL_HOST`), the named or current
-    /// context, the local socket.
+    /// Resolves the target. In order of precedence: a socket in `host` (`--host` or `SHOAL_HOST`), the named
+    /// context, [`CREDENTIAL_VARIABLE`], the current context, the local socket. An address in `host` replaces the
+    /// managers of a context or credential.
     ///
     /// # Errors
-    /// Fails if the named context does not exist, or if there is neither a context nor a local socket.
+    /// Fails if the named context does not exist, the credential is invalid, or there is no target at all.
     pub fn find(host: Option<&str>, context: Option<&str>) -> anyhow::Result<Self> {
-        match Self::socket(host) {
-            Some(socket) => Ok(socket),
-            None => Self::find_with_fallback(ContextStore::for_current_user(), host, context),
+        let credential = std::env::var_os(CREDENTIAL_VARIABLE).filter(|_| context.is_none());
+        match (Self::socket(host), credential) {
+            (Some(socket), _) => Ok(socket),
+            (None, Some(text)) => Self::credential(&text.to_string_lossy(), host),
+            (None, None) => Self::find_with_fallback(ContextStore::for_current_user(), host, context),
         }
     }
 
-    /// Like `find_in`, but uses the local socket if there is no context store and no target was named.
+    /// An empty credential is an error. A pipeline whose secret is missing must not fall back to another identity.
+    fn credential(text: &str, host: Option<&str>) -> anyhow::Result<Self> {
+        let parsed = text.parse::<PortableCredential>();
+        let mut credential = parsed.map_err(|error| match text.trim() {
+            "" => usage_error(format!(
+                "{CREDENTIAL_VARIABLE} is empty: set it to a credential, or unset it"
+            )),
+            _ => usage_error(format!("{CREDENTIAL_VARIABLE} is invalid: {error}")),
+        })?;
+        if let Some(host) = host {
+            credential.managers = vec![tcp_address(host)];
+        }
+        Ok(Self::Credential(credential))
+    }
+
     fn find_with_fallback(
         contexts: anyhow::Result<ContextStore>,
         host: Option<&str>,
@@ -98,7 +120,7 @@ impl ConnectTarget {
         if let Some(socket) = Self::socket(host) {
             return Ok(socket);
         }
-        let only = host.map(|h| with_default_port(h.strip_prefix("tcp://").unwrap_or(h)));
+        let only = host.map(tcp_address);
         if let Some(name) = context.map(str::to_owned).or_else(|| contexts.current()) {
             let folder = contexts.existing(&name)?;
             return Ok(Self::Context { name, folder, only });
@@ -137,6 +159,13 @@ impl ConnectTarget {
     ) -> anyhow::Result<ManagerConnection> {
         match self {
             Self::Socket(path) => connect_socket(path).await,
+            Self::Credential(credential) => {
+                let addresses = dial_order(credential.managers.clone(), failed_address);
+                let (address, channel) =
+                    dial_any(CREDENTIAL_VARIABLE, addresses, &credential.credentials, mode).await?;
+                let address = Some(address);
+                Ok(ManagerConnection { channel, address })
+            }
             Self::Context { name, folder, only } => {
                 let stored = StoredContext::load(name, folder)?;
                 let addresses = match only {
@@ -185,6 +214,35 @@ impl ConnectTarget {
     }
 }
 
+fn tcp_address(host: &str) -> String {
+    with_default_port(host.strip_prefix("tcp://").unwrap_or(host))
+}
+
+/// Connects to the first of `addresses` that responds. `origin` names their source in the error.
+async fn dial_any(
+    origin: &str,
+    addresses: Vec<String>,
+    live: &LiveCredentials,
+    mode: ConnectMode,
+) -> anyhow::Result<(String, Channel)> {
+    let expect = ExpectedPeer::manager(live.load().cluster());
+    let delay = match mode {
+        ConnectMode::Full => race::ATTEMPT_DELAY,
+        ConnectMode::Fast => race::FAST_ATTEMPT_DELAY,
+    };
+    let dialing = race::dial_first(addresses, delay, |address| {
+        let live = live.clone();
+        async move { dial(&address, expect, &live).await }
+    });
+    dialing.await.map_err(|AllAttemptsFailed(reasons)| {
+        let text = format!(
+            "cannot connect to any manager of {origin}: {}",
+            reasons.join("; ")
+        );
+        ExitError::with(Exit::NoManager, text)
+    })
+}
+
 async fn connect_socket(path: &std::path::Path) -> anyhow::Result<ManagerConnection> {
     let channel = shoal_identity::dial_local(path).await.map_err(|error| {
         let (path, hint) = (path.display(), "is the manager running, and are you root?");
@@ -205,7 +263,7 @@ fn dial_order(mut addresses: Vec<String>, failed_address: Option<&str>) -> Vec<S
 }
 
 /// Parses the comma-separated manager list, and puts `connected_address` first if the list lacks it.
-fn merge_managers(advertised: &str, connected_address: Option<&str>) -> Vec<String> {
+pub(super) fn merge_managers(advertised: &str, connected_address: Option<&str>) -> Vec<String> {
     let mut managers: Vec<String> = advertised
         .split(',')
         .filter(|address| !address.is_empty())
@@ -256,21 +314,8 @@ impl StoredContext {
         mode: ConnectMode,
     ) -> anyhow::Result<ManagerConnection> {
         check_not_expired(name, &self.credentials, clock::now())?;
-        let expected_peer = ExpectedPeer::manager(self.membership.cluster);
         let live = LiveCredentials::new(self.credentials);
-        let delay = match mode {
-            ConnectMode::Full => race::ATTEMPT_DELAY,
-            ConnectMode::Fast => race::FAST_ATTEMPT_DELAY,
-        };
-        let dialing = race::dial_first(addresses, delay, |address| {
-            let live = live.clone();
-            async move { dial(&address, expected_peer, &live).await }
-        });
-        let (address, channel) = dialing.await.map_err(|AllAttemptsFailed(reasons)| {
-            let reasons = reasons.join("; ");
-            let text = format!("cannot connect to any manager of context {name}: {reasons}");
-            ExitError::with(Exit::NoManager, text)
-        })?;
+        let (address, channel) = dial_any(&format!("context {name}"), addresses, &live, mode).await?;
         if matches!(mode, ConnectMode::Full) && clock::now() >= live.load().certificate().renew_at() {
             try_to_renew(&channel, folder, &live.load(), &address).await;
         }
@@ -279,7 +324,7 @@ impl StoredContext {
     }
 }
 
-/// Rejects an expired certificate. It cannot be renewed, because the cluster does not record operators' keys.
+/// Rejects an expired certificate. The managers do not renew it.
 fn check_not_expired(name: &str, credentials: &Credentials, now: Timestamp) -> anyhow::Result<()> {
     match now.ms_since(credentials.certificate().not_after()) {
         0 => Ok(()),

@@ -10,6 +10,7 @@ use shoal_proto::wire;
 use super::types::{ContentKind, ContentRow, ContentUser, NetworkRow, decode, decode_required};
 use super::{ClusterClient, RegistryCredential};
 use crate::clock::request_id;
+use crate::render::escape;
 
 /// Chunk size for uploads.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -89,8 +90,14 @@ impl ClusterClient {
             }
             ContentKind::Config => {
                 let response = self.call(request, async |c, r| c.get_config(r).await).await?;
+                if response.hidden {
+                    anstream::eprintln!(
+                        "note: the content of config {} is hidden from this operator",
+                        escape::line(name_or_id)
+                    );
+                }
                 Ok(ContentRow {
-                    data: Some(response.data),
+                    data: (!response.hidden).then_some(response.data),
                     ..decode_required::<_, Config>(response.config, "config")?.into()
                 })
             }

@@ -31,6 +31,8 @@ pub enum NameQuery {
     Volumes,
     /// Registries with stored credentials.
     Registries,
+    /// The operators that are not revoked.
+    Operators,
 }
 
 /// An object's name, as offered for completion.
@@ -88,6 +90,13 @@ impl ClusterClient {
                 let response = self.call(request, async |c, r| c.list_configs(r).await).await?;
                 let name = |config: wire::Config| ObjectName::new(config.name, &config.id, "");
                 Ok(response.configs.into_iter().map(name).collect())
+            }
+            NameQuery::Operators => {
+                let operators = self.operators(Vec::new()).await?.into_iter();
+                let named = operators.filter(|row| !row.name.is_empty() && row.status != "revoked");
+                Ok(named
+                    .map(|row| ObjectName::new(row.name, &row.id, row.role))
+                    .collect())
             }
             NameQuery::Volumes => self.volume_names().await,
             NameQuery::Registries => {

@@ -53,7 +53,7 @@ impl TimeArg {
 /// Parses the formats that Docker accepts: a duration, a timestamp with or without a zone, a date, or Unix
 /// seconds.
 pub(super) fn parse_time(text: &str) -> Result<TimeArg, String> {
-    if let Ok(ago_ms) = values::parse_duration_ms(text) {
+    if let Ok(ago_ms) = values::parse_days_or_duration_ms(text) {
         return Ok(TimeArg::Ago(Duration::from_millis(ago_ms)));
     }
     let seconds = text.parse::<f64>().ok().and_then(|seconds| {

@@ -75,9 +75,10 @@ async fn run_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
         None => job_from_image(args.words)?,
     };
     // The default name ends with the random suffix of a request ID.
-    spec.name = args
-        .name
-        .unwrap_or_else(|| format!("run-{}", &request_id()[15..]));
+    spec.name = match args.name {
+        Some(name) => name,
+        None => default_name(&mut cluster, args.service.as_deref()).await?,
+    };
     flags::apply(&mut spec, &args.flags.0, FlagScope::Create).map_err(usage_error)?;
     if spec.settings.mode != SINGLE_TASK_JOB {
         let message =
@@ -107,6 +108,27 @@ async fn run_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
         _ => {}
     }
     result
+}
+
+/// Returns a random name. A deployer's job for a stack's service gets the stack's prefix, which lets it use that stack's
+/// networks and secrets.
+async fn default_name(cluster: &mut ClusterClient, service: Option<&str>) -> anyhow::Result<String> {
+    let name = format!("run-{}", &request_id()[15..]);
+    // Managers of release 0.1.0 have no roles, and reject the call.
+    if let Some(service) = service
+        && cluster
+            .who_am_i()
+            .await
+            .is_ok_and(|operator| operator.role == "deployer")
+    {
+        let stack = cluster.service(service).await?.row.stack;
+        return Ok(if stack.is_empty() {
+            name
+        } else {
+            format!("{stack}_{name}")
+        });
+    }
+    Ok(name)
 }
 
 /// Builds a job spec from an image and an optional command.

@@ -81,6 +81,8 @@ pub(super) fn for_arg(path: &[&str], arg: &Arg, stack: Option<&str>) -> ValueSou
         "config" if id == "names" => names_of(NameQuery::Configs),
         "volume" if id == "volumes" || id == "volume" => names_of(NameQuery::Volumes),
         "volume" if ["node", "from", "to"].contains(&id) => names_of(NameQuery::Nodes),
+        "operator" | "audit" if ["operator", "operators"].contains(&id) => names_of(NameQuery::Operators),
+        "operator" if id == "stack" => names_of(NameQuery::Stacks),
         "registry" if id == "registry" => names_of(NameQuery::Registries),
         _ => ValueSource::None,
     }

@@ -4,8 +4,10 @@
 //! It never modifies the state. A rejected request yields a message for the operator and an error kind for
 //! programs.
 
+pub mod access;
 pub mod content;
 pub mod network;
+pub mod operator;
 pub mod rebalance;
 pub mod relocation;
 pub mod service;

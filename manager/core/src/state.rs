@@ -27,6 +27,7 @@
 
 mod address;
 mod apply;
+mod audit;
 mod batch;
 pub mod blob;
 mod change;
@@ -56,12 +57,13 @@ use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{
-    ConfigId, NetworkId, NodeId, RevisionId, SecretId, ServiceId, StackId, TaskId, VolumeId,
+    ConfigId, NetworkId, NodeId, OperatorId, RevisionId, SecretId, ServiceId, StackId, TaskId, VolumeId,
 };
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::config::Config;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
+use shoal_proto::object::operator::Operator;
 use shoal_proto::object::registry::Registry;
 use shoal_proto::object::secret::Secret;
 use shoal_proto::object::service::{Revision, Service, Slot, SlotKey};
@@ -71,6 +73,7 @@ use shoal_proto::object::volume::Volume;
 use shoal_proto::time::Timestamp;
 
 pub use apply::Applied;
+use audit::AuditLog;
 pub use batch::EventBatch;
 use blob::Blob;
 pub use change::{Change, FORMAT, Group, Guard, Proposal};
@@ -105,6 +108,8 @@ pub struct State {
     volumes: Table<VolumeId, Volume>,
     stacks: Table<StackId, Stack>,
     registries: Table<String, Registry>,
+    operators: Table<OperatorId, Operator>,
+    audit: AuditLog,
     blobs: Table<Digest, Blob>,
     idempotency: IdempotencyCache,
     /// Changes only with the `invariants` feature; see `checksum.rs`.

@@ -21,6 +21,7 @@ pub(super) async fn upload(
     let caller = Caller::from_request(&request)?.clone();
     let bytes = read_content(request.into_inner()).await?;
     let digest = Digest::of(&bytes);
+    api.uploads.insert(&caller, digest);
     let cause = new_cause(caller.actor(), "upload");
     evict_unused(api, digest, bytes.len() as u64, &cause).await?;
     for chunk in chunks_to_write(api, digest, &bytes) {

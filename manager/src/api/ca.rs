@@ -21,18 +21,35 @@ use shoal_proto::wire::ca_server::{Ca, CaServer};
 use tonic::{Code, Request, Response, Status};
 
 use super::RpcResult;
+use super::audit::{Auditor, journal, objects_of};
 use super::read::{authority, require_cluster};
 use super::write::commit;
 use crate::ca::RateLimiter;
 use crate::clock::system_now;
 use crate::peers::Peers;
 use crate::raft::RaftHandle;
-use crate::state_machine::StateMachine;
+use crate::state_machine::{StateMachine, new_cause};
 
 /// Maximum number of attempts for a write that conflicts with concurrent changes.
 const ATTEMPTS_MAX: usize = 5;
 /// Maximum request size. Larger requests are rejected without being decoded.
 const MESSAGE_MAX_BYTES: usize = 64 * 1_024;
+
+/// The dependencies of the CA service.
+pub struct CaConfig {
+    /// The identity of this manager.
+    pub identity: Identity,
+    /// The handle for Raft proposals.
+    pub raft: RaftHandle,
+    /// The replicated state machine.
+    pub machine: Arc<StateMachine>,
+    /// Opens connections to other managers.
+    pub peers: Peers,
+    /// Writes the audit log.
+    pub auditor: Auditor,
+    /// Maximum number of certificate requests per second.
+    pub join_rate: u32,
+}
 
 /// Implements the `shoal.v1.Ca` gRPC service.
 #[derive(Clone)]
@@ -41,27 +58,22 @@ pub struct CaService {
     raft: RaftHandle,
     machine: Arc<StateMachine>,
     peers: Peers,
-    /// Limits the rate of requests to issue and renew certificates.
+    auditor: Auditor,
     limit: Arc<RateLimiter>,
     ids: Arc<Mutex<IdSource>>,
 }
 
 impl CaService {
-    /// Creates the service for the manager with the given identity.
+    /// Creates the service.
     #[must_use]
-    pub fn new(
-        identity: Identity,
-        raft: RaftHandle,
-        machine: Arc<StateMachine>,
-        peers: Peers,
-        join_rate: u32,
-    ) -> Self {
+    pub fn new(config: CaConfig) -> Self {
         Self {
-            identity,
-            raft,
-            machine,
-            peers,
-            limit: Arc::new(RateLimiter::new(join_rate, Instant::now())),
+            identity: config.identity,
+            raft: config.raft,
+            machine: config.machine,
+            peers: config.peers,
+            auditor: config.auditor,
+            limit: Arc::new(RateLimiter::new(config.join_rate, Instant::now())),
             ids: Arc::new(Mutex::new(IdSource::from_entropy(rand::random()))),
         }
     }
@@ -76,6 +88,17 @@ impl CaService {
         let state = self.machine.state();
         let proposal = Proposal::new(now(&state), cause.clone(), vec![group]);
         commit(&self.raft, &state, proposal).await
+    }
+
+    /// Like [`Self::propose`], and records the change in the audit log.
+    async fn propose_for(&self, caller: &Caller, action: &str, group: Group) -> Result<(), Status> {
+        let state = self.machine.state();
+        let record = Arc::new(self.auditor.record(caller, action, &objects_of(&state, &group)));
+        let mut proposal = Proposal::new(now(&state), new_cause(caller.actor(), action), vec![group]);
+        self.auditor.attach(&mut proposal, &record);
+        commit(&self.raft, &state, proposal).await?;
+        journal(&record);
+        Ok(())
     }
 }
 

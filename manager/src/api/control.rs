@@ -14,6 +14,7 @@
 //!
 //! Authorization and forwarding to the leader happen before a request reaches a handler.
 
+mod audit;
 mod cluster;
 mod config;
 mod content;
@@ -21,6 +22,7 @@ mod handler;
 mod image;
 mod network;
 mod node;
+mod operator;
 mod rebalance;
 mod registry;
 mod secret;

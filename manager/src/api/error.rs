@@ -5,6 +5,7 @@
 //! | `NotFound` | The named object does not exist. |
 //! | `AlreadyExists` | The name or port is in use. |
 //! | `InvalidArgument` | The request itself is invalid. |
+//! | `PermissionDenied` | The caller lacks the role or the grant. |
 //! | `FailedPrecondition` | The current state does not allow the request. |
 //! | `Aborted` | The object has changed since it was read. |
 //! | `ResourceExhausted` | A limit is exceeded, or a disk is full. |
@@ -115,9 +116,12 @@ impl From<AdmissionError> for Status {
     fn from(error: AdmissionError) -> Self {
         let code = match error {
             AdmissionError::NoCluster => Code::Unavailable,
-            AdmissionError::TokenRequired | AdmissionError::Token(_) | AdmissionError::OtherNode(_) => {
-                Code::PermissionDenied
-            }
+            AdmissionError::TokenRequired
+            | AdmissionError::Token(_)
+            | AdmissionError::OtherNode(_)
+            | AdmissionError::OperatorToken { .. }
+            | AdmissionError::OperatorKey
+            | AdmissionError::SharedAccessRevoked => Code::PermissionDenied,
             AdmissionError::NodeRemoved(_)
             | AdmissionError::StaleKey(_)
             | AdmissionError::ClockBehind { .. }

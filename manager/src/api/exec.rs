@@ -1,11 +1,13 @@
-//! Handles `Exec`: resolves the task and its node, logs the operator and the command, and relays the streams
+//! Handles `Exec`: resolves the task and its node, checks and audits the access, and relays the streams
 //! between the client and the node's agent.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use shoal_core::ops::service::privilege;
 use shoal_core::state::State;
+use shoal_proto::object::grant::GrantKind;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::spec::command::{AttachMode, CommandSpec, TerminalSize};
@@ -14,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::control::{ServiceOrTask, service_or_task};
 use super::dispatcher::Pipe;
-use super::write::operator;
+use super::write::{actor_name, split_request};
 use super::{Api, ResponseStream, RpcResult, first_message};
 use crate::names::task_name;
 
@@ -25,8 +27,7 @@ pub(super) async fn exec(
     api: &Api,
     request: Request<Streaming<wire::ExecUp>>,
 ) -> RpcResult<ResponseStream<wire::ExecDown>> {
-    let operator = operator(&request)?;
-    let mut requests = request.into_inner();
+    let (caller, mut requests) = split_request(request)?;
     let start = start(&mut requests).await?;
     let command: CommandSpec = start
         .command
@@ -35,16 +36,32 @@ pub(super) async fn exec(
         .map_err(|error: InvalidField| error.within("command"))?;
     let view = api.linearizable_view().await?;
     let task = resolve_task(&view.state, &start.r#ref)?;
-    let node = connected_node(api, &view.state, &task)?;
-    tracing::info!(
-        operator, task = task_name(&view.state, &task), task_id = %task.id,
-        node = &*node.name(), command = ?command.argv, user = command.user,
-        privileged = command.privileged, "running a command in a task's container"
+    // The arguments and the environment may contain passwords, so the audit log gets only the program.
+    let name = task_name(&view.state, &task);
+    let flag = if command.privileged { " --privileged" } else { "" };
+    let action = format!(
+        "exec{flag} {name} {}",
+        command.argv.first().map_or("", String::as_str)
     );
+    let (service, template) = (
+        view.state.service(task.plan.service),
+        view.state.template_of(&task),
+    );
+    let (service, template) = service
+        .zip(template)
+        .ok_or_else(|| Status::not_found(format!("task {name} was removed")))?;
+    api.authorize(&view.state, &caller, &action, |permissions| {
+        permissions.check_exec(service, template, command.privileged)
+    })?;
+    check_policy(&view.state, &command)?;
+    let node = connected_node(api, &view.state, &task)?;
+    api.auditor
+        .record_access(&caller, &action, &format!("task {name}"))
+        .await;
     let run = wire::RunInTask {
         task_id: task.id.to_string(),
         command: Some((&command).into()),
-        operator,
+        operator: actor_name(&caller.actor()),
     };
     let pipe = Pipe::open(api, node.id, bulk_down::Message::Run(run)).await?;
     let started = wire::ExecStarted {
@@ -98,6 +115,18 @@ fn to_client(up: bulk_up::Message) -> Option<wire::ExecDown> {
     Some(wire::ExecDown {
         message: Some(message),
     })
+}
+
+/// Applies `--privileged refuse` to a privileged command.
+fn check_policy(state: &State, command: &CommandSpec) -> Result<(), Status> {
+    let grant = GrantKind::Option.grant("privileged");
+    if !command.privileged || privilege::is_allowed(state, &grant) {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "this cluster refuses access to the host: omit --privileged, or allow it with `shoal cluster update {}`",
+        grant.to_flag()
+    )))
 }
 
 /// Resolves a reference to a live task. For a service, prefers running tasks, and among those the lowest

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use futures::TryFutureExt as _;
 use prost::Message as _;
-use shoal_identity::{Caller, FORWARDED_FOR};
+use shoal_identity::{Caller, FORWARDED_FOR, FORWARDED_USER};
 use shoal_proto::digest::Digest;
 use shoal_proto::wire;
 use tonic::Status;
@@ -237,6 +237,11 @@ impl Forwarder {
         let value = http::HeaderValue::from_bytes(forwarded.as_encoded_bytes())
             .map_err(|_| Status::internal("failed to encode the caller as a header"))?;
         request.headers_mut().insert(FORWARDED_FOR, value);
+        // The leader trusts this header, so the client's own value must not pass through.
+        match caller.unix_user.and_then(|user| user.parse().ok()) {
+            Some(user) => request.headers_mut().insert(FORWARDED_USER, user),
+            None => request.headers_mut().remove(FORWARDED_USER),
+        };
         *request.version_mut() = http::Version::HTTP_2;
         let mut leadership = self.0.raft.leadership();
         let leader_changed = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|now| now != leader));

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, stream};
-use shoal_core::state::State;
+use shoal_core::ops::access::describe;
+use shoal_core::state::{ObjectKey, State};
 use shoal_daemon::merge::{Merge, TimedStream};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::task::{Task, TaskState};
@@ -23,6 +24,7 @@ use tonic::{Request, Response, Status};
 
 use super::control::{ServiceOrTask, service_or_task};
 use super::dispatcher::Pipe;
+use super::write::split_request;
 use super::{Api, ResponseStream, RpcResult};
 use crate::names::{node_name, with_names};
 
@@ -45,9 +47,21 @@ pub(super) async fn read(
     request: Request<wire::ReadServiceLogsRequest>,
 ) -> RpcResult<ResponseStream<wire::LogLine>> {
     let permit = api.log_readers.try_acquire()?;
-    let request = request.into_inner();
+    let (caller, request) = split_request(request)?;
     let options = request.options.unwrap_or_default();
-    let selection = LogSelection::from_request(&api.state(), request)?;
+    let state = api.state();
+    let selection = LogSelection::from_request(&state, request)?;
+    let services = selection.service_keys(&state);
+    let objects: Vec<String> = services
+        .iter()
+        .filter_map(|key| Some(describe(&state.object(key)?)))
+        .collect();
+    api.authorize(&state, &caller, "service logs", |permissions| {
+        services.iter().try_for_each(|key| permissions.check_managed(key))
+    })?;
+    api.auditor
+        .record_access(&caller, "service logs", &objects.join(", "))
+        .await;
     let (out, lines) = mpsc::channel(BUFFERED_LINES_MAX);
     let reader = ServiceLogReader {
         api: api.clone(),
@@ -96,6 +110,20 @@ impl LogSelection {
             }
         }
         Ok(selection)
+    }
+
+    /// Returns the named services, and those of the named tasks.
+    fn service_keys(&self, state: &State) -> BTreeSet<ObjectKey> {
+        let of_tasks = self
+            .tasks
+            .iter()
+            .filter_map(|id| Some(state.task(*id)?.plan.service));
+        self.services
+            .iter()
+            .copied()
+            .chain(of_tasks)
+            .map(ObjectKey::Service)
+            .collect()
     }
 
     /// Returns the selected tasks that may have output, newest first.
@@ -408,6 +436,7 @@ mod tests {
                 manager.live_credentials.clone(),
                 manager.machine.clone(),
             )),
+            auditor: manager.auditor.clone(),
             stop: CancellationToken::new(),
         });
         let deleted = TaskId::new(Timestamp::ZERO, 1);

@@ -13,6 +13,7 @@ use shoal_proto::id::StackId;
 use shoal_proto::object::content::Content;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
+use shoal_proto::object::operator::Operator;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::stack::Stack;
 use shoal_proto::object::task::Task;
@@ -121,6 +122,27 @@ finders! {
     task(tasks) -> Task, "task", |_| None;
     network(networks) -> Network, "network", |network| Some(network.spec.name.as_str().into());
     stack_or_removed(stacks) -> Stack, "stack", |stack| stack.removed_at.is_none().then_some(stack.name.as_str().into());
+}
+
+/// Resolves a reference to an operator. A name that has been reused selects the operator that is not revoked, or
+/// else the newest.
+pub(crate) fn operator(state: &State, reference: &str) -> Result<Arc<Operator>, Status> {
+    let is_named = |operator: &&Arc<Operator>| {
+        operator
+            .name
+            .as_ref()
+            .is_some_and(|name| name.eq_ignore_ascii_case(reference))
+    };
+    let named = state.operators().filter(is_named);
+    if let Some(found) = named.max_by_key(|operator| operator.revoked_at.is_none()) {
+        return Ok(found.clone());
+    }
+    let all = state.operators().map(|object| Candidate {
+        id: object.id.text(),
+        name: object.name.as_deref().map(Cow::from),
+        object,
+    });
+    find("operator", reference, &all.collect::<Vec<_>>())
 }
 
 /// Resolves a reference to a secret or config.

@@ -1,6 +1,7 @@
 //! Tests of a single manager's gRPC API over real TLS, and the fake agent and request builders that the other
 //! API tests share.
 
+mod audit;
 mod content;
 mod exec;
 mod failover;
@@ -10,9 +11,11 @@ mod logs;
 mod measure;
 mod node_isolation;
 mod nodes;
+mod operators;
 mod pages;
 mod ports;
 mod privilege;
+mod roles;
 mod simulate;
 mod volume;
 mod volume_discovery;

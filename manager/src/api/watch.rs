@@ -16,6 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::control::{TaskProgress, progress, task_row};
+use super::redact::Redactor;
 use super::write::id_of;
 use super::{Api, ResponseStream, RpcResult, parse_field};
 
@@ -51,6 +52,7 @@ pub(super) async fn watch(
     api: &Api,
     request: Request<wire::WatchRequest>,
 ) -> RpcResult<ResponseStream<wire::WatchEvent>> {
+    let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();
     let kinds = parse_kinds(&request.kinds)?;
     let services = parse_services(&request.service_ids)?;
@@ -73,6 +75,7 @@ pub(super) async fn watch(
     let (out, events) = mpsc::channel(BUFFERED_EVENTS_MAX);
     let watcher = Watcher {
         api: api.clone(),
+        redactor,
         kinds,
         services,
         with_previous_version: request.before,
@@ -139,6 +142,7 @@ struct WatchClosed;
 /// The task that serves one watch.
 struct Watcher {
     api: Api,
+    redactor: Redactor,
     kinds: BTreeSet<ObjectKind>,
     /// The services to watch. Empty means no filter.
     services: BTreeSet<ServiceId>,
@@ -273,17 +277,17 @@ impl Watcher {
 
     fn object_message(&self, state: &State, object: &Object) -> Option<What> {
         Some(match object {
-            Object::Cluster(cluster) => What::Cluster((&cluster.spec).into()),
+            Object::Cluster(cluster) => What::Cluster(self.redactor.cluster_spec(&cluster.spec)),
             Object::Node(node) => What::Node(node.as_ref().into()),
             Object::Service(service) => What::Service(service.as_ref().into()),
-            Object::Revision(revision) => What::Revision(revision.as_ref().into()),
+            Object::Revision(revision) => What::Revision(self.redactor.revision(state, revision)),
             Object::Task(task) => What::Task(task_row(state, task, &progress(&self.api, [task.id]))),
             Object::Network(network) => What::Network(network.as_ref().into()),
-            Object::Secret(secret) => What::Secret(secret.as_ref().into()),
-            Object::Config(config) => What::Config(config.as_ref().into()),
+            Object::Secret(secret) => What::Secret(self.redactor.content(state, secret)),
+            Object::Config(config) => What::Config(self.redactor.content(state, config)),
             Object::Volume(volume) => What::Volume(volume.as_ref().into()),
             Object::Stack(stack) => What::Stack(stack.as_ref().into()),
-            Object::Slot(_) | Object::Registry(_) => return None,
+            Object::Slot(_) | Object::Registry(_) | Object::Operator(_) => return None,
         })
     }
 

@@ -11,10 +11,12 @@ use shoal_core::state::{Conflict, Group, GroupResult, ObjectKey, Proposal, State
 use shoal_identity::Caller;
 use shoal_proto::id::RequestId;
 use shoal_proto::level;
+use shoal_proto::object::audit::AuditResult;
 use shoal_proto::object::{Actor, Cause, ObjectKind};
 use shoal_proto::wire::{self, InvalidField};
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
+use super::audit::{journal, object_of_action, objects_of};
 use super::{Api, error};
 use crate::raft::RaftHandle;
 use crate::state_machine::{ApplyReply, new_cause};
@@ -27,6 +29,8 @@ const ATTEMPTS_MAX: usize = 8;
 pub(crate) struct WriteContext {
     pub(crate) request: RequestId,
     pub(crate) cause: Cause,
+    /// `None` for a write that the leader initiates, which is neither checked nor audited.
+    pub(super) caller: Option<Caller>,
     /// A dry run fails as the real write would, but proposes no entry.
     dry_run: bool,
 }
@@ -45,6 +49,7 @@ impl WriteContext {
                 actor: caller.actor(),
                 action,
             },
+            caller: Some(caller.clone()),
             dry_run: false,
         })
     }
@@ -54,6 +59,7 @@ impl WriteContext {
         Self {
             request: api.with_ids(|ids| ids.request(api.leader.now())),
             cause: new_cause(Actor::Leader, action),
+            caller: None,
             dry_run: false,
         }
     }
@@ -66,11 +72,7 @@ impl WriteContext {
 
     /// Returns the name under which the caller is recorded as a writer.
     pub(crate) fn writer(&self) -> String {
-        match &self.cause.actor {
-            Actor::Operator(name) => name.clone(),
-            Actor::Node(node) => format!("node {node}"),
-            Actor::Leader => "leader".to_owned(),
-        }
+        actor_name(&self.cause.actor)
     }
 }
 
@@ -102,13 +104,12 @@ pub(crate) fn split_request<T>(request: Request<T>) -> Result<(Caller, T), Statu
     Ok((caller, request.into_inner()))
 }
 
-/// Returns the name of the operator who sent the request.
-pub(crate) fn operator<T>(request: &Request<T>) -> Result<String, Status> {
-    match Caller::from_request(request)?.actor() {
-        Actor::Operator(name) => Ok(name),
-        Actor::Node(_) | Actor::Leader => Err(Status::permission_denied(
-            "only an operator can make this request",
-        )),
+/// Returns the name under which an actor is recorded as a writer.
+pub(crate) fn actor_name(actor: &Actor) -> String {
+    match actor {
+        Actor::Operator(name) => name.clone(),
+        Actor::Node(node) => format!("node {node}"),
+        Actor::Leader => "leader".to_owned(),
     }
 }
 
@@ -122,8 +123,26 @@ pub(crate) struct WriteOutcome {
 
 impl Api {
     /// Plans one group and commits it atomically, retrying on transient conflicts. An empty group succeeds
-    /// without a log entry.
+    /// without a log entry. Checks the caller's permissions, and records the result in the audit log.
     pub(crate) async fn write(
+        &self,
+        context: &WriteContext,
+        plan: impl FnMut(&mut PlanContext<'_>) -> Result<Group, Status> + Send,
+    ) -> Result<WriteOutcome, Status> {
+        let result = self.write_with_retries(context, plan).await;
+        // A denial is recorded where it is decided.
+        if let (Err(status), Some(caller), false) = (&result, &context.caller, context.dry_run)
+            && status.code() != Code::PermissionDenied
+        {
+            let action = &context.cause.action;
+            let record = self.auditor.record(caller, action, &object_of_action(action));
+            self.auditor
+                .record_rejection(record, AuditResult::Failed, failure_reason(status.code()));
+        }
+        result
+    }
+
+    async fn write_with_retries(
         &self,
         context: &WriteContext,
         mut plan: impl FnMut(&mut PlanContext<'_>) -> Result<Group, Status> + Send,
@@ -153,6 +172,7 @@ impl Api {
                 continue;
             }
             let group = planned?;
+            self.authorize_group(&state, context, &group)?;
             if !commits && let Some(addition) = level::missing_at(state.level(), &group) {
                 return Err(error::upgrade_required(addition));
             }
@@ -164,9 +184,21 @@ impl Api {
                     state,
                 });
             }
-            let proposal =
+            let record = context.caller.as_ref().map(|caller| {
+                Arc::new(
+                    self.auditor
+                        .record(caller, &context.cause.action, &objects_of(&state, &group)),
+                )
+            });
+            let mut proposal =
                 Proposal::new(now, context.cause.clone(), vec![group]).with_request(context.request);
+            record
+                .iter()
+                .for_each(|record| self.auditor.attach(&mut proposal, record));
             let reply = propose(&self.raft, &self.state(), proposal).await?;
+            if let (Some(record), [Ok(_)], false) = (record, &reply.results[..], reply.repeated) {
+                journal(&record);
+            }
             match reply.results.first() {
                 Some(Err(conflict)) if is_transient(conflict) => last_conflict = Some(conflict.clone()),
                 _ => return self.outcome(reply.index, &reply.results),
@@ -202,6 +234,19 @@ impl Api {
     /// Runs `make` with the API's id source, for ids that are needed outside a write.
     pub(crate) fn with_ids<R>(&self, make: impl FnOnce(&mut IdSource) -> R) -> R {
         make(&mut self.ids.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// Describes a failure for the audit log. The error's own message may quote a confidential part of the request.
+const fn failure_reason(code: Code) -> &'static str {
+    match code {
+        Code::InvalidArgument => "the request is invalid",
+        Code::NotFound => "an object does not exist",
+        Code::AlreadyExists => "a name or port is in use",
+        Code::Aborted | Code::OutOfRange => "the object changed in the meantime",
+        Code::ResourceExhausted => "a limit is reached or a disk is full",
+        Code::Unavailable => "no leader confirmed the change, which may still be applied",
+        _ => "the cluster's state does not allow it",
     }
 }
 
@@ -268,6 +313,7 @@ pub(crate) fn id_of(key: &ObjectKey) -> String {
         ObjectKey::Volume(id) => id.to_string(),
         ObjectKey::Stack(id) => id.to_string(),
         ObjectKey::Registry(host) => host.clone(),
+        ObjectKey::Operator(id) => id.to_string(),
     }
 }
 

@@ -19,6 +19,7 @@ use shoal_proto::object::node::{Node, NodeDescription, NodeKeys, NodePlan, NodeR
 use shoal_proto::time::Timestamp;
 
 use super::authority::Authority;
+use super::operator;
 use super::token::{TokenError, TokenGrant, mark_used, validate_token};
 
 /// Maximum number of nodes in a cluster.
@@ -91,6 +92,24 @@ pub enum AdmissionError {
     /// The join token is invalid.
     #[error(transparent)]
     Token(#[from] TokenError),
+    /// The one-use token of a named operator is no longer valid.
+    #[error(
+        "the token of operator {name} {problem}: ask an admin for a new one (`shoal operator token {name}`)"
+    )]
+    OperatorToken {
+        /// The operator's name.
+        name: String,
+        /// What happened to the token.
+        problem: &'static str,
+    },
+    /// A named operator tried to renew its certificate for another key.
+    #[error("a named operator cannot change its key by a renewal: ask an admin for a new token")]
+    OperatorKey,
+    /// The shared operator token was revoked.
+    #[error(
+        "this cluster admits only named operators: an admin can create a token with `shoal operator add`"
+    )]
+    SharedAccessRevoked,
     /// The token is bound to a different node.
     #[error("the join token is for node {0} only")]
     OtherNode(NodeId),
@@ -156,6 +175,17 @@ pub fn admit(
     let cluster = state.cluster().ok_or(AdmissionError::NoCluster)?;
     check_sizes(request)?;
     let mut warnings = check_clock(request.clock, now)?;
+    if let Some(named) = request
+        .token
+        .as_ref()
+        .and_then(|token| operator::find_by_token(state, token))
+    {
+        let admission = operator::admit_named(cluster, named, request, now)?;
+        return Ok(Admission {
+            warnings,
+            ..admission
+        });
+    }
     let grant = authenticate(authority, cluster, request, now)?;
     if grant.role == Role::Manager && request.level < cluster.level {
         return Err(AdmissionError::ManagerTooOld { level: cluster.level });
@@ -163,7 +193,12 @@ pub fn admit(
     let mut group = Group::new();
     consume_token(&mut group, cluster, &grant, request.key, now);
     let subject = match grant.role {
-        Role::Operator => Subject::Operator(ids.operator(now)),
+        Role::Operator if cluster.shared_access_revoked => return Err(AdmissionError::SharedAccessRevoked),
+        Role::Operator => {
+            let id = ids.operator(now);
+            operator::list_unnamed(&mut group, state, id, request, now);
+            Subject::Operator(id)
+        }
         Role::Worker | Role::Manager => {
             let node = resolve_node(state, request, &grant, ids, now)?;
             warnings.extend(duplicate_warnings(state, &node, request));
@@ -239,7 +274,10 @@ pub fn renew(
         }
     }
     Ok(Admission {
-        identity: *caller,
+        identity: Identity {
+            subject: operator::renewed_subject(state, caller.subject, held.key)?,
+            ..*caller
+        },
         group,
         warnings,
     })

@@ -121,7 +121,7 @@ impl Authority {
         let mut params = CertificateParams::default();
         let mut subject = DistinguishedName::new();
         subject.push(DnType::OrganizationName, identity.cluster.to_string());
-        subject.push(DnType::OrganizationalUnitName, identity.role().as_str());
+        subject.push(DnType::OrganizationalUnitName, identity.subject.certified_role());
         subject.push(DnType::CommonName, identity.subject.id().to_string());
         subject.push(DnType::from_oid(&SignedAt::ATTRIBUTE), self.signed_at.to_string());
         params.distinguished_name = subject;

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use shoal_core::state::State;
 use shoal_identity::{Identity, MembershipLookup, MembershipState, SignedAt, Subject};
 use shoal_proto::digest::Digest;
+use shoal_proto::id::OperatorId;
+use shoal_proto::object::cluster::Cluster;
+use shoal_proto::object::operator::Operator;
 
 /// Returns the membership state of `identity`, which authenticated with the key that has the digest `key`.
-///
-/// The state does not record operators, so an operator's certificate is trusted until a root rotation begins.
 #[must_use]
 pub fn membership_state(state: &State, identity: &Identity, key: &Digest) -> MembershipState {
     let Some(cluster) = state.cluster() else {
@@ -19,14 +20,15 @@ pub fn membership_state(state: &State, identity: &Identity, key: &Digest) -> Mem
         return MembershipState::Removed;
     }
     // A root rotation revokes the operators that were created before it, except for one exempt key.
-    if let (Subject::Operator(id), Some(revocation)) = (identity.subject, cluster.revoked_operators)
-        && id.created_at() < revocation.before
-        && revocation.except != Some(*key)
-    {
-        return MembershipState::Removed;
-    }
-    let Some(id) = identity.node() else {
-        return MembershipState::Current;
+    let id = match identity.subject {
+        Subject::Worker(id) | Subject::Manager(id) => id,
+        Subject::Operator(id) => {
+            return operator_state(state, cluster, id, key)
+                .unwrap_or_else(|| unnamed_state(state, cluster, id, key));
+        }
+        Subject::NamedOperator(id) => {
+            return operator_state(state, cluster, id, key).unwrap_or(MembershipState::Superseded);
+        }
     };
     let Some(node) = state.node(id) else {
         let removed = cluster
@@ -49,6 +51,34 @@ pub fn membership_state(state: &State, identity: &Identity, key: &Digest) -> Mem
     } else {
         MembershipState::Superseded
     }
+}
+
+/// Returns the state of an operator that has a name, or `None` if it has none. The call table checks its expiry.
+fn operator_state(state: &State, cluster: &Cluster, id: OperatorId, key: &Digest) -> Option<MembershipState> {
+    let operator = state.operator(id).filter(|operator| operator.name.is_some())?;
+    Some(
+        if operator.is_revoked(cluster) || operator.is_revoked_by_rotation(cluster) {
+            MembershipState::Removed
+        } else if operator.key == Some(*key) {
+            MembershipState::Current
+        } else {
+            MembershipState::Superseded
+        },
+    )
+}
+
+/// Returns the state of a context from the shared token, which is trusted even if it is not on record.
+fn unnamed_state(state: &State, cluster: &Cluster, id: OperatorId, key: &Digest) -> MembershipState {
+    let is_revoked = state
+        .operator(id)
+        .is_some_and(|operator| operator.revoked_at.is_some());
+    if is_revoked
+        || cluster.shared_access_revoked
+        || cluster.is_revoked_by_rotation(id.created_at(), Some(*key))
+    {
+        return MembershipState::Removed;
+    }
+    MembershipState::Current
 }
 
 /// Like `membership_state`, for a state that may lag behind the leader's. An unrecorded key is `Unknown`
@@ -83,5 +113,9 @@ pub struct StateMembership<F>(pub F);
 impl<F: Fn() -> Arc<State> + Send + Sync + 'static> MembershipLookup for StateMembership<F> {
     fn membership_status(&self, identity: &Identity, key: &Digest, signed_at: SignedAt) -> MembershipState {
         local_membership_state(&(self.0)(), identity, key, signed_at)
+    }
+
+    fn operator(&self, id: OperatorId) -> Option<Arc<Operator>> {
+        (self.0)().operator(id).cloned()
     }
 }

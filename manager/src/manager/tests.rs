@@ -235,7 +235,7 @@ async fn restart_keeps_identity_and_state() {
     let TestManager {
         temp_dir,
         address,
-        home,
+        store,
         manager,
         ..
     } = first;
@@ -244,9 +244,9 @@ async fn restart_keeps_identity_and_state() {
     let Member {
         membership,
         credentials,
-    } = home.load().unwrap().unwrap();
+    } = store.load().unwrap().unwrap();
     assert_eq!(membership.cluster, cluster);
-    let again = TestManager::start(temp_dir, home, address, credentials).await;
+    let again = TestManager::start(temp_dir, store, address, credentials).await;
     let mut leadership = again.manager.raft.leadership();
     let leads = leadership.wait_for(|now| now.is_ready_leader());
     tokio::time::timeout(Duration::from_secs(10), leads)
@@ -311,17 +311,17 @@ async fn cluster_restarts_with_expired_certificates() {
         let TestManager {
             temp_dir,
             address,
-            home,
+            store,
             manager,
             ..
         } = fixture;
         let old = expired(&authority, &manager.live_credentials.load());
         manager.stop().await;
-        stopped.push((temp_dir, home, address, old));
+        stopped.push((temp_dir, store, address, old));
     }
     let mut back = Vec::new();
-    for (temp_dir, home, address, old) in stopped {
-        back.push(TestManager::start(temp_dir, home, address, old).await);
+    for (temp_dir, store, address, old) in stopped {
+        back.push(TestManager::start(temp_dir, store, address, old).await);
     }
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
     for fixture in &back {
@@ -367,7 +367,7 @@ async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
     let dir = second.temp_dir.path().join("manager");
     recovery::write_request(&dir, &plan.survivor).unwrap();
     second.manager.stop().await;
-    let second = TestManager::start(second.temp_dir, second.home, second.address, old).await;
+    let second = TestManager::start(second.temp_dir, second.store, second.address, old).await;
     assert_eq!(
         (
             second.cluster().incarnation,
@@ -437,7 +437,7 @@ async fn root_rotation_waits_for_every_node_then_drops_the_old_root() {
     .await;
     assert_eq!(*try_renew(&fixture, &worker).await.unwrap().roots(), only_new);
     assert_eq!(
-        *fixture.home.load().unwrap().unwrap().credentials.roots(),
+        *fixture.store.load().unwrap().unwrap().credentials.roots(),
         only_new
     );
     // The operator trusts both roots, but the managers no longer trust its certificate.

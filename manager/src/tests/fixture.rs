@@ -33,7 +33,7 @@ use crate::manager::{Manager, ManagerConfig};
 pub(crate) struct TestManager {
     pub(crate) temp_dir: TempDir,
     pub(crate) address: SocketAddr,
-    pub(crate) home: IdentityStore,
+    pub(crate) store: IdentityStore,
     pub(crate) manager: Manager,
     // These channel ends must stay open while the manager runs.
     _state: watch::Sender<DaemonState>,
@@ -47,7 +47,7 @@ pub(crate) fn free_address() -> SocketAddr {
         .unwrap()
 }
 
-pub(crate) fn home(temp_dir: &TempDir, name: &str) -> IdentityStore {
+pub(crate) fn identity_store(temp_dir: &TempDir, name: &str) -> IdentityStore {
     let host = HostArgs {
         data_dir: temp_dir.path().to_owned(),
         machine_id_file: temp_dir.path().join("machine-id"),
@@ -60,16 +60,16 @@ pub(crate) fn home(temp_dir: &TempDir, name: &str) -> IdentityStore {
 impl TestManager {
     pub(crate) async fn start(
         temp_dir: TempDir,
-        home: IdentityStore,
+        store: IdentityStore,
         address: SocketAddr,
         credentials: Credentials,
     ) -> Self {
-        Self::start_with_unlock_key(temp_dir, home, address, credentials, None).await
+        Self::start_with_unlock_key(temp_dir, store, address, credentials, None).await
     }
 
     pub(crate) async fn start_with_unlock_key(
         temp_dir: TempDir,
-        home: IdentityStore,
+        store: IdentityStore,
         address: SocketAddr,
         credentials: Credentials,
         unlock: Option<UnlockKey>,
@@ -79,7 +79,7 @@ impl TestManager {
             join_rate: 10,
             limits: Default::default(),
             state_dir: temp_dir.path().join("manager"),
-            identity_store: home.clone(),
+            identity_store: store.clone(),
             socket: LocalSocket::bind(&temp_dir.path().join("manager.sock")).unwrap(),
             unlock,
         };
@@ -92,7 +92,7 @@ impl TestManager {
         Self {
             temp_dir,
             address,
-            home,
+            store,
             manager,
             _state: state,
             _commands: commands,
@@ -102,7 +102,7 @@ impl TestManager {
     /// Initializes a new cluster and returns its manager.
     pub(crate) async fn init() -> Self {
         let temp_dir = tempfile::tempdir().unwrap();
-        let (home, address) = (home(&temp_dir, "first"), free_address());
+        let (store, address) = (identity_store(&temp_dir, "first"), free_address());
         let command = InitCommand {
             peers: Vec::new(),
             labels: BTreeMap::new(),
@@ -110,18 +110,18 @@ impl TestManager {
             existing: ExistingMembership::Keep,
             spec: ClusterSpec::default(),
         };
-        let new_cluster = NewCluster::new(&home, &command).unwrap();
-        let fixture = Self::start(temp_dir, home, address, new_cluster.copy_credentials().unwrap()).await;
+        let new_cluster = NewCluster::new(&store, &command).unwrap();
+        let fixture = Self::start(temp_dir, store, address, new_cluster.copy_credentials().unwrap()).await;
         fixture
             .manager
             .init_cluster(&new_cluster, &address.to_string())
             .await
             .unwrap();
         fixture
-            .home
+            .store
             .save(&new_cluster.credentials, &[address.to_string()])
             .unwrap();
-        // Wait for the leader's first write. It updates the cluster object and would conflict with a test
+        // Wait for the leader's first write. It gives the node its number in the overlay subnet, and would conflict with a test
         // that does the same.
         crate::raft::tests::bed::eventually("the first node has an overlay number", || {
             fixture.cluster().last_overlay > 0
@@ -133,7 +133,7 @@ impl TestManager {
     /// Starts another manager and adds it to this cluster's Raft group.
     pub(crate) async fn add_manager(&self, name: &str) -> Self {
         let temp_dir = tempfile::tempdir().unwrap();
-        let (home, address) = (home(&temp_dir, name), free_address());
+        let (store, address) = (identity_store(&temp_dir, name), free_address());
         let command = JoinCommand {
             address: self.address.to_string(),
             token: self.token(Role::Manager),
@@ -141,8 +141,8 @@ impl TestManager {
             advertise: None,
             existing: ExistingMembership::Keep,
         };
-        let (member, _) = home.join(&command, address.to_string()).await.unwrap();
-        let fixture = Self::start(temp_dir, home, address, member.credentials).await;
+        let (member, _) = store.join(&command, address.to_string()).await.unwrap();
+        let fixture = Self::start(temp_dir, store, address, member.credentials).await;
         fixture.join_raft(self).await;
         fixture
     }
@@ -162,7 +162,7 @@ impl TestManager {
         let credentials = clone_credentials(&self.manager.live_credentials.load());
         self.manager.stop().await;
         std::fs::remove_dir_all(self.temp_dir.path().join("manager")).unwrap();
-        Self::start(self.temp_dir, self.home, self.address, credentials).await
+        Self::start(self.temp_dir, self.store, self.address, credentials).await
     }
 
     pub(crate) async fn dial(&self, to: &Self) -> Channel {
@@ -185,8 +185,10 @@ impl TestManager {
         reusable_token(&self.authority(), &self.cluster(), role)
     }
 
+    /// Commits one group of state changes through Raft.
     pub(crate) async fn write(&self, group: Group) {
-        let proposal = Proposal::new(system_now(), Cause::default(), vec![group]);
+        let mut proposal = Proposal::new(system_now(), Cause::default(), vec![group]);
+        proposal.level = self.cluster().level;
         self.manager
             .raft
             .propose(proposal.to_bytes().unwrap())
@@ -238,6 +240,7 @@ impl TestManager {
         }
     }
 
+    /// Exchanges a token for a certificate. Starts no daemon.
     pub(crate) async fn join(&self, token: &JoinToken, role: Role) -> Result<Credentials, JoinError> {
         let applicant = Applicant {
             hostname: "worker".to_owned(),

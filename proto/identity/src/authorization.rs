@@ -1,24 +1,35 @@
 //! Authorization middleware for all gRPC services.
 //!
 //! Identifies the caller of each request, checks it against the call table, and passes the resulting
-//! [`Caller`] to the handler in the request's extensions.
+//! [`Caller`] to the handler in the request's extensions. An operator's call is checked again for as long as it
+//! runs, so that a revocation also ends open streams.
+
+mod denial;
+mod revocation;
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use futures::future::{Either, Ready, ready};
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Either, ready};
+use shoal_proto::digest::Digest;
+use shoal_proto::id::OperatorId;
+use shoal_proto::object::operator::Operator;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::metadata::MetadataValue;
 use tower::{Layer, Service};
 
+pub use self::denial::{DENIED_METADATA, DeniedCall, denial_message, is_expired, is_removed};
 use super::call_table::{AccessDenied, MembershipState, authorize};
 use super::caller::{Caller, ConnectionPeer, Principal, Validity};
-use super::forward::{FORWARDED_FOR, parse};
+use super::forward::{FORWARDED_FOR, FORWARDED_USER, parse};
 use super::signed_at::SignedAt;
 use super::subject::{Identity, Role};
-use shoal_proto::digest::Digest;
+
+/// Interval between the checks of an operator's running call.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Looks up certificate holders in the current cluster state. The lookup runs on every request, so revoking a
 /// role takes effect immediately.
@@ -26,20 +37,27 @@ pub trait MembershipLookup: Send + Sync + 'static {
     /// Returns the membership status of `identity`, given the public key digest and the signing position of
     /// the certificate that it presented.
     fn membership_status(&self, identity: &Identity, key: &Digest, signed_at: SignedAt) -> MembershipState;
+
+    /// Returns the record of an operator, if the state has one.
+    fn operator(&self, _id: OperatorId) -> Option<Arc<Operator>> {
+        None
+    }
+}
+
+/// Receives the decisions of the authorization layer, for the audit log. Its methods must not block.
+pub trait AccessObserver: Send + Sync + 'static {
+    /// Called when a call with an operator's certificate is allowed.
+    fn on_operator_call(&self, caller: &Caller);
+
+    /// Called when a call is denied, or ended because the caller lost its rights.
+    fn on_denied(&self, call: &DeniedCall);
 }
 
 /// A tower layer that authorizes every request against the call table.
 #[derive(Clone)]
 pub struct AuthorizationLayer {
     members: Arc<dyn MembershipLookup>,
-}
-
-impl AuthorizationLayer {
-    /// Creates a layer that looks up callers in `members`.
-    #[must_use]
-    pub fn new(members: Arc<dyn MembershipLookup>) -> Self {
-        Self { members }
-    }
+    observer: Option<Arc<dyn AccessObserver>>,
 }
 
 impl std::fmt::Debug for AuthorizationLayer {
@@ -52,66 +70,148 @@ impl<S> Layer<S> for AuthorizationLayer {
     type Service = AuthorizedService<S>;
 
     fn layer(&self, inner: S) -> AuthorizedService<S> {
-        AuthorizedService {
-            inner,
-            members: self.members.clone(),
-        }
+        let layer = self.clone();
+        AuthorizedService { inner, layer }
     }
 }
 
 /// A service wrapped by the authorization layer.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct AuthorizedService<S> {
     inner: S,
-    members: Arc<dyn MembershipLookup>,
+    layer: AuthorizationLayer,
 }
 
-impl<S> std::fmt::Debug for AuthorizedService<S> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("AuthorizedService")
-    }
-}
+type Response = Result<http::Response<Body>, Infallible>;
 
-impl<S, B> Service<http::Request<B>> for AuthorizedService<S>
+impl<S> Service<http::Request<Body>> for AuthorizedService<S>
 where
-    S: Service<http::Request<B>, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S::Future: Send + 'static,
 {
     type Response = http::Response<Body>;
     type Error = Infallible;
-    type Future = Either<S::Future, Ready<Result<http::Response<Body>, Infallible>>>;
+    type Future = Either<S::Future, BoxFuture<'static, Response>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, mut request: http::Request<B>) -> Self::Future {
-        match self.authorize(&request) {
-            Ok(caller) => {
-                request.extensions_mut().insert(caller);
-                Either::Left(self.inner.call(request))
-            }
-            Err(status) => Either::Right(ready(Ok(status.into_http()))),
+    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
+        let mut caller = match self.layer.identify(&request) {
+            Ok(caller) => caller,
+            Err(status) => return Either::Right(ready(Ok(status.into_http())).boxed()),
+        };
+        if let Err(denied) = self.layer.authorize(request.uri().path(), &mut caller) {
+            return Either::Right(self.layer.clone().reject(caller, denied, request).boxed());
         }
+        request.extensions_mut().insert(caller.clone());
+        if caller.role() != Some(Role::Operator) {
+            return Either::Left(self.inner.call(request));
+        }
+        if let Some(observer) = &self.layer.observer {
+            observer.on_operator_call(&caller);
+        }
+        let revoked = self.layer.clone().revocation_of(caller, request.uri().clone());
+        let response = revocation::call_until(revoked, request, |request| self.inner.call(request));
+        Either::Right(response)
     }
 }
 
-impl<S> AuthorizedService<S> {
-    /// Identifies the caller and checks it against the call table. For a forwarded request, this is the
-    /// original caller.
-    fn authorize<B>(&self, request: &http::Request<B>) -> Result<Caller, Status> {
-        let method = request.uri().path();
+impl AuthorizationLayer {
+    /// Creates a layer that looks up callers in `members`.
+    #[must_use]
+    pub fn new(members: Arc<dyn MembershipLookup>) -> Self {
+        Self {
+            members,
+            observer: None,
+        }
+    }
+
+    /// Reports the layer's decisions to `observer`.
+    #[must_use]
+    pub fn with_observer(self, observer: Arc<dyn AccessObserver>) -> Self {
+        let observer = Some(observer);
+        Self { observer, ..self }
+    }
+
+    /// Returns the sender of a request. For a forwarded request, this is the original caller.
+    fn identify(&self, request: &http::Request<Body>) -> Result<Caller, Status> {
         let peer = request
             .extensions()
             .get::<ConnectionPeer>()
             .ok_or_else(|| Status::internal("the connection has no peer information"))?;
-        let direct = Caller::from_peer(peer);
-        let caller = match request.headers().get(FORWARDED_FOR) {
-            None => direct,
-            Some(header) => self.forwarded_caller(&direct, header.to_str().unwrap_or_default())?,
+        let mut direct = Caller::from_peer(peer);
+        let header = |name| {
+            request
+                .headers()
+                .get(name)
+                .map(|value| value.to_str().unwrap_or_default())
         };
-        authorize(method, &caller, || self.membership_status(&caller))
-            .map_err(|denied| deny(method, &caller, denied))?;
+        let Some(forwarded_for) = header(FORWARDED_FOR) else {
+            return Ok(direct);
+        };
+        let mut caller = self
+            .forwarded_caller(&direct, forwarded_for)
+            .inspect_err(|status| {
+                if status.code() == tonic::Code::PermissionDenied {
+                    self.look_up_operator(&mut direct);
+                    self.report(&DeniedCall::new(&direct, request.uri().path(), status.message()));
+                }
+            })?;
+        caller.unix_user = header(FORWARDED_USER).map(Arc::from);
         Ok(caller)
+    }
+
+    /// Checks the caller against the call table, and attaches its current operator record.
+    fn authorize(&self, method: &str, caller: &mut Caller) -> Result<(), AccessDenied> {
+        self.look_up_operator(caller);
+        authorize(method, caller, || self.membership_status(caller))
+    }
+
+    fn look_up_operator(&self, caller: &mut Caller) {
+        let id = caller.identity().and_then(|identity| identity.subject.operator());
+        caller.operator = id.and_then(|id| self.members.operator(id));
+    }
+
+    async fn reject(self, caller: Caller, denied: AccessDenied, request: http::Request<Body>) -> Response {
+        let (head, body) = request.into_parts();
+        let mut call = DeniedCall::for_denial(&caller, head.uri.path(), denied);
+        if caller.role() == Some(Role::Operator) {
+            call.read_object(head.uri.path(), body).await;
+        }
+        // A node that has just joined is briefly unknown to the followers.
+        if denied != AccessDenied::Unknown || caller.role() == Some(Role::Operator) {
+            self.report(&call);
+        }
+        Ok(call.to_status(denied).into_http())
+    }
+
+    /// Completes with an error for the client once the operator has lost any of the rights that the call began with.
+    async fn revocation_of(self, original: Caller, uri: http::Uri) -> Status {
+        let mut caller = original.clone();
+        let has_lost_rights = |caller: &Caller| match (original.restricted(), caller.restricted()) {
+            (Some(before), Some(now)) => !now.rights.includes(&before.rights),
+            (None, now) => now.is_some(),
+            (Some(_), None) => false,
+        };
+        loop {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            let denied = match self.authorize(uri.path(), &mut caller) {
+                Ok(()) if has_lost_rights(&caller) => AccessDenied::RightsReduced,
+                Ok(()) => continue,
+                Err(denied) => denied,
+            };
+            let call = DeniedCall::for_denial(&caller, uri.path(), denied);
+            self.report(&call);
+            return call.to_status(denied);
+        }
+    }
+
+    fn report(&self, call: &DeniedCall) {
+        if let Some(observer) = &self.observer {
+            observer.on_denied(call);
+        }
     }
 
     fn membership_status(&self, caller: &Caller) -> MembershipState {
@@ -153,51 +253,4 @@ impl<S> AuthorizedService<S> {
             None => deny("cannot parse the forwarded caller"),
         }
     }
-}
-
-/// The gRPC metadata key for the machine-readable reason of a denial, such as `removed`, `expired` or
-/// `superseded`.
-pub const DENIED_METADATA: &str = "shoal-denied";
-
-/// Builds the gRPC status for a denial, with its reason in [`DENIED_METADATA`].
-fn deny(method: &str, caller: &Caller, denied: AccessDenied) -> Status {
-    let caller_name = match &caller.principal {
-        Principal::Anonymous => "an anonymous caller".to_owned(),
-        Principal::Local { .. } => "a local process".to_owned(),
-        Principal::Member(identity) => identity.subject.to_string(),
-    };
-    let text = format!("{method} refused for {caller_name}: {denied}");
-    let (mut status, code) = match denied {
-        AccessDenied::Unlisted => (Status::permission_denied(text), "unlisted"),
-        AccessDenied::Anonymous => (Status::unauthenticated(text), "anonymous"),
-        AccessDenied::Role => (Status::permission_denied(text), "role"),
-        AccessDenied::Expired => (Status::unauthenticated(text), "expired"),
-        AccessDenied::Unknown => (Status::unavailable(text), "unknown"),
-        AccessDenied::Removed => (Status::permission_denied(text), "removed"),
-        AccessDenied::Superseded => (Status::permission_denied(text), "superseded"),
-    };
-    status
-        .metadata_mut()
-        .insert(DENIED_METADATA, MetadataValue::from_static(code));
-    status
-}
-
-/// Returns whether a request was denied because the caller was removed from the cluster. A daemon then logs
-/// this once and exits with a dedicated exit code.
-#[must_use]
-pub fn is_removed(status: &Status) -> bool {
-    status
-        .metadata()
-        .get(DENIED_METADATA)
-        .is_some_and(|code| code == "removed")
-}
-
-/// Returns whether a request was denied because the caller's certificate has expired. The caller must renew
-/// it first.
-#[must_use]
-pub fn is_expired(status: &Status) -> bool {
-    status
-        .metadata()
-        .get(DENIED_METADATA)
-        .is_some_and(|code| code == "expired")
 }

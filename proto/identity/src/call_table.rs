@@ -1,11 +1,14 @@
 //! Authorization for gRPC calls. The table has one rule per method, and a method without a rule is denied.
 //!
-//! A call is checked against the caller's role, the certificate's expiry and the holder's membership in the
-//! cluster state. Handlers add only one check that a rule cannot express: an agent may act only on its own
-//! node (`AGENT`).
+//! A call is checked against the kind of caller, the certificate's expiry, the holder's membership in the
+//! cluster state and, for an operator, its role. Handlers add only the checks that depend on the object: an agent
+//! may act only on its own node, and a deployer only on its own stacks.
+
+use shoal_proto::object::operator::OperatorRole::{self, Admin, Deployer, Viewer};
 
 use super::caller::{Caller, Principal, Validity};
-use super::subject::Role;
+use super::clock;
+use super::subject::{Role, Subject};
 
 /// The access rule for one gRPC method.
 #[derive(Debug, Clone, Copy)]
@@ -14,6 +17,10 @@ pub struct AccessRule {
     pub method: &'static str,
     /// The allowed callers.
     pub allow: AllowedCallers,
+    /// The weakest role with which an operator may call the method.
+    pub role: OperatorRole,
+    /// The name of the call in messages and in the audit log: the CLI command that makes it, if there is one.
+    pub action: &'static str,
 }
 
 /// A bit set of allowed callers and modifiers.
@@ -60,11 +67,24 @@ impl AllowedCallers {
 }
 
 const fn rule(method: &'static str, allow: AllowedCallers) -> AccessRule {
-    AccessRule { method, allow }
+    AccessRule {
+        method,
+        allow,
+        role: Viewer,
+        action: method,
+    }
 }
 
-/// Operators with a certificate, and local processes on a manager.
-const OPERATORS: AllowedCallers = AllowedCallers::OPERATOR.or(AllowedCallers::HOST);
+/// A rule for operators with at least `role`, and for local processes on a manager.
+const fn operators(method: &'static str, role: OperatorRole, action: &'static str) -> AccessRule {
+    AccessRule {
+        method,
+        allow: AllowedCallers::OPERATOR.or(AllowedCallers::HOST),
+        role,
+        action,
+    }
+}
+
 /// Any certificate holder may renew. A node may do so after expiry, as long as its key is the one on record.
 const RENEW: AllowedCallers = AllowedCallers::AGENT
     .or(AllowedCallers::MANAGER)
@@ -78,77 +98,94 @@ const RAFT: AllowedCallers = AllowedCallers::MANAGER
 
 /// The rules for all methods. Must be sorted by method path, because lookup is a binary search.
 pub const ACCESS_RULES: &[AccessRule] = &[
+    rule("/shoal.v1.Audit/Report", AllowedCallers::MANAGER),
     rule("/shoal.v1.Ca/GetRootCa", AllowedCallers::ANYONE),
     rule("/shoal.v1.Ca/IssueCertificate", AllowedCallers::ANYONE),
     rule("/shoal.v1.Ca/JoinRaft", AllowedCallers::MANAGER),
     rule("/shoal.v1.Ca/LeaveRaft", AllowedCallers::MANAGER),
     rule("/shoal.v1.Ca/RenewCertificate", RENEW),
-    rule("/shoal.v1.Control/Autolock", OPERATORS),
-    rule("/shoal.v1.Control/BackupCluster", OPERATORS),
-    rule("/shoal.v1.Control/BackupVolume", OPERATORS),
-    rule("/shoal.v1.Control/CreateConfig", OPERATORS),
-    rule("/shoal.v1.Control/CreateNetwork", OPERATORS),
-    rule("/shoal.v1.Control/CreateSecret", OPERATORS),
-    rule("/shoal.v1.Control/CreateService", OPERATORS),
-    rule("/shoal.v1.Control/DeployStack", OPERATORS),
-    rule("/shoal.v1.Control/DiagnoseNetwork", OPERATORS),
-    rule("/shoal.v1.Control/Exec", OPERATORS),
-    rule("/shoal.v1.Control/FinishUpgrade", OPERATORS),
-    rule("/shoal.v1.Control/GetClusterStatus", OPERATORS),
-    rule("/shoal.v1.Control/GetConfig", OPERATORS),
-    rule("/shoal.v1.Control/GetExplanation", OPERATORS),
-    rule("/shoal.v1.Control/GetJoinToken", OPERATORS),
-    rule("/shoal.v1.Control/GetNetwork", OPERATORS),
-    rule("/shoal.v1.Control/GetNode", OPERATORS),
-    rule("/shoal.v1.Control/GetSecret", OPERATORS),
-    rule("/shoal.v1.Control/GetService", OPERATORS),
-    rule("/shoal.v1.Control/GetStack", OPERATORS),
-    rule("/shoal.v1.Control/GetStackRevision", OPERATORS),
-    rule("/shoal.v1.Control/GetTask", OPERATORS),
-    rule("/shoal.v1.Control/InspectImage", OPERATORS),
-    rule("/shoal.v1.Control/ListConfigs", OPERATORS),
-    rule("/shoal.v1.Control/ListNetworks", OPERATORS),
-    rule("/shoal.v1.Control/ListNodes", OPERATORS),
-    rule("/shoal.v1.Control/ListRegistries", OPERATORS),
-    rule("/shoal.v1.Control/ListRevisions", OPERATORS),
-    rule("/shoal.v1.Control/ListSecrets", OPERATORS),
-    rule("/shoal.v1.Control/ListServices", OPERATORS),
-    rule("/shoal.v1.Control/ListStacks", OPERATORS),
-    rule("/shoal.v1.Control/ListTaskPages", OPERATORS),
-    rule("/shoal.v1.Control/ListTasks", OPERATORS),
-    rule("/shoal.v1.Control/ListVolumes", OPERATORS),
-    rule("/shoal.v1.Control/LoginRegistry", OPERATORS),
-    rule("/shoal.v1.Control/LogoutRegistry", OPERATORS),
-    rule("/shoal.v1.Control/MeasureTasks", OPERATORS),
-    rule("/shoal.v1.Control/MoveVolumes", OPERATORS),
-    rule("/shoal.v1.Control/PullStack", OPERATORS),
-    rule("/shoal.v1.Control/PurgeCluster", OPERATORS),
-    rule("/shoal.v1.Control/ReadServiceLogs", OPERATORS),
-    rule("/shoal.v1.Control/Rebalance", OPERATORS),
-    rule("/shoal.v1.Control/RemoveConfig", OPERATORS),
-    rule("/shoal.v1.Control/RemoveNetwork", OPERATORS),
-    rule("/shoal.v1.Control/RemoveNode", OPERATORS),
-    rule("/shoal.v1.Control/RemoveSecret", OPERATORS),
-    rule("/shoal.v1.Control/RemoveService", OPERATORS),
-    rule("/shoal.v1.Control/RemoveStack", OPERATORS),
-    rule("/shoal.v1.Control/RemoveVolume", OPERATORS),
-    rule("/shoal.v1.Control/ResolveImage", OPERATORS),
-    rule("/shoal.v1.Control/RestartStack", OPERATORS),
-    rule("/shoal.v1.Control/RestoreVolume", OPERATORS),
-    rule("/shoal.v1.Control/ResumeScheduling", OPERATORS),
-    rule("/shoal.v1.Control/RollbackService", OPERATORS),
-    rule("/shoal.v1.Control/RollbackStack", OPERATORS),
-    rule("/shoal.v1.Control/RotateCa", OPERATORS),
-    rule("/shoal.v1.Control/ScaleServices", OPERATORS),
-    rule("/shoal.v1.Control/SendImage", OPERATORS),
-    rule("/shoal.v1.Control/Simulate", OPERATORS),
-    rule("/shoal.v1.Control/SteerService", OPERATORS),
-    rule("/shoal.v1.Control/StopStack", OPERATORS),
-    rule("/shoal.v1.Control/UpdateCluster", OPERATORS),
-    rule("/shoal.v1.Control/UpdateNode", OPERATORS),
-    rule("/shoal.v1.Control/UpdateService", OPERATORS),
-    rule("/shoal.v1.Control/UploadBlob", OPERATORS),
-    rule("/shoal.v1.Control/Watch", OPERATORS),
+    operators("/shoal.v1.Control/AddOperator", Admin, "operator add"),
+    operators("/shoal.v1.Control/Autolock", Admin, "cluster unlock-key"),
+    operators("/shoal.v1.Control/BackupCluster", Admin, "cluster backup"),
+    operators("/shoal.v1.Control/BackupVolume", Admin, "volume backup"),
+    operators("/shoal.v1.Control/CreateConfig", Deployer, "config create"),
+    operators("/shoal.v1.Control/CreateNetwork", Deployer, "network create"),
+    operators("/shoal.v1.Control/CreateSecret", Deployer, "secret create"),
+    operators("/shoal.v1.Control/CreateService", Deployer, "service create"),
+    operators("/shoal.v1.Control/DeployStack", Deployer, "stack deploy"),
+    operators("/shoal.v1.Control/DiagnoseNetwork", Viewer, "network doctor"),
+    operators("/shoal.v1.Control/Exec", Deployer, "exec"),
+    operators("/shoal.v1.Control/FinishUpgrade", Admin, "cluster upgrade"),
+    operators("/shoal.v1.Control/GetClusterStatus", Viewer, "cluster status"),
+    operators("/shoal.v1.Control/GetConfig", Viewer, "config inspect"),
+    operators("/shoal.v1.Control/GetExplanation", Viewer, "why"),
+    operators("/shoal.v1.Control/GetJoinToken", Admin, "cluster join-token"),
+    operators("/shoal.v1.Control/GetNetwork", Viewer, "network inspect"),
+    operators("/shoal.v1.Control/GetNode", Viewer, "node inspect"),
+    operators("/shoal.v1.Control/GetSecret", Viewer, "secret inspect"),
+    operators("/shoal.v1.Control/GetService", Viewer, "service inspect"),
+    operators("/shoal.v1.Control/GetStack", Viewer, "stack inspect"),
+    operators("/shoal.v1.Control/GetStackRevision", Viewer, "stack history"),
+    operators("/shoal.v1.Control/GetTask", Viewer, "task inspect"),
+    operators("/shoal.v1.Control/InspectImage", Deployer, "image inspect"),
+    operators("/shoal.v1.Control/ListAuditRecords", Admin, "audit"),
+    operators("/shoal.v1.Control/ListConfigs", Viewer, "config ls"),
+    operators("/shoal.v1.Control/ListNetworks", Viewer, "network ls"),
+    operators("/shoal.v1.Control/ListNodes", Viewer, "node ls"),
+    operators("/shoal.v1.Control/ListOperators", Admin, "operator ls"),
+    operators("/shoal.v1.Control/ListRegistries", Viewer, "registry ls"),
+    operators("/shoal.v1.Control/ListRevisions", Viewer, "service history"),
+    operators("/shoal.v1.Control/ListSecrets", Viewer, "secret ls"),
+    operators("/shoal.v1.Control/ListServices", Viewer, "service ls"),
+    operators("/shoal.v1.Control/ListStacks", Viewer, "stack ls"),
+    operators("/shoal.v1.Control/ListTaskPages", Viewer, "service ps"),
+    operators("/shoal.v1.Control/ListTasks", Viewer, "service ps"),
+    operators("/shoal.v1.Control/ListVolumes", Viewer, "volume ls"),
+    operators("/shoal.v1.Control/LoginRegistry", Admin, "registry login"),
+    operators("/shoal.v1.Control/LogoutRegistry", Admin, "registry logout"),
+    operators("/shoal.v1.Control/MeasureTasks", Viewer, "top"),
+    operators("/shoal.v1.Control/MoveVolumes", Admin, "volume move"),
+    operators("/shoal.v1.Control/PullStack", Deployer, "stack pull"),
+    operators("/shoal.v1.Control/PurgeCluster", Admin, "cluster purge"),
+    operators("/shoal.v1.Control/ReadServiceLogs", Deployer, "service logs"),
+    operators("/shoal.v1.Control/Rebalance", Admin, "rebalance"),
+    operators("/shoal.v1.Control/RemoveConfig", Deployer, "config rm"),
+    operators("/shoal.v1.Control/RemoveNetwork", Deployer, "network rm"),
+    operators("/shoal.v1.Control/RemoveNode", Admin, "node rm"),
+    operators("/shoal.v1.Control/RemoveSecret", Deployer, "secret rm"),
+    operators("/shoal.v1.Control/RemoveService", Deployer, "service rm"),
+    operators("/shoal.v1.Control/RemoveStack", Deployer, "stack rm"),
+    operators("/shoal.v1.Control/RemoveVolume", Admin, "volume rm"),
+    operators("/shoal.v1.Control/ReplaceOperatorToken", Admin, "operator token"),
+    operators("/shoal.v1.Control/ResolveImage", Deployer, "image resolve"),
+    operators("/shoal.v1.Control/RestartStack", Deployer, "stack restart"),
+    operators("/shoal.v1.Control/RestoreVolume", Admin, "volume restore"),
+    operators("/shoal.v1.Control/ResumeScheduling", Admin, "cluster resume"),
+    operators("/shoal.v1.Control/RevokeOperator", Admin, "operator revoke"),
+    operators(
+        "/shoal.v1.Control/RevokeSharedAccess",
+        Admin,
+        "operator revoke --shared",
+    ),
+    operators("/shoal.v1.Control/RollbackService", Deployer, "service rollback"),
+    operators("/shoal.v1.Control/RollbackStack", Deployer, "stack rollback"),
+    operators("/shoal.v1.Control/RotateCa", Admin, "cluster ca --rotate"),
+    operators("/shoal.v1.Control/ScaleServices", Deployer, "service scale"),
+    operators("/shoal.v1.Control/SendImage", Deployer, "image send"),
+    operators("/shoal.v1.Control/Simulate", Viewer, "simulate"),
+    operators("/shoal.v1.Control/SteerService", Deployer, "service update"),
+    operators("/shoal.v1.Control/StopStack", Deployer, "stack stop"),
+    operators("/shoal.v1.Control/UpdateCluster", Admin, "cluster update"),
+    operators("/shoal.v1.Control/UpdateNode", Admin, "node update"),
+    operators("/shoal.v1.Control/UpdateOperator", Admin, "operator update"),
+    operators("/shoal.v1.Control/UpdateService", Deployer, "service update"),
+    operators(
+        "/shoal.v1.Control/UploadBlob",
+        Deployer,
+        "secret or config upload",
+    ),
+    operators("/shoal.v1.Control/Watch", Viewer, "events"),
+    operators("/shoal.v1.Control/WhoAmI", Viewer, "operator whoami"),
     rule("/shoal.v1.Dispatcher/Bulk", AllowedCallers::AGENT),
     rule("/shoal.v1.Dispatcher/FetchContent", AllowedCallers::AGENT),
     rule("/shoal.v1.Dispatcher/Heartbeat", AllowedCallers::AGENT),
@@ -196,6 +233,15 @@ pub enum AccessDenied {
          replaced"
     )]
     Superseded,
+    /// The operator's role is too weak for the method.
+    #[error("it needs the {0} role")]
+    NeedsRole(OperatorRole),
+    /// The operator's access has expired.
+    #[error("its access has expired; an admin can extend it with `shoal operator update --expires`")]
+    AccessExpired,
+    /// The operator lost some of its rights while the call was running.
+    #[error("its rights were reduced while the call was running; run the command again")]
+    RightsReduced,
 }
 
 /// The status of a certificate's holder in the current cluster state.
@@ -230,7 +276,8 @@ pub fn authorize(
     caller: &Caller,
     membership: impl FnOnce() -> MembershipState,
 ) -> Result<(), AccessDenied> {
-    let allow = find_rule(method).ok_or(AccessDenied::Unlisted)?.allow;
+    let rule = find_rule(method).ok_or(AccessDenied::Unlisted)?;
+    let allow = rule.allow;
     match caller.principal {
         Principal::Local { .. } if allow.contains(AllowedCallers::LOCAL) && caller.forwarded_by.is_none() => {
             Ok(())
@@ -252,13 +299,28 @@ pub fn authorize(
             if !allow.contains(role) && !allow.contains(AllowedCallers::ANYONE) {
                 return Err(AccessDenied::Role);
             }
-            // Only node keys are on record, so an expired operator certificate is never accepted.
+            // An operator's expired certificate is never accepted, because its key may not be on record.
             let allow = match identity.node() {
                 Some(_) => allow,
                 None => allow.without(AllowedCallers::ACCEPT_EXPIRED),
             };
-            authorize_member(allow, caller.validity, membership())
+            authorize_member(allow, caller.validity, membership())?;
+            authorize_operator(rule, caller, identity.subject)
         }
+    }
+}
+
+/// Checks the role and the expiry that the state records for an operator.
+fn authorize_operator(rule: &AccessRule, caller: &Caller, subject: Subject) -> Result<(), AccessDenied> {
+    match &caller.operator {
+        _ if rule.allow.contains(AllowedCallers::ANYONE) => Ok(()),
+        None if matches!(subject, Subject::NamedOperator(_)) => Err(AccessDenied::Unknown),
+        None => Ok(()),
+        Some(operator) if operator.expires_at.is_some_and(|at| at <= clock::now()) => {
+            Err(AccessDenied::AccessExpired)
+        }
+        Some(operator) if operator.rights.role < rule.role => Err(AccessDenied::NeedsRole(rule.role)),
+        Some(_) => Ok(()),
     }
 }
 

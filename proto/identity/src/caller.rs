@@ -3,6 +3,7 @@
 //! The authorization layer puts a [`Caller`] into the extensions of every request that it allows.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use tonic::Status;
 use tonic::transport::server::Connected;
@@ -13,6 +14,7 @@ use super::subject::{Identity, Role, Subject};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::Actor;
+use shoal_proto::object::operator::{Operator, OperatorRole};
 
 /// The authenticated remote end of a connection. tonic adds it to the extensions of every request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,6 +30,8 @@ pub enum ConnectionPeer {
     Local {
         /// The user ID of the client process.
         uid: Option<u32>,
+        /// The name of that user, if it has one.
+        user: Option<Arc<str>>,
     },
 }
 
@@ -100,6 +104,10 @@ pub struct Caller {
     pub address: Option<SocketAddr>,
     /// The manager that forwarded the request, if any.
     pub forwarded_by: Option<NodeId>,
+    /// The user name of a caller on a Unix socket.
+    pub unix_user: Option<Arc<str>>,
+    /// The operator's record in the cluster state. A named operator is allowed only if it has one.
+    pub operator: Option<Arc<Operator>>,
 }
 
 impl Caller {
@@ -113,9 +121,14 @@ impl Caller {
             validity: Validity::Valid,
             address: None,
             forwarded_by: None,
+            unix_user: None,
+            operator: None,
         };
         match peer {
-            ConnectionPeer::Local { uid } => caller.principal = Principal::Local { uid: *uid },
+            ConnectionPeer::Local { uid, user } => {
+                caller.principal = Principal::Local { uid: *uid };
+                caller.unix_user.clone_from(user);
+            }
             ConnectionPeer::Tls { address, client_cert } => {
                 caller.address = Some(*address);
                 if let Some(client_cert) = client_cert {
@@ -155,6 +168,15 @@ impl Caller {
         self.identity().map(Identity::role)
     }
 
+    /// Returns the caller's record if it is a viewer or a deployer. Every other caller of the `Control` service
+    /// is an admin.
+    #[must_use]
+    pub fn restricted(&self) -> Option<&Arc<Operator>> {
+        self.operator
+            .as_ref()
+            .filter(|operator| operator.rights.role != OperatorRole::Admin)
+    }
+
     /// Returns the caller's node ID. An agent may act only on behalf of this node.
     ///
     /// # Errors
@@ -183,10 +205,17 @@ impl Caller {
     #[must_use]
     pub fn actor(&self) -> Actor {
         match &self.principal {
-            Principal::Local { .. } => Actor::Operator("local".to_owned()),
+            Principal::Local { uid } => Actor::Operator(match (&self.unix_user, uid) {
+                (Some(user), _) => format!("local:{user}"),
+                (None, Some(uid)) => format!("local:{uid}"),
+                (None, None) => "local".to_owned(),
+            }),
             Principal::Anonymous => Actor::Operator("anonymous".to_owned()),
             Principal::Member(identity) => match identity.subject {
-                Subject::Operator(id) => Actor::Operator(id.to_string()),
+                Subject::Operator(id) | Subject::NamedOperator(id) => {
+                    let name = self.operator.as_ref().and_then(|operator| operator.name.clone());
+                    Actor::Operator(name.unwrap_or_else(|| id.to_string()))
+                }
                 Subject::Worker(node) | Subject::Manager(node) => Actor::Node(node),
             },
         }
@@ -212,10 +241,23 @@ impl Connected for LocalConn {
     type ConnectInfo = ConnectionPeer;
 
     fn connect_info(&self) -> ConnectionPeer {
-        ConnectionPeer::Local {
-            uid: self.0.peer_cred().ok().map(|cred| cred.uid()),
-        }
+        let uid = self.0.peer_cred().ok().map(|cred| cred.uid());
+        let user = uid.and_then(user_name);
+        ConnectionPeer::Local { uid, user }
     }
+}
+
+/// Looks a user up in `/etc/passwd`. Does not use NSS, which could block on a directory server.
+#[cfg(unix)]
+fn user_name(uid: u32) -> Option<Arc<str>> {
+    let passwd = std::fs::read_to_string("/etc/passwd").ok()?;
+    let entry = passwd
+        .lines()
+        .find(|line| line.split(':').nth(2) == Some(&uid.to_string()))?;
+    let name = entry.split(':').next()?;
+    name.bytes()
+        .all(|byte| byte.is_ascii_graphic())
+        .then(|| name.into())
 }
 
 #[cfg(unix)]

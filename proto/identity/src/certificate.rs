@@ -7,7 +7,7 @@ use rustls_pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
 use super::signed_at::SignedAt;
-use super::subject::{Identity, Role, Subject};
+use super::subject::{Identity, Subject};
 use shoal_proto::digest::Digest;
 use shoal_proto::time::Timestamp;
 
@@ -257,10 +257,10 @@ fn read_subject(name: &X509Name<'_>) -> Result<Identity, MalformedCertificate> {
         part,
         value: value.to_owned(),
     };
-    let role: Role = role.parse().map_err(|_| bad("role", role))?;
     Ok(Identity {
         cluster: cluster.parse().map_err(|_| bad("cluster", cluster))?,
-        subject: Subject::new(role, id).map_err(|_| bad("id", id))?,
+        subject: Subject::parse(role, id)
+            .map_err(|part| bad(part, if part == "role" { role } else { id }))?,
     })
 }
 

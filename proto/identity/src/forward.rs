@@ -12,12 +12,15 @@ use tonic::metadata::{Ascii, MetadataValue};
 
 use super::caller::{Caller, Principal, Validity};
 use super::signed_at::SignedAt;
-use super::subject::{Identity, Role, Subject};
+use super::subject::{Identity, Subject};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::ClusterId;
 
 /// The name of the header.
 pub const FORWARDED_FOR: &str = "shoal-forwarded-for";
+/// The header with the user name of a caller on the follower's Unix socket. It is separate, because managers of
+/// release 0.1.0 reject a seventh field.
+pub const FORWARDED_USER: &str = "shoal-forwarded-user";
 
 impl Caller {
     /// Encodes this caller as a [`FORWARDED_FOR`] value. Fields are separated by spaces, and absent fields
@@ -59,13 +62,10 @@ pub(super) fn parse(text: &str, cluster: ClusterId, via: &Identity) -> Option<Ca
         "local" => Principal::Local {
             uid: Some(id.parse().ok()?),
         },
-        role => {
-            let role: Role = role.parse().ok()?;
-            Principal::Member(Identity {
-                cluster,
-                subject: Subject::new(role, id).ok()?,
-            })
-        }
+        role => Principal::Member(Identity {
+            cluster,
+            subject: Subject::parse(role, id).ok()?,
+        }),
     };
     let validity = match validity {
         "valid" => Validity::Valid,
@@ -82,5 +82,7 @@ pub(super) fn parse(text: &str, cluster: ClusterId, via: &Identity) -> Option<Ca
         validity,
         address,
         forwarded_by: via.node(),
+        unix_user: None,
+        operator: None,
     })
 }

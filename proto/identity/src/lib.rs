@@ -14,6 +14,7 @@ mod forward;
 mod join;
 mod key;
 mod machine;
+mod portable;
 mod raft_membership;
 mod signed_at;
 mod subject;
@@ -29,6 +30,7 @@ pub use directory::{
 };
 pub use key::{KeyError, PrivateKey};
 pub use machine::{MACHINE_ID_FILE, machine_digest};
+pub use portable::{InvalidCredential, PortableCredential};
 pub use signed_at::SignedAt;
 pub use subject::{ExpectedPeer, Identity, InvalidRole, Role, Subject};
 
@@ -70,7 +72,8 @@ pub use token::{InvalidToken, JoinToken, SECRET_LEN};
 pub use accept::{AcceptLimits, RejectCallback, RejectedConnection, TlsConnection, accept};
 pub use address::{DEFAULT_PORT, with_default_port};
 pub use authorization::{
-    AuthorizationLayer, AuthorizedService, DENIED_METADATA, MembershipLookup, is_expired, is_removed,
+    AccessObserver, AuthorizationLayer, AuthorizedService, DENIED_METADATA, DeniedCall, MembershipLookup,
+    denial_message, is_expired, is_removed,
 };
 pub use call_table::{
     ACCESS_RULES, AccessDenied, AccessRule, AllowedCallers, MembershipState, authorize, find_rule,
@@ -78,7 +81,7 @@ pub use call_table::{
 #[cfg(unix)]
 pub use caller::LocalConn;
 pub use caller::{Caller, ConnectionPeer, PeerCertificate, Principal, Validity};
-pub use forward::FORWARDED_FOR;
+pub use forward::{FORWARDED_FOR, FORWARDED_USER};
 
 #[cfg(test)]
 mod testing;

@@ -65,9 +65,15 @@ pub enum Subject {
     Worker(NodeId),
     /// The manager of a node.
     Manager(NodeId),
-    /// A user or program that administers the cluster.
+    /// An operator that joined with the shared token. It is an admin unless the state records otherwise.
     Operator(OperatorId),
+    /// An operator that has only the rights that the state records for it.
+    NamedOperator(OperatorId),
 }
+
+/// The role in a named operator's certificate. Managers of release 0.1.0, which treat every operator as an admin,
+/// reject it as unknown.
+const NAMED_OPERATOR: &str = "named-operator";
 
 impl Subject {
     /// Builds a subject from the role and the ID in a certificate.
@@ -82,13 +88,40 @@ impl Subject {
         })
     }
 
+    /// Returns the role as it is written in a certificate.
+    #[must_use]
+    pub const fn certified_role(&self) -> &'static str {
+        match self {
+            Self::NamedOperator(_) => NAMED_OPERATOR,
+            _ => self.role().as_str(),
+        }
+    }
+
+    /// Builds a subject from a [`Self::certified_role`] and an ID. On failure, returns the name of the invalid part.
+    pub(super) fn parse(role: &str, id: &str) -> Result<Self, &'static str> {
+        let subject = match role {
+            NAMED_OPERATOR => id.parse().map(Self::NamedOperator),
+            role => Self::new(role.parse().map_err(|_| "role")?, id),
+        };
+        subject.map_err(|_| "id")
+    }
+
+    /// Returns the operator ID, or `None` for a node.
+    #[must_use]
+    pub const fn operator(&self) -> Option<OperatorId> {
+        match self {
+            Self::Operator(id) | Self::NamedOperator(id) => Some(*id),
+            Self::Worker(_) | Self::Manager(_) => None,
+        }
+    }
+
     /// Returns the subject's role.
     #[must_use]
     pub const fn role(&self) -> Role {
         match self {
             Self::Worker(_) => Role::Worker,
             Self::Manager(_) => Role::Manager,
-            Self::Operator(_) => Role::Operator,
+            Self::Operator(_) | Self::NamedOperator(_) => Role::Operator,
         }
     }
 
@@ -97,7 +130,7 @@ impl Subject {
     pub const fn node(&self) -> Option<NodeId> {
         match self {
             Self::Worker(node) | Self::Manager(node) => Some(*node),
-            Self::Operator(_) => None,
+            Self::Operator(_) | Self::NamedOperator(_) => None,
         }
     }
 
@@ -106,14 +139,14 @@ impl Subject {
     pub fn id(&self) -> IdText {
         match self {
             Self::Worker(node) | Self::Manager(node) => node.text(),
-            Self::Operator(operator) => operator.text(),
+            Self::Operator(operator) | Self::NamedOperator(operator) => operator.text(),
         }
     }
 }
 
 impl fmt::Display for Subject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.role(), self.id())
+        write!(f, "{} {}", self.certified_role(), self.id())
     }
 }
 

@@ -78,7 +78,7 @@ impl TestCa {
             .push(DnType::OrganizationName, identity.cluster.to_string());
         params
             .distinguished_name
-            .push(DnType::OrganizationalUnitName, identity.role().as_str());
+            .push(DnType::OrganizationalUnitName, identity.subject.certified_role());
         params
             .distinguished_name
             .push(DnType::CommonName, identity.subject.id().to_string());

@@ -367,6 +367,8 @@ fn member(ca: &TestCa, subject: Subject) -> Caller {
         validity: super::Validity::Valid,
         address: Some("10.0.0.9:1234".parse().unwrap()),
         forwarded_by: None,
+        unix_user: None,
+        operator: None,
     }
 }
 

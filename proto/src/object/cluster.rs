@@ -1,6 +1,7 @@
 //! The cluster object: cluster-wide settings, the certificate authority, join tokens and other state that all
 //! managers share.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -9,6 +10,7 @@ use crate::digest::Digest;
 use crate::id::{ClusterId, NodeId};
 use crate::net::subnet::Subnet;
 use crate::object::Meta;
+use crate::object::grant::Grant;
 use crate::spec::container::LogDriver;
 use crate::time::Timestamp;
 use crate::unlock_key::UnlockKey;
@@ -61,6 +63,9 @@ pub struct Cluster {
     /// When a backup of the cluster was last sent to an operator.
     #[serde(default)]
     pub last_backup_at: Option<Timestamp>,
+    /// Whether the shared operator token and all unnamed contexts are revoked.
+    #[serde(default)]
+    pub shared_access_revoked: bool,
 }
 
 impl Cluster {
@@ -85,7 +90,16 @@ impl Cluster {
             revoked_operators: None,
             restore: None,
             last_backup_at: None,
+            shared_access_revoked: false,
         }
+    }
+
+    /// Returns whether a CA rotation revoked an operator that was admitted at `admitted_at` and holds `key`.
+    #[must_use]
+    pub fn is_revoked_by_rotation(&self, admitted_at: Timestamp, key: Option<Digest>) -> bool {
+        self.revoked_operators.is_some_and(|revocation| {
+            admitted_at < revocation.before && (key.is_none() || revocation.except != key)
+        })
     }
 
     /// Returns the trusted root certificates in PEM. The root that signs node certificates comes first.
@@ -208,6 +222,9 @@ pub struct ClusterSpec {
     /// Whether nodes delete images that they pulled and that no retained revision references.
     #[serde(default)]
     pub prune_images: bool,
+    /// The host access that services may have although `privileged` is `Refuse`.
+    #[serde(default)]
+    pub allowed_host_access: BTreeSet<Grant>,
 }
 
 /// Policy for privileged containers, host namespaces and sensitive host mounts. It does not affect running
@@ -218,7 +235,7 @@ pub enum PrivilegedPolicy {
     /// These options are allowed.
     #[default]
     Allow,
-    /// Creating or updating a service with these options is rejected.
+    /// Creating or updating a service with these options is rejected, unless they are on the allow-list.
     Refuse,
 }
 
@@ -268,6 +285,7 @@ impl Default for ClusterSpec {
             privileged: PrivilegedPolicy::Allow,
             always_resolve_images: false,
             prune_images: false,
+            allowed_host_access: BTreeSet::new(),
         }
     }
 }

@@ -9,6 +9,7 @@
 #[macro_use]
 mod macros;
 
+mod audit;
 mod basic;
 mod checks;
 mod cluster;

@@ -20,8 +20,8 @@ static MESSAGES: &[MessageSchema] = include!(concat!(env!("OUT_DIR"), "/schema.r
 
 struct MessageSchema {
     name: &'static str,
-    /// Whether operators send it as a request.
-    is_request: bool,
+    /// The paths of the operator methods that take this message as their request.
+    request_of: &'static [&'static str],
     fields: &'static [Field],
 }
 
@@ -186,12 +186,37 @@ pub fn keep_newer_fields<M: Name>(stored: &M, mut request: M, level: u32) -> Res
 }
 
 /// Decodes a message. Rejects an operator request that contains an unknown field.
+/// Returns the name of the object that an encoded request to `method` refers to. Lets middleware describe a
+/// request without knowing its type.
+#[must_use]
+pub fn object_name(method: &str, request: &[u8]) -> Option<String> {
+    const NAME_FIELDS: [&str; 7] = ["ref", "refs", "name", "names", "role", "host", "image"];
+    let text = |record: Record<'_>| {
+        record.field.filter(|field| NAME_FIELDS.contains(&field.name))?;
+        let (mut bytes, mut text) = (record.encoded, String::new());
+        let (_, wire_type) = encoding::decode_key(&mut bytes).ok()?;
+        encoding::string::merge(wire_type, &mut text, &mut bytes, DecodeContext::default()).ok()?;
+        Some(text)
+    };
+    let schema = MESSAGES
+        .iter()
+        .find(|schema| schema.request_of.contains(&method))?;
+    // The name is a field of the request, or of a message directly inside it, such as a spec.
+    schema.records(request).find_map(|record| match record.nested {
+        Some((schema, bytes)) => schema.records(bytes).find_map(text),
+        None => text(record),
+    })
+}
+
 fn decode<M: Name + Default>(bytes: &[u8]) -> Result<M, Status> {
     // The gRPC specification maps a parse error to INTERNAL. Decoding first also bounds the recursion below.
     let message = M::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
     let schema = MessageSchema::of::<M>();
     let unknown = |record: &Record<'_>| record.field.is_none().then_some(());
-    match schema.is_request.then(|| schema.find(bytes, &unknown)).flatten() {
+    match (!schema.request_of.is_empty())
+        .then(|| schema.find(bytes, &unknown))
+        .flatten()
+    {
         None => Ok(message),
         Some((path, ())) => Err(Status::invalid_argument(format!(
             "{} has the field {path}, which Shoal {} does not support: upgrade the managers, or use a \

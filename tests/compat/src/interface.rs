@@ -82,6 +82,7 @@ fn exit_codes() -> impl Iterator<Item = String> {
         ("no manager", Exit::NoManager),
         ("stale plan", Exit::StalePlan),
         ("differs", Exit::CheckFailed),
+        ("denied", Exit::Denied),
         ("interrupted", Exit::Interrupted),
     ];
     exits

@@ -5,10 +5,12 @@ use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::cluster::{ClusterSpec, PrivilegedPolicy};
+use shoal_proto::object::grant::Grant;
 
 use crate::client::AutolockChange;
 use crate::exit::Exit;
 use crate::flags::parse_key_value;
+use crate::render::escape;
 use crate::render::inspect::NANOS_PER_MS;
 use crate::render::output::print_line;
 use crate::session::Session;
@@ -42,9 +44,16 @@ pub struct ClusterUpdateArgs {
     /// Number of versions to retain per secret or config, in addition to those that a revision references
     #[arg(long, value_name = "N")]
     content_history_limit: Option<u32>,
-    /// Allow privileged containers, host namespaces and sensitive host mounts
+    /// Allow privileged containers, host namespaces, devices and bind mounts
     #[arg(long, value_enum)]
     privileged: Option<PrivilegedArg>,
+    /// Exception to `--privileged refuse`: path:PATH, path-ro:PATH, device:PATH, capability:NAME or option:KEY
+    /// (repeatable)
+    #[arg(long, value_name = "GRANT")]
+    allow: Vec<Grant>,
+    /// Remove an exception; running services are not changed (repeatable)
+    #[arg(long, value_name = "GRANT")]
+    disallow: Vec<Grant>,
     /// Address pool for networks without an explicit subnet, such as 10.128.0.0/9 (repeatable; replaces all
     /// pools)
     #[arg(long, value_name = "SUBNET")]
@@ -141,7 +150,15 @@ fn apply(spec: &mut ClusterSpec, args: ClusterUpdateArgs) -> anyhow::Result<bool
         PrivilegedArg::Refuse => PrivilegedPolicy::Refuse,
     });
     let always_resolve = args.resolve_images.map(|when| when == ResolveImages::Always);
+    for grant in &args.disallow {
+        ensure!(
+            spec.allowed_host_access.remove(grant),
+            "{grant} is not on the allow-list: see `shoal cluster inspect`"
+        );
+    }
+    spec.allowed_host_access.extend(args.allow.iter().cloned());
     let given = [
+        !args.allow.is_empty() || !args.disallow.is_empty(),
         set(&mut spec.heartbeat_period_ms, args.dispatcher_heartbeat),
         set(&mut spec.heartbeat_misses, args.heartbeat_misses),
         set(&mut spec.engine_grace_ms, args.engine_grace),
@@ -204,6 +221,12 @@ pub(super) fn format_settings(spec: &ClusterSpec) -> String {
     );
     line("History:", &history);
     line("Privileged:", privileged);
+    if !spec.allowed_host_access.is_empty() {
+        line(
+            "Exceptions:",
+            &escape::line(&allowed_host_access(spec).join(", ")),
+        );
+    }
     let lifetime = format_duration(spec.certificate_lifetime_ms);
     line("Certificates:", &format!("valid for {lifetime}"));
     let (prefix, pools) = (spec.address_pool_prefix, pools.join(", "));
@@ -212,6 +235,10 @@ pub(super) fn format_settings(spec: &ClusterSpec) -> String {
     line("Logs:", &log);
     line("Images:", &images);
     out
+}
+
+fn allowed_host_access(spec: &ClusterSpec) -> Vec<String> {
+    spec.allowed_host_access.iter().map(Grant::to_string).collect()
 }
 
 /// Formats the settings as JSON, using Docker's field names where they exist. Durations are in nanoseconds.
@@ -234,6 +261,7 @@ pub(super) fn to_json(spec: &ClusterSpec) -> Value {
             PrivilegedPolicy::Allow => "allow",
             PrivilegedPolicy::Refuse => "refuse",
         },
+        "AllowedHostAccess": allowed_host_access(spec),
         "ResolveImages": if spec.always_resolve_images { "always" } else { "changed" },
         "PruneImages": spec.prune_images,
         "SubnetSize": spec.address_pool_prefix,

@@ -14,8 +14,8 @@ use shoal_proto::object::stack::ContentSpec;
 use crate::ops::{ChangeKind, PlanContext, PlanError};
 use crate::state::Group;
 pub use id::ContentId;
-pub use versions::BlobCheck;
 use versions::changed_versions;
+pub use versions::{BlobCheck, not_uploaded};
 
 /// Adds a new secret or config with its first version to `group`.
 ///

@@ -13,7 +13,7 @@
 pub mod depends;
 mod error;
 mod job;
-mod privilege;
+pub mod privilege;
 pub mod resolve;
 pub mod revise;
 pub mod rollout_action;

@@ -12,7 +12,7 @@ pub mod deploy;
 pub mod detail;
 mod drift;
 #[cfg(test)]
-mod fixture;
+pub(super) mod fixture;
 pub mod history;
 pub mod outcome;
 mod progress;

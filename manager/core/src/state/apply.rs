@@ -68,6 +68,11 @@ impl State {
             };
             results.push(self.apply_group(&entry, group, touched.as_mut(), &mut events));
         }
+        if results.iter().all(Result::is_ok) {
+            for record in &proposal.audit {
+                self.audit.append(Arc::clone(record));
+            }
+        }
         if let (Some(request), true) = (proposal.request, results.iter().any(Result::is_ok)) {
             self.idempotency.insert(
                 request,

@@ -2,12 +2,14 @@
 //! This module defines the data; `apply` executes it.
 
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NetworkId, NodeId, RequestId, ServiceId, TaskId};
 use shoal_proto::level;
 use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::audit::AuditRecord;
 use shoal_proto::object::node::{Node, NodeStatus};
 use shoal_proto::object::service::{Protocol, Service};
 use shoal_proto::object::task::{Task, TaskStatus};
@@ -35,6 +37,9 @@ pub struct Proposal {
     pub cause: Cause,
     /// Independent transactions. A conflict in one does not affect the others.
     pub groups: Vec<Group>,
+    /// Records for the audit log. They are appended unless a group is rejected.
+    #[serde(default)]
+    pub audit: Vec<Arc<AuditRecord>>,
 }
 
 impl Proposal {
@@ -49,6 +54,7 @@ impl Proposal {
             now,
             cause,
             groups,
+            audit: Vec::new(),
         }
     }
 
@@ -224,7 +230,7 @@ pub enum Guard {
     Exists(ObjectKey),
     /// No object of this kind has this name, ignoring case.
     NameFree {
-        /// A kind with unique names: service, network, secret, config or stack.
+        /// A kind with unique names: service, network, secret, config, stack or operator.
         kind: ObjectKind,
         /// The name in its original case.
         name: String,

@@ -24,6 +24,12 @@ pub const IDEMPOTENCY_TTL_MS: u64 = 15 * 60 * 1_000;
 /// Maximum number of events that a manager buffers for watchers.
 pub const WATCH_EVENTS_MAX: usize = 20_000;
 
+/// Maximum number of audit records of changes and allowed accesses. Applying the log depends on this value.
+pub const AUDIT_ACTIONS_MAX: usize = 20_000;
+
+/// Maximum number of audit records of denied and failed calls. Applying the log depends on this value.
+pub const AUDIT_REJECTIONS_MAX: usize = 5_000;
+
 /// A value exceeds its limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} ({found}) exceeds the limit of {limit}")]

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use shoal_proto::id::{
-    ConfigId, NetworkId, NodeId, RevisionId, SecretId, ServiceId, StackId, TaskId, VolumeId,
+    ConfigId, NetworkId, NodeId, OperatorId, RevisionId, SecretId, ServiceId, StackId, TaskId, VolumeId,
 };
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::config::Config;
 use shoal_proto::object::content::ContentVersion;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
+use shoal_proto::object::operator::Operator;
 use shoal_proto::object::registry::Registry;
 use shoal_proto::object::secret::Secret;
 use shoal_proto::object::service::{Revision, Service, Slot, SlotKey};
@@ -47,6 +48,8 @@ pub enum ObjectKey {
     Stack(StackId),
     /// Registry credentials, keyed by host.
     Registry(String),
+    /// An operator.
+    Operator(OperatorId),
 }
 
 /// An object in the state.
@@ -76,6 +79,8 @@ pub enum Object {
     Stack(Arc<Stack>),
     /// Credentials for a registry.
     Registry(Arc<Registry>),
+    /// An operator.
+    Operator(Arc<Operator>),
 }
 
 impl ObjectKey {
@@ -95,6 +100,7 @@ impl ObjectKey {
             Self::Volume(_) => ObjectKind::Volume,
             Self::Stack(_) => ObjectKind::Stack,
             Self::Registry(_) => ObjectKind::Registry,
+            Self::Operator(_) => ObjectKind::Operator,
         }
     }
 }
@@ -115,6 +121,7 @@ macro_rules! each {
             Object::Volume($inner) => $then,
             Object::Stack($inner) => $then,
             Object::Registry($inner) => $then,
+            Object::Operator($inner) => $then,
         }
     };
 }
@@ -136,6 +143,7 @@ impl Object {
             Self::Volume(volume) => ObjectKey::Volume(volume.id),
             Self::Stack(stack) => ObjectKey::Stack(stack.id),
             Self::Registry(registry) => ObjectKey::Registry(registry.host.clone()),
+            Self::Operator(operator) => ObjectKey::Operator(operator.id),
         }
     }
 
@@ -161,6 +169,7 @@ impl Object {
             Self::Secret(secret) => Some(&secret.name),
             Self::Config(config) => Some(&config.name),
             Self::Stack(stack) if stack.removed_at.is_none() => Some(&stack.name),
+            Self::Operator(operator) if operator.revoked_at.is_none() => operator.name.as_deref(),
             _ => None,
         }
     }
@@ -227,6 +236,7 @@ impl fmt::Display for ObjectKey {
             Self::Volume(id) => write!(f, "volume {id}"),
             Self::Stack(id) => write!(f, "stack {id}"),
             Self::Registry(host) => write!(f, "registry {host}"),
+            Self::Operator(id) => write!(f, "operator {id}"),
         }
     }
 }
@@ -246,5 +256,5 @@ macro_rules! from {
     )*};
 }
 from!(
-    Cluster, Node, Service, Revision, Slot, Task, Network, Secret, Config, Volume, Stack, Registry
+    Cluster, Node, Service, Revision, Slot, Task, Network, Secret, Config, Volume, Stack, Registry, Operator
 );

@@ -7,15 +7,17 @@ use std::sync::{Arc, LazyLock};
 use imbl::OrdMap;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{
-    ConfigId, NetworkId, NodeId, RevisionId, SecretId, ServiceId, StackId, TaskId, VolumeId,
+    ConfigId, NetworkId, NodeId, OperatorId, RevisionId, SecretId, ServiceId, StackId, TaskId, VolumeId,
 };
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::net::view::Peer;
 use shoal_proto::object::ObjectKind;
+use shoal_proto::object::audit::AuditRecord;
 use shoal_proto::object::cluster::{Cluster, ClusterSpec};
 use shoal_proto::object::config::Config;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
+use shoal_proto::object::operator::Operator;
 use shoal_proto::object::registry::Registry;
 use shoal_proto::object::secret::Secret;
 use shoal_proto::object::service::{Protocol, Revision, Service, ServiceSpec, Slot, SlotKey, TaskTemplate};
@@ -108,6 +110,7 @@ impl State {
             ObjectKey::Volume(id) => self.volumes.get(id).cloned().map(Object::Volume),
             ObjectKey::Stack(id) => self.stacks.get(id).cloned().map(Object::Stack),
             ObjectKey::Registry(host) => self.registries.get(host).cloned().map(Object::Registry),
+            ObjectKey::Operator(id) => self.operators.get(id).cloned().map(Object::Operator),
         }
     }
 
@@ -345,6 +348,11 @@ impl State {
     pub fn registries(&self) -> impl DoubleEndedIterator<Item = &Arc<Registry>> {
         self.registries.iter()
     }
+
+    /// Returns the retained audit records, in no particular order.
+    pub fn audit_records(&self) -> impl Iterator<Item = &Arc<AuditRecord>> {
+        self.audit.iter()
+    }
 }
 
 /// Generates a lookup by id and an iterator for each table.
@@ -377,4 +385,5 @@ tables! {
     config, configs, ConfigId, Config;
     volume, volumes, VolumeId, Volume;
     stack, stacks, StackId, Stack;
+    operator, operators, OperatorId, Operator;
 }

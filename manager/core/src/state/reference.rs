@@ -47,7 +47,7 @@ impl State {
             ObjectKey::Slot(service, slot) => first_non_terminal(self.tasks_of_slot(*service, *slot)),
             ObjectKey::Stack(id) => self.stack_members(*id).next().cloned(),
             ObjectKey::Volume(id) => self.volume(*id).and_then(|volume| self.volume_user(volume)),
-            ObjectKey::Task(_) | ObjectKey::Cluster | ObjectKey::Registry(_) => None,
+            ObjectKey::Task(_) | ObjectKey::Cluster | ObjectKey::Registry(_) | ObjectKey::Operator(_) => None,
         }
     }
 

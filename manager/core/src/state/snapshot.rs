@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::RequestId;
 use shoal_proto::object::Cause;
+use shoal_proto::object::audit::AuditRecord;
 use shoal_proto::time::Timestamp;
 
 use super::State;
@@ -27,6 +28,9 @@ struct Snapshot {
     blobs: Vec<(Digest, Arc<Blob>)>,
     #[serde(rename = "answers")]
     idempotency_records: Vec<(RequestId, IdempotencyRecord)>,
+    /// Always empty at level 1, whose snapshots therefore lack the field.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    audit: Vec<Arc<AuditRecord>>,
 }
 
 impl State {
@@ -60,6 +64,7 @@ impl State {
                 .iter()
                 .map(|(request, record)| (request, record.clone()))
                 .collect(),
+            audit: self.audit.iter().cloned().collect(),
         };
         encode_to(&mut out, self.level(), &snapshot)
     }
@@ -96,6 +101,9 @@ impl State {
         for (request, record) in snapshot.idempotency_records {
             state.idempotency.insert(request, record);
         }
+        for record in snapshot.audit {
+            state.audit.append(record);
+        }
         Ok(state)
     }
 
@@ -114,6 +122,7 @@ impl State {
             .chain(self.volumes.iter().cloned().map(Object::Volume))
             .chain(self.stacks.iter().cloned().map(Object::Stack))
             .chain(self.registries.iter().cloned().map(Object::Registry))
+            .chain(self.operators.iter().cloned().map(Object::Operator))
     }
 }
 

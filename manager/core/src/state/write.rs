@@ -156,6 +156,7 @@ impl State {
             Object::Volume(volume) => drop(self.volumes.put(volume.id, volume)),
             Object::Stack(stack) => drop(self.stacks.put(stack.id, stack)),
             Object::Registry(registry) => drop(self.registries.put(registry.host.clone(), registry)),
+            Object::Operator(operator) => drop(self.operators.put(operator.id, operator)),
         }
     }
 
@@ -173,6 +174,7 @@ impl State {
             ObjectKey::Volume(id) => drop(self.volumes.delete(id)),
             ObjectKey::Stack(id) => drop(self.stacks.delete(id)),
             ObjectKey::Registry(host) => drop(self.registries.delete(host)),
+            ObjectKey::Operator(id) => drop(self.operators.delete(id)),
         }
     }
 

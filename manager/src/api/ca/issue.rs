@@ -7,25 +7,25 @@ use std::time::Instant;
 use shoal_core::state::State;
 use shoal_identity::{Caller, Identity, MembershipState, Principal, Subject, Validity};
 use shoal_proto::digest::Digest;
-use shoal_proto::object::Cause;
+use shoal_proto::object::audit::AuditResult;
 use shoal_proto::time::Timestamp;
 use shoal_proto::{level, wire};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{ATTEMPTS_MAX, CaService, is_conflict, now};
 use crate::api::error;
 use crate::api::read::{authority, require_cluster};
 use crate::ca::{
-    Admission, AdmissionError, AdmissionRequest, Authority, HeldCredentials, PublicKey, Reconnection, admit,
-    log_position, membership_state, rotation,
+    Admission, AdmissionError, AdmissionRequest, Authority, HeldCredentials, NAMED_CERTIFICATE_LIFETIME_MS,
+    PublicKey, Reconnection, admit, log_position, membership_state, rotation,
 };
-use crate::state_machine::new_cause;
 
 impl CaService {
     /// Makes the admission decision and commits it, retrying on conflicts, then signs the certificate.
     async fn commit_and_sign(
         &self,
-        cause: &Cause,
+        caller: &Caller,
+        action: &str,
         key: &PublicKey,
         decide: impl Fn(&State, &Authority) -> Result<Admission, AdmissionError>,
     ) -> Result<(wire::Issued, Vec<String>), Status> {
@@ -38,7 +38,7 @@ impl CaService {
                 // root certificates.
                 self.raft.read_barrier().await?;
             } else {
-                match self.propose(cause, admission.group).await {
+                match self.propose_for(caller, action, admission.group).await {
                     Err(status) if is_conflict(&status) && attempt < ATTEMPTS_MAX => {
                         attempt += 1;
                         continue;
@@ -121,12 +121,19 @@ impl CaService {
         self.check_rate_limit(caller)?;
         let key = PublicKey::from_csr(&request.csr).map_err(invalid_argument)?;
         let join_request = self.admission_request(caller, key.digest(), request)?;
-        let cause = new_cause(caller.actor(), format!("join of {}", join_request.hostname));
+        let action = format!("join of {}", join_request.hostname);
         let decide = |state: &State, authority: &Authority| {
             let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
             admit(state, authority, &join_request, &mut ids, now(state))
         };
-        let (issued, warnings) = self.commit_and_sign(&cause, &key, decide).await?;
+        let signed = self.commit_and_sign(caller, &action, &key, decide).await;
+        let (issued, warnings) = signed.inspect_err(|status| {
+            if status.code() == Code::PermissionDenied {
+                let record = self.auditor.record(caller, &action, "");
+                self.auditor
+                    .record_rejection(record, AuditResult::Denied, status.message());
+            }
+        })?;
         let managers = self.machine.manager_addresses();
         Ok(wire::IssueCertificateResponse {
             issued: Some(issued),
@@ -145,7 +152,6 @@ impl CaService {
             .identity()
             .ok_or_else(|| Status::unauthenticated("only cluster members can renew a certificate"))?;
         let key = PublicKey::from_csr(&request.csr).map_err(invalid_argument)?;
-        let cause = new_cause(caller.actor(), "renewal of a certificate");
         let clock = Timestamp::from_ms(request.clock_ms);
         let held = HeldCredentials {
             key: key.digest(),
@@ -154,7 +160,9 @@ impl CaService {
         };
         let decide =
             |state: &State, _: &Authority| crate::ca::renew(state, &identity, held, clock, now(state));
-        let (issued, warnings) = self.commit_and_sign(&cause, &key, decide).await?;
+        let (issued, warnings) = self
+            .commit_and_sign(caller, "renewal of a certificate", &key, decide)
+            .await?;
         let managers = self.machine.manager_addresses();
         Ok(wire::RenewCertificateResponse {
             issued: Some(issued),
@@ -174,7 +182,10 @@ fn sign(state: &State, key: &PublicKey, identity: &Identity) -> Result<wire::Iss
     let authority = Authority::from_state(rotation::signer(cluster, identity.role()))
         .map_err(error::internal)?
         .signed_at(log_position(state));
-    let lifetime_ms = cluster.spec.certificate_lifetime_ms;
+    let lifetime_ms = match identity.subject {
+        Subject::NamedOperator(_) => NAMED_CERTIFICATE_LIFETIME_MS,
+        _ => cluster.spec.certificate_lifetime_ms,
+    };
     let certificate = authority
         .sign(key, identity, now(state), lifetime_ms)
         .map_err(error::internal)?;

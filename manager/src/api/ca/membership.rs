@@ -17,7 +17,6 @@ use super::{ATTEMPTS_MAX, CaService, is_conflict, now};
 use crate::ca::AdmissionError;
 use crate::leader::housekeeping;
 use crate::raft::{MembershipError, RaftMember};
-use crate::state_machine::new_cause;
 
 /// Time limit for a new manager to catch up with the Raft log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -113,14 +112,13 @@ impl CaService {
         action: &str,
         change: impl Fn(&mut Group, &State, &Arc<Node>),
     ) -> Result<(), Status> {
-        let cause = new_cause(caller.actor(), action);
         let mut attempt = 1;
         loop {
             let state = self.machine.state();
             let node = state.node(id).ok_or(AdmissionError::NodeRemoved(id))?;
             let mut group = Group::new();
             change(&mut group, &state, node);
-            match self.propose(&cause, group).await {
+            match self.propose_for(caller, action, group).await {
                 Err(status) if is_conflict(&status) && attempt < ATTEMPTS_MAX => attempt += 1,
                 other => return other,
             }

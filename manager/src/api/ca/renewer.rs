@@ -36,6 +36,8 @@ impl Renewer for CaService {
             validity: Validity::Valid,
             address: None,
             forwarded_by: None,
+            unix_user: None,
+            operator: None,
         };
         let request = wire::RenewCertificateRequest {
             clock_ms: now(&self.machine.state()).as_ms(),

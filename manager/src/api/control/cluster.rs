@@ -20,11 +20,15 @@ use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
 use crate::api::read::{ReadView, authority, require_cluster};
+use crate::api::redact::Redactor;
 use crate::api::write::{
     WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request,
 };
 use crate::api::{Api, RpcResult, managers, parse_field};
-use crate::ca::{add_one_use_token, reusable_token, rotate_token, rotation, token_for_request, token_record};
+use crate::ca::{
+    AdmissionError, add_one_use_token, reusable_token, rotate_token, rotation, token_for_request,
+    token_record,
+};
 use crate::names::node_name;
 
 /// Maximum number of problems in a status response.
@@ -36,6 +40,7 @@ pub(super) async fn status(
     api: &Api,
     request: Request<wire::GetClusterStatusRequest>,
 ) -> RpcResult<wire::ClusterStatus> {
+    let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();
     let view = api.view(request.stale).await?;
     let spare = if request.brief {
@@ -62,7 +67,7 @@ pub(super) async fn status(
     let services = state.services().filter(|service| service.removed_at.is_none());
     let message = wire::ClusterStatus {
         cluster_id: cluster.id.to_string(),
-        spec: Some((&cluster.spec).into()),
+        spec: Some(redactor.cluster_spec(&cluster.spec)),
         level: cluster.level.into(),
         incarnation: cluster.incarnation,
         index: view.index(),
@@ -214,7 +219,11 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterReques
         .ok_or_else(|| InvalidField::new("spec", "is missing"))?;
     let spec = keep_newer_fields(&api.state().cluster_spec().into(), spec, level)?;
     let spec = ClusterSpec::try_from(spec).map_err(|error| error.within("spec"))?;
-    let intent = WriteContext::new(&caller, &request.request_id, "cluster update".to_owned())?;
+    let action = format!(
+        "cluster update{}",
+        changed_settings(api.state().cluster_spec(), &spec)
+    );
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = modify_cluster(api, &intent, |cluster| {
         check_version("the cluster", request.version, cluster.meta.version)?;
         if cluster.spec.overlay_subnet != spec.overlay_subnet {
@@ -227,12 +236,44 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterReques
     Ok(Response::new(outcome.await?.to_done()))
 }
 
+/// Lists the settings that differ, for the audit log. Each has a leading space.
+fn changed_settings(before: &ClusterSpec, after: &ClusterSpec) -> String {
+    let (before_json, after_json) = (serde_json::json!(before), serde_json::json!(after));
+    let changed = after_json
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(key, value)| before_json[key] != **value);
+    let describe = |(key, value): (&String, &serde_json::Value)| match key.as_str() {
+        "allowed_host_access" => {
+            let (before, after) = (&before.allowed_host_access, &after.allowed_host_access);
+            let allowed = after.difference(before).map(|grant| format!(" --allow {grant}"));
+            allowed
+                .chain(
+                    before
+                        .difference(after)
+                        .map(|grant| format!(" --disallow {grant}")),
+                )
+                .collect()
+        }
+        // Its options may include a token.
+        "log_driver" => format!(" {key}={}", after.log_driver.name),
+        _ => format!(" {key}={}", value.to_string().replace('"', "").to_lowercase()),
+    };
+    changed.map(describe).collect()
+}
+
 pub(super) async fn join_token(
     api: &Api,
     request: Request<wire::GetJoinTokenRequest>,
 ) -> RpcResult<wire::JoinToken> {
     let (caller, request) = split_request(request)?;
     let role: Role = parse_field("role", &request.role)?;
+    if role == Role::Operator && !request.rotate && require_cluster(&api.state())?.shared_access_revoked {
+        return Err(Status::failed_precondition(
+            AdmissionError::SharedAccessRevoked.to_string(),
+        ));
+    }
     if request.one_use_ms > 0 {
         return one_use_token(api, &caller, role, &request).await;
     }
@@ -245,7 +286,11 @@ pub(super) async fn join_token(
         });
         outcome.await?.state
     } else {
-        api.linearizable_view().await?.state
+        let state = api.linearizable_view().await?.state;
+        api.auditor
+            .record_access(&caller, &format!("cluster join-token {role}"), "cluster")
+            .await;
+        state
     };
     let cluster = require_cluster(&state)?;
     let token = reusable_token(&authority(cluster)?, cluster, role);
@@ -290,7 +335,7 @@ async fn one_use_token(
     ))
 }
 
-fn token_response(api: &Api, token: &JoinToken) -> Response<wire::JoinToken> {
+pub(super) fn token_response(api: &Api, token: &JoinToken) -> Response<wire::JoinToken> {
     Response::new(wire::JoinToken {
         token: token.reveal().to_string(),
         managers: api.raft.members().addresses(),

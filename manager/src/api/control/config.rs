@@ -1,13 +1,14 @@
 //! Config handlers. Unlike a secret, a config is returned with its content. The logic shared with secrets is
 //! in `content`.
 
-use shoal_core::state::State;
+use shoal_core::state::{ObjectKey, State};
 use shoal_proto::id::ConfigId;
 use shoal_proto::object::content::ContentVersion;
 use shoal_proto::wire;
 use tonic::{Request, Status};
 
 use super::content;
+use crate::api::redact::Redactor;
 use crate::api::{Api, RpcResult, refs};
 
 pub(super) async fn list(
@@ -23,13 +24,20 @@ pub(super) async fn list(
 }
 
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::ConfigDetail> {
+    let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();
     let view = api.view(request.stale).await?;
     let config = refs::content::<ConfigId>(&view.state, &request.r#ref)?;
-    let data = current_bytes(&view.state, &config.versions)?;
+    let hidden = redactor.hides(&view.state, &ObjectKey::Config(config.id));
+    let data = if hidden {
+        Vec::new()
+    } else {
+        current_bytes(&view.state, &config.versions)?
+    };
     Ok(view.respond(wire::ConfigDetail {
-        config: Some(config.as_ref().into()),
+        config: Some(redactor.content(&view.state, &config)),
         data,
+        hidden,
     }))
 }
 

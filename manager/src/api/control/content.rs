@@ -15,6 +15,7 @@ use self::users::users;
 use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
 use crate::api::read::ReadView;
+use crate::api::redact::Redactor;
 use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, RpcResult, refs};
 
@@ -27,6 +28,7 @@ pub(super) async fn list<I: ContentId, T>(
 where
     T: for<'a> From<&'a Content<I>>,
 {
+    let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();
     let filters = Filters::parse(&request.filters, &["id", "name", "label", "stack"])?;
     let view = api.view(request.stale).await?;
@@ -41,7 +43,10 @@ where
     let matching: Vec<_> = I::all(&view.state).filter(is_match).collect();
     let users = matching.iter().flat_map(|content| users(&view.state, content));
     let users = users.collect();
-    let matching = matching.iter().map(|content| content.as_ref().into()).collect();
+    let matching = matching
+        .iter()
+        .map(|content| redactor.content(&view.state, content))
+        .collect();
     Ok((view, matching, users))
 }
 

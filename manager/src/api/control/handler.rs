@@ -15,8 +15,8 @@ use super::stack::{pull, revision};
 use super::task::usage;
 use super::volume::{relocate, transfer};
 use super::{
-    ControlService, cluster, config, content, image, network, node, rebalance, registry, secret, service,
-    simulate, stack, task, volume, why,
+    ControlService, audit, cluster, config, content, image, network, node, operator, rebalance, registry,
+    secret, service, simulate, stack, task, volume, why,
 };
 use crate::api::{ResponseStream, RpcResult, blob, exec, logs, watch};
 
@@ -51,6 +51,14 @@ routes! {
     backup_cluster(wire::BackupClusterRequest) -> Self::BackupClusterStream = backup::stream;
     resume_scheduling(wire::ResumeSchedulingRequest) -> wire::Done = resume::resume;
     move_volumes(wire::MoveVolumesRequest) -> wire::MoveVolumesResponse = relocate::handle;
+    list_operators(wire::ListRequest) -> wire::ListOperatorsResponse = operator::list;
+    add_operator(wire::AddOperatorRequest) -> wire::JoinToken = operator::add;
+    update_operator(wire::UpdateOperatorRequest) -> wire::Done = operator::update;
+    replace_operator_token(wire::ReplaceOperatorTokenRequest) -> wire::JoinToken = operator::replace_token;
+    revoke_operator(wire::RemoveRequest) -> wire::Done = operator::revoke;
+    revoke_shared_access(wire::RevokeSharedAccessRequest) -> wire::Done = operator::revoke_shared;
+    who_am_i(wire::WhoAmIRequest) -> wire::Operator = operator::who_am_i;
+    list_audit_records(wire::ListAuditRecordsRequest) -> wire::ListAuditRecordsResponse = audit::list;
     list_nodes(wire::ListRequest) -> wire::ListNodesResponse = node::list;
     get_node(wire::GetRequest) -> wire::Node = node::get;
     diagnose_network(wire::DiagnoseNetworkRequest) -> wire::NetworkDiagnosis = diagnosis::diagnose;

@@ -1,6 +1,7 @@
 //! Images on the nodes: finds the nodes that have an image, and prunes images that no retained revision
 //! refers to.
 
+mod archive;
 pub(super) mod send;
 
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ use tonic::{Request, Response};
 
 use super::registry;
 use crate::api::dispatcher::{AgentRequest, AgentResponse, query_agent, request_with_timeout};
+use crate::api::write::split_request;
 use crate::api::{Api, RpcResult};
 
 /// Interval between checks for changes to the set of images to keep.
@@ -44,8 +46,16 @@ pub(super) async fn inspect(
     api: &Api,
     request: Request<wire::InspectImageRequest>,
 ) -> RpcResult<wire::ImageInspection> {
-    let request = request.into_inner();
+    let (caller, request) = split_request(request)?;
     let state = api.state();
+    if request.pull {
+        api.authorize(
+            &state,
+            &caller,
+            &format!("image pull {}", request.image),
+            |permissions| registry::check_pull(permissions, &request.image, request.credential.as_ref()),
+        )?;
+    }
     let inspection = inspect_on_all(api, &state, &request.image).await;
     let pull_node = state.nodes().find(|node| is_ready(node) && is_supported(node));
     let Some(node) = pull_node.filter(|_| request.pull && inspection.node_ids.is_empty()) else {

@@ -1,6 +1,7 @@
 //! Registry handlers: stores credentials in the cluster state, which is encrypted at rest, and resolves image
 //! tags to digests through a node's Docker Engine.
 
+use shoal_core::ops::access::{Permissions, Permitted};
 use shoal_core::state::{Group, Object, State};
 use shoal_proto::object::Meta;
 use shoal_proto::object::registry::{Registry, registry_of};
@@ -133,11 +134,17 @@ pub(super) async fn resolve_image(
     api: &Api,
     request: Request<wire::ResolveImageRequest>,
 ) -> RpcResult<wire::ResolvedImage> {
-    let request = request.into_inner();
+    let (caller, request) = split_request(request)?;
     if request.image.is_empty() {
         return Err(InvalidField::new("image", "is empty: expected a name such as nginx:1.27").into());
     }
     let state = api.state();
+    api.authorize(
+        &state,
+        &caller,
+        &format!("image resolve {}", request.image),
+        |permissions| check_pull(permissions, &request.image, request.credential.as_ref()),
+    )?;
     let query = with_credential(&state, &request.image, request.credential);
     let nodes = state
         .nodes()
@@ -157,6 +164,18 @@ pub(super) async fn resolve_image(
         platforms: Vec::new(),
         warning: with_names(&state, &warning),
     }))
+}
+
+/// Checks that a deployer may use the credential that [`with_credential`] selects.
+pub(super) fn check_pull(
+    permissions: Permissions<'_>,
+    image: &str,
+    given: Option<&wire::RegistryCredential>,
+) -> Permitted {
+    match given {
+        Some(credential) if !credential.host.is_empty() => Ok(()),
+        _ => permissions.check_image(image),
+    }
 }
 
 /// Builds the agent request for an image, with the given credential or else the one stored for the image's

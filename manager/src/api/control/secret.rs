@@ -6,6 +6,7 @@ use shoal_proto::wire;
 use tonic::Request;
 
 use super::content;
+use crate::api::redact::Redactor;
 use crate::api::{Api, RpcResult, refs};
 
 pub(super) async fn list(
@@ -21,8 +22,9 @@ pub(super) async fn list(
 }
 
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::Secret> {
+    let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();
     let view = api.view(request.stale).await?;
     let secret = refs::content::<SecretId>(&view.state, &request.r#ref)?;
-    Ok(view.respond(secret.as_ref().into()))
+    Ok(view.respond(redactor.content(&view.state, &secret)))
 }

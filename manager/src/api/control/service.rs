@@ -13,7 +13,7 @@ use shoal_core::state::{Group, ObjectKey, State};
 use shoal_proto::id::ServiceId;
 use shoal_proto::level;
 use shoal_proto::object::ObjectKind;
-use shoal_proto::object::service::{Revision, SchedulingMode, Service, ServiceSpec};
+use shoal_proto::object::service::{SchedulingMode, Service, ServiceSpec};
 use shoal_proto::object::update::RolloutAction;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
@@ -23,6 +23,7 @@ use super::volume::discovery::{self, DiscoveredVolumes};
 use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
 use crate::api::read::ReadView;
+use crate::api::redact::Redactor;
 use crate::api::write::{
     WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request,
 };
@@ -100,13 +101,14 @@ fn row(view: &ReadView, service: &Arc<Service>) -> wire::ServiceRow {
 }
 
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::ServiceDetail> {
+    let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();
     let view = api.view(request.stale).await?;
     let service = refs::service_or_removed(&view.state, &request.r#ref)?;
     let revision = |id| {
         view.state
             .revision(id)
-            .map(|revision: &Arc<Revision>| revision.as_ref().into())
+            .map(|revision| redactor.revision(&view.state, revision))
     };
     let detail = wire::ServiceDetail {
         row: Some(row(&view, &service)),
@@ -121,13 +123,14 @@ pub(super) async fn revisions(
     api: &Api,
     request: Request<wire::GetRequest>,
 ) -> RpcResult<wire::ListRevisionsResponse> {
+    let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();
     let view = api.view(request.stale).await?;
     let service = refs::service_or_removed(&view.state, &request.r#ref)?;
     let revisions = view
         .state
         .revisions_of(service.id)
-        .map(|revision| revision.as_ref().into())
+        .map(|revision| redactor.revision(&view.state, revision))
         .collect();
     Ok(view.respond(wire::ListRevisionsResponse { revisions }))
 }
@@ -296,6 +299,10 @@ pub(super) async fn scale(api: &Api, request: Request<wire::ScaleServicesRequest
         .collect();
     let action = format!("service scale {}", named.join(" "));
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    request
+        .scales
+        .iter()
+        .try_for_each(|entry| api.authorize_service(&intent, &entry.r#ref))?;
     let writer = intent.writer();
     let outcome = api
         .write(&intent, |plan| plan_scaling(plan, &request.scales, &writer))
@@ -340,6 +347,7 @@ async fn revise_service(
     side_writes: &SideWrites<'_>,
     mut revise: impl FnMut(&mut revise::ReviseRequest<'_>, ServiceId) -> Result<ServicePlan, ReviseError> + Send,
 ) -> RpcResult<wire::ServiceWritten> {
+    api.authorize_service(intent, reference)?;
     let writer = intent.writer();
     let mut service_id = None;
     let outcome = api

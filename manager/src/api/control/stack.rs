@@ -67,6 +67,10 @@ pub(super) async fn deploy(
     let spec: StackSpec = required("spec", request.spec)?;
     let action = format!("stack deploy {}", spec.name);
     let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
+    let state = api.state();
+    api.authorize(&state, &caller, &intent.cause.action, |permissions| {
+        permissions.check_stack(&spec.name)
+    })?;
     let writer = intent.writer();
     let command = DeployRequest {
         spec: &spec,
@@ -77,7 +81,6 @@ pub(super) async fn deploy(
         },
         caller: stack_caller(&intent, &writer, request.dry_run),
     };
-    let state = api.state();
     let new_networks = spec.networks.iter();
     let new_networks: Vec<_> = new_networks
         .filter(|network| state.network_named(&network.name).is_none())
@@ -150,6 +153,7 @@ pub(super) async fn rollback(
     let action = format!("stack rollback {}", request.r#ref);
     let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let writer = intent.writer();
+    api.authorize_stack(&intent, &request.r#ref)?;
     commit_plan(api, &intent, &request.r#ref, |plan| {
         let stack = refs::stack(plan.state, &request.r#ref)?;
         let command = StackRollbackRequest {
@@ -172,6 +176,7 @@ pub(super) async fn restart(
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let writer = intent.writer();
     let stack_caller = stack_caller(&intent, &writer, false);
+    api.authorize_stack(&intent, &request.r#ref)?;
     commit_plan(api, &intent, &request.r#ref, |plan| {
         let stack = refs::stack(plan.state, &request.r#ref)?;
         stack::rollback::restart(plan, (&stack, &request.services), stack_caller).map_err(from_rejection)
@@ -192,6 +197,7 @@ pub(super) async fn stop(
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let writer = intent.writer();
     let stack_caller = stack_caller(&intent, &writer, false);
+    api.authorize_stack(&intent, &request.r#ref)?;
     commit_plan(api, &intent, &request.r#ref, |plan| {
         let stack = refs::stack(plan.state, &request.r#ref)?;
         stack::stop::stop(plan, (&stack, &request.services), run_state, stack_caller).map_err(from_rejection)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use shoal_core::explain::task::crash_loop;
 use shoal_core::orchestrator::up_to_date::is_up_to_date;
 use shoal_core::state::predicates::lost_since;
-use shoal_core::state::{State, fold_name};
+use shoal_core::state::{ObjectKey, State, fold_name};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::service::Service;
 use shoal_proto::object::task::{DesiredState, Task};
@@ -19,6 +19,7 @@ use tonic::{Code, Request, Status};
 use super::node;
 use crate::api::filters::Filters;
 use crate::api::read::ReadView;
+use crate::api::redact::Redactor;
 use crate::api::{Api, ResponseStream, RpcResult, refs};
 use crate::names::{node_name, task_name};
 
@@ -94,6 +95,7 @@ async fn select(api: &Api, request: wire::ListTasksRequest) -> Result<(ReadView,
 }
 
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::TaskDetail> {
+    let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();
     let view = api.view(request.stale).await?;
     let task =
@@ -104,7 +106,7 @@ pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcRes
         template: view
             .state
             .template_of(&task)
-            .map(|template| template.as_ref().into()),
+            .map(|template| redactor.template(&view.state, &ObjectKey::Service(task.plan.service), template)),
         index: view.index(),
     };
     Ok(view.respond(detail))

@@ -22,6 +22,7 @@ use tonic::{Code, Request, Response, Status};
 use self::rows::NodeVolumes;
 use crate::api::dispatcher::{AgentRequest, AgentResponse, request_with_timeout};
 use crate::api::filters::Filters;
+use crate::api::redact::Redactor;
 use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, RpcResult};
 
@@ -35,6 +36,7 @@ pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListVolumesRequest>,
 ) -> RpcResult<wire::ListVolumesResponse> {
+    let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();
     let filters = Filters::parse(&request.filters, &FILTERS)?;
     let view = api.view(request.stale).await?;
@@ -46,6 +48,7 @@ pub(super) async fn list(
     let unresponsive_nodes = unresponsive_nodes(&view.state, &node_volumes);
     let mut volumes = rows::rows(&view.state, node_volumes);
     volumes.retain(|row| rows::matches_filters(&filters, row));
+    volumes.iter_mut().for_each(|row| redactor.volume(row));
     Ok(view.respond(wire::ListVolumesResponse {
         volumes,
         silent: unresponsive_nodes,
@@ -145,6 +148,12 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
         })
         .await?;
     // `seen` is set if the node reported the volume, so there is data to delete.
+    if outcome.written.is_empty() {
+        // The volume had no record, so the write left no trace in the audit log.
+        api.auditor
+            .record_access(&caller, &intent.cause.action, &format!("volume {}", row.name))
+            .await;
+    }
     if row.seen.is_some() {
         remove_on_node(api, node, &row.name).await.map_err(|reason| {
             Status::failed_precondition(format!(

@@ -4,24 +4,28 @@
 use shoal_proto::wire;
 use tonic::Code;
 
+use super::operators::{Control, new_id};
 use super::{create_request, operator, request_id, web_spec};
 use crate::tests::fixture::TestManager;
+
+async fn edit_policy(control: &mut Control, edit: impl FnOnce(&mut wire::ClusterSpec)) {
+    let request = wire::GetClusterStatusRequest::default();
+    let status = control.get_cluster_status(request).await.unwrap().into_inner();
+    let mut spec = status.spec.unwrap();
+    edit(&mut spec);
+    let change = wire::UpdateClusterRequest {
+        request_id: new_id(),
+        spec: Some(spec),
+        version: status.version,
+    };
+    control.update_cluster(change).await.unwrap();
+}
 
 #[tokio::test]
 async fn rejects_privileged_services_when_the_policy_forbids_them() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let request = wire::GetClusterStatusRequest::default();
-    let status = control.get_cluster_status(request).await.unwrap().into_inner();
-    let mut spec = status.spec.unwrap();
-    assert_eq!(spec.privileged(), wire::Privileged::Allow);
-    spec.set_privileged(wire::Privileged::Refuse);
-    let change = wire::UpdateClusterRequest {
-        request_id: request_id(1),
-        spec: Some(spec),
-        version: status.version,
-    };
-    control.update_cluster(change).await.unwrap();
+    edit_policy(&mut control, |spec| spec.set_privileged(wire::Privileged::Refuse)).await;
 
     let mut privileged = web_spec();
     let container = privileged.template.as_mut().unwrap().container.as_mut().unwrap();
@@ -58,16 +62,21 @@ async fn rejects_privileged_services_when_the_policy_forbids_them() {
         }),
         ..wire::DeployStackRequest::default()
     };
-    let deployed = control.deploy_stack(deploy).await;
+    let deployed = control.deploy_stack(deploy.clone()).await;
     for (name, error) in [
         ("other", created.unwrap_err()),
         ("web", updated.unwrap_err()),
         ("shop_web", deployed.unwrap_err()),
     ] {
         assert_eq!(error.code(), Code::FailedPrecondition, "{error}");
-        for expected in [name, "pid: host", "shoal cluster update --privileged allow"] {
+        for expected in [name, "pid: host", "shoal cluster update --allow option:pid"] {
             assert!(error.message().contains(expected), "{expected}: {error}");
         }
     }
+    edit_policy(&mut control, |spec| {
+        spec.allowed_host_access.push("option:pid".to_owned())
+    })
+    .await;
+    control.deploy_stack(deploy).await.unwrap();
     fixture.manager.stop().await;
 }

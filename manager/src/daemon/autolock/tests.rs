@@ -62,10 +62,10 @@ async fn wait_for_new_key(fixture: &TestManager, old: &Credentials) {
 async fn restart(fixture: TestManager, unlock: UnlockKey) -> TestManager {
     fixture.manager.stop().await;
     let keys = private_keys(&fixture.temp_dir.path().join("manager"), &unlock).unwrap();
-    let credentials = fixture.home.load_with_keys(keys).unwrap().unwrap().credentials;
+    let credentials = fixture.store.load_with_keys(keys).unwrap().unwrap().credentials;
     TestManager::start_with_unlock_key(
         fixture.temp_dir,
-        fixture.home,
+        fixture.store,
         fixture.address,
         credentials,
         Some(unlock),
@@ -129,7 +129,13 @@ async fn lagging_manager_accepts_a_leader_with_a_new_key() {
     set_autolock(&first, lock(1)).await;
     wait_for_new_key(&first, &old[0]).await;
     wait_for_new_key(&second, &old[1]).await;
-    let back = TestManager::start(away.temp_dir, away.home, away.address, clone_credentials(&old[2])).await;
+    let back = TestManager::start(
+        away.temp_dir,
+        away.store,
+        away.address,
+        clone_credentials(&old[2]),
+    )
+    .await;
     wait_for_new_key(&back, &old[2]).await;
     for fixture in [back, second, first] {
         fixture.manager.stop().await;

@@ -4,6 +4,7 @@ use std::path::Path;
 use super::{ACCESS_RULES, AccessDenied, AllowedCallers, MembershipState, authorize, find_rule};
 use crate::{Caller, Identity, Principal, Subject, Validity};
 use shoal_proto::id::{ClusterId, NodeId, OperatorId};
+use shoal_proto::object::operator::{Operator, OperatorRole, Rights};
 use shoal_proto::time::Timestamp;
 
 /// The kinds of callers to test against every rule.
@@ -33,7 +34,7 @@ fn expected(method: &str, kind: CallerKind) -> bool {
             kind,
             CallerKind::Worker | CallerKind::Manager | CallerKind::Operator
         ),
-        ("Ca", "JoinRaft" | "LeaveRaft") | ("Raft", _) => kind == CallerKind::Manager,
+        ("Ca", "JoinRaft" | "LeaveRaft") | ("Raft" | "Audit", _) => kind == CallerKind::Manager,
         ("Control", _) => matches!(kind, CallerKind::Operator | CallerKind::Local),
         ("Dispatcher", _) => kind == CallerKind::Worker,
         ("Local", _) => kind == CallerKind::Local,
@@ -63,6 +64,8 @@ fn caller(kind: CallerKind, validity: Validity) -> Caller {
         validity,
         address: None,
         forwarded_by: None,
+        unix_user: None,
+        operator: None,
     }
 }
 
@@ -126,6 +129,70 @@ fn every_method_admits_exactly_its_callers() {
                 rule.method
             );
         }
+    }
+}
+
+/// An independent statement of the weakest role for each method of `Control`.
+fn expected_role(name: &str) -> OperatorRole {
+    let is_about = |nouns: &[&str]| nouns.iter().any(|noun| name.contains(noun));
+    let is_read = name.starts_with("Get") || name.starts_with("List");
+    match name {
+        _ if is_about(&["Operator", "Audit", "Token"]) => OperatorRole::Admin,
+        _ if is_read => OperatorRole::Viewer,
+        "DiagnoseNetwork" | "MeasureTasks" | "Simulate" | "Watch" | "WhoAmI" => OperatorRole::Viewer,
+        "Exec" | "UploadBlob" => OperatorRole::Deployer,
+        _ if is_about(&["Service", "Stack", "Secret", "Config", "Network", "Image"]) => {
+            OperatorRole::Deployer
+        }
+        _ => OperatorRole::Admin,
+    }
+}
+
+fn named_operator(role: Option<OperatorRole>, expires_at: Option<Timestamp>) -> Caller {
+    let now = Timestamp::from_ms(1);
+    let (cluster, id) = (ClusterId::new(now, 1), OperatorId::new(now, 4));
+    let record = role.map(|role| Operator {
+        expires_at,
+        ..Operator::new(id, Rights::of(role))
+    });
+    let subject = Subject::NamedOperator(id);
+    Caller {
+        principal: Principal::Member(Identity { cluster, subject }),
+        operator: record.map(Into::into),
+        ..caller(CallerKind::Operator, Validity::Valid)
+    }
+}
+
+fn control_methods() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let methods = ACCESS_RULES.iter().map(|rule| rule.method);
+    methods.filter_map(|method| Some((method, method.strip_prefix("/shoal.v1.Control/")?)))
+}
+
+#[test]
+fn every_method_admits_exactly_its_roles() {
+    for (method, name) in control_methods() {
+        for role in OperatorRole::ALL {
+            let result = authorize(method, &named_operator(Some(role), None), || {
+                MembershipState::Current
+            });
+            let needed = expected_role(name);
+            let expected = if role >= needed {
+                Ok(())
+            } else {
+                Err(AccessDenied::NeedsRole(needed))
+            };
+            assert_eq!(result, expected, "{name} by {role}");
+        }
+    }
+}
+
+#[test]
+fn denies_a_named_operator_that_has_expired_or_has_no_record() {
+    let expired = named_operator(Some(OperatorRole::Admin), Some(Timestamp::from_ms(1)));
+    for (method, _) in control_methods() {
+        let result = |caller: &Caller| authorize(method, caller, || MembershipState::Current);
+        assert_eq!(result(&expired), Err(AccessDenied::AccessExpired));
+        assert_eq!(result(&named_operator(None, None)), Err(AccessDenied::Unknown));
     }
 }
 

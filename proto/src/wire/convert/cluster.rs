@@ -1,16 +1,19 @@
 //! Wire conversions for the cluster spec. The `Cluster` object contains keys, so it has no wire form.
 
+use std::collections::BTreeSet;
+
 use super::InvalidField;
 use super::checks::{Checked, duration, in_range, max_entries};
 use super::field::Convert;
 use crate::object::cluster::{ADDRESS_POOLS_MAX, ClusterSpec, default_content_history_limit};
+use crate::object::grant::{GRANTS_MAX, Grant};
 use crate::wire;
 
 const HOUR_MS: u64 = 3_600_000;
 
 // Older clients omit the fields that have a default.
 messages! {
-    ClusterSpec = ClusterSpec where check_addressing {
+    ClusterSpec = ClusterSpec where check_spec {
         address_pools or(Self::default().address_pools) where max_entries::<String>(ADDRESS_POOLS_MAX),
         // From 32,767 task addresses per network down to 31.
         address_pool_prefix or(Self::default().address_pool_prefix) where in_range(16..=26),
@@ -25,6 +28,7 @@ messages! {
         log_driver, evictions_per_minute,
         content_history_limit or(default_content_history_limit()) where in_range(1..=1_000),
         privileged, always_resolve_images, prune_images,
+        allowed_host_access where max_entries::<String>(GRANTS_MAX),
     };
 }
 
@@ -41,6 +45,29 @@ impl Convert<u32> for u8 {
 
 /// Checks that each address pool fits at least one subnet, that the pools are disjoint, and that the overlay
 /// subnet has a supported size.
+impl Convert<Vec<String>> for BTreeSet<Grant> {
+    fn to_wire(&self) -> Vec<String> {
+        self.iter().map(Grant::to_string).collect()
+    }
+
+    fn from_wire(grants: Vec<String>, field: &str) -> Result<Self, InvalidField> {
+        let parsed: Result<Self, _> = grants.iter().map(|text| text.parse::<Grant>()).collect();
+        parsed.map_err(|error| InvalidField::new(field, error.to_string()))
+    }
+}
+
+fn check_spec(spec: &ClusterSpec) -> Checked {
+    let mut allowed = spec.allowed_host_access.iter();
+    if let Some(grant) = allowed.find(|grant| !grant.kind.is_host_access()) {
+        let problem = format!(
+            "{grant} is not host access: give it to a deployer with `shoal operator update NAME {}`",
+            grant.to_flag()
+        );
+        return Err(InvalidField::new("allowed_host_access", problem));
+    }
+    check_addressing(spec)
+}
+
 fn check_addressing(spec: &ClusterSpec) -> Checked {
     let (pools, prefix, overlay) = (&spec.address_pools, spec.address_pool_prefix, spec.overlay_subnet);
     for (index, pool) in pools.iter().enumerate() {

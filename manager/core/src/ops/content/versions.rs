@@ -62,11 +62,7 @@ pub(super) fn changed_versions<I: ContentId>(
 fn uploaded_size<I: ContentId>(state: &State, digest: Digest) -> Result<u64, PlanError> {
     let kind = I::NAME;
     let blob = state.blob(&digest).filter(|blob| blob.is_complete());
-    let blob = blob.ok_or_else(|| {
-        ErrorKind::FailedPrecondition.error(format!(
-            "content {digest} of the {kind} has not been uploaded: upload it first"
-        ))
-    })?;
+    let blob = blob.ok_or_else(|| not_uploaded(digest))?;
     if blob.total_bytes > I::BYTES_MAX as u64 {
         let text = format!(
             "the {kind} is {} bytes; the limit is {}",
@@ -76,6 +72,12 @@ fn uploaded_size<I: ContentId>(state: &State, digest: Digest) -> Result<u64, Pla
         return Err(ErrorKind::LimitExceeded.error(text));
     }
     Ok(blob.total_bytes)
+}
+
+/// Returns the error for a secret or config whose data has not been uploaded.
+#[must_use]
+pub fn not_uploaded(digest: Digest) -> PlanError {
+    ErrorKind::FailedPrecondition.error(format!("content {digest} has not been uploaded: upload it first"))
 }
 
 /// Appends a version and prunes the list to the cluster's history limit, least recently requested first.

@@ -32,14 +32,16 @@ pub enum ReviseError {
     NotFound(ServiceId),
     /// The cluster's policy forbids a privileged option in the template.
     #[error(
-        "service {service:?} uses {key}, which grants privileged access to the node and is not allowed in \
-         this cluster: remove it, or allow it with `shoal cluster update --privileged allow`"
+        "service {service:?} uses {keys}, and this cluster refuses access to the host: remove that, or allow it \
+         with `shoal cluster update {flags}`"
     )]
     Privileged {
         /// The service's name.
         service: String,
-        /// The option in Compose file syntax, with its value where relevant.
-        key: String,
+        /// The refused options, in Compose file syntax.
+        keys: String,
+        /// The flags of `cluster update` that allow them.
+        flags: String,
     },
     /// There is no earlier revision to roll back to.
     #[error("service {0:?} has no previous revision to roll back to")]

@@ -1,121 +1,201 @@
-//! Enforces the cluster's policy on privileged templates, which give a task control over its node.
+//! Finds the options in a template that give a task access to its host, and enforces `--privileged refuse`.
 //!
-//! Only new templates are checked. Running services and rollbacks are never blocked.
+//! The check is an allow-list: an option counts as host access unless it is known to be confined to the
+//! container. Only new templates are checked against the cluster's policy. Running services and rollbacks are
+//! never blocked.
+
+use std::collections::BTreeMap;
 
 use shoal_proto::object::cluster::PrivilegedPolicy;
+use shoal_proto::object::grant::{Grant, GrantKind};
 use shoal_proto::object::service::{NetworkTarget, TaskTemplate};
-use shoal_proto::spec::container::{ContainerSpec, MountKind};
+use shoal_proto::spec::container::{BindRecursion, Mount, MountKind};
 use shoal_proto::spec::engine::{IpcMode, NamespaceMode};
 
 use super::error::ReviseError;
 use crate::state::State;
 
-/// Capabilities that allow a process to escape its container.
-const PRIVILEGED_CAPABILITIES: [&str; 5] = ["ALL", "SYS_ADMIN", "SYS_MODULE", "SYS_RAWIO", "DAC_READ_SEARCH"];
-/// Host paths that give full access to the host: its root (the empty string), and paths that contain the
-/// socket of the Engine or of a Shoal daemon.
-const SENSITIVE_PATHS: [&str; 10] = [
-    "",
-    "/var",
-    "/run",
-    "/var/run",
-    "/run/docker.sock",
-    "/var/run/docker.sock",
-    "/run/shoal",
-    "/var/run/shoal",
-    "/var/lib",
-    "/var/lib/shoal",
+/// The capabilities that the Engine gives to every container.
+const DEFAULT_CAPABILITIES: [&str; 14] = [
+    "AUDIT_WRITE",
+    "CHOWN",
+    "DAC_OVERRIDE",
+    "FOWNER",
+    "FSETID",
+    "KILL",
+    "MKNOD",
+    "NET_BIND_SERVICE",
+    "NET_RAW",
+    "SETFCAP",
+    "SETGID",
+    "SETPCAP",
+    "SETUID",
+    "SYS_CHROOT",
 ];
+/// Log drivers that take no socket or file path. The Engine opens such paths on the host, as root.
+const LOCAL_LOG_DRIVERS: [&str; 5] = ["", "journald", "json-file", "local", "none"];
+/// File system types of a local volume that expose nothing of the host.
+const DETACHED_FILE_SYSTEMS: [&str; 4] = ["cifs", "nfs", "nfs4", "tmpfs"];
 
-/// Rejects a privileged template unless the cluster's policy allows it.
+/// Something that a service uses, and the grant that permits it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Need {
+    /// A description for the operator, in Compose file syntax where possible.
+    pub what: String,
+    /// The grant that permits it.
+    pub grant: Grant,
+}
+
+impl Need {
+    pub(crate) fn new(what: impl Into<String>, kind: GrantKind, name: &str) -> Self {
+        let (what, grant) = (what.into(), kind.grant(name));
+        Self { what, grant }
+    }
+
+    /// Returns the descriptions of `needs`, and the `--allow` flags that permit all of them.
+    pub(crate) fn describe_all(needs: &[Self]) -> (String, String) {
+        let mut flags: Vec<String> = needs.iter().map(|need| need.grant.to_flag()).collect();
+        flags.sort();
+        flags.dedup();
+        let descriptions: Vec<&str> = needs.iter().map(|need| need.what.as_str()).collect();
+        (descriptions.join(", "), flags.join(" "))
+    }
+}
+
+/// Returns whether the cluster's policy permits this host access.
+#[must_use]
+pub fn is_allowed(state: &State, needed: &Grant) -> bool {
+    let spec = state.cluster_spec();
+    spec.privileged == PrivilegedPolicy::Allow
+        || spec.allowed_host_access.iter().any(|grant| grant.covers(needed))
+}
+
+/// Rejects a template with host access that the cluster's policy does not permit.
 pub(super) fn validate(state: &State, service: &str, template: &TaskTemplate) -> Result<(), ReviseError> {
-    if state.cluster_spec().privileged == PrivilegedPolicy::Allow {
+    let mut refused = host_access(template);
+    refused.retain(|need| !is_allowed(state, &need.grant));
+    if refused.is_empty() {
         return Ok(());
     }
-    find_privileged_option(template).map_or(Ok(()), |key| {
-        Err(ReviseError::Privileged {
-            service: service.to_owned(),
-            key,
-        })
+    let (keys, flags) = Need::describe_all(&refused);
+    Err(ReviseError::Privileged {
+        service: service.to_owned(),
+        keys,
+        flags,
     })
 }
 
-/// Returns the first privileged option in a template, in Compose file syntax.
-fn find_privileged_option(template: &TaskTemplate) -> Option<String> {
+/// Returns every option of the template that reaches outside the container.
+pub(crate) fn host_access(template: &TaskTemplate) -> Vec<Need> {
     let container = &template.container;
-    let engine = &container.engine;
-    let host_network = template
+    let mut needs = host_options(template);
+    let capabilities = container.cap_add.iter();
+    let capabilities =
+        capabilities.map(|name| Need::new(format!("cap_add: {name}"), GrantKind::Capability, name));
+    needs.extend(capabilities.filter(|need| !DEFAULT_CAPABILITIES.contains(&need.grant.name.as_str())));
+    let devices = container.devices.iter();
+    needs.extend(devices.map(|device| {
+        Need::new(
+            format!("devices: {}", device.host),
+            GrantKind::Device,
+            &device.host,
+        )
+    }));
+    needs.extend(container.mounts.iter().filter_map(mount_access));
+    needs
+}
+
+fn host_options(template: &TaskTemplate) -> Vec<Need> {
+    let (container, engine) = (&template.container, &template.container.engine);
+    let is_on_host = template
         .networks
         .iter()
         .any(|used| used.network == NetworkTarget::Host);
-    // This unmasks kernel paths through which a container can start a process on the host.
-    let unmasks_paths = container
-        .security_opt
-        .iter()
-        .any(|option| option == "systempaths=unconfined");
-    let hooks = &container.hooks;
-    let mut hooks = hooks.post_start.iter().chain(&hooks.pre_stop);
-    let keys = [
-        (container.privileged, "privileged: true"),
-        (engine.pid == NamespaceMode::Host, "pid: host"),
-        (engine.ipc == IpcMode::Host, "ipc: host"),
-        (engine.uts == NamespaceMode::Host, "uts: host"),
-        (engine.users == NamespaceMode::Host, "userns_mode: host"),
-        (engine.cgroup == NamespaceMode::Host, "cgroup: host"),
-        (host_network, "network_mode: host"),
-        (!engine.cgroup_parent.is_empty(), "cgroup_parent"),
-        (!engine.device_rules.is_empty(), "device_cgroup_rules"),
-        (unmasks_paths, "security_opt: systempaths=unconfined"),
-        (hooks.any(|hook| hook.privileged), "a hook with privileged: true"),
+    let mut security = container.security_opt.iter();
+    let is_unconfined = security.any(|option| !option.starts_with("no-new-privileges"));
+    let mut hooks = container.hooks.post_start.iter().chain(&container.hooks.pre_stop);
+    let log_driver = template.log_driver.as_ref().map_or("", |driver| &driver.name);
+    let options = [
+        (container.privileged, "privileged", ": true"),
+        (
+            hooks.any(|hook| hook.privileged),
+            "privileged",
+            ": true in a hook",
+        ),
+        (engine.pid == NamespaceMode::Host, "pid", ": host"),
+        (engine.ipc == IpcMode::Host, "ipc", ": host"),
+        (engine.uts == NamespaceMode::Host, "uts", ": host"),
+        (engine.users == NamespaceMode::Host, "userns_mode", ": host"),
+        (engine.cgroup == NamespaceMode::Host, "cgroup", ": host"),
+        (is_on_host, "network_mode", ": host"),
+        (!engine.cgroup_parent.is_empty(), "cgroup_parent", ""),
+        (!engine.device_rules.is_empty(), "device_cgroup_rules", ""),
+        (!engine.runtime.is_empty(), "runtime", ""),
+        // runc turns some annotations into properties of a systemd unit on the host.
+        (!engine.annotations.is_empty(), "annotations", ""),
+        (is_unconfined, "security_opt", ""),
+        (
+            !LOCAL_LOG_DRIVERS.contains(&log_driver),
+            "logging",
+            " with a remote driver",
+        ),
     ];
-    let key = keys.into_iter().find(|(is_set, _)| *is_set);
-    key.map(|(_, key)| key.to_owned())
-        .or_else(|| find_privileged_capability(container))
-        .or_else(|| find_sensitive_mount(container))
+    let used = options.into_iter().filter(|(is_set, ..)| *is_set);
+    used.map(|(_, key, value)| Need::new(format!("{key}{value}"), GrantKind::Option, key))
+        .collect()
 }
 
-fn find_privileged_capability(container: &ContainerSpec) -> Option<String> {
-    let normalize = |name: &str| name.to_ascii_uppercase().trim_start_matches("CAP_").to_owned();
-    let mut added = container.cap_add.iter();
-    let found = added.find(|name| PRIVILEGED_CAPABILITIES.contains(&normalize(name).as_str()))?;
-    Some(format!("cap_add: {found}"))
-}
-
-fn find_sensitive_mount(container: &ContainerSpec) -> Option<String> {
-    container.mounts.iter().find_map(|mount| {
-        let source = match &mount.kind {
-            MountKind::Bind { source, .. } => source,
-            // A volume can bind a host directory through its `device` option.
-            MountKind::Volume { driver_options, .. } => driver_options.get("device")?,
-            MountKind::Tmpfs { .. } | MountKind::Image { .. } => return None,
-        };
-        is_sensitive_path(source).then(|| format!("volumes: {source}"))
-    })
-}
-
-/// Returns whether a path is in `SENSITIVE_PATHS`, or could be after its placeholders are rendered. Only label
-/// placeholders can expand to text with slashes.
-fn is_sensitive_path(source: &str) -> bool {
-    let literal_prefix = source.split("{{").next().unwrap_or_default();
-    let has_placeholder = literal_prefix.len() < source.len();
-    let normalized = normalize_path(literal_prefix);
-    let starts_with_prefix = |sensitive: &&str| sensitive.starts_with(&normalized);
-    SENSITIVE_PATHS.contains(&normalized.as_str())
-        || source.contains(".Labels")
-        || (has_placeholder && SENSITIVE_PATHS.iter().any(starts_with_prefix))
-}
-
-/// Normalizes a path by resolving `.` and `..` and removing repeated and trailing slashes.
-fn normalize_path(raw: &str) -> String {
-    let mut parts = Vec::new();
-    for part in raw.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => drop(parts.pop()),
-            part => parts.push(part),
+fn mount_access(mount: &Mount) -> Option<Need> {
+    match &mount.kind {
+        MountKind::Bind {
+            source, recursion, ..
+        } => {
+            let is_read_only = mount.read_only && *recursion != BindRecursion::Writable;
+            let kind = if is_read_only {
+                GrantKind::ReadOnlyPath
+            } else {
+                GrantKind::Path
+            };
+            Some(path_access(source, kind))
         }
+        MountKind::Volume { driver, .. } if !["", "local"].contains(&driver.as_str()) => Some(Need::new(
+            format!("the volume driver {driver}"),
+            GrantKind::Option,
+            "driver",
+        )),
+        MountKind::Volume { driver_options, .. } => local_volume_access(driver_options),
+        MountKind::Tmpfs { .. } | MountKind::Image { .. } => None,
     }
-    parts.iter().map(|part| format!("/{part}")).collect()
+}
+
+/// The local driver passes `type`, `device` and `o` to the `mount` system call on the host.
+fn local_volume_access(options: &BTreeMap<String, String>) -> Option<Need> {
+    if options.is_empty() {
+        return None;
+    }
+    let option = |key: &str| options.get(key).map_or("", String::as_str);
+    // A placeholder could expand to `bind`.
+    if option("o").contains("bind") || option("o").contains("{{") {
+        return Some(path_access(option("device"), GrantKind::Path));
+    }
+    if option("device").is_empty() || DETACHED_FILE_SYSTEMS.contains(&option("type")) {
+        return Some(Need::new(
+            "driver_opts of a volume",
+            GrantKind::Option,
+            "driver_opts",
+        ));
+    }
+    let what = format!("a volume on the device {}", option("device"));
+    Some(Need::new(what, GrantKind::Option, "privileged"))
+}
+
+fn path_access(path: &str, kind: GrantKind) -> Need {
+    let what = format!("volumes: {path}");
+    // A label can expand to any path, and changes without a new template.
+    if path.contains(".Labels") || !path.starts_with('/') {
+        return Need::new(what, GrantKind::Option, "privileged");
+    }
+    Need::new(what, kind, path)
 }
 
 #[cfg(test)]

@@ -27,15 +27,15 @@ use crate::state::blob::{BlobBytes, Chunk};
 use crate::state::{Change, Group, Proposal, State};
 
 /// A state to which tests apply stack operations.
-pub(super) struct StackFixture {
-    pub(super) state: State,
-    pub(super) ids: IdSource,
+pub(in crate::ops) struct StackFixture {
+    pub(in crate::ops) state: State,
+    pub(in crate::ops) ids: IdSource,
     /// Number of leaders so far. Gives each leader its own id seed.
     leaders: u64,
 }
 
 impl StackFixture {
-    pub(super) fn new() -> Self {
+    pub(in crate::ops) fn new() -> Self {
         Self {
             state: State::default(),
             ids: IdSource::from_seed(1),
@@ -43,14 +43,14 @@ impl StackFixture {
         }
     }
 
-    pub(super) fn apply(&mut self, group: Group) {
+    pub(in crate::ops) fn apply(&mut self, group: Group) {
         let proposal = Proposal::new(Timestamp::from_ms(1_000), Cause::default(), vec![group]);
         for result in self.state.apply(self.state.index() + 1, &proposal).results {
             result.unwrap();
         }
     }
 
-    pub(super) fn upload(&mut self, bytes: &[u8]) -> Digest {
+    pub(in crate::ops) fn upload(&mut self, bytes: &[u8]) -> Digest {
         let digest = Digest::of(bytes);
         let mut group = Group::new();
         group.change(Change::BlobChunk(Chunk {
@@ -64,12 +64,16 @@ impl StackFixture {
     }
 
     /// Plans and applies a deployment. Returns one line per object.
-    pub(super) fn deploy(&mut self, spec: &StackSpec, prune: Prune) -> Result<Vec<String>, PlanError> {
+    pub(in crate::ops) fn deploy(
+        &mut self,
+        spec: &StackSpec,
+        prune: Prune,
+    ) -> Result<Vec<String>, PlanError> {
         let planned = self.plan_deploy(spec, prune, RequestMode::Apply)?;
         Ok(self.commit(planned))
     }
 
-    pub(super) fn plan_deploy(
+    pub(in crate::ops) fn plan_deploy(
         &mut self,
         spec: &StackSpec,
         prune: Prune,
@@ -81,7 +85,7 @@ impl StackFixture {
     }
 
     /// Runs `make` against the current state, without applying the resulting plan.
-    pub(super) fn planned(
+    pub(in crate::ops) fn planned(
         &mut self,
         mode: RequestMode,
         make: impl FnOnce(&mut PlanContext<'_>, StackCaller<'_>) -> Result<StackPlan, PlanError>,
@@ -101,7 +105,7 @@ impl StackFixture {
         make(&mut plan, caller)
     }
 
-    pub(super) fn commit(&mut self, planned: StackPlan) -> Vec<String> {
+    pub(in crate::ops) fn commit(&mut self, planned: StackPlan) -> Vec<String> {
         if !planned.group.is_empty() {
             self.apply(planned.group);
         }
@@ -109,11 +113,11 @@ impl StackFixture {
     }
 }
 
-pub(super) fn describe_change(change: &StackChange) -> String {
+pub(in crate::ops) fn describe_change(change: &StackChange) -> String {
     format!("{} {} {}", change.kind, change.key.kind(), change.name)
 }
 
-pub(super) fn service(name: &str, image: &str) -> ServiceSpec {
+pub(in crate::ops) fn service(name: &str, image: &str) -> ServiceSpec {
     let mut template = TaskTemplate::default();
     template.container.image = image.to_owned();
     ServiceSpec {
@@ -134,7 +138,7 @@ fn file(path: &str) -> FileTarget {
 
 /// Returns a stack of two services that share a network, a secret and a config. Each service has an
 /// automatically assigned port.
-pub(super) fn shop(secret: Digest, config: Digest) -> StackSpec {
+pub(in crate::ops) fn shop(secret: Digest, config: Digest) -> StackSpec {
     let mut web = service("shop_web", "nginx:1");
     let content = |name: &str, digest| ContentSpec {
         name: name.to_owned(),
@@ -186,7 +190,7 @@ pub(super) fn shop(secret: Digest, config: Digest) -> StackSpec {
     }
 }
 
-pub(super) fn fixture_with_shop() -> (StackFixture, StackSpec) {
+pub(in crate::ops) fn fixture_with_shop() -> (StackFixture, StackSpec) {
     let mut fixture = StackFixture::new();
     let (secret, config) = (fixture.upload(b"secret"), fixture.upload(b"config"));
     let spec = shop(secret, config);
@@ -194,23 +198,23 @@ pub(super) fn fixture_with_shop() -> (StackFixture, StackSpec) {
     (fixture, spec)
 }
 
-pub(super) fn replicas(fixture: &StackFixture, name: &str) -> SchedulingMode {
+pub(in crate::ops) fn replicas(fixture: &StackFixture, name: &str) -> SchedulingMode {
     fixture.state.service_named(name).unwrap().settings.mode.clone()
 }
 
-pub(super) fn image(fixture: &StackFixture, name: &str) -> String {
+pub(in crate::ops) fn image(fixture: &StackFixture, name: &str) -> String {
     let service = fixture.state.service_named(name).unwrap();
     let revision = fixture.state.revision(service.revision).unwrap();
     revision.template.container.image.clone()
 }
 
 impl StackFixture {
-    pub(super) fn stack(&self) -> &Stack {
+    pub(in crate::ops) fn stack(&self) -> &Stack {
         self.state.stack_named("shop").unwrap()
     }
 
     /// Sets the outcome of a stack revision.
-    pub(super) fn set_outcome(&mut self, number: u64, state: DeployState) {
+    pub(in crate::ops) fn set_outcome(&mut self, number: u64, state: DeployState) {
         let mut stack = self.stack().clone();
         let mut revisions = stack.revisions.iter_mut();
         let revision = revisions.find(|revision| revision.number == number).unwrap();
@@ -221,7 +225,7 @@ impl StackFixture {
     }
 
     /// Updates a service outside the stack, as another operator.
-    pub(super) fn edit(&mut self, name: &str, edit: impl FnOnce(&mut ServiceSpec)) {
+    pub(in crate::ops) fn edit(&mut self, name: &str, edit: impl FnOnce(&mut ServiceSpec)) {
         let service = self.state.service_named(name).unwrap();
         let (id, mut spec) = (service.id, self.state.spec_of(service).unwrap());
         edit(&mut spec);
@@ -236,14 +240,14 @@ impl StackFixture {
         self.apply(planned.group);
     }
 
-    pub(super) fn scale(&mut self, name: &str, replicas: u64) {
+    pub(in crate::ops) fn scale(&mut self, name: &str, replicas: u64) {
         self.edit(name, |spec| {
             spec.settings.mode = SchedulingMode::Replicated { replicas }
         });
     }
 
     /// Runs a new leader until it proposes no more changes.
-    pub(super) fn settle(&mut self) {
+    pub(in crate::ops) fn settle(&mut self) {
         self.leaders += 1;
         let now = Timestamp::from_ms(1_000);
         let (mut leader, seen) = (Leader::new(IdSource::from_seed(self.leaders)), Seen::new(now));
@@ -257,7 +261,11 @@ impl StackFixture {
         panic!("the leader did not settle");
     }
 
-    pub(super) fn plan_rollback(&mut self, to: u64, scope: RollbackScope) -> Result<StackPlan, PlanError> {
+    pub(in crate::ops) fn plan_rollback(
+        &mut self,
+        to: u64,
+        scope: RollbackScope,
+    ) -> Result<StackPlan, PlanError> {
         self.planned(RequestMode::DryRun, |plan, caller| {
             let request = StackRollbackRequest {
                 stack: plan.state.stack_named("shop").unwrap(),
@@ -270,12 +278,16 @@ impl StackFixture {
     }
 
     /// Plans and applies a rollback. Returns one line per object.
-    pub(super) fn rollback(&mut self, to: u64, scope: RollbackScope) -> Result<Vec<String>, PlanError> {
+    pub(in crate::ops) fn rollback(
+        &mut self,
+        to: u64,
+        scope: RollbackScope,
+    ) -> Result<Vec<String>, PlanError> {
         let planned = self.plan_rollback(to, scope)?;
         Ok(self.commit(planned))
     }
 
-    pub(super) fn restart(&mut self, services: &[&str]) -> Result<Vec<String>, PlanError> {
+    pub(in crate::ops) fn restart(&mut self, services: &[&str]) -> Result<Vec<String>, PlanError> {
         let services: Vec<String> = services.iter().map(|name| (*name).to_owned()).collect();
         let planned = self.planned(RequestMode::Apply, |plan, caller| {
             rollback::restart(plan, (plan.state.stack_named("shop").unwrap(), &services), caller)
@@ -283,7 +295,7 @@ impl StackFixture {
         Ok(self.commit(planned))
     }
 
-    pub(super) fn plan_stop(
+    pub(in crate::ops) fn plan_stop(
         &mut self,
         services: &[&str],
         run_state: RunState,
@@ -299,7 +311,11 @@ impl StackFixture {
         })
     }
 
-    pub(super) fn stop(&mut self, services: &[&str], run_state: RunState) -> Result<Vec<String>, PlanError> {
+    pub(in crate::ops) fn stop(
+        &mut self,
+        services: &[&str],
+        run_state: RunState,
+    ) -> Result<Vec<String>, PlanError> {
         let planned = self.plan_stop(services, run_state)?;
         Ok(self.commit(planned))
     }

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use crate::api::control::cluster;
 use crate::api::read::require_cluster;
-use crate::api::write::{WriteContext, operator};
+use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, ResponseStream, RpcResult, error};
 
 /// Maximum number of concurrent backups. Each holds an encoded copy of the state in memory.
@@ -21,12 +21,14 @@ pub(crate) async fn stream(
     api: &Api,
     request: Request<wire::BackupClusterRequest>,
 ) -> RpcResult<ResponseStream<wire::BackupChunk>> {
-    let operator = operator(&request)?;
+    let (caller, _) = split_request(request)?;
     let permit = api.backups.try_acquire()?;
     // Take the timestamp before reading the state, so that the backup contains every write up to that time.
     let created_at = api.leader.now();
     let state = api.linearizable_view().await?.state;
-    tracing::info!(operator, index = state.index(), "sending a cluster backup");
+    api.auditor
+        .record_access(&caller, "cluster backup", "cluster")
+        .await;
     let manifest = manifest(&state, created_at)?.to_line();
     let snapshot = tokio::task::spawn_blocking(move || state.to_snapshot()).await;
     let snapshot = snapshot.map_err(error::internal)?;

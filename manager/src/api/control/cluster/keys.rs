@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status};
 
 use super::modify_cluster;
 use crate::api::read::require_cluster;
-use crate::api::write::{WriteContext, split_request};
+use crate::api::write::{WriteContext, WriteOutcome, split_request};
 use crate::api::{Api, RpcResult, error, managers};
 use crate::ca::{Authority, rotation};
 use crate::clock::system_now;
@@ -41,6 +41,9 @@ pub(crate) async fn autolock(
     let action = match requested_change {
         Change::None => {
             let view = api.linearizable_view().await?;
+            api.auditor
+                .record_access(&caller, "cluster unlock-key", "cluster")
+                .await;
             return Ok(unlock_key_response(
                 &require_cluster(&view.state)?.autolock,
                 Vec::new(),
@@ -51,11 +54,14 @@ pub(crate) async fn autolock(
         Change::Rotate => "cluster unlock-key --rotate",
     };
     let intent = WriteContext::new(&caller, &request.request_id, action.to_owned())?;
-    let state = modify_cluster(api, &intent, |cluster| {
+    let outcome = modify_cluster(api, &intent, |cluster| {
         apply_autolock_change(&mut cluster.autolock, requested_change)
-    })
-    .await?
-    .state;
+    });
+    let WriteOutcome { state, written, .. } = outcome.await?;
+    if written.is_empty() {
+        // The response discloses the key, even though nothing changed.
+        api.auditor.record_access(&caller, action, "cluster").await;
+    }
     let unreachable = managers::rows(api, &state)
         .into_iter()
         .filter(|manager| !manager.reachable);

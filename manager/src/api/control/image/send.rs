@@ -4,13 +4,13 @@ use futures::StreamExt as _;
 use shoal_proto::wire::{self, bulk_down, send_image_up as up};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::archive::with_only_tag;
 use crate::api::dispatcher::Pipe;
-use crate::api::write::operator;
+use crate::api::write::{actor_name, split_request};
 use crate::api::{Api, RpcResult, refs};
 
 pub(crate) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp>>) -> RpcResult<wire::Done> {
-    let operator = operator(&request)?;
-    let mut requests = request.into_inner();
+    let (caller, mut requests) = split_request(request)?;
     let Some(up::Message::Start(start)) = requests.message().await?.and_then(|up| up.message) else {
         return Err(Status::invalid_argument(
             "the first message must specify the image and the target node",
@@ -18,9 +18,16 @@ pub(crate) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp
     };
     let state = api.state();
     let node = refs::node(&state, &start.node)?.id;
+    let action = format!("image send --node {} {}", start.node, start.image);
+    api.authorize(&state, &caller, &action, |permissions| {
+        permissions.check_shipped_image(&start.image)
+    })?;
+    api.auditor
+        .record_access(&caller, &action, &format!("image {}", start.image))
+        .await;
     let load = wire::LoadImageOnNode {
-        image: start.image,
-        operator,
+        image: start.image.clone(),
+        operator: actor_name(&caller.actor()),
     };
     let pipe = Pipe::open(api, node, bulk_down::Message::LoadImage(load)).await?;
     let chunks = requests.map(|request| match request?.message {
@@ -29,7 +36,11 @@ pub(crate) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp
             "messages after the first must contain image data",
         )),
     });
-    pipe.upload(chunks.boxed()).await?;
+    let chunks = match caller.restricted() {
+        Some(_) => with_only_tag(chunks.boxed(), start.image),
+        None => chunks.boxed(),
+    };
+    pipe.upload(chunks).await?;
     Ok(Response::new(wire::Done {
         index: state.index(),
         warnings: Vec::new(),

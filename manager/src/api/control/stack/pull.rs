@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::host_paths::eligible_nodes;
-use crate::api::control::registry::with_credential;
+use crate::api::control::registry::{check_pull, with_credential};
 use crate::api::dispatcher::{AgentRequest, send_request};
 use crate::api::error::from_rejection;
 use crate::api::write::{WriteContext, split_request};
@@ -37,6 +37,9 @@ pub(crate) async fn pull(
             let spec = StackSpec::try_from(spec).map_err(|error| error.within("spec"))?;
             let action = format!("stack pull {}", spec.name);
             let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(true);
+            api.authorize(&api.state(), &caller, &intent.cause.action, |permissions| {
+                permissions.check_stack(&spec.name)
+            })?;
             (state_after_deploy(api, &intent, &spec).await?, spec.name)
         }
         None => (
@@ -45,6 +48,16 @@ pub(crate) async fn pull(
         ),
     };
     let images_by_node = images_by_node(api, &state, &stack)?;
+    let name = refs::stack(&state, &stack)?.name.clone();
+    let action = format!("stack pull {name}");
+    api.authorize(&state, &caller, &action, |permissions| {
+        permissions.check_stack(&name)?;
+        let mut images = images_by_node.values().flatten();
+        images.try_for_each(|image| check_pull(permissions, image, given_credential(&request, image)))
+    })?;
+    api.auditor
+        .record_access(&caller, &action, &format!("stack {name}"))
+        .await;
     let total = images_by_node.values().map(|images| images.len() as u64).sum();
     let (results_tx, results) = mpsc::channel(RESULT_BUFFER);
     let permit = std::sync::Arc::new(permit);
@@ -52,7 +65,7 @@ pub(crate) async fn pull(
         let name = node_name(&state, node);
         let queries: Vec<_> = images
             .into_iter()
-            .map(|image| pull_request(&state, &request, image))
+            .map(|image| with_credential(&state, &image, given_credential(&request, &image).cloned()))
             .collect();
         let (api, results_tx, permit) = (api.clone(), results_tx.clone(), permit.clone());
         tokio::spawn(async move {
@@ -144,10 +157,10 @@ fn images_by_node(
     Ok(images_by_node)
 }
 
-/// Builds the agent request for an image, with the client's credential for its registry or else the stored
-/// one.
-fn pull_request(state: &State, request: &wire::PullStackRequest, image: String) -> wire::ResolveImageOnNode {
+fn given_credential<'r>(
+    request: &'r wire::PullStackRequest,
+    image: &str,
+) -> Option<&'r wire::RegistryCredential> {
     let mut given = request.credentials.iter();
-    let given = given.find(|credential| credential.host == registry_of(&image));
-    with_credential(state, &image, given.cloned())
+    given.find(|credential| credential.host == registry_of(image))
 }

@@ -2,17 +2,21 @@
 
 use shoal_core::ops::stack::detail::{names, service, service_name};
 use shoal_core::ops::stack::history;
+use shoal_core::state::ObjectKey;
+use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::wire;
 use tonic::Request;
 
 use super::response;
 use crate::api::error::from_rejection;
+use crate::api::redact::Redactor;
 use crate::api::{Api, RpcResult, refs};
 
 pub(crate) async fn get(
     api: &Api,
     request: Request<wire::GetStackRevisionRequest>,
 ) -> RpcResult<wire::StackRevisionDetail> {
+    let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();
     let view = api.view(request.stale).await?;
     let stack = refs::stack_or_removed(&view.state, &request.r#ref)?;
@@ -28,11 +32,15 @@ pub(crate) async fn get(
     lost.sort();
     let names = names(&view.state, services.iter().map(|spec| &spec.template));
     let newest = stack.revisions.last().map_or(0, |newest| newest.number);
+    let to_wire = |spec: &ServiceSpec| wire::ServiceSpec {
+        template: Some(redactor.template(&view.state, &ObjectKey::Stack(stack.id), &spec.template)),
+        ..spec.into()
+    };
     let detail = wire::StackRevisionDetail {
         name: stack.name.clone(),
         id: stack.id.to_string(),
         revision: Some(revision.into()),
-        services: services.iter().map(Into::into).collect(),
+        services: services.iter().map(to_wire).collect(),
         lost,
         names: Some(response::names(names)),
         newest,

@@ -4,7 +4,6 @@
 
 use futures::StreamExt as _;
 use shoal_core::state::{Group, State};
-use shoal_identity::Caller;
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::object::volume::Volume;
 use shoal_proto::wire::{self, bulk_down, restore_volume_up as up};
@@ -13,7 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{node_of, resolve};
 use crate::api::control::volume;
 use crate::api::dispatcher::Pipe;
-use crate::api::write::{WriteContext, operator};
+use crate::api::write::{WriteContext, actor_name, split_request};
 use crate::api::{Api, ResponseStream, RpcResult, refs};
 use crate::names::node_name;
 
@@ -21,21 +20,19 @@ pub(crate) async fn backup(
     api: &Api,
     request: Request<wire::BackupVolumeRequest>,
 ) -> RpcResult<ResponseStream<wire::VolumePiece>> {
-    let operator = operator(&request)?;
-    let request = request.into_inner();
+    let (caller, request) = split_request(request)?;
     let row = resolve(api, (&request.name, &request.node)).await?;
-    tracing::info!(
-        operator,
-        volume = row.name,
-        node = row.hostname,
-        "volume backup started"
+    let (action, object) = (
+        format!("volume backup --node {} {}", row.hostname, row.name),
+        format!("volume {}", row.name),
     );
+    api.auditor.record_access(&caller, &action, &object).await;
     let save = wire::SaveVolumeOnNode {
         name: request.name,
         live: request.live,
         before: request.before,
         after: request.after,
-        operator,
+        operator: actor_name(&caller.actor()),
     };
     let pipe = Pipe::open(api, node_of(&row)?, bulk_down::Message::SaveVolume(save)).await?;
     Ok(Response::new(pipe.download()))
@@ -45,9 +42,7 @@ pub(crate) async fn restore(
     api: &Api,
     request: Request<Streaming<wire::RestoreVolumeUp>>,
 ) -> RpcResult<wire::Done> {
-    let operator = operator(&request)?;
-    let caller = Caller::from_request(&request)?.clone();
-    let mut requests = request.into_inner();
+    let (caller, mut requests) = split_request(request)?;
     let Some(up::Message::Start(start)) = requests.message().await?.and_then(|up| up.message) else {
         return Err(Status::invalid_argument(
             "the first message must specify the volume to restore",
@@ -57,17 +52,16 @@ pub(crate) async fn restore(
     let intent = WriteContext::new(&caller, &start.request_id, action)?;
     let node = target_node(api, &start).await?;
     let hostname = node_name(&api.state(), node);
-    tracing::info!(
-        operator,
-        volume = start.name,
-        node = hostname,
-        "volume restore started"
-    );
+    // The data changes before the write below, which may never happen.
+    let action = format!("volume upload --node {hostname} {}", start.name);
+    api.auditor
+        .record_access(&caller, &action, &format!("volume {}", start.name))
+        .await;
     let name = start.name.clone();
     let fill = wire::FillVolumeOnNode {
         name: start.name,
         replace: start.replace,
-        operator,
+        operator: actor_name(&caller.actor()),
     };
     let pipe = Pipe::open(api, node, bulk_down::Message::FillVolume(fill)).await?;
     let chunks = requests.map(|request| match request?.message {

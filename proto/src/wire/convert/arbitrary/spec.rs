@@ -491,5 +491,6 @@ pub(crate) fn cluster_spec(g: &mut Gen) -> ClusterSpec {
         privileged: g.choose(&[PrivilegedPolicy::Allow, PrivilegedPolicy::Refuse]),
         always_resolve_images: g.choose(&[false, true]),
         prune_images: g.choose(&[false, true]),
+        allowed_host_access: [g.choose(&["path:/srv", "option:pid"]).parse().unwrap()].into(),
     }
 }

@@ -2,11 +2,11 @@
 
 use shoal_proto::object::cluster::{Cluster, PrivilegedPolicy};
 use shoal_proto::object::service::{NetworkTarget, ServiceSpec, TaskNetwork, TaskTemplate};
-use shoal_proto::spec::container::{Mount, MountKind};
+use shoal_proto::spec::container::{Device, LogDriver, Mount, MountKind};
 use shoal_proto::spec::engine::{IpcMode, NamespaceMode};
 use shoal_proto::spec::hook::Hook;
 
-use super::find_privileged_option;
+use super::host_access;
 use crate::fixture::{Fixture, volume_mount};
 use crate::ops::service::ServiceEffect;
 use crate::ops::service::revise::{ReviseError, create, update};
@@ -26,88 +26,147 @@ fn bind(source: &str) -> Mount {
 
 type Change = fn(&mut TaskTemplate);
 
-/// Indirect ways to mount the sensitive paths.
-const INDIRECT_MOUNTS: [(&str, Change); 6] = [
-    ("volumes: /var/lib", |t| {
-        t.container.mounts = vec![bind("/var/lib")]
-    }),
-    ("volumes: //var/run/./docker.sock", |t| {
-        t.container.mounts = vec![bind("//var/run/./docker.sock")];
-    }),
-    ("volumes: /srv/../run/docker.sock", |t| {
-        t.container.mounts = vec![bind("/srv/../run/docker.sock")];
-    }),
-    ("volumes: /var/run/{{.Task.Name}}", |t| {
-        t.container.mounts = vec![bind("/var/run/{{.Task.Name}}")];
-    }),
-    ("volumes: /srv/{{.Service.Labels.x}}", |t| {
-        t.container.mounts = vec![bind("/srv/{{.Service.Labels.x}}")];
-    }),
-    ("volumes: /", |t| {
-        let mut mount = volume_mount("root");
-        if let MountKind::Volume { driver_options, .. } = &mut mount.kind {
-            driver_options.insert("device".to_owned(), "/".to_owned());
-        }
-        t.container.mounts = vec![mount];
-    }),
-];
+fn volume_with(options: &[(&str, &str)]) -> Vec<Mount> {
+    let mut mount = volume_mount("data");
+    if let MountKind::Volume { driver_options, .. } = &mut mount.kind {
+        driver_options.extend(
+            options
+                .iter()
+                .map(|(key, value)| ((*key).to_owned(), (*value).to_owned())),
+        );
+    }
+    vec![mount]
+}
+
+fn assert_needs(cases: &[(&str, Change)]) {
+    for (expected, change) in cases {
+        let mut template = TaskTemplate::default();
+        change(&mut template);
+        let grants: Vec<_> = host_access(&template)
+            .into_iter()
+            .map(|need| need.grant)
+            .collect();
+        // Parsing also shows that an admin can give the grant.
+        let expected: Vec<_> = expected
+            .split_whitespace()
+            .map(|text| text.parse().unwrap())
+            .collect();
+        assert_eq!(grants, expected);
+    }
+}
 
 #[test]
-fn detects_each_privileged_option() {
-    let cases: [(&str, Change); 15] = [
-        ("privileged: true", |t| t.container.privileged = true),
-        ("pid: host", |t| t.container.engine.pid = NamespaceMode::Host),
-        ("ipc: host", |t| t.container.engine.ipc = IpcMode::Host),
-        ("uts: host", |t| t.container.engine.uts = NamespaceMode::Host),
-        ("userns_mode: host", |t| {
+fn each_host_option_needs_its_grant() {
+    assert_needs(&[
+        ("option:privileged", |t| t.container.privileged = true),
+        ("option:pid", |t| t.container.engine.pid = NamespaceMode::Host),
+        ("option:ipc", |t| t.container.engine.ipc = IpcMode::Host),
+        ("option:uts", |t| t.container.engine.uts = NamespaceMode::Host),
+        ("option:userns_mode", |t| {
             t.container.engine.users = NamespaceMode::Host
         }),
-        ("cgroup: host", |t| {
+        ("option:cgroup", |t| {
             t.container.engine.cgroup = NamespaceMode::Host
         }),
-        ("network_mode: host", |t| {
+        ("option:network_mode", |t| {
             t.networks.push(TaskNetwork {
                 network: NetworkTarget::Host,
                 aliases: Vec::new(),
                 driver_options: Default::default(),
             });
         }),
-        ("cgroup_parent", |t| {
+        ("option:cgroup_parent", |t| {
             t.container.engine.cgroup_parent = "/".to_owned()
         }),
-        ("device_cgroup_rules", |t| {
-            t.container.engine.device_rules = vec!["a *:* rwm".to_owned()];
+        ("option:device_cgroup_rules", |t| {
+            t.container.engine.device_rules = vec!["a *:* rwm".to_owned()]
         }),
-        ("security_opt: systempaths=unconfined", |t| {
-            t.container.security_opt = vec!["systempaths=unconfined".to_owned()];
+        ("option:runtime", |t| {
+            t.container.engine.runtime = "nvidia".to_owned()
         }),
-        ("a hook with privileged: true", |t| {
+        ("option:annotations", |t| {
+            t.container.engine.annotations = [("a".to_owned(), "b".to_owned())].into()
+        }),
+        ("option:security_opt", |t| {
+            t.container.security_opt = vec!["seccomp=unconfined".to_owned()]
+        }),
+        ("option:logging", |t| {
+            let (name, options) = ("syslog".to_owned(), Default::default());
+            t.log_driver = Some(LogDriver { name, options });
+        }),
+        ("option:privileged", |t| {
             let hook = Hook {
                 privileged: true,
                 ..Hook::default()
             };
             t.container.hooks.pre_stop = vec![Hook::default(), hook];
         }),
-        ("cap_add: CAP_SYS_ADMIN", |t| {
-            t.container.cap_add = vec!["NET_ADMIN".to_owned(), "CAP_SYS_ADMIN".to_owned()];
+        ("capability:NET_ADMIN capability:ALL", |t| {
+            t.container.cap_add = ["cap_net_admin", "CAP_CHOWN", "all"].map(str::to_owned).into();
         }),
-        ("cap_add: all", |t| t.container.cap_add = vec!["all".to_owned()]),
-        ("volumes: /", |t| t.container.mounts = vec![bind("/")]),
-        ("volumes: /var/run/docker.sock", |t| {
-            t.container.mounts = vec![bind("/srv"), bind("/var/run/docker.sock")];
+        ("device:/dev/sda", |t| {
+            t.container.devices = vec![Device {
+                host: "/dev/sda".to_owned(),
+                container: "/dev/x".to_owned(),
+                permissions: "r".to_owned(),
+            }];
         }),
-    ];
-    for (key, change) in cases.into_iter().chain(INDIRECT_MOUNTS) {
-        let mut template = TaskTemplate::default();
-        change(&mut template);
-        assert_eq!(find_privileged_option(&template).as_deref(), Some(key));
-    }
-    let mut plain = TaskTemplate::default();
-    plain.container.mounts = vec![bind("/srv/run")];
-    plain.container.cap_add = vec!["NET_ADMIN".to_owned()];
-    plain.container.engine.pid = NamespaceMode::Private;
-    plain.container.engine.ipc = IpcMode::Shareable;
-    assert_eq!(find_privileged_option(&plain), None);
+    ]);
+}
+
+#[test]
+fn each_way_to_mount_the_host_needs_a_grant() {
+    assert_needs(&[
+        (
+            "path-ro:/run/shoal/manager.sock path-ro:/var/lib/shoal/identity",
+            |t| {
+                t.container.mounts = vec![
+                    bind("//run/./shoal/manager.sock"),
+                    bind("/var/lib/shoal/identity/"),
+                ];
+            },
+        ),
+        ("path:/etc", |t| {
+            t.container.mounts = vec![Mount {
+                read_only: false,
+                ..bind("/etc")
+            }]
+        }),
+        ("path-ro:/srv/../run", |t| {
+            t.container.mounts = vec![bind("/srv/../run")]
+        }),
+        ("path-ro:/srv/{{.Task.Slot}}", |t| {
+            t.container.mounts = vec![bind("/srv/{{.Task.Slot}}")]
+        }),
+        ("option:privileged", |t| {
+            t.container.mounts = vec![bind("/srv/{{.Service.Labels.x}}")]
+        }),
+        ("path:/", |t| {
+            t.container.mounts = volume_with(&[("type", "nfs"), ("o", "ro,rbind"), ("device", "/")])
+        }),
+        ("path:/", |t| {
+            t.container.mounts =
+                volume_with(&[("type", "nfs"), ("o", "{{.Service.Labels.o}}"), ("device", "/")])
+        }),
+        ("option:privileged", |t| {
+            t.container.mounts = volume_with(&[("type", "ext4"), ("device", "/dev/sda")])
+        }),
+        ("option:driver_opts", |t| {
+            t.container.mounts = volume_with(&[("type", "nfs"), ("device", ":/x")])
+        }),
+    ]);
+}
+
+#[test]
+fn confined_options_need_no_grant() {
+    assert_needs(&[("", |t| {
+        t.container.mounts = volume_with(&[]);
+        t.container.cap_add = vec!["NET_BIND_SERVICE".to_owned()];
+        t.container.security_opt = vec!["no-new-privileges".to_owned()];
+        t.container.engine.pid = NamespaceMode::Private;
+        t.container.engine.ipc = IpcMode::Shareable;
+        t.log_driver = Some(LogDriver::bounded_default());
+    })]);
 }
 
 #[test]
@@ -132,8 +191,8 @@ fn deny_policy_does_not_affect_existing_templates() {
         .expect_err("refused");
     assert_eq!(
         error.to_string(),
-        "service \"other\" uses privileged: true, which grants privileged access to the node and is not \
-         allowed in this cluster: remove it, or allow it with `shoal cluster update --privileged allow`"
+        "service \"other\" uses privileged: true, and this cluster refuses access to the host: remove that, or \
+         allow it with `shoal cluster update --allow option:privileged`"
     );
     // Changing only the settings grants no new privilege.
     spec.settings.labels.insert("a".to_owned(), "b".to_owned());

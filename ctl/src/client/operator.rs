@@ -1,0 +1,127 @@
+//! RPCs for operators and the audit log.
+
+use shoal_identity::{
+    Applicant, JoinToken, LiveCredentials, PortableCredential, Role, join, join_over_channel,
+};
+use shoal_proto::object::audit::AuditRecord;
+use shoal_proto::wire;
+
+use super::types::decode;
+use super::{AuditQuery, ClusterClient, Done, IssuedToken, NewOperator, OperatorRow, OperatorUpdate};
+use crate::clock::request_id;
+
+impl ClusterClient {
+    /// Lists operators.
+    ///
+    /// # Errors
+    /// Fails if a filter is unknown or the caller is not an admin.
+    pub async fn operators(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<OperatorRow>> {
+        let request = self.list_request(filters);
+        let response = self.call(request, async |c, r| c.list_operators(r).await).await?;
+        Ok(response.operators)
+    }
+
+    /// Returns the caller's own name and rights.
+    ///
+    /// # Errors
+    /// Fails if the caller has no access.
+    pub async fn who_am_i(&mut self) -> anyhow::Result<OperatorRow> {
+        self.call(wire::WhoAmIRequest {}, async |c, r| c.who_am_i(r).await)
+            .await
+    }
+
+    /// Adds an operator, and returns its one-use token.
+    ///
+    /// # Errors
+    /// Fails if the name is taken or the rights are inconsistent.
+    pub async fn add_operator(&mut self, operator: NewOperator) -> anyhow::Result<IssuedToken> {
+        let request = NewOperator {
+            request_id: request_id(),
+            ..operator
+        };
+        self.call(request, async |c, r| c.add_operator(r).await).await
+    }
+
+    /// Changes an operator.
+    ///
+    /// # Errors
+    /// Fails if the operator does not exist, or is the last admin and would lose that role.
+    pub async fn update_operator(&mut self, update: OperatorUpdate) -> anyhow::Result<Done> {
+        let request = OperatorUpdate {
+            request_id: request_id(),
+            ..update
+        };
+        self.call(request, async |c, r| c.update_operator(r).await).await
+    }
+
+    /// Returns a new one-use token for an operator, whose current certificate stops working.
+    ///
+    /// # Errors
+    /// Fails if the operator does not exist, is revoked or is the last admin.
+    pub async fn replace_operator_token(&mut self, name_or_id: &str) -> anyhow::Result<IssuedToken> {
+        let request = wire::ReplaceOperatorTokenRequest {
+            request_id: request_id(),
+            r#ref: name_or_id.to_owned(),
+        };
+        self.call(request, async |c, r| c.replace_operator_token(r).await)
+            .await
+    }
+
+    /// Revokes an operator.
+    ///
+    /// # Errors
+    /// Fails if the operator does not exist or is the last admin.
+    pub async fn revoke_operator(&mut self, name_or_id: &str) -> anyhow::Result<Done> {
+        let request = super::remove_request(name_or_id);
+        self.call(request, async |c, r| c.revoke_operator(r).await).await
+    }
+
+    /// Revokes the shared operator token and all unnamed contexts.
+    ///
+    /// # Errors
+    /// Fails if no named admin would remain.
+    pub async fn revoke_shared_access(&mut self) -> anyhow::Result<Done> {
+        let request = wire::RevokeSharedAccessRequest {
+            request_id: request_id(),
+        };
+        self.call(request, async |c, r| c.revoke_shared_access(r).await)
+            .await
+    }
+
+    /// Exchanges an operator's token for a new key and certificate, which are not stored.
+    ///
+    /// # Errors
+    /// Fails if the connected manager rejects the token or does not respond.
+    pub async fn redeem(&self, token: &str) -> anyhow::Result<PortableCredential> {
+        let token: JoinToken = token.parse()?;
+        let applicant = Applicant {
+            hostname: "a credential".to_owned(),
+            ..Applicant::default()
+        };
+        // The open connection is of no use if the token has just replaced the caller's own certificate.
+        let joined = match &self.address {
+            Some(address) => join(address, &token, Role::Operator, applicant, None).await,
+            None => join_over_channel(self.channel.clone(), &token, Role::Operator, applicant).await,
+        };
+        let joined = joined.map_err(|error| anyhow::anyhow!(error.to_string()))?;
+        Ok(PortableCredential {
+            credentials: LiveCredentials::new(joined.credentials),
+            managers: super::connect::merge_managers(&joined.managers.join(","), self.address.as_deref()),
+        })
+    }
+
+    /// Returns the matching audit records, oldest first.
+    ///
+    /// # Errors
+    /// Fails if a filter is unknown or the caller is not an admin.
+    pub async fn audit_records(&mut self, query: AuditQuery) -> anyhow::Result<Vec<AuditRecord>> {
+        let request = AuditQuery {
+            stale: self.freshness.is_stale(),
+            ..query
+        };
+        let response = self
+            .call(request, async |c, r| c.list_audit_records(r).await)
+            .await?;
+        response.records.into_iter().map(decode).collect()
+    }
+}

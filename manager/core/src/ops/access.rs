@@ -1,0 +1,327 @@
+//! Confines a deployer to its stacks.
+//!
+//! The call table decides which methods a role may call. This module decides which objects a deployer may
+//! name in them, by two rules:
+//!
+//! 1. Every object has an owner: its stack, or the stack whose name is its prefix (see `owner`). A deployer
+//!    may manage an object only if the owner matches its stack patterns.
+//! 2. A service may use only its owner's networks, secrets, configs, volumes and names, and nothing of the host.
+//!    Each exception needs a grant (see `needs`). A deployer may change a service, or run a command in it,
+//!    only if it has the grants to create that service.
+//!
+//! [`Permissions::check_group`] applies both rules to the planned changes, not to the request. It therefore covers
+//! every method that writes, and denies the kinds of change that it does not know.
+
+mod needs;
+mod owner;
+
+use shoal_proto::object::ObjectKind;
+use shoal_proto::object::grant::GrantKind;
+use shoal_proto::object::operator::{Operator, OperatorRole};
+use shoal_proto::object::service::{Revision, Service, TaskTemplate};
+use shoal_proto::object::update::RolloutState;
+use shoal_proto::spec::container::MountKind;
+
+use super::service::privilege::Need;
+use crate::state::{Change, Group, Object, ObjectKey, State};
+
+/// Length of the part of the image id that `stack deploy --ship` appends to a tag.
+const SHIPPED_ID_CHARS: usize = 12;
+
+/// Checks requests against the rights of an operator that is not an admin.
+#[derive(Debug, Clone, Copy)]
+pub struct Permissions<'a> {
+    state: &'a State,
+    operator: &'a Operator,
+    /// The changes under review. They may refer to objects that they also create.
+    planned: &'a [Change],
+}
+
+/// A request that exceeds the operator's rights.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Denial {
+    /// The object that the operator may not use, such as `service shop_web`.
+    pub object: String,
+    /// The missing right, and how an admin can give it.
+    pub reason: String,
+}
+
+/// The result of a permission check.
+pub type Permitted = Result<(), Denial>;
+
+impl<'a> Permissions<'a> {
+    /// Creates a checker for the operator's rights in `state`.
+    #[must_use]
+    pub const fn new(state: &'a State, operator: &'a Operator) -> Self {
+        Self {
+            state,
+            operator,
+            planned: &[],
+        }
+    }
+
+    /// Checks every change of a planned write.
+    ///
+    /// # Errors
+    /// Returns the first change that the operator may not make.
+    pub fn check_group(self, group: &'a Group) -> Permitted {
+        let planned = &group.changes;
+        let permissions = Self { planned, ..self };
+        planned
+            .iter()
+            .try_for_each(|change| permissions.check_change(change))
+    }
+
+    /// Checks that the operator may manage the stack with this name, which need not exist.
+    ///
+    /// # Errors
+    /// Fails if the name matches none of its patterns.
+    pub fn check_stack(&self, name: &str) -> Permitted {
+        self.check_owner(&format!("stack {name}"), Some(name))
+    }
+
+    /// Checks that an object belongs to the operator's stacks, so that it may see the object's logs and
+    /// confidential values.
+    ///
+    /// # Errors
+    /// Fails if the object has another owner or does not exist.
+    pub fn check_managed(&self, key: &ObjectKey) -> Permitted {
+        match self.object(key) {
+            Some(object) => self.check_owner(&describe(&object), self.owner_of(&object).as_deref()),
+            None => Err(admin_only(key.to_string())),
+        }
+    }
+
+    /// Checks that the operator may change a service, with any of the templates that its tasks may run.
+    ///
+    /// # Errors
+    /// Fails if the service has another owner, or uses something for which the operator has no grant.
+    pub fn check_service(&self, service: &Service) -> Permitted {
+        let unfinished = service
+            .rollout
+            .as_ref()
+            .filter(|rollout| rollout.state != RolloutState::Completed);
+        let revisions = [Some(service.revision), unfinished.map(|rollout| rollout.from)];
+        let revisions = revisions
+            .into_iter()
+            .flatten()
+            .filter_map(|id| self.object(&ObjectKey::Revision(id)));
+        let mut needs = needs::of_ingress_ports(service);
+        for revision in revisions {
+            if let Object::Revision(revision) = revision {
+                needs.extend(self.needs_of(service, &revision.template));
+            }
+        }
+        self.check_service_needs(service, needs)
+    }
+
+    /// Checks that the operator may run a command in a task of `service` that was created from `template`.
+    ///
+    /// # Errors
+    /// Fails like [`Self::check_service`], and for a privileged command without a grant.
+    pub fn check_exec(&self, service: &Service, template: &TaskTemplate, is_privileged: bool) -> Permitted {
+        self.check_service(service)?;
+        let mut needs = self.needs_of(service, template);
+        needs.extend(is_privileged.then(|| Need::new("--privileged", GrantKind::Option, "privileged")));
+        self.check_service_needs(service, needs)
+    }
+
+    /// Checks that the operator may use the cluster's credentials for the registry of `image`, if it has any.
+    ///
+    /// # Errors
+    /// Fails if the operator has no grant for that registry.
+    pub fn check_image(&self, image: &str) -> Permitted {
+        self.check_needs(
+            &format!("image {image}"),
+            self.registry_need(image).into_iter().collect(),
+        )
+    }
+
+    /// Checks that the operator may send nodes an image under this reference.
+    ///
+    /// # Errors
+    /// Fails unless the tag ends with an image id and only the operator's own services use it. Any other tag
+    /// could be one that another stack runs now or later.
+    pub fn check_shipped_image(&self, image: &str) -> Permitted {
+        let object = format!("image {image}");
+        let denied = |problem: &str| Denial {
+            reason: format!("{object} {problem}, so sending it needs the admin role"),
+            object: object.clone(),
+        };
+        let tag = tag_of(image);
+        let id = tag.rsplit_once('-').map_or("", |(_, id)| id);
+        if id.len() != SHIPPED_ID_CHARS
+            || !id.bytes().all(|byte| byte.is_ascii_hexdigit())
+            || image.contains('@')
+        {
+            return Err(denied(
+                "lacks the image id that `stack deploy --ship` appends to the tag",
+            ));
+        }
+        let is_user = |revision: &Revision| images_of(&revision.template).any(|used| tag_of(used) == tag);
+        let is_own = |revision: &Revision| {
+            let service = self.state.service(revision.service);
+            match (service, self.state.stack_retaining(revision.id)) {
+                (Some(service), _) => self.check_exec(service, &revision.template, false).is_ok(),
+                (None, Some(stack)) => self.check_managed(&ObjectKey::Stack(stack)).is_ok(),
+                (None, None) => true,
+            }
+        };
+        match self
+            .state
+            .revisions()
+            .any(|revision| is_user(revision) && !is_own(revision))
+        {
+            true => Err(denied(
+                "has the tag of a service that this operator may not change",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    fn check_change(&self, change: &Change) -> Permitted {
+        match change {
+            Change::Put(object) => self.check_put(object),
+            // Only the pruning of history deletes a revision.
+            Change::Delete(ObjectKey::Revision(_)) => Ok(()),
+            Change::Delete(key @ (ObjectKey::Network(_) | ObjectKey::Secret(_) | ObjectKey::Config(_))) => {
+                self.check_managed(key)
+            }
+            other => Err(admin_only(other.describe_target())),
+        }
+    }
+
+    fn check_put(&self, object: &Object) -> Permitted {
+        let key = object.key();
+        let mut needs = Vec::new();
+        match object {
+            // A volume record only locates a volume that a checked template mounts.
+            Object::Volume(_) => return Ok(()),
+            Object::Registry(registry) => {
+                let need = Need::new("the cluster's credentials", GrantKind::Registry, &registry.host);
+                return self.check_needs(&format!("registry {}", registry.host), vec![need]);
+            }
+            Object::Revision(revision) => {
+                self.check_managed(&ObjectKey::Service(revision.service))?;
+                return images_of(&revision.template).try_for_each(|image| self.check_image(image));
+            }
+            Object::Service(service) => {
+                self.state
+                    .service(service.id)
+                    .map_or(Ok(()), |stored| self.check_service(stored))?;
+                self.check_service(service)?;
+            }
+            Object::Network(network) => needs.extend(self.needs_of_network(&network.spec)),
+            Object::Secret(_) | Object::Config(_) => needs.extend(self.need_to_share(object, None)),
+            Object::Stack(_) => {}
+            Object::Cluster(_)
+            | Object::Node(_)
+            | Object::Slot(_)
+            | Object::Task(_)
+            | Object::Operator(_) => {
+                return Err(admin_only(key.to_string()));
+            }
+        }
+        self.check_managed(&key)?;
+        if self.state.object(&key).is_none() {
+            needs.extend(self.need_to_name(object));
+        }
+        self.check_needs(&describe(object), needs)
+    }
+
+    fn check_service_needs(&self, service: &Service, needs: Vec<Need>) -> Permitted {
+        let object = format!("service {}", service.name);
+        self.check_owner(&object, self.owner(service.stack, &service.name).as_deref())?;
+        self.check_needs(&object, needs)
+    }
+
+    fn check_owner(&self, object: &str, owner: Option<&str>) -> Permitted {
+        let rights = &self.operator.rights;
+        if rights.manages(owner) {
+            return Ok(());
+        }
+        let stacks: Vec<&str> = rights.stacks.iter().map(String::as_str).collect();
+        let reason = match (rights.role, owner) {
+            (OperatorRole::Viewer, _) => format!("{object} needs the deployer role"),
+            (_, Some(stack)) => format!(
+                "{object} needs the deployer role for stack {stack}, and this operator has it only for {}",
+                stacks.join(", ")
+            ),
+            (_, None) => format!(
+                "{object} is in no stack, so it needs the admin role; this operator may manage only the stacks {} \
+                 and objects named STACK_NAME after one of them",
+                stacks.join(", ")
+            ),
+        };
+        let object = object.to_owned();
+        Err(Denial { object, reason })
+    }
+
+    fn check_needs(&self, object: &str, mut needs: Vec<Need>) -> Permitted {
+        needs.retain(|need| !self.operator.rights.is_granted(&need.grant));
+        needs.sort_by(|one, other| one.what.cmp(&other.what));
+        needs.dedup();
+        if needs.is_empty() {
+            return Ok(());
+        }
+        let ((what, flags), name) = (Need::describe_all(&needs), self.operator.display_name());
+        Err(Denial {
+            object: object.to_owned(),
+            reason: format!(
+                "{object} uses {what}, which needs the admin role or a grant; an admin can allow it with `shoal \
+                 operator update {name} {flags}`"
+            ),
+        })
+    }
+}
+
+fn admin_only(object: String) -> Denial {
+    Denial {
+        reason: format!("{object} needs the admin role"),
+        object,
+    }
+}
+
+/// Returns an object's kind and name, such as `secret shop_key`.
+#[must_use]
+pub fn describe(object: &Object) -> String {
+    let kind = object.key().kind();
+    match object {
+        Object::Node(node) => format!("{kind} {}", node.name()),
+        Object::Volume(volume) => format!("{kind} {}", volume.name),
+        Object::Operator(operator) => format!("{kind} {}", operator.display_name()),
+        _ if kind == ObjectKind::Cluster => kind.to_string(),
+        _ => name_of(object).map_or_else(|| object.key().to_string(), |name| format!("{kind} {name}")),
+    }
+}
+
+/// Returns the name of a stack or of an object that a stack can contain, even if it is being removed.
+fn name_of(object: &Object) -> Option<&str> {
+    match object {
+        Object::Service(service) => Some(&service.name),
+        Object::Stack(stack) => Some(&stack.name),
+        _ => object.unique_name(),
+    }
+}
+
+/// Returns the container's image and the images that it mounts.
+fn images_of(template: &TaskTemplate) -> impl Iterator<Item = &str> {
+    let mounted = template
+        .container
+        .mounts
+        .iter()
+        .filter_map(|mount| match &mount.kind {
+            MountKind::Image { image, .. } => Some(image.as_str()),
+            _ => None,
+        });
+    mounted.chain([template.container.image.as_str()])
+}
+
+/// Returns the text after an image reference's last colon. Tags are compared without their repository, which has
+/// several spellings.
+fn tag_of(image: &str) -> &str {
+    image.rsplit_once(':').map_or("", |(_, tag)| tag)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,275 @@
+//! Lists the grants that a service or another object needs: one for each use of the host, of another stack, or
+//! of something that the whole cluster shares.
+
+use shoal_proto::id::{NetworkId, ServiceId};
+use shoal_proto::net::overlay::{ENCRYPTED_PORT, OVERLAY_PORT, WIREGUARD_PORT};
+use shoal_proto::net::probe::PROBE_PORT;
+use shoal_proto::net::subnet::Subnet;
+use shoal_proto::object::grant::GrantKind;
+use shoal_proto::object::network::{ENCRYPTED_OPTION, NetworkSpec, OPTION_MTU, ingress_network};
+use shoal_proto::object::registry::registry_of;
+use shoal_proto::object::service::{NetworkTarget, Service, TaskNetwork, TaskTemplate};
+use shoal_proto::spec::placeholder::{Segment, parse_segments};
+
+use super::owner::Owner;
+use super::{Permissions, describe, name_of};
+use crate::ops::service::privilege::{Need, host_access};
+use crate::state::{Object, ObjectKey, fold_name, used_by};
+
+/// The ports of the Engine's API, the managers, the daemons' metrics, and the overlay network.
+const CLUSTER_PORTS: [u16; 9] = [
+    2_375,
+    2_376,
+    4_600,
+    4_601,
+    4_602,
+    PROBE_PORT,
+    ENCRYPTED_PORT,
+    WIREGUARD_PORT,
+    OVERLAY_PORT,
+];
+
+pub(super) fn of_ingress_ports(service: &Service) -> Vec<Need> {
+    let ports = service.settings.ingress_ports.iter();
+    ports.filter_map(|port| of_port(port.published_port)).collect()
+}
+
+/// A published port takes the traffic of any host process on that port, such as sshd.
+fn of_port(port: u16) -> Option<Need> {
+    let is_system_port = (1..1_024).contains(&port) && ![80, 443].contains(&port);
+    let need = || {
+        Need::new(
+            format!("the published port {port}"),
+            GrantKind::Port,
+            &port.to_string(),
+        )
+    };
+    (is_system_port || CLUSTER_PORTS.contains(&port)).then(need)
+}
+
+impl Permissions<'_> {
+    /// Returns the needs of a task of `service` with this template. Registry credentials are not among them,
+    /// because a running task has no access to those.
+    pub(super) fn needs_of(&self, service: &Service, template: &TaskTemplate) -> Vec<Need> {
+        let owner = self.owner(service.stack, &service.name);
+        let mut needs = host_access(template);
+        needs.extend(
+            template
+                .host_ports
+                .iter()
+                .filter_map(|port| of_port(port.published_port)),
+        );
+        let used = used_by(template).filter(|key| *key != ObjectKey::Network(ingress_network()));
+        for object in used.filter_map(|key| self.object(&key)) {
+            match self.owner_of(&object) {
+                other if other != owner => needs.extend(need_for(&object, &belonging_to(&other))),
+                _ => needs.extend(self.need_to_share(&object, Some(service.id))),
+            }
+        }
+        let volumes = template
+            .container
+            .mounts
+            .iter()
+            .filter_map(|mount| mount.volume());
+        needs.extend(volumes.filter_map(|name| self.need_for_volume(service, &owner, name)));
+        for used in &template.networks {
+            let names = used.aliases.iter().chain(&template.container.hostname);
+            needs.extend(names.filter_map(|name| self.need_for_dns_name(service, used, name)));
+        }
+        needs
+    }
+
+    pub(super) fn needs_of_network(&self, spec: &NetworkSpec) -> Vec<Need> {
+        // Every node routes the subnet to the network, so it could capture the traffic to an outside host.
+        let is_pooled = |subnet: Subnet| {
+            let mut pools = self.state.cluster_spec().address_pools.iter();
+            pools.any(|pool| pool.contains(subnet.first()) && pool.contains(subnet.last()))
+        };
+        let mut needs = Vec::new();
+        if !spec.subnet.is_empty() && !spec.subnet.parse().is_ok_and(is_pooled) {
+            let what = format!("the subnet {} outside the address pools", spec.subnet);
+            needs.push(Need::new(what, GrantKind::Subnet, &spec.subnet));
+        }
+        if spec
+            .driver_options
+            .keys()
+            .any(|key| ![ENCRYPTED_OPTION, OPTION_MTU].contains(&key.as_str()))
+        {
+            needs.push(Need::new("driver_opts", GrantKind::Option, "driver_opts"));
+        }
+        needs
+    }
+
+    pub(super) fn registry_need(&self, image: &str) -> Option<Need> {
+        let host = registry_of(image);
+        self.object(&ObjectKey::Registry(host.to_owned()))?;
+        Some(Need::new(
+            format!("the cluster's credentials for {host}"),
+            GrantKind::Registry,
+            host,
+        ))
+    }
+
+    /// A new object's name must not be one that another stack would use.
+    pub(super) fn need_to_name(&self, object: &Object) -> Option<Need> {
+        let name = name_of(object)?;
+        let name_owner = self.owner_of_name(name);
+        let is_free = match object {
+            // A stack named `shop_db` would own the volume `shop_db_data` of the stack `shop`.
+            Object::Stack(_) => name_owner.is_none() || self.operator.rights.manages(name_owner.as_deref()),
+            _ => name_owner == self.owner_of(object),
+        };
+        let what = || format!("a name that {}", belonging_to(&name_owner));
+        (!is_free).then(|| Need::new(what(), GrantKind::Name, name))
+    }
+
+    /// A secret or config is out of reach if a service with host access, other than `user`, also uses it.
+    pub(super) fn need_to_share(&self, object: &Object, user: Option<ServiceId>) -> Option<Need> {
+        if !matches!(object, Object::Secret(_) | Object::Config(_)) {
+            return None;
+        }
+        let (key, owner) = (object.key(), self.owner_of(object));
+        let users = self.state.revisions_using(&key).filter_map(|revision| {
+            let service = self.state.service(revision.service)?;
+            (service.revision == revision.id && Some(service.id) != user)
+                .then_some((service, &revision.template))
+        });
+        let mut protected = users.filter(|(service, template)| self.is_protected(service, template, &owner));
+        let (service, _) = protected.next()?;
+        need_for(object, &shared_with(service))
+    }
+
+    /// Returns whether a service of `owner` has host access that the operator lacks. Whoever can change that
+    /// service's files, or read its secrets, may gain that access.
+    fn is_protected(&self, service: &Service, template: &TaskTemplate, owner: &Owner) -> bool {
+        let mut needs = host_access(template).into_iter();
+        needs.any(|need| !self.operator.rights.is_granted(&need.grant))
+            && self.owner(service.stack, &service.name) == *owner
+    }
+
+    fn need_for_volume(&self, service: &Service, owner: &Owner, written: &str) -> Option<Need> {
+        let need = |name: &str, why: &str| {
+            Some(Need::new(
+                format!("volume {name} (it {why})"),
+                GrantKind::Volume,
+                name,
+            ))
+        };
+        let Some(name) = render(written, service) else {
+            return need(written, "is named by a label");
+        };
+        let name_owner = self.owner_of_name(&name);
+        if name_owner != *owner {
+            return need(&name, &belonging_to(&name_owner));
+        }
+        let others = self.state.services().filter(|other| other.id != service.id);
+        others
+            .filter(|other| other.removed_at.is_none())
+            .find_map(|other| {
+                let template = &self.state.revision(other.revision)?.template;
+                let mut volumes = template
+                    .container
+                    .mounts
+                    .iter()
+                    .filter_map(|mount| mount.volume());
+                volumes.find(|used| render(used, other).as_ref() == Some(&name))?;
+                let other_owner = self.owner(other.stack, &other.name);
+                // A stack may give a volume a name without a prefix, or one that also starts with a longer stack name.
+                let has_claim =
+                    |stack: &String| owner.is_none() || fold_name(&name).starts_with(&format!("{stack}_"));
+                if other_owner != *owner && other_owner.as_ref().is_some_and(has_claim) {
+                    return need(&name, &belonging_to(&other_owner));
+                }
+                self.is_protected(other, template, owner)
+                    .then(|| need(&name, &shared_with(other)))?
+            })
+    }
+
+    /// An alias or host name must not capture the lookups of another stack on a network that both use.
+    fn need_for_dns_name(&self, service: &Service, used: &TaskNetwork, written: &str) -> Option<Need> {
+        let NetworkTarget::Cluster(network) = used.network else {
+            return None;
+        };
+        let owner = self.owner(service.stack, &service.name);
+        let network_owner = self.owner_of(&self.object(&ObjectKey::Network(network))?);
+        let foreign_aliases = self.foreign_aliases(network, &owner);
+        if network == ingress_network() || (network_owner == owner && foreign_aliases.is_none()) {
+            return None;
+        }
+        // Names that depend on a label are not published in DNS.
+        let name = fold_name(&render(written, service)?);
+        // Compose gives every service its short name as an alias, so those may collide.
+        let is_short_name = owner
+            .as_ref()
+            .is_some_and(|stack| format!("{stack}_{name}") == fold_name(&service.name));
+        let namesake = self.state.service_named(&name);
+        let is_taken = namesake.is_some_and(|other| self.owner(other.stack, &other.name) != owner)
+            || self
+                .owner_of_name(&name)
+                .is_some_and(|other| Some(other) != owner)
+            || (!is_short_name && foreign_aliases.is_some_and(|aliases| aliases.contains(&name)));
+        let what = || format!("the DNS name {name} on a network that other stacks use");
+        (is_taken || name.contains('.')).then(|| Need::new(what(), GrantKind::Name, &name))
+    }
+
+    /// Returns the case-folded aliases of other owners' services on a network, or `None` if it has no such service.
+    fn foreign_aliases(&self, network: NetworkId, owner: &Owner) -> Option<Vec<String>> {
+        let key = ObjectKey::Network(network);
+        let mut foreign = self
+            .state
+            .revisions_using(&key)
+            .filter(|revision| {
+                let service = self.state.service(revision.service);
+                service.is_some_and(|service| {
+                    service.revision == revision.id && self.owner(service.stack, &service.name) != *owner
+                })
+            })
+            .peekable();
+        foreign.peek()?;
+        let attachments = foreign.flat_map(|revision| &revision.template.networks);
+        let attachments = attachments.filter(|used| used.network == NetworkTarget::Cluster(network));
+        Some(
+            attachments
+                .flat_map(|used| &used.aliases)
+                .map(|alias| fold_name(alias))
+                .collect(),
+        )
+    }
+}
+
+fn need_for(object: &Object, why: &str) -> Option<Need> {
+    let kind = match object {
+        Object::Network(_) => GrantKind::Network,
+        Object::Secret(_) => GrantKind::Secret,
+        _ => GrantKind::Config,
+    };
+    Some(Need::new(
+        format!("{} (it {why})", describe(object)),
+        kind,
+        name_of(object)?,
+    ))
+}
+
+fn belonging_to(owner: &Owner) -> String {
+    match owner {
+        Some(stack) => format!("belongs to stack {stack}"),
+        None => "is outside the stack".to_owned(),
+    }
+}
+
+fn shared_with(service: &Service) -> String {
+    format!("is shared with {}, which has host access", service.name)
+}
+
+/// Expands the placeholders of a name, with `*` for the values that differ between tasks. Returns `None` if the
+/// name depends on a label, which can have any value.
+fn render(name: &str, service: &Service) -> Option<String> {
+    let expand = |segment| match segment {
+        Segment::Text(text) => Some(text.to_owned()),
+        Segment::Value(".Service.Name") => Some(service.name.clone()),
+        Segment::Value(".Task.Name") => Some(format!("{}*", service.name)),
+        Segment::Value(_) => Some("*".to_owned()),
+        Segment::Label(_) => None,
+    };
+    parse_segments(name).ok()?.into_iter().map(expand).collect()
+}

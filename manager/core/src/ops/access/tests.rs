@@ -1,0 +1,279 @@
+//! Tests of what a deployer of the stack `shop` may deploy next to an admin's stack `billing`.
+
+use shoal_proto::object::Meta;
+use shoal_proto::object::network::NetworkSpec;
+use shoal_proto::object::operator::{Operator, OperatorRole, Rights};
+use shoal_proto::object::registry::Registry;
+use shoal_proto::object::service::{NetworkTarget, TaskNetwork, TaskTemplate};
+use shoal_proto::object::stack::StackSpec;
+use shoal_proto::time::Timestamp;
+
+use super::{Permissions, Permitted};
+use crate::fixture::volume_mount;
+use crate::ops::stack::RequestMode;
+use crate::ops::stack::deploy::Prune;
+use crate::ops::stack::fixture::{StackFixture, fixture_with_shop, service};
+use crate::state::Group;
+
+struct TwoStacks {
+    fixture: StackFixture,
+    shop: StackSpec,
+    deployer: Operator,
+}
+
+fn attachment(network: &str, alias: &str) -> TaskNetwork {
+    TaskNetwork {
+        network: NetworkTarget::Named(network.to_owned()),
+        aliases: vec![alias.to_owned()],
+        driver_options: Default::default(),
+    }
+}
+
+fn web(spec: &mut StackSpec) -> &mut TaskTemplate {
+    &mut spec.services[0].template
+}
+
+impl TwoStacks {
+    fn new() -> Self {
+        let (mut fixture, shop) = fixture_with_shop();
+        let mut billing = StackSpec {
+            name: "billing".to_owned(),
+            services: vec![service("billing_web", "billing:1-0123456789ab")],
+            ..shop.clone()
+        };
+        billing.networks[0].name = "proxy".to_owned();
+        billing.secrets[0].name = "billing_key".to_owned();
+        billing.configs[0].name = "billing_conf".to_owned();
+        web(&mut billing).networks = vec![attachment("proxy", "web"), attachment("shop_net", "payments")];
+        web(&mut billing).container.mounts = vec![volume_mount("pgdata")];
+        fixture.deploy(&billing, Prune::Nothing).unwrap();
+        let mut group = Group::new();
+        group.put(Registry {
+            meta: Meta::default(),
+            host: "private.example".to_owned(),
+            username: "me".to_owned(),
+            password: "hunter2".to_owned(),
+        });
+        fixture.apply(group);
+        let mut deployer = Operator::new(
+            fixture.ids.operator(Timestamp::ZERO),
+            Rights::of(OperatorRole::Deployer),
+        );
+        deployer.name = Some("ann".to_owned());
+        deployer.rights.stacks.insert("shop".to_owned());
+        Self {
+            fixture,
+            shop,
+            deployer,
+        }
+    }
+
+    fn permissions(&self) -> Permissions<'_> {
+        Permissions::new(&self.fixture.state, &self.deployer)
+    }
+
+    /// Checks a deploy of the shop's file with a change, without applying it.
+    fn check(&mut self, change: impl FnOnce(&mut StackSpec)) -> Permitted {
+        let mut spec = self.shop.clone();
+        change(&mut spec);
+        let planned = self
+            .fixture
+            .plan_deploy(&spec, Prune::Services, RequestMode::Apply)
+            .unwrap();
+        assert!(!planned.group.is_empty());
+        self.permissions().check_group(&planned.group)
+    }
+
+    fn deploy_as_admin(&mut self, change: impl FnOnce(&mut StackSpec)) {
+        change(&mut self.shop);
+        self.fixture.deploy(&self.shop, Prune::Nothing).unwrap();
+    }
+}
+
+type Edit = fn(&mut StackSpec);
+
+/// Changes to the shop's file, with the grant that each needs.
+const NEEDS: [(&str, Edit); 19] = [
+    ("option:privileged", |s| web(s).container.privileged = true),
+    ("secret:billing_key", |s| {
+        web(s).container.secrets[0].name = "billing_key".to_owned()
+    }),
+    ("config:billing_conf", |s| {
+        web(s).container.configs[0].name = "billing_conf".to_owned()
+    }),
+    ("network:proxy", |s| {
+        web(s).networks.push(attachment("proxy", "web"))
+    }),
+    ("volume:billing_data", |s| {
+        web(s).container.mounts = vec![volume_mount("billing_data")]
+    }),
+    ("volume:pgdata", |s| {
+        web(s).container.mounts = vec![volume_mount("pgdata")]
+    }),
+    ("volume:billing_data", |s| {
+        web(s).container.mounts = vec![volume_mount("{{\"billing\"}}_data")]
+    }),
+    ("volume:shop_{{.Service.Labels.x}}", |s| {
+        web(s).container.mounts = vec![volume_mount("shop_{{.Service.Labels.x}}")]
+    }),
+    ("registry:private.example", |s| {
+        web(s).container.image = "private.example/web:1".to_owned()
+    }),
+    ("port:22", |s| {
+        s.services[0].settings.ingress_ports[0].published_port = 22
+    }),
+    ("port:4600", |s| {
+        s.services[0].settings.ingress_ports[0].published_port = 4_600
+    }),
+    ("name:billing_db", |s| {
+        s.services.push(service("billing_db", "nginx:1"))
+    }),
+    ("name:db", |s| s.services.push(service("db", "nginx:1"))),
+    ("name:billing_web", |s| {
+        web(s).networks[0].aliases.push("billing_web".to_owned())
+    }),
+    ("name:billing_web", |s| {
+        web(s).container.hostname = Some("Billing_Web".to_owned())
+    }),
+    ("name:payments", |s| {
+        web(s).networks[0].aliases.push("payments".to_owned())
+    }),
+    ("name:api.bank.example", |s| {
+        web(s).networks[0].aliases.push("api.bank.example".to_owned())
+    }),
+    ("subnet:192.0.2.0/24", |s| {
+        s.networks.push(NetworkSpec {
+            name: "shop_lan".to_owned(),
+            subnet: "192.0.2.0/24".to_owned(),
+            ..NetworkSpec::default()
+        });
+    }),
+    ("option:driver_opts", |s| {
+        s.networks.push(NetworkSpec {
+            name: "shop_lan".to_owned(),
+            driver_options: [("com.docker.network.bridge.name".to_owned(), "br0".to_owned())].into(),
+            ..NetworkSpec::default()
+        });
+    }),
+];
+
+#[test]
+fn each_reach_beyond_the_stack_is_denied_until_the_printed_grant_is_given() {
+    for (grant, change) in NEEDS {
+        let mut stacks = TwoStacks::new();
+        let grant: shoal_proto::object::grant::Grant = grant.parse().unwrap();
+        let reason = stacks.check(change).expect_err(&grant.to_string()).reason;
+        assert!(
+            reason.ends_with(&format!("`shoal operator update ann {}`", grant.to_flag())),
+            "{reason}"
+        );
+        stacks.deployer.rights.grants.insert(grant);
+        assert_eq!(stacks.check(change), Ok(()));
+    }
+}
+
+#[test]
+fn ordinary_changes_need_no_grant() {
+    let changes: [Edit; 6] = [
+        |s| web(s).container.image = "nginx:2".to_owned(),
+        |s| s.services[0].settings.ingress_ports[0].published_port = 443,
+        |s| web(s).container.mounts = vec![volume_mount("shop_data")],
+        |s| web(s).container.mounts = vec![volume_mount("{{.Service.Name}}-{{.Task.Slot}}")],
+        |s| web(s).container.hostname = Some("{{.Task.Name}}".to_owned()),
+        |s| s.services.truncate(1),
+    ];
+    for change in changes {
+        assert_eq!(TwoStacks::new().check(change), Ok(()));
+    }
+}
+
+#[test]
+fn only_matching_stacks_may_be_created() {
+    let rename = |name: &'static str| {
+        move |spec: &mut StackSpec| {
+            *spec = StackSpec {
+                name: name.to_owned(),
+                services: vec![service(&format!("{name}_x"), "nginx:1")],
+                ..StackSpec::default()
+            }
+        }
+    };
+    let mut stacks = TwoStacks::new();
+    let reason = stacks.check(rename("other")).unwrap_err().reason;
+    assert!(
+        reason.contains("only for shop") || reason.contains("only the stacks shop"),
+        "{reason}"
+    );
+    stacks.deployer.rights.stacks.insert("*_eu".to_owned());
+    assert_eq!(stacks.check(rename("shop_eu")), Ok(()));
+    let reason = stacks.check(rename("billing_eu")).unwrap_err().reason;
+    assert!(reason.contains("belongs to stack billing"), "{reason}");
+}
+
+#[test]
+fn a_service_with_host_access_and_its_data_are_out_of_reach() {
+    let mut stacks = TwoStacks::new();
+    stacks.deploy_as_admin(|spec| {
+        web(spec).container.privileged = true;
+        web(spec).container.mounts = vec![volume_mount("shop_scripts")];
+        spec.services.insert(1, service("shop_worker", "nginx:1"));
+    });
+    let denied: [(&str, Edit); 5] = [
+        ("option:privileged", |s| web(s).container.privileged = false),
+        ("option:privileged", |s| drop(s.services.remove(0))),
+        ("option:privileged", |s| {
+            s.services[0].settings.labels = [("a".to_owned(), "b".to_owned())].into()
+        }),
+        ("volume:shop_scripts", |s| {
+            s.services[1].template.container.mounts = vec![volume_mount("shop_scripts")]
+        }),
+        ("secret:shop_key", |s| {
+            s.services[1].template.container.secrets = web(s).container.secrets.clone()
+        }),
+    ];
+    for (grant, change) in denied {
+        let reason = stacks.check(change).expect_err(grant).reason;
+        assert!(reason.contains(grant), "{reason}");
+    }
+    assert_eq!(
+        stacks.check(|s| s.services[1].template.container.image = "nginx:2".to_owned()),
+        Ok(())
+    );
+}
+
+#[test]
+fn exec_depends_on_the_template_that_the_task_runs() {
+    let stacks = TwoStacks::new();
+    let state = &stacks.fixture.state;
+    let (own, foreign) = (
+        state.service_named("shop_web").unwrap(),
+        state.service_named("billing_web").unwrap(),
+    );
+    let (plain, mut privileged) = (TaskTemplate::default(), TaskTemplate::default());
+    privileged.container.privileged = true;
+    let permissions = stacks.permissions();
+    assert_eq!(permissions.check_exec(own, &plain, false), Ok(()));
+    assert!(permissions.check_exec(own, &plain, true).is_err());
+    assert!(permissions.check_exec(own, &privileged, false).is_err());
+    assert!(permissions.check_exec(foreign, &plain, false).is_err());
+}
+
+#[test]
+fn a_shipped_image_needs_a_tag_that_no_other_stack_can_use() {
+    let mut stacks = TwoStacks::new();
+    stacks.deploy_as_admin(|spec| web(spec).container.image = "shop:1-aaaaaaaaaaaa".to_owned());
+    for (image, is_allowed) in [
+        ("shop:1-aaaaaaaaaaaa", true),
+        ("shop:1-bbbbbbbbbbbb", true),
+        ("postgres:16", false),
+        ("postgres", false),
+        ("billing:1-0123456789ab", false),
+        ("docker.io/library/billing:1-0123456789ab", false),
+    ] {
+        assert_eq!(
+            stacks.permissions().check_shipped_image(image).is_ok(),
+            is_allowed,
+            "{image}"
+        );
+    }
+}

@@ -1,0 +1,284 @@
+//! Plans changes to operators: add, update, revoke, and the record of their use.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use shoal_proto::digest::Digest;
+use shoal_proto::id::OperatorId;
+use shoal_proto::object::ObjectKind;
+use shoal_proto::object::cluster::Cluster;
+use shoal_proto::object::grant::{GRANTS_MAX, Grant};
+use shoal_proto::object::operator::{
+    LastUse, OPERATORS_MAX, Operator, OperatorRole, OperatorStatus, OperatorToken, PATTERNS_MAX, Rights,
+};
+use shoal_proto::time::Timestamp;
+
+use super::{ErrorKind, PlanContext, PlanError};
+use crate::state::limit::check_limit;
+use crate::state::{Change, Group, Guard, Object, ObjectKey, State, fold_name};
+
+/// An operator's last use is written at most this often.
+const LAST_USE_INTERVAL_MS: u64 = 60_000;
+
+/// The changes of `operator update`. `None` and empty sets change nothing.
+#[derive(Debug, Clone, Default)]
+pub struct OperatorUpdate {
+    /// The new name.
+    pub name: Option<String>,
+    /// The new role.
+    pub role: Option<OperatorRole>,
+    /// The new stack patterns.
+    pub stacks: Option<BTreeSet<String>>,
+    /// Grants to give.
+    pub grants_add: BTreeSet<Grant>,
+    /// Grants to withdraw.
+    pub grants_rm: BTreeSet<Grant>,
+    /// The time until access ends, or zero for never.
+    pub expires_in_ms: Option<u64>,
+}
+
+/// Plans a new operator, whose one-use token has the digest `secret`.
+///
+/// # Errors
+/// Fails if the name is in use, the rights are inconsistent, or the cluster has too many operators.
+pub fn add(
+    plan: &mut PlanContext<'_>,
+    settings: &OperatorUpdate,
+    secret: Digest,
+) -> Result<Group, PlanError> {
+    let blank = Operator::new(plan.ids.operator(plan.now), Rights::of(OperatorRole::Viewer));
+    let mut group = insertion(plan.state).ok_or_else(|| {
+        ErrorKind::LimitExceeded.error(format!(
+            "the cluster has reached its limit of {OPERATORS_MAX} operators: revoke the unused ones"
+        ))
+    })?;
+    let operator = updated(plan, &blank, settings, &mut group)?;
+    group.put(with_token(operator, secret, plan.now));
+    Ok(group)
+}
+
+/// Plans an update. The group is empty if the operator already has these settings.
+///
+/// # Errors
+/// Fails if the operator is revoked, the name is in use, or the rights are inconsistent.
+pub fn update(
+    plan: &PlanContext<'_>,
+    stored: &Operator,
+    changes: &OperatorUpdate,
+) -> Result<Group, PlanError> {
+    require_unrevoked(plan, stored)?;
+    let mut group = Group::new();
+    let operator = updated(plan, stored, changes, &mut group)?;
+    if operator != *stored {
+        group.put(operator);
+    }
+    Ok(group)
+}
+
+/// Plans a new one-use token, which ends the operator's current certificate.
+///
+/// # Errors
+/// Fails if the operator is revoked, has expired or has no name.
+pub fn replace_token(plan: &PlanContext<'_>, stored: &Operator, secret: Digest) -> Result<Group, PlanError> {
+    require_unrevoked(plan, stored)?;
+    let name = require_name(stored)?;
+    if stored.expires_at.is_some_and(|at| at <= plan.now) {
+        return Err(ErrorKind::FailedPrecondition.error(format!(
+            "operator {name} has expired: extend its access first, with `shoal operator update {name} --expires 90d`"
+        )));
+    }
+    let mut group = Group::new();
+    group.put(with_token(stored.clone(), secret, plan.now));
+    Ok(group)
+}
+
+/// Plans a revocation. The group is empty if the operator is already revoked.
+#[must_use]
+pub fn revoke(plan: &PlanContext<'_>, stored: &Operator) -> Group {
+    let mut group = Group::new();
+    if stored.revoked_at.is_none() {
+        group.put(Operator {
+            revoked_at: Some(plan.now),
+            ..stored.clone()
+        });
+    }
+    group
+}
+
+/// Makes `group` depend on an admin who can still connect afterwards, so that two admins cannot remove each other
+/// at the same time.
+///
+/// # Errors
+/// Fails if the group changes an operator or the shared access, and no such admin would remain.
+pub fn keep_an_admin(plan: &PlanContext<'_>, group: &mut Group) -> Result<(), PlanError> {
+    let written = |key: ObjectKey| {
+        group.changes.iter().find_map(|change| match change {
+            Change::Put(object) if object.key() == key => Some(object.clone()),
+            _ => None,
+        })
+    };
+    let Some(stored) = plan.state.cluster() else {
+        return Ok(());
+    };
+    let cluster = match written(ObjectKey::Cluster) {
+        Some(Object::Cluster(cluster)) => cluster,
+        _ => Arc::clone(stored),
+    };
+    let is_admin = |operator: &Operator, cluster: &Cluster| {
+        operator.rights.role == OperatorRole::Admin
+            && operator.status(cluster, plan.now) == OperatorStatus::Active
+    };
+    let remains = |before: &&Arc<Operator>| match written(ObjectKey::Operator(before.id)) {
+        Some(Object::Operator(after)) => is_admin(&after, &cluster),
+        _ => is_admin(before, &cluster),
+    };
+    let loses_one = plan
+        .state
+        .operators()
+        .any(|before| is_admin(before, stored) && !remains(&before));
+    if !loses_one && cluster.shared_access_revoked == stored.shared_access_revoked {
+        return Ok(());
+    }
+    let admin = plan.state.operators().find(remains).cloned().ok_or_else(|| {
+        ErrorKind::FailedPrecondition.error(
+            "this would leave no admin who can connect: add another admin and use its token first, or run this command \
+             as root on a manager's host, without a context"
+                .to_owned(),
+        )
+    })?;
+    group.rely_on(admin).rely_on(Arc::clone(stored));
+    Ok(())
+}
+
+/// Returns whether a call at `now` should be recorded as the operator's last use.
+#[must_use]
+pub fn is_use_due(operator: &Operator, now: Timestamp) -> bool {
+    let last = operator.last_use.as_ref();
+    last.is_none_or(|last| now.ms_since(last.at) >= LAST_USE_INTERVAL_MS)
+}
+
+/// Plans the record of a call by the holder of `key`. An unknown operator is a context that was created with the
+/// shared token, and is added to the list. The group is empty if there is nothing to write.
+#[must_use]
+pub fn record_use(state: &State, id: OperatorId, key: Digest, last_use: LastUse) -> Group {
+    let (mut group, mut operator) = match (state.operator(id), insertion(state)) {
+        (Some(stored), _) if is_use_due(stored, last_use.at) => (Group::new(), Operator::clone(stored)),
+        (None, Some(group)) => (group, Operator::new(id, Rights::of(OperatorRole::Admin))),
+        _ => return Group::new(),
+    };
+    if operator.name.is_none() {
+        (operator.key, operator.used_shared_token) = (Some(key), true);
+    }
+    operator.last_use = Some(last_use);
+    group.put(operator);
+    group
+}
+
+/// Starts the group for a new operator. At the limit, it deletes the least recently used record that decides
+/// nothing. Returns `None` if there is no such record.
+fn insertion(state: &State) -> Option<Group> {
+    let mut group = Group::new();
+    if state.operators().count() >= OPERATORS_MAX {
+        let is_shared_revoked = state.cluster()?.shared_access_revoked;
+        // Without a record, a named operator is denied, and an unnamed one is an admin until shared access ends.
+        let is_redundant = |operator: &&Arc<Operator>| match operator.revoked_at {
+            Some(_) => !operator.used_shared_token || is_shared_revoked,
+            None => operator.name.is_none(),
+        };
+        let redundant = state.operators().filter(is_redundant);
+        group.delete(Arc::clone(
+            redundant.min_by_key(|operator| operator.meta.updated_at)?,
+        ));
+    }
+    Some(group)
+}
+
+fn with_token(operator: Operator, secret: Digest, created_at: Timestamp) -> Operator {
+    Operator {
+        key: None,
+        token: Some(OperatorToken { secret, created_at }),
+        ..operator
+    }
+}
+
+/// Returns `stored` with the changes, and adds the guard for a new name to `group`.
+fn updated(
+    plan: &PlanContext<'_>,
+    stored: &Operator,
+    changes: &OperatorUpdate,
+    group: &mut Group,
+) -> Result<Operator, PlanError> {
+    let mut operator = stored.clone();
+    if let Some(name) = &changes.name {
+        if stored.name.as_deref().map(fold_name) != Some(fold_name(name)) {
+            if plan.state.named(ObjectKind::Operator, name).is_some() {
+                return Err(ErrorKind::AlreadyInUse.error(format!(
+                    "operator {name} already exists: choose another name, or give it a new token with `shoal operator token {name}`"
+                )));
+            }
+            let (kind, name) = (ObjectKind::Operator, name.clone());
+            group.guard(Guard::NameFree { kind, name });
+        }
+        operator.name = Some(name.clone());
+    }
+    require_name(&operator)?;
+    if let Some(ms) = changes.expires_in_ms {
+        operator.expires_at = (ms > 0).then(|| plan.now + ms);
+    }
+    operator.rights = updated_rights(&stored.rights, changes)?;
+    Ok(operator)
+}
+
+fn updated_rights(stored: &Rights, changes: &OperatorUpdate) -> Result<Rights, PlanError> {
+    let invalid = |message: String| ErrorKind::Invalid.error(message);
+    let mut rights = match changes.role {
+        Some(role) if role != stored.role => Rights::of(role),
+        _ => stored.clone(),
+    };
+    if let Some(stacks) = &changes.stacks {
+        rights.stacks.clone_from(stacks);
+    }
+    if let Some(absent) = changes.grants_rm.difference(&stored.grants).next() {
+        return Err(invalid(format!(
+            "the operator does not have the grant {absent}: list its grants with `shoal operator ls`"
+        )));
+    }
+    rights.grants.retain(|grant| !changes.grants_rm.contains(grant));
+    rights.grants.extend(changes.grants_add.iter().cloned());
+    if rights.role != OperatorRole::Deployer && rights != Rights::of(rights.role) {
+        return Err(invalid(format!(
+            "--stack and --allow apply only to the deployer role, and the operator's role is {}",
+            rights.role
+        )));
+    }
+    check_limit("number of stack patterns", rights.stacks.len(), PATTERNS_MAX)
+        .and(check_limit("number of grants", rights.grants.len(), GRANTS_MAX))
+        .map_err(|error| ErrorKind::LimitExceeded.error(error.to_string()))?;
+    Ok(rights)
+}
+
+fn require_name(operator: &Operator) -> Result<&str, PlanError> {
+    operator.name.as_deref().ok_or_else(|| {
+        ErrorKind::FailedPrecondition.error(format!(
+            "this context has no name: give it one first, with `shoal operator update {} --name NAME`",
+            operator.id
+        ))
+    })
+}
+
+fn require_unrevoked(plan: &PlanContext<'_>, operator: &Operator) -> Result<(), PlanError> {
+    if plan
+        .state
+        .cluster()
+        .is_some_and(|cluster| operator.is_revoked(cluster))
+    {
+        return Err(ErrorKind::FailedPrecondition.error(format!(
+            "operator {} is revoked: add it again with `shoal operator add`",
+            operator.display_name()
+        )));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

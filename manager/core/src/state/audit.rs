@@ -1,0 +1,140 @@
+//! The replicated audit log, and its retention.
+//!
+//! Actions and rejected calls have separate limits, so rejections never displace actions. When a limit is
+//! reached, the oldest record of the caller with the most records is dropped. A caller that floods the log
+//! therefore displaces its own records before those of anyone else.
+
+use std::sync::Arc;
+
+use imbl::{OrdMap, Vector};
+use shoal_proto::id::OperatorId;
+use shoal_proto::object::audit::{AuditRecord, AuditResult};
+
+use super::limit::{AUDIT_ACTIONS_MAX, AUDIT_REJECTIONS_MAX};
+
+/// The retained audit records.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct AuditLog {
+    actions: RecordsByCaller,
+    rejections: RecordsByCaller,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct RecordsByCaller {
+    /// Each caller's records, oldest first.
+    queues: OrdMap<String, Vector<Arc<AuditRecord>>>,
+    len: usize,
+}
+
+impl AuditLog {
+    pub(crate) fn append(&mut self, record: Arc<AuditRecord>) {
+        match record.result {
+            AuditResult::Ok => self.actions.append(record, AUDIT_ACTIONS_MAX),
+            AuditResult::Denied | AuditResult::Failed => self.rejections.append(record, AUDIT_REJECTIONS_MAX),
+        }
+    }
+
+    /// Iterates over all records. Only the records of one caller are in order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<AuditRecord>> {
+        let queues = self
+            .actions
+            .queues
+            .values()
+            .chain(self.rejections.queues.values());
+        queues.flatten()
+    }
+}
+
+impl RecordsByCaller {
+    fn append(&mut self, record: Arc<AuditRecord>, limit: usize) {
+        // Nodes and unnamed contexts count as one caller each, because there can be thousands of them.
+        let caller = match record.operator.split_once(' ') {
+            Some((kind, _)) => kind,
+            None if record.operator.parse::<OperatorId>().is_ok() => "",
+            None => &record.operator,
+        };
+        self.queues
+            .entry(caller.to_owned())
+            .or_default()
+            .push_back(record);
+        self.len += 1;
+        if self.len > limit {
+            self.drop_oldest_of_busiest();
+        }
+    }
+
+    fn drop_oldest_of_busiest(&mut self) {
+        let busiest = self.queues.iter().max_by_key(|(_, queue)| queue.len());
+        let caller = busiest.map(|(caller, _)| caller.clone()).unwrap_or_default();
+        if let Some(queue) = self.queues.get_mut(&caller) {
+            queue.pop_front();
+            self.len -= 1;
+            if queue.is_empty() {
+                self.queues.remove(&caller);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use shoal_proto::object::Cause;
+    use shoal_proto::object::audit::{AuditRecord, AuditResult};
+    use shoal_proto::time::Timestamp;
+
+    use super::{AUDIT_ACTIONS_MAX, AUDIT_REJECTIONS_MAX, AuditLog};
+    use crate::fixture::Fixture;
+    use crate::state::{Group, Guard, ObjectKey, Proposal, State};
+
+    fn record(operator: &str, result: AuditResult, at_ms: usize) -> Arc<AuditRecord> {
+        Arc::new(AuditRecord {
+            at: Timestamp::from_ms(at_ms as u64),
+            operator: operator.to_owned(),
+            source: "192.0.2.1".to_owned(),
+            action: "service rm web".to_owned(),
+            object: "service web".to_owned(),
+            result,
+            reason: String::new(),
+            count: 1,
+        })
+    }
+
+    #[test]
+    fn a_flood_displaces_only_the_oldest_records_of_its_own_caller_and_kind() {
+        let mut log = AuditLog::default();
+        let kept = [
+            record("ann", AuditResult::Ok, 0),
+            record("ann", AuditResult::Denied, 0),
+            record("anonymous", AuditResult::Ok, 0),
+        ];
+        kept.iter().for_each(|record| log.append(record.clone()));
+        for at in 1..=2 * AUDIT_ACTIONS_MAX {
+            log.append(record("anonymous", AuditResult::Denied, at));
+            log.append(record("ci", AuditResult::Ok, at));
+        }
+        assert_eq!(log.iter().count(), AUDIT_ACTIONS_MAX + AUDIT_REJECTIONS_MAX);
+        assert!(kept.iter().all(|kept| log.iter().any(|record| record == kept)));
+        let oldest = log.iter().find(|record| record.operator == "ci").unwrap();
+        assert_eq!(oldest.at.as_ms(), AUDIT_ACTIONS_MAX as u64 + 3);
+    }
+
+    #[test]
+    fn a_record_is_stored_only_with_its_change_and_survives_a_snapshot() {
+        let mut fixture = Fixture::new();
+        for (guard, expected) in [
+            (Guard::Absent(ObjectKey::Cluster), 0),
+            (Guard::Exists(ObjectKey::Cluster), 1),
+        ] {
+            let mut group = Group::new();
+            group.guard(guard);
+            let mut proposal = Proposal::new(fixture.now, Cause::default(), vec![group]);
+            proposal.audit.push(record("ann", AuditResult::Ok, 1));
+            fixture.apply(&proposal);
+            assert_eq!(fixture.state.audit_records().count(), expected);
+        }
+        let restored = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
+        assert!(restored.audit_records().eq(fixture.state.audit_records()));
+    }
+}

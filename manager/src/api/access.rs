@@ -1,0 +1,117 @@
+//! Applies the core's per-object permission checks to a request, and records denials in the audit log.
+//!
+//! [`Api::write`] checks every planned change. A handler calls [`Api::authorize`] as well if the request may write
+//! nothing: a read, an exec, or an update that changes nothing and would thereby confirm a guessed spec.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
+
+use shoal_core::ops::access::{Permissions, Permitted};
+use shoal_core::ops::content::not_uploaded;
+use shoal_core::state::{Group, Guard, State};
+use shoal_identity::{Caller, denial_message};
+use shoal_proto::digest::Digest;
+use shoal_proto::id::OperatorId;
+use shoal_proto::object::audit::AuditResult;
+use tonic::Status;
+
+use super::error::from_rejection;
+use super::write::WriteContext;
+use super::{Api, refs};
+
+/// Number of deployers' uploads that the leader remembers.
+const UPLOADS_MAX: usize = 10_000;
+
+/// The blobs that deployers have recently uploaded to this manager.
+#[derive(Default)]
+pub(crate) struct Uploads(Mutex<VecDeque<(OperatorId, Digest)>>);
+
+impl Uploads {
+    pub(crate) fn insert(&self, caller: &Caller, digest: Digest) {
+        if let Some(operator) = caller.restricted() {
+            let mut uploads = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            uploads.truncate(UPLOADS_MAX - 1);
+            uploads.push_front((operator.id, digest));
+        }
+    }
+
+    fn contains(&self, operator: OperatorId, digest: Digest) -> bool {
+        let uploads = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        uploads.contains(&(operator, digest))
+    }
+}
+
+impl Api {
+    /// Runs `check` against `state`, unless the caller is an admin.
+    pub(crate) fn authorize<'a>(
+        &self,
+        state: &'a State,
+        caller: &'a Caller,
+        action: &str,
+        check: impl FnOnce(Permissions<'a>) -> Permitted,
+    ) -> Result<(), Status> {
+        let checked = caller
+            .restricted()
+            .map(|operator| check(Permissions::new(state, operator)));
+        let Some(Err(denial)) = checked else {
+            return Ok(());
+        };
+        let record = self.auditor.record(caller, action, &denial.object);
+        self.auditor
+            .record_rejection(record, AuditResult::Denied, &denial.reason);
+        Err(Status::permission_denied(denial_message(
+            caller,
+            action,
+            &denial.reason,
+        )))
+    }
+
+    /// Checks that the caller of a write may change the referenced service, if it exists.
+    pub(crate) fn authorize_service(&self, intent: &WriteContext, reference: &str) -> Result<(), Status> {
+        let (state, Some(caller)) = (self.state(), &intent.caller) else {
+            return Ok(());
+        };
+        self.authorize(&state, caller, &intent.cause.action, |permissions| {
+            refs::service(&state, reference).map_or(Ok(()), |service| permissions.check_service(&service))
+        })
+    }
+
+    /// Checks that the caller of a write may manage the referenced stack, if it exists.
+    pub(crate) fn authorize_stack(&self, intent: &WriteContext, reference: &str) -> Result<(), Status> {
+        let (state, Some(caller)) = (self.state(), &intent.caller) else {
+            return Ok(());
+        };
+        self.authorize(&state, caller, &intent.cause.action, |permissions| {
+            refs::stack(&state, reference).map_or(Ok(()), |stack| permissions.check_stack(&stack.name))
+        })
+    }
+
+    /// Checks every change of a write that was planned against `state`.
+    pub(super) fn authorize_group(
+        &self,
+        state: &State,
+        intent: &WriteContext,
+        group: &Group,
+    ) -> Result<(), Status> {
+        let Some((caller, operator)) = intent
+            .caller
+            .as_ref()
+            .and_then(|caller| Some((caller, caller.restricted()?)))
+        else {
+            return Ok(());
+        };
+        self.authorize(state, caller, &intent.cause.action, |permissions| {
+            permissions.check_group(group)
+        })?;
+        // Blobs are shared by digest. Without this check, knowing a digest would be enough to copy another
+        // stack's secret. The error is that of an unknown digest, so it does not confirm a guess.
+        let is_copy = |digest: &Digest| {
+            state.blob_holder(digest).is_some() && !self.uploads.contains(operator.id, *digest)
+        };
+        let copied = group.guards.iter().find_map(|guard| match guard {
+            Guard::HasBlob(digest) if is_copy(digest) => Some(*digest),
+            _ => None,
+        });
+        copied.map_or(Ok(()), |digest| Err(from_rejection(not_uploaded(digest))))
+    }
+}

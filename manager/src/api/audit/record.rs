@@ -1,0 +1,116 @@
+//! Builds audit records, and writes them to the journal.
+
+use shoal_core::ops::access::describe;
+use shoal_core::state::{Change, Group, Object, State};
+use shoal_identity::Caller;
+use shoal_proto::id::NodeId;
+use shoal_proto::object::audit::{AuditRecord, AuditResult};
+
+use crate::api::write::actor_name;
+use crate::clock::system_now;
+use crate::names::{node_name, with_names};
+
+/// Maximum length of a record's action, object or reason, in bytes.
+const TEXT_BYTES_MAX: usize = 512;
+
+/// Returns the record of a successful call that the manager on the node `local` handled.
+pub(super) fn new(state: &State, local: NodeId, caller: &Caller, action: &str, object: &str) -> AuditRecord {
+    let operator = with_names(state, &actor_name(&caller.actor()));
+    let source = match caller.address {
+        Some(address) => address.ip().to_canonical().to_string(),
+        None => format!(
+            "socket:{}",
+            node_name(state, caller.forwarded_by.unwrap_or(local))
+        ),
+    };
+    AuditRecord {
+        at: system_now(),
+        operator,
+        source,
+        action: with_names(state, &truncate(action)),
+        object: with_names(state, &truncate(object)),
+        result: AuditResult::Ok,
+        reason: String::new(),
+        count: 1,
+    }
+}
+
+pub(super) fn rejected(record: AuditRecord, result: AuditResult, reason: &str) -> AuditRecord {
+    let reason = truncate(reason);
+    AuditRecord {
+        result,
+        reason,
+        ..record
+    }
+}
+
+/// Returns the record that counts a caller's rejections beyond the limit of one interval.
+pub(super) fn overflow(record: AuditRecord) -> AuditRecord {
+    AuditRecord {
+        source: String::new(),
+        action: "other calls".to_owned(),
+        object: String::new(),
+        reason: "too many to list".to_owned(),
+        ..record
+    }
+}
+
+/// Returns whether two records of one caller describe the same call.
+pub(super) fn is_repeat(one: &AuditRecord, other: &AuditRecord) -> bool {
+    (&one.source, &one.action, one.result, &one.reason)
+        == (&other.source, &other.action, other.result, &other.reason)
+}
+
+/// Writes a record to the journal. The fields are quoted and escaped, so a name cannot forge a line.
+pub(crate) fn journal(record: &AuditRecord) {
+    let AuditRecord {
+        operator,
+        source,
+        action,
+        object,
+        reason,
+        count,
+        ..
+    } = record;
+    let (reason, count) = (
+        (!reason.is_empty()).then_some(reason),
+        (*count > 1).then_some(count),
+    );
+    tracing::info!(target: "audit", operator, source, action, object, result = record.result.as_str(), reason, count);
+}
+
+/// Lists the objects that a group writes or deletes, as users know them. A stack comes first.
+pub(crate) fn objects_of(state: &State, group: &Group) -> String {
+    let written = group.changes.iter().filter_map(|change| match change {
+        Change::Put(object) => Some(object.clone()),
+        Change::Delete(key) => state.object(key),
+        _ => None,
+    });
+    let is_listed = |object: &Object| match object {
+        Object::Revision(_) | Object::Slot(_) | Object::Task(_) => false,
+        // The cluster object also changes as a side effect, for example when a node is removed.
+        Object::Cluster(_) => group.changes.len() == 1,
+        _ => true,
+    };
+    let mut objects: Vec<Object> = written.filter(is_listed).collect();
+    objects.sort_by_key(|object| !matches!(object, Object::Stack(_)));
+    objects.iter().map(describe).collect::<Vec<_>>().join(", ")
+}
+
+/// Guesses the object of a call that changed nothing: `service update web` is about `service web`.
+pub(crate) fn object_of_action(action: &str) -> String {
+    let mut words = action.split(' ');
+    match (words.next(), words.next(), words.next_back()) {
+        (Some("cluster"), ..) => "cluster".to_owned(),
+        (Some("exec"), Some(task), _) => format!("task {task}"),
+        (Some(kind), Some(_verb), Some(name)) => format!("{kind} {name}"),
+        _ => String::new(),
+    }
+}
+
+fn truncate(text: &str) -> String {
+    match text.len() > TEXT_BYTES_MAX {
+        true => format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]),
+        false => text.to_owned(),
+    }
+}

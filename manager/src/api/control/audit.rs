@@ -1,0 +1,49 @@
+//! Handles `ListAuditRecords`: filters the replicated audit log.
+
+use std::sync::Arc;
+
+use shoal_proto::object::audit::AuditRecord;
+use shoal_proto::{level, wire};
+use tonic::{Request, Status};
+
+use crate::api::audit::LEVEL_MIN;
+use crate::api::filters::Filters;
+use crate::api::{Api, RpcResult};
+
+pub(super) async fn list(
+    api: &Api,
+    request: Request<wire::ListAuditRecordsRequest>,
+) -> RpcResult<wire::ListAuditRecordsResponse> {
+    let request = request.into_inner();
+    let filters = Filters::parse(
+        &request.filters,
+        &["operator", "source", "action", "object", "result"],
+    )?;
+    filters.validate_values("result", &["ok", "denied", "failed"])?;
+    api.auditor.flush().await;
+    let view = api.view(request.stale).await?;
+    if view.state.level() < LEVEL_MIN {
+        let message = level::upgrade_needed("the audit log", LEVEL_MIN);
+        return Err(Status::failed_precondition(format!(
+            "{message}; until then, see the managers' journals"
+        )));
+    }
+    let until_ms = Some(request.until_ms).filter(|ms| *ms > 0).unwrap_or(u64::MAX);
+    let is_match = |record: &&Arc<AuditRecord>| {
+        (request.since_ms..=until_ms).contains(&record.at.as_ms())
+            && filters.matches("operator", |name| name.eq_ignore_ascii_case(&record.operator))
+            && filters.matches("source", |source| source == record.source)
+            && filters.matches("action", |text| record.action.contains(text))
+            && filters.matches("object", |text| record.object.contains(text))
+            && filters.matches("result", |result| result == record.result.as_str())
+    };
+    let mut records: Vec<_> = view.state.audit_records().filter(is_match).collect();
+    records.sort_by_key(|record| record.at);
+    let tail = usize::try_from(request.tail).ok().filter(|tail| *tail > 0);
+    let skipped = tail.map_or(0, |tail| records.len().saturating_sub(tail));
+    let records = records[skipped..]
+        .iter()
+        .map(|record| record.as_ref().into())
+        .collect();
+    Ok(view.respond(wire::ListAuditRecordsResponse { records }))
+}

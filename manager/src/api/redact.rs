@@ -1,0 +1,144 @@
+//! Hides confidential values from a viewer, and from a deployer outside its stacks.
+//!
+//! The hidden values are those of environment variables and of the options of log and volume drivers, and the content
+//! of configs. Digests of content and of templates are masked too, because they would let a reader test guesses of a
+//! password offline. Equal digests stay equal.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use shoal_core::ops::access::Permissions;
+use shoal_core::ops::content::ContentId;
+use shoal_core::state::{ObjectKey, State};
+use shoal_identity::Caller;
+use shoal_proto::digest::Digest;
+use shoal_proto::object::cluster::ClusterSpec;
+use shoal_proto::object::content::Content;
+use shoal_proto::object::operator::Operator;
+use shoal_proto::object::service::{Revision, TaskTemplate};
+use shoal_proto::spec::container::MountKind;
+use shoal_proto::wire;
+use tonic::{Request, Status};
+
+/// The text that replaces a hidden value.
+const HIDDEN: &str = "<hidden>";
+
+/// Converts objects to their wire types, as one caller may see them.
+#[derive(Debug, Clone)]
+pub(crate) struct Redactor {
+    /// The caller, or `None` if it is an admin.
+    restricted: Option<Arc<Operator>>,
+}
+
+impl Redactor {
+    pub(crate) fn for_request<T>(request: &Request<T>) -> Result<Self, Status> {
+        let restricted = Caller::from_request(request)?.restricted().cloned();
+        Ok(Self { restricted })
+    }
+
+    /// Returns whether the object's confidential values must be hidden.
+    pub(crate) fn hides(&self, state: &State, key: &ObjectKey) -> bool {
+        let is_foreign =
+            |operator: &Arc<Operator>| Permissions::new(state, operator).check_managed(key).is_err();
+        self.restricted.as_ref().is_some_and(is_foreign)
+    }
+
+    /// Converts a template of the service or stack `owner`.
+    pub(crate) fn template(
+        &self,
+        state: &State,
+        owner: &ObjectKey,
+        template: &TaskTemplate,
+    ) -> wire::TaskTemplate {
+        match self.hides(state, owner) {
+            true => (&without_values(template)).into(),
+            false => template.into(),
+        }
+    }
+
+    pub(crate) fn revision(&self, state: &State, revision: &Revision) -> wire::Revision {
+        if !self.hides(state, &ObjectKey::Service(revision.service)) {
+            return revision.into();
+        }
+        let redacted = Revision {
+            digest: mask(state, revision.digest),
+            template: Arc::new(without_values(&revision.template)),
+            ..revision.clone()
+        };
+        (&redacted).into()
+    }
+
+    /// Converts a secret or a config.
+    pub(crate) fn content<I: ContentId, T: for<'a> From<&'a Content<I>>>(
+        &self,
+        state: &State,
+        content: &Content<I>,
+    ) -> T {
+        if !self.hides(state, &content.id.key()) {
+            return content.into();
+        }
+        let mut redacted = content.clone();
+        for version in &mut redacted.versions {
+            version.digest = mask(state, version.digest);
+        }
+        (&redacted).into()
+    }
+
+    pub(crate) fn cluster_spec(&self, spec: &ClusterSpec) -> wire::ClusterSpec {
+        let mut spec = wire::ClusterSpec::from(spec);
+        if let (Some(_), Some(driver)) = (&self.restricted, &mut spec.log_driver) {
+            hide_values(&mut driver.options);
+        }
+        spec
+    }
+
+    /// Hides the driver options of a volume, which may include the password of a file server.
+    pub(crate) fn volume(&self, row: &mut wire::VolumeRow) {
+        let stack = Some(row.stack_name.as_str()).filter(|name| !name.is_empty());
+        let is_foreign = self
+            .restricted
+            .as_ref()
+            .is_some_and(|operator| !operator.rights.manages(stack));
+        if let (true, Some(volume)) = (is_foreign, &mut row.seen) {
+            hide_values(&mut volume.options);
+        }
+    }
+}
+
+fn without_values(template: &TaskTemplate) -> TaskTemplate {
+    let mut template = template.clone();
+    let container = &mut template.container;
+    let hooks = container
+        .hooks
+        .post_start
+        .iter_mut()
+        .chain(&mut container.hooks.pre_stop);
+    for variable in container
+        .env
+        .iter_mut()
+        .chain(hooks.flat_map(|hook| &mut hook.env))
+    {
+        if let Some((name, _)) = variable.split_once('=') {
+            *variable = format!("{name}={HIDDEN}");
+        }
+    }
+    for mount in &mut container.mounts {
+        if let MountKind::Volume { driver_options, .. } = &mut mount.kind {
+            hide_values(driver_options);
+        }
+    }
+    if let Some(driver) = &mut template.log_driver {
+        hide_values(&mut driver.options);
+    }
+    template
+}
+
+fn hide_values(options: &mut BTreeMap<String, String>) {
+    options.values_mut().for_each(|value| HIDDEN.clone_into(value));
+}
+
+/// Hashes a digest again, together with the CA's key, which only managers know.
+fn mask(state: &State, digest: Digest) -> Digest {
+    let key = state.cluster().map_or("", |cluster| &cluster.ca.key_pem);
+    Digest::of(&[key.as_bytes(), digest.as_bytes()].concat())
+}

@@ -1,0 +1,157 @@
+//! Tests of what the audit log records, on the leader and on a follower.
+
+use shoal_identity::Role;
+use shoal_proto::wire;
+
+use super::operators::{Control, local, named, new_id, removal};
+use super::roles::deployment;
+use crate::raft::tests::bed::eventually;
+use crate::tests::fixture::TestManager;
+
+/// Returns the matching records as `RESULT | ACTION | OBJECT`.
+async fn audit(admin: &mut Control, filter: &str) -> Vec<String> {
+    let request = wire::ListAuditRecordsRequest {
+        filters: vec![filter.to_owned()],
+        ..Default::default()
+    };
+    let records = admin
+        .list_audit_records(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .records;
+    assert!(!format!("{records:?}").contains("hunter2"), "{records:?}");
+    let line =
+        |record: &wire::AuditRecord| format!("{:?} | {} | {}", record.result(), record.action, record.object);
+    records.iter().map(line).collect()
+}
+
+#[tokio::test]
+async fn changes_disclosures_and_rejections_are_recorded_once() {
+    let fixture = TestManager::init().await;
+    let mut ann = named(&fixture, "ann", "admin", &[]).await;
+    let deploy = deployment("shop");
+    for _attempt in 0..2 {
+        ann.deploy_stack(deploy.clone()).await.unwrap();
+    }
+    let id = fixture
+        .manager
+        .machine
+        .state()
+        .service_named("shop_web")
+        .unwrap()
+        .id
+        .to_string();
+    ann.read_service_logs(wire::ReadServiceLogsRequest {
+        r#ref: id.clone(),
+        ..Default::default()
+    })
+    .await
+    .unwrap();
+    ann.get_join_token(wire::GetJoinTokenRequest {
+        role: "manager".to_owned(),
+        ..Default::default()
+    })
+    .await
+    .unwrap();
+    ann.autolock(wire::AutolockRequest::default()).await.unwrap();
+    let status = ann
+        .get_cluster_status(wire::GetClusterStatusRequest::default())
+        .await
+        .unwrap();
+    let mut spec = status.into_inner().spec.unwrap();
+    spec.set_privileged(wire::Privileged::Refuse);
+    ann.update_cluster(wire::UpdateClusterRequest {
+        request_id: new_id(),
+        spec: Some(spec),
+        version: 0,
+    })
+    .await
+    .unwrap();
+    ann.backup_cluster(wire::BackupClusterRequest {}).await.unwrap();
+    ann.remove_service(removal(&id)).await.unwrap();
+    ann.remove_secret(removal("absent")).await.unwrap_err();
+    let expected = [
+        "Ok | stack deploy shop | stack shop, service shop_web",
+        "Ok | service logs | service shop_web",
+        "Ok | cluster join-token manager | cluster",
+        "Ok | cluster unlock-key | cluster",
+        "Ok | cluster update privileged=refuse | cluster",
+        "Ok | cluster backup | cluster",
+        "Ok | service rm shop_web | service shop_web",
+        "Failed | secret rm absent | secret absent",
+    ];
+    assert_eq!(audit(&mut ann, "operator=ann").await, expected);
+    let added = audit(&mut ann, "source=socket:first").await;
+    assert_eq!(added, ["Ok | operator add --role admin ann | operator ann"]);
+    let wrong = shoal_identity::JoinToken::new(fixture.authority().root().digest(), Role::Worker, [0; 20]);
+    fixture.join(&wrong, Role::Worker).await.unwrap_err();
+    assert_eq!(
+        audit(&mut ann, "result=denied").await,
+        ["Denied | join of worker | "]
+    );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_reports_its_denials_and_its_local_user() {
+    let leader = TestManager::init().await;
+    let follower = leader.add_manager("second").await;
+    let mut vic = named(&follower, "vic", "viewer", &[]).await;
+    vic.remove_stack(removal("shop")).await.unwrap_err();
+    let machine = follower.manager.machine.clone();
+    let records = || machine.state().audit_records().cloned().collect::<Vec<_>>();
+    eventually("the denial is replicated", || {
+        records().iter().any(|record| record.operator == "vic")
+    })
+    .await;
+    assert_eq!(
+        audit(&mut local(&leader).await, "operator=vic").await,
+        ["Denied | stack rm shop | stack shop"]
+    );
+    let added = records()
+        .into_iter()
+        .find(|record| record.action.starts_with("operator add"))
+        .unwrap();
+    let user = std::process::Command::new("id")
+        .arg("-un")
+        .output()
+        .unwrap()
+        .stdout;
+    assert_eq!(
+        added.operator,
+        format!("local:{}", String::from_utf8_lossy(&user).trim())
+    );
+    assert_eq!(added.source, "socket:second");
+    follower.manager.stop().await;
+    leader.manager.stop().await;
+}
+
+#[tokio::test]
+async fn a_flood_of_denials_is_counted_in_few_records() {
+    const CALLS: u64 = 500;
+    let fixture = TestManager::init().await;
+    let mut vic = named(&fixture, "vic", "viewer", &[]).await;
+    for number in 0..CALLS {
+        vic.remove_stack(removal(&format!("stack{number}")))
+            .await
+            .unwrap_err();
+    }
+    let request = wire::ListAuditRecordsRequest {
+        filters: vec!["operator=vic".to_owned()],
+        ..Default::default()
+    };
+    let records = local(&fixture)
+        .await
+        .list_audit_records(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .records;
+    assert_eq!(records.iter().map(|record| record.count).sum::<u64>(), CALLS);
+    assert!(
+        records.iter().any(|record| record.action == "other calls"),
+        "{records:?}"
+    );
+    fixture.manager.stop().await;
+}

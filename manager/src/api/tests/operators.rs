@@ -1,0 +1,390 @@
+//! Tests of an operator's life cycle: tokens, naming, expiry, revocation and the last admin.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use shoal_core::state::Group;
+use shoal_identity::{Credentials, JoinToken, Role, Subject, dial_local, renew};
+use shoal_proto::object::operator::Operator;
+use shoal_proto::time::Timestamp;
+use shoal_proto::wire;
+use shoal_proto::wire::control_client::ControlClient;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::{TEST_TIMEOUT, channel, operator};
+use crate::tests::fixture::TestManager;
+
+pub(super) type Control = ControlClient<Channel>;
+
+/// Returns a request id that no other request has.
+pub(super) fn new_id() -> String {
+    static NEXT: AtomicU64 = AtomicU64::new(1_000);
+    super::request_id(NEXT.fetch_add(1, Ordering::Relaxed).into())
+}
+
+pub(super) async fn local(fixture: &TestManager) -> Control {
+    ControlClient::new(
+        dial_local(&fixture.temp_dir.path().join("manager.sock"))
+            .await
+            .unwrap(),
+    )
+}
+
+fn addition(name: &str, role: &str, stacks: &[&str]) -> wire::AddOperatorRequest {
+    wire::AddOperatorRequest {
+        request_id: new_id(),
+        name: name.to_owned(),
+        role: role.to_owned(),
+        stacks: stacks.iter().map(|stack| (*stack).to_owned()).collect(),
+        ..Default::default()
+    }
+}
+
+async fn add(fixture: &TestManager, request: wire::AddOperatorRequest) -> Result<JoinToken, Status> {
+    let response = local(fixture).await.add_operator(request).await?;
+    Ok(response.into_inner().token.parse().unwrap())
+}
+
+async fn certificate(fixture: &TestManager, name: &str, role: &str, stacks: &[&str]) -> Credentials {
+    let token = add(fixture, addition(name, role, stacks)).await.unwrap();
+    fixture.join(&token, Role::Operator).await.unwrap()
+}
+
+/// Adds a named operator, and connects it to `fixture` once that manager knows it.
+pub(super) async fn named(fixture: &TestManager, name: &str, role: &str, stacks: &[&str]) -> Control {
+    let credentials = certificate(fixture, name, role, stacks).await;
+    let id = credentials.identity().subject.operator().unwrap();
+    let machine = &fixture.manager.machine;
+    let has_key = |_: &u64| {
+        machine
+            .state()
+            .operator(id)
+            .is_some_and(|operator| operator.key.is_some())
+    };
+    machine.applied().wait_for(has_key).await.unwrap();
+    ControlClient::new(channel(fixture, &credentials).await)
+}
+
+pub(super) fn removal(name: &str) -> wire::RemoveRequest {
+    let (request_id, r#ref) = (new_id(), name.to_owned());
+    wire::RemoveRequest { request_id, r#ref }
+}
+
+pub(super) fn update(
+    name: &str,
+    edit: impl FnOnce(&mut wire::UpdateOperatorRequest),
+) -> wire::UpdateOperatorRequest {
+    let mut request = wire::UpdateOperatorRequest::default();
+    (request.request_id, request.r#ref) = (new_id(), name.to_owned());
+    edit(&mut request);
+    request
+}
+
+async fn who_am_i(control: &mut Control) -> Result<wire::Operator, Status> {
+    Ok(control.who_am_i(wire::WhoAmIRequest {}).await?.into_inner())
+}
+
+#[track_caller]
+pub(super) fn assert_fails<T>(result: Result<T, Status>, code: Code, parts: &[&str]) {
+    let status = result.err().expect("the call fails");
+    assert!(
+        status.code() == code && parts.iter().all(|part| status.message().contains(part)),
+        "{status}"
+    );
+}
+
+async fn edit_record(fixture: &TestManager, edit: impl FnOnce(&mut Group, Operator)) {
+    let record = Operator::clone(fixture.manager.machine.state().operators().last().unwrap());
+    let mut group = Group::new();
+    edit(&mut group, record);
+    fixture.write(group).await;
+}
+
+#[tokio::test]
+async fn a_token_admits_one_key_and_a_new_token_replaces_it() {
+    let fixture = TestManager::init().await;
+    let request = addition("ann", "viewer", &[]);
+    let token = add(&fixture, request.clone()).await.unwrap();
+    assert_eq!(
+        add(&fixture, request).await.unwrap(),
+        token,
+        "a retry gets the same token"
+    );
+    assert_fails(
+        add(&fixture, addition("ANN", "admin", &[])).await,
+        Code::AlreadyExists,
+        &["operator token"],
+    );
+    let credentials = fixture.join(&token, Role::Operator).await.unwrap();
+    assert!(matches!(
+        credentials.identity().subject,
+        Subject::NamedOperator(_)
+    ));
+    let error = fixture
+        .join(&token, Role::Operator)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("already used"), "{error}");
+    let mut ann = ControlClient::new(channel(&fixture, &credentials).await);
+    let row = who_am_i(&mut ann).await.unwrap();
+    assert_eq!(
+        (&*row.name, &*row.role, &*row.last_source),
+        ("ann", "viewer", "127.0.0.1")
+    );
+
+    let request = wire::ReplaceOperatorTokenRequest {
+        request_id: new_id(),
+        r#ref: "ann".to_owned(),
+    };
+    let token = local(&fixture)
+        .await
+        .replace_operator_token(request)
+        .await
+        .unwrap();
+    let credentials = fixture
+        .join(&token.into_inner().token.parse().unwrap(), Role::Operator)
+        .await;
+    assert_fails(
+        who_am_i(&mut ann).await,
+        Code::PermissionDenied,
+        &["ann", "replaced"],
+    );
+    who_am_i(&mut ControlClient::new(
+        channel(&fixture, &credentials.unwrap()).await,
+    ))
+    .await
+    .unwrap();
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn invalid_operators_are_rejected() {
+    let fixture = TestManager::init().await;
+    for (request, expected) in [
+        (addition("a\nb", "admin", &[]), "letters, digits"),
+        (addition("ann", "root", &[]), "viewer, deployer or admin"),
+        (addition("ann", "deployer", &["a b"]), "stack pattern"),
+        (addition("ann", "viewer", &["shop"]), "only to the deployer role"),
+    ] {
+        assert_fails(add(&fixture, request).await, Code::InvalidArgument, &[expected]);
+    }
+    assert_eq!(fixture.manager.machine.state().operators().count(), 0);
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn a_named_operator_is_denied_once_it_expires_or_is_unknown() {
+    let fixture = TestManager::init().await;
+    let mut ann = named(&fixture, "ann", "admin", &[]).await;
+    let expires_at = Some(Timestamp::from_ms(1));
+    edit_record(&fixture, |group, record| {
+        _ = group.put(Operator { expires_at, ..record })
+    })
+    .await;
+    assert_fails(
+        who_am_i(&mut ann).await,
+        Code::PermissionDenied,
+        &["ann", "expired"],
+    );
+    let extension = update("ann", |request| request.expires_in_ms = Some(0));
+    local(&fixture).await.update_operator(extension).await.unwrap();
+    who_am_i(&mut ann).await.unwrap();
+    // A restored backup lacks the operators that were added after it.
+    edit_record(&fixture, |group, record| _ = group.delete(record)).await;
+    assert_fails(
+        who_am_i(&mut ann).await,
+        Code::PermissionDenied,
+        &["not on record"],
+    );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn an_existing_context_is_listed_from_its_first_use_and_can_be_named() {
+    let fixture = TestManager::init().await;
+    let mut admin = local(&fixture).await;
+    // At level 1, as in release 0.1.0, a context leaves no record.
+    fixture.change_cluster(|cluster| cluster.level = 1).await;
+    let credentials = fixture
+        .join(&fixture.token(Role::Operator), Role::Operator)
+        .await
+        .unwrap();
+    let refused = add(&fixture, addition("ann", "viewer", &[])).await;
+    assert_fails(refused, Code::FailedPrecondition, &["upgrade --finish"]);
+    fixture.change_cluster(|cluster| cluster.level = 2).await;
+    let mut context = ControlClient::new(channel(&fixture, &credentials).await);
+    let listed = context
+        .list_operators(wire::ListRequest::default())
+        .await
+        .unwrap();
+    let [row] = &listed.into_inner().operators[..] else {
+        panic!("exactly one operator is listed")
+    };
+    assert_eq!(
+        (&*row.name, &*row.role, row.last_used_at_ms.is_some()),
+        ("", "admin", true)
+    );
+
+    let demotion = |name: &str| {
+        update(&row.id, |request| {
+            (request.name, request.role) = (name.to_owned(), "viewer".to_owned())
+        })
+    };
+    assert_fails(
+        admin.update_operator(demotion("")).await,
+        Code::FailedPrecondition,
+        &["--name"],
+    );
+    admin.update_operator(demotion("ann")).await.unwrap();
+    assert_fails(
+        context.list_operators(wire::ListRequest::default()).await,
+        Code::PermissionDenied,
+        &["ann"],
+    );
+    let renewed = renew(channel(&fixture, &credentials).await, &credentials)
+        .await
+        .unwrap();
+    assert!(matches!(
+        renewed.credentials.identity().subject,
+        Subject::NamedOperator(_)
+    ));
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn revoking_shared_access_ends_the_token_and_every_unnamed_context() {
+    let fixture = TestManager::init().await;
+    let (mut first, mut second) = (operator(&fixture).await, operator(&fixture).await);
+    let id = who_am_i(&mut second).await.unwrap().id;
+    first.revoke_operator(removal(&id)).await.unwrap();
+    assert_fails(who_am_i(&mut second).await, Code::PermissionDenied, &["revoked"]);
+
+    let request = || wire::RevokeSharedAccessRequest { request_id: new_id() };
+    assert_fails(
+        first.revoke_shared_access(request()).await,
+        Code::FailedPrecondition,
+        &["no admin"],
+    );
+    let mut ann = named(&fixture, "ann", "admin", &[]).await;
+    first.revoke_shared_access(request()).await.unwrap();
+    assert_fails(who_am_i(&mut first).await, Code::PermissionDenied, &["revoked"]);
+    let error = fixture
+        .join(&fixture.token(Role::Operator), Role::Operator)
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("only named operators"), "{error}");
+    who_am_i(&mut ann).await.unwrap();
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn only_the_local_socket_removes_the_last_admin() {
+    let fixture = TestManager::init().await;
+    let mut ann = named(&fixture, "ann", "admin", &[]).await;
+    // An admin who has not used the token yet does not count.
+    add(&fixture, addition("bob", "admin", &[])).await.unwrap();
+    let demotion = || update("ann", |request| request.role = "viewer".to_owned());
+    assert_fails(
+        ann.update_operator(demotion()).await,
+        Code::FailedPrecondition,
+        &["no admin"],
+    );
+    assert_fails(
+        ann.revoke_operator(removal("ann")).await,
+        Code::FailedPrecondition,
+        &["no admin"],
+    );
+    let done = local(&fixture).await.update_operator(demotion()).await.unwrap();
+    assert!(done.into_inner().warnings[0].contains("join-token --rotate"));
+    assert_eq!(who_am_i(&mut ann).await.unwrap().role, "viewer");
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn a_ca_rotation_keeps_only_its_callers_certificate() {
+    let fixture = TestManager::init().await;
+    let (mut ann, mut bob) = (
+        named(&fixture, "ann", "admin", &[]).await,
+        named(&fixture, "bob", "viewer", &[]).await,
+    );
+    let pending = add(&fixture, addition("eve", "admin", &[])).await.unwrap();
+    // An agent that never connects keeps the rotation in its first stage.
+    fixture
+        .join(&fixture.token(Role::Worker), Role::Worker)
+        .await
+        .unwrap();
+    ann.rotate_ca(wire::RotateCaRequest { request_id: new_id() })
+        .await
+        .unwrap();
+    assert_fails(who_am_i(&mut bob).await, Code::PermissionDenied, &["new token"]);
+    fixture.join(&pending, Role::Operator).await.unwrap_err();
+    let request = wire::ReplaceOperatorTokenRequest {
+        request_id: new_id(),
+        r#ref: "bob".to_owned(),
+    };
+    let token = ann
+        .replace_operator_token(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .token;
+    let credentials = fixture
+        .join(&token.parse().unwrap(), Role::Operator)
+        .await
+        .unwrap();
+    let (state, key) = (fixture.manager.machine.state(), credentials.certificate().key());
+    let membership = crate::ca::membership_state(&state, &credentials.identity(), &key);
+    assert_eq!(membership, shoal_identity::MembershipState::Current);
+    fixture.manager.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_on_a_follower_ends_when_rights_shrink_but_not_when_they_grow() {
+    let leader = TestManager::init().await;
+    let follower = leader.add_manager("second").await;
+    let mut admin = local(&leader).await;
+    let mut ann = named(&follower, "ann", "deployer", &["shop"]).await;
+    let mut events = ann
+        .watch(wire::WatchRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
+    let grant = vec!["network:proxy".to_owned()];
+    admin
+        .update_operator(update("ann", |request| request.grants_add = grant))
+        .await
+        .unwrap();
+    // Keep-alives are two seconds apart, so the stream outlives several checks.
+    for _ in 0..2 {
+        events.message().await.unwrap().unwrap();
+    }
+    admin
+        .update_operator(update("ann", |request| request.role = "viewer".to_owned()))
+        .await
+        .unwrap();
+    assert_fails(end_of(events).await, Code::PermissionDenied, &["ann", "reduced"]);
+    let events = ann
+        .watch(wire::WatchRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
+    admin.revoke_operator(removal("ann")).await.unwrap();
+    assert_fails(
+        end_of(events).await,
+        Code::PermissionDenied,
+        &["`events`", "revoked"],
+    );
+    follower.manager.stop().await;
+    leader.manager.stop().await;
+}
+
+async fn end_of<T>(mut stream: tonic::Streaming<T>) -> Result<(), Status> {
+    let drain = async {
+        while stream.message().await?.is_some() {}
+        Ok(())
+    };
+    tokio::time::timeout(TEST_TIMEOUT, drain)
+        .await
+        .expect("the stream ends")
+}

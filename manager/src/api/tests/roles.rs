@@ -1,0 +1,342 @@
+//! Tests of what viewers and deployers can see and do through the API.
+
+use shoal_proto::digest::Digest;
+use shoal_proto::wire;
+use tonic::Code;
+
+use super::operators::{Control, assert_fails, local, named, new_id, removal, update};
+use super::{FakeAgent, web_spec};
+use crate::tests::fixture::TestManager;
+
+const CANARY: &str = "hunter2";
+
+async fn upload(control: &mut Control, content: &str) -> String {
+    let chunks = futures::stream::iter([wire::BlobChunk {
+        bytes: content.into(),
+    }]);
+    control.upload_blob(chunks).await.unwrap().into_inner().digest
+}
+
+fn content(name: &str, digest: &str) -> wire::ContentSpec {
+    wire::ContentSpec {
+        name: name.to_owned(),
+        digest: digest.to_owned(),
+        ..Default::default()
+    }
+}
+
+/// Returns the deploy of a stack with `CANARY` in its environment and its log options.
+pub(super) fn deployment(stack: &str) -> wire::DeployStackRequest {
+    let mut web = web_spec();
+    web.name = format!("{stack}_web");
+    let template = web.template.as_mut().unwrap();
+    template.container.as_mut().unwrap().env = vec![format!("PASSWORD={CANARY}")];
+    template.log_driver = Some(wire::LogDriver {
+        name: "json-file".to_owned(),
+        options: [("tag".to_owned(), CANARY.to_owned())].into(),
+    });
+    wire::DeployStackRequest {
+        request_id: new_id(),
+        spec: Some(wire::StackSpec {
+            name: stack.to_owned(),
+            services: vec![web],
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+/// Deploys `shop` and `billing`, each with `CANARY` in a secret and a config too.
+async fn deploy_both(admin: &mut Control) {
+    let digest = upload(admin, CANARY).await;
+    for stack in ["shop", "billing"] {
+        let mut request = deployment(stack);
+        let spec = request.spec.as_mut().unwrap();
+        spec.secrets.push(content(&format!("{stack}_key"), &digest));
+        spec.configs.push(content(&format!("{stack}_conf"), &digest));
+        admin.deploy_stack(request).await.unwrap();
+    }
+}
+
+/// Returns the text of every response that can contain the stack's confidential values or their digests.
+async fn read_stack(control: &mut Control, stack: &str) -> Vec<String> {
+    let get = |suffix: &str| wire::GetRequest {
+        r#ref: format!("{stack}{suffix}"),
+        stale: false,
+    };
+    let list = wire::ListRequest {
+        filters: vec![format!("stack={stack}")],
+        stale: false,
+    };
+    let revision = wire::GetStackRevisionRequest {
+        r#ref: stack.to_owned(),
+        ..Default::default()
+    };
+    let service = control.get_service(get("_web")).await.unwrap().into_inner();
+    let id = service.row.clone().unwrap().service.unwrap().id;
+    let watch = wire::WatchRequest {
+        oldest: true,
+        kinds: vec!["revision".to_owned()],
+        service_ids: vec![id],
+        ..Default::default()
+    };
+    let mut events = control.watch(watch).await.unwrap().into_inner();
+    let mut event = None;
+    while !matches!(event, Some(wire::watch_event::What::Revision(_))) {
+        event = events.message().await.unwrap().unwrap().what;
+    }
+    let config = control.get_config(get("_conf")).await.unwrap().into_inner();
+    vec![
+        format!("{service:?}"),
+        format!("{event:?}"),
+        format!("{:?} {}", config.config, String::from_utf8_lossy(&config.data)),
+        format!("{:?}", control.list_revisions(get("_web")).await.unwrap()),
+        format!("{:?}", control.get_task(get("_web.1")).await.unwrap()),
+        format!("{:?}", control.get_stack_revision(revision).await.unwrap()),
+        format!("{:?}", control.get_secret(get("_key")).await.unwrap()),
+        format!("{:?}", control.list_secrets(list.clone()).await.unwrap()),
+        format!("{:?}", control.list_configs(list).await.unwrap()),
+    ]
+}
+
+async fn wait_for_tasks(fixture: &TestManager) {
+    let machine = &fixture.manager.machine;
+    machine
+        .applied()
+        .wait_for(|_| machine.state().tasks().count() == 2)
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn confidential_values_are_visible_only_within_a_deployers_stacks() {
+    let fixture = TestManager::init().await;
+    deploy_both(&mut local(&fixture).await).await;
+    wait_for_tasks(&fixture).await;
+    let state = fixture.manager.machine.state();
+    let template_digest = state.revisions().next().unwrap().digest;
+    let secrets = [
+        CANARY.to_owned(),
+        Digest::of(CANARY.as_bytes()).to_string(),
+        template_digest.to_string(),
+    ];
+    let mut viewer = named(&fixture, "vic", "viewer", &[]).await;
+    let mut deployer = named(&fixture, "ann", "deployer", &["shop"]).await;
+    for (responses, is_visible) in [
+        (read_stack(&mut deployer, "shop").await, true),
+        (read_stack(&mut deployer, "billing").await, false),
+        (read_stack(&mut viewer, "shop").await, false),
+    ] {
+        for response in responses {
+            assert_eq!(
+                secrets.iter().any(|secret| response.contains(secret)),
+                is_visible,
+                "{response}"
+            );
+        }
+    }
+    fixture.manager.stop().await;
+}
+
+/// Makes every call that changes or enters a stack, and returns the results.
+async fn manage(control: &mut Control, stack: &str) -> Vec<Result<(), tonic::Status>> {
+    let (web, name) = (format!("{stack}_web"), || stack.to_owned());
+    let scale = |replicas| wire::ScaleServicesRequest {
+        request_id: new_id(),
+        scales: vec![wire::Scale {
+            r#ref: web.clone(),
+            replicas,
+        }],
+    };
+    let logs = wire::ReadServiceLogsRequest {
+        r#ref: web.clone(),
+        ..Default::default()
+    };
+    let restart = wire::RestartStackRequest {
+        request_id: new_id(),
+        r#ref: name(),
+        services: Vec::new(),
+    };
+    let rollback = wire::RollbackServiceRequest {
+        request_id: new_id(),
+        r#ref: web.clone(),
+        ..Default::default()
+    };
+    let stop = wire::StopStackRequest {
+        request_id: new_id(),
+        r#ref: name(),
+        ..Default::default()
+    };
+    let spec = Some(wire::NetworkSpec {
+        name: format!("{stack}_extra"),
+        ..Default::default()
+    });
+    vec![
+        // The first three change nothing.
+        control
+            .deploy_stack(wire::DeployStackRequest {
+                dry_run: true,
+                ..deployment(stack)
+            })
+            .await
+            .map(drop),
+        control.scale_services(scale(1)).await.map(drop),
+        control.read_service_logs(logs).await.map(drop),
+        control.scale_services(scale(2)).await.map(drop),
+        control.restart_stack(restart).await.map(drop),
+        control.rollback_service(rollback).await.map(drop),
+        control.stop_stack(stop).await.map(drop),
+        control
+            .create_network(wire::CreateNetworkRequest {
+                request_id: new_id(),
+                spec,
+            })
+            .await
+            .map(drop),
+        control
+            .remove_network(removal(&format!("{stack}_net")))
+            .await
+            .map(drop),
+        control
+            .remove_secret(removal(&format!("{stack}_key")))
+            .await
+            .map(drop),
+        control
+            .remove_config(removal(&format!("{stack}_conf")))
+            .await
+            .map(drop),
+        control.remove_service(removal(&web)).await.map(drop),
+        control.remove_stack(removal(stack)).await.map(drop),
+    ]
+}
+
+#[tokio::test]
+async fn a_deployer_manages_its_own_stacks_and_no_others() {
+    let fixture = TestManager::init().await;
+    let mut admin = local(&fixture).await;
+    deploy_both(&mut admin).await;
+    for name in ["shop_net", "billing_net"] {
+        let spec = Some(wire::NetworkSpec {
+            name: name.to_owned(),
+            ..Default::default()
+        });
+        admin
+            .create_network(wire::CreateNetworkRequest {
+                request_id: new_id(),
+                spec,
+            })
+            .await
+            .unwrap();
+    }
+    let mut ann = named(&fixture, "ann", "deployer", &["sh*"]).await;
+    for result in manage(&mut ann, "billing").await {
+        assert_fails(
+            result,
+            Code::PermissionDenied,
+            &["operator ann (deployer)", "deployer role for stack billing"],
+        );
+    }
+    for result in manage(&mut named(&fixture, "vic", "viewer", &[]).await, "shop").await {
+        assert_fails(
+            result,
+            Code::PermissionDenied,
+            &["shop", "operator vic (viewer)", "needs the deployer role"],
+        );
+    }
+    for (position, result) in manage(&mut ann, "shop").await.into_iter().enumerate() {
+        assert!(result.is_ok(), "call {position}: {result:?}");
+    }
+    let create = wire::CreateServiceRequest {
+        request_id: new_id(),
+        spec: Some(web_spec()),
+        ..Default::default()
+    };
+    assert_fails(
+        ann.create_service(create.clone()).await,
+        Code::PermissionDenied,
+        &["in no stack"],
+    );
+    let all_stacks = update("ann", |request| {
+        request.stacks = Some(wire::StringList::default())
+    });
+    admin.update_operator(all_stacks).await.unwrap();
+    ann.create_service(create).await.unwrap();
+    let state = fixture.manager.machine.state();
+    assert_eq!(
+        state.service_named("web").unwrap().setting_writers["replicas"],
+        "ann"
+    );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn a_digest_does_not_let_a_deployer_copy_a_secret() {
+    let fixture = TestManager::init().await;
+    deploy_both(&mut local(&fixture).await).await;
+    let mut ann = named(&fixture, "ann", "deployer", &["shop"]).await;
+    let copy = || wire::CreateContentRequest {
+        request_id: new_id(),
+        content: Some(content("shop_copy", &Digest::of(CANARY.as_bytes()).to_string())),
+    };
+    assert_fails(
+        ann.create_config(copy()).await,
+        Code::FailedPrecondition,
+        &["has not been uploaded"],
+    );
+    upload(&mut ann, CANARY).await;
+    ann.create_config(copy()).await.unwrap();
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn registry_credentials_and_foreign_tags_are_out_of_reach() {
+    let fixture = TestManager::init().await;
+    let agent = FakeAgent::join(&fixture, "one").await;
+    let mut ann = named(&fixture, "ann", "deployer", &["shop"]).await;
+    let credential = |password: &str| wire::RegistryCredential {
+        host: "private.example".to_owned(),
+        username: "me".to_owned(),
+        password: password.to_owned(),
+    };
+    let login = wire::LoginRegistryRequest {
+        request_id: new_id(),
+        credential: Some(credential("old")),
+    };
+    local(&fixture).await.login_registry(login).await.unwrap();
+    let image = "private.example/app:1".to_owned();
+    let overwrite = wire::DeployStackRequest {
+        credentials: vec![credential("new")],
+        ..deployment("shop")
+    };
+    let inspect = wire::InspectImageRequest {
+        image: image.clone(),
+        pull: true,
+        credential: None,
+    };
+    for result in [
+        ann.deploy_stack(overwrite).await.map(drop),
+        ann.inspect_image(inspect).await.map(drop),
+        ann.resolve_image(wire::ResolveImageRequest {
+            image,
+            credential: None,
+        })
+        .await
+        .map(drop),
+    ] {
+        assert_fails(
+            result,
+            Code::PermissionDenied,
+            &["--allow registry:private.example"],
+        );
+    }
+    let start = wire::SendImageStart {
+        image: "postgres:16".to_owned(),
+        node: agent.node,
+    };
+    let message = Some(wire::send_image_up::Message::Start(start));
+    let sent = ann
+        .send_image(futures::stream::iter([wire::SendImageUp { message }]))
+        .await;
+    assert_fails(sent, Code::PermissionDenied, &["postgres:16", "admin role"]);
+    fixture.manager.stop().await;
+}

@@ -1,0 +1,101 @@
+//! Admission of operators: with the one-use token of a named operator, or with the shared token.
+
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use shoal_core::ops::operator::record_use;
+use shoal_core::state::{Group, State};
+use shoal_identity::{Identity, JoinToken, Role, Subject};
+use shoal_proto::digest::Digest;
+use shoal_proto::id::OperatorId;
+use shoal_proto::object::cluster::Cluster;
+use shoal_proto::object::operator::{LastUse, Operator, OperatorStatus};
+use shoal_proto::time::Timestamp;
+
+use super::admit::{Admission, AdmissionError, AdmissionRequest};
+
+/// Lifetime of a named operator's certificate: ten years. Every call is checked against the operator's record, which
+/// holds the real expiry, and a pipeline has nowhere to save a renewed certificate.
+pub const NAMED_CERTIFICATE_LIFETIME_MS: u64 = 10 * 365 * 24 * 3_600 * 1_000;
+
+/// Returns the named operator that `token` was created for.
+pub(super) fn find_by_token<'s>(state: &'s State, token: &JoinToken) -> Option<&'s Operator> {
+    let digest = Digest::of(token.secret());
+    let is_match = |operator: &&Operator| {
+        let secret = operator.token.map(|token| token.secret);
+        secret.is_some_and(|secret| verify_slices_are_equal(secret.as_bytes(), digest.as_bytes()).is_ok())
+    };
+    let operators = state.operators().map(AsRef::as_ref);
+    operators
+        .filter(|_| token.role() == Role::Operator)
+        .find(is_match)
+}
+
+/// Binds a named operator to the requester's key. The same key may ask again, after a lost response.
+pub(super) fn admit_named(
+    cluster: &Cluster,
+    operator: &Operator,
+    request: &AdmissionRequest,
+    now: Timestamp,
+) -> Result<Admission, AdmissionError> {
+    let mut group = Group::new();
+    let rejected = |problem| AdmissionError::OperatorToken {
+        name: operator.display_name(),
+        problem,
+    };
+    match operator.status(cluster, now) {
+        OperatorStatus::Pending => {
+            group.put(Operator {
+                key: Some(request.key),
+                last_use: Some(last_use(request, now)),
+                ..operator.clone()
+            });
+        }
+        OperatorStatus::Active if operator.key == Some(request.key) => {}
+        OperatorStatus::Active => return Err(rejected("was already used")),
+        OperatorStatus::NeedsToken | OperatorStatus::Expired => return Err(rejected("has expired")),
+        OperatorStatus::Revoked => return Err(rejected("was revoked")),
+    }
+    Ok(Admission {
+        identity: Identity {
+            cluster: cluster.id,
+            subject: Subject::NamedOperator(operator.id),
+        },
+        group,
+        warnings: Vec::new(),
+    })
+}
+
+/// Adds the record of a new unnamed context to `group`, if the cluster's level has operator records.
+pub(super) fn list_unnamed(
+    group: &mut Group,
+    state: &State,
+    id: OperatorId,
+    request: &AdmissionRequest,
+    now: Timestamp,
+) {
+    if state.level() >= 2 {
+        let record = record_use(state, id, request.key, last_use(request, now));
+        group.guards.extend(record.guards);
+        group.changes.extend(record.changes);
+    }
+}
+
+/// Returns the subject for an operator's renewed certificate. A context that was named since gets the mark of a named
+/// operator.
+pub(super) fn renewed_subject(
+    state: &State,
+    subject: Subject,
+    key: Digest,
+) -> Result<Subject, AdmissionError> {
+    let record = subject.operator().and_then(|id| state.operator(id));
+    match record.filter(|operator| operator.name.is_some()) {
+        Some(operator) if operator.key == Some(key) => Ok(Subject::NamedOperator(operator.id)),
+        Some(_) => Err(AdmissionError::OperatorKey),
+        None => Ok(subject),
+    }
+}
+
+fn last_use(request: &AdmissionRequest, at: Timestamp) -> LastUse {
+    let source = request.address.map(|address| address.to_canonical().to_string());
+    let source = source.unwrap_or_default();
+    LastUse { at, source }
+}
