@@ -194,6 +194,11 @@ fn upgrade(cluster: &Cluster) -> Result<()> {
         "shoal volume move --to h4 shop_data",
         "shoal cluster upgrade --finish",
     )?;
+    assert_refused(
+        first,
+        "shoal operator add ann --role viewer",
+        "shoal cluster upgrade --finish",
+    )?;
     first.sh("shoal node ls | grep 'h3 .* 0.1.0' && shoal version | grep 'h2 .*0.2.0'")?;
     // The old follower must apply the entries that a new leader writes for every kind of task change.
     first.sh(
@@ -231,6 +236,7 @@ fn upgrade(cluster: &Cluster) -> Result<()> {
     )?;
     run_section(&cluster.bed, "upgrade.md", "Finish the upgrade")?;
     assert_eq!(cluster.list("cluster status")?[0]["Level"], 2);
+    first.sh("SHOAL_CREDENTIAL=$(shoal operator add ann --role viewer --credential) shoal operator whoami | grep viewer")?;
     Ok(())
 }
 

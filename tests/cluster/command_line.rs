@@ -749,11 +749,18 @@ fn exec_works_in_a_task_on_another_node(cluster: &Cluster) -> Result<()> {
     let both_ways = "head -c 1000000 /dev/urandom > /root/sent && shoal exec -i far cat < /root/sent > /root/back && \
                      cmp /root/sent /root/back && shoal exec far sh -c 'yes | head -c 9000000' | head -c 3";
     expect_output(cluster, both_ways, 0, &["y"])?;
-    for (host, daemon) in [(1, "shoal-manager"), (2, "shoal-agent")] {
+    for (host, daemon, words) in [
+        (1, "shoal-manager", ["audit", "exec far."]),
+        (
+            2,
+            "shoal-agent",
+            ["running a command in a task's container", "exit 42"],
+        ),
+    ] {
         let log = cluster.bed.host(host).log(daemon)?;
-        let mut lines = log.lines();
-        let is_logged = lines
-            .any(|line| line.contains("running a command in a task's container") && line.contains("exit 42"));
+        let is_logged = log
+            .lines()
+            .any(|line| words.iter().all(|word| line.contains(word)));
         assert!(is_logged, "{daemon} logs the exec command");
     }
     let typed = "rm -f /root/typed; \

@@ -38,6 +38,8 @@ fn the_install_and_operations_pages_work() -> Result<()> {
         "logs.md",
         "quorum.md",
         "settings.md",
+        "operators.md",
+        "audit.md",
     ];
     pages
         .into_iter()

@@ -96,8 +96,8 @@ fn ca_rotation_waits_for_an_offline_host_and_restarts_no_task() -> Result<()> {
     assert_rejected(
         first,
         &as_operator("stolen", "cluster ca"),
-        1,
-        "is no longer a cluster member; join again",
+        9,
+        "its access was revoked",
     )?;
     restart(first, "running")?;
     first.wait_sh(

@@ -34,6 +34,7 @@ mod mesh;
 mod monitoring;
 mod network;
 mod one_host;
+mod operators;
 mod outage;
 mod preflight;
 mod releases;

@@ -126,16 +126,18 @@ fn wait_rejected(host: &Host) -> Result<String> {
 }
 
 #[test]
-fn a_removed_node_cleans_up_and_cannot_return() -> Result<()> {
+fn a_forcibly_removed_node_cleans_up_and_cannot_return() -> Result<()> {
     let cluster = Cluster::new(3, 1)?;
     let third = cluster.bed.host(3);
-    cluster.ok("service create --name web --mode global --no-resolve-image shoal/web:1")?;
+    cluster.bed.host(1).sh("echo hush | shoal secret create word -")?;
+    cluster.ok("service create --name web --mode global --secret word --no-resolve-image shoal/web:1")?;
     cluster.wait_running("web", 3, TIMEOUT)?;
-    cluster.ok("node rm h3")?;
+    third.sh("test -n \"$(find /run/shoal/secrets -type f)\"")?;
+    cluster.ok("node rm --force h3")?;
     third.wait_sh(
-        "the removed node's containers to be deleted",
+        "the live node's containers and secrets to be deleted",
         TIMEOUT,
-        "[ -z \"$(docker ps -aq -f label=io.shoal.cluster)\" ]",
+        IS_CLEAN,
     )?;
     assert_eq!(cluster.list("node ls")?.len(), 2);
     // systemd must not restart a removed agent in a loop.
@@ -149,6 +151,8 @@ fn a_removed_node_cleans_up_and_cannot_return() -> Result<()> {
         TIMEOUT,
         "journalctl -u shoal-agent | grep -q 'was removed\\|is no longer a cluster member'",
     )?;
+    let reconnected = "the reconnected node's containers and secrets to be deleted";
+    cluster.bed.host(2).wait_sh(reconnected, TIMEOUT, IS_CLEAN)?;
     assert_eq!(
         third.sh(state)?,
         restarts,
@@ -178,12 +182,10 @@ fn a_removal_drains_first_and_revokes_at_once() -> Result<()> {
             .iter()
             .all(|one| one.host == 1)
     );
-    let is_clean = "[ -z \"$(docker ps -aq -f label=io.shoal.cluster)\" ] && [ -z \"$(docker network ls -q -f \
-                   label=io.shoal.cluster)\" ] && [ -z \"$(find /run/shoal/secrets -type f)\" ]";
     second.wait_sh(
         "containers, networks and secrets to be removed",
         TIMEOUT,
-        is_clean,
+        IS_CLEAN,
     )?;
     second.wait_sh("the agent to exit", TIMEOUT, "! systemctl is-active shoal-agent")?;
     // Restoring a backup of the disk does not restore the membership.

@@ -1,0 +1,277 @@
+//! Named operators, roles and the audit log, through the CLI. Each operator has its own configuration directory on
+//! h1 and connects over TLS, as a workstation would.
+
+use std::time::Duration;
+
+use shoal_tests::bed::{Bed, Engine, Output, Result, image};
+use shoal_tests::cluster::Cluster;
+
+use crate::deploys::{assert_exit, write};
+
+const TIMEOUT: Duration = Duration::from_secs(180);
+const DENIED: i32 = 9;
+
+shoal_tests::scenarios!(
+    access,
+    cluster,
+    [
+        a_deployer_needs_one_grant_for_a_shared_network,
+        a_pipeline_ships_an_image_with_only_its_credential,
+        the_allow_list_is_the_only_way_to_the_host,
+        a_revocation_ends_open_streams,
+        the_journal_records_calls_without_quorum,
+    ]
+);
+
+/// Both Engine versions receive shipped images, and their archives differ.
+fn cluster() -> Result<Cluster> {
+    let bed = Bed::of(&[Engine::V20, Engine::V28, Engine::V20])?;
+    image::load(bed.hosts())?;
+    Cluster::form(bed, 3)
+}
+
+/// Adds an operator and creates its context.
+fn add(cluster: &Cluster, name: &str, flags: &str) -> Result<()> {
+    let token = cluster.ok(&format!("operator add {name} {flags} --quiet"))?;
+    let manager = cluster.bed.host(1).address();
+    run_as(
+        cluster,
+        name,
+        &format!("shoal context create prod --manager {manager} --token {token}"),
+    )?
+    .ok()
+    .map(drop)
+}
+
+/// Runs a shell command with an operator's context.
+fn run_as(cluster: &Cluster, name: &str, line: &str) -> Result<Output> {
+    let script = format!("export SHOAL_CONFIG=/root/contexts/{name}; {line}");
+    cluster.bed.host(1).exec_with_timeout(TIMEOUT, &script)
+}
+
+fn a_deployer_needs_one_grant_for_a_shared_network(cluster: &Cluster) -> Result<()> {
+    cluster.ok("network create proxy")?;
+    add(cluster, "ann", "--role deployer --stack 'shop*' --expires 90d")?;
+    add(cluster, "vic", "--role viewer")?;
+    let file = "
+services:
+  web: {image: shoal/idle:1, environment: {PASSWORD: hunter2}, networks: [default, proxy], deploy: {QUICK}}
+networks: {proxy: {external: true}}
+";
+    write(cluster, "shop", file)?;
+    let ann = |line: &str| run_as(cluster, "ann", line);
+    let deploy = |stack: &str| {
+        ann(&format!(
+            "shoal stack deploy --resolve-image never -c shop/compose.yaml {stack}"
+        ))
+    };
+    assert_exit(
+        &deploy("billing")?,
+        DENIED,
+        &["ann", "stack deploy billing", "deployer role"],
+    );
+    assert_exit(
+        &deploy("shop")?,
+        DENIED,
+        &["`shoal operator update ann --allow network:proxy`"],
+    );
+    cluster.ok("operator update ann --allow network:proxy")?;
+    assert_exit(&deploy("shop")?, 0, &[]);
+    assert_exit(
+        &ann("shoal operator whoami")?,
+        0,
+        &["ann", "deployer", "shop*", "network:proxy"],
+    );
+    assert_exit(&ann("shoal exec shop_web env")?, 0, &["PASSWORD=hunter2"]);
+    assert_exit(
+        &ann("shoal run --no-resolve-image --service shop_web echo migrated")?,
+        0,
+        &["migrated"],
+    );
+    assert_exit(
+        &ann("shoal node update --availability drain h2")?,
+        DENIED,
+        &["admin role"],
+    );
+
+    let vic = |line: &str| run_as(cluster, "vic", line);
+    assert_exit(&vic("shoal service inspect shop_web")?, 0, &["PASSWORD=<hidden>"]);
+    assert_exit(&vic("shoal stack history shop")?, 0, &["ann"]);
+    assert_exit(&vic("shoal events --since 1h --until 0s")?, 0, &["ann"]);
+    for line in [
+        "exec shop_web env",
+        "service logs shop_web",
+        "cluster join-token worker",
+        "audit",
+    ] {
+        assert_exit(
+            &vic(&format!("shoal {line}"))?,
+            DENIED,
+            &["operator vic (viewer)"],
+        );
+    }
+    let listed = cluster.list("operator ls --filter name=vic")?;
+    assert_eq!(listed[0]["LastSource"], cluster.bed.host(1).address());
+    cluster.ok("stack rm shop").map(drop)
+}
+
+fn a_pipeline_ships_an_image_with_only_its_credential(cluster: &Cluster) -> Result<()> {
+    let credential = cluster.ok("operator add ci --role deployer --stack app --credential --quiet")?;
+    for (version, host) in cluster.bed.hosts()[..2].iter().enumerate() {
+        host.sh("mkdir -p /root/app")?;
+        host.put(
+            "/root/app/Dockerfile",
+            format!("FROM shoal/idle:1\nENV VERSION={version}\nCOPY Dockerfile /\n"),
+        )?;
+        let file = "services:\n  web: {build: ., deploy: {mode: global, update_config: {monitor: 0s, parallelism: 0}}}\n";
+        host.put("/root/app/compose.yaml", file)?;
+        let line = format!(
+            "SHOAL_CONFIG=/nowhere SHOAL_CREDENTIAL={credential} shoal stack deploy --build --ship -c app/compose.yaml app && \
+             test ! -e /nowhere"
+        );
+        assert_exit(&host.exec_with_timeout(TIMEOUT, &line)?, 0, &[]);
+        cluster.wait_running("app_web", 3, TIMEOUT)?;
+    }
+    assert_eq!(
+        cluster.list("audit --operator ci --action 'stack deploy'")?.len(),
+        2
+    );
+    let host = cluster.bed.host(1);
+    assert_exit(
+        &host.exec("SHOAL_CREDENTIAL= shoal node ls")?,
+        2,
+        &["SHOAL_CREDENTIAL is empty"],
+    );
+    cluster.ok("operator token ci --credential")?;
+    assert_exit(
+        &host.exec(&format!("SHOAL_CREDENTIAL={credential} shoal node ls"))?,
+        DENIED,
+        &["replaced"],
+    );
+    cluster.ok("stack rm app").map(drop)
+}
+
+fn the_allow_list_is_the_only_way_to_the_host(cluster: &Cluster) -> Result<()> {
+    add(cluster, "dan", "--role deployer")?;
+    cluster.ok("cluster update --privileged refuse")?;
+    let create = |path: &str| {
+        cluster.shoal(&format!(
+            "service create --name spy --no-resolve-image --mount type=bind,src={path},dst=/x,ro shoal/idle:1"
+        ))
+    };
+    for path in ["/run/shoal/manager.sock", "/var/lib/shoal/identity", "/etc"] {
+        assert_exit(
+            &create(path)?,
+            1,
+            &[&format!("`shoal cluster update --allow path-ro:{path}`")],
+        );
+    }
+    cluster.ok("cluster update --allow path-ro:/etc")?;
+    assert_exit(&create("/etc")?, 0, &[]);
+    assert_exit(
+        &cluster.shoal("exec --privileged spy true")?,
+        125,
+        &["--allow option:privileged"],
+    );
+    for line in [
+        "exec spy true",
+        "service update --force spy",
+        "service rollback spy",
+        "service rm spy",
+    ] {
+        assert_exit(
+            &run_as(cluster, "dan", &format!("shoal {line}"))?,
+            DENIED,
+            &["/etc", "admin role"],
+        );
+    }
+    cluster.ok("service rm spy")?;
+    cluster.ok("cluster update --privileged allow --disallow path-ro:/etc")?;
+    let changes = cluster.list("audit --action privileged=refuse")?;
+    assert_eq!(
+        (&changes[0]["Operator"], &changes[0]["Source"]),
+        (&"local:root".into(), &"socket:h1".into())
+    );
+    Ok(())
+}
+
+fn a_revocation_ends_open_streams(cluster: &Cluster) -> Result<()> {
+    add(cluster, "eve", "--role admin")?;
+    cluster.ok("service create --name vault --no-resolve-image shoal/idle:1")?;
+    let host = cluster.bed.host(1);
+    let follower = cluster.bed.host(cluster.leader()? % 3 + 1).address();
+    // The shell's input stays open, and each stream writes its exit code when it ends.
+    let streams = format!(
+        "export SHOAL_HOST={follower}; mkdir streams; cd streams; mkfifo input
+         (shoal exec -i vault sh <>input; echo $? >exec.code) >exec.out 2>&1 &
+         (shoal service logs -f vault; echo $? >logs.code) >logs.out 2>&1 &
+         (shoal events --since 1h; echo $? >events.code) >events.out 2>&1 &
+         echo 'echo before' >input"
+    );
+    run_as(cluster, "eve", &streams)?.ok()?;
+    let are_open = "grep -q before streams/exec.out && test -s streams/events.out && \
+                    shoal audit --operator eve | grep -q 'service logs'";
+    host.wait_sh("the three streams to be open", TIMEOUT, are_open)?;
+    cluster.ok("operator revoke eve")?;
+    for stream in ["exec", "logs", "events"] {
+        let ended = host.wait_sh(
+            "the stream to end",
+            TIMEOUT,
+            &format!("cat streams/{stream}.code streams/{stream}.out"),
+        )?;
+        assert!(
+            ended.starts_with("9\n") && ended.contains("revoked"),
+            "{stream}: {ended}"
+        );
+    }
+    let has_no_shell = "! shoal exec vault ps | grep -q ' sh$'";
+    host.wait_sh(
+        "the shell in the container to be terminated",
+        TIMEOUT,
+        has_no_shell,
+    )?;
+    assert_eq!(
+        cluster.list("audit --operator eve --result ok --action exec")?[0]["Object"],
+        "task vault.1"
+    );
+    cluster.ok("service rm vault").map(drop)
+}
+
+fn the_journal_records_calls_without_quorum(cluster: &Cluster) -> Result<()> {
+    add(cluster, "bob", "--role viewer")?;
+    let first = cluster.bed.host(1);
+    first.sh("echo hunter2 | shoal secret create key - && shoal secret rm key")?;
+    let as_bob = |line: &str| {
+        run_as(
+            cluster,
+            "bob",
+            &format!("shoal --host {} {line}", first.address()),
+        )
+    };
+    for host in &cluster.bed.hosts()[1..] {
+        host.power_off()?;
+    }
+    assert_exit(&as_bob("secret rm during-outage")?, DENIED, &["deployer role"]);
+    first.wait_sh(
+        "the denial in the journal",
+        TIMEOUT,
+        "journalctl -u shoal-manager | grep 'audit.*bob.*during-outage.*denied'",
+    )?;
+    assert_exit(
+        &first.exec("shoal --stale audit --object 'secret key'")?,
+        0,
+        &["secret rm key", "local:root"],
+    );
+
+    cluster.bed.host(2).boot()?;
+    let second = cluster.bed.host(2);
+    second.wait_sh(
+        "the queued denial to be replicated",
+        TIMEOUT,
+        "shoal --stale audit --operator bob | grep during-outage",
+    )?;
+    second.sh("shoal audit | grep 'secret rm key' && ! shoal audit --format json | grep hunter2")?;
+    cluster.ok("operator revoke bob")?;
+    cluster.bed.host(3).boot()?;
+    cluster.wait_ready(3)
+}
