@@ -87,8 +87,13 @@ pub fn free_address() -> io::Result<SocketAddr> {
 impl Loopback {
     /// Unpacks the package into `directory`.
     pub fn new(directory: &Path) -> Result<Self> {
+        Self::from_tarball(directory, &package::tarball()?)
+    }
+
+    /// Like [`Loopback::new`], for the package of another build.
+    pub fn from_tarball(directory: &Path, tarball: &Path) -> Result<Self> {
         fs::create_dir_all(directory)?;
-        let (to, tarball) = (directory.to_string_lossy(), package::tarball()?);
+        let to = directory.to_string_lossy();
         run_checked(
             "tar",
             &[

@@ -4,6 +4,7 @@
 //! The benchmark runs in its own network namespace, so all traffic stays on loopback. It reports timings and
 //! asserts none.
 
+mod access;
 mod agents;
 mod etcd;
 mod growth;
@@ -33,6 +34,8 @@ enum Benchmark {
     Tasks(tasks::TasksArguments),
     /// Compare committed writes per second with etcd, which must be in PATH
     Writes(writes::WritesArguments),
+    /// Compare writes per second with those of a build without roles and the audit log
+    Access(access::AccessArguments),
     /// Time scaling pending replicas up and down, and listing them
     Pending {
         /// Number of replicas
@@ -54,6 +57,7 @@ fn main() -> Result<()> {
         match benchmark {
             Benchmark::Tasks(arguments) => tasks::measure(&arguments).await,
             Benchmark::Writes(arguments) => writes::measure(&arguments).await,
+            Benchmark::Access(arguments) => access::measure(&arguments).await,
             Benchmark::Pending { replicas } => growth::measure_pending(replicas).await,
             Benchmark::Configs => growth::measure_configs().await,
             Benchmark::Agents(arguments) => agents::run(&arguments).await,

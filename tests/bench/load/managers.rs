@@ -1,10 +1,12 @@
 //! A cluster of three managers on loopback.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use shoal_ctl::client::{ClusterClient, ConnectTarget, Freshness, TokenKind};
 use shoal_proto::object::service::{NetworkTarget, SchedulingMode, ServiceSpec, TaskNetwork, TaskTemplate};
+use shoal_tests::bed::package;
 use shoal_tests::loopback::{Loopback, Process};
 use tempfile::TempDir;
 
@@ -28,8 +30,14 @@ impl Managers {
     /// Starts the managers and joins them into a cluster. `wrapper` is prepended to each manager's command
     /// line.
     pub(crate) async fn form(wrapper: &str) -> Result<Self> {
+        Self::form_from(&package::tarball()?, wrapper).await
+    }
+
+    /// Like [`Managers::form`], for the package of any build.
+    pub(crate) async fn form_from(tarball: &Path, wrapper: &str) -> Result<Self> {
         let directory = tempdir_on_disk()?;
-        let hosts = (0..3).map(|number| Loopback::new(&directory.path().join(number.to_string())));
+        let hosts =
+            (0..3).map(|number| Loopback::from_tarball(&directory.path().join(number.to_string()), tarball));
         let hosts: Vec<Loopback> = hosts.collect::<Result<_>>()?;
         let processes = hosts
             .iter()

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use clap::Args;
 use futures::future::try_join_all;
-use shoal_ctl::client::RegistryCredential;
+use shoal_ctl::client::{ClusterClient, RegistryCredential};
 
 use crate::etcd::Etcd;
 use crate::managers::{Managers, tempdir_on_disk};
 
 const VALUE_BYTES: usize = 256;
-const DURATION: Duration = Duration::from_secs(3);
+pub(crate) const DURATION: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(crate) struct WritesArguments {
@@ -45,18 +45,7 @@ pub(crate) async fn measure(arguments: &WritesArguments) -> Result<()> {
             })
             .await?;
             let connections = try_join_all((0..*clients).map(|_| managers.client(0))).await?;
-            let shoal_rate = rate(connections, async |client, host, password| {
-                let username = "load".to_owned();
-                client
-                    .login_registry(RegistryCredential {
-                        host,
-                        username,
-                        password,
-                    })
-                    .await
-                    .map(drop)
-            })
-            .await?;
+            let shoal_rate = shoal_rate(connections).await?;
             println!(
                 "{delay_ms:>11} ms  {clients:>7}  {etcd_rate:>10.0}  {shoal_rate:>11.0}  {:>5.2}",
                 shoal_rate / etcd_rate
@@ -64,6 +53,20 @@ pub(crate) async fn measure(arguments: &WritesArguments) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the total writes per second of Shoal's clients, over [`DURATION`].
+pub(crate) async fn shoal_rate(clients: Vec<ClusterClient>) -> Result<f64> {
+    rate(clients, async |client, host, password| {
+        let username = "load".to_owned();
+        let credential = RegistryCredential {
+            host,
+            username,
+            password,
+        };
+        client.login_registry(credential).await.map(drop)
+    })
+    .await
 }
 
 /// Compiles the program that delays another program's syncs into `directory`.
