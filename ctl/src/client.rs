@@ -275,7 +275,8 @@ fn is_retryable(status: &Status) -> bool {
 
 const NOT_SERVING_MESSAGE: &str = "the manager does not serve this request: it is not in a cluster yet (check with `shoal-manager \
      status`, then run `shoal-manager init` or `shoal-manager join ADDR --token T`), it is locked (run \
-     `shoal-manager unlock`), or its version differs from this client's (see `shoal --version`)";
+     `shoal-manager unlock`), or its version differs from this client's (see `shoal --version`). To use a \
+     cluster on other hosts, run `shoal context create` or set SHOAL_CREDENTIAL";
 
 /// The message with which managers from 0.1.0 on reject an unknown method.
 const UNKNOWN_METHOD: &str = "the call is not in the call table";

@@ -31,6 +31,8 @@ pub const DURATION_MS_MAX: u64 = 10 * 365 * 24 * 3_600 * 1_000;
 pub const ONE_USE_TOKEN_MS: std::ops::RangeInclusive<u64> = 1_000..=30 * 24 * 3_600 * 1_000;
 /// Maximum number of objects written by one transaction.
 pub const TRANSACTION_OBJECTS_MAX: usize = 1_000;
+/// Length of the gRPC frame header: a compression flag and the message length.
+pub const FRAME_HEADER_BYTES: usize = 5;
 /// Maximum size of a gRPC message, in bytes.
 pub const CALL_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum size of a message in an agent session, such as a full assignment set or a full status report, in

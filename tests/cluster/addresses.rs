@@ -45,6 +45,7 @@ fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
         &["overlaps 172.31.0.0/24 of network front"],
     )?;
     assert_rejected(&cluster, "network create ingress", &["is reserved"])?;
+    assert_rejected(&cluster, "network create shoal_ingress", &["is reserved"])?;
     assert_rejected(
         &cluster,
         "network create --opt com.docker.network.driver.mtu=9000 jumbo",

@@ -52,7 +52,6 @@ fn run_as(cluster: &Cluster, name: &str, line: &str) -> Result<Output> {
 fn a_deployer_needs_one_grant_for_a_shared_network(cluster: &Cluster) -> Result<()> {
     cluster.ok("network create proxy")?;
     add(cluster, "ann", "--role deployer --stack 'shop*' --expires 90d")?;
-    add(cluster, "vic", "--role viewer")?;
     let file = "
 services:
   web: {image: shoal/idle:1, environment: {PASSWORD: hunter2}, networks: [default, proxy], deploy: {QUICK}}
@@ -93,9 +92,30 @@ networks: {proxy: {external: true}}
         DENIED,
         &["admin role"],
     );
+    write(cluster, "shop", &file.replace("hunter2", "hunter3"))?;
+    assert_exit(&deploy("shop")?, 0, &[]);
+    check_viewer(cluster)?;
+    assert_exit(
+        &ann("shoal stack rm --volumes --force shop")?,
+        DENIED,
+        &["--volumes needs the admin role"],
+    );
+    assert_exit(&ann("shoal stack rm shop")?, 0, &[]);
+    let removals = cluster.list("audit --object 'network shop_default' --action 'stack rm'")?;
+    assert_eq!(removals[0]["Operator"], "ann");
+    Ok(())
+}
 
+/// Checks what a viewer sees of the stack `shop`, whose second revision changed a password.
+fn check_viewer(cluster: &Cluster) -> Result<()> {
+    add(cluster, "vic", "--role viewer")?;
     let vic = |line: &str| run_as(cluster, "vic", line);
-    assert_exit(&vic("shoal service inspect shop_web")?, 0, &["PASSWORD=<hidden>"]);
+    assert_exit(&vic("shoal service inspect shop_web")?, 0, &["PASSWORD=<hidden "]);
+    assert_exit(
+        &vic("shoal stack diff --exit-code shop 1 2")?,
+        8,
+        &["PASSWORD: <hidden "],
+    );
     assert_exit(&vic("shoal stack history shop")?, 0, &["ann"]);
     assert_exit(&vic("shoal events --since 1h --until 0s")?, 0, &["ann"]);
     for line in [
@@ -112,7 +132,7 @@ networks: {proxy: {external: true}}
     }
     let listed = cluster.list("operator ls --filter name=vic")?;
     assert_eq!(listed[0]["LastSource"], cluster.bed.host(1).address());
-    cluster.ok("stack rm shop").map(drop)
+    Ok(())
 }
 
 fn a_pipeline_ships_an_image_with_only_its_credential(cluster: &Cluster) -> Result<()> {
@@ -141,6 +161,20 @@ fn a_pipeline_ships_an_image_with_only_its_credential(cluster: &Cluster) -> Resu
         &host.exec("SHOAL_CREDENTIAL= shoal node ls")?,
         2,
         &["SHOAL_CREDENTIAL is empty"],
+    );
+    let create = format!(
+        "shoal context create ci --manager {} --token {credential}",
+        host.address()
+    );
+    assert_exit(
+        &run_as(cluster, "ci", &create)?,
+        1,
+        &["set it as SHOAL_CREDENTIAL"],
+    );
+    assert_exit(
+        &cluster.shoal("operator update ci other --name z")?,
+        2,
+        &["one operator"],
     );
     cluster.ok("operator token ci --credential")?;
     assert_exit(

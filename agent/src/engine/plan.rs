@@ -9,7 +9,8 @@ use shoal_proto::id::{ClusterId, NetworkId, NodeId, TaskId};
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::net::view::TrafficEncryption;
 use shoal_proto::object::network::{
-    ENCRYPTED_OPTION, INGRESS_NAME, Network, NetworkSpec, OPTION_MTU, default_route_network,
+    ENCRYPTED_OPTION, INGRESS_ENGINE_NAME, INGRESS_NAME, Network, NetworkSpec, OPTION_MTU,
+    default_route_network,
 };
 use shoal_proto::object::service::{HostPort, NetworkTarget, SlotKey};
 use shoal_proto::object::stack::NAMESPACE_LABEL;
@@ -184,7 +185,7 @@ pub enum PlanError {
 /// Swarm mode has its own.
 fn network_name(spec: &NetworkSpec) -> String {
     if spec.name == INGRESS_NAME {
-        return format!("shoal_{INGRESS_NAME}");
+        return INGRESS_ENGINE_NAME.to_owned();
     }
     spec.name.clone()
 }

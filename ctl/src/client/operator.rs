@@ -95,7 +95,7 @@ impl ClusterClient {
     pub async fn redeem(&self, token: &str) -> anyhow::Result<PortableCredential> {
         let token: JoinToken = token.parse()?;
         let applicant = Applicant {
-            hostname: "a credential".to_owned(),
+            hostname: "--credential".to_owned(),
             ..Applicant::default()
         };
         // The open connection is of no use if the token has just replaced the caller's own certificate.

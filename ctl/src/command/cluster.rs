@@ -101,7 +101,7 @@ pub enum TokenRole {
     Worker,
     /// A node that also stores the cluster state
     Manager,
-    /// A workstation that runs the CLI
+    /// A workstation with the admin role and no name; prefer `shoal operator add`
     Operator,
 }
 

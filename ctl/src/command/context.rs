@@ -4,9 +4,12 @@
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use shoal_identity::{Applicant, DialError, JoinError, JoinToken, Role, join, with_default_port};
+use shoal_identity::{
+    Applicant, DialError, JoinError, JoinToken, PortableCredential, Role, join, with_default_port,
+};
 
 use super::{for_each, warn};
+use crate::client::CREDENTIAL_VARIABLE;
 use crate::context::ContextStore;
 use crate::exit::{Exit, ExitError};
 use crate::render::output::{ListItem, PrintArgs, print_line, print_list};
@@ -91,6 +94,9 @@ async fn create(contexts: &ContextStore, args: ContextCreateArgs) -> anyhow::Res
     } else {
         args.token
     };
+    if text.parse::<PortableCredential>().is_ok() {
+        bail!("this is a credential, which needs no context: set it as {CREDENTIAL_VARIABLE}");
+    }
     let token: JoinToken = text.trim().parse()?;
     let applicant = Applicant {
         hostname: user_name(),

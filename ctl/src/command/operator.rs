@@ -12,7 +12,7 @@ use super::{warn, write_each};
 use crate::client::{
     CREDENTIAL_VARIABLE, ClusterClient, IssuedToken, NewOperator, OperatorUpdate, StringList,
 };
-use crate::exit::Exit;
+use crate::exit::{Exit, ExitError};
 use crate::render::output::{FormatArgs, ListArgs, print_line, write_stdout};
 use crate::render::table::format_age;
 use crate::session::Session;
@@ -146,7 +146,7 @@ fn parse_expiry(text: &str) -> Result<u64, &'static str> {
     match parse_days_or_duration_ms(text) {
         _ if text == "never" => Ok(0),
         Ok(ms) if ms > 0 => Ok(ms),
-        _ => Err("expected a duration such as 90d or 12h, or never"),
+        _ => Err("expected never, or a positive duration in d, h, m or s, such as 90d"),
     }
 }
 
@@ -189,6 +189,12 @@ async fn add(session: &Session, args: AddArgs) -> anyhow::Result<Exit> {
 }
 
 async fn update(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
+    if args.name.is_some() && args.operators.len() > 1 {
+        return Err(ExitError::with(
+            Exit::Usage,
+            "--name applies to one operator: name only that one",
+        ));
+    }
     let update = OperatorUpdate {
         name: args.name.unwrap_or_default(),
         role: args.role.unwrap_or_default(),

@@ -10,6 +10,7 @@ pub mod network;
 pub mod operator;
 pub mod rebalance;
 pub mod relocation;
+pub mod required_grant;
 pub mod service;
 pub mod stack;
 

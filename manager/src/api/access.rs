@@ -8,11 +8,14 @@ use std::sync::{Mutex, PoisonError};
 
 use shoal_core::ops::access::{Permissions, Permitted};
 use shoal_core::ops::content::not_uploaded;
+use shoal_core::ops::required_grant::RequiredGrant;
+use shoal_core::ops::service::privilege::check_policy;
 use shoal_core::state::{Group, Guard, State};
 use shoal_identity::{Caller, denial_message};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::OperatorId;
 use shoal_proto::object::audit::AuditResult;
+use shoal_proto::object::cluster::PrivilegedPolicy;
 use tonic::Status;
 
 use super::error::from_rejection;
@@ -39,6 +42,12 @@ impl Uploads {
         let uploads = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         uploads.contains(&(operator, digest))
     }
+}
+
+/// Returns whether the cluster's policy or the caller's role may refuse host access.
+pub(crate) fn limits_host_access(state: &State, intent: &WriteContext) -> bool {
+    state.cluster_spec().privileged != PrivilegedPolicy::Allow
+        || intent.caller.as_ref().and_then(Caller::restricted).is_some()
 }
 
 impl Api {
@@ -84,6 +93,22 @@ impl Api {
         self.authorize(&state, caller, &intent.cause.action, |permissions| {
             refs::stack(&state, reference).map_or(Ok(()), |stack| permissions.check_stack(&stack.name))
         })
+    }
+
+    /// Checks host access that a service gets from outside its template.
+    pub(crate) fn authorize_host_access(
+        &self,
+        intent: &WriteContext,
+        service: &str,
+        needs: Vec<RequiredGrant>,
+    ) -> Result<(), Status> {
+        let state = self.state();
+        if let Some(caller) = &intent.caller {
+            self.authorize(&state, caller, &intent.cause.action, |permissions| {
+                permissions.check_needs(&format!("service {service}"), needs.clone())
+            })?;
+        }
+        check_policy(&state, service, needs).map_err(from_rejection)
     }
 
     /// Checks every change of a write that was planned against `state`.

@@ -16,12 +16,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use shoal_core::ops::operator::{is_use_due, record_use};
-use shoal_core::state::{Group, Proposal};
-use shoal_identity::{AccessObserver, Caller, DeniedCall};
+use shoal_core::state::{Group, Proposal, State};
+use shoal_identity::{AccessObserver, Caller, DeniedCall, Subject};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::Actor;
 use shoal_proto::object::audit::{AuditRecord, AuditResult};
-use shoal_proto::object::operator::LastUse;
+use shoal_proto::object::operator::{LEVEL_MIN, LastUse};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 use shoal_proto::wire::audit_client::AuditClient;
@@ -30,15 +30,14 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-pub(crate) use self::record::{journal, object_of_action, objects_of};
+pub(crate) use self::record::object_of_action;
+use self::record::{journal, objects_of};
 use super::write::propose;
 use super::{RpcResult, parse_field};
 use crate::clock::system_now;
 use crate::raft::{Dial, RaftHandle};
-use crate::state_machine::{StateMachine, new_cause};
+use crate::state_machine::{ApplyReply, StateMachine, new_cause};
 
-/// The cluster level from which the log and the operators' last use are replicated.
-pub(crate) const LEVEL_MIN: u32 = 2;
 /// Minimum interval between writes of queued records.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for one write. An access goes ahead after it, with its record queued.
@@ -52,21 +51,21 @@ const BATCH_MAX: usize = 200;
 
 /// Writes audit records. Clones share their queue.
 #[derive(Clone)]
-pub struct Auditor(Arc<Shared>);
+pub struct Auditor(Arc<AuditorState>);
 
-struct Shared {
+struct AuditorState {
     node: NodeId,
     raft: RaftHandle,
     machine: Arc<StateMachine>,
     dial: Arc<dyn Dial>,
-    queue: Mutex<Queue>,
+    queue: Mutex<RecordQueue>,
     queued: Notify,
     /// Held during a flush, so that a reader of the log can wait for one that is in progress.
     flushing: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
-struct Queue {
+struct RecordQueue {
     /// The rejections of the current interval, by caller. The journal has only the first call of each.
     rejections: BTreeMap<String, Vec<AuditRecord>>,
     /// Records that are in the journal and wait for replication.
@@ -75,7 +74,7 @@ struct Queue {
     uses: BTreeMap<String, wire::OperatorUse>,
 }
 
-impl Queue {
+impl RecordQueue {
     fn push(&mut self, record: AuditRecord) {
         self.records.push_back(record);
         if self.records.len() > QUEUED_MAX {
@@ -109,7 +108,7 @@ impl Auditor {
     /// Creates the auditor of the manager on `node`. Its queue is written only while [`Self::run`] runs.
     #[must_use]
     pub fn new(node: NodeId, raft: RaftHandle, machine: Arc<StateMachine>, dial: Arc<dyn Dial>) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(AuditorState {
             node,
             raft,
             machine,
@@ -143,12 +142,34 @@ impl Auditor {
         record::new(&self.0.machine.state(), self.0.node, caller, action, object)
     }
 
-    /// Adds the record of a change to the change's proposal, if the cluster replicates the log. Once the change is
-    /// committed, the caller passes the record to [`journal`].
-    pub(crate) fn attach(&self, proposal: &mut Proposal, record: &Arc<AuditRecord>) {
+    /// Proposes a caller's change together with its record, and writes the record to the journal once it is committed.
+    pub(crate) async fn propose(
+        &self,
+        caller: &Caller,
+        state: &State,
+        mut proposal: Proposal,
+    ) -> Result<ApplyReply, Status> {
+        let objects: Vec<String> = proposal
+            .groups
+            .iter()
+            .map(|group| objects_of(state, group))
+            .collect();
+        let record = Arc::new(self.record(caller, &proposal.cause.action, &objects.join(", ")));
         if self.is_replicated() {
-            proposal.audit.push(Arc::clone(record));
+            proposal.audit.push(Arc::clone(&record));
         }
+        let auditor = Arc::clone(&self.0);
+        // The change is committed even if the caller disconnects, so the journal must get its record in that case too.
+        let proposed = tokio::spawn(async move {
+            let reply = propose(&auditor.raft, &auditor.machine.state(), proposal).await?;
+            if !reply.repeated && reply.results.iter().all(Result::is_ok) {
+                journal(&record);
+            }
+            Ok(reply)
+        });
+        proposed
+            .await
+            .map_err(|_| Status::unavailable("the manager is stopping"))?
     }
 
     /// Records an action that writes no change, and waits briefly for the record to be replicated.
@@ -185,7 +206,7 @@ impl Auditor {
         self.replicate(records, uses).await;
     }
 
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+    fn queue(&self) -> MutexGuard<'_, RecordQueue> {
         self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -268,10 +289,15 @@ impl Auditor {
 impl AccessObserver for Auditor {
     fn on_operator_call(&self, caller: &Caller) {
         let now = system_now();
+        // Only a context of the shared token is listed at its first use. An unknown named operator stays unknown.
+        let is_unnamed = matches!(
+            caller.identity().map(|identity| identity.subject),
+            Some(Subject::Operator(_))
+        );
         let is_due = caller
             .operator
             .as_ref()
-            .is_none_or(|operator| is_use_due(operator, now));
+            .map_or(is_unnamed, |operator| is_use_due(operator, now));
         if let (true, Some(identity), Some(key)) = (is_due, caller.identity(), caller.key) {
             let used = wire::OperatorUse {
                 operator_id: identity.subject.id().to_string(),

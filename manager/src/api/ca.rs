@@ -21,9 +21,9 @@ use shoal_proto::wire::ca_server::{Ca, CaServer};
 use tonic::{Code, Request, Response, Status};
 
 use super::RpcResult;
-use super::audit::{Auditor, journal, objects_of};
+use super::audit::Auditor;
 use super::read::{authority, require_cluster};
-use super::write::commit;
+use super::write::{check_applied, commit};
 use crate::ca::RateLimiter;
 use crate::clock::system_now;
 use crate::peers::Peers;
@@ -93,12 +93,8 @@ impl CaService {
     /// Like [`Self::propose`], and records the change in the audit log.
     async fn propose_for(&self, caller: &Caller, action: &str, group: Group) -> Result<(), Status> {
         let state = self.machine.state();
-        let record = Arc::new(self.auditor.record(caller, action, &objects_of(&state, &group)));
-        let mut proposal = Proposal::new(now(&state), new_cause(caller.actor(), action), vec![group]);
-        self.auditor.attach(&mut proposal, &record);
-        commit(&self.raft, &state, proposal).await?;
-        journal(&record);
-        Ok(())
+        let proposal = Proposal::new(now(&state), new_cause(caller.actor(), action), vec![group]);
+        check_applied(&self.auditor.propose(caller, &state, proposal).await?)
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use shoal_core::ops::service::privilege;
 use shoal_core::state::State;
+use shoal_proto::object::audit::AuditResult;
 use shoal_proto::object::grant::GrantKind;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::task::{Task, TaskState};
@@ -53,11 +54,14 @@ pub(super) async fn exec(
     api.authorize(&view.state, &caller, &action, |permissions| {
         permissions.check_exec(service, template, command.privileged)
     })?;
-    check_policy(&view.state, &command)?;
+    let object = format!("task {name}");
+    check_policy(&view.state, &command).inspect_err(|status| {
+        let record = api.auditor.record(&caller, &action, &object);
+        api.auditor
+            .record_rejection(record, AuditResult::Denied, status.message());
+    })?;
     let node = connected_node(api, &view.state, &task)?;
-    api.auditor
-        .record_access(&caller, &action, &format!("task {name}"))
-        .await;
+    api.auditor.record_access(&caller, &action, &object).await;
     let run = wire::RunInTask {
         task_id: task.id.to_string(),
         command: Some((&command).into()),

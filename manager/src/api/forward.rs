@@ -18,6 +18,7 @@ use futures::TryFutureExt as _;
 use prost::Message as _;
 use shoal_identity::{Caller, FORWARDED_FOR, FORWARDED_USER};
 use shoal_proto::digest::Digest;
+use shoal_proto::limits::FRAME_HEADER_BYTES;
 use shoal_proto::wire;
 use tonic::Status;
 use tonic::body::Body;
@@ -37,8 +38,6 @@ const READ_BYTES_MAX: usize = 64 * 1024;
 /// Response metadata key for the comma-separated `host:port` of all managers. It lets a client find the
 /// cluster after the manager that it knew is gone.
 const MANAGERS_METADATA: &str = "shoal-managers";
-/// Length of the gRPC frame header: a compression flag and the message length.
-const FRAME_HEADER_BYTES: usize = 5;
 
 /// A tower layer that forwards requests to the leader. Clones share their state.
 #[derive(Clone)]

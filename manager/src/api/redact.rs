@@ -51,18 +51,19 @@ impl Redactor {
         template: &TaskTemplate,
     ) -> wire::TaskTemplate {
         match self.hides(state, owner) {
-            true => (&without_values(template)).into(),
+            true => (&without_values(state, owner, template)).into(),
             false => template.into(),
         }
     }
 
     pub(crate) fn revision(&self, state: &State, revision: &Revision) -> wire::Revision {
-        if !self.hides(state, &ObjectKey::Service(revision.service)) {
+        let owner = ObjectKey::Service(revision.service);
+        if !self.hides(state, &owner) {
             return revision.into();
         }
         let redacted = Revision {
             digest: mask(state, revision.digest),
-            template: Arc::new(without_values(&revision.template)),
+            template: Arc::new(without_values(state, &owner, &revision.template)),
             ..revision.clone()
         };
         (&redacted).into()
@@ -105,7 +106,20 @@ impl Redactor {
     }
 }
 
-fn without_values(template: &TaskTemplate) -> TaskTemplate {
+/// Replaces each value with a fingerprint, so that a comparison of two revisions still shows what changed. The
+/// fingerprint depends on the stack and the name, so it cannot be matched with a known value elsewhere.
+fn without_values(state: &State, owner: &ObjectKey, template: &TaskTemplate) -> TaskTemplate {
+    let stack = state.object(owner).and_then(|object| object.stack());
+    let scope = stack.map_or_else(|| owner.clone(), ObjectKey::Stack);
+    let hide = |name: &str, value: &str| {
+        let digest = mask(state, Digest::of(format!("{scope} {name}={value}").as_bytes()));
+        format!("<hidden {:.8}>", digest.to_string().trim_start_matches("sha256:"))
+    };
+    let hide_options = |options: &mut BTreeMap<String, String>| {
+        options
+            .iter_mut()
+            .for_each(|(name, value)| *value = hide(name, value));
+    };
     let mut template = template.clone();
     let container = &mut template.container;
     let hooks = container
@@ -118,17 +132,17 @@ fn without_values(template: &TaskTemplate) -> TaskTemplate {
         .iter_mut()
         .chain(hooks.flat_map(|hook| &mut hook.env))
     {
-        if let Some((name, _)) = variable.split_once('=') {
-            *variable = format!("{name}={HIDDEN}");
+        if let Some((name, value)) = variable.split_once('=') {
+            *variable = format!("{name}={}", hide(name, value));
         }
     }
     for mount in &mut container.mounts {
         if let MountKind::Volume { driver_options, .. } = &mut mount.kind {
-            hide_values(driver_options);
+            hide_options(driver_options);
         }
     }
     if let Some(driver) = &mut template.log_driver {
-        hide_values(&mut driver.options);
+        hide_options(&mut driver.options);
     }
     template
 }

@@ -16,7 +16,7 @@ use shoal_proto::object::{Actor, Cause, ObjectKind};
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Code, Request, Status};
 
-use super::audit::{journal, object_of_action, objects_of};
+use super::audit::object_of_action;
 use super::{Api, error};
 use crate::raft::RaftHandle;
 use crate::state_machine::{ApplyReply, new_cause};
@@ -65,8 +65,11 @@ impl WriteContext {
     }
 
     /// Makes the write a dry run if `dry_run` is set.
-    pub(crate) const fn with_dry_run(mut self, dry_run: bool) -> Self {
+    pub(crate) fn with_dry_run(mut self, dry_run: bool) -> Self {
         self.dry_run = dry_run;
+        if dry_run {
+            self.cause.action.push_str(" --dry-run");
+        }
         self
     }
 
@@ -117,6 +120,8 @@ pub(crate) fn actor_name(actor: &Actor) -> String {
 pub(crate) struct WriteOutcome {
     pub(crate) index: u64,
     pub(crate) written: Vec<WriteResult>,
+    /// Whether this call added an audit record. A no-op, a dry run and a retry do not.
+    pub(crate) is_recorded: bool,
     /// The state at or after the write.
     pub(crate) state: Arc<State>,
 }
@@ -152,7 +157,7 @@ impl Api {
         for _ in 0..ATTEMPTS_MAX {
             let state = self.machine.state();
             if let Some(record) = state.idempotency_record(context.request) {
-                return self.outcome(record.index, &record.results);
+                return self.outcome(record.index, &record.results, true);
             }
             let now = self.leader.now();
             let planned = self.with_ids(|ids| {
@@ -181,27 +186,19 @@ impl Api {
                 return Ok(WriteOutcome {
                     index,
                     written: Vec::new(),
+                    is_recorded: false,
                     state,
                 });
             }
-            let record = context.caller.as_ref().map(|caller| {
-                Arc::new(
-                    self.auditor
-                        .record(caller, &context.cause.action, &objects_of(&state, &group)),
-                )
-            });
-            let mut proposal =
+            let proposal =
                 Proposal::new(now, context.cause.clone(), vec![group]).with_request(context.request);
-            record
-                .iter()
-                .for_each(|record| self.auditor.attach(&mut proposal, record));
-            let reply = propose(&self.raft, &self.state(), proposal).await?;
-            if let (Some(record), [Ok(_)], false) = (record, &reply.results[..], reply.repeated) {
-                journal(&record);
-            }
+            let reply = match &context.caller {
+                Some(caller) => self.auditor.propose(caller, &state, proposal).await?,
+                None => propose(&self.raft, &self.state(), proposal).await?,
+            };
             match reply.results.first() {
                 Some(Err(conflict)) if is_transient(conflict) => last_conflict = Some(conflict.clone()),
-                _ => return self.outcome(reply.index, &reply.results),
+                _ => return self.outcome(reply.index, &reply.results, reply.repeated),
             }
         }
         let conflict = last_conflict.expect("only conflicts exhaust the write attempts");
@@ -215,7 +212,7 @@ impl Api {
     }
 
     /// Converts the results of a log entry to an outcome, or to the error for its first conflict.
-    fn outcome(&self, index: u64, results: &[GroupResult]) -> Result<WriteOutcome, Status> {
+    fn outcome(&self, index: u64, results: &[GroupResult], repeated: bool) -> Result<WriteOutcome, Status> {
         let state = self.machine.state();
         let mut written = Vec::new();
         for result in results {
@@ -227,6 +224,7 @@ impl Api {
         Ok(WriteOutcome {
             index,
             written,
+            is_recorded: !repeated,
             state,
         })
     }
@@ -266,7 +264,12 @@ pub(super) async fn propose(
 
 /// Like [`propose`], but fails if the state machine rejects a group.
 pub(super) async fn commit(raft: &RaftHandle, state: &State, proposal: Proposal) -> Result<(), Status> {
-    for result in propose(raft, state, proposal).await?.results {
+    check_applied(&propose(raft, state, proposal).await?)
+}
+
+/// Fails if the state machine rejected a group.
+pub(super) fn check_applied(reply: &ApplyReply) -> Result<(), Status> {
+    for result in &reply.results {
         result.as_ref().map_err(error::from_rejection)?;
     }
     Ok(())

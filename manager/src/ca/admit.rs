@@ -193,7 +193,6 @@ pub fn admit(
     let mut group = Group::new();
     consume_token(&mut group, cluster, &grant, request.key, now);
     let subject = match grant.role {
-        Role::Operator if cluster.shared_access_revoked => return Err(AdmissionError::SharedAccessRevoked),
         Role::Operator => {
             let id = ids.operator(now);
             operator::list_unnamed(&mut group, state, id, request, now);
@@ -292,6 +291,9 @@ fn authenticate(
     now: Timestamp,
 ) -> Result<TokenGrant, AdmissionError> {
     if let Some(token) = &request.token {
+        if token.role() == Role::Operator && cluster.shared_access_revoked {
+            return Err(AdmissionError::SharedAccessRevoked);
+        }
         return Ok(validate_token(authority, cluster, token, request.key, now)?);
     }
     match request.caller.map(|caller| caller.subject) {

@@ -7,7 +7,7 @@ use shoal_identity::{Identity, JoinToken, Role, Subject};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::OperatorId;
 use shoal_proto::object::cluster::Cluster;
-use shoal_proto::object::operator::{LastUse, Operator, OperatorStatus};
+use shoal_proto::object::operator::{LEVEL_MIN, LastUse, Operator, OperatorStatus};
 use shoal_proto::time::Timestamp;
 
 use super::admit::{Admission, AdmissionError, AdmissionRequest};
@@ -72,7 +72,7 @@ pub(super) fn list_unnamed(
     request: &AdmissionRequest,
     now: Timestamp,
 ) {
-    if state.level() >= 2 {
+    if state.level() >= LEVEL_MIN {
         let record = record_use(state, id, request.key, last_use(request, now));
         group.guards.extend(record.guards);
         group.changes.extend(record.changes);

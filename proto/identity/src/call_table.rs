@@ -237,7 +237,7 @@ pub enum AccessDenied {
     #[error("it needs the {0} role")]
     NeedsRole(OperatorRole),
     /// The operator's access has expired.
-    #[error("its access has expired; an admin can extend it with `shoal operator update --expires`")]
+    #[error("its access has expired; an admin can extend it with `shoal operator update NAME --expires 90d`")]
     AccessExpired,
     /// The operator lost some of its rights while the call was running.
     #[error("its rights were reduced while the call was running; run the command again")]

@@ -16,6 +16,8 @@ pub const OPTION_MTU: &str = "com.docker.network.driver.mtu";
 /// The reserved name of the built-in network that every cluster has. Tasks without another network attach to
 /// it, so that they have a default route and can receive traffic on published ports.
 pub const INGRESS_NAME: &str = "ingress";
+/// The ingress network's name on each Engine, which is reserved too.
+pub const INGRESS_ENGINE_NAME: &str = "shoal_ingress";
 
 /// Docker's endpoint option for the interface name inside the container, such as `eth5`.
 pub const OPTION_INTERFACE: &str = "com.docker.network.endpoint.ifname";

@@ -15,6 +15,8 @@ use crate::time::Timestamp;
 
 /// Maximum number of operators on record, including revoked ones.
 pub const OPERATORS_MAX: usize = 2_000;
+/// The cluster level from which operators and the audit log are stored.
+pub const LEVEL_MIN: u32 = 2;
 /// Maximum number of stack patterns of one operator.
 pub const PATTERNS_MAX: usize = 100;
 /// How long an operator's token can be exchanged for a certificate: seven days.

@@ -185,7 +185,6 @@ pub fn keep_newer_fields<M: Name>(stored: &M, mut request: M, level: u32) -> Res
     Ok(request)
 }
 
-/// Decodes a message. Rejects an operator request that contains an unknown field.
 /// Returns the name of the object that an encoded request to `method` refers to. Lets middleware describe a
 /// request without knowing its type.
 #[must_use]
@@ -208,6 +207,7 @@ pub fn object_name(method: &str, request: &[u8]) -> Option<String> {
     })
 }
 
+/// Decodes a message. Rejects an operator request that contains an unknown field.
 fn decode<M: Name + Default>(bytes: &[u8]) -> Result<M, Status> {
     // The gRPC specification maps a parse error to INTERNAL. Decoding first also bounds the recursion below.
     let message = M::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
+use shoal_proto::object::operator::OperatorRole;
 use tokio::time::{Instant, sleep};
 
 use super::volumes::StackVolumes;
@@ -47,7 +48,17 @@ pub(crate) async fn run(session: &Session, args: StackRmArgs) -> anyhow::Result<
 async fn remove(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let (mut ids, mut names) = (Vec::new(), Vec::new());
-    let volumes = find_volumes(&mut cluster, &args.stacks).await?;
+    // Managers without roles do not know the request. With them, the volumes would be denied only after the removal.
+    if args.volumes
+        && cluster
+            .who_am_i()
+            .await
+            .is_ok_and(|me| matches!(me.role.parse(), Ok(OperatorRole::Viewer | OperatorRole::Deployer)))
+    {
+        let message = "--volumes needs the admin role: omit it to remove the stack and keep its volumes";
+        return Err(ExitError::with(Exit::Denied, message));
+    }
+    let mut volumes = find_volumes(&mut cluster, &args.stacks).await?;
     if let Some(consequence) = volumes.deletion_prompt().filter(|_| args.volumes) {
         args.confirm.confirm(&consequence).await?;
     }
@@ -63,6 +74,7 @@ async fn remove(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
         Ok(())
     })
     .await;
+    volumes.keep_only(&names, &ids);
     if args.wait.detach {
         volumes.print_kept(false);
         return result;

@@ -43,6 +43,12 @@ impl StackVolumes {
         volumes
     }
 
+    /// Forgets the volumes of the stacks that could not be removed.
+    pub(super) fn keep_only(&mut self, stacks: &[String], services: &[String]) {
+        let rows = self.owned.drain(..).chain(self.external.drain(..)).collect();
+        *self = Self::classify(rows, stacks, services);
+    }
+
     /// Returns the confirmation prompt that lists the volumes to delete, or `None` if there are none.
     pub(super) fn deletion_prompt(&self) -> Option<String> {
         let names = describe(self.owned.iter());

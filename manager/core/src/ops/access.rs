@@ -15,14 +15,20 @@
 mod needs;
 mod owner;
 
+use std::sync::Arc;
+
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::grant::GrantKind;
 use shoal_proto::object::operator::{Operator, OperatorRole};
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
+use shoal_proto::object::stack::{DeployState, Stack, StackFailureAction, StackRevision};
 use shoal_proto::object::update::RolloutState;
 use shoal_proto::spec::container::MountKind;
 
-use super::service::privilege::Need;
+pub use self::needs::name_pattern;
+use super::required_grant::RequiredGrant;
+use super::service::privilege::host_access;
+use super::stack::{history, outcome::last_good};
 use crate::state::{Change, Group, Object, ObjectKey, State};
 
 /// Length of the part of the image id that `stack deploy --ship` appends to a tag.
@@ -84,12 +90,15 @@ impl<'a> Permissions<'a> {
     /// confidential values.
     ///
     /// # Errors
-    /// Fails if the object has another owner or does not exist.
+    /// Fails if the object has another owner, does not exist, or is a file of a service with host access.
     pub fn check_managed(&self, key: &ObjectKey) -> Permitted {
-        match self.object(key) {
-            Some(object) => self.check_owner(&describe(&object), self.owner_of(&object).as_deref()),
-            None => Err(admin_only(key.to_string())),
-        }
+        let object = self.object(key).ok_or_else(|| admin_only(key.to_string()))?;
+        let description = describe(&object);
+        self.check_owner(&description, self.owner_of(&object).as_deref())?;
+        self.check_needs(
+            &description,
+            self.need_to_share(&object, None).into_iter().collect(),
+        )
     }
 
     /// Checks that the operator may change a service, with any of the templates that its tasks may run.
@@ -101,7 +110,12 @@ impl<'a> Permissions<'a> {
             .rollout
             .as_ref()
             .filter(|rollout| rollout.state != RolloutState::Completed);
-        let revisions = [Some(service.revision), unfinished.map(|rollout| rollout.from)];
+        // A failed update rolls back to one of the older two.
+        let revisions = [
+            Some(service.revision),
+            service.good_revision,
+            unfinished.map(|rollout| rollout.from),
+        ];
         let revisions = revisions
             .into_iter()
             .flatten()
@@ -122,7 +136,9 @@ impl<'a> Permissions<'a> {
     pub fn check_exec(&self, service: &Service, template: &TaskTemplate, is_privileged: bool) -> Permitted {
         self.check_service(service)?;
         let mut needs = self.needs_of(service, template);
-        needs.extend(is_privileged.then(|| Need::new("--privileged", GrantKind::Option, "privileged")));
+        needs.extend(
+            is_privileged.then(|| RequiredGrant::new("--privileged", GrantKind::Option, "privileged")),
+        );
         self.check_service_needs(service, needs)
     }
 
@@ -163,7 +179,10 @@ impl<'a> Permissions<'a> {
             let service = self.state.service(revision.service);
             match (service, self.state.stack_retaining(revision.id)) {
                 (Some(service), _) => self.check_exec(service, &revision.template, false).is_ok(),
-                (None, Some(stack)) => self.check_managed(&ObjectKey::Stack(stack)).is_ok(),
+                (None, Some(stack)) => {
+                    self.check_managed(&ObjectKey::Stack(stack)).is_ok()
+                        && !self.is_protected(&revision.template)
+                }
                 (None, None) => true,
             }
         };
@@ -198,7 +217,8 @@ impl<'a> Permissions<'a> {
             // A volume record only locates a volume that a checked template mounts.
             Object::Volume(_) => return Ok(()),
             Object::Registry(registry) => {
-                let need = Need::new("the cluster's credentials", GrantKind::Registry, &registry.host);
+                let need =
+                    RequiredGrant::new("the cluster's credentials", GrantKind::Registry, &registry.host);
                 return self.check_needs(&format!("registry {}", registry.host), vec![need]);
             }
             Object::Revision(revision) => {
@@ -212,8 +232,8 @@ impl<'a> Permissions<'a> {
                 self.check_service(service)?;
             }
             Object::Network(network) => needs.extend(self.needs_of_network(&network.spec)),
-            Object::Secret(_) | Object::Config(_) => needs.extend(self.need_to_share(object, None)),
-            Object::Stack(_) => {}
+            Object::Secret(_) | Object::Config(_) => {}
+            Object::Stack(stack) => self.check_automatic_rollback(stack)?,
             Object::Cluster(_)
             | Object::Node(_)
             | Object::Slot(_)
@@ -229,7 +249,38 @@ impl<'a> Permissions<'a> {
         self.check_needs(&describe(object), needs)
     }
 
-    fn check_service_needs(&self, service: &Service, needs: Vec<Need>) -> Permitted {
+    /// The leader rolls a failed deploy back with its own rights, so the rollback must not touch host access that the
+    /// operator lacks.
+    fn check_automatic_rollback(&self, stack: &Stack) -> Permitted {
+        let may_roll_back = |newest: &&StackRevision| {
+            let state = newest.outcome.as_ref().map(|outcome| outcome.state);
+            newest.on_failure == StackFailureAction::Rollback && state == Some(DeployState::InProgress)
+        };
+        let target = last_good(stack).and_then(|number| history::find(stack, number).ok());
+        let Some((newest, target)) = stack.revisions.last().filter(may_roll_back).zip(target) else {
+            return Ok(());
+        };
+        let template =
+            |deploy: &StackRevision, id| match self.object(&ObjectKey::Revision(*deploy.services.get(id)?)) {
+                Some(Object::Revision(revision)) => Some(Arc::clone(&revision.template)),
+                _ => None,
+            };
+        let ids = newest.services.keys().chain(target.services.keys());
+        let changed = ids
+            .map(|id| [template(newest, id), template(target, id)])
+            .filter(|[new, old]| new != old);
+        let needs = changed
+            .flatten()
+            .flatten()
+            .flat_map(|template| host_access(&template));
+        let object = format!(
+            "the automatic rollback of stack {} to revision {}",
+            stack.name, target.number
+        );
+        self.check_needs(&object, needs.collect())
+    }
+
+    fn check_service_needs(&self, service: &Service, needs: Vec<RequiredGrant>) -> Permitted {
         let object = format!("service {}", service.name);
         self.check_owner(&object, self.owner(service.stack, &service.name).as_deref())?;
         self.check_needs(&object, needs)
@@ -244,12 +295,12 @@ impl<'a> Permissions<'a> {
         let reason = match (rights.role, owner) {
             (OperatorRole::Viewer, _) => format!("{object} needs the deployer role"),
             (_, Some(stack)) => format!(
-                "{object} needs the deployer role for stack {stack}, and this operator has it only for {}",
+                "it needs the deployer role for stack {stack}, and this operator has that role only for {}",
                 stacks.join(", ")
             ),
             (_, None) => format!(
-                "{object} is in no stack, so it needs the admin role; this operator may manage only the stacks {} \
-                 and objects named STACK_NAME after one of them",
+                "{object} is in no stack, so it needs the admin role, or a name that starts with one of this operator's \
+                 stacks ({}) and an underscore",
                 stacks.join(", ")
             ),
         };
@@ -257,14 +308,18 @@ impl<'a> Permissions<'a> {
         Err(Denial { object, reason })
     }
 
-    fn check_needs(&self, object: &str, mut needs: Vec<Need>) -> Permitted {
+    /// Checks that the operator has every grant that `object` needs.
+    ///
+    /// # Errors
+    /// Fails with the command that gives the missing grants.
+    pub fn check_needs(&self, object: &str, mut needs: Vec<RequiredGrant>) -> Permitted {
         needs.retain(|need| !self.operator.rights.is_granted(&need.grant));
-        needs.sort_by(|one, other| one.what.cmp(&other.what));
+        needs.sort_by(|one, other| one.description.cmp(&other.description));
         needs.dedup();
         if needs.is_empty() {
             return Ok(());
         }
-        let ((what, flags), name) = (Need::describe_all(&needs), self.operator.display_name());
+        let ((what, flags), name) = (RequiredGrant::describe_all(&needs), self.operator.display_name());
         Err(Denial {
             object: object.to_owned(),
             reason: format!(

@@ -2,7 +2,7 @@
 //! afterwards.
 
 use shoal_proto::id::{NetworkId, StackId};
-use shoal_proto::object::network::{INGRESS_NAME, Network, NetworkSpec};
+use shoal_proto::object::network::{INGRESS_ENGINE_NAME, INGRESS_NAME, Network, NetworkSpec};
 
 use crate::allocator::{overlay, subnet};
 use crate::ops::{ErrorKind, PlanError};
@@ -19,9 +19,10 @@ pub fn create(
     stack: Option<StackId>,
     spec: NetworkSpec,
 ) -> Result<Network, PlanError> {
-    if fold_name(&spec.name) == INGRESS_NAME {
+    if [INGRESS_NAME, INGRESS_ENGINE_NAME].contains(&fold_name(&spec.name).as_str()) {
         return Err(ErrorKind::Invalid.error(format!(
-            "network name {INGRESS_NAME} is reserved: choose another name"
+            "network name {} is reserved: choose another name",
+            spec.name
         )));
     }
     if let (true, Some(cluster)) = (spec.is_encrypted(), state.cluster()) {

@@ -129,7 +129,12 @@ pub fn keep_an_admin(plan: &PlanContext<'_>, group: &mut Group) -> Result<(), Pl
             && operator.status(cluster, plan.now) == OperatorStatus::Active
     };
     let remains = |before: &&Arc<Operator>| match written(ObjectKey::Operator(before.id)) {
-        Some(Object::Operator(after)) => is_admin(&after, &cluster),
+        Some(Object::Operator(after)) => {
+            let expires_sooner = after
+                .expires_at
+                .is_some_and(|at| before.expires_at.is_none_or(|old| at < old));
+            is_admin(&after, &cluster) && !expires_sooner
+        }
         _ => is_admin(before, &cluster),
     };
     let loses_one = plan

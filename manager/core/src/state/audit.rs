@@ -53,10 +53,14 @@ impl RecordsByCaller {
             None if record.operator.parse::<OperatorId>().is_ok() => "",
             None => &record.operator,
         };
-        self.queues
-            .entry(caller.to_owned())
-            .or_default()
-            .push_back(record);
+        let queue = self.queues.entry(caller.to_owned()).or_default();
+        // A manager sends a batch again if it cannot tell whether it was committed. Equal rejections are always such
+        // copies, because a manager merges real repeats into one record.
+        let mut recent = queue.iter().rev().take_while(|other| other.at >= record.at);
+        if record.result != AuditResult::Ok && recent.any(|other| *other == record) {
+            return;
+        }
+        queue.push_back(record);
         self.len += 1;
         if self.len > limit {
             self.drop_oldest_of_busiest();
@@ -118,6 +122,15 @@ mod tests {
         assert!(kept.iter().all(|kept| log.iter().any(|record| record == kept)));
         let oldest = log.iter().find(|record| record.operator == "ci").unwrap();
         assert_eq!(oldest.at.as_ms(), AUDIT_ACTIONS_MAX as u64 + 3);
+    }
+
+    #[test]
+    fn a_rejection_that_is_sent_twice_is_stored_once() {
+        let mut log = AuditLog::default();
+        for at_ms in [1, 2, 1, 2] {
+            log.append(record("ann", AuditResult::Denied, at_ms));
+        }
+        assert_eq!(log.iter().count(), 2);
     }
 
     #[test]

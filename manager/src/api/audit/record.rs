@@ -4,6 +4,7 @@ use shoal_core::ops::access::describe;
 use shoal_core::state::{Change, Group, Object, State};
 use shoal_identity::Caller;
 use shoal_proto::id::NodeId;
+use shoal_proto::object::ObjectKind;
 use shoal_proto::object::audit::{AuditRecord, AuditResult};
 
 use crate::api::write::actor_name;
@@ -62,7 +63,7 @@ pub(super) fn is_repeat(one: &AuditRecord, other: &AuditRecord) -> bool {
 }
 
 /// Writes a record to the journal. The fields are quoted and escaped, so a name cannot forge a line.
-pub(crate) fn journal(record: &AuditRecord) {
+pub(super) fn journal(record: &AuditRecord) {
     let AuditRecord {
         operator,
         source,
@@ -80,7 +81,7 @@ pub(crate) fn journal(record: &AuditRecord) {
 }
 
 /// Lists the objects that a group writes or deletes, as users know them. A stack comes first.
-pub(crate) fn objects_of(state: &State, group: &Group) -> String {
+pub(super) fn objects_of(state: &State, group: &Group) -> String {
     let written = group.changes.iter().filter_map(|change| match change {
         Change::Put(object) => Some(object.clone()),
         Change::Delete(key) => state.object(key),
@@ -93,6 +94,16 @@ pub(crate) fn objects_of(state: &State, group: &Group) -> String {
         _ => true,
     };
     let mut objects: Vec<Object> = written.filter(is_listed).collect();
+    // The leader deletes a removed stack's networks, secrets and configs later, on the caller's behalf.
+    let members = objects.iter().flat_map(|object| match object {
+        Object::Stack(stack) if stack.removed_at.is_some() => state.stack_members(stack.id).collect(),
+        _ => Vec::new(),
+    });
+    let members: Vec<Object> = members
+        .filter(|key| key.kind() != ObjectKind::Service)
+        .filter_map(|key| state.object(key))
+        .collect();
+    objects.extend(members);
     objects.sort_by_key(|object| !matches!(object, Object::Stack(_)));
     objects.iter().map(describe).collect::<Vec<_>>().join(", ")
 }
@@ -103,7 +114,10 @@ pub(crate) fn object_of_action(action: &str) -> String {
     match (words.next(), words.next(), words.next_back()) {
         (Some("cluster"), ..) => "cluster".to_owned(),
         (Some("exec"), Some(task), _) => format!("task {task}"),
-        (Some(kind), Some(_verb), Some(name)) => format!("{kind} {name}"),
+        (Some(kind), Some(_verb), Some(last)) if !last.starts_with('-') => {
+            // `service scale` takes NAME=REPLICAS.
+            format!("{kind} {}", last.split_once('=').map_or(last, |(name, _)| name))
+        }
         _ => String::new(),
     }
 }

@@ -120,8 +120,15 @@ impl CaService {
     ) -> Result<wire::IssueCertificateResponse, Status> {
         self.check_rate_limit(caller)?;
         let key = PublicKey::from_csr(&request.csr).map_err(invalid_argument)?;
-        let join_request = self.admission_request(caller, key.digest(), request)?;
-        let action = format!("join of {}", join_request.hostname);
+        let action = format!("join {}", request.hostname);
+        let record_denial = |status: &Status| {
+            let record = self.auditor.record(caller, &action, "");
+            self.auditor
+                .record_rejection(record, AuditResult::Denied, status.message());
+        };
+        let join_request = self
+            .admission_request(caller, key.digest(), request)
+            .inspect_err(record_denial)?;
         let decide = |state: &State, authority: &Authority| {
             let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
             admit(state, authority, &join_request, &mut ids, now(state))
@@ -129,9 +136,7 @@ impl CaService {
         let signed = self.commit_and_sign(caller, &action, &key, decide).await;
         let (issued, warnings) = signed.inspect_err(|status| {
             if status.code() == Code::PermissionDenied {
-                let record = self.auditor.record(caller, &action, "");
-                self.auditor
-                    .record_rejection(record, AuditResult::Denied, status.message());
+                record_denial(status);
             }
         })?;
         let managers = self.machine.manager_addresses();

@@ -55,7 +55,7 @@ impl CaService {
         if plan.role == NodeRole::Manager && plan.manager.as_ref() == Some(&membership) {
             return Ok(());
         }
-        self.write_node(caller, node, "join of a manager", |group, _, node| {
+        self.write_node(caller, node, "manager join", |group, _, node| {
             let mut node = Node::clone(node);
             node.plan.role = NodeRole::Manager;
             node.plan.manager = Some(membership.clone());
@@ -93,7 +93,7 @@ impl CaService {
         if let Some(member) = self.raft.members().of_node(&id.to_string()) {
             self.raft.ensure_removed(member.raft_id).await?;
         }
-        self.write_node(caller, id, "leave of a manager", |group, state, node| {
+        self.write_node(caller, id, "manager leave", |group, state, node| {
             if node.plan.keys.agent.is_none() {
                 // Without an agent, the host has no Shoal daemon left, so the node is deleted.
                 housekeeping::delete_node(group, state, node, now(state));

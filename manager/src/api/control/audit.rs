@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use shoal_proto::object::audit::AuditRecord;
+use shoal_proto::object::operator::LEVEL_MIN;
 use shoal_proto::{level, wire};
 use tonic::{Request, Status};
 
-use crate::api::audit::LEVEL_MIN;
 use crate::api::filters::Filters;
 use crate::api::{Api, RpcResult};
 

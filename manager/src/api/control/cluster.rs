@@ -269,7 +269,7 @@ pub(super) async fn join_token(
 ) -> RpcResult<wire::JoinToken> {
     let (caller, request) = split_request(request)?;
     let role: Role = parse_field("role", &request.role)?;
-    if role == Role::Operator && !request.rotate && require_cluster(&api.state())?.shared_access_revoked {
+    if role == Role::Operator && require_cluster(&api.state())?.shared_access_revoked {
         return Err(Status::failed_precondition(
             AdmissionError::SharedAccessRevoked.to_string(),
         ));
@@ -277,6 +277,7 @@ pub(super) async fn join_token(
     if request.one_use_ms > 0 {
         return one_use_token(api, &caller, role, &request).await;
     }
+    let disclosure = format!("cluster join-token {role}");
     let state = if request.rotate {
         let action = format!("cluster join-token --rotate {role}");
         let intent = WriteContext::new(&caller, &request.request_id, action)?;
@@ -284,12 +285,15 @@ pub(super) async fn join_token(
             rotate_token(cluster, role);
             Ok(())
         });
-        outcome.await?.state
+        let outcome = outcome.await?;
+        if !outcome.is_recorded {
+            // A repeated request id changes nothing, but the response still discloses the token.
+            api.auditor.record_access(&caller, &disclosure, "cluster").await;
+        }
+        outcome.state
     } else {
         let state = api.linearizable_view().await?.state;
-        api.auditor
-            .record_access(&caller, &format!("cluster join-token {role}"), "cluster")
-            .await;
+        api.auditor.record_access(&caller, &disclosure, "cluster").await;
         state
     };
     let cluster = require_cluster(&state)?;
@@ -336,8 +340,11 @@ async fn one_use_token(
 }
 
 pub(super) fn token_response(api: &Api, token: &JoinToken) -> Response<wire::JoinToken> {
+    // Clients print the first address, and this manager is known to be up.
+    let mut members = api.raft.members();
+    members.voters.sort_by_key(|voter| voter.raft_id != api.raft.id());
     Response::new(wire::JoinToken {
         token: token.reveal().to_string(),
-        managers: api.raft.members().addresses(),
+        managers: members.addresses(),
     })
 }

@@ -48,19 +48,20 @@ pub(super) async fn inspect(
 ) -> RpcResult<wire::ImageInspection> {
     let (caller, request) = split_request(request)?;
     let state = api.state();
+    let action = format!("image pull {}", request.image);
     if request.pull {
-        api.authorize(
-            &state,
-            &caller,
-            &format!("image pull {}", request.image),
-            |permissions| registry::check_pull(permissions, &request.image, request.credential.as_ref()),
-        )?;
+        api.authorize(&state, &caller, &action, |permissions| {
+            registry::check_pull(permissions, &request.image, request.credential.as_ref())
+        })?;
     }
     let inspection = inspect_on_all(api, &state, &request.image).await;
     let pull_node = state.nodes().find(|node| is_ready(node) && is_supported(node));
     let Some(node) = pull_node.filter(|_| request.pull && inspection.node_ids.is_empty()) else {
         return Ok(Response::new(inspection));
     };
+    api.auditor
+        .record_access(&caller, &action, &format!("image {}", request.image))
+        .await;
     let pull = registry::with_credential(&state, &request.image, request.credential);
     match request_with_timeout(api, node.id, AgentRequest::Pull(pull), NODE_TIMEOUT).await {
         Ok(_) => Ok(Response::new(inspect_on_all(api, &state, &request.image).await)),

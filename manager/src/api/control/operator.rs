@@ -26,8 +26,10 @@ use crate::api::write::{WriteContext, WriteOutcome, actor_name, split_request};
 use crate::api::{Api, RpcResult, parse_field, refs};
 use crate::ca::token_for_request;
 
+const DAY_MS: u64 = 86_400_000;
 const FORMER_ADMIN_WARNING: &str = "an admin can read the join tokens, and could have kept them: replace them with \
-    `shoal cluster join-token --rotate ROLE` for manager, worker and operator";
+    `shoal cluster join-token --rotate ROLE` for manager and worker, and for operator unless the shared token is revoked";
+const ALL_STACKS_WARNING: &str = "a deployer without --stack manages every stack";
 
 pub(super) async fn list(
     api: &Api,
@@ -144,7 +146,12 @@ pub(super) async fn update(
     let action = format!("operator update{} {}", to_flags(&changes), request.r#ref);
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let is_restricting = changes.role.is_some_and(|role| role != OperatorRole::Admin);
-    let warnings = warnings(&api.state(), &request.r#ref, is_restricting);
+    let mut warnings = warnings(&api.state(), &request.r#ref, is_restricting);
+    let was_deployer = refs::operator(&api.state(), &request.r#ref)
+        .is_ok_and(|stored| stored.rights.role == OperatorRole::Deployer);
+    if changes.role == Some(OperatorRole::Deployer) && !was_deployer && changes.stacks.is_none() {
+        warnings.push(ALL_STACKS_WARNING.to_owned());
+    }
     let outcome = write_keeping_an_admin(api, &caller, &intent, |plan| {
         let stored = refs::operator(plan.state, &request.r#ref)?;
         operator::update(plan, &stored, &changes).map_err(from_rejection)
@@ -283,6 +290,7 @@ fn to_flags(changes: &OperatorUpdate) -> String {
     );
     flags.extend(changes.expires_in_ms.map(|ms| match ms {
         0 => " --expires never".to_owned(),
+        ms if ms % DAY_MS == 0 => format!(" --expires {}d", ms / DAY_MS),
         ms => format!(" --expires {}s", ms.div_ceil(1_000)),
     }));
     flags.concat()

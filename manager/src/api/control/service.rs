@@ -144,7 +144,7 @@ pub(super) async fn create(
     let action = format!("service create {}", spec.name);
     let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let writer = intent.writer();
-    let volumes = discovery::discover(api, std::slice::from_ref(&spec), &[]).await?;
+    let volumes = discovery::discover(api, &intent, std::slice::from_ref(&spec), &[]).await?;
     let port_warnings = match request.dry_run {
         true => Vec::new(),
         false => port_warnings(api, &spec).await,
@@ -203,7 +203,7 @@ pub(super) async fn update(
     let port_warnings = port_warnings(api, &spec).await;
     let side_writes = SideWrites {
         credential: request.credential.as_ref(),
-        volumes: discovery::discover(api, std::slice::from_ref(&spec), &[]).await?,
+        volumes: discovery::discover(api, &intent, std::slice::from_ref(&spec), &[]).await?,
     };
     let changed = revise_service(
         api,

@@ -87,7 +87,7 @@ pub(super) async fn deploy(
         .collect();
     check_mtu(api, &new_networks).await?;
     let port_warnings = port_conflicts::warnings(api, &state, &spec.services).await;
-    let volumes = discovery::discover(api, &spec.services, &request.external_volumes).await?;
+    let volumes = discovery::discover(api, &intent, &spec.services, &request.external_volumes).await?;
     let mut dry_run_plan = None;
     let mut response = commit_plan(api, &intent, &spec.name, |plan| {
         check_revision(plan.state, &spec.name, request.if_revision)?;

@@ -147,13 +147,13 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
             Ok(group)
         })
         .await?;
-    // `seen` is set if the node reported the volume, so there is data to delete.
     if outcome.written.is_empty() {
         // The volume had no record, so the write left no trace in the audit log.
         api.auditor
             .record_access(&caller, &intent.cause.action, &format!("volume {}", row.name))
             .await;
     }
+    // `seen` is set if the node reported the volume, so there is data to delete.
     if row.seen.is_some() {
         remove_on_node(api, node, &row.name).await.map_err(|reason| {
             Status::failed_precondition(format!(

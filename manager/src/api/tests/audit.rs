@@ -88,8 +88,29 @@ async fn changes_disclosures_and_rejections_are_recorded_once() {
     fixture.join(&wrong, Role::Worker).await.unwrap_err();
     assert_eq!(
         audit(&mut ann, "result=denied").await,
-        ["Denied | join of worker | "]
+        ["Denied | join worker | "]
     );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn a_repeated_request_that_discloses_a_token_is_recorded() {
+    let fixture = TestManager::init().await;
+    let mut ann = named(&fixture, "ann", "admin", &[]).await;
+    let rotation = wire::GetJoinTokenRequest {
+        request_id: new_id(),
+        role: "worker".to_owned(),
+        rotate: true,
+        ..Default::default()
+    };
+    for _attempt in 0..2 {
+        ann.get_join_token(rotation.clone()).await.unwrap();
+    }
+    let expected = [
+        "Ok | cluster join-token --rotate worker | cluster",
+        "Ok | cluster join-token worker | cluster",
+    ];
+    assert_eq!(audit(&mut ann, "operator=ann").await, expected);
     fixture.manager.stop().await;
 }
 

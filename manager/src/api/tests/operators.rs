@@ -295,6 +295,12 @@ async fn only_the_local_socket_removes_the_last_admin() {
         Code::FailedPrecondition,
         &["no admin"],
     );
+    let expiry = update("ann", |request| request.expires_in_ms = Some(1_000));
+    assert_fails(
+        ann.update_operator(expiry).await,
+        Code::FailedPrecondition,
+        &["no admin"],
+    );
     let done = local(&fixture).await.update_operator(demotion()).await.unwrap();
     assert!(done.into_inner().warnings[0].contains("join-token --rotate"));
     assert_eq!(who_am_i(&mut ann).await.unwrap().role, "viewer");

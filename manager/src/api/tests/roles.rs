@@ -1,11 +1,13 @@
 //! Tests of what viewers and deployers can see and do through the API.
 
 use shoal_proto::digest::Digest;
+use shoal_proto::object::cluster::PrivilegedPolicy;
 use shoal_proto::wire;
 use tonic::Code;
 
 use super::operators::{Control, assert_fails, local, named, new_id, removal, update};
-use super::{FakeAgent, web_spec};
+use super::volume::{disk, run_fake_agent, web_with_volume};
+use super::{FakeAgent, create_request, web_spec};
 use crate::tests::fixture::TestManager;
 
 const CANARY: &str = "hunter2";
@@ -266,6 +268,43 @@ async fn a_deployer_manages_its_own_stacks_and_no_others() {
         state.service_named("web").unwrap().setting_writers["replicas"],
         "ann"
     );
+    fixture.manager.stop().await;
+}
+
+#[tokio::test]
+async fn an_existing_volume_that_binds_the_host_needs_its_grant() {
+    let fixture = TestManager::init().await;
+    let volumes = disk(&["web_host"]);
+    let options = [("type", "none"), ("o", "bind"), ("device", "/")];
+    volumes.lock().unwrap().get_mut("web_host").unwrap().options = options
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .into();
+    tokio::spawn(run_fake_agent(FakeAgent::join(&fixture, "one").await, volumes));
+    let mut ann = named(&fixture, "ann", "deployer", &[]).await;
+    for name in ["web_host", "{{.Service.Name}}_host"] {
+        let denied = ann.create_service(create_request(1, web_with_volume(name))).await;
+        assert_fails(
+            denied,
+            Code::PermissionDenied,
+            &["existing volume web_host", "--allow path:/"],
+        );
+    }
+    fixture
+        .change_cluster(|cluster| cluster.spec.privileged = PrivilegedPolicy::Refuse)
+        .await;
+    let refused = local(&fixture)
+        .await
+        .create_service(create_request(1, web_with_volume("web_host")))
+        .await;
+    assert!(
+        refused
+            .unwrap_err()
+            .message()
+            .contains("cluster update --allow path:/")
+    );
+    ann.create_service(create_request(1, web_with_volume("web_data")))
+        .await
+        .unwrap();
     fixture.manager.stop().await;
 }
 

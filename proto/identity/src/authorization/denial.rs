@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use http_body_util::BodyExt as _;
-use shoal_proto::limits::CALL_BYTES_MAX;
+use shoal_proto::limits::{CALL_BYTES_MAX, FRAME_HEADER_BYTES};
 use shoal_proto::wire::schema::object_name;
 use tonic::body::Body;
 use tonic::metadata::MetadataValue;
@@ -21,8 +21,6 @@ pub const DENIED_METADATA: &str = "shoal-denied";
 const QUOTED_CHARS_MAX: usize = 200;
 /// How long a denial waits for the request's first message.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// Length of the gRPC frame header: a compression flag and the message length.
-const FRAME_HEADER_BYTES: usize = 5;
 
 /// A call that the authorization layer denied.
 #[derive(Debug, Clone)]

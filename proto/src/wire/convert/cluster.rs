@@ -43,8 +43,6 @@ impl Convert<u32> for u8 {
     }
 }
 
-/// Checks that each address pool fits at least one subnet, that the pools are disjoint, and that the overlay
-/// subnet has a supported size.
 impl Convert<Vec<String>> for BTreeSet<Grant> {
     fn to_wire(&self) -> Vec<String> {
         self.iter().map(Grant::to_string).collect()
@@ -56,6 +54,8 @@ impl Convert<Vec<String>> for BTreeSet<Grant> {
     }
 }
 
+/// Checks that the allow-list holds only host access, that each address pool fits at least one subnet, that the pools
+/// are disjoint, and that the overlay subnet has a supported size.
 fn check_spec(spec: &ClusterSpec) -> Checked {
     let mut allowed = spec.allowed_host_access.iter();
     if let Some(grant) = allowed.find(|grant| !grant.kind.is_host_access()) {

@@ -5,7 +5,7 @@ use shoal_proto::id::{NetworkId, ServiceId};
 use shoal_proto::net::overlay::{ENCRYPTED_PORT, OVERLAY_PORT, WIREGUARD_PORT};
 use shoal_proto::net::probe::PROBE_PORT;
 use shoal_proto::net::subnet::Subnet;
-use shoal_proto::object::grant::GrantKind;
+use shoal_proto::object::grant::{GrantKind, matches_pattern};
 use shoal_proto::object::network::{ENCRYPTED_OPTION, NetworkSpec, OPTION_MTU, ingress_network};
 use shoal_proto::object::registry::registry_of;
 use shoal_proto::object::service::{NetworkTarget, Service, TaskNetwork, TaskTemplate};
@@ -13,7 +13,8 @@ use shoal_proto::spec::placeholder::{Segment, parse_segments};
 
 use super::owner::Owner;
 use super::{Permissions, describe, name_of};
-use crate::ops::service::privilege::{Need, host_access};
+use crate::ops::required_grant::RequiredGrant;
+use crate::ops::service::privilege::host_access;
 use crate::state::{Object, ObjectKey, fold_name, used_by};
 
 /// The ports of the Engine's API, the managers, the daemons' metrics, and the overlay network.
@@ -29,16 +30,16 @@ const CLUSTER_PORTS: [u16; 9] = [
     OVERLAY_PORT,
 ];
 
-pub(super) fn of_ingress_ports(service: &Service) -> Vec<Need> {
+pub(super) fn of_ingress_ports(service: &Service) -> Vec<RequiredGrant> {
     let ports = service.settings.ingress_ports.iter();
     ports.filter_map(|port| of_port(port.published_port)).collect()
 }
 
 /// A published port takes the traffic of any host process on that port, such as sshd.
-fn of_port(port: u16) -> Option<Need> {
+fn of_port(port: u16) -> Option<RequiredGrant> {
     let is_system_port = (1..1_024).contains(&port) && ![80, 443].contains(&port);
     let need = || {
-        Need::new(
+        RequiredGrant::new(
             format!("the published port {port}"),
             GrantKind::Port,
             &port.to_string(),
@@ -50,7 +51,7 @@ fn of_port(port: u16) -> Option<Need> {
 impl Permissions<'_> {
     /// Returns the needs of a task of `service` with this template. Registry credentials are not among them,
     /// because a running task has no access to those.
-    pub(super) fn needs_of(&self, service: &Service, template: &TaskTemplate) -> Vec<Need> {
+    pub(super) fn needs_of(&self, service: &Service, template: &TaskTemplate) -> Vec<RequiredGrant> {
         let owner = self.owner(service.stack, &service.name);
         let mut needs = host_access(template);
         needs.extend(
@@ -79,7 +80,7 @@ impl Permissions<'_> {
         needs
     }
 
-    pub(super) fn needs_of_network(&self, spec: &NetworkSpec) -> Vec<Need> {
+    pub(super) fn needs_of_network(&self, spec: &NetworkSpec) -> Vec<RequiredGrant> {
         // Every node routes the subnet to the network, so it could capture the traffic to an outside host.
         let is_pooled = |subnet: Subnet| {
             let mut pools = self.state.cluster_spec().address_pools.iter();
@@ -88,22 +89,26 @@ impl Permissions<'_> {
         let mut needs = Vec::new();
         if !spec.subnet.is_empty() && !spec.subnet.parse().is_ok_and(is_pooled) {
             let what = format!("the subnet {} outside the address pools", spec.subnet);
-            needs.push(Need::new(what, GrantKind::Subnet, &spec.subnet));
+            needs.push(RequiredGrant::new(what, GrantKind::Subnet, &spec.subnet));
         }
         if spec
             .driver_options
             .keys()
             .any(|key| ![ENCRYPTED_OPTION, OPTION_MTU].contains(&key.as_str()))
         {
-            needs.push(Need::new("driver_opts", GrantKind::Option, "driver_opts"));
+            needs.push(RequiredGrant::new(
+                "driver_opts",
+                GrantKind::Option,
+                "driver_opts",
+            ));
         }
         needs
     }
 
-    pub(super) fn registry_need(&self, image: &str) -> Option<Need> {
+    pub(super) fn registry_need(&self, image: &str) -> Option<RequiredGrant> {
         let host = registry_of(image);
         self.object(&ObjectKey::Registry(host.to_owned()))?;
-        Some(Need::new(
+        Some(RequiredGrant::new(
             format!("the cluster's credentials for {host}"),
             GrantKind::Registry,
             host,
@@ -111,7 +116,7 @@ impl Permissions<'_> {
     }
 
     /// A new object's name must not be one that another stack would use.
-    pub(super) fn need_to_name(&self, object: &Object) -> Option<Need> {
+    pub(super) fn need_to_name(&self, object: &Object) -> Option<RequiredGrant> {
         let name = name_of(object)?;
         let name_owner = self.owner_of_name(name);
         let is_free = match object {
@@ -120,11 +125,11 @@ impl Permissions<'_> {
             _ => name_owner == self.owner_of(object),
         };
         let what = || format!("a name that {}", belonging_to(&name_owner));
-        (!is_free).then(|| Need::new(what(), GrantKind::Name, name))
+        (!is_free).then(|| RequiredGrant::new(what(), GrantKind::Name, name))
     }
 
     /// A secret or config is out of reach if a service with host access, other than `user`, also uses it.
-    pub(super) fn need_to_share(&self, object: &Object, user: Option<ServiceId>) -> Option<Need> {
+    pub(super) fn need_to_share(&self, object: &Object, user: Option<ServiceId>) -> Option<RequiredGrant> {
         if !matches!(object, Object::Secret(_) | Object::Config(_)) {
             return None;
         }
@@ -134,34 +139,40 @@ impl Permissions<'_> {
             (service.revision == revision.id && Some(service.id) != user)
                 .then_some((service, &revision.template))
         });
-        let mut protected = users.filter(|(service, template)| self.is_protected(service, template, &owner));
+        let mut protected = users.filter(|(service, template)| self.protects(service, template, &owner));
         let (service, _) = protected.next()?;
         need_for(object, &shared_with(service))
     }
 
-    /// Returns whether a service of `owner` has host access that the operator lacks. Whoever can change that
-    /// service's files, or read its secrets, may gain that access.
-    fn is_protected(&self, service: &Service, template: &TaskTemplate, owner: &Owner) -> bool {
+    /// Returns whether the template has host access that the operator lacks.
+    pub(super) fn is_protected(&self, template: &TaskTemplate) -> bool {
         let mut needs = host_access(template).into_iter();
         needs.any(|need| !self.operator.rights.is_granted(&need.grant))
-            && self.owner(service.stack, &service.name) == *owner
     }
 
-    fn need_for_volume(&self, service: &Service, owner: &Owner, written: &str) -> Option<Need> {
+    /// Returns whether a service puts the data of `owner` that it uses out of reach. Whoever can change the files of a
+    /// service with host access, or read its secrets, may gain that access. A service of another stack, such as a
+    /// backup agent, does not lock a stack out of its own data.
+    fn protects(&self, service: &Service, template: &TaskTemplate, owner: &Owner) -> bool {
+        (owner.is_none() || self.owner(service.stack, &service.name) == *owner) && self.is_protected(template)
+    }
+
+    fn need_for_volume(&self, service: &Service, owner: &Owner, written: &str) -> Option<RequiredGrant> {
         let need = |name: &str, why: &str| {
-            Some(Need::new(
+            Some(RequiredGrant::new(
                 format!("volume {name} (it {why})"),
                 GrantKind::Volume,
                 name,
             ))
         };
-        let Some(name) = render(written, service) else {
+        let Some(name) = name_pattern(written, &service.name) else {
             return need(written, "is named by a label");
         };
         let name_owner = self.owner_of_name(&name);
         if name_owner != *owner {
             return need(&name, &belonging_to(&name_owner));
         }
+        let may_be_equal = |other: &str| matches_pattern(other, &name) || matches_pattern(&name, other);
         let others = self.state.services().filter(|other| other.id != service.id);
         others
             .filter(|other| other.removed_at.is_none())
@@ -172,7 +183,8 @@ impl Permissions<'_> {
                     .mounts
                     .iter()
                     .filter_map(|mount| mount.volume());
-                volumes.find(|used| render(used, other).as_ref() == Some(&name))?;
+                volumes
+                    .find(|used| name_pattern(used, &other.name).is_some_and(|used| may_be_equal(&used)))?;
                 let other_owner = self.owner(other.stack, &other.name);
                 // A stack may give a volume a name without a prefix, or one that also starts with a longer stack name.
                 let has_claim =
@@ -180,13 +192,18 @@ impl Permissions<'_> {
                 if other_owner != *owner && other_owner.as_ref().is_some_and(has_claim) {
                     return need(&name, &belonging_to(&other_owner));
                 }
-                self.is_protected(other, template, owner)
+                self.protects(other, template, owner)
                     .then(|| need(&name, &shared_with(other)))?
             })
     }
 
     /// An alias or host name must not capture the lookups of another stack on a network that both use.
-    fn need_for_dns_name(&self, service: &Service, used: &TaskNetwork, written: &str) -> Option<Need> {
+    fn need_for_dns_name(
+        &self,
+        service: &Service,
+        used: &TaskNetwork,
+        written: &str,
+    ) -> Option<RequiredGrant> {
         let NetworkTarget::Cluster(network) = used.network else {
             return None;
         };
@@ -197,7 +214,7 @@ impl Permissions<'_> {
             return None;
         }
         // Names that depend on a label are not published in DNS.
-        let name = fold_name(&render(written, service)?);
+        let name = fold_name(&name_pattern(written, &service.name)?);
         // Compose gives every service its short name as an alias, so those may collide.
         let is_short_name = owner
             .as_ref()
@@ -209,7 +226,7 @@ impl Permissions<'_> {
                 .is_some_and(|other| Some(other) != owner)
             || (!is_short_name && foreign_aliases.is_some_and(|aliases| aliases.contains(&name)));
         let what = || format!("the DNS name {name} on a network that other stacks use");
-        (is_taken || name.contains('.')).then(|| Need::new(what(), GrantKind::Name, &name))
+        (is_taken || name.contains('.')).then(|| RequiredGrant::new(what(), GrantKind::Name, &name))
     }
 
     /// Returns the case-folded aliases of other owners' services on a network, or `None` if it has no such service.
@@ -237,13 +254,13 @@ impl Permissions<'_> {
     }
 }
 
-fn need_for(object: &Object, why: &str) -> Option<Need> {
+fn need_for(object: &Object, why: &str) -> Option<RequiredGrant> {
     let kind = match object {
         Object::Network(_) => GrantKind::Network,
         Object::Secret(_) => GrantKind::Secret,
         _ => GrantKind::Config,
     };
-    Some(Need::new(
+    Some(RequiredGrant::new(
         format!("{} (it {why})", describe(object)),
         kind,
         name_of(object)?,
@@ -263,11 +280,12 @@ fn shared_with(service: &Service) -> String {
 
 /// Expands the placeholders of a name, with `*` for the values that differ between tasks. Returns `None` if the
 /// name depends on a label, which can have any value.
-fn render(name: &str, service: &Service) -> Option<String> {
+#[must_use]
+pub fn name_pattern(name: &str, service: &str) -> Option<String> {
     let expand = |segment| match segment {
         Segment::Text(text) => Some(text.to_owned()),
-        Segment::Value(".Service.Name") => Some(service.name.clone()),
-        Segment::Value(".Task.Name") => Some(format!("{}*", service.name)),
+        Segment::Value(".Service.Name") => Some(service.to_owned()),
+        Segment::Value(".Task.Name") => Some(format!("{service}*")),
         Segment::Value(_) => Some("*".to_owned()),
         Segment::Label(_) => None,
     };

@@ -1,11 +1,11 @@
 //! Tests of what a deployer of the stack `shop` may deploy next to an admin's stack `billing`.
 
-use shoal_proto::object::Meta;
 use shoal_proto::object::network::NetworkSpec;
 use shoal_proto::object::operator::{Operator, OperatorRole, Rights};
 use shoal_proto::object::registry::Registry;
 use shoal_proto::object::service::{NetworkTarget, TaskNetwork, TaskTemplate};
-use shoal_proto::object::stack::StackSpec;
+use shoal_proto::object::stack::{DeployState, StackFailureAction, StackSpec};
+use shoal_proto::object::{Meta, ObjectKind};
 use shoal_proto::time::Timestamp;
 
 use super::{Permissions, Permitted};
@@ -201,7 +201,7 @@ fn only_matching_stacks_may_be_created() {
     let mut stacks = TwoStacks::new();
     let reason = stacks.check(rename("other")).unwrap_err().reason;
     assert!(
-        reason.contains("only for shop") || reason.contains("only the stacks shop"),
+        reason.contains("only for shop") || reason.contains("stacks (shop)"),
         "{reason}"
     );
     stacks.deployer.rights.stacks.insert("*_eu".to_owned());
@@ -215,10 +215,14 @@ fn a_service_with_host_access_and_its_data_are_out_of_reach() {
     let mut stacks = TwoStacks::new();
     stacks.deploy_as_admin(|spec| {
         web(spec).container.privileged = true;
-        web(spec).container.mounts = vec![volume_mount("shop_scripts")];
+        web(spec).container.mounts = vec![
+            volume_mount("shop_scripts"),
+            volume_mount("shop_bin_{{.Task.Slot}}"),
+        ];
+        web(spec).container.mounts[1].destination = "/bin".to_owned();
         spec.services.insert(1, service("shop_worker", "nginx:1"));
     });
-    let denied: [(&str, Edit); 5] = [
+    let denied: [(&str, Edit); 6] = [
         ("option:privileged", |s| web(s).container.privileged = false),
         ("option:privileged", |s| drop(s.services.remove(0))),
         ("option:privileged", |s| {
@@ -226,6 +230,9 @@ fn a_service_with_host_access_and_its_data_are_out_of_reach() {
         }),
         ("volume:shop_scripts", |s| {
             s.services[1].template.container.mounts = vec![volume_mount("shop_scripts")]
+        }),
+        ("volume:shop_bin_1", |s| {
+            s.services[1].template.container.mounts = vec![volume_mount("shop_bin_1")]
         }),
         ("secret:shop_key", |s| {
             s.services[1].template.container.secrets = web(s).container.secrets.clone()
@@ -239,6 +246,45 @@ fn a_service_with_host_access_and_its_data_are_out_of_reach() {
         stacks.check(|s| s.services[1].template.container.image = "nginx:2".to_owned()),
         Ok(())
     );
+}
+
+#[test]
+fn the_files_of_a_service_with_host_access_cannot_be_read() {
+    let mut stacks = TwoStacks::new();
+    let config = stacks
+        .fixture
+        .state
+        .named(ObjectKind::Config, "shop_conf")
+        .unwrap()
+        .clone();
+    assert_eq!(stacks.permissions().check_managed(&config), Ok(()));
+    stacks.deploy_as_admin(|spec| web(spec).container.privileged = true);
+    assert!(stacks.permissions().check_managed(&config).is_err());
+}
+
+#[test]
+fn an_automatic_rollback_cannot_restore_host_access() {
+    let mut stacks = TwoStacks::new();
+    let image = "agent:1-aaaaaaaaaaaa";
+    stacks.deploy_as_admin(|spec| {
+        spec.services.push(service("shop_agent", image));
+        spec.services[2].template.container.privileged = true;
+    });
+    stacks.fixture.set_outcome(2, DeployState::Converged);
+    let update: Edit = |spec| {
+        spec.on_failure = Some(StackFailureAction::Rollback);
+        web(spec).container.image = "nginx:2".to_owned();
+    };
+    assert_eq!(stacks.check(update), Ok(()));
+    stacks.shop.services.pop();
+    stacks.fixture.deploy(&stacks.shop, Prune::Services).unwrap();
+    stacks.fixture.set_outcome(3, DeployState::Failed);
+    let reason = stacks.check(update).unwrap_err().reason;
+    assert!(
+        reason.contains("rollback of stack shop to revision 2 uses privileged"),
+        "{reason}"
+    );
+    assert!(stacks.permissions().check_shipped_image(image).is_err());
 }
 
 #[test]

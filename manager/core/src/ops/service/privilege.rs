@@ -13,6 +13,7 @@ use shoal_proto::spec::container::{BindRecursion, Mount, MountKind};
 use shoal_proto::spec::engine::{IpcMode, NamespaceMode};
 
 use super::error::ReviseError;
+use crate::ops::required_grant::RequiredGrant;
 use crate::state::State;
 
 /// The capabilities that the Engine gives to every container.
@@ -33,34 +34,22 @@ const DEFAULT_CAPABILITIES: [&str; 14] = [
     "SYS_CHROOT",
 ];
 /// Log drivers that take no socket or file path. The Engine opens such paths on the host, as root.
-const LOCAL_LOG_DRIVERS: [&str; 5] = ["", "journald", "json-file", "local", "none"];
+const LOCAL_LOG_DRIVERS: [&str; 4] = ["journald", "json-file", "local", "none"];
+/// The options of those drivers. Without a driver name, the options go to the Engine's default, which can be any driver.
+const LOCAL_LOG_OPTIONS: [&str; 10] = [
+    "compress",
+    "env",
+    "env-regex",
+    "labels",
+    "labels-regex",
+    "max-buffer-size",
+    "max-file",
+    "max-size",
+    "mode",
+    "tag",
+];
 /// File system types of a local volume that expose nothing of the host.
 const DETACHED_FILE_SYSTEMS: [&str; 4] = ["cifs", "nfs", "nfs4", "tmpfs"];
-
-/// Something that a service uses, and the grant that permits it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Need {
-    /// A description for the operator, in Compose file syntax where possible.
-    pub what: String,
-    /// The grant that permits it.
-    pub grant: Grant,
-}
-
-impl Need {
-    pub(crate) fn new(what: impl Into<String>, kind: GrantKind, name: &str) -> Self {
-        let (what, grant) = (what.into(), kind.grant(name));
-        Self { what, grant }
-    }
-
-    /// Returns the descriptions of `needs`, and the `--allow` flags that permit all of them.
-    pub(crate) fn describe_all(needs: &[Self]) -> (String, String) {
-        let mut flags: Vec<String> = needs.iter().map(|need| need.grant.to_flag()).collect();
-        flags.sort();
-        flags.dedup();
-        let descriptions: Vec<&str> = needs.iter().map(|need| need.what.as_str()).collect();
-        (descriptions.join(", "), flags.join(" "))
-    }
-}
 
 /// Returns whether the cluster's policy permits this host access.
 #[must_use]
@@ -72,12 +61,23 @@ pub fn is_allowed(state: &State, needed: &Grant) -> bool {
 
 /// Rejects a template with host access that the cluster's policy does not permit.
 pub(super) fn validate(state: &State, service: &str, template: &TaskTemplate) -> Result<(), ReviseError> {
-    let mut refused = host_access(template);
+    check_policy(state, service, host_access(template))
+}
+
+/// Checks the host access of a service against the cluster's policy.
+///
+/// # Errors
+/// Fails if the policy does not permit all of it.
+pub fn check_policy(
+    state: &State,
+    service: &str,
+    mut refused: Vec<RequiredGrant>,
+) -> Result<(), ReviseError> {
     refused.retain(|need| !is_allowed(state, &need.grant));
     if refused.is_empty() {
         return Ok(());
     }
-    let (keys, flags) = Need::describe_all(&refused);
+    let (keys, flags) = RequiredGrant::describe_all(&refused);
     Err(ReviseError::Privileged {
         service: service.to_owned(),
         keys,
@@ -86,16 +86,16 @@ pub(super) fn validate(state: &State, service: &str, template: &TaskTemplate) ->
 }
 
 /// Returns every option of the template that reaches outside the container.
-pub(crate) fn host_access(template: &TaskTemplate) -> Vec<Need> {
+pub(crate) fn host_access(template: &TaskTemplate) -> Vec<RequiredGrant> {
     let container = &template.container;
     let mut needs = host_options(template);
     let capabilities = container.cap_add.iter();
     let capabilities =
-        capabilities.map(|name| Need::new(format!("cap_add: {name}"), GrantKind::Capability, name));
+        capabilities.map(|name| RequiredGrant::new(format!("cap_add: {name}"), GrantKind::Capability, name));
     needs.extend(capabilities.filter(|need| !DEFAULT_CAPABILITIES.contains(&need.grant.name.as_str())));
     let devices = container.devices.iter();
     needs.extend(devices.map(|device| {
-        Need::new(
+        RequiredGrant::new(
             format!("devices: {}", device.host),
             GrantKind::Device,
             &device.host,
@@ -105,7 +105,7 @@ pub(crate) fn host_access(template: &TaskTemplate) -> Vec<Need> {
     needs
 }
 
-fn host_options(template: &TaskTemplate) -> Vec<Need> {
+fn host_options(template: &TaskTemplate) -> Vec<RequiredGrant> {
     let (container, engine) = (&template.container, &template.container.engine);
     let is_on_host = template
         .networks
@@ -114,7 +114,16 @@ fn host_options(template: &TaskTemplate) -> Vec<Need> {
     let mut security = container.security_opt.iter();
     let is_unconfined = security.any(|option| !option.starts_with("no-new-privileges"));
     let mut hooks = container.hooks.post_start.iter().chain(&container.hooks.pre_stop);
-    let log_driver = template.log_driver.as_ref().map_or("", |driver| &driver.name);
+    let logs_locally = template
+        .log_driver
+        .as_ref()
+        .is_none_or(|driver| match driver.name.as_str() {
+            "" => driver
+                .options
+                .keys()
+                .all(|key| LOCAL_LOG_OPTIONS.contains(&key.as_str())),
+            name => LOCAL_LOG_DRIVERS.contains(&name),
+        });
     let options = [
         (container.privileged, "privileged", ": true"),
         (
@@ -134,18 +143,14 @@ fn host_options(template: &TaskTemplate) -> Vec<Need> {
         // runc turns some annotations into properties of a systemd unit on the host.
         (!engine.annotations.is_empty(), "annotations", ""),
         (is_unconfined, "security_opt", ""),
-        (
-            !LOCAL_LOG_DRIVERS.contains(&log_driver),
-            "logging",
-            " with a remote driver",
-        ),
+        (!logs_locally, "logging", " with a remote driver"),
     ];
     let used = options.into_iter().filter(|(is_set, ..)| *is_set);
-    used.map(|(_, key, value)| Need::new(format!("{key}{value}"), GrantKind::Option, key))
+    used.map(|(_, key, value)| RequiredGrant::new(format!("{key}{value}"), GrantKind::Option, key))
         .collect()
 }
 
-fn mount_access(mount: &Mount) -> Option<Need> {
+fn mount_access(mount: &Mount) -> Option<RequiredGrant> {
     match &mount.kind {
         MountKind::Bind {
             source, recursion, ..
@@ -158,44 +163,62 @@ fn mount_access(mount: &Mount) -> Option<Need> {
             };
             Some(path_access(source, kind))
         }
-        MountKind::Volume { driver, .. } if !["", "local"].contains(&driver.as_str()) => Some(Need::new(
-            format!("the volume driver {driver}"),
-            GrantKind::Option,
-            "driver",
-        )),
+        MountKind::Volume { driver, .. } if !["", "local"].contains(&driver.as_str()) => Some(
+            RequiredGrant::new(format!("the volume driver {driver}"), GrantKind::Option, "driver"),
+        ),
         MountKind::Volume { driver_options, .. } => local_volume_access(driver_options),
         MountKind::Tmpfs { .. } | MountKind::Image { .. } => None,
     }
 }
 
+/// Returns the host access of a local volume that already exists on a node. The Engine keeps an existing volume's
+/// options, so a mount without options gets that access too.
+#[must_use]
+pub fn existing_volume_access(name: &str, options: &BTreeMap<String, String>) -> Option<RequiredGrant> {
+    let need =
+        local_volume_access(options).filter(|need| need.grant != GrantKind::Option.grant("driver_opts"))?;
+    let description = format!("the existing volume {name} ({})", need.description);
+    Some(RequiredGrant { description, ..need })
+}
+
 /// The local driver passes `type`, `device` and `o` to the `mount` system call on the host.
-fn local_volume_access(options: &BTreeMap<String, String>) -> Option<Need> {
+fn local_volume_access(options: &BTreeMap<String, String>) -> Option<RequiredGrant> {
     if options.is_empty() {
         return None;
     }
     let option = |key: &str| options.get(key).map_or("", String::as_str);
-    // A placeholder could expand to `bind`.
-    if option("o").contains("bind") || option("o").contains("{{") {
+    if option("o").contains("{{") {
+        let what = "mount options with a placeholder";
+        return Some(RequiredGrant::new(what, GrantKind::Option, "privileged"));
+    }
+    if option("o")
+        .split(',')
+        .any(|flag| ["bind", "rbind"].contains(&flag))
+    {
         return Some(path_access(option("device"), GrantKind::Path));
     }
-    if option("device").is_empty() || DETACHED_FILE_SYSTEMS.contains(&option("type")) {
-        return Some(Need::new(
+    if DETACHED_FILE_SYSTEMS.contains(&option("type")) || (option("type"), option("device")) == ("", "") {
+        return Some(RequiredGrant::new(
             "driver_opts of a volume",
             GrantKind::Option,
             "driver_opts",
         ));
     }
-    let what = format!("a volume on the device {}", option("device"));
-    Some(Need::new(what, GrantKind::Option, "privileged"))
+    let what = format!(
+        "a volume of type {} on the device {}",
+        option("type"),
+        option("device")
+    );
+    Some(RequiredGrant::new(what, GrantKind::Option, "privileged"))
 }
 
-fn path_access(path: &str, kind: GrantKind) -> Need {
+fn path_access(path: &str, kind: GrantKind) -> RequiredGrant {
     let what = format!("volumes: {path}");
     // A label can expand to any path, and changes without a new template.
     if path.contains(".Labels") || !path.starts_with('/') {
-        return Need::new(what, GrantKind::Option, "privileged");
+        return RequiredGrant::new(what, GrantKind::Option, "privileged");
     }
-    Need::new(what, kind, path)
+    RequiredGrant::new(what, kind, path)
 }
 
 #[cfg(test)]

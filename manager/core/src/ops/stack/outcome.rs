@@ -101,7 +101,7 @@ pub(super) fn finalize_newest(stack: &mut Stack, state: &State, now: Timestamp) 
 
 /// Returns the number of the newest earlier revision that converged. Revisions that predate outcome tracking
 /// count as converged.
-fn last_good(stack: &Stack) -> Option<u64> {
+pub(in crate::ops) fn last_good(stack: &Stack) -> Option<u64> {
     let good = |outcome: &DeployOutcome| outcome.state == DeployState::Converged;
     let mut older = stack.revisions.iter().rev().skip(1);
     let found = older.find(|revision| revision.outcome.as_ref().is_none_or(good));

@@ -57,8 +57,10 @@ pub(crate) async fn autolock(
     let outcome = modify_cluster(api, &intent, |cluster| {
         apply_autolock_change(&mut cluster.autolock, requested_change)
     });
-    let WriteOutcome { state, written, .. } = outcome.await?;
-    if written.is_empty() {
+    let WriteOutcome {
+        state, is_recorded, ..
+    } = outcome.await?;
+    if !is_recorded {
         // The response discloses the key, even though nothing changed.
         api.auditor.record_access(&caller, action, "cluster").await;
     }

@@ -8,11 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use shoal_core::ops::PlanContext;
+use shoal_core::ops::access::name_pattern;
+use shoal_core::ops::required_grant::RequiredGrant;
+use shoal_core::ops::service::privilege::existing_volume_access;
 use shoal_core::scheduler::filter::PlacementRequest;
 use shoal_core::scheduler::volumes::node_bound;
 use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{Group, State};
 use shoal_proto::id::NodeId;
+use shoal_proto::object::grant::matches_pattern;
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
 use shoal_proto::object::volume::Volume;
 use shoal_proto::spec::container::MountKind;
@@ -22,6 +26,8 @@ use tonic::Status;
 use super::list_on_all_nodes;
 use super::rows::NodeVolumes;
 use crate::api::Api;
+use crate::api::access::limits_host_access;
+use crate::api::write::WriteContext;
 
 /// Time that a write waits for an unresponsive node. Longer than it takes to declare a node down.
 const UNRESPONSIVE_NODE_TIMEOUT: Duration = Duration::from_secs(14);
@@ -36,9 +42,10 @@ pub(crate) struct DiscoveredVolumes(BTreeSet<(String, NodeId)>);
 ///
 /// Fails if an unresponsive node that is not yet down could hold one of the volumes, because starting a task
 /// with an empty volume cannot be undone. Also fails if a volume exists with other driver options, or on more
-/// nodes than the service has slots.
+/// nodes than the service has slots, or if it gives host access that is not permitted.
 pub(crate) async fn discover(
     api: &Api,
+    intent: &WriteContext,
     services: &[ServiceSpec],
     external: &[String],
 ) -> Result<DiscoveredVolumes, Status> {
@@ -58,11 +65,20 @@ pub(crate) async fn discover(
         .filter(|name| is_unrecorded(name))
         .collect();
     let changed = changed_options(&state, services);
-    if mounts.is_empty() && external.is_empty() && changed.is_empty() {
+    let added: Vec<_> = services
+        .iter()
+        .filter(|_| limits_host_access(&state, intent))
+        .map(|spec| (spec, added_mounts(&state, spec)))
+        .filter(|(_, patterns)| !patterns.is_empty())
+        .collect();
+    if mounts.is_empty() && external.is_empty() && changed.is_empty() && added.is_empty() {
         return Ok(DiscoveredVolumes::default());
     }
     let inventory = query_with_retries(api).await;
     let state = api.state();
+    for (spec, patterns) in added {
+        api.authorize_host_access(intent, &spec.name, inventory.host_access(&patterns))?;
+    }
     for mount in changed {
         inventory.check_options(&state, mount)?;
     }
@@ -130,13 +146,7 @@ fn volume_options(template: &TaskTemplate) -> impl Iterator<Item = VolumeOptions
 fn changed_options<'a>(state: &State, services: &'a [ServiceSpec]) -> Vec<VolumeOptions<'a>> {
     let mut changed = Vec::new();
     for spec in services {
-        let running = state
-            .service_named(&spec.name)
-            .and_then(|service| state.revision(service.revision));
-        let before: BTreeMap<_, _> = running
-            .into_iter()
-            .flat_map(|revision| volume_options(&revision.template))
-            .collect();
+        let before = running_options(state, &spec.name);
         let differs = |(name, options): &VolumeOptions<'_>| {
             before
                 .get(name)
@@ -149,6 +159,25 @@ fn changed_options<'a>(state: &State, services: &'a [ServiceSpec]) -> Vec<Volume
     changed
 }
 
+/// Returns name patterns for the volumes that `spec` mounts and the running service does not.
+fn added_mounts(state: &State, spec: &ServiceSpec) -> Vec<String> {
+    let before = running_options(state, &spec.name);
+    let added = volume_options(&spec.template).filter(|(name, _)| !before.contains_key(name));
+    added
+        .map(|(name, _)| name_pattern(name, &spec.name).unwrap_or_else(|| "*".to_owned()))
+        .collect()
+}
+
+fn running_options<'a>(state: &'a State, service: &str) -> BTreeMap<&'a str, &'a BTreeMap<String, String>> {
+    let running = state
+        .service_named(service)
+        .and_then(|service| state.revision(service.revision));
+    running
+        .into_iter()
+        .flat_map(|revision| volume_options(&revision.template))
+        .collect()
+}
+
 /// The volumes that each node reported.
 struct VolumeInventory(NodeVolumes);
 
@@ -158,6 +187,22 @@ impl VolumeInventory {
             result.iter().flatten().any(|volume| volume.name == name)
         };
         self.0.iter().filter(has_volume).map(|(node, _)| *node)
+    }
+
+    /// Returns the host access of the existing volumes that match one of the patterns.
+    fn host_access(&self, patterns: &[String]) -> Vec<RequiredGrant> {
+        let volumes = self.0.values().flatten().flatten();
+        let mut needs: Vec<RequiredGrant> = volumes
+            .filter(|volume| {
+                volume.driver == "local"
+                    && patterns
+                        .iter()
+                        .any(|pattern| matches_pattern(pattern, &volume.name))
+            })
+            .filter_map(|volume| existing_volume_access(&volume.name, &volume.options))
+            .collect();
+        needs.dedup();
+        needs
     }
 
     /// Fails if the volume exists with other driver options. The Docker Engine keeps an existing volume's

@@ -22,8 +22,15 @@ pub(crate) async fn backup(
 ) -> RpcResult<ResponseStream<wire::VolumePiece>> {
     let (caller, request) = split_request(request)?;
     let row = resolve(api, (&request.name, &request.node)).await?;
+    // The hooks run in a task, like an exec. Their text may contain passwords.
+    let hooks = [(" --before", &request.before), (" --after", &request.after)];
+    let hooks: String = hooks
+        .iter()
+        .filter(|(_, hook)| !hook.is_empty())
+        .map(|(flag, _)| *flag)
+        .collect();
     let (action, object) = (
-        format!("volume backup --node {} {}", row.hostname, row.name),
+        format!("volume backup{hooks} --node {} {}", row.hostname, row.name),
         format!("volume {}", row.name),
     );
     api.auditor.record_access(&caller, &action, &object).await;

@@ -94,6 +94,13 @@ fn each_host_option_needs_its_grant() {
             let (name, options) = ("syslog".to_owned(), Default::default());
             t.log_driver = Some(LogDriver { name, options });
         }),
+        ("option:logging", |t| {
+            let options = [("syslog-address".to_owned(), "unix:///run/x".to_owned())].into();
+            t.log_driver = Some(LogDriver {
+                name: String::new(),
+                options,
+            });
+        }),
         ("option:privileged", |t| {
             let hook = Hook {
                 privileged: true,
@@ -144,7 +151,14 @@ fn each_way_to_mount_the_host_needs_a_grant() {
         ("path:/", |t| {
             t.container.mounts = volume_with(&[("type", "nfs"), ("o", "ro,rbind"), ("device", "/")])
         }),
-        ("path:/", |t| {
+        ("option:privileged", |t| {
+            let options = "lowerdir=/var/lib/shoal:/srv/bind";
+            t.container.mounts = volume_with(&[("type", "overlay"), ("o", options), ("device", "/srv")])
+        }),
+        ("option:privileged", |t| {
+            t.container.mounts = volume_with(&[("type", "overlay"), ("o", "lowerdir=/a:/b"), ("device", "")])
+        }),
+        ("option:privileged", |t| {
             t.container.mounts =
                 volume_with(&[("type", "nfs"), ("o", "{{.Service.Labels.o}}"), ("device", "/")])
         }),
