@@ -12,7 +12,7 @@ use super::{warn, write_each};
 use crate::client::{
     CREDENTIAL_VARIABLE, ClusterClient, IssuedToken, NewOperator, OperatorUpdate, StringList,
 };
-use crate::exit::{Exit, ExitError};
+use crate::exit::{Exit, usage_error};
 use crate::render::output::{FormatArgs, ListArgs, print_line, write_stdout};
 use crate::render::table::format_age;
 use crate::session::Session;
@@ -190,10 +190,7 @@ async fn add(session: &Session, args: AddArgs) -> anyhow::Result<Exit> {
 
 async fn update(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
     if args.name.is_some() && args.operators.len() > 1 {
-        return Err(ExitError::with(
-            Exit::Usage,
-            "--name applies to one operator: name only that one",
-        ));
+        return Err(usage_error("--name applies to one operator: name only that one"));
     }
     let update = OperatorUpdate {
         name: args.name.unwrap_or_default(),
