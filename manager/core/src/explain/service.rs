@@ -146,7 +146,9 @@ fn issues(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>) -> Vec<Issue> {
 /// Returns an issue that explains why a node has no task of a global service.
 fn skipped_node_issue(scope: &ServiceContext<'_>, node: &Node) -> Option<Issue> {
     let request = scope.request(scope.desired.id)?;
-    let obstacle = request.suitability(node).or_else(|| filter::availability(node))?;
+    let obstacle = request
+        .suitability_obstacle(node)
+        .or_else(|| filter::availability_obstacle(node))?;
     Some(Issue {
         name: text::slot_name(scope.state, scope.service.id, SlotKey::Node(node.id)),
         task: None,

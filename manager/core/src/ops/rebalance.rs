@@ -19,7 +19,7 @@ use shoal_proto::time::Timestamp;
 
 use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::surge::writes_data;
-use crate::scheduler::filter::{PlacementRequest, VolumeBinding, availability};
+use crate::scheduler::filter::{PlacementRequest, VolumeBinding, availability_obstacle};
 use crate::scheduler::node_view::{NodeView, TaskDemand};
 use crate::scheduler::replacements::PendingReplacements;
 use crate::scheduler::spread::label_value;
@@ -195,7 +195,7 @@ impl RebalanceSearch {
         let available = self
             .nodes
             .iter()
-            .filter(|view| availability(&view.node).is_none());
+            .filter(|view| availability_obstacle(&view.node).is_none());
         available.map(metric).min().unwrap_or_default()
     }
 

@@ -19,7 +19,7 @@ use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
 use shoal_proto::spec::constraint;
 
 use crate::ops::{ErrorKind, PlanError};
-use crate::scheduler::filter::{PlacementRequest, availability};
+use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::scheduler::volumes::node_bound;
 use crate::state::predicates::is_global;
 use crate::state::{Group, State};
@@ -64,7 +64,7 @@ pub fn begin(
     if state.is_paused() {
         return reject("scheduling is paused after a restore: run `shoal cluster resume` first".to_owned());
     }
-    if let Some(obstacle) = availability(to) {
+    if let Some(obstacle) = availability_obstacle(to) {
         return reject(format!("node {} cannot take tasks: {obstacle}", to.name()));
     }
     let mut group = Group::new();
@@ -102,7 +102,7 @@ pub fn begin(
 pub fn suggest_destination(state: &State, from: NodeId, services: &[&Service]) -> (String, Vec<String>) {
     let candidates = state
         .nodes()
-        .filter(|node| node.id != from && availability(node).is_none());
+        .filter(|node| node.id != from && availability_obstacle(node).is_none());
     let suggestions = candidates.map(|node| {
         let commands = services
             .iter()
@@ -144,7 +144,7 @@ fn validate_service(
             "the global service {service_name} has its own volume {volume_name} on every node, so it cannot be moved"
         ));
     }
-    if let Some(obstacle) = PlacementRequest::for_template(template).suitability(to) {
+    if let Some(obstacle) = PlacementRequest::for_template(template).suitability_obstacle(to) {
         let remedy = unpin_command(state, service, to).map_or_else(
             || "update the service with --detach".to_owned(),
             |command| format!("run `{command}`"),

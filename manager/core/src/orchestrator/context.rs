@@ -12,7 +12,7 @@ use shoal_proto::object::task::Task;
 use shoal_proto::object::update::{Rollout, RolloutState, UpdatePolicy};
 
 use super::{restart, up_to_date};
-use crate::scheduler::filter::{PlacementRequest, availability};
+use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::scheduler::{generic, volumes};
 use crate::state::State;
 use crate::state::predicates::{is_drained, is_global, is_lost, policy_of, rollout_state};
@@ -82,7 +82,7 @@ impl<'a> ServiceContext<'a> {
             return false;
         };
         let request = self.request(self.desired.id);
-        request.is_some_and(|request| request.suitability(node).is_none())
+        request.is_some_and(|request| request.suitability_obstacle(node).is_none())
     }
 
     fn differs_only_in_placement(&self, revision: RevisionId) -> bool {
@@ -189,11 +189,11 @@ impl<'a> ServiceContext<'a> {
         }
         let unmet = self
             .request(task.plan.revision)
-            .and_then(|request| request.constraint(node))
+            .and_then(|request| request.constraint_obstacle(node))
             // Checked last, because it is slow and rarely changes the result.
             .filter(|_| !self.is_equivalent_on_node(task))
             .or_else(|| generic::find_withdrawn(node, &task.plan.generic_resources))
-            .or_else(|| self.request(task.plan.revision)?.agent_level(node));
+            .or_else(|| self.request(task.plan.revision)?.agent_level_obstacle(node));
         match unmet {
             Some(obstacle) => TaskNodeState::MustLeave(Reason::NodeUnsuitable(id, Box::new(obstacle))),
             None => TaskNodeState::Valid,
@@ -212,7 +212,7 @@ impl<'a> ServiceContext<'a> {
             task.plan.revision
         };
         let (node, request) = (self.state.node(to)?, self.request(revision)?);
-        let obstacle = availability(node).or_else(|| request.suitability(node));
+        let obstacle = availability_obstacle(node).or_else(|| request.suitability_obstacle(node));
         obstacle.is_none().then_some(to)
     }
 

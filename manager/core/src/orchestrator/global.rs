@@ -34,7 +34,7 @@ pub(super) fn desired_slots(
                 .extend(slot_tasks.map(|_| (key, SlotRemoval::Stopped(reason))));
         } else if is_active || scope.exhausted_slot(key).is_some() {
             desired.kept.insert(key);
-        } else if filter::availability(node).is_none() {
+        } else if filter::availability_obstacle(node).is_none() {
             desired.create.push(key);
         }
     }
@@ -48,7 +48,7 @@ pub(super) fn ineligible_reason(scope: &ServiceContext<'_>, node: &Node) -> Opti
         return Some(Reason::NodeDrained(node.id));
     }
     let request = scope.request(scope.desired.id)?;
-    let obstacle = request.suitability(node)?;
+    let obstacle = request.suitability_obstacle(node)?;
     Some(Reason::NodeUnsuitable(node.id, Box::new(obstacle)))
 }
 

@@ -218,7 +218,7 @@ fn plan_global(scope: &ServiceContext<'_>, stages: &BTreeMap<SlotKey, JobSlotSta
                 desired.kept.insert(key);
             }
             (JobSlotStage::Active, Some(reason)) => desired.surplus.push((key, SlotRemoval::Stopped(reason))),
-            (_, None) if filter::availability(node).is_none() => desired.create.push(key),
+            (_, None) if filter::availability_obstacle(node).is_none() => desired.create.push(key),
             (JobSlotStage::Stopping | JobSlotStage::Empty, _) => {}
         }
     }
@@ -229,7 +229,9 @@ fn plan_global(scope: &ServiceContext<'_>, stages: &BTreeMap<SlotKey, JobSlotSta
 /// Returns the nodes that should have a task of a global service or job, whether or not the tasks exist yet.
 pub fn eligible_nodes<'a>(scope: &ServiceContext<'a>) -> impl Iterator<Item = &'a Arc<Node>> {
     let nodes = scope.state.nodes();
-    nodes.filter(move |node| filter::availability(node).is_none() && ineligible_reason(scope, node).is_none())
+    nodes.filter(move |node| {
+        filter::availability_obstacle(node).is_none() && ineligible_reason(scope, node).is_none()
+    })
 }
 
 /// Runs the slot reconciler on the active slots and on those that need a new task.

@@ -40,7 +40,7 @@ use super::depends;
 use super::restart;
 use super::slot::{SlotTasks, stop_timeout_ms};
 use crate::draft::Draft;
-use crate::scheduler::filter::{PlacementRequest, availability};
+use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::state::State;
 use crate::state::predicates::{is_reachable, is_starting, is_unfinished, node_of};
 
@@ -341,7 +341,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
             return true;
         };
         let must_stay = self.scope.is_global() || self.scope.pinning_volume(task).is_some();
-        !must_stay || availability(node).is_none()
+        !must_stay || availability_obstacle(node).is_none()
     }
 
     fn on_lost_node(&self, task: &Task) -> bool {

@@ -167,13 +167,13 @@ impl<'a> PlacementRequest<'a> {
         binding: &VolumeBinding,
         inherits: Option<TaskId>,
     ) -> Option<Obstacle> {
-        availability(&view.node)
-            .or_else(|| self.suitability(&view.node))
+        availability_obstacle(&view.node)
+            .or_else(|| self.suitability_obstacle(&view.node))
             .or_else(|| volume_obstacle(binding, view.id()))
             .or_else(|| shortages(view.shortfall(&self.demand, inherits)).next())
             .or_else(|| self.generic_resources(view, inherits).into_iter().next())
             .or_else(|| view.taken_ports(&self.demand, inherits).next().map(port_obstacle))
-            .or_else(|| self.max_replicas(view, inherits))
+            .or_else(|| self.max_replicas_obstacle(view, inherits))
             .or_else(|| self.skew_obstacle(view))
     }
 
@@ -192,14 +192,14 @@ impl<'a> PlacementRequest<'a> {
             return obstacles;
         }
         obstacles.extend(self.failed_constraints(node));
-        obstacles.extend(self.platform(node));
+        obstacles.extend(self.platform_obstacle(node));
         obstacles.extend(self.missing_plugins(node));
-        obstacles.extend(self.agent_level(node));
+        obstacles.extend(self.agent_level_obstacle(node));
         obstacles.extend(volume_obstacle(binding, view.id()));
         obstacles.extend(shortages(view.shortfall(&self.demand, inherits)));
         obstacles.extend(self.generic_resources(view, inherits));
         obstacles.extend(view.taken_ports(&self.demand, inherits).map(port_obstacle));
-        obstacles.extend(self.max_replicas(view, inherits));
+        obstacles.extend(self.max_replicas_obstacle(view, inherits));
         obstacles.extend(self.skew_obstacle(view));
         obstacles
     }
@@ -207,17 +207,17 @@ impl<'a> PlacementRequest<'a> {
     /// Runs the filters that do not depend on the node's tasks: constraints, platform, plugins and agent
     /// level.
     #[must_use]
-    pub fn suitability(&self, node: &Node) -> Option<Obstacle> {
-        self.constraint(node)
-            .or_else(|| self.platform(node))
+    pub fn suitability_obstacle(&self, node: &Node) -> Option<Obstacle> {
+        self.constraint_obstacle(node)
+            .or_else(|| self.platform_obstacle(node))
             .or_else(|| self.missing_plugins(node).next())
-            .or_else(|| self.agent_level(node))
+            .or_else(|| self.agent_level_obstacle(node))
     }
 
     /// Checks that the node's agent supports the template. An older agent would ignore unknown options and
     /// start the container without them.
     #[must_use]
-    pub fn agent_level(&self, node: &Node) -> Option<Obstacle> {
+    pub fn agent_level_obstacle(&self, node: &Node) -> Option<Obstacle> {
         let supported = level::of_peer(node.status.description.as_ref()?.level);
         if supported >= level::CURRENT {
             return None;
@@ -263,14 +263,14 @@ impl<'a> PlacementRequest<'a> {
         };
         let mut constraints = self.constraints.iter();
         constraints.all(|(parsed, _)| holds(parsed))
-            && self.platform(node).is_none()
+            && self.platform_obstacle(node).is_none()
             && self.missing_plugins(node).next().is_none()
     }
 
     /// Returns the first constraint that fails. An unparsable constraint always fails, so that it cannot
     /// admit a node by mistake.
     #[must_use]
-    pub fn constraint(&self, node: &Node) -> Option<Obstacle> {
+    pub fn constraint_obstacle(&self, node: &Node) -> Option<Obstacle> {
         self.failed_constraints(node).next()
     }
 
@@ -288,7 +288,7 @@ impl<'a> PlacementRequest<'a> {
         })
     }
 
-    fn platform(&self, node: &Node) -> Option<Obstacle> {
+    fn platform_obstacle(&self, node: &Node) -> Option<Obstacle> {
         let required = &self.template.placement.platforms;
         let description = node.status.description.as_ref()?;
         if required.is_empty()
@@ -338,7 +338,7 @@ impl<'a> PlacementRequest<'a> {
     }
 
     /// Checks `max_replicas_per_node`, where 0 means no limit. The task `inherits` does not count.
-    fn max_replicas(&self, view: &NodeView, inherits: Option<TaskId>) -> Option<Obstacle> {
+    fn max_replicas_obstacle(&self, view: &NodeView, inherits: Option<TaskId>) -> Option<Obstacle> {
         let limit = self.template.placement.max_replicas_per_node;
         let own = u32::from(inherits.is_some_and(|old| view.has_active_reservation(old)));
         let others = || u64::from(view.replicas(self.service) - own);
@@ -352,7 +352,7 @@ impl<'a> PlacementRequest<'a> {
 
 /// Returns the obstacle that prevents any task from being placed on a node.
 #[must_use]
-pub fn availability(node: &Node) -> Option<Obstacle> {
+pub fn availability_obstacle(node: &Node) -> Option<Obstacle> {
     if node.status.description.is_none() {
         return Some(Obstacle::NoAgent);
     }
@@ -367,7 +367,7 @@ pub fn availability(node: &Node) -> Option<Obstacle> {
 
 /// Like `availability`, but returns all obstacles. For example, a drained node may also be down.
 fn availability_obstacles(node: &Node) -> Vec<Obstacle> {
-    let mut obstacles: Vec<Obstacle> = availability(node).into_iter().collect();
+    let mut obstacles: Vec<Obstacle> = availability_obstacle(node).into_iter().collect();
     let down = node.status.state != NodeState::Ready;
     match obstacles.first() {
         Some(Obstacle::Drained) if down => obstacles.push(Obstacle::NotReady),

@@ -13,7 +13,7 @@ use shoal_proto::object::node::{Node, NodeRole};
 use shoal_proto::object::reason::Obstacle;
 use shoal_proto::spec::resources::Resources;
 
-use super::filter::{PlacementRequest, VolumeBinding, availability};
+use super::filter::{PlacementRequest, VolumeBinding, availability_obstacle};
 use super::node_view::{NodeView, TaskDemand};
 
 /// A node's active task count (high 32 bits) and node number (low 32 bits), packed for a single comparison.
@@ -119,7 +119,7 @@ impl NodeClass {
     /// Returns the class of a node, or `None` if the node is unavailable.
     fn of(node: &Node) -> Option<Self> {
         let description = node.status.description.as_ref();
-        let description = description.filter(|_| availability(node).is_none())?;
+        let description = description.filter(|_| availability_obstacle(node).is_none())?;
         Some(Self {
             role: node.plan.role,
             labels: node.plan.labels.clone(),
@@ -235,7 +235,7 @@ impl NodeIndex {
         let (mut shared, mut others) = (Vec::new(), Vec::new());
         for (head, bucket) in &self.heads.0 {
             let entries = &self.buckets[bucket.number].0;
-            let obstacle = request.suitability(&view(head.node()).node);
+            let obstacle = request.suitability_obstacle(&view(head.node()).node);
             match obstacle.or_else(|| self.shortage(*bucket, request, &view)) {
                 Some(obstacle) => shared.push((obstacle, entries.len() as u32)),
                 None => others.extend(entries.iter().map(|(key, _)| key.node())),

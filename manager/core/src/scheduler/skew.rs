@@ -7,7 +7,7 @@ use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::Obstacle;
 use shoal_proto::spec::constraint::{self, NodeAttribute};
 
-use super::filter::{PlacementRequest, availability};
+use super::filter::{PlacementRequest, availability_obstacle};
 use super::node_view::NodeView;
 use super::replacements::PendingReplacements;
 use super::spread::label_value;
@@ -41,7 +41,9 @@ impl SkewCounter {
         };
         for view in views {
             let value = label_value(&skew.label, &view.node).to_owned();
-            if availability(&view.node).is_none() && request.suitability(&view.node).is_none() {
+            if availability_obstacle(&view.node).is_none()
+                && request.suitability_obstacle(&view.node).is_none()
+            {
                 skew.eligible.insert(value.clone());
             }
             *skew.replicas.entry(value).or_default() += u64::from(replacements.slots(view, request.service));

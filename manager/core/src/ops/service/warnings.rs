@@ -10,7 +10,7 @@ use shoal_proto::object::reason::{Obstacle, Reason};
 use shoal_proto::object::service::{SchedulingMode, ServiceSettings, TaskTemplate};
 
 use crate::scheduler::explain::tally;
-use crate::scheduler::filter::{PlacementRequest, availability};
+use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::state::State;
 
 /// Returns the warnings for a service, one sentence each, most serious first.
@@ -18,11 +18,12 @@ use crate::state::State;
 pub fn admission_warnings(state: &State, settings: &ServiceSettings, template: &TaskTemplate) -> Vec<String> {
     let request = PlacementRequest::for_template(template);
     // Count nodes that are not ready, because they are expected to return.
-    let is_candidate = |node: &&Arc<Node>| matches!(availability(node), None | Some(Obstacle::NotReady));
+    let is_candidate =
+        |node: &&Arc<Node>| matches!(availability_obstacle(node), None | Some(Obstacle::NotReady));
     let nodes: Vec<_> = state.nodes().filter(is_candidate).collect();
     let obstacles: Vec<_> = nodes
         .iter()
-        .filter_map(|node| request.suitability(node))
+        .filter_map(|node| request.suitability_obstacle(node))
         .collect();
     let suitable = nodes.len() - obstacles.len();
     if suitable == 0 && !nodes.is_empty() {

@@ -23,7 +23,7 @@ pub(super) fn eligible_nodes(api: &Api, state: &State, template: &TaskTemplate) 
     let nodes = state.nodes().filter(|node| {
         node.plan.availability == Availability::Active
             && api.sessions.is_open(node.id)
-            && placement.suitability(node).is_none()
+            && placement.suitability_obstacle(node).is_none()
     });
     nodes.map(|node| node.id).collect()
 }

@@ -91,7 +91,7 @@ pub(crate) async fn discover(
         let is_suitable = |node: &NodeId| {
             state
                 .node(*node)
-                .is_some_and(|node| placement.suitability(node).is_none())
+                .is_some_and(|node| placement.suitability_obstacle(node).is_none())
         };
         let nodes: Vec<NodeId> = inventory.nodes(name).filter(is_suitable).collect();
         if nodes.len() as u64 > slots {
