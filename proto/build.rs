@@ -1,4 +1,5 @@
-//! Compiles the `.proto` files with protox, so that the build does not need `protoc`.
+//! Compiles the `.proto` files with protox, so that the build does not need `protoc`. Also generates the
+//! table of message fields with which `src/wire/schema.rs` finds unknown and newer fields.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     #[cfg(feature = "wire")]
@@ -63,7 +64,8 @@ mod wire {
     /// Generates the schema table that `src/wire/schema.rs` includes: a Rust expression that lists every
     /// message, sorted by name.
     fn schema_table(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
-        let level = pool
+        // The field option that holds the compatibility level at which a field was added.
+        let level_option = pool
             .get_extension_by_name("shoal.v1.level")
             .ok_or("level.proto is missing")?;
         let mut messages: Vec<_> = pool
@@ -74,14 +76,14 @@ mod wire {
         let operator_services = pool
             .services()
             .filter(|service| ["Control", "Local"].contains(&service.name()));
-        let methods: Vec<MethodDescriptor> = operator_services
+        let operator_methods: Vec<MethodDescriptor> = operator_services
             .flat_map(|service| service.methods().collect::<Vec<_>>())
             .collect();
 
         let mut table = String::from("&[\n");
         for message in &messages {
             let name = &message.full_name()[PACKAGE.len() + 1..];
-            let request_of: Vec<String> = methods
+            let request_of: Vec<String> = operator_methods
                 .iter()
                 .filter(|method| method.input() == *message)
                 .map(|method| format!("/{}/{}", method.parent_service().full_name(), method.name()))
@@ -92,7 +94,11 @@ mod wire {
             )?;
             for field in message.fields() {
                 let (number, name) = (field.number(), field.name());
-                let level = field.options().get_extension(&level).as_u32().unwrap_or_default();
+                let level = field
+                    .options()
+                    .get_extension(&level_option)
+                    .as_u32()
+                    .unwrap_or_default();
                 let nested = messages
                     .iter()
                     .position(|other| field.kind().as_message() == Some(other));

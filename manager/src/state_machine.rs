@@ -20,7 +20,7 @@ use crate::raft::{Machine, MachineError, SnapshotEncoder};
 pub struct ApplyReply {
     /// The entry's index in the log.
     pub index: u64,
-    /// The result of each group, in the order of the proposal.
+    /// The result of each group (an atomic transaction), in the order of the proposal.
     pub results: Vec<GroupResult>,
     /// Whether this is the cached result of an earlier proposal with the same request id.
     pub repeated: bool,
@@ -35,7 +35,9 @@ pub(crate) fn new_cause(actor: Actor, action: impl Into<String>) -> Cause {
 /// This manager's replica of the cluster state.
 pub struct StateMachine {
     state: ArcSwap<State>,
+    /// The newest events, for watchers.
     ring: Mutex<EventRing>,
+    /// The index of the last applied entry.
     applied: watch::Sender<u64>,
 }
 
@@ -106,14 +108,14 @@ impl Machine for StateMachine {
             };
             replies.push(rmp_serde::to_vec(&reply).map_err(|error| failed(&error))?);
         }
-        let newest = next.index();
+        let last_index = next.index();
         self.state.store(Arc::new(next));
         let mut ring = self.events();
         for (index, timestamp, events) in events {
             ring.push(index, timestamp, events);
         }
         drop(ring);
-        self.applied.send_replace(newest);
+        self.applied.send_replace(last_index);
         Ok(replies)
     }
 
@@ -161,7 +163,9 @@ mod tests {
     use super::{ApplyReply, StateMachine};
     use crate::raft::Machine as _;
 
-    fn network(name: &str) -> Vec<u8> {
+    /// Returns a log entry that creates a network. The names in one test must differ in length, which
+    /// determines the id.
+    fn network_entry(name: &str) -> Vec<u8> {
         let spec = NetworkSpec {
             name: name.to_owned(),
             labels: BTreeMap::new(),
@@ -184,9 +188,10 @@ mod tests {
     #[test]
     fn applied_entry_is_visible_to_readers_and_watchers() {
         let machine = StateMachine::new();
-        let reply: ApplyReply = rmp_serde::from_slice(&machine.apply(5, &network("one")).unwrap()).unwrap();
+        let reply: ApplyReply =
+            rmp_serde::from_slice(&machine.apply(5, &network_entry("back")).unwrap()).unwrap();
         assert_eq!(reply.index, 5);
-        assert!(machine.state().network_named("ONE").is_some());
+        assert!(machine.state().network_named("BACK").is_some());
         assert_eq!(*machine.applied().borrow(), 5);
         let result = machine.events().since(0, &WatchFilter::default());
         assert!(matches!(result, WatchResult::Events { upto: 5, events } if events.len() == 1));
@@ -195,9 +200,9 @@ mod tests {
     #[test]
     fn a_batch_gives_the_same_state_replies_and_events_as_single_entries() {
         let (single, batched) = (StateMachine::new(), StateMachine::new());
-        let (one, three) = (network("one"), network("three"));
-        let replies = [single.apply(5, &one).unwrap(), single.apply(7, &three).unwrap()];
-        assert_eq!(batched.apply_batch(&[(5, &one), (7, &three)]).unwrap(), replies);
+        let (back, front) = (network_entry("back"), network_entry("front"));
+        let replies = [single.apply(5, &back).unwrap(), single.apply(7, &front).unwrap()];
+        assert_eq!(batched.apply_batch(&[(5, &back), (7, &front)]).unwrap(), replies);
         assert_eq!(batched.state(), single.state());
         assert_eq!(*batched.applied().borrow(), 7);
         let all = WatchFilter::default();
@@ -207,7 +212,7 @@ mod tests {
     #[test]
     fn restore_reproduces_the_state_and_forces_a_resync() {
         let (first, second) = (StateMachine::new(), StateMachine::new());
-        first.apply(5, &network("one")).unwrap();
+        first.apply(5, &network_entry("back")).unwrap();
         let mut bytes = Vec::new();
         first.snapshot()(&mut bytes).unwrap();
         second.restore(&mut bytes.as_slice()).unwrap();
@@ -220,7 +225,8 @@ mod tests {
 
     #[test]
     fn unknown_entry_format_fails_with_its_version() {
-        let mut entry = network("one");
+        let mut entry = network_entry("back");
+        // An entry starts with its format version, in big-endian order.
         entry[1] = 99;
         let error = StateMachine::new().apply(1, &entry).unwrap_err();
         assert!(error.to_string().contains("99"), "{error}");

@@ -85,37 +85,38 @@ impl BackupVerifier {
 mod tests {
     use super::{BackupVerifier, Checksum, TRAILER_LEN, TrailerError};
 
-    fn file(bytes: &[u8]) -> Vec<u8> {
+    fn with_trailer(bytes: &[u8]) -> Vec<u8> {
         let mut sum = Checksum::default();
         sum.update(bytes);
         [bytes, &sum.finish()].concat()
     }
 
-    fn check(bytes: &[u8], chunk: usize) -> Result<(), TrailerError> {
-        let mut check = BackupVerifier::default();
-        bytes.chunks(chunk).for_each(|chunk| check.update(chunk));
-        check.finish()
+    fn verify(bytes: &[u8], chunk_size: usize) -> Result<(), TrailerError> {
+        let mut verifier = BackupVerifier::default();
+        bytes.chunks(chunk_size).for_each(|chunk| verifier.update(chunk));
+        verifier.finish()
     }
 
     #[test]
     fn verifies_chunks_of_any_size() {
-        let file = file(&[7; 1_000]);
-        for chunk in [1, TRAILER_LEN - 1, TRAILER_LEN, TRAILER_LEN + 1, 5_000] {
-            assert_eq!(check(&file, chunk), Ok(()), "{chunk}");
+        let file = with_trailer(&[7; 1_000]);
+        for chunk_size in [1, TRAILER_LEN - 1, TRAILER_LEN, TRAILER_LEN + 1, 5_000] {
+            assert_eq!(verify(&file, chunk_size), Ok(()), "{chunk_size}");
         }
-        assert_eq!(check(&self::file(b""), 10), Ok(()));
+        assert_eq!(verify(&with_trailer(b""), 10), Ok(()));
     }
 
     #[test]
     fn detects_corruption_and_truncation() {
-        let whole = file(&[7; 1_000]);
+        let whole = with_trailer(&[7; 1_000]);
+        // Byte 1,020 is in the trailer's checksum. The others are in the content.
         for index in [0, 500, 999, 1_020] {
             let mut changed = whole.clone();
             changed[index] ^= 1;
-            assert_eq!(check(&changed, 100), Err(TrailerError::Checksum), "{index}");
+            assert_eq!(verify(&changed, 100), Err(TrailerError::Checksum), "{index}");
         }
-        assert_eq!(check(&whole[..whole.len() - 1], 100), Err(TrailerError::Missing));
-        assert_eq!(check(&whole[1..], 100), Err(TrailerError::Checksum));
-        assert_eq!(check(b"", 100), Err(TrailerError::Missing));
+        assert_eq!(verify(&whole[..whole.len() - 1], 100), Err(TrailerError::Missing));
+        assert_eq!(verify(&whole[1..], 100), Err(TrailerError::Checksum));
+        assert_eq!(verify(b"", 100), Err(TrailerError::Missing));
     }
 }

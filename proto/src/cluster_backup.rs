@@ -31,7 +31,7 @@ const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
 pub struct Manifest {
     /// The release of the manager that took the backup.
     pub version: String,
-    /// The cluster's level, which determines the format of the snapshot.
+    /// The cluster's compatibility level, which determines the format of the snapshot.
     pub level: u32,
     /// The cluster's id.
     pub cluster: ClusterId,
@@ -245,6 +245,7 @@ pub fn read(
     prompt: impl FnOnce() -> io::Result<String>,
     snapshot: &mut impl Write,
 ) -> Result<Manifest, BackupError> {
+    // Read the age header, and decrypt it with the matching kind of key.
     let file = File::open(path).map_err(read_error(path))?;
     let io_error = |error: io::Error| match error.kind() {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => BackupError::Damaged,
@@ -254,28 +255,28 @@ pub fn read(
         DecryptError::Io(error) => io_error(error),
         _ => BackupError::NotABackup,
     })?;
-    let has_passphrase = decryptor.is_scrypt();
-    let identities = identities(has_passphrase, keys, prompt)?;
+    let uses_passphrase = decryptor.is_scrypt();
+    let identities = identities(uses_passphrase, keys, prompt)?;
     let plaintext = decryptor.decrypt(
         identities
             .iter()
             .map(|identity| identity.as_ref() as &dyn age::Identity),
     );
     let mut plaintext = BufReader::new(plaintext.map_err(|error| match error {
-        DecryptError::DecryptionFailed | DecryptError::NoMatchingKeys if has_passphrase => {
+        DecryptError::DecryptionFailed | DecryptError::NoMatchingKeys if uses_passphrase => {
             BackupError::WrongPassphrase
         }
         DecryptError::NoMatchingKeys => BackupError::WrongIdentity,
         _ => BackupError::Damaged,
     })?);
 
+    // The first line is the manifest, and the rest is the snapshot.
     let mut line = Vec::new();
     (&mut plaintext)
         .take(MANIFEST_BYTES_MAX)
         .read_until(b'\n', &mut line)
         .map_err(io_error)?;
-    let manifest: Manifest =
-        serde_json::from_slice(&line).map_err(|_other_content| BackupError::NotABackup)?;
+    let manifest: Manifest = serde_json::from_slice(&line).map_err(|_| BackupError::NotABackup)?;
     if manifest.level > level::CURRENT {
         return Err(BackupError::Newer {
             version: manifest.version.escape_debug().to_string(),
@@ -286,21 +287,21 @@ pub fn read(
     Ok(manifest)
 }
 
-/// Returns the keys to decrypt with: the passphrase if `has_passphrase`, and otherwise the private keys in
+/// Returns the keys to decrypt with: the passphrase if `uses_passphrase`, and otherwise the private keys in
 /// the identity file.
 fn identities(
-    has_passphrase: bool,
+    uses_passphrase: bool,
     keys: KeyFiles<'_>,
     prompt: impl FnOnce() -> io::Result<String>,
 ) -> Result<Vec<Box<dyn age::Identity + Send + Sync>>, BackupError> {
-    if !has_passphrase {
+    if !uses_passphrase {
         let path = keys.identity.ok_or(BackupError::NeedsIdentity)?;
         let file = File::open(path)
             .and_then(|file| IdentityFile::from_buffer(BufReader::new(file.take(KEY_FILE_BYTES_MAX))));
         return file
             .map_err(read_error(path))?
             .into_identities()
-            .map_err(|_unusable| BackupError::WrongIdentity);
+            .map_err(|_| BackupError::WrongIdentity);
     }
     let passphrase = match keys.passphrase {
         Some(path) => Passphrase::from_file(path)?,
@@ -353,6 +354,7 @@ mod tests {
         )
     }
 
+    /// Reads `backup` with `identity` as the key file, and enters `typed` at a passphrase prompt.
     fn open(backup: &[u8], identity: Option<&Identity>, typed: &str) -> Result<Manifest, BackupError> {
         let directory = tempfile::tempdir().unwrap();
         let (path, key_path) = (directory.path().join("backup"), directory.path().join("key"));

@@ -21,7 +21,8 @@ const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 /// Number of digits converted as one `u64`. Dividing a `u128` is slow, so an id is split into one digit and
 /// two such groups.
 const GROUP_LEN: usize = 12;
-const GROUP: u128 = 36_u128.pow(GROUP_LEN as u32);
+/// The number of distinct values of one group.
+const GROUP_RANGE: u128 = 36_u128.pow(GROUP_LEN as u32);
 
 /// The number of distinct values of the sixteen random characters.
 const RANDOM_RANGE: u128 = 36_u128.pow(16);
@@ -85,8 +86,8 @@ fn creation_time(id: [u8; 16]) -> Timestamp {
 fn to_text(id: [u8; 16]) -> IdText {
     let number = u128::from_be_bytes(id);
     // Split the 25 digits into groups of 1, 12 and 12. Only the first digit keeps the fill value below.
-    let (high, last) = (number / GROUP, (number % GROUP) as u64);
-    let (first, middle) = ((high / GROUP) as usize, (high % GROUP) as u64);
+    let (high, last) = (number / GROUP_RANGE, (number % GROUP_RANGE) as u64);
+    let (first, middle) = ((high / GROUP_RANGE) as usize, (high % GROUP_RANGE) as u64);
     let mut characters = [DIGITS[first]; ID_LEN];
     write_group(&mut characters[1..=GROUP_LEN], middle);
     write_group(&mut characters[1 + GROUP_LEN..], last);
@@ -114,7 +115,9 @@ fn to_number(text: &[u8]) -> Option<u128> {
     let first = u128::from(read_group(&text[..1])?);
     let middle = u128::from(read_group(&text[1..=GROUP_LEN])?);
     let last = u128::from(read_group(&text[1 + GROUP_LEN..])?);
-    (first * GROUP + middle).checked_mul(GROUP)?.checked_add(last)
+    (first * GROUP_RANGE + middle)
+        .checked_mul(GROUP_RANGE)?
+        .checked_add(last)
 }
 
 fn read_group(characters: &[u8]) -> Option<u64> {

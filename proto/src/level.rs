@@ -49,7 +49,8 @@ const fn added(level: u32, owner: &'static str, member: &'static str, feature: &
     }
 }
 
-/// Every addition to a stored type.
+/// Every addition to a stored type. The names are the serialized ones, which differ from the Rust names where
+/// a type has `#[serde(rename)]`.
 pub const ADDITIONS: &[Addition] = &[
     added(2, "Assigned", "required_volumes", "a restored cluster"),
     added(2, "Cluster", "last_backup_at", "the time of the last backup"),

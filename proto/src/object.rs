@@ -75,7 +75,7 @@ pub enum ObjectKind {
     Service,
     /// A revision of a service.
     Revision,
-    /// A slot of a service.
+    /// One replica position of a service, which successive tasks fill.
     Slot,
     /// A task.
     Task,

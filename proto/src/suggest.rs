@@ -5,11 +5,12 @@
 pub fn nearest<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     // A long key would make the comparisons slow.
     let key: String = key.chars().take(40).collect();
-    let allowed = if key.chars().count() < 4 { 1 } else { 2 };
+    let max_distance = if key.chars().count() < 4 { 1 } else { 2 };
     known
+        // A wildcard entry is not a name to suggest.
         .filter(|name| *name != "*")
         .map(|name| (strsim::osa_distance(&key, name), name))
-        .filter(|(distance, _)| *distance <= allowed)
+        .filter(|(distance, _)| *distance <= max_distance)
         .min()
         .map(|(_, name)| name)
 }

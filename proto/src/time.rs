@@ -5,7 +5,8 @@ use std::ops::Add;
 
 use serde::{Deserialize, Serialize};
 
-/// Milliseconds since the Unix epoch, in cluster time.
+/// Milliseconds since the Unix epoch, in cluster time. Cluster time is the leader's clock, adjusted so that
+/// it never goes back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Timestamp(u64);

@@ -16,7 +16,7 @@ pub mod schema;
 pub use convert::InvalidField;
 pub use generated::*;
 
-/// The request metadata in which a client announces the newest level that it supports.
+/// The request metadata in which a client announces the newest compatibility level that it supports.
 pub const LEVEL_METADATA: &str = "shoal-level";
 
 /// The response metadata that is present while scheduling is paused after a restore.

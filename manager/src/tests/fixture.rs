@@ -30,6 +30,7 @@ use crate::clock::system_now;
 use crate::daemon::identity::NewCluster;
 use crate::manager::{Manager, ManagerConfig};
 
+/// A running manager, with its data directory and identity.
 pub(crate) struct TestManager {
     pub(crate) temp_dir: TempDir,
     pub(crate) address: SocketAddr,
@@ -47,6 +48,7 @@ pub(crate) fn free_address() -> SocketAddr {
         .unwrap()
 }
 
+/// Returns the identity store of a host whose hostname and machine-id are both `name`.
 pub(crate) fn identity_store(temp_dir: &TempDir, name: &str) -> IdentityStore {
     let host = HostArgs {
         data_dir: temp_dir.path().to_owned(),
@@ -83,11 +85,11 @@ impl TestManager {
             socket: LocalSocket::bind(&temp_dir.path().join("manager.sock")).unwrap(),
             unlock,
         };
-        let (state, watched) = watch::channel(DaemonState {
+        let (state, state_receiver) = watch::channel(DaemonState {
             phase: DaemonPhase::Running,
             ..DaemonState::default()
         });
-        let (local, commands) = LocalService::new(DaemonKind::Manager, watched);
+        let (local, commands) = LocalService::new(DaemonKind::Manager, state_receiver);
         let manager = Manager::start(config, credentials, local).await.unwrap();
         Self {
             temp_dir,
@@ -121,8 +123,8 @@ impl TestManager {
             .store
             .save(&new_cluster.credentials, &[address.to_string()])
             .unwrap();
-        // Wait for the leader's first write. It gives the node its number in the overlay subnet, and would conflict with a test
-        // that does the same.
+        // Wait for the leader's first write. It gives the node its number in the overlay subnet, and would
+        // conflict with a test that does the same.
         crate::raft::tests::bed::eventually("the first node has an overlay number", || {
             fixture.cluster().last_overlay > 0
         })
@@ -147,9 +149,9 @@ impl TestManager {
         fixture
     }
 
-    /// Joins the Raft group by sending a request to `through`.
-    pub(crate) async fn join_raft(&self, through: &Self) {
-        let channel = self.dial(through).await;
+    /// Joins the Raft group by sending a request to `member`.
+    pub(crate) async fn join_raft(&self, member: &Self) {
+        let channel = self.dial(member).await;
         let request = wire::JoinRaftRequest {
             advertise: self.address.to_string(),
             raft_id: self.manager.raft.id(),
@@ -165,10 +167,11 @@ impl TestManager {
         Self::start(self.temp_dir, self.store, self.address, credentials).await
     }
 
-    pub(crate) async fn dial(&self, to: &Self) -> Channel {
+    /// Connects to `peer` with this manager's credentials.
+    pub(crate) async fn dial(&self, peer: &Self) -> Channel {
         let expect =
-            ExpectedPeer::manager(to.manager.identity.cluster).node(to.manager.identity.node().unwrap());
-        dial(&to.address.to_string(), expect, &self.manager.live_credentials)
+            ExpectedPeer::manager(peer.manager.identity.cluster).node(peer.manager.identity.node().unwrap());
+        dial(&peer.address.to_string(), expect, &self.manager.live_credentials)
             .await
             .unwrap()
     }
@@ -185,7 +188,7 @@ impl TestManager {
         reusable_token(&self.authority(), &self.cluster(), role)
     }
 
-    /// Commits one group of state changes through Raft.
+    /// Commits one transaction through Raft. It has no effect if it conflicts with another write.
     pub(crate) async fn write(&self, group: Group) {
         let mut proposal = Proposal::new(system_now(), Cause::default(), vec![group]);
         proposal.level = self.cluster().level;

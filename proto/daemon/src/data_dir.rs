@@ -85,10 +85,14 @@ fn delete_contents(dir: &Path) -> Result<(), DataDirError> {
             continue;
         }
         delete_contents(&path)?;
-        match fs::remove_dir(&path).map_err(|error| (error.kind(), error)) {
-            // A directory that is a mount point, or contains one or a `lost+found`, stays in place.
-            Ok(()) | Err((io::ErrorKind::ResourceBusy | io::ErrorKind::DirectoryNotEmpty, _)) => {}
-            Err((_, error)) => return Err(DataDirError::at(&path)(error)),
+        // A directory that is a mount point, or contains one or a `lost+found`, stays in place.
+        if let Err(error) = fs::remove_dir(&path)
+            && !matches!(
+                error.kind(),
+                io::ErrorKind::ResourceBusy | io::ErrorKind::DirectoryNotEmpty
+            )
+        {
+            return Err(DataDirError::at(&path)(error));
         }
     }
     sync_dir(dir)

@@ -30,17 +30,17 @@ type Collector = Arc<dyn Fn() -> BoxFuture<'static, String> + Send + Sync>;
 /// The registered collector. It is process-wide, like the recorder of the `metrics` crate.
 static COLLECTOR: Mutex<Option<Collector>> = Mutex::new(None);
 
-/// Appends the output of `collect` to every scrape, until `until` completes.
+/// Appends the output of `collect` to every scrape, until `stop` completes.
 pub async fn collect_until(
     collect: impl Fn() -> BoxFuture<'static, String> + Send + Sync + 'static,
-    until: impl Future,
+    stop: impl Future,
 ) {
-    let slot = || COLLECTOR.lock().unwrap_or_else(PoisonError::into_inner);
+    let registered = || COLLECTOR.lock().unwrap_or_else(PoisonError::into_inner);
     let collector: Collector = Arc::new(collect);
-    *slot() = Some(Arc::clone(&collector));
-    until.await;
+    *registered() = Some(Arc::clone(&collector));
+    stop.await;
     // A later call may have replaced the collector. That one must stay registered.
-    slot().take_if(|current| Arc::ptr_eq(current, &collector));
+    registered().take_if(|current| Arc::ptr_eq(current, &collector));
 }
 
 /// An error from starting the health and metrics server.
@@ -123,7 +123,8 @@ async fn listen(
 
 /// Drains histogram samples periodically. Returns at once if there is no recorder.
 async fn upkeep(metrics: Option<PrometheusHandle>) {
-    while let Some(metrics) = &metrics {
+    let Some(metrics) = metrics else { return };
+    loop {
         tokio::time::sleep(UPKEEP_INTERVAL).await;
         metrics.run_upkeep();
     }
@@ -180,7 +181,7 @@ mod tests {
     #[test]
     fn healthz_reports_phase_and_message() {
         let response = |phase, kind| {
-            let message = "because".to_owned();
+            let message = "details".to_owned();
             let state = DaemonState {
                 phase,
                 message,
@@ -188,18 +189,18 @@ mod tests {
             };
             health_response(kind, &state)
         };
-        let down = StatusCode::SERVICE_UNAVAILABLE;
+        let unavailable = StatusCode::SERVICE_UNAVAILABLE;
         assert_eq!(
             response(DaemonPhase::Waiting, DaemonKind::Agent),
-            (StatusCode::OK, "waiting: because\n".to_owned())
+            (StatusCode::OK, "waiting: details\n".to_owned())
         );
         assert_eq!(
             response(DaemonPhase::Joining, DaemonKind::Agent),
-            (down, "no session: because\n".to_owned())
+            (unavailable, "no session: details\n".to_owned())
         );
         assert_eq!(
             response(DaemonPhase::Joining, DaemonKind::Manager),
-            (down, "starting: because\n".to_owned())
+            (unavailable, "starting: details\n".to_owned())
         );
         assert_eq!(
             response(DaemonPhase::Running, DaemonKind::Manager),
@@ -207,19 +208,19 @@ mod tests {
         );
         assert_eq!(
             response(DaemonPhase::Removed, DaemonKind::Agent),
-            (StatusCode::GONE, "removed: because\n".to_owned())
+            (StatusCode::GONE, "removed: details\n".to_owned())
         );
     }
 
     #[tokio::test]
     async fn rejects_a_non_loopback_address() {
-        let (_state, watched) = watch::channel(DaemonState::default());
+        let (_state, state_receiver) = watch::channel(DaemonState::default());
         let address = "0.0.0.0:0".parse().unwrap();
         let result = serve(
             DaemonKind::Agent,
             address,
             None,
-            watched,
+            state_receiver,
             CancellationToken::new(),
         )
         .await;

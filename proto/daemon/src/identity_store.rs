@@ -99,8 +99,8 @@ impl IdentityStore {
         }))
     }
 
-    /// Requests a certificate from the manager at the given address and saves it. Also returns warnings for
-    /// the operator.
+    /// Requests a certificate from the manager at `command.address` and saves it. Returns the membership and
+    /// warnings for the operator. `advertise` is a manager's own address, and is empty for an agent.
     ///
     /// If the host's other daemon is already a member, its credentials authenticate the request, and both
     /// daemons share one node id.
@@ -141,10 +141,8 @@ impl IdentityStore {
         applicant: Applicant,
     ) -> Result<JoinOutcome, IdentityStoreError> {
         let (role, sibling_role) = (self.kind.role(), self.kind.sibling().role());
-        if let Some(socket) = self
-            .sibling_socket
-            .as_ref()
-            .filter(|_| self.dir.lacks_key(sibling_role))
+        if let Some(socket) = &self.sibling_socket
+            && self.dir.lacks_key(sibling_role)
         {
             let channel = dial_local(socket).await.map_err(|_| IdentityStoreError::Locked)?;
             return match join_over_channel(channel, &command.token, role, applicant).await {

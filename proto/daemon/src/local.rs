@@ -54,7 +54,7 @@ impl LocalService {
     }
 
     /// Queues the command that `make` builds for the daemon's main loop, and waits for its result.
-    async fn command<T>(&self, make: impl FnOnce(Responder<T>) -> DaemonCommand) -> Result<T, Status> {
+    async fn execute<T>(&self, make: impl FnOnce(Responder<T>) -> DaemonCommand) -> Result<T, Status> {
         let (responder, response) = oneshot::channel();
         let stopping = || Status::unavailable("the daemon is stopping");
         self.commands
@@ -82,7 +82,7 @@ impl Local for LocalService {
             existing: existing_membership(request.reset),
         };
         let outcome = self
-            .command(|responder| DaemonCommand::Init(command, responder))
+            .execute(|responder| DaemonCommand::Init(command, responder))
             .await?;
         Ok(Response::new(wire::InitResponse {
             cluster_id: outcome.membership.cluster.to_string(),
@@ -97,7 +97,7 @@ impl Local for LocalService {
         request: Request<wire::JoinRequest>,
     ) -> Result<Response<wire::JoinResponse>, Status> {
         let command = join_command(request.into_inner())?;
-        self.command(|responder| DaemonCommand::Join(command, responder))
+        self.execute(|responder| DaemonCommand::Join(command, responder))
             .await
             .map(join_response)
     }
@@ -111,7 +111,7 @@ impl Local for LocalService {
             address: with_default_port(&request.address),
             token: parse_token(&request.token)?,
         };
-        self.command(|responder| DaemonCommand::Reconnect(command, responder))
+        self.execute(|responder| DaemonCommand::Reconnect(command, responder))
             .await
             .map(join_response)
     }
@@ -128,7 +128,7 @@ impl Local for LocalService {
             dry_run: request.dry_run,
         };
         let restored = self
-            .command(|responder| DaemonCommand::Restore(command, responder))
+            .execute(|responder| DaemonCommand::Restore(command, responder))
             .await?;
         Ok(Response::new(wire::RestoreResponse {
             address: restored.address,
@@ -147,7 +147,7 @@ impl Local for LocalService {
             LeaveMode::Graceful
         };
         let leftovers = self
-            .command(|responder| DaemonCommand::Leave(mode, responder))
+            .execute(|responder| DaemonCommand::Leave(mode, responder))
             .await?;
         Ok(Response::new(wire::LeaveResponse { left: leftovers }))
     }
@@ -158,7 +158,7 @@ impl Local for LocalService {
     ) -> Result<Response<wire::UnlockResponse>, Status> {
         let key = request.get_ref().key.parse();
         let key = key.map_err(|error| Status::invalid_argument(format!("{error}")))?;
-        self.command(|responder| DaemonCommand::Unlock(key, responder))
+        self.execute(|responder| DaemonCommand::Unlock(key, responder))
             .await?;
         Ok(Response::new(wire::UnlockResponse {}))
     }
@@ -172,7 +172,7 @@ impl Local for LocalService {
         } else {
             RecoverMode::DryRun
         };
-        self.command(|responder| DaemonCommand::Recover(mode, responder))
+        self.execute(|responder| DaemonCommand::Recover(mode, responder))
             .await?;
         Ok(Response::new(wire::RecoverResponse {}))
     }
@@ -187,11 +187,11 @@ impl Local for LocalService {
             daemon: self.kind.name().to_owned(),
             state: state.phase.as_str().to_owned(),
             cluster_id: membership
-                .map(|current| current.cluster.to_string())
+                .map(|membership| membership.cluster.to_string())
                 .unwrap_or_default(),
             node_id: membership.map(node_id_text).unwrap_or_default(),
             managers: membership
-                .map(|current| current.managers.clone())
+                .map(|membership| membership.managers.clone())
                 .unwrap_or_default(),
             message: state.message,
             problems: state.problems,

@@ -30,6 +30,7 @@ pub struct Merge<T> {
     heads: BTreeMap<(u64, u64), Head<T>>,
     /// The number of items received so far, which is the arrival order in the keys of `heads`.
     received: u64,
+    /// How long a backlog stream may delay the others. `None` means no limit.
     backlog_timeout: Option<Duration>,
     /// Deadline for the backlog streams to produce their next item.
     deadline: Option<Instant>,
@@ -79,10 +80,13 @@ impl<T> Merge<T> {
     /// safe.
     pub async fn next(&mut self) -> Option<T> {
         loop {
+            // Buffer the live items that are available without waiting.
             while let Some(Some(polled)) = self.live.next().now_or_never() {
                 self.receive(polled, Stage::Live);
             }
-            if self.backlog.is_empty() && (self.live.is_empty() || !self.heads.is_empty()) {
+            // Once no backlog stream can produce an earlier item, emit one or report the end.
+            let has_item = !self.heads.is_empty();
+            if self.backlog.is_empty() && (has_item || self.live.is_empty()) {
                 return self.pop_earliest();
             }
             let deadline = self.backlog_deadline();
@@ -96,6 +100,7 @@ impl<T> Merge<T> {
                         sleep(REORDER_DELAY).await;
                     }
                 }
+                // The remaining backlog streams are idle, so they become live.
                 () = sleep_until_deadline(deadline) => self.live.extend(std::mem::take(&mut self.backlog)),
             }
         }
@@ -118,6 +123,7 @@ impl<T> Merge<T> {
         Some(head.item)
     }
 
+    /// Starts polling `stream` for its next item.
     fn wait_for(&mut self, stream: TimedStream<T>, stage: Stage) {
         let next = StreamExt::into_future(stream);
         match stage {
@@ -129,7 +135,10 @@ impl<T> Merge<T> {
     /// Returns the deadline for the backlog streams. The timer runs only while they are delaying a buffered
     /// item.
     fn backlog_deadline(&mut self) -> Option<Instant> {
-        let backlog_timeout = self.backlog_timeout.filter(|_| !self.heads.is_empty())?;
+        if self.heads.is_empty() {
+            return None;
+        }
+        let backlog_timeout = self.backlog_timeout?;
         Some(
             *self
                 .deadline
@@ -154,7 +163,7 @@ mod tests {
     use super::{Merge, TimedStream};
 
     /// A timeout that never expires during a test.
-    const LONG: Duration = Duration::from_secs(3_600);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(3_600);
     const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     fn stream_of(times: &[u64]) -> TimedStream<u64> {
@@ -171,7 +180,7 @@ mod tests {
 
     #[tokio::test]
     async fn merges_in_timestamp_order() {
-        for backlog_timeout in [None, Some(LONG)] {
+        for backlog_timeout in [None, Some(LONG_TIMEOUT)] {
             let mut merge = Merge::new(backlog_timeout);
             merge.add(stream_of(&[1, 4, 5]));
             merge.add(stream_of(&[]));
@@ -191,11 +200,11 @@ mod tests {
     #[tokio::test]
     async fn waits_for_an_idle_stream_only_once() {
         let mut merge = Merge::new(Some(Duration::from_millis(100)));
-        let many: Vec<u64> = (1..=10_000).collect();
-        merge.add(stream_of(&many));
+        let times: Vec<u64> = (1..=10_000).collect();
+        merge.add(stream_of(&times));
         merge.add(stream::pending().boxed());
         let received = async {
-            for time in &many {
+            for time in &times {
                 assert_eq!(merge.next().await, Some(*time));
             }
         };
@@ -208,16 +217,16 @@ mod tests {
     #[tokio::test]
     async fn busy_live_streams_are_not_delayed_per_item() {
         let mut merge = Merge::new(Some(Duration::from_millis(1)));
-        let slowly = |first: u64| {
-            let all = stream::iter((0..5_000).map(move |n| 2 * n + first));
+        let alternating_stream = |first: u64| {
+            let times = stream::iter((0..5_000).map(move |n| 2 * n + first));
             // Yield, so that at most one item is ready at a time.
-            all.then(|time| async move {
+            times.then(|time| async move {
                 tokio::task::yield_now().await;
                 (time, time)
             })
         };
-        merge.add(slowly(0).boxed());
-        merge.add(slowly(1).boxed());
+        merge.add(alternating_stream(0).boxed());
+        merge.add(alternating_stream(1).boxed());
         merge.add(stream::pending().boxed());
         let received = async {
             for _ in 0..10_000 {
@@ -231,17 +240,17 @@ mod tests {
 
     #[tokio::test]
     async fn emits_live_items_while_other_streams_are_idle() {
-        let (late, later) = tokio::sync::oneshot::channel();
-        let waits = async move {
-            later.await.expect("the late item is sent");
+        let (release, released) = tokio::sync::oneshot::channel();
+        let late_item = async move {
+            released.await.expect("the late item is sent");
             (7, 7)
         };
         let mut merge = Merge::new(Some(Duration::from_millis(1)));
         merge.add(stream_of(&[1]).chain(stream::pending()).boxed());
-        merge.add(stream::once(waits).boxed());
+        merge.add(stream::once(late_item).boxed());
         merge.add(stream::pending().boxed());
         assert_eq!(merge.next().await, Some(1));
-        late.send(()).expect("the receiver is still waiting");
+        release.send(()).expect("the receiver is still waiting");
         let next = tokio::time::timeout(TEST_TIMEOUT, merge.next()).await;
         assert_eq!(next.expect("idle streams do not delay the item"), Some(7));
     }

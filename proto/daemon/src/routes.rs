@@ -28,23 +28,22 @@ pub fn host_subnets(resolvers: &[Ipv4Addr]) -> Vec<Subnet> {
 /// Returns the distinct non-local IPv4 name servers in the text of a `resolv.conf`.
 #[must_use]
 pub fn resolvers(text: &str) -> Vec<Ipv4Addr> {
-    let servers = text.lines().filter_map(|line| {
-        let mut words = line.split_whitespace();
-        let address = words
-            .next()
-            .filter(|word| *word == "nameserver")
-            .and(words.next())?;
-        address.parse::<Ipv4Addr>().ok()
-    });
-    // 0.0.0.0 also refers to the local host.
-    let remote = servers.filter(|address| !address.is_loopback() && !address.is_unspecified());
-    let mut unique = Vec::new();
-    remote.for_each(|address| {
-        if !unique.contains(&address) {
-            unique.push(address);
+    let mut servers = Vec::new();
+    for line in text.lines() {
+        let mut fields = line.split_whitespace();
+        if fields.next() != Some("nameserver") {
+            continue;
         }
-    });
-    unique
+        let Some(address) = fields.next().and_then(|field| field.parse::<Ipv4Addr>().ok()) else {
+            continue;
+        };
+        // 0.0.0.0 also refers to the local host.
+        let is_local = address.is_loopback() || address.is_unspecified();
+        if !is_local && !servers.contains(&address) {
+            servers.push(address);
+        }
+    }
+    servers
 }
 
 /// Implements [`host_subnets`] for the given routing table. Keeps at most `ROUTES_MAX` subnets.
@@ -56,13 +55,13 @@ fn parse(text: &str, resolvers: &[Ipv4Addr]) -> Vec<Subnet> {
         .chain(resolvers)
         .collect();
     routes.sort_by_key(|route| (route.prefix(), route.first()));
-    let mut unique: Vec<Subnet> = Vec::new();
+    let mut widest: Vec<Subnet> = Vec::new();
     for route in routes {
-        if unique.len() < ROUTES_MAX && !unique.iter().any(|wider| wider.contains(route.first())) {
-            unique.push(route);
+        if widest.len() < ROUTES_MAX && !widest.iter().any(|wider| wider.contains(route.first())) {
+            widest.push(route);
         }
     }
-    unique
+    widest
 }
 
 /// Returns an entry's destination, or `None` for a default route or a route of a Shoal device.
@@ -95,13 +94,14 @@ pub struct RouteEntry<'a> {
 /// hexadecimal numbers in native byte order.
 pub fn entries(text: &str) -> impl Iterator<Item = RouteEntry<'_>> {
     text.lines().skip(1).filter_map(|line| {
-        let mut words = line.split_ascii_whitespace();
+        let mut columns = line.split_ascii_whitespace();
         Some(RouteEntry {
-            device: words.next()?,
-            destination: parse_hex_address(words.next()?)?,
-            gateway: parse_hex_address(words.next()?)?,
-            metric: words.nth(3)?.parse().ok()?,
-            mask: parse_hex_address(words.next()?)?,
+            device: columns.next()?,
+            destination: parse_hex_address(columns.next()?)?,
+            gateway: parse_hex_address(columns.next()?)?,
+            // Skip the flags and the two counters.
+            metric: columns.nth(3)?.parse().ok()?,
+            mask: parse_hex_address(columns.next()?)?,
         })
     })
 }
@@ -123,8 +123,8 @@ mod tests {
         for (device, destination, prefix) in entries {
             let mask = u32::MAX.checked_shl(32 - u32::from(*prefix)).unwrap_or(0);
             let hex = |bytes: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(bytes));
-            let (to, mask) = (hex(*destination), hex(mask.to_be_bytes()));
-            text += &format!("{device}\t{to}\t00000000\t0001\t0\t0\t0\t{mask}\t0\t0\t0\n");
+            let (destination, mask) = (hex(*destination), hex(mask.to_be_bytes()));
+            text += &format!("{device}\t{destination}\t00000000\t0001\t0\t0\t0\t{mask}\t0\t0\t0\n");
         }
         text
     }

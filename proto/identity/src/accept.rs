@@ -123,7 +123,7 @@ pub fn accept(
         tls: TlsAcceptor::from(live.accept_config()),
         limits,
         handshakes: Arc::new(Semaphore::new(limits.max_handshakes)),
-        open: Arc::default(),
+        open_counts: Arc::default(),
         on_reject,
         ready,
     };
@@ -143,7 +143,7 @@ struct Acceptor {
     /// One permit for each handshake that may run concurrently.
     handshakes: Arc<Semaphore>,
     /// The number of open connections from each address.
-    open: Arc<Mutex<HashMap<IpAddr, usize>>>,
+    open_counts: Arc<Mutex<HashMap<IpAddr, usize>>>,
     on_reject: RejectCallback,
     /// Passes established connections to tonic.
     ready: mpsc::Sender<io::Result<TlsConnection>>,
@@ -169,7 +169,7 @@ impl Acceptor {
                 }
             };
             let limit = self.limits.per_address;
-            match ConnectionGuard::acquire(&self.open, address.ip(), limit) {
+            match ConnectionGuard::acquire(&self.open_counts, address.ip(), limit) {
                 Some(guard) => self.spawn_handshake(stream, address, guard, permit),
                 None => (self.on_reject)(RejectedConnection::TooMany { peer: address, limit }),
             }
@@ -225,7 +225,6 @@ fn describe_failure(error: &io::Error) -> String {
         }
         Some(rustls::Error::InvalidMessage(_)) => "the client is not using TLS".to_owned(),
         Some(other) => other.to_string(),
-
         None => error.to_string(),
     }
 }
@@ -238,7 +237,8 @@ async fn tls_handshake(
 ) -> io::Result<TlsConnection> {
     stream.set_nodelay(true)?;
     let stream = tls.accept(stream).await?;
-    let client_cert = match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
+    let (_, session) = stream.get_ref();
+    let client_cert = match session.peer_certificates().and_then(|chain| chain.first()) {
         None => None,
         Some(der) => {
             let certificate = Certificate::from_der(der).map_err(io::Error::other)?;
@@ -255,21 +255,25 @@ async fn tls_handshake(
 /// Counts one open connection against its IP address until it is dropped.
 #[derive(Debug)]
 struct ConnectionGuard {
-    open: Arc<Mutex<HashMap<IpAddr, usize>>>,
+    open_counts: Arc<Mutex<HashMap<IpAddr, usize>>>,
     address: IpAddr,
 }
 
 impl ConnectionGuard {
     /// Counts a new connection. Returns `None` if `address` already has `limit` connections.
-    fn acquire(open: &Arc<Mutex<HashMap<IpAddr, usize>>>, address: IpAddr, limit: usize) -> Option<Self> {
-        let mut counts = open.lock().unwrap_or_else(PoisonError::into_inner);
+    fn acquire(
+        open_counts: &Arc<Mutex<HashMap<IpAddr, usize>>>,
+        address: IpAddr,
+        limit: usize,
+    ) -> Option<Self> {
+        let mut counts = open_counts.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(address).or_default();
         if *count >= limit {
             return None;
         }
         *count += 1;
         Some(Self {
-            open: open.clone(),
+            open_counts: open_counts.clone(),
             address,
         })
     }
@@ -277,7 +281,7 @@ impl ConnectionGuard {
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        let mut counts = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.open_counts.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(count) = counts.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {

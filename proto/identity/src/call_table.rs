@@ -66,6 +66,7 @@ impl AllowedCallers {
     }
 }
 
+/// A rule for a method outside the `Control` service. It does not restrict an operator's role.
 const fn rule(method: &'static str, allow: AllowedCallers) -> AccessRule {
     AccessRule {
         method,
@@ -291,12 +292,12 @@ pub fn authorize(
         Principal::Anonymous if allow.contains(AllowedCallers::ANYONE) => Ok(()),
         Principal::Anonymous => Err(AccessDenied::Anonymous),
         Principal::Member(identity) => {
-            let role = match identity.role() {
+            let caller_kind = match identity.role() {
                 Role::Worker => AllowedCallers::AGENT,
                 Role::Manager => AllowedCallers::MANAGER,
                 Role::Operator => AllowedCallers::OPERATOR,
             };
-            if !allow.contains(role) && !allow.contains(AllowedCallers::ANYONE) {
+            if !allow.contains(caller_kind) && !allow.contains(AllowedCallers::ANYONE) {
                 return Err(AccessDenied::Role);
             }
             // An operator's expired certificate is never accepted, because its key may not be on record.
@@ -310,7 +311,8 @@ pub fn authorize(
     }
 }
 
-/// Checks the role and the expiry that the state records for an operator.
+/// Checks the role and the expiry that the state records for an operator. A caller without a record is a node
+/// or an operator that joined with the shared token, and passes. A named operator must have a record.
 fn authorize_operator(rule: &AccessRule, caller: &Caller, subject: Subject) -> Result<(), AccessDenied> {
     match &caller.operator {
         _ if rule.allow.contains(AllowedCallers::ANYONE) => Ok(()),

@@ -253,24 +253,26 @@ fn read_subject(name: &X509Name<'_>) -> Result<Identity, MalformedCertificate> {
     let cluster = single_value(name.iter_organization(), "organization (the cluster)")?;
     let id = single_value(name.iter_common_name(), "common name (the id)")?;
     let role = single_value(name.iter_organizational_unit(), "organizational unit (the role)")?;
-    let bad = |part, value: &str| MalformedCertificate::Value {
+    let invalid = |part, value: &str| MalformedCertificate::Value {
         part,
         value: value.to_owned(),
     };
     Ok(Identity {
-        cluster: cluster.parse().map_err(|_| bad("cluster", cluster))?,
+        cluster: cluster.parse().map_err(|_| invalid("cluster", cluster))?,
         subject: Subject::parse(role, id)
-            .map_err(|part| bad(part, if part == "role" { role } else { id }))?,
+            .map_err(|part| invalid(part, if part == "role" { role } else { id }))?,
     })
 }
 
+/// Returns the Raft log position in a certificate's subject, or `None` if it is absent or malformed.
 fn read_signed_at(name: &X509Name<'_>) -> Option<SignedAt> {
-    let part = name.iter_attributes().find(|part| {
-        part.attr_type()
+    let attribute = name.iter_attributes().find(|attribute| {
+        attribute
+            .attr_type()
             .iter()
             .is_some_and(|arcs| arcs.eq(SignedAt::ATTRIBUTE))
     })?;
-    SignedAt::parse(part.as_str().ok()?)
+    SignedAt::parse(attribute.as_str().ok()?)
 }
 
 /// Returns the only value of a subject attribute. `part` names the attribute in the error.

@@ -154,15 +154,15 @@ impl IdentityDir {
     /// # Errors
     /// Fails if the file is unreadable, damaged, too new or from another machine.
     pub fn membership(&self, machine: Option<Digest>) -> Result<Option<Membership>, IdentityDirError> {
-        let Some(found) = self.read_json::<Membership>(CLUSTER_FILE)? else {
+        let Some(membership) = self.read_json::<Membership>(CLUSTER_FILE)? else {
             return Ok(None);
         };
-        self.check_format(CLUSTER_FILE, found.format)?;
-        match (machine, found.machine) {
+        self.check_format(CLUSTER_FILE, membership.format)?;
+        match (machine, membership.machine) {
             (Some(local), Some(stored)) if local != stored => Err(IdentityDirError::OtherMachine {
                 path: self.path.clone(),
             }),
-            _ => Ok(Some(found)),
+            _ => Ok(Some(membership)),
         }
     }
 
@@ -219,10 +219,13 @@ impl IdentityDir {
             Some(roots) => roots,
             None => self.roots()?.ok_or_else(|| missing(self.path.join(ROOT_FILE)))?,
         };
-        let key = keys
+        let key = match keys
             .into_iter()
-            .find(|key| key.public_digest() == certificate.key());
-        let key = key.map_or_else(|| self.load_key(role, &certificate), Ok)?;
+            .find(|key| key.public_digest() == certificate.key())
+        {
+            Some(key) => key,
+            None => self.load_key(role, &certificate)?,
+        };
         Credentials::new(roots, certificate, key)
             .map(Some)
             .map_err(|source| IdentityDirError::Mismatch {
@@ -346,7 +349,7 @@ impl IdentityDir {
         self.write_credentials(credentials)?;
         let node = subject.node();
         // An operator's identity has no node, and is not bound to a machine.
-        let machine = node.and(machine);
+        let machine = if node.is_some() { machine } else { None };
         self.write_membership(&Membership {
             format: IDENTITY_FORMAT,
             cluster,

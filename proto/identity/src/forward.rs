@@ -18,8 +18,8 @@ use shoal_proto::id::ClusterId;
 
 /// The name of the header.
 pub const FORWARDED_FOR: &str = "shoal-forwarded-for";
-/// The header with the user name of a caller on the follower's Unix socket. It is separate, because managers of
-/// release 0.1.0 reject a seventh field.
+/// The header with the user name of a caller on the follower's Unix socket. It is separate, because managers
+/// of release 0.1.0 reject a seventh field.
 pub const FORWARDED_USER: &str = "shoal-forwarded-user";
 
 impl Caller {
@@ -50,8 +50,8 @@ impl Caller {
     }
 }
 
-/// Parses a header that the manager `via` sent. Returns `None` if it is malformed.
-pub(super) fn parse(text: &str, cluster: ClusterId, via: &Identity) -> Option<Caller> {
+/// Parses a header that the manager `forwarder` sent. Returns `None` if it is malformed.
+pub(super) fn parse(text: &str, cluster: ClusterId, forwarder: &Identity) -> Option<Caller> {
     let fields: Vec<&str> = text.split(' ').collect();
     let &[kind, id, key, validity, address, signed_at] = fields.as_slice() else {
         return None;
@@ -81,7 +81,7 @@ pub(super) fn parse(text: &str, cluster: ClusterId, via: &Identity) -> Option<Ca
         signed_at: SignedAt::parse(signed_at)?,
         validity,
         address,
-        forwarded_by: via.node(),
+        forwarded_by: forwarder.node(),
         unix_user: None,
         operator: None,
     })

@@ -50,12 +50,12 @@ pub enum JoinError {
     UnexpectedIdentity(super::subject::Identity),
     /// An agent tried to reconnect to a different cluster.
     #[error(
-        "this host is a node of cluster {own}, and that manager belongs to cluster {found}: to move the host there and remove \
+        "this host is a node of cluster {current}, and that manager belongs to cluster {found}: to move the host there and remove \
          its tasks, run `shoal-agent join --reset`"
     )]
     OtherCluster {
         /// The agent's cluster.
-        own: ClusterId,
+        current: ClusterId,
         /// The manager's cluster.
         found: ClusterId,
     },
@@ -129,7 +129,7 @@ pub async fn join_over_channel(
 
 /// Requests a new certificate for an agent's existing node id and key, from a manager that may not trust the
 /// current certificate. A restored cluster does not know the nodes that joined, or a CA that was created,
-/// after the backup.
+/// after the backup. `has_manager` is whether the host also has a manager's certificate.
 ///
 /// # Errors
 /// Fails if the manager belongs to another cluster or rejects the request.
@@ -144,7 +144,7 @@ pub async fn reconnect(
     let pinned = dial_pinned(address, token.root(), None).await?;
     if pinned.cluster != current.cluster() {
         return Err(JoinError::OtherCluster {
-            own: current.cluster(),
+            current: current.cluster(),
             found: pinned.cluster,
         });
     }
@@ -267,6 +267,7 @@ fn accept_issued(key: PrivateKey, issued: &wire::Issued) -> Result<Credentials, 
     let certificate = Certificate::from_der(&issued.certificate)?;
     let roots = match TrustedRoots::from_pem(&issued.roots)? {
         Some(roots) => roots,
+        // The response has no list of roots, only the signing root.
         None => RootCertificate::from_der(&issued.root)?.into(),
     };
     Ok(Credentials::new(roots, certificate, key)?)

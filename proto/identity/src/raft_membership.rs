@@ -1,5 +1,7 @@
-//! Client requests with which a manager joins or leaves the Raft group. The existing managers decide whether
-//! to allow them.
+//! The RPCs that a manager sends to join or leave the Raft group.
+//!
+//! They belong to the `Ca` gRPC service, which handles every change of membership. The `Raft` service carries
+//! only the consensus protocol.
 
 use tonic::Status;
 use tonic::transport::Channel;

@@ -9,7 +9,8 @@ use std::fmt;
 /// can check regardless of its applied index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SignedAt {
-    /// The cluster's incarnation. It is compared first, because a recovery reuses log indexes.
+    /// The cluster's incarnation, which each restore or quorum recovery increments. It is compared first,
+    /// because a recovery reuses log indexes.
     pub incarnation: u64,
     /// The index of the last entry that the signing manager had applied.
     pub index: u64,

@@ -71,8 +71,8 @@ pub enum Subject {
     NamedOperator(OperatorId),
 }
 
-/// The role in a named operator's certificate. Managers of release 0.1.0, which treat every operator as an admin,
-/// reject it as unknown.
+/// The role in a named operator's certificate. Managers of release 0.1.0, which treat every operator as an
+/// admin, reject it as unknown.
 const NAMED_OPERATOR: &str = "named-operator";
 
 impl Subject {
@@ -97,7 +97,8 @@ impl Subject {
         }
     }
 
-    /// Builds a subject from a [`Self::certified_role`] and an ID. On failure, returns the name of the invalid part.
+    /// Builds a subject from a [`Self::certified_role`] and an ID. On failure, returns the name of the
+    /// invalid part: `role` or `id`.
     pub(super) fn parse(role: &str, id: &str) -> Result<Self, &'static str> {
         let subject = match role {
             NAMED_OPERATOR => id.parse().map(Self::NamedOperator),

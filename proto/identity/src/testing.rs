@@ -35,6 +35,8 @@ pub(crate) fn operator(number: u128) -> OperatorId {
 }
 
 impl TestCa {
+    /// Creates a CA with a new key for `cluster(number)`. Two CAs with the same number claim the same
+    /// cluster, but do not trust each other.
     pub(crate) fn new(number: u128) -> Self {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();

@@ -1,3 +1,5 @@
+//! End-to-end tests of TLS, authorization and joining, against a fake CA service on loopback.
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -9,14 +11,19 @@ use super::testing::{HOUR_MS, TestCa, node, operator};
 use super::{
     AcceptLimits, Applicant, AuthorizationLayer, Caller, DialError, ExpectedPeer, FORWARDED_FOR, Identity,
     JoinError, JoinToken, LiveCredentials, MembershipLookup, MembershipState, Principal, PrivateKey, Role,
-    Subject, VerifyError, accept, clock, dial, dial_pinned, is_expired, is_removed, join,
+    SECRET_LEN, Subject, VerifyError, accept, clock, dial, dial_pinned, is_expired, is_removed, join,
 };
 use shoal_proto::digest::Digest;
 use shoal_proto::wire;
 use shoal_proto::wire::ca_client::CaClient;
 use shoal_proto::wire::ca_server::{Ca, CaServer};
 
-/// A fake CA service that returns the caller's identity and records the tokens that it receives.
+/// A fake CA service that shows what the server received.
+///
+/// - `get_root_ca` returns the caller's name in the `cluster_id` field.
+/// - `renew_certificate` returns the caller's name in the `managers` field.
+/// - `issue_certificate` records the token and fails.
+/// - `join_raft` succeeds only for node 1.
 #[derive(Clone, Default)]
 struct Echo {
     tokens: Arc<Mutex<Vec<String>>>,
@@ -92,7 +99,9 @@ impl MembershipLookup for FixedMembership {
     }
 }
 
-async fn serve(live: &LiveCredentials, standing: MembershipState) -> (String, Echo) {
+/// Starts a server that finds every certificate holder in the state `membership`. Returns its address and its
+/// service.
+async fn serve(live: &LiveCredentials, membership: MembershipState) -> (String, Echo) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let limits = AcceptLimits {
@@ -103,16 +112,18 @@ async fn serve(live: &LiveCredentials, standing: MembershipState) -> (String, Ec
     let incoming = accept(listener, live, limits, Arc::new(drop), std::future::pending());
     let echo = Echo::default();
     let server = tonic::transport::Server::builder()
-        .layer(AuthorizationLayer::new(Arc::new(FixedMembership(standing))))
+        .layer(AuthorizationLayer::new(Arc::new(FixedMembership(membership))))
         .add_service(CaServer::new(echo.clone()));
     tokio::spawn(server.serve_with_incoming(incoming));
     (address, echo)
 }
 
+/// Returns the credentials of the manager on node 1.
 fn manager(ca: &TestCa) -> LiveCredentials {
     LiveCredentials::new(ca.issue(Subject::Manager(node(1))))
 }
 
+/// Returns the name under which the server identifies the client of `channel`.
 async fn caller_name(channel: Channel) -> Result<String, Status> {
     let response = CaClient::new(channel)
         .get_root_ca(wire::GetRootCaRequest {})
@@ -120,7 +131,7 @@ async fn caller_name(channel: Channel) -> Result<String, Status> {
     Ok(response.into_inner().cluster_id)
 }
 
-fn rejected(result: Result<Channel, DialError>) -> VerifyError {
+fn verify_error(result: Result<Channel, DialError>) -> VerifyError {
     match result {
         Err(DialError::Untrusted { source, .. }) => source,
         other => panic!("expected a verification error, found {other:?}"),
@@ -150,17 +161,20 @@ async fn client_rejects_an_unexpected_server() {
     let (address, _) = serve(&manager(&ca), MembershipState::Current).await;
     let live = LiveCredentials::new(ca.issue(Subject::Worker(node(2))));
     let to_other_node = dial(&address, ExpectedPeer::manager(ca.cluster).node(node(9)), &live).await;
-    assert!(matches!(rejected(to_other_node), VerifyError::WrongNode { .. }));
+    assert!(matches!(
+        verify_error(to_other_node),
+        VerifyError::WrongNode { .. }
+    ));
     let to_worker = dial(&address, ExpectedPeer::role(ca.cluster, Role::Worker), &live).await;
-    assert!(matches!(rejected(to_worker), VerifyError::WrongRole { .. }));
+    assert!(matches!(verify_error(to_worker), VerifyError::WrongRole { .. }));
     let to_other_cluster = dial(&address, ExpectedPeer::manager(other.cluster), &live).await;
     assert!(matches!(
-        rejected(to_other_cluster),
+        verify_error(to_other_cluster),
         VerifyError::WrongCluster { .. }
     ));
     let foreign_client = LiveCredentials::new(other.issue(Subject::Worker(node(2))));
     let to_foreign = dial(&address, ExpectedPeer::manager(ca.cluster), &foreign_client).await;
-    assert!(matches!(rejected(to_foreign), VerifyError::UntrustedCa(_)));
+    assert!(matches!(verify_error(to_foreign), VerifyError::UntrustedCa(_)));
 }
 
 #[tokio::test]
@@ -175,18 +189,19 @@ async fn server_rejects_a_certificate_from_another_ca() {
         Some(&LiveCredentials::new(foreign_credentials)),
     )
     .await;
-    let rejected = match pinned {
+    // In TLS 1.3, the client may learn of the rejection only on its first request.
+    let is_rejected = match pinned {
         Err(_) => true,
         Ok(pinned) => caller_name(pinned.channel).await.is_err(),
     };
-    assert!(rejected);
+    assert!(is_rejected);
 }
 
 #[tokio::test]
 async fn token_is_not_sent_to_a_server_of_another_ca() {
-    let (ca, middle) = (TestCa::new(1), TestCa::new(1));
-    let (address, echo) = serve(&manager(&middle), MembershipState::Current).await;
-    let token = JoinToken::new(ca.root.digest(), Role::Worker, [1; 20]);
+    let (ca, interceptor) = (TestCa::new(1), TestCa::new(1));
+    let (address, echo) = serve(&manager(&interceptor), MembershipState::Current).await;
+    let token = JoinToken::new(ca.root.digest(), Role::Worker, [1; SECRET_LEN]);
     let error = join(&address, &token, Role::Worker, Applicant::default(), None)
         .await
         .unwrap_err();
@@ -203,7 +218,7 @@ async fn token_is_not_sent_to_a_server_of_another_ca() {
 #[tokio::test]
 async fn token_is_sent_only_to_managers() {
     let ca = TestCa::new(1);
-    let token = JoinToken::new(ca.root.digest(), Role::Worker, [1; 20]);
+    let token = JoinToken::new(ca.root.digest(), Role::Worker, [1; SECRET_LEN]);
     let (address, echo) = serve(&manager(&ca), MembershipState::Current).await;
     let error = join(&address, &token, Role::Worker, Applicant::default(), None)
         .await
@@ -220,7 +235,7 @@ async fn token_is_sent_only_to_managers() {
 
 #[tokio::test]
 async fn rejects_a_token_for_another_role_before_connecting() {
-    let token = JoinToken::new(Digest::of(b"root"), Role::Manager, [1; 20]);
+    let token = JoinToken::new(Digest::of(b"root"), Role::Manager, [1; SECRET_LEN]);
     let error = join("127.0.0.1:1", &token, Role::Worker, Applicant::default(), None)
         .await
         .unwrap_err();
@@ -236,10 +251,8 @@ async fn rejects_a_token_for_another_role_before_connecting() {
 #[tokio::test]
 async fn swapping_certificates_keeps_open_connections() {
     let ca = TestCa::new(1);
-    let (server, client) = (
-        manager(&ca),
-        LiveCredentials::new(ca.issue(Subject::Worker(node(2)))),
-    );
+    let server = manager(&ca);
+    let client = LiveCredentials::new(ca.issue(Subject::Worker(node(2))));
     let (address, _) = serve(&server, MembershipState::Current).await;
     let old = dial(&address, ExpectedPeer::manager(ca.cluster).node(node(1)), &client)
         .await
@@ -286,12 +299,12 @@ async fn accepts_an_expired_server_only_with_a_known_key() {
     let live = LiveCredentials::new(ca.issue(Subject::Manager(node(2))));
     let expect = ExpectedPeer::manager(ca.cluster).node(node(1));
     assert!(matches!(
-        rejected(dial(&address, expect, &live).await),
+        verify_error(dial(&address, expect, &live).await),
         VerifyError::Expired { .. }
     ));
     let wrong = expect.allow_expired_with_key(Digest::of(b"other"), None);
     assert!(matches!(
-        rejected(dial(&address, wrong, &live).await),
+        verify_error(dial(&address, wrong, &live).await),
         VerifyError::Expired { .. }
     ));
     dial(
@@ -310,7 +323,7 @@ async fn not_yet_valid_error_mentions_the_clock() {
     let early = ca.issue_between(Subject::Manager(node(1)), now + HOUR_MS, now + 2 * HOUR_MS);
     let (address, _) = serve(&LiveCredentials::new(early), MembershipState::Current).await;
     let live = LiveCredentials::new(ca.issue(Subject::Worker(node(2))));
-    let error = rejected(dial(&address, ExpectedPeer::manager(ca.cluster), &live).await);
+    let error = verify_error(dial(&address, ExpectedPeer::manager(ca.cluster), &live).await);
     assert!(error.to_string().contains("clock"), "{error}");
 }
 
@@ -340,8 +353,15 @@ async fn anonymous_client_can_call_only_public_methods() {
     assert_eq!(status.code(), Code::Unauthenticated);
 }
 
-async fn forwarded_as(address: &str, ca: &TestCa, by: Subject, caller: &Caller) -> Result<String, Status> {
-    let live = LiveCredentials::new(ca.issue(by));
+/// Connects as `forwarder` and forwards a request of `caller`. Returns the name under which the server
+/// identifies the request's sender.
+async fn forwarded_as(
+    address: &str,
+    ca: &TestCa,
+    forwarder: Subject,
+    caller: &Caller,
+) -> Result<String, Status> {
+    let live = LiveCredentials::new(ca.issue(forwarder));
     let channel = dial(address, ExpectedPeer::manager(ca.cluster), &live)
         .await
         .unwrap();
@@ -376,10 +396,10 @@ fn member(ca: &TestCa, subject: Subject) -> Caller {
 async fn forwarding_keeps_the_callers_permissions() {
     let ca = TestCa::new(1);
     let (address, _) = serve(&manager(&ca), MembershipState::Current).await;
-    let by = Subject::Manager(node(3));
+    let forwarder = Subject::Manager(node(3));
     let worker = member(&ca, Subject::Worker(node(2)));
     assert_eq!(
-        forwarded_as(&address, &ca, by, &worker).await.unwrap(),
+        forwarded_as(&address, &ca, forwarder, &worker).await.unwrap(),
         format!("worker {}", node(2))
     );
     let anonymous = Caller {
@@ -388,7 +408,7 @@ async fn forwarding_keeps_the_callers_permissions() {
         ..worker.clone()
     };
     assert_eq!(
-        forwarded_as(&address, &ca, by, &anonymous)
+        forwarded_as(&address, &ca, forwarder, &anonymous)
             .await
             .unwrap_err()
             .code(),
@@ -408,6 +428,7 @@ async fn node_cannot_act_for_another_node() {
     let channel = dial(&address, ExpectedPeer::manager(ca.cluster), &live)
         .await
         .unwrap();
+    // The fake accepts this call only from node 1.
     let status = CaClient::new(channel)
         .join_raft(wire::JoinRaftRequest::default())
         .await
@@ -420,6 +441,7 @@ async fn node_cannot_act_for_another_node() {
 async fn stalled_handshakes_do_not_block_other_clients() {
     let ca = TestCa::new(1);
     let (address, _) = serve(&manager(&ca), MembershipState::Current).await;
+    // Twice the server's limit of concurrent handshakes. Each holds a permit until its handshake times out.
     let mut idle = Vec::new();
     for _ in 0..8 {
         idle.push(tokio::net::TcpStream::connect(&address).await.unwrap());
@@ -443,10 +465,8 @@ async fn stalled_handshakes_do_not_block_other_clients() {
 #[tokio::test]
 async fn rejects_a_key_that_does_not_match_the_certificate() {
     let ca = TestCa::new(1);
-    let (one, other) = (
-        ca.issue(Subject::Worker(node(1))),
-        PrivateKey::generate().unwrap(),
-    );
-    let mixed = super::Credentials::new(ca.root.clone(), one.certificate().clone(), other);
+    let issued = ca.issue(Subject::Worker(node(1)));
+    let other_key = PrivateKey::generate().unwrap();
+    let mixed = super::Credentials::new(ca.root.clone(), issued.certificate().clone(), other_key);
     assert!(mixed.is_err());
 }

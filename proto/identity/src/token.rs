@@ -156,6 +156,7 @@ mod tests {
         let text = token().reveal();
         let error = text[..text.len() - 3].parse::<JoinToken>().unwrap_err();
         assert_eq!(error, InvalidToken::MalformedPart("secret"));
+        // The prefix and the root digest take the first 60 characters.
         assert!(!format!("{:?}", token()).contains(&text[60..]));
     }
 

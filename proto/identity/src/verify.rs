@@ -2,7 +2,7 @@
 //!
 //! They check the chain, the cluster ID and the start of the validity period. Clients also check the server's
 //! role, node ID and expiry. Addresses are never checked, because certificates contain none. Servers accept
-//! expired client certificates; the call table decides which methods those may call.
+//! expired client certificates; `call_table.rs` decides which methods those may call.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -159,8 +159,9 @@ fn check_expected(
         return Err(VerifyError::WrongNode { expected, found });
     }
     check_not_before(certificate, now)?;
+    let key = certificate.key();
     match expect.expiry_policy {
-        ExpiryPolicy::AcceptKey(key, next) if [Some(key), next].contains(&Some(certificate.key())) => Ok(()),
+        ExpiryPolicy::AcceptKey(recorded, next) if recorded == key || next == Some(key) => Ok(()),
         _ => check_not_expired(certificate, now),
     }
 }

@@ -1,4 +1,4 @@
-//! Encodes a value as MessagePack without the fields that a level lacks.
+//! Encodes a value as MessagePack without the fields that an older compatibility level lacks.
 //!
 //! [`LevelFilter`] wraps the MessagePack serializer and passes everything through, except for the members in
 //! [`ADDITIONS`].
@@ -53,7 +53,10 @@ pub fn encode(
         Layout::Positional => rmp_serde::encode::write(out, &limit.wrap(value)),
         Layout::Named => rmp_serde::encode::write_named(out, &limit.wrap(value)),
     };
-    encoded.map_err(|error| limit.exceeded.get().map_or(error.into(), EncodeError::Level))
+    encoded.map_err(|error| match limit.exceeded.get() {
+        Some(addition) => EncodeError::Level(addition),
+        None => error.into(),
+    })
 }
 
 /// A struct or enum name, and the variant for a struct variant.
@@ -102,9 +105,12 @@ impl LevelLimit {
         E::custom(addition.feature)
     }
 
+    /// Fails if `variant` of the enum `name` was added after the target level.
     fn check_variant<E: ser::Error>(&self, name: &'static str, variant: &str) -> Result<(), E> {
-        self.newer_member((name, None), variant)
-            .map_or(Ok(()), |addition| Err(self.reject(addition)))
+        match self.newer_member((name, None), variant) {
+            Some(addition) => Err(self.reject(addition)),
+            None => Ok(()),
+        }
     }
 }
 

@@ -145,38 +145,39 @@ mod tests {
 
     #[test]
     fn reports_the_most_severe_problem() {
-        let reach = |host, overlay, overlay_full| Reachability {
+        // Each argument is the number of most recent probes, out of 20, that were lost on that path.
+        let with_losses = |host, overlay, overlay_full| Reachability {
             node: NodeId::new(Timestamp::from_ms(1), 0),
             host: stats(20, host),
             overlay: stats(20, overlay),
             overlay_full: stats(20, overlay_full),
             encrypted: ProbeStats::default(),
         };
-        assert_eq!(reach(0, 0, 0).problem(), None);
+        assert_eq!(with_losses(0, 0, 0).problem(), None);
         assert_eq!(
-            reach(9, 0, 0).problem(),
+            with_losses(9, 0, 0).problem(),
             None,
             "a firewall may block the probe port without affecting tasks"
         );
-        assert_eq!(reach(9, 9, 9).problem(), Some(ConnectivityProblem::Host));
-        assert_eq!(reach(0, 9, 9).problem(), Some(ConnectivityProblem::Tunnel));
-        assert_eq!(reach(0, 0, 9).problem(), Some(ConnectivityProblem::Mtu));
-        assert_eq!(reach(0, 2, 0).problem(), Some(ConnectivityProblem::Loss));
+        assert_eq!(with_losses(9, 9, 9).problem(), Some(ConnectivityProblem::Host));
+        assert_eq!(with_losses(0, 9, 9).problem(), Some(ConnectivityProblem::Tunnel));
+        assert_eq!(with_losses(0, 0, 9).problem(), Some(ConnectivityProblem::Mtu));
+        assert_eq!(with_losses(0, 2, 0).problem(), Some(ConnectivityProblem::Loss));
         let wireguard_down = Reachability {
             encrypted: stats(20, 9),
-            ..reach(0, 2, 0)
+            ..with_losses(0, 2, 0)
         };
         assert_eq!(wireguard_down.problem(), Some(ConnectivityProblem::Encrypted));
     }
 
     #[test]
     fn too_few_probes_report_no_problem() {
-        let reach = Reachability::unknown(NodeId::new(Timestamp::from_ms(1), 0));
-        let two = Reachability {
+        let unprobed = Reachability::unknown(NodeId::new(Timestamp::from_ms(1), 0));
+        let probed_twice = Reachability {
             overlay: stats(2, 2),
-            ..reach
+            ..unprobed
         };
-        assert_eq!((reach.problem(), two.problem()), (None, None));
+        assert_eq!((unprobed.problem(), probed_twice.problem()), (None, None));
     }
 
     #[test]

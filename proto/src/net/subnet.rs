@@ -84,7 +84,10 @@ impl Subnet {
     /// subnet.
     #[must_use]
     pub fn nth(self, index: u64) -> Option<Ipv4Addr> {
-        let offset = u32::try_from(index).ok().filter(|_| index < self.size())?;
+        if index >= self.size() {
+            return None;
+        }
+        let offset = u32::try_from(index).ok()?;
         Some(Ipv4Addr::from_bits(self.first().to_bits() + offset))
     }
 
@@ -189,17 +192,21 @@ mod tests {
 
     #[test]
     fn subnets_overlap_where_one_holds_the_other() {
-        let all = [
-            "10.0.0.0/8",
-            "10.1.0.0/16",
-            "10.1.2.0/24",
-            "10.2.0.0/16",
-            "0.0.0.0/0",
-        ]
-        .map(subnet);
-        let overlap = |one: usize, other: usize| all[one].overlaps(all[other]);
-        assert!(overlap(0, 2) && overlap(2, 0) && overlap(1, 2) && overlap(4, 3) && overlap(3, 3));
-        assert!(!overlap(1, 3) && !overlap(3, 2));
+        for (first, second, expected) in [
+            ("10.0.0.0/8", "10.1.2.0/24", true),
+            ("10.1.2.0/24", "10.0.0.0/8", true),
+            ("10.1.0.0/16", "10.1.2.0/24", true),
+            ("0.0.0.0/0", "10.2.0.0/16", true),
+            ("10.2.0.0/16", "10.2.0.0/16", true),
+            ("10.1.0.0/16", "10.2.0.0/16", false),
+            ("10.2.0.0/16", "10.1.2.0/24", false),
+        ] {
+            assert_eq!(
+                subnet(first).overlaps(subnet(second)),
+                expected,
+                "{first} and {second}"
+            );
+        }
     }
 
     #[test]

@@ -64,7 +64,9 @@ mod tests {
         let key = WireGuardKey::from_bytes([7; 32]).unwrap();
         assert_eq!(key.to_string().parse(), Ok(key));
         assert_eq!(key.to_string().len(), 44);
-        for text in ["", "AAAA", &"A".repeat(43), &format!("{}=", "A".repeat(43)), "é"] {
+        let unpadded = "A".repeat(43);
+        let all_zero = format!("{unpadded}=");
+        for text in ["", "AAAA", &unpadded, &all_zero, "é"] {
             assert!(text.parse::<WireGuardKey>().is_err(), "{text}");
         }
     }

@@ -63,7 +63,7 @@ pub struct Cluster {
     /// When a backup of the cluster was last sent to an operator.
     #[serde(default)]
     pub last_backup_at: Option<Timestamp>,
-    /// Whether the shared operator token and all unnamed contexts are revoked.
+    /// Whether the shared operator token is revoked, along with every unnamed operator that joined with it.
     #[serde(default)]
     pub shared_access_revoked: bool,
 }
@@ -98,7 +98,8 @@ impl Cluster {
     #[must_use]
     pub fn is_revoked_by_rotation(&self, admitted_at: Timestamp, key: Option<Digest>) -> bool {
         self.revoked_operators.is_some_and(|revocation| {
-            admitted_at < revocation.before && (key.is_none() || revocation.except != key)
+            let is_exempt = key.is_some() && revocation.except == key;
+            admitted_at < revocation.before && !is_exempt
         })
     }
 

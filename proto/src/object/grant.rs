@@ -1,7 +1,7 @@
 //! Grants: an admin's permission to use one resource or option that is otherwise refused.
 //!
-//! A grant is written `KIND:NAME`, such as `network:proxy` or `path-ro:/etc/localtime`. Deployers hold grants,
-//! and so does the cluster as the allow-list of `--privileged refuse`.
+//! A grant is written `KIND:NAME`, such as `network:proxy` or `path-ro:/etc/localtime`. Operators with the
+//! deployer role hold grants, and so does the cluster as the allow-list of `--privileged refuse`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -137,8 +137,8 @@ impl Grant {
         if self.kind.takes_patterns() {
             return self.kind == needed.kind && matches_pattern(&self.name, &needed.name);
         }
-        let is_wider = (self.kind, needed.kind) == (GrantKind::Path, GrantKind::ReadOnlyPath);
-        (self.kind == needed.kind || is_wider) && self.name == needed.name
+        let write_covers_read = (self.kind, needed.kind) == (GrantKind::Path, GrantKind::ReadOnlyPath);
+        (self.kind == needed.kind || write_covers_read) && self.name == needed.name
     }
 
     /// Returns `--allow GRANT` for a shell command line.
@@ -159,15 +159,23 @@ impl Grant {
 #[must_use]
 pub fn matches_pattern(pattern: &str, name: &str) -> bool {
     let (pattern, name) = (pattern.to_ascii_lowercase(), name.to_ascii_lowercase());
+    // The text between the stars must occur in order: the first part as a prefix, and the last as a suffix.
     let mut literals = pattern.split('*');
-    let Some(rest) = name.strip_prefix(literals.next().unwrap_or_default()) else {
+    let prefix = literals.next().unwrap_or_default();
+    let Some(mut rest) = name.strip_prefix(prefix) else {
         return false;
     };
-    let Some(last) = literals.next_back() else {
+    let Some(suffix) = literals.next_back() else {
+        // The pattern has no star.
         return rest.is_empty();
     };
-    let rest = literals.try_fold(rest, |rest, literal| Some(rest.split_once(literal)?.1));
-    rest.is_some_and(|rest| rest.ends_with(last))
+    for literal in literals {
+        let Some((_, after)) = rest.split_once(literal) else {
+            return false;
+        };
+        rest = after;
+    }
+    rest.ends_with(suffix)
 }
 
 /// Removes `.` and repeated or trailing slashes. Keeps `..`, whose meaning depends on symbolic links.

@@ -91,7 +91,7 @@ impl fmt::Display for Health {
     }
 }
 
-/// The health of a service, and the slot counts behind it.
+/// The health of a service, and the counts behind it. A slot is the position of one replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServiceHealth {
     /// The health of the whole service.

@@ -162,12 +162,12 @@ impl Network {
     /// quarantined addresses.
     #[must_use]
     pub fn for_node(&self, node: NodeId) -> Self {
-        let own_block = self.blocks.get(&node).map(|block| {
+        let node_block = self.blocks.get(&node).map(|block| {
             let idle_since = None;
             (node, AddressBlock { idle_since, ..*block })
         });
         Self {
-            blocks: own_block.into_iter().collect(),
+            blocks: node_block.into_iter().collect(),
             quarantined: Vec::new(),
             meta: self.meta.clone(),
             spec: self.spec.clone(),
@@ -203,13 +203,17 @@ mod tests {
             Network::new(NetworkId::new(Timestamp::ZERO, 1), None, spec)
         };
         let [back, front] = ["back", "front"].map(|name| network(name, false, false));
-        let closed = network("a", true, true);
-        let both = network("z", false, true);
-        let name = |of: &[&Network]| {
-            default_route_network(of.iter().copied()).map(|network| network.spec.name.clone())
+        // By name alone, "a" would win and "z" would lose.
+        let internal_a = network("a", true, true);
+        let ipv6_z = network("z", false, true);
+        let selected_name = |networks: &[&Network]| {
+            default_route_network(networks.iter().copied()).map(|network| network.spec.name.clone())
         };
-        assert_eq!(name(&[&front, &back, &closed]).as_deref(), Some("back"));
-        assert_eq!(name(&[&front, &both, &back]).as_deref(), Some("z"));
-        assert_eq!(name(&[&closed]), None);
+        assert_eq!(
+            selected_name(&[&front, &back, &internal_a]).as_deref(),
+            Some("back")
+        );
+        assert_eq!(selected_name(&[&front, &ipv6_z, &back]).as_deref(), Some("z"));
+        assert_eq!(selected_name(&[&internal_a]), None);
     }
 }

@@ -1,5 +1,5 @@
-//! Nodes. A node is a host's membership in the cluster. Managers write its plan; its status comes from the
-//! agent's reports and heartbeats.
+//! Nodes. A node is a host's membership in the cluster. Managers write its plan (the desired
+//! configuration); its status comes from the agent's reports and heartbeats.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -195,8 +195,8 @@ pub struct NodeDescription {
     /// then remain, and no new ones are made.
     #[serde(default)]
     pub generic: Option<GenericResources>,
-    /// The newest level that the agent supports. It is zero for a 0.1.0 agent, and while the cluster is at
-    /// level 1.
+    /// The newest compatibility level that the agent supports. It is zero for a 0.1.0 agent, and while the
+    /// cluster is at level 1.
     #[serde(default)]
     pub level: u32,
     /// Network problems that the agent cannot repair. The node's tasks may be unreachable.

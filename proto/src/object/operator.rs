@@ -1,4 +1,7 @@
 //! Operators: the people and pipelines that manage the cluster, with their roles and rights.
+//!
+//! A named operator joins with a one-use token of its own. An unnamed context is a CLI configuration that
+//! joined with the cluster's shared operator token.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,7 +18,7 @@ use crate::time::Timestamp;
 
 /// Maximum number of operators on record, including revoked ones.
 pub const OPERATORS_MAX: usize = 2_000;
-/// The cluster level from which operators and the audit log are stored.
+/// The compatibility level from which operators and the audit log are stored.
 pub const LEVEL_MIN: u32 = 2;
 /// Maximum number of stack patterns of one operator.
 pub const PATTERNS_MAX: usize = 100;
@@ -161,6 +164,7 @@ impl Operator {
         }
     }
 
+    /// Returns the creation time of the operator's newest token, or of the operator if it has no token.
     fn admitted_at(&self) -> Timestamp {
         self.token.map_or(self.id.created_at(), |token| token.created_at)
     }
@@ -193,10 +197,10 @@ impl Rights {
     /// Returns whether these rights are certain to allow everything that `other` allows.
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
-        let has_stacks =
+        let covers_stacks =
             self.stacks.is_empty() || (!other.stacks.is_empty() && self.stacks.is_superset(&other.stacks));
         self.role > other.role
-            || (self.role == other.role && has_stacks && self.grants.is_superset(&other.grants))
+            || (self.role == other.role && covers_stacks && self.grants.is_superset(&other.grants))
     }
 }
 
@@ -247,7 +251,7 @@ impl fmt::Display for OperatorStatus {
 /// # Errors
 /// Returns a message with the expected form.
 pub fn validate_name(name: &str) -> Result<String, String> {
-    if !is_word(name, "-_.@") || !name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+    if !is_valid_text(name, "-_.@") || !name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
         return Err(format!(
             "an operator's name has up to {NAME_BYTES_MAX} letters, digits and the characters -_.@, and starts \
              with a letter or digit"
@@ -265,7 +269,7 @@ pub fn validate_name(name: &str) -> Result<String, String> {
 /// # Errors
 /// Returns a message with the expected form.
 pub fn validate_pattern(pattern: &str) -> Result<String, String> {
-    if !is_word(pattern, "-_.*") {
+    if !is_valid_text(pattern, "-_.*") {
         return Err(format!(
             "a stack pattern has up to {NAME_BYTES_MAX} letters, digits and the characters -_. with * for any text"
         ));
@@ -273,7 +277,8 @@ pub fn validate_pattern(pattern: &str) -> Result<String, String> {
     Ok(pattern.to_ascii_lowercase())
 }
 
-fn is_word(text: &str, punctuation: &str) -> bool {
+/// Returns whether `text` has 1 to `NAME_BYTES_MAX` letters, digits and characters of `punctuation`.
+fn is_valid_text(text: &str, punctuation: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(c);
     (1..=NAME_BYTES_MAX).contains(&text.len()) && text.chars().all(is_allowed)
 }
@@ -295,7 +300,8 @@ mod tests {
         for valid in ["ann", "ann@example.com", "ci-1", "7"] {
             assert_eq!(validate_name(valid).as_deref(), Ok(valid));
         }
-        let (long, id) = ("a".repeat(65), "0my3capn10000j3p34hx62g1h");
+        let too_long = "a".repeat(65);
+        let id = "0my3capn10000j3p34hx62g1h";
         for invalid in [
             "",
             "-x",
@@ -306,11 +312,11 @@ mod tests {
             "local:root",
             "Leader",
             id,
-            &long,
+            &too_long,
         ] {
             assert!(validate_name(invalid).is_err(), "{invalid:?}");
         }
-        for invalid in ["", "a b", "a,b", "shop?", "[a-z]", &long] {
+        for invalid in ["", "a b", "a,b", "shop?", "[a-z]", &too_long] {
             assert!(validate_pattern(invalid).is_err(), "{invalid:?}");
         }
     }
@@ -333,9 +339,13 @@ mod tests {
             deployer(&[], &["network:proxy"]),
             Rights::of(OperatorRole::Admin),
         ];
-        for (rank, one) in ascending.iter().enumerate() {
+        for (rank, rights) in ascending.iter().enumerate() {
             for (other_rank, other) in ascending.iter().enumerate() {
-                assert_eq!(one.includes(other), rank >= other_rank, "{one:?} and {other:?}");
+                assert_eq!(
+                    rights.includes(other),
+                    rank >= other_rank,
+                    "{rights:?} and {other:?}"
+                );
             }
         }
     }

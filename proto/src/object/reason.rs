@@ -194,7 +194,7 @@ pub enum Obstacle {
     },
     /// The node's agent is too old to support the task's spec.
     AgentTooOld {
-        /// The level that the spec needs.
+        /// The compatibility level that the spec needs.
         level: u32,
     },
     /// The task needs the volume with this name, which is being moved.
@@ -216,9 +216,11 @@ impl Obstacle {
             1 => ("is", "has", "does", "needs"),
             _ => ("are", "have", "do", "need at least"),
         };
-        let in_use = |resource: String, holder: &Option<TaskId>| match holder.filter(|_| count == 1) {
-            Some(task) => format!("{resource} is in use by task {} on {nodes}", short_id(task)),
-            None => format!("{resource} is in use on {nodes}"),
+        let in_use = |resource: String, holder: &Option<TaskId>| match holder {
+            Some(task) if count == 1 => {
+                format!("{resource} is in use by task {} on {nodes}", short_id(*task))
+            }
+            _ => format!("{resource} is in use on {nodes}"),
         };
         match self {
             Self::NotReady => format!("{nodes} {is} not ready"),
@@ -296,9 +298,15 @@ impl Reason {
     pub fn describe(&self, node_name: impl Fn(NodeId) -> Option<String>) -> String {
         let text = self.to_string();
         // Free-form reasons also contain ids, so the text is searched instead of the fields.
-        let words = text.split(|c: char| !c.is_ascii_alphanumeric());
-        let names = words.filter_map(|word| Some((word, node_name(word.parse().ok()?)?)));
-        names.fold(text.clone(), |text, (id, name)| text.replace(id, &name))
+        let mut described = text.clone();
+        for token in text.split(|c: char| !c.is_ascii_alphanumeric()) {
+            if let Ok(id) = token.parse::<NodeId>()
+                && let Some(name) = node_name(id)
+            {
+                described = described.replace(token, &name);
+            }
+        }
+        described
     }
 }
 

@@ -121,14 +121,14 @@ impl SchedulingMode {
         }
     }
 
-    /// Returns this mode with its count set to `to`, or `None` for global modes.
+    /// Returns this mode scaled to `count`, or `None` for global modes.
     #[must_use]
-    pub const fn scaled(&self, to: u64) -> Option<Self> {
+    pub const fn scaled(&self, count: u64) -> Option<Self> {
         match *self {
-            Self::Replicated { .. } => Some(Self::Replicated { replicas: to }),
+            Self::Replicated { .. } => Some(Self::Replicated { replicas: count }),
             Self::ReplicatedJob { max_concurrent, .. } => Some(Self::ReplicatedJob {
                 max_concurrent,
-                total_completions: to,
+                total_completions: count,
             }),
             Self::Global | Self::GlobalJob => None,
         }
@@ -323,13 +323,15 @@ pub struct HostPort {
 }
 
 /// Returns whether two listen addresses overlap, so that publishing the same port on both would conflict.
+/// `None` stands for all addresses of both IP families.
 #[must_use]
 pub fn addresses_overlap(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
     let (Some(one), Some(other)) = (one, other) else {
         return true;
     };
     let has_wildcard = one.is_unspecified() || other.is_unspecified();
-    one == other || has_wildcard && one.is_ipv4() == other.is_ipv4()
+    let is_same_family = one.is_ipv4() == other.is_ipv4();
+    one == other || (has_wildcard && is_same_family)
 }
 
 /// A service in the cluster state.
@@ -480,7 +482,7 @@ mod tests {
     #[test]
     fn wildcard_addresses_overlap_within_their_family() {
         let parse_ip = |text: &str| (!text.is_empty()).then(|| text.parse::<IpAddr>().unwrap());
-        for (one, other, shared) in [
+        for (one, other, expected) in [
             ("", "", true),
             ("", "::1", true),
             ("0.0.0.0", "", true),
@@ -494,12 +496,12 @@ mod tests {
         ] {
             assert_eq!(
                 addresses_overlap(parse_ip(one), parse_ip(other)),
-                shared,
+                expected,
                 "{one:?} and {other:?}"
             );
             assert_eq!(
                 addresses_overlap(parse_ip(other), parse_ip(one)),
-                shared,
+                expected,
                 "{other:?} and {one:?}"
             );
         }

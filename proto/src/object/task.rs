@@ -1,7 +1,8 @@
-//! Tasks. A task is one attempt to run a slot of a service.
+//! Tasks. A task is one attempt to run a slot, which is the position of one replica of a service.
 //!
 //! A task is never restarted in place; a new task replaces it. Its desired state and its observed state both
-//! only move forward.
+//! only move forward. The managers write its plan (placement and desired state), and the agent reports its
+//! status.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -55,7 +56,7 @@ pub struct TaskPlan {
     pub pending: Option<Box<Reason>>,
     /// The reason for stopping the task. `None` while it should run.
     pub stop_reason: Option<Box<Reason>>,
-    /// The time at which the desired state became `Shutdown`, `Complete` or `Remove`.
+    /// The time at which the desired state became `Shutdown` or `Remove`.
     pub stop_since: Option<Timestamp>,
     /// The task's address on each cluster network. Allocated together with the node, and immutable
     /// afterwards.

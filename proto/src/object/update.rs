@@ -12,7 +12,7 @@ use crate::time::Timestamp;
 /// The policy for an update or a rollback. The defaults match Swarm's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdatePolicy {
-    /// The number of slots replaced at once. Zero means all.
+    /// The number of slots (replicas) replaced at once. Zero means all.
     pub parallelism: u64,
     /// The delay between batches.
     pub delay_ms: u64,
@@ -27,7 +27,7 @@ pub struct UpdatePolicy {
     pub order: UpdateOrder,
     /// The time within which a new task must be running, after which it counts as failed. Zero means no
     /// deadline.
-    #[serde(default = "progress_deadline")]
+    #[serde(default = "default_progress_deadline")]
     pub progress_deadline_ms: u64,
     /// The batches after which the rollout pauses for an operator's approval.
     #[serde(default)]
@@ -37,7 +37,7 @@ pub struct UpdatePolicy {
 /// The default progress deadline, in milliseconds.
 pub const DEFAULT_PROGRESS_DEADLINE_MS: u64 = 600_000;
 
-const fn progress_deadline() -> u64 {
+const fn default_progress_deadline() -> u64 {
     DEFAULT_PROGRESS_DEADLINE_MS
 }
 

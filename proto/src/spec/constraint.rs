@@ -96,19 +96,21 @@ fn split_top_level<'t>(text: &'t str, operator: &str) -> Option<Vec<&'t str>> {
     if !text.contains(operator) {
         return None;
     }
-    let (mut parts, mut open_parens, mut begin) = (Vec::new(), 0_usize, 0);
+    let mut parts = Vec::new();
+    let mut open_parens = 0_usize;
+    let mut part_start = 0;
     for (index, character) in text.char_indices() {
         match character {
             '(' => open_parens += 1,
             ')' => open_parens = open_parens.saturating_sub(1),
-            _ if open_parens == 0 && index >= begin && text[index..].starts_with(operator) => {
-                parts.push(&text[begin..index]);
-                begin = index + operator.len();
+            _ if open_parens == 0 && index >= part_start && text[index..].starts_with(operator) => {
+                parts.push(&text[part_start..index]);
+                part_start = index + operator.len();
             }
             _ => {}
         }
     }
-    parts.push(&text[begin..]);
+    parts.push(&text[part_start..]);
     (parts.len() > 1).then_some(parts)
 }
 
@@ -119,7 +121,7 @@ impl Constraint {
     pub fn matches(&self, node: &Node) -> bool {
         match self {
             Self::Comparison(comparison) => comparison.matches(node),
-            Self::Not(other) => !other.matches(node),
+            Self::Not(inner) => !inner.matches(node),
             Self::All(parts) => parts.iter().all(|part| part.matches(node)),
             Self::Any(parts) => parts.iter().any(|part| part.matches(node)),
         }
@@ -131,7 +133,7 @@ impl Constraint {
     pub fn uses_node_identity(&self) -> bool {
         match self {
             Self::Comparison(comparison) => comparison.uses_node_identity(),
-            Self::Not(other) => other.uses_node_identity(),
+            Self::Not(inner) => inner.uses_node_identity(),
             Self::All(parts) | Self::Any(parts) => parts.iter().any(Self::uses_node_identity),
         }
     }
@@ -150,7 +152,7 @@ impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (parts, operator) = match self {
             Self::Comparison(comparison) => return comparison.fmt(f),
-            Self::Not(other) => return write!(f, "!({other})"),
+            Self::Not(inner) => return write!(f, "!({inner})"),
             Self::All(parts) => (parts, " && "),
             Self::Any(parts) => (parts, " || "),
         };

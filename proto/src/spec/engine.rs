@@ -164,14 +164,15 @@ impl EngineOptions {
 /// # Errors
 /// Returns a message with the expected format.
 pub fn cpuset(text: &str) -> Result<String, String> {
-    let core = |text: &str| text.parse::<u16>().ok();
-    let is_part = |part: &str| match part.split_once('-') {
-        Some((first, last)) => core(first)
-            .zip(core(last))
-            .is_some_and(|(first, last)| first <= last),
-        None => core(part).is_some(),
+    let parse_core = |text: &str| text.parse::<u16>().ok();
+    let is_core_or_range = |part: &str| match part.split_once('-') {
+        Some((first, last)) => match (parse_core(first), parse_core(last)) {
+            (Some(first), Some(last)) => first <= last,
+            _ => false,
+        },
+        None => parse_core(part).is_some(),
     };
-    if text.split(',').all(is_part) {
+    if text.split(',').all(is_core_or_range) {
         return Ok(text.to_owned());
     }
     Err(format!(
@@ -283,6 +284,7 @@ mod tests {
 
     #[test]
     fn reports_conflicting_options() {
+        // Returns the key of the conflicting option after `change`, given a hostname and a memory limit.
         let conflict = |change: fn(&mut EngineOptions), hostname, memory| {
             let mut options = EngineOptions::default();
             change(&mut options);

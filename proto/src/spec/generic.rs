@@ -139,10 +139,10 @@ impl ResourceAmount {
             Self::Named(names) => names,
         };
         validate_names(kind, names)?;
-        let has_number = names.iter().any(|name| name.parse::<i64>().is_ok());
-        let kind = kind.to_owned();
-        if has_number {
-            return Err(GenericResourceError::Mixed { kind });
+        if names.iter().any(|name| name.parse::<i64>().is_ok()) {
+            return Err(GenericResourceError::Mixed {
+                kind: kind.to_owned(),
+            });
         }
         Ok(())
     }
@@ -212,7 +212,7 @@ pub fn parse(text: &str) -> Result<GenericResources, GenericResourceError> {
             .ok_or_else(|| GenericResourceError::NoKind(text.to_owned()))?;
         values.entry(kind).or_default().push(value);
     }
-    let amount = |(kind, values): (String, Vec<&str>)| {
+    let to_entry = |(kind, values): (String, Vec<&str>)| {
         let amount = match values.as_slice() {
             // A negative number becomes zero, which validation rejects.
             [count] if count.parse::<i64>().is_ok() => ResourceAmount::Count(count.parse().unwrap_or(0)),
@@ -221,7 +221,7 @@ pub fn parse(text: &str) -> Result<GenericResources, GenericResourceError> {
         amount.validate(&kind)?;
         Ok((kind, amount))
     };
-    values.into_iter().map(amount).collect()
+    values.into_iter().map(to_entry).collect()
 }
 
 /// Parses a task's request for one kind: `gpu=2`, `gpu=all` or `gpu=GPU-1,GPU-2`.

@@ -51,10 +51,14 @@ impl UnknownPlaceholder {
                 PLACEHOLDERS.join(", ")
             )
         };
-        let near = did_you_mean(name, PLACEHOLDERS.into_iter());
+        let suggestion = did_you_mean(name, PLACEHOLDERS.into_iter());
         Self {
             name: name.to_owned(),
-            suggestion: if near.is_empty() { list_valid() } else { near },
+            suggestion: if suggestion.is_empty() {
+                list_valid()
+            } else {
+                suggestion
+            },
         }
     }
 }
@@ -98,15 +102,16 @@ fn parse_expression(expression: &str) -> Result<Option<Segment<'_>>, UnknownPlac
     if let Some(key) = label_key(name) {
         return Ok(Some(Segment::Label(key)));
     }
-    // A prefix is reserved after `index` too, but only as a whole word: `.ServiceName` passes through.
-    let path = name.strip_prefix("index").map_or(name, str::trim_start);
-    let has_prefix = |start: &&str| {
-        let rest = path.strip_prefix(*start);
-        rest.is_some_and(|rest| !rest.starts_with(char::is_alphanumeric))
-    };
     if PLACEHOLDERS.contains(&name) {
         return Ok(Some(Segment::Value(name)));
     }
+    // Anything else under a reserved prefix is an error, also after Go's `index` function. The prefix must be
+    // a whole word: `.ServiceName` passes through.
+    let path = name.strip_prefix("index").map_or(name, str::trim_start);
+    let has_prefix = |prefix: &&str| {
+        let rest = path.strip_prefix(*prefix);
+        rest.is_some_and(|rest| !rest.starts_with(char::is_alphanumeric))
+    };
     if RESERVED_PREFIXES.iter().any(has_prefix) {
         return Err(UnknownPlaceholder::new(name));
     }

@@ -345,22 +345,28 @@ fn check_resources(template: &TaskTemplate) -> Result<(), SpecError> {
 fn check_ports(spec: &ServiceSpec) -> Result<(), SpecError> {
     let ingress = &spec.settings.ingress_ports;
     let host = &spec.template.host_ports;
-    let ports = ingress
+    let mut container_ports = ingress
         .iter()
         .map(|p| p.container_port)
         .chain(host.iter().map(|p| p.container_port));
-    if ports.into_iter().any(|port| port == 0) {
+    if container_ports.any(|port| port == 0) {
         return Err(SpecError::NoContainerPort);
     }
     if !ingress.is_empty() && spec.settings.endpoint == EndpointMode::DnsRoundRobin {
         return Err(SpecError::IngressWithoutVip);
     }
-    let builtin_network = spec.template.networks.iter().find_map(|used| match used.network {
-        NetworkTarget::Host => Some("host"),
-        NetworkTarget::None => Some("none"),
-        NetworkTarget::Cluster(_) | NetworkTarget::Named(_) => None,
-    });
-    if let Some(network) = builtin_network.filter(|_| !ingress.is_empty()) {
+    let builtin_network = spec
+        .template
+        .networks
+        .iter()
+        .find_map(|attachment| match attachment.network {
+            NetworkTarget::Host => Some("host"),
+            NetworkTarget::None => Some("none"),
+            NetworkTarget::Cluster(_) | NetworkTarget::Named(_) => None,
+        });
+    if let Some(network) = builtin_network
+        && !ingress.is_empty()
+    {
         return Err(SpecError::IngressWithoutAddress(network));
     }
     check_duplicate_ports(ingress, host)
@@ -377,39 +383,41 @@ fn check_duplicate_ports(ingress: &[IngressPort], host: &[HostPort]) -> Result<(
         }
     }
     for port in host.iter().filter(|port| port.published_port != 0) {
-        let taken = addresses.entry((port.protocol, port.published_port)).or_default();
-        if taken.iter().any(|other| addresses_overlap(*other, port.host_ip)) {
+        let used_addresses = addresses.entry((port.protocol, port.published_port)).or_default();
+        if used_addresses
+            .iter()
+            .any(|other| addresses_overlap(*other, port.host_ip))
+        {
             return Err(SpecError::DuplicatePort(port.published_port));
         }
-        taken.push(port.host_ip);
+        used_addresses.push(port.host_ip);
     }
     Ok(())
 }
 
 /// Validates the placeholders in every field that the agent renders: environment, hostname and mounts.
 fn check_placeholders(container: &ContainerSpec) -> Result<(), SpecError> {
-    let mount_strings = container.mounts.iter().flat_map(|mount| {
-        let (source, options): (&String, Vec<&String>) = match &mount.kind {
-            MountKind::Bind { source, .. } => (source, Vec::new()),
+    let mut texts: Vec<&String> = container.env.iter().chain(&container.hostname).collect();
+    for mount in &container.mounts {
+        match &mount.kind {
+            MountKind::Bind { source, .. } => texts.push(source),
             MountKind::Volume {
                 name,
                 driver_options,
                 labels,
                 ..
-            } => (name, driver_options.values().chain(labels.values()).collect()),
-            // These kinds have no source with placeholders, so the destination stands in for it.
-            MountKind::Tmpfs { .. } | MountKind::Image { .. } => (&mount.destination, Vec::new()),
-        };
-        options.into_iter().chain([source, &mount.destination])
-    });
-    let mut texts = container
-        .env
-        .iter()
-        .chain(&container.hostname)
-        .chain(mount_strings);
-    texts
-        .try_for_each(|text| parse_segments(text).map(drop))
-        .map_err(SpecError::from)
+            } => {
+                texts.extend(driver_options.values().chain(labels.values()));
+                texts.push(name);
+            }
+            MountKind::Tmpfs { .. } | MountKind::Image { .. } => {}
+        }
+        texts.push(&mount.destination);
+    }
+    for text in texts {
+        parse_segments(text)?;
+    }
+    Ok(())
 }
 
 fn check_container(template: &TaskTemplate) -> Result<(), SpecError> {
@@ -433,14 +441,12 @@ fn check_container(template: &TaskTemplate) -> Result<(), SpecError> {
         container.stop_grace_ms.unwrap_or(0),
         WAIT_MAX_MS,
     )?;
-    let (hostname, memory_bytes) = (
-        container.hostname.as_deref(),
-        template.resources.limits.memory_bytes,
-    );
+    let hostname = container.hostname.as_deref();
+    let memory_bytes = template.resources.limits.memory_bytes;
     if let Some((key, problem)) = container.engine.conflict(hostname, memory_bytes) {
         return Err(SpecError::Engine { key, problem });
     }
-    let mut taken = BTreeSet::new();
+    let mut used_paths = BTreeSet::new();
     for mount in &container.mounts {
         if !mount.destination.starts_with('/') {
             return Err(SpecError::RelativeDestination(mount.destination.clone()));
@@ -450,26 +456,26 @@ fn check_container(template: &TaskTemplate) -> Result<(), SpecError> {
         {
             return Err(SpecError::RelativeSource(source.clone()));
         }
-        if !taken.insert(mount.destination.trim_end_matches('/').to_owned()) {
+        if !used_paths.insert(mount.destination.trim_end_matches('/').to_owned()) {
             return Err(SpecError::DuplicateMount(mount.destination.clone()));
         }
     }
-    check_files(container, taken)
+    check_files(container, used_paths)
 }
 
-/// Checks that every secret and config has a unique path in the container. `taken` holds the mount
+/// Checks that every secret and config has a unique path in the container. `used_paths` holds the mount
 /// destinations.
-fn check_files(container: &ContainerSpec, mut taken: BTreeSet<String>) -> Result<(), SpecError> {
+fn check_files(container: &ContainerSpec, mut used_paths: BTreeSet<String>) -> Result<(), SpecError> {
     let secrets = container
         .secrets
         .iter()
-        .map(|used| container_path(&used.file, &used.name, "/run/secrets/"));
+        .map(|secret| container_path(&secret.file, &secret.name, "/run/secrets/"));
     let configs = container
         .configs
         .iter()
-        .map(|used| container_path(&used.file, &used.name, "/"));
+        .map(|config| container_path(&config.file, &config.name, "/"));
     for path in secrets.chain(configs) {
-        if !taken.insert(path.clone()) {
+        if !used_paths.insert(path.clone()) {
             return Err(SpecError::DuplicateMount(path));
         }
     }

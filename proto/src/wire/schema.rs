@@ -1,4 +1,5 @@
-//! Finds unknown and newer fields in encoded messages.
+//! Finds unknown and newer fields in encoded messages. A field is newer than a peer if it was added at a
+//! higher compatibility level than the peer's (see [`crate::level`]).
 //!
 //! prost drops the fields that it does not know, so a request could succeed without the option that its
 //! sender relied on. The functions here walk the encoded bytes with a table of all messages, which `build.rs`
@@ -47,7 +48,7 @@ struct Record<'a> {
 }
 
 impl MessageSchema {
-    fn of<M: Name>() -> &'static Self {
+    fn for_type<M: Name>() -> &'static Self {
         let position = MESSAGES.binary_search_by_key(&M::NAME, |message| message.name);
         &MESSAGES[position.expect("the table and the types are generated together")]
     }
@@ -100,19 +101,20 @@ impl MessageSchema {
         })
     }
 
+    /// Returns the first field in `bytes` that is above `level`.
     fn newer_field(&'static self, bytes: &[u8], level: u32) -> Option<NewerField> {
         let check = |record: &Record<'_>| {
             record
                 .field
                 .map(|field| field.level)
-                .filter(|found| *found > level)
+                .filter(|field_level| *field_level > level)
         };
         self.find(bytes, &check)
             .map(|(path, level)| NewerField { path, level })
     }
 
     /// Encodes the fields of `stored` that are above `level` and missing from `request`, ready to be merged
-    /// into it.
+    /// into it. Fails if such a field is inside a list.
     fn carry_over(&'static self, stored: &[u8], request: &[u8], level: u32) -> Result<Vec<u8>, NewerField> {
         let mut carried = Vec::new();
         for record in self.records(stored) {
@@ -121,21 +123,22 @@ impl MessageSchema {
             if field.level > level && requested.is_none() {
                 carried.extend(record.encoded);
             }
-            // If the client removed a nested message, its newer fields are dropped too.
-            let (Some((schema, stored)), Some((_, request))) =
-                (record.nested, requested.and_then(|found| found.nested))
-            else {
+            // Descend into a nested message. If the client removed it, its newer fields are dropped too.
+            let Some((schema, stored_nested)) = record.nested else {
+                continue;
+            };
+            let Some((_, requested_nested)) = requested.and_then(|record| record.nested) else {
                 continue;
             };
             if field.repeated {
                 // The client may have changed the list, so its items cannot be matched with the stored ones.
-                schema
-                    .newer_field(stored, level)
-                    .map_or(Ok(()), |newer| Err(newer.within(field)))?;
-                continue;
+                match schema.newer_field(stored_nested, level) {
+                    Some(newer) => return Err(newer.within(field)),
+                    None => continue,
+                }
             }
             let inner = schema
-                .carry_over(stored, request, level)
+                .carry_over(stored_nested, requested_nested, level)
                 .map_err(|newer| newer.within(field))?;
             encoding::encode_key(field.number, WireType::LengthDelimited, &mut carried);
             encoding::encode_varint(inner.len() as u64, &mut carried);
@@ -166,7 +169,7 @@ impl NewerField {
 /// Returns a field set in `message` that a peer at `level` would ignore, if there is one.
 #[must_use]
 pub fn newer_field<M: Name>(message: &M, level: u32) -> Option<NewerField> {
-    MessageSchema::of::<M>().newer_field(&message.encode_to_vec(), level)
+    MessageSchema::for_type::<M>().newer_field(&message.encode_to_vec(), level)
 }
 
 /// Restores the fields that an older client dropped in a read-modify-write. The client, at `level`, read
@@ -176,8 +179,11 @@ pub fn newer_field<M: Name>(message: &M, level: u32) -> Option<NewerField> {
 /// Fails if such a field is inside a list, where it cannot be restored reliably.
 pub fn keep_newer_fields<M: Name>(stored: &M, mut request: M, level: u32) -> Result<M, NewerField> {
     if level < level::CURRENT {
-        let carried =
-            MessageSchema::of::<M>().carry_over(&stored.encode_to_vec(), &request.encode_to_vec(), level)?;
+        let carried = MessageSchema::for_type::<M>().carry_over(
+            &stored.encode_to_vec(),
+            &request.encode_to_vec(),
+            level,
+        )?;
         request
             .merge(carried.as_slice())
             .expect("the bytes are fields of this message");
@@ -190,9 +196,12 @@ pub fn keep_newer_fields<M: Name>(stored: &M, mut request: M, level: u32) -> Res
 #[must_use]
 pub fn object_name(method: &str, request: &[u8]) -> Option<String> {
     const NAME_FIELDS: [&str; 7] = ["ref", "refs", "name", "names", "role", "host", "image"];
-    let text = |record: Record<'_>| {
-        record.field.filter(|field| NAME_FIELDS.contains(&field.name))?;
-        let (mut bytes, mut text) = (record.encoded, String::new());
+    let decode_name = |record: Record<'_>| {
+        if !NAME_FIELDS.contains(&record.field?.name) {
+            return None;
+        }
+        let mut bytes = record.encoded;
+        let mut text = String::new();
         let (_, wire_type) = encoding::decode_key(&mut bytes).ok()?;
         encoding::string::merge(wire_type, &mut text, &mut bytes, DecodeContext::default()).ok()?;
         Some(text)
@@ -202,8 +211,8 @@ pub fn object_name(method: &str, request: &[u8]) -> Option<String> {
         .find(|schema| schema.request_of.contains(&method))?;
     // The name is a field of the request, or of a message directly inside it, such as a spec.
     schema.records(request).find_map(|record| match record.nested {
-        Some((schema, bytes)) => schema.records(bytes).find_map(text),
-        None => text(record),
+        Some((schema, bytes)) => schema.records(bytes).find_map(decode_name),
+        None => decode_name(record),
     })
 }
 
@@ -211,12 +220,13 @@ pub fn object_name(method: &str, request: &[u8]) -> Option<String> {
 fn decode<M: Name + Default>(bytes: &[u8]) -> Result<M, Status> {
     // The gRPC specification maps a parse error to INTERNAL. Decoding first also bounds the recursion below.
     let message = M::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
-    let schema = MessageSchema::of::<M>();
+    let schema = MessageSchema::for_type::<M>();
+    let is_operator_request = !schema.request_of.is_empty();
+    if !is_operator_request {
+        return Ok(message);
+    }
     let unknown = |record: &Record<'_>| record.field.is_none().then_some(());
-    match (!schema.request_of.is_empty())
-        .then(|| schema.find(bytes, &unknown))
-        .flatten()
-    {
+    match schema.find(bytes, &unknown) {
         None => Ok(message),
         Some((path, ())) => Err(Status::invalid_argument(format!(
             "{} has the field {path}, which Shoal {} does not support: upgrade the managers, or use a \
@@ -291,6 +301,7 @@ mod tests {
         // Field 2 is the spec, and it contains field 15 with the value 1.
         let error = decode::<wire::CreateServiceRequest>(&[0x12, 2, 0x78, 1]).unwrap_err();
         assert!(error.message().contains("the field spec.15"), "{error}");
+        // A response with the same unknown field.
         decode::<wire::ServiceWritten>(&[0x78, 1]).unwrap();
         let known = wire::ListRequest {
             filters: vec!["name=web".to_owned()],

@@ -42,6 +42,7 @@ async fn reports_rejections_with_address_and_cause() {
     let ca = TestCa::new(1);
     let (address, mut rejections) = start_server(&ca, AcceptLimits::default()).await;
 
+    // The client sends plain HTTP.
     let mut plain = TcpStream::connect(&address).await.unwrap();
     plain.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let message = next_rejection(&mut rejections).await;
@@ -64,9 +65,9 @@ async fn reports_rejections_with_address_and_cause() {
     );
 
     // The client belongs to another cluster and rejects the manager's certificate.
-    let other = TestCa::new(2);
-    let stranger = LiveCredentials::new(other.issue(Subject::Worker(node(2))));
-    dial(&address, ExpectedPeer::manager(other.cluster), &stranger)
+    let other_ca = TestCa::new(2);
+    let stranger = LiveCredentials::new(other_ca.issue(Subject::Worker(node(2))));
+    dial(&address, ExpectedPeer::manager(other_ca.cluster), &stranger)
         .await
         .unwrap_err();
     let message = next_rejection(&mut rejections).await;
@@ -77,9 +78,9 @@ async fn reports_rejections_with_address_and_cause() {
 
     // The client's certificate is not valid yet, as happens with clock skew.
     let now = clock::now().as_ms();
-    let early = ca.issue_between(Subject::Worker(node(2)), now + HOUR_MS, now + 2 * HOUR_MS);
-    let early = LiveCredentials::new(early);
-    dial(&address, ExpectedPeer::manager(ca.cluster), &early)
+    let not_yet_valid = ca.issue_between(Subject::Worker(node(2)), now + HOUR_MS, now + 2 * HOUR_MS);
+    let not_yet_valid = LiveCredentials::new(not_yet_valid);
+    dial(&address, ExpectedPeer::manager(ca.cluster), &not_yet_valid)
         .await
         .ok();
     let message = next_rejection(&mut rejections).await;
@@ -95,9 +96,10 @@ async fn reports_handshake_timeouts_and_connection_limits() {
         ..AcceptLimits::default()
     };
     let (address, mut rejections) = start_server(&ca, limits).await;
-    let mut open = Vec::new();
+    // No client starts a handshake. The third is rejected at once, and the first two time out.
+    let mut connections = Vec::new();
     for _ in 0..3 {
-        open.push(TcpStream::connect(&address).await.unwrap());
+        connections.push(TcpStream::connect(&address).await.unwrap());
     }
     let message = next_rejection(&mut rejections).await;
     assert!(

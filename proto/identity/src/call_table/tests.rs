@@ -25,8 +25,9 @@ const CALLER_KINDS: [CallerKind; 5] = [
     CallerKind::Local,
 ];
 
-/// An independent statement of the access rules, organized by service.
-fn expected(method: &str, kind: CallerKind) -> bool {
+/// Returns whether `kind` should be allowed to call `method`. Restates the access rules independently of the
+/// table.
+fn should_allow(method: &str, kind: CallerKind) -> bool {
     let (service, name) = method.trim_start_matches("/shoal.v1.").split_once('/').unwrap();
     match (service, name) {
         ("Ca", "GetRootCa" | "IssueCertificate") => true,
@@ -50,7 +51,7 @@ fn caller(kind: CallerKind, validity: Validity) -> Caller {
             subject,
         })
     };
-    let who = match kind {
+    let principal = match kind {
         CallerKind::Anonymous => Principal::Anonymous,
         CallerKind::Worker => member(Subject::Worker(NodeId::new(now, 2))),
         CallerKind::Manager => member(Subject::Manager(NodeId::new(now, 3))),
@@ -59,7 +60,7 @@ fn caller(kind: CallerKind, validity: Validity) -> Caller {
     };
     Caller {
         signed_at: Default::default(),
-        principal: who,
+        principal,
         key: None,
         validity,
         address: None,
@@ -77,15 +78,15 @@ fn is_member(kind: CallerKind) -> bool {
 }
 
 /// Returns the gRPC paths of all methods in the `.proto` files.
-fn declared() -> BTreeSet<String> {
+fn declared_methods() -> BTreeSet<String> {
     let mut methods = BTreeSet::new();
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shoal/v1");
     for entry in std::fs::read_dir(folder).unwrap() {
         let text = std::fs::read_to_string(entry.unwrap().path()).unwrap();
         let mut service = String::new();
         for line in text.lines() {
-            let words: Vec<&str> = line.split_whitespace().collect();
-            match words.as_slice() {
+            let tokens: Vec<&str> = line.split_whitespace().collect();
+            match tokens.as_slice() {
                 ["service", name, ..] => service = (*name).to_owned(),
                 ["rpc", rest, ..] => {
                     let name = rest.split('(').next().unwrap();
@@ -100,9 +101,9 @@ fn declared() -> BTreeSet<String> {
 
 #[test]
 fn rules_match_the_schema() {
-    let listed: BTreeSet<String> = ACCESS_RULES.iter().map(|rule| rule.method.to_owned()).collect();
-    assert_eq!(listed, declared());
-    assert!(listed.len() > 30, "the schema was read");
+    let table_methods: BTreeSet<String> = ACCESS_RULES.iter().map(|rule| rule.method.to_owned()).collect();
+    assert_eq!(table_methods, declared_methods());
+    assert!(table_methods.len() > 30, "the schema was read");
 }
 
 #[test]
@@ -124,7 +125,7 @@ fn every_method_admits_exactly_its_callers() {
             });
             assert_eq!(
                 result.is_ok(),
-                expected(rule.method, kind),
+                should_allow(rule.method, kind),
                 "{} by {kind:?}",
                 rule.method
             );
@@ -132,7 +133,8 @@ fn every_method_admits_exactly_its_callers() {
     }
 }
 
-/// An independent statement of the weakest role for each method of `Control`.
+/// Returns the weakest role that should be allowed to call the `Control` method `name`. Restates the rules
+/// independently of the table.
 fn expected_role(name: &str) -> OperatorRole {
     let is_about = |nouns: &[&str]| nouns.iter().any(|noun| name.contains(noun));
     let is_read = name.starts_with("Get") || name.starts_with("List");
@@ -148,6 +150,8 @@ fn expected_role(name: &str) -> OperatorRole {
     }
 }
 
+/// Returns a caller with a named operator's certificate. With a `role` of `None`, it has no record in the
+/// state.
 fn named_operator(role: Option<OperatorRole>, expires_at: Option<Timestamp>) -> Caller {
     let now = Timestamp::from_ms(1);
     let (cluster, id) = (ClusterId::new(now, 1), OperatorId::new(now, 4));
@@ -163,6 +167,7 @@ fn named_operator(role: Option<OperatorRole>, expires_at: Option<Timestamp>) -> 
     }
 }
 
+/// Returns the path and the bare name of each method of the `Control` service.
 fn control_methods() -> impl Iterator<Item = (&'static str, &'static str)> {
     let methods = ACCESS_RULES.iter().map(|rule| rule.method);
     methods.filter_map(|method| Some((method, method.strip_prefix("/shoal.v1.Control/")?)))

@@ -15,13 +15,16 @@ fn identity_round_trips_with_private_permissions() {
     let temp = tempfile::tempdir().unwrap();
     let dir = IdentityDir::new(temp.path().join("identity"));
     let credentials = TestCa::new(1).issue(Subject::Worker(node(1)));
-    let here = Some(Digest::of(b"here"));
-    dir.write_identity(&credentials, here, &["10.0.0.1:4600".to_owned()])
+    let machine = Some(Digest::of(b"machine 1"));
+    dir.write_identity(&credentials, machine, &["10.0.0.1:4600".to_owned()])
         .unwrap();
-    let read = dir.credentials(Role::Worker).unwrap().unwrap();
-    assert_eq!(read.identity(), credentials.identity());
+    let loaded = dir.credentials(Role::Worker).unwrap().unwrap();
+    assert_eq!(loaded.identity(), credentials.identity());
     assert!(dir.credentials(Role::Manager).unwrap().is_none());
-    assert_eq!(dir.membership(here).unwrap().unwrap().managers, ["10.0.0.1:4600"]);
+    assert_eq!(
+        dir.membership(machine).unwrap().unwrap().managers,
+        ["10.0.0.1:4600"]
+    );
     assert_eq!(mode(dir.path()), 0o700);
     for entry in fs::read_dir(dir.path()).unwrap() {
         assert_eq!(mode(&entry.unwrap().path()), 0o600);
@@ -33,9 +36,9 @@ fn rejects_an_identity_from_another_machine() {
     let temp = tempfile::tempdir().unwrap();
     let dir = IdentityDir::new(temp.path());
     let credentials = TestCa::new(1).issue(Subject::Worker(node(1)));
-    dir.write_identity(&credentials, Some(Digest::of(b"here")), &[])
+    dir.write_identity(&credentials, Some(Digest::of(b"machine 1")), &[])
         .unwrap();
-    let error = dir.membership(Some(Digest::of(b"there"))).unwrap_err();
+    let error = dir.membership(Some(Digest::of(b"machine 2"))).unwrap_err();
     assert!(matches!(error, IdentityDirError::OtherMachine { .. }));
 }
 
@@ -46,15 +49,15 @@ fn completes_an_interrupted_renewal() {
     let ca = TestCa::new(1);
     dir.write_credentials(&ca.issue(Subject::Worker(node(1))))
         .unwrap();
-    let next = ca.issue(Subject::Worker(node(1)));
+    let renewed = ca.issue(Subject::Worker(node(1)));
     let old_key = fs::read(temp.path().join("agent.key")).unwrap();
-    dir.write_credentials(&next).unwrap();
+    dir.write_credentials(&renewed).unwrap();
     // Recreate the state before the last rename: the new certificate, the old key, and the new key in
     // `.next`.
     fs::rename(temp.path().join("agent.key"), temp.path().join("agent.key.next")).unwrap();
     fs::write(temp.path().join("agent.key"), old_key).unwrap();
-    let read = dir.credentials(Role::Worker).unwrap().unwrap();
-    assert_eq!(read.certificate().key(), next.certificate().key());
+    let loaded = dir.credentials(Role::Worker).unwrap().unwrap();
+    assert_eq!(loaded.certificate().key(), renewed.certificate().key());
     assert!(!temp.path().join("agent.key.next").exists());
 }
 

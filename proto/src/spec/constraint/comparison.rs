@@ -19,7 +19,7 @@ pub const KEYS: &str = "node.id, node.hostname, node.ip, node.role, node.platfor
 /// A parsed comparison, such as `node.labels.zone == a`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Comparison {
-    subject: NodeAttribute,
+    attribute: NodeAttribute,
     operator: Operator,
     value: String,
 }
@@ -124,9 +124,9 @@ pub(super) fn parse(text: &str) -> Result<Comparison, ConstraintError> {
             value: value.to_owned(),
         });
     }
-    let subject = parse_attribute(text, key, value)?;
+    let attribute = parse_attribute(text, key, value)?;
     Ok(Comparison {
-        subject,
+        attribute,
         operator,
         value: value.to_owned(),
     })
@@ -137,13 +137,16 @@ impl Comparison {
     /// Swarm.
     #[must_use]
     pub fn matches(&self, node: &Node) -> bool {
-        self.is_equal(node) == (self.operator == Operator::Equal)
+        match self.operator {
+            Operator::Equal => self.is_equal(node),
+            Operator::NotEqual => !self.is_equal(node),
+        }
     }
 
     /// Returns whether the attribute is unique to a node: its id, hostname or address.
     pub(super) fn uses_node_identity(&self) -> bool {
         matches!(
-            self.subject,
+            self.attribute,
             NodeAttribute::Id | NodeAttribute::Hostname | NodeAttribute::Ip(_)
         )
     }
@@ -151,7 +154,7 @@ impl Comparison {
     /// Returns the label name, operator and value if this compares a node label.
     #[must_use]
     pub fn node_label(&self) -> Option<(&str, Operator, &str)> {
-        match &self.subject {
+        match &self.attribute {
             NodeAttribute::NodeLabel(name) => Some((name, self.operator, &self.value)),
             _ => None,
         }
@@ -160,23 +163,25 @@ impl Comparison {
     /// Returns whether the node's attribute equals the value, ignoring case and regardless of the operator.
     fn is_equal(&self, node: &Node) -> bool {
         let description = node.status.description.as_ref();
-        let same = |actual: &str| actual.eq_ignore_ascii_case(&self.value);
-        match &self.subject {
-            NodeAttribute::Id => same(&node.id.text()),
-            NodeAttribute::Hostname => same(description.map_or("", |d| d.hostname.as_str())),
+        let equals_value = |actual: &str| actual.eq_ignore_ascii_case(&self.value);
+        match &self.attribute {
+            NodeAttribute::Id => equals_value(&node.id.text()),
+            NodeAttribute::Hostname => equals_value(description.map_or("", |host| host.hostname.as_str())),
             NodeAttribute::Ip(block) => node.status.addr.is_some_and(|address| block.contains(&address)),
-            NodeAttribute::Role => same(match node.plan.role {
+            NodeAttribute::Role => equals_value(match node.plan.role {
                 NodeRole::Worker => "worker",
                 NodeRole::Manager => "manager",
             }),
-            NodeAttribute::Os => same(description.map_or("", |d| d.os.as_str())),
+            NodeAttribute::Os => equals_value(description.map_or("", |host| host.os.as_str())),
             NodeAttribute::Arch => {
-                description.is_some_and(|d| normalize_arch(&d.arch) == normalize_arch(&self.value))
+                description.is_some_and(|host| normalize_arch(&host.arch) == normalize_arch(&self.value))
             }
-            NodeAttribute::NodeLabel(name) => same(node.plan.labels.get(name).map_or("", String::as_str)),
-            NodeAttribute::EngineLabel(name) => same(
+            NodeAttribute::NodeLabel(name) => {
+                equals_value(node.plan.labels.get(name).map_or("", String::as_str))
+            }
+            NodeAttribute::EngineLabel(name) => equals_value(
                 description
-                    .and_then(|d| d.engine_labels.get(name))
+                    .and_then(|host| host.engine_labels.get(name))
                     .map_or("", String::as_str),
             ),
         }
@@ -203,10 +208,7 @@ pub fn normalize_arch(arch: &str) -> Cow<'_, str> {
 fn split(text: &str) -> Result<(&str, Operator, &str), ConstraintError> {
     let equal = text.find("==").map(|index| (index, Operator::Equal));
     let not_equal = text.find("!=").map(|index| (index, Operator::NotEqual));
-    let first = match (equal, not_equal) {
-        (Some(one), Some(other)) => Some(if one.0 < other.0 { one } else { other }),
-        (one, other) => one.or(other),
-    };
+    let first = equal.into_iter().chain(not_equal).min_by_key(|(index, _)| *index);
     let (index, operator) = first.ok_or_else(|| ConstraintError::NoOperator(text.to_owned()))?;
     Ok((text[..index].trim(), operator, text[index + 2..].trim()))
 }
@@ -245,13 +247,13 @@ fn parse_attribute(text: &str, key: &str, value: &str) -> Result<NodeAttribute, 
 /// Parses a label key. The prefix is case-insensitive and the label name is case-sensitive. `lower` is `key`
 /// in lower case.
 pub(super) fn parse_label_key(lower: &str, key: &str) -> Option<NodeAttribute> {
-    let named = |prefix: &str| {
+    let name_after = |prefix: &str| {
         let name = key.get(prefix.len()..)?;
         (lower.starts_with(prefix) && !name.is_empty()).then(|| name.to_owned())
     };
-    named("node.labels.")
+    name_after("node.labels.")
         .map(NodeAttribute::NodeLabel)
-        .or_else(|| named("engine.labels.").map(NodeAttribute::EngineLabel))
+        .or_else(|| name_after("engine.labels.").map(NodeAttribute::EngineLabel))
 }
 
 fn unknown_key_hint(key: &str) -> String {
@@ -272,8 +274,8 @@ fn key_prefix(key: &str) -> &str {
 }
 
 fn is_key(key: &str) -> bool {
-    let starts = key.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
-    starts
+    let has_valid_start = key.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
+    has_valid_start
         && key.len() > 1
         && key
             .chars()
@@ -295,7 +297,7 @@ fn parse_block(text: &str) -> Option<IpNet> {
 
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.subject {
+        match &self.attribute {
             NodeAttribute::Id => write!(f, "node.id")?,
             NodeAttribute::Hostname => write!(f, "node.hostname")?,
             NodeAttribute::Ip(_) => write!(f, "node.ip")?,

@@ -31,6 +31,7 @@ fn node() -> Node {
     }
 }
 
+/// Returns whether the node from `node()` satisfies the constraint.
 fn satisfied(text: &str) -> bool {
     parse(text).unwrap().matches(&node())
 }

@@ -25,7 +25,7 @@ fn validation_error(change: impl FnOnce(&mut ServiceSpec)) -> String {
     validate(&spec).expect_err("the spec is invalid").to_string()
 }
 
-fn ingress(published_port: u16) -> IngressPort {
+fn ingress_port(published_port: u16) -> IngressPort {
     IngressPort {
         name: String::new(),
         protocol: Protocol::Tcp,
@@ -36,7 +36,7 @@ fn ingress(published_port: u16) -> IngressPort {
     }
 }
 
-fn host(published_port: u16, container_port: u16) -> HostPort {
+fn host_port(published_port: u16, container_port: u16) -> HostPort {
     HostPort {
         protocol: Protocol::Tcp,
         container_port,
@@ -124,10 +124,10 @@ fn a_rollback_cannot_roll_back() {
 
 #[test]
 fn rejects_invalid_placement() {
-    let constrained =
+    let constraint_error =
         |text: &str| validation_error(|spec| spec.template.placement.constraints.push(text.to_owned()));
-    assert!(constrained("node.labels.zone=a").contains("no operator"));
-    assert!(constrained("node.color==red").contains("unknown key \"node.color\""));
+    assert!(constraint_error("node.labels.zone=a").contains("no operator"));
+    assert!(constraint_error("node.color==red").contains("unknown key \"node.color\""));
     assert!(
         validation_error(|spec| spec.template.placement.max_skew = 1).contains("spread=node.labels.NAME")
     );
@@ -186,12 +186,21 @@ fn file(path: &str) -> FileTarget {
 
 #[test]
 fn rejects_duplicate_container_paths() {
-    let both = |path: &str, other: &str| {
+    // Two secrets, named a and b. An empty path defaults to the name.
+    let error_for_paths = |path: &str, other: &str| {
         validation_error(|spec| spec.template.container.secrets = vec![secret("a", path), secret("b", other)])
     };
-    assert_eq!(both("key", "key"), "\"/run/secrets/key\" is mounted twice");
-    assert_eq!(both("", "a"), "\"/run/secrets/a\" is mounted twice");
-    assert_eq!(both("/etc/key", "/etc/key/"), "\"/etc/key\" is mounted twice");
+    assert_eq!(
+        error_for_paths("key", "key"),
+        "\"/run/secrets/key\" is mounted twice"
+    );
+    assert_eq!(error_for_paths("", "a"), "\"/run/secrets/a\" is mounted twice");
+    assert_eq!(
+        error_for_paths("/etc/key", "/etc/key/"),
+        "\"/etc/key\" is mounted twice"
+    );
+
+    // A config and a secret.
     let message = validation_error(|spec| {
         let config = ConfigUse {
             name: "c".to_owned(),
@@ -203,6 +212,8 @@ fn rejects_duplicate_container_paths() {
         spec.template.container.configs = vec![config];
     });
     assert_eq!(message, "\"/run/secrets/a\" is mounted twice");
+
+    // A mount and a secret.
     let tmpfs = MountKind::Tmpfs {
         size_bytes: 0,
         mode: 0,
@@ -213,6 +224,8 @@ fn rejects_duplicate_container_paths() {
         spec.template.container.secrets = vec![secret("a", "/etc/key")];
     });
     assert_eq!(message, "\"/etc/key\" is mounted twice");
+
+    // One secret may be mounted at two paths.
     let mut distinct = spec();
     distinct.template.container.secrets = vec![secret("a", ""), secret("a", "copy")];
     assert_eq!(validate(&distinct), Ok(()));
@@ -221,31 +234,33 @@ fn rejects_duplicate_container_paths() {
 #[test]
 fn rejects_invalid_ports() {
     assert!(
-        validation_error(|spec| spec.template.host_ports.push(host(80, 0))).contains("no container port")
+        validation_error(|spec| spec.template.host_ports.push(host_port(80, 0)))
+            .contains("no container port")
     );
     let twice = validation_error(|spec| {
-        spec.settings.ingress_ports.push(ingress(80));
-        spec.template.host_ports.push(host(80, 80));
+        spec.settings.ingress_ports.push(ingress_port(80));
+        spec.template.host_ports.push(host_port(80, 80));
     });
     assert!(twice.contains("port 80 is published twice"));
     let without_vip = validation_error(|spec| {
         spec.settings.endpoint = EndpointMode::DnsRoundRobin;
-        spec.settings.ingress_ports.push(ingress(80));
+        spec.settings.ingress_ports.push(ingress_port(80));
     });
     assert!(without_vip.contains("dnsrr"));
 }
 
 #[test]
 fn a_port_is_published_twice_only_on_separate_addresses() {
+    // Publishes port 80 on each of the given addresses. An empty string stands for all addresses.
     let check = |ingress_ips: &[&str], host_ips: &[&str]| {
         let mut spec = spec();
         let ingress_ports = ingress_ips.iter().map(|ip| IngressPort {
             host_ip: ip.parse().ok(),
-            ..ingress(80)
+            ..ingress_port(80)
         });
         let host_ports = host_ips.iter().map(|ip| HostPort {
             host_ip: ip.parse().ok(),
-            ..host(80, 80)
+            ..host_port(80, 80)
         });
         spec.settings.ingress_ports = ingress_ports.collect();
         spec.template.host_ports = host_ports.collect();
@@ -300,7 +315,7 @@ fn rejects_ingress_ports_on_host_and_none_networks() {
                 aliases: Vec::new(),
                 driver_options: Default::default(),
             }];
-            spec.settings.ingress_ports = vec![ingress(8080)];
+            spec.settings.ingress_ports = vec![ingress_port(8080)];
         });
         assert!(
             message.contains(&format!("network {name} cannot publish ingress ports")),
@@ -326,10 +341,10 @@ fn rejects_conflicting_engine_options() {
 
 #[test]
 fn rejects_unknown_placeholders() {
-    let with = |variable: &str| {
+    let error_for_env = |variable: &str| {
         let variable = variable.to_owned();
         validation_error(|spec| spec.template.container.env = vec![variable])
     };
     let expected = "unknown placeholder {{.Node.Hostnme}}; did you mean .Node.Hostname?";
-    assert_eq!(with("HOST={{.Node.Hostnme}}"), expected);
+    assert_eq!(error_for_env("HOST={{.Node.Hostnme}}"), expected);
 }

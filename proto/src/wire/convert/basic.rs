@@ -1,4 +1,6 @@
 //! Wire conversions for enums, object metadata, resources, log drivers, platforms, ports and slot keys.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use super::InvalidField;
 use super::checks::{Checked, ensure, nonzero_port};

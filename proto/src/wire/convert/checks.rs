@@ -1,5 +1,5 @@
-//! Checks of wire values that several messages share. A field list attaches one to a field with `where`, and
-//! adds the field's name to the error.
+//! Checks of wire values that several messages share. The macros in `macros.rs` attach one to a field with
+//! `where`, and add the field's name to the error.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -86,9 +86,10 @@ pub(super) fn duration(ms: &u64) -> Checked {
 /// Checks a name: ASCII letters, digits, `-`, `_` and `.`, starting and ending with a letter or digit.
 pub(super) fn valid_name(limit: usize) -> impl Fn(&str) -> Checked {
     move |name| {
-        let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-        let edge = |c: char| c.is_ascii_alphanumeric();
-        let is_valid = name.chars().all(inner) && name.starts_with(edge) && name.ends_with(edge);
+        let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+        let is_end_char = |c: char| c.is_ascii_alphanumeric();
+        let is_valid =
+            name.chars().all(is_name_char) && name.starts_with(is_end_char) && name.ends_with(is_end_char);
         let expected = "letters, digits, - _ and . with a letter or digit first and last";
         let problem = || format!("{name:?} is not a name: expected 1 to {limit} {expected}");
         ensure(is_valid && name.len() <= limit, problem)

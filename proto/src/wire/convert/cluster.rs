@@ -1,4 +1,6 @@
 //! Wire conversions for the cluster spec. The `Cluster` object contains keys, so it has no wire form.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use std::collections::BTreeSet;
 
@@ -54,8 +56,7 @@ impl Convert<Vec<String>> for BTreeSet<Grant> {
     }
 }
 
-/// Checks that the allow-list holds only host access, that each address pool fits at least one subnet, that the pools
-/// are disjoint, and that the overlay subnet has a supported size.
+/// Checks that the allow-list holds only host access, and that the addressing is valid.
 fn check_spec(spec: &ClusterSpec) -> Checked {
     let mut allowed = spec.allowed_host_access.iter();
     if let Some(grant) = allowed.find(|grant| !grant.kind.is_host_access()) {
@@ -68,6 +69,8 @@ fn check_spec(spec: &ClusterSpec) -> Checked {
     check_addressing(spec)
 }
 
+/// Checks that each address pool fits at least one subnet, that the pools are disjoint, and that the overlay
+/// subnet has a supported size.
 fn check_addressing(spec: &ClusterSpec) -> Checked {
     let (pools, prefix, overlay) = (&spec.address_pools, spec.address_pool_prefix, spec.overlay_subnet);
     for (index, pool) in pools.iter().enumerate() {

@@ -1,4 +1,6 @@
 //! Wire conversions for commands that run in a task's container: `exec` commands and lifecycle hooks.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use super::InvalidField;
 use super::checks::{Checked, ensure};
@@ -29,6 +31,7 @@ impl From<TerminalSize> for wire::TerminalSize {
     }
 }
 
+/// Sent as the fields `detached` and `input`.
 impl Convert<(bool, bool)> for AttachMode {
     fn to_wire(&self) -> (bool, bool) {
         (*self == Self::Detached, *self == Self::InputAndOutput)

@@ -1,4 +1,6 @@
 //! Wire conversions for container specs.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use super::InvalidField;
 use super::checks::{Checked, absolute_path, duration, each, ensure, if_set, in_range, not_empty};

@@ -1,4 +1,6 @@
 //! Wire conversions for secrets, configs and volumes.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use super::InvalidField;
 use super::checks::valid_name;
@@ -24,6 +26,7 @@ messages! {
     Relocation = Relocation { from, to, remove_source, state as error & removing_source };
 }
 
+/// Sent as the fields `error` and `removing_source`.
 impl Convert<(Option<String>, bool)> for RelocationState {
     fn to_wire(&self) -> (Option<String>, bool) {
         match self {

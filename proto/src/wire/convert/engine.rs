@@ -1,4 +1,6 @@
 //! Wire conversions for the Engine's container options that Swarm services do not support.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use super::InvalidField;
 use super::checks::{Checked, absolute_path, each, ensure, if_set};

@@ -1,4 +1,5 @@
-//! Wire conversions for generic resources: those that nodes advertise and those that tasks request.
+//! Wire conversions for generic resources: those that nodes advertise and those that tasks request. The
+//! schema calls a request `GenericWish`.
 
 use std::collections::BTreeMap;
 

@@ -20,7 +20,8 @@
 ///
 /// Fields are validated in the order of the list. An error's path is the (first) wire name.
 macro_rules! messages {
-    // The second step. Each field now has a list of wire names, which is its own name if it has no `as`.
+    // The internal rule, which the rule below calls. It receives each field's `as` names, if any, followed by
+    // the field's own name. The first list wins, and `$unused` discards the other.
     (@expand $domain:ty = $wire:ident [$($validate:ident)?] [$($ignored:ident)*] $(
         $field:ident [($name:ident $($more:ident)*) $($unused:tt)?] [$($default:expr)?] [$($check:expr)?]
     )+) => {
@@ -152,6 +153,7 @@ macro_rules! oneofs {
 /// Implements `From` in both directions, and `Convert`, for enums without data:
 /// `Domain = Wire { A, B as C }`. `as` gives a variant another name on the wire.
 macro_rules! enums {
+    // Picks the first name: the one after `as` if there is one, and otherwise the variant's own.
     (@variant $wire:ident $name:ident $($unused:ident)?) => { wire::$wire::$name };
     ($($domain:ident = $wire:ident { $($variant:ident $(as $name:ident)?),+ $(,)? })+) => {$(
         impl From<$domain> for wire::$wire {

@@ -1,4 +1,6 @@
 //! Wire conversions for mounts, and for the secret and config files in a container.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use super::InvalidField;
 use super::checks::{Checked, absolute_path, ensure, not_empty, valid_name};

@@ -1,4 +1,6 @@
 //! Wire conversions for networks and for the addresses of services and tasks.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,4 +1,6 @@
 //! Wire conversions for nodes.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use super::InvalidField;
 use super::checks::{Checked, max_bytes, max_entries, not_empty};

@@ -1,4 +1,6 @@
 //! Wire conversions for the results of connectivity probes.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use super::InvalidField;
 use super::checks::Checked;

@@ -1,7 +1,9 @@
-//! Wire conversions for reasons and obstacles.
+//! Wire conversions for the reasons of decisions, and for the obstacles to placing a task on a node.
 //!
 //! Older agents and clients reject unknown reason kinds. A newer reason is therefore sent twice: as text in
 //! the kind `other`, and as structured data in the field `exact`, which they ignore.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use super::InvalidField;
 use super::field::Convert;
@@ -90,8 +92,10 @@ impl TryFrom<wire::Reason> for Reason {
     type Error = InvalidField;
     fn try_from(value: wire::Reason) -> Result<Self, InvalidField> {
         // Fall back to the text if `exact` comes from a newer release and cannot be converted.
-        if let Some(Ok(exact)) = value.exact.map(|exact| Self::try_from(*exact)) {
-            return Ok(exact);
+        if let Some(exact) = value.exact
+            && let Ok(reason) = Self::try_from(*exact)
+        {
+            return Ok(reason);
         }
         Self::from_wire(value.kind, "kind")
     }

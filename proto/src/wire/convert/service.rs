@@ -1,4 +1,6 @@
 //! Wire conversions for services: their specs, settings, task templates, revisions and rollouts.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use std::collections::BTreeMap;
 
@@ -152,6 +154,7 @@ impl TryFrom<wire::Dependency> for Dependency {
     }
 }
 
+/// Sent as the fields `awaits_approval` and `approved_at_ms`.
 impl Convert<(bool, Option<u64>)> for Approval {
     fn to_wire(&self) -> (bool, Option<u64>) {
         match self {

@@ -1,4 +1,6 @@
 //! Wire conversions for stacks, stack specs and deployment outcomes.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,6 @@
 //! Wire conversions for tasks.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use super::InvalidField;
 use super::checks::{Checked, max_bytes, nonzero_port, required};

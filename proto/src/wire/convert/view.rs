@@ -1,4 +1,7 @@
-//! Wire conversions for network view changes. Each map entry is a message that includes its key.
+//! Wire conversions for changes to a node's view: the peers, networks, services and tasks that the leader
+//! sends to its agent. Each map entry is a message that includes its key.
+//!
+//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -23,6 +26,7 @@ messages! {
     Overlay = Overlay { subnet, vni as identifier, port where nonzero_port, prefix };
 }
 
+/// Sent as two lists: the changed entries, and the keys of the removed ones.
 impl<K, V, W> Convert<(Vec<W>, Vec<String>)> for MapDiff<K, V>
 where
     K: Ord + Convert<String>,
