@@ -100,7 +100,7 @@ impl IdentityStore {
     }
 
     /// Requests a certificate from the manager at `command.address` and saves it. Returns the membership and
-    /// warnings for the operator. `advertise` is a manager's own address, and is empty for an agent.
+    /// warnings for the operator. `advertise` is this host's advertised address, and may be empty.
     ///
     /// If the host's other daemon is already a member, its credentials authenticate the request, and both
     /// daemons share one node id.
