@@ -108,8 +108,10 @@ struct Daemon {
     identity_store: IdentityStore,
     /// The secret and config files that are mounted into containers.
     files: SecretFiles,
+    /// The status that the control socket and the health endpoint report.
     state: watch::Sender<DaemonState>,
     stop: CancellationToken,
+    /// Requests from the control socket.
     requests: CommandReceiver,
     // The lock on the data directory, held until the daemon exits.
     _lock: File,
@@ -167,7 +169,7 @@ pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonE
         _lock: lock,
     };
     tokio::select! {
-        ended = daemon.run() => ended,
+        result = daemon.run() => result,
         error = support::until_unsupported(&engine) => Err(error.into()),
     }
 }
@@ -199,6 +201,7 @@ fn unjoined_state() -> DaemonState {
 }
 
 impl Daemon {
+    /// Alternates between waiting for a join and running as a member, until the daemon must exit.
     async fn run(&mut self) -> Result<Exit, DaemonError> {
         let mut member = self.identity_store.load()?;
         loop {
@@ -208,33 +211,34 @@ impl Daemon {
             let Some(current) = member else {
                 return Ok(Exit::Stopped);
             };
-            let running = self.start(current)?;
-            member = match self.supervise(&running).await {
+            let active = self.start(current)?;
+            member = match self.supervise(&active).await {
                 MembershipEnd::Stopped => {
-                    running.stop_tasks_at_host_shutdown().await;
-                    running.stop().await;
+                    active.stop_tasks_at_host_shutdown().await;
+                    active.stop().await;
                     return Ok(Exit::Stopped);
                 }
                 MembershipEnd::Removed(reason) => {
                     self.state.send_modify(|state| {
-                        (state.phase, state.message) = (DaemonPhase::Removed, reason.clone())
+                        state.phase = DaemonPhase::Removed;
+                        state.message = reason.clone();
                     });
-                    running.clean_up(GRACEFUL).await;
-                    self.delete_membership(running).await?;
+                    active.clean_up(GRACEFUL).await;
+                    self.delete_membership(active).await?;
                     tracing::error!(
                         reason,
                         "this node was removed from its cluster; its tasks were deleted"
                     );
                     return Ok(Exit::Removed);
                 }
-                MembershipEnd::Leave(mode, responder) => self.leave(running, mode, responder).await?,
+                MembershipEnd::Leave(mode, responder) => self.leave(active, mode, responder).await?,
                 MembershipEnd::Rejoin(request, responder) => {
-                    running.clean_up(GRACEFUL).await;
-                    self.delete_membership(running).await?;
+                    active.clean_up(GRACEFUL).await;
+                    self.delete_membership(active).await?;
                     self.join(request, responder).await
                 }
                 MembershipEnd::Reconnect(joined, responder) => {
-                    running.stop().await;
+                    active.stop().await;
                     self.reconnect(*joined, responder)?
                 }
             };
@@ -313,7 +317,8 @@ impl Daemon {
         }
     }
 
-    /// Stores the new identity. The old session has stopped, so it cannot overwrite the list of managers.
+    /// Stores the new identity, responds to the request and returns the stored membership. The old session
+    /// has stopped, so it cannot overwrite the list of managers.
     fn reconnect(
         &self,
         joined: JoinOutcome,
@@ -341,14 +346,14 @@ impl Daemon {
     /// stays a member and its membership is returned.
     async fn leave(
         &self,
-        running: ActiveMembership,
+        active: ActiveMembership,
         mode: LeaveMode,
         responder: Responder<Vec<String>>,
     ) -> Result<Option<Member>, DaemonError> {
         let is_forced = mode == LeaveMode::Forced;
-        let leftovers = running.clean_up(if is_forced { FORCED } else { GRACEFUL }).await;
+        let leftovers = active.clean_up(if is_forced { FORCED } else { GRACEFUL }).await;
         if !is_forced && let Some(leftovers) = &leftovers {
-            running.stop().await;
+            active.stop().await;
             let reason = format!(
                 "cannot leave the cluster because cleanup of this host is incomplete: {leftovers}; use \
                  --force to leave anyway"
@@ -356,14 +361,15 @@ impl Daemon {
             reject(responder, &reason);
             return Ok(self.identity_store.load()?);
         }
-        self.delete_membership(running).await?;
+        self.delete_membership(active).await?;
         respond(responder, Ok(leftovers.into_iter().collect()));
         Ok(None)
     }
 
-    async fn delete_membership(&self, running: ActiveMembership) -> Result<(), DaemonError> {
-        let store = running.store.clone();
-        running.stop().await;
+    /// Stops the background tasks, and deletes the node's files, stored state and identity.
+    async fn delete_membership(&self, active: ActiveMembership) -> Result<(), DaemonError> {
+        let store = active.store.clone();
+        active.stop().await;
         // Delete the secret and config files even if a container remains, because it is no longer a task.
         if let Err(error) = self.files.sweep(&BTreeSet::new()) {
             tracing::error!(%error, "failed to delete secret and config files");
@@ -375,6 +381,7 @@ impl Daemon {
 
     /// Spawns the agent's event loop and the session with a manager.
     fn start(&self, member: Member) -> Result<ActiveMembership, DaemonError> {
+        // Load the stored state and describe the host.
         let membership = member.membership;
         let node = membership.node.ok_or(IdentityError::NoNode)?;
         let store = StateStore::new(&self.args.host.data_dir.join("agent"));
@@ -391,6 +398,8 @@ impl Daemon {
             ipv6: Ipv6State::detect(),
             resource_sources: ResourceSources::with_file(self.args.resources.clone()),
         };
+
+        // Spawn the event loop.
         let engine: Arc<dyn Engine> = Arc::new(
             DockerEngine::new(&self.args.engine)
                 .with_pull_ledger(self.args.host.data_dir.join("agent/pulled-images.json")),
@@ -407,6 +416,8 @@ impl Daemon {
         let (agent, handle) = Agent::new(deps, saved);
         let (stop, stop_rx) = watch::channel(false);
         let agent = tokio::spawn(agent.run(stop_rx.clone()));
+
+        // Spawn the session.
         let (session_status, session_status_rx) = watch::channel(SessionStatus::default());
         let context = SessionContext {
             credentials: LiveCredentials::new(member.credentials),
@@ -422,9 +433,9 @@ impl Daemon {
             renew: Arc::default(),
             session_status,
         };
-        let ended = CancellationToken::new();
-        let cancel_on_exit = ended.clone().drop_guard();
-        tokio::spawn(session::export_usage(&context, ended.clone()));
+        let session_ended = CancellationToken::new();
+        let cancel_on_exit = session_ended.clone().drop_guard();
+        tokio::spawn(session::export_usage(&context, session_ended.clone()));
         let session = tokio::spawn(session::run(context, stop_rx).inspect(move |_| drop(cancel_on_exit)));
         Ok(ActiveMembership {
             membership,
@@ -433,26 +444,29 @@ impl Daemon {
             stop,
             agent,
             session,
-            ended,
+            session_ended,
             session_status: session_status_rx,
         })
     }
 
     /// Publishes the daemon's status and handles local requests until an event ends or interrupts the
     /// membership.
-    async fn supervise(&mut self, running: &ActiveMembership) -> MembershipEnd {
-        let (mut session_status, mut progress) =
-            (running.session_status.clone(), running.handle.progress.clone());
+    async fn supervise(&mut self, active: &ActiveMembership) -> MembershipEnd {
+        let mut session_status = active.session_status.clone();
+        let mut progress = active.handle.progress.clone();
         loop {
-            self.publish_status(running);
+            self.publish_status(active);
             tokio::select! {
                 () = self.stop.cancelled() => return MembershipEnd::Stopped,
                 Ok(()) = progress.changed() => {}
                 Ok(()) = session_status.changed() => {}
                 // The session task exits by itself only when the node is removed.
-                () = running.ended.cancelled() => return MembershipEnd::Removed(running.removal_message()),
+                () = active.session_ended.cancelled() => return MembershipEnd::Removed(active.removal_message()),
                 Some(request) = self.requests.recv() => match request {
-                    DaemonCommand::Init(..) | DaemonCommand::Unlock(..) | DaemonCommand::Recover(..) | DaemonCommand::Restore(..) => request.reject(MANAGER_ONLY_MESSAGE),
+                    DaemonCommand::Init(..)
+                    | DaemonCommand::Unlock(..)
+                    | DaemonCommand::Recover(..)
+                    | DaemonCommand::Restore(..) => request.reject(MANAGER_ONLY_MESSAGE),
                     DaemonCommand::Leave(mode, responder) => return MembershipEnd::Leave(mode, responder),
                     DaemonCommand::Reconnect(request, responder) => match identity::reconnect(&self.identity_store, &request).await {
                         Ok(joined) => return MembershipEnd::Reconnect(Box::new(joined), responder),
@@ -461,7 +475,7 @@ impl Daemon {
                     DaemonCommand::Join(request, responder) => match identity::join(&self.identity_store, &request).await {
                         Ok(JoinResult::ResetRequired) => return MembershipEnd::Rejoin(request, responder),
                         Ok(JoinResult::AlreadyMember | JoinResult::Joined(..)) => {
-                            respond(responder, Ok(running.outcome()));
+                            respond(responder, Ok(active.already_member_outcome()));
                         }
                         Err(error) => reject(responder, &error.to_string()),
                     },
@@ -470,19 +484,19 @@ impl Daemon {
         }
     }
 
-    fn publish_status(&self, running: &ActiveMembership) {
-        let session_status = running.session_status.borrow().clone();
+    fn publish_status(&self, active: &ActiveMembership) {
+        let session_status = active.session_status.borrow().clone();
         self.state.send_replace(DaemonState {
             phase: if session_status.manager.is_empty() {
                 DaemonPhase::Joining
             } else {
                 DaemonPhase::Running
             },
-            membership: Some(running.membership.clone()),
+            membership: Some(active.membership.clone()),
             message: Some(session_status.message)
                 .filter(|text| !text.is_empty())
-                .unwrap_or_else(|| running.handle.progress.borrow().network.note().to_owned()),
-            problems: running.problems(),
+                .unwrap_or_else(|| active.handle.progress.borrow().network.note().to_owned()),
+            problems: active.problems(),
         });
     }
 }
@@ -496,13 +510,13 @@ struct ActiveMembership {
     agent: JoinHandle<()>,
     session: JoinHandle<()>,
     /// Cancelled when the session task ends.
-    ended: CancellationToken,
+    session_ended: CancellationToken,
     session_status: watch::Receiver<SessionStatus>,
 }
 
 impl ActiveMembership {
     /// Returns the response to a join request for the cluster that the node is already in.
-    fn outcome(&self) -> MembershipOutcome {
+    fn already_member_outcome(&self) -> MembershipOutcome {
         MembershipOutcome {
             membership: self.membership.clone(),
             change: MembershipChange::Unchanged,

@@ -5,6 +5,9 @@
 //! container  --Engine::list, inspect, events--> ListedContainer, ObservedContainer, EngineEvent
 //! ```
 //!
+//! An assignment is a task as the manager sends it. A plan is the resolved configuration of a container,
+//! network or volume to create on this node.
+//!
 //! There are two implementations. `docker` calls a real Engine, and `fake` simulates one in memory. Neither
 //! decides which containers should run; that is the job of the reconciler.
 //!
@@ -449,8 +452,9 @@ pub trait Engine: Send + Sync + 'static {
     async fn write_volume(&self, cluster: ClusterId, name: &str, archive: Upload) -> EngineResult<()>;
 
     /// Swaps the contents of two volumes that are host directories. Fails with a conflict, and leaves both
-    /// unchanged, if a container uses `one` or starts to use it during the swap.
-    async fn exchange_volumes(&self, cluster: ClusterId, one: &str, other: &str) -> EngineResult<()>;
+    /// unchanged, if a container uses `target` or starts to use it during the swap.
+    async fn exchange_volumes(&self, cluster: ClusterId, target: &str, replacement: &str)
+    -> EngineResult<()>;
 
     /// Streams a container's log.
     async fn logs(&self, container: &str, query: LogQuery) -> EngineResult<EngineStream<LogChunk>>;

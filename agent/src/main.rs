@@ -1,5 +1,5 @@
-//! Entry point of `shoal-agent`. Parses the command line, then runs the daemon or sends a request to the
-//! running daemon.
+//! Entry point of `shoal-agent`. Parses the command line, then runs the daemon, sends a request to the
+//! running daemon, or runs userspace WireGuard.
 
 use std::process::ExitCode;
 
@@ -13,7 +13,7 @@ use shoal_daemon::kind::DaemonKind;
 use shoal_daemon::local_client::{DaemonCallError, DaemonClient, JoinOptions};
 use shoal_daemon::program::{exit_code, log_to_stderr, print_warnings, stopped_by_signal};
 
-/// Two threads are enough, because the Engine does the heavy work.
+/// Two threads are enough, because the Docker Engine does the heavy work.
 const WORKER_THREADS: usize = 2;
 
 fn main() -> ExitCode {

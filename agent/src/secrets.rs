@@ -152,7 +152,7 @@ impl SecretFiles {
     /// others.
     pub fn sweep(&self, wanted: &BTreeSet<TaskId>) -> Result<BTreeSet<TaskId>, SecretsError> {
         let mut removed = BTreeSet::new();
-        let mut failed = None;
+        let mut last_error = None;
         for root in [&self.secrets, &self.configs] {
             for (task, path) in task_dirs(root)? {
                 if wanted.contains(&task) {
@@ -160,11 +160,11 @@ impl SecretFiles {
                 }
                 match fs::remove_dir_all(&path) {
                     Ok(()) => drop(removed.insert(task)),
-                    Err(source) => failed = Some(SecretsError::Io { path, source }),
+                    Err(source) => last_error = Some(SecretsError::Io { path, source }),
                 }
             }
         }
-        failed.map_or(Ok(removed), Err)
+        last_error.map_or(Ok(removed), Err)
     }
 }
 
@@ -227,8 +227,12 @@ fn task_dirs(root: &Path) -> Result<Vec<(TaskId, PathBuf)>, SecretsError> {
 #[must_use]
 pub fn lookup_id(database: &str, wanted: &str) -> Option<u32> {
     database.lines().find_map(|line| {
+        // A line starts with `NAME:PASSWORD:ID`.
         let mut parts = line.split(':');
-        (parts.next()? == wanted).then(|| parts.nth(1)?.parse().ok())?
+        if parts.next()? != wanted {
+            return None;
+        }
+        parts.nth(1)?.parse().ok()
     })
 }
 
@@ -252,15 +256,15 @@ mod tests {
             gid: rustix::process::getgid().as_raw().to_string(),
             mode: 0o440,
         };
-        let new = |kind| NewFile {
+        let new_file = |kind| NewFile {
             kind,
             target: &target,
             bytes: b"s3cret",
         };
-        let both = [new(FileKind::Secret), new(FileKind::Config)];
+        let both = [new_file(FileKind::Secret), new_file(FileKind::Config)];
         let paths = files.write(task_id(1), &both).unwrap();
-        let again = files.write(task_id(1), &both).unwrap();
-        assert_eq!(paths, again);
+        let rewritten_paths = files.write(task_id(1), &both).unwrap();
+        assert_eq!(paths, rewritten_paths);
         assert!(
             paths[0].starts_with(dir.path().join("secrets"))
                 && paths[1].starts_with(dir.path().join("configs"))

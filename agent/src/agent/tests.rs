@@ -1,3 +1,6 @@
+//! Tests of the agent's event loop against the fake Engine and the fake kernel. Tasks are referred to by
+//! number, as in `assigned(1, ..)`.
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +24,9 @@ use crate::task::executor::ContentSource;
 use crate::task::store::StateStore;
 use crate::testing::{IMAGE, assigned, at, facts, task_id, update};
 
+/// The id that the fake Engine gives to the first container.
+const FIRST_CONTAINER: &str = "c0001";
+
 struct FakeContentSource(BTreeMap<VersionId, Vec<u8>>);
 
 #[async_trait]
@@ -33,22 +39,28 @@ impl ContentSource for FakeContentSource {
     }
 }
 
+/// A running event loop, with the test in the role of the manager.
 struct TestNode {
     dir: tempfile::TempDir,
     engine: FakeEngine,
     handle: AgentHandle,
     stop: watch::Sender<bool>,
     task: JoinHandle<()>,
+    /// The last reported state of each task, by task number.
     states: BTreeMap<u64, TaskState>,
+    /// The Raft index of the last assignment set.
     index: u64,
 }
 
+/// Returns the version and content of the only secret that can be fetched. The content is not a valid
+/// template.
 fn secret() -> (VersionId, Vec<u8>) {
     (VersionId::new(at(5), 5), b"s3cret {{.Nope}}".to_vec())
 }
 
+/// Spawns an event loop. Returns its handle, its stop signal and its tokio task.
 fn start(dir: &tempfile::TempDir, engine: &FakeEngine) -> (AgentHandle, watch::Sender<bool>, JoinHandle<()>) {
-    let parts = AgentDeps {
+    let deps = AgentDeps {
         engine: Arc::new(engine.clone()),
         kernel: Arc::new(FakeKernel::default()),
         content: Arc::new(FakeContentSource(BTreeMap::from([secret()]))),
@@ -56,8 +68,8 @@ fn start(dir: &tempfile::TempDir, engine: &FakeEngine) -> (AgentHandle, watch::S
         store: StateStore::new(dir.path()),
         node_info: facts(),
     };
-    let saved = parts.store.load().expect("state");
-    let (agent, handle) = Agent::new(parts, saved);
+    let saved = deps.store.load().expect("state");
+    let (agent, handle) = Agent::new(deps, saved);
     let (stop, stopped) = watch::channel(false);
     (handle, stop, tokio::spawn(agent.run(stopped)))
 }
@@ -87,15 +99,11 @@ impl TestNode {
     fn take_reports(&mut self) {
         while let Some(report) = self.handle.outbox.reporter().take_next() {
             let Report::Tasks(batch) = report else { continue };
-            let numbered = batch.into_iter().map(|(task, status)| {
-                (
-                    (1..10)
-                        .find(|n| task_id(*n) == task)
-                        .expect("the task id belongs to this test"),
-                    status.state,
-                )
-            });
-            self.states.extend(numbered);
+            for (task, status) in batch {
+                let number = (1..10).find(|n| task_id(*n) == task);
+                let number = number.expect("the task id belongs to this test");
+                self.states.insert(number, status.state);
+            }
         }
     }
 
@@ -134,6 +142,7 @@ impl TestNode {
         (self.handle, self.stop, self.task) = start(&self.dir, &self.engine);
     }
 
+    /// Counts the Engine calls that start with `call`.
     fn count(&self, call: &str) -> usize {
         self.engine.with(|core| {
             core.calls
@@ -177,7 +186,7 @@ async fn an_exit_is_seen_through_the_event_stream() {
     let mut node = TestNode::new();
     node.assign(vec![assigned(1, DesiredState::Running)]);
     node.until_state(1, TaskState::Running).await;
-    node.engine.with(|core| core.exit("c0001", 1));
+    node.engine.with(|core| core.exit(FIRST_CONTAINER, 1));
     node.until_state(1, TaskState::Failed).await;
 }
 
@@ -205,7 +214,7 @@ async fn an_unreachable_engine_is_reported_and_fails_no_task() {
 }
 
 /// Returns a file target owned by the current user, because only root can chown a file to another user.
-fn own_file() -> FileTarget {
+fn file_of_current_user() -> FileTarget {
     FileTarget {
         path: String::new(),
         uid: rustix::process::getuid().as_raw().to_string(),
@@ -219,20 +228,22 @@ async fn a_secret_file_is_deleted_when_its_task_stops() {
     let mut node = TestNode::new();
     let (version, bytes) = secret();
     let mut task = assigned(1, DesiredState::Running);
-    let file = own_file();
-    let used = SecretUse {
+    let file = file_of_current_user();
+    let secret_use = SecretUse {
         name: "key".to_owned(),
         secret: None,
         version: Some(version),
         file,
     };
-    Arc::make_mut(&mut task.template).container.secrets = vec![used];
+    Arc::make_mut(&mut task.template).container.secrets = vec![secret_use];
     task.contents.insert(version, Digest::of(&bytes));
     node.assign(vec![task.clone()]);
     node.until_state(1, TaskState::Running).await;
-    let path = node
-        .engine
-        .with(|core| core.plan_of("c0001").expect("made").files[0].source.clone());
+    let path = node.engine.with(|core| {
+        core.plan_of(FIRST_CONTAINER).expect("made").files[0]
+            .source
+            .clone()
+    });
     assert_eq!(std::fs::read(&path).expect("secret"), bytes);
     task.desired = DesiredState::Shutdown;
     node.assign(vec![task]);
@@ -247,14 +258,14 @@ async fn an_invalid_secret_template_rejects_the_task() {
     let mut node = TestNode::new();
     let (version, bytes) = secret();
     let mut task = assigned(1, DesiredState::Running);
-    let file = own_file();
-    let used = SecretUse {
+    let file = file_of_current_user();
+    let secret_use = SecretUse {
         name: "key".to_owned(),
         secret: None,
         version: Some(version),
         file,
     };
-    Arc::make_mut(&mut task.template).container.secrets = vec![used];
+    Arc::make_mut(&mut task.template).container.secrets = vec![secret_use];
     task.contents.insert(version, Digest::of(&bytes));
     task.templates.insert(version);
     node.assign(vec![task]);
@@ -266,15 +277,16 @@ async fn an_invalid_secret_template_rejects_the_task() {
 async fn a_task_waits_for_unavailable_content() {
     let mut node = TestNode::new();
     let mut task = assigned(1, DesiredState::Running);
-    let file = own_file();
+    let file = file_of_current_user();
+    // The content source does not have this version.
     let version = VersionId::new(at(6), 6);
-    let used = SecretUse {
+    let secret_use = SecretUse {
         name: "key".to_owned(),
         secret: None,
         version: Some(version),
         file,
     };
-    Arc::make_mut(&mut task.template).container.secrets = vec![used];
+    Arc::make_mut(&mut task.template).container.secrets = vec![secret_use];
     task.contents.insert(version, Digest::of(b""));
     node.assign(vec![task]);
     node.until_state(1, TaskState::Preparing).await;
@@ -362,7 +374,8 @@ async fn a_host_shutdown_without_a_manager_stops_all_tasks_and_stores_their_stat
     ]);
     node.until_state(1, TaskState::Running).await;
     node.until_state(2, TaskState::Running).await;
-    crate::daemon::shutdown::stop_tasks(&node.handle, false).await;
+    let has_session = false;
+    crate::daemon::shutdown::stop_tasks(&node.handle, has_session).await;
     assert_eq!(node.count("stop"), 2);
     node.restart().await;
     node.until_state(1, TaskState::Failed).await;
@@ -380,10 +393,10 @@ async fn an_incremental_update_removes_the_listed_tasks() {
     ]);
     node.until_state(1, TaskState::Running).await;
     node.until_state(2, TaskState::Running).await;
-    let mut step = update(2, vec![]);
-    step.kind = UpdateKind::Incremental;
-    step.removed = vec![task_id(1)];
-    node.handle.send(ManagerCommand::Update(Box::new(step)));
+    let mut removal = update(2, vec![]);
+    removal.kind = UpdateKind::Incremental;
+    removal.removed = vec![task_id(1)];
+    node.handle.send(ManagerCommand::Update(Box::new(removal)));
     node.until("one container", |node| {
         node.engine.with(|core| core.containers().len()) == 1
     })
@@ -391,6 +404,7 @@ async fn an_incremental_update_removes_the_listed_tasks() {
     assert_eq!(node.count("stop"), 1);
 }
 
+/// Returns a task that mounts the volume `data`.
 fn with_volume(number: u64) -> AssignedTask {
     let mut task = assigned(number, DesiredState::Running);
     Arc::make_mut(&mut task.template).container.mounts.push(Mount {
@@ -409,6 +423,7 @@ fn with_volume(number: u64) -> AssignedTask {
 }
 
 impl TestNode {
+    /// Waits until the task's status message contains `text`.
     async fn until_message(&mut self, number: u64, text: &str) {
         let has_message = |node: &Self| {
             let statuses = node.handle.outbox.reporter().clone().start_session();

@@ -47,10 +47,13 @@ pub enum JoinResult {
 /// Fails if the host belongs to another cluster, the manager cannot be verified, or the manager rejects the
 /// request.
 pub async fn join(store: &IdentityStore, request: &JoinCommand) -> Result<JoinResult, IdentityError> {
-    let (dir, store_error) = (&store.dir, IdentityStoreError::from);
-    if let Some(current) = dir.membership(store.machine).map_err(store_error)? {
-        let roots = dir.roots().map_err(store_error)?;
-        let has_certificate = dir.credentials(Role::Worker).map_err(store_error)?.is_some();
+    let dir = &store.dir;
+    if let Some(current) = dir.membership(store.machine).map_err(IdentityStoreError::from)? {
+        let roots = dir.roots().map_err(IdentityStoreError::from)?;
+        let has_certificate = dir
+            .credentials(Role::Worker)
+            .map_err(IdentityStoreError::from)?
+            .is_some();
         // The token is for another cluster if its CA is not among the stored roots.
         if !roots.is_some_and(|roots| roots.contains(request.token.root())) {
             return match request.existing {

@@ -53,16 +53,18 @@ impl LeaveTimeouts {
             if state.engine_reachable && state.cleared {
                 return CleanupResult::Complete;
             }
-            if let Some(grace_ms) = state.leave_grace_ms.filter(|_| self.adds_grace) {
+            if self.adds_grace
+                && let Some(grace_ms) = state.leave_grace_ms
+            {
                 // Never shorten the deadline, even after the task with the longest grace period has stopped.
                 deadline = deadline.max(base_deadline + Duration::from_millis(grace_ms));
             }
-            let until = if state.engine_reachable {
+            let wait_deadline = if state.engine_reachable {
                 deadline
             } else {
                 deadline.min(Instant::now() + Duration::from_millis(self.unreachable_ms))
             };
-            if !matches!(timeout_at(until, progress.changed()).await, Ok(Ok(()))) {
+            if !matches!(timeout_at(wait_deadline, progress.changed()).await, Ok(Ok(()))) {
                 return CleanupResult::Incomplete;
             }
         }
@@ -119,13 +121,13 @@ mod tests {
             CleanupResult::Incomplete
         );
         assert!(started.elapsed().as_secs() < 300);
-        let slow = LeaveTimeouts {
+        let slow_timeouts = LeaveTimeouts {
             total_ms: 50,
             unreachable_ms: 600_000,
             ..GRACEFUL
         };
         let (_slow, receiver) = watch::channel(progress(true, 3));
-        assert_eq!(slow.wait(receiver).await, CleanupResult::Incomplete);
+        assert_eq!(slow_timeouts.wait(receiver).await, CleanupResult::Incomplete);
         assert!(started.elapsed().as_secs() < 300);
     }
 
@@ -169,11 +171,11 @@ mod tests {
             unreachable.contains("the Docker Engine is unreachable"),
             "{unreachable}"
         );
-        let some = leftovers_message(&progress(true, 2), cluster);
+        let with_containers = leftovers_message(&progress(true, 2), cluster);
         let command = format!("docker rm -f $(docker ps -aq --filter label=io.shoal.cluster={cluster})");
         assert!(
-            some.starts_with("2 containers") && some.contains(&command),
-            "{some}"
+            with_containers.starts_with("2 containers") && with_containers.contains(&command),
+            "{with_containers}"
         );
     }
 }

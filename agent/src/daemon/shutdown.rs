@@ -58,7 +58,7 @@ impl ShutdownProgress {
             endpoints.any(|endpoint| endpoint.node == view.node && endpoint.state == EndpointState::Ready)
         });
         let mut containers = local.containers.values();
-        let busy = containers.any(|seen| seen.state == ContainerState::Running)
+        let busy = containers.any(|container| container.state == ContainerState::Running)
             || local.records.values().any(|record| record.job.is_some());
         Self {
             routed,
@@ -99,11 +99,11 @@ pub(crate) async fn stop_tasks(agent: &AgentHandle, has_session: bool) {
 async fn drain_and_stop(agent: &AgentHandle, has_session: bool) {
     let mut progress = agent.progress.clone();
     agent.send(ManagerCommand::HostShutdown(ShutdownPhase::Draining));
-    let started = progress.wait_for(|state| state.shutdown.is_some()).await;
-    let Some(start) = started.ok().and_then(|state| state.shutdown) else {
+    let acknowledged = progress.wait_for(|state| state.shutdown.is_some()).await;
+    let Some(initial) = acknowledged.ok().and_then(|state| state.shutdown) else {
         return;
     };
-    if has_session && start.routed {
+    if has_session && initial.routed {
         let unrouted = progress.wait_for(|state| state.shutdown.is_some_and(|remaining| !remaining.routed));
         if timeout(LEADER_TIMEOUT, unrouted).await.is_ok() {
             sleep(Duration::from_millis(DEFAULT_DRAIN_MS)).await;
@@ -114,8 +114,8 @@ async fn drain_and_stop(agent: &AgentHandle, has_session: bool) {
         }
     }
     agent.send(ManagerCommand::HostShutdown(ShutdownPhase::Stopping));
-    let stop_timeout = Duration::from_millis(start.grace_ms) + STOP_SLACK;
-    match timeout(stop_timeout, all_stopped(&mut progress)).await {
+    let stop_timeout = Duration::from_millis(initial.grace_ms) + STOP_SLACK;
+    match timeout(stop_timeout, wait_until_stopped(&mut progress)).await {
         Ok(true) => tracing::info!("all tasks have stopped"),
         Ok(false) => tracing::error!("cannot stop the tasks: the Docker Engine does not respond"),
         Err(_) => tracing::error!(
@@ -129,7 +129,7 @@ async fn drain_and_stop(agent: &AgentHandle, has_session: bool) {
 }
 
 /// Waits until no container runs. Returns false if the Engine stays unresponsive.
-async fn all_stopped(progress: &mut watch::Receiver<AgentProgress>) -> bool {
+async fn wait_until_stopped(progress: &mut watch::Receiver<AgentProgress>) -> bool {
     let is_idle = |state: &AgentProgress| state.shutdown.is_some_and(|remaining| !remaining.busy);
     loop {
         let settled = progress
@@ -138,8 +138,9 @@ async fn all_stopped(progress: &mut watch::Receiver<AgentProgress>) -> bool {
         if settled.is_ok_and(|state| state.engine_reachable) {
             return true;
         }
-        let responds = timeout(ENGINE_TIMEOUT, progress.wait_for(|state| state.engine_reachable)).await;
-        if !responds.is_ok_and(|responds| responds.is_ok()) || progress.has_changed().is_err() {
+        // Wait for the Engine to come back. `has_changed` fails if the event loop has exited.
+        let reachable = timeout(ENGINE_TIMEOUT, progress.wait_for(|state| state.engine_reachable)).await;
+        if !reachable.is_ok_and(|result| result.is_ok()) || progress.has_changed().is_err() {
             return false;
         }
     }

@@ -245,7 +245,7 @@ impl Engine for DockerEngine {
         if options.any(|option| option == "name=rootless") {
             return Err(EngineError::Rootless);
         }
-        Ok(convert::info(info, api))
+        Ok(convert::engine_info(info, api))
     }
 
     async fn instance_id(&self) -> EngineResult<String> {
@@ -261,12 +261,12 @@ impl Engine for DockerEngine {
     async fn list(&self, cluster: ClusterId) -> EngineResult<Vec<ListedContainer>> {
         let options = ListContainersOptionsBuilder::new().filters(&cluster_filter(cluster));
         let list = self.list_containers(options.all(true)).await?;
-        Ok(list.into_iter().filter_map(convert::listed).collect())
+        Ok(list.into_iter().filter_map(convert::listed_container).collect())
     }
 
     async fn inspect(&self, container: &str) -> EngineResult<Option<ObservedContainer>> {
         let found = self.if_found(self.client()?.inspect_container(container, None).await)?;
-        Ok(found.and_then(convert::observed))
+        Ok(found.and_then(convert::observed_container))
     }
 
     async fn port_publisher(&self, protocol: Protocol, port: u16) -> EngineResult<Option<String>> {
@@ -355,14 +355,14 @@ impl Engine for DockerEngine {
 
     async fn networks(&self, cluster: ClusterId) -> EngineResult<Vec<ObservedNetwork>> {
         let list = self.list_networks(&cluster_filter(cluster)).await?;
-        let seen = list.into_iter().filter_map(|network| {
+        let networks = list.into_iter().filter_map(|network| {
             let id = network.labels?.remove(LABEL_NETWORK)?;
             Some(ObservedNetwork {
                 name: network.name?,
                 network: id,
             })
         });
-        Ok(seen.collect())
+        Ok(networks.collect())
     }
 
     async fn remove_network(&self, name: &str) -> EngineResult<()> {
@@ -390,11 +390,16 @@ impl Engine for DockerEngine {
     }
 
     async fn write_volume(&self, cluster: ClusterId, name: &str, archive: Upload) -> EngineResult<()> {
-        volume::fill(self, cluster, name, archive).await
+        volume::write(self, cluster, name, archive).await
     }
 
-    async fn exchange_volumes(&self, cluster: ClusterId, one: &str, other: &str) -> EngineResult<()> {
-        volume::exchange(self, cluster, one, other).await
+    async fn exchange_volumes(
+        &self,
+        cluster: ClusterId,
+        target: &str,
+        replacement: &str,
+    ) -> EngineResult<()> {
+        volume::exchange(self, cluster, target, replacement).await
     }
 
     async fn logs(&self, container: &str, query: LogQuery) -> EngineResult<EngineStream<LogChunk>> {
@@ -428,8 +433,8 @@ impl Engine for DockerEngine {
     }
 
     async fn exit_code(&self, execution: &str) -> EngineResult<Option<i64>> {
-        let seen = exec::inspect(self, execution).await?;
-        Ok(seen.exit_code.filter(|_| seen.running == Some(false)))
+        let response = exec::inspect(self, execution).await?;
+        Ok(response.exit_code.filter(|_| response.running == Some(false)))
     }
 
     async fn hang_up(&self, execution: &str) -> EngineResult<()> {

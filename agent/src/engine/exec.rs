@@ -12,7 +12,7 @@ use tokio::io::AsyncWrite;
 
 use super::{Engine, EngineResult, EngineStream};
 
-/// Initial interval for polling the exit code, which the Engine has only a moment after the output ends. It
+/// Initial interval for polling the exit code, which becomes available shortly after the output ends. It
 /// doubles up to `POLL_INTERVAL_MAX`.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -115,8 +115,11 @@ impl ExecGuard {
 
 impl Drop for ExecGuard {
     fn drop(&mut self) {
+        if self.has_exited {
+            return;
+        }
         // Without a runtime the agent is exiting. The command then runs until its task stops.
-        let (false, Ok(runtime)) = (self.has_exited, tokio::runtime::Handle::try_current()) else {
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return;
         };
         let (engine, id) = (Arc::clone(&self.engine), self.id.clone());

@@ -19,6 +19,13 @@ pub use adapter::FakeEngine;
 use crate::network::default_route::DefaultRoute;
 use crate::task::{JobOutcome, TaskAction};
 
+/// The exit code after SIGKILL.
+const SIGKILL_EXIT_CODE: i64 = 137;
+/// The exit code after SIGTERM.
+const SIGTERM_EXIT_CODE: i64 = 143;
+/// The exit code that the Engine reports for a container that was running before a reboot.
+const REBOOT_EXIT_CODE: i64 = 255;
+
 /// A class of Engine calls into which a failure can be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FakeCall {
@@ -109,20 +116,21 @@ impl FakeCore {
             return;
         }
         self.generation += 1;
-        // 137 is the exit code after SIGKILL.
-        self.exit_all(137);
+        self.exit_all(SIGKILL_EXIT_CODE);
     }
 
     /// Simulates a host reboot: all containers exit and the Engine restarts.
     pub fn reboot(&mut self) {
         self.unreachable = false;
         self.generation += 1;
-        self.exit_all(255);
+        self.exit_all(REBOOT_EXIT_CODE);
     }
 
     fn exit_all(&mut self, code: i64) {
-        let running = self.all().filter(|seen| seen.state == ContainerState::Running);
-        for id in running.map(|seen| seen.id.clone()).collect::<Vec<_>>() {
+        let running = self
+            .all()
+            .filter(|observed| observed.state == ContainerState::Running);
+        for id in running.map(|observed| observed.id.clone()).collect::<Vec<_>>() {
             self.exit(&id, code);
         }
     }
@@ -263,7 +271,7 @@ impl FakeCore {
 
     fn create(&mut self, plan: ContainerPlan) -> EngineResult<String> {
         self.check_failure(FakeCall::Create)?;
-        if let Some(existing) = self.all().find(|seen| seen.name == plan.name) {
+        if let Some(existing) = self.all().find(|observed| observed.name == plan.name) {
             return Ok(existing.id.clone());
         }
         if !self.images.contains(&plan.image) {
@@ -302,18 +310,21 @@ impl FakeCore {
         let entry = self
             .containers
             .get_mut(container)
-            .ok_or_else(|| missing(container))?;
+            .ok_or_else(|| no_such_container(container))?;
         if entry.observed.state == ContainerState::Running {
             return Ok(());
         }
         entry.observed.state = ContainerState::Running;
-        let test = entry
+        // The first word of a health check is `CMD`, `CMD-SHELL`, or `NONE` to disable it.
+        let check_kind = entry
             .plan
             .spec
             .health
             .as_ref()
             .and_then(|check| check.test.first());
-        entry.observed.health = test.filter(|kind| *kind != "NONE").map(|_| Health::Starting);
+        entry.observed.health = check_kind
+            .filter(|kind| *kind != "NONE")
+            .map(|_| Health::Starting);
         let networks = match &entry.plan.network_mode {
             NetworkMode::Bridges(bridges) if bridges.is_empty() => vec!["bridge".to_owned()],
             NetworkMode::Bridges(bridges) => bridges.iter().map(|bridge| bridge.network.clone()).collect(),
@@ -332,12 +343,11 @@ impl FakeCore {
 
     fn stop(&mut self, container: &str) -> EngineResult<()> {
         self.check_failure(FakeCall::Stop)?;
-        if let Some(seen) = self.container(container)
-            && seen.state == ContainerState::Running
+        if let Some(observed) = self.container(container)
+            && observed.state == ContainerState::Running
         {
-            self.calls.push(format!("stop {}", seen.name));
-            // 143 is the exit code after SIGTERM.
-            self.exit(container, 143);
+            self.calls.push(format!("stop {}", observed.name));
+            self.exit(container, SIGTERM_EXIT_CODE);
         }
         Ok(())
     }
@@ -356,6 +366,6 @@ impl FakeCore {
     }
 }
 
-fn missing(container: &str) -> EngineError {
+fn no_such_container(container: &str) -> EngineError {
     EngineError::NotFound(format!("No such container: {container}"))
 }

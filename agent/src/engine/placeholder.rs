@@ -36,10 +36,10 @@ mod tests {
     fn values() -> PlaceholderValues {
         let fields = [(".Node.Hostname", "h1"), (".Task.Slot", "3")];
         let labels = [("tier", "front")];
-        let own = |(k, v): (&str, &str)| (k.to_owned(), v.to_owned());
+        let to_owned = |(k, v): (&str, &str)| (k.to_owned(), v.to_owned());
         PlaceholderValues {
-            fields: fields.map(own).into(),
-            labels: labels.map(own).into(),
+            fields: fields.map(to_owned).into(),
+            labels: labels.map(to_owned).into(),
         }
     }
 

@@ -209,8 +209,8 @@ pub fn plan(
     let log = assigned.template.log_driver.as_ref();
     let log = log.or(assigned.default_log.as_deref()).cloned();
     let log = log.unwrap_or_else(LogDriver::bounded_default);
-    let attached = || assigned.networks().filter_map(|id| networks.get(&id));
-    let network_plans = attached().map(|network| network_plan(network, node_info));
+    let task_networks = || assigned.networks().filter_map(|id| networks.get(&id));
+    let network_plans = task_networks().map(|network| network_plan(network, node_info));
     Ok(ContainerPlan {
         task: assigned.task,
         name: assigned.task_name(),
@@ -218,7 +218,7 @@ pub fn plan(
         labels: labels(assigned, node_info),
         resources: assigned.template.resources,
         log,
-        gateway: attached().find_map(|network| network.gateway_of(node_info.node)),
+        gateway: task_networks().find_map(|network| network.gateway_of(node_info.node)),
         networks: network_plans.collect::<Result<_, _>>()?,
         volumes: volume_plans(&spec, assigned),
         network_mode,
@@ -312,11 +312,12 @@ fn network_mode(
     node_info: &NodeInfo,
 ) -> Result<NetworkMode, PlanError> {
     let mut bridges = Vec::new();
+    // `host` and `none` cannot be combined with other networks.
     let mut exclusive_mode = None;
     let attached = assigned.networks().filter_map(|id| networks.get(&id));
     let default_network = default_route_network(attached).map(|network| network.id);
-    for used in &assigned.template.networks {
-        match &used.network {
+    for task_network in &assigned.template.networks {
+        match &task_network.network {
             NetworkTarget::Host => exclusive_mode = Some(NetworkMode::Host),
             NetworkTarget::None => exclusive_mode = Some(NetworkMode::None),
             NetworkTarget::Named(name) => return Err(PlanError::UnknownNetwork(name.clone())),
@@ -331,7 +332,7 @@ fn network_mode(
                     address,
                     ipv6_address: address.and_then(|address| Some(prefix?.address(address))),
                     is_default_route: default_network == Some(*id),
-                    options: used.driver_options.clone(),
+                    options: task_network.driver_options.clone(),
                 });
             }
         }
@@ -419,11 +420,11 @@ fn file_mounts(spec: &ContainerSpec) -> Vec<FileMount> {
     let secrets = spec
         .secrets
         .iter()
-        .map(|used| container_path(&used.file, &used.name, "/run/secrets/"));
+        .map(|secret| container_path(&secret.file, &secret.name, "/run/secrets/"));
     let configs = spec
         .configs
         .iter()
-        .map(|used| container_path(&used.file, &used.name, "/"));
+        .map(|config| container_path(&config.file, &config.name, "/"));
     let destinations = secrets.chain(configs);
     destinations
         .map(|destination| FileMount {

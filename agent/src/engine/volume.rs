@@ -71,9 +71,10 @@ impl ObservedVolume {
     #[must_use]
     pub fn is_host_dir(&self) -> bool {
         let driver = self.plan.driver.as_str();
-        let mounted = ["type", "device", "o"]
+        // With any of these options, the `local` driver mounts a file system, such as NFS.
+        let has_mount_options = ["type", "device", "o"]
             .iter()
             .any(|key| self.plan.options.contains_key(*key));
-        (driver.is_empty() || driver == "local") && !mounted && !self.mountpoint.is_empty()
+        (driver.is_empty() || driver == "local") && !has_mount_options && !self.mountpoint.is_empty()
     }
 }

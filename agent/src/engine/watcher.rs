@@ -1,6 +1,6 @@
 //! Watches the Engine and sends its observations to the agent loop. Follows the event stream, and
-//! periodically lists the cluster's containers and reads the Engine instance id. The next list makes up for
-//! any missed event.
+//! periodically lists the cluster's containers and reads the Engine instance id, which changes when an Engine
+//! restart stops the containers. The next list makes up for any missed event.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! DNS server for the containers on this node. It resolves cluster names from the node's view and forwards
-//! all other queries to the host's resolvers, or to the task's own if it has any.
+//! DNS server for the containers on this node. It resolves cluster names from the node's `View` (the
+//! networks, services and endpoints that the manager sends). It forwards all other queries to the host's
+//! resolvers, or to the task's custom resolvers if it has any.
 //!
 //! ```text
 //! container --> gateway:53 --DNAT--> gateway:4753 --> parse --> cluster name? --yes--> answer from the view

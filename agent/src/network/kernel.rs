@@ -170,7 +170,7 @@ pub trait Kernel: Send + Sync {
     /// Fails if any part cannot be read.
     async fn inspect(&self, host: Option<Ipv4Addr>) -> Result<ObservedNetworkState, KernelError>;
 
-    /// Updates only the devices and sysctls in `state`, which is much cheaper than a full read.
+    /// Updates only the devices and sysctls in `observed`, which is much cheaper than a full read.
     ///
     /// # Errors
     /// Fails if any part cannot be read.
@@ -244,6 +244,7 @@ pub async fn apply_all<'a>(kernel: &dyn Kernel, ops: &'a [NetworkOp]) -> Vec<(&'
         .chunk_by(are_independent)
         .flat_map(|independent| independent.chunks(CONCURRENT_OPS_MAX))
     {
+        // Changes to several tables are applied in one transaction.
         // After a failure each table is tried alone, so that a broken IP family cannot block the other.
         if matches!(batch, [NetworkOp::Ruleset(..), _, ..]) && kernel.apply_rulesets(batch).await.is_ok() {
             continue;
@@ -257,12 +258,12 @@ pub async fn apply_all<'a>(kernel: &dyn Kernel, ops: &'a [NetworkOp]) -> Vec<(&'
 
 /// Returns whether two consecutive operations may run concurrently. There can be thousands of routes and
 /// proxy entries.
-fn are_independent(one: &NetworkOp, next: &NetworkOp) -> bool {
-    if let (NetworkOp::Ruleset(family, _), NetworkOp::Ruleset(other, _)) = (one, next) {
+fn are_independent(previous: &NetworkOp, next: &NetworkOp) -> bool {
+    if let (NetworkOp::Ruleset(family, _), NetworkOp::Ruleset(other, _)) = (previous, next) {
         return family != other;
     }
     matches!(
-        (one, next),
+        (previous, next),
         (NetworkOp::AddRoute(_), NetworkOp::AddRoute(_))
             | (NetworkOp::RemoveRoute(_), NetworkOp::RemoveRoute(_))
             | (NetworkOp::AddProxy(_), NetworkOp::AddProxy(_))

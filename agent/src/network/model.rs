@@ -46,9 +46,9 @@ impl TunnelKind {
 
 /// A tunnel device with its addresses, neighbours and forwarding entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TunnelState<D> {
+pub struct TunnelState<Device> {
     /// The device, if it exists.
-    pub device: Option<D>,
+    pub device: Option<Device>,
     /// Addresses assigned to the device.
     pub addresses: BTreeSet<IpNet>,
     /// Permanent neighbour entries, from each peer's tunnel address to its MAC address.
@@ -57,7 +57,7 @@ pub struct TunnelState<D> {
     pub forwarding: BTreeMap<Mac, Ipv4Addr>,
 }
 
-impl<D> Default for TunnelState<D> {
+impl<Device> Default for TunnelState<Device> {
     fn default() -> Self {
         Self {
             device: None,
@@ -74,15 +74,16 @@ pub type DesiredNetworkState = NetworkState<(), VxlanDevice, Ruleset>;
 /// The observed state of all managed objects, along with the host state.
 pub type ObservedNetworkState = NetworkState<HostNetwork, ObservedDevice, ObservedRuleset>;
 
-/// The managed objects in a kernel, either desired or observed.
+/// The managed objects in a kernel, either desired or observed. The type parameters are the parts in which
+/// the two differ.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NetworkState<L, D, R> {
+pub struct NetworkState<Host, Device, Table> {
     /// Host state that the agent reads but does not control. Only the observed state has it.
-    pub local: L,
+    pub local: Host,
     /// The plain tunnel.
-    pub plain: TunnelState<D>,
+    pub plain: TunnelState<Device>,
     /// The encrypted tunnel. It has no device if no network is encrypted or WireGuard is unavailable.
-    pub encrypted: TunnelState<D>,
+    pub encrypted: TunnelState<Device>,
     /// Routes with Shoal's protocol number.
     pub routes: BTreeSet<TunnelRoute>,
     /// Policy routing rules with Shoal's protocol number and a priority in its range.
@@ -97,13 +98,13 @@ pub struct NetworkState<L, D, R> {
     /// Bridges that have the link-local address for sending neighbour solicitations to tasks.
     pub link_local: BTreeSet<String>,
     /// The managed nftables tables.
-    pub rulesets: BTreeMap<IpFamily, R>,
+    pub rulesets: BTreeMap<IpFamily, Table>,
 }
 
-impl<L: Default, D, R> Default for NetworkState<L, D, R> {
+impl<Host: Default, Device, Table> Default for NetworkState<Host, Device, Table> {
     fn default() -> Self {
         Self {
-            local: L::default(),
+            local: Host::default(),
             plain: TunnelState::default(),
             encrypted: TunnelState::default(),
             routes: BTreeSet::new(),
@@ -117,10 +118,10 @@ impl<L: Default, D, R> Default for NetworkState<L, D, R> {
     }
 }
 
-impl<L, D, R> NetworkState<L, D, R> {
+impl<Host, Device, Table> NetworkState<Host, Device, Table> {
     /// Returns the state of a tunnel.
     #[must_use]
-    pub const fn tunnel(&self, tunnel_kind: TunnelKind) -> &TunnelState<D> {
+    pub const fn tunnel(&self, tunnel_kind: TunnelKind) -> &TunnelState<Device> {
         match tunnel_kind {
             TunnelKind::Plain => &self.plain,
             TunnelKind::Encrypted => &self.encrypted,
@@ -128,7 +129,7 @@ impl<L, D, R> NetworkState<L, D, R> {
     }
 
     /// Returns the state of a tunnel for modification.
-    pub const fn tunnel_mut(&mut self, tunnel_kind: TunnelKind) -> &mut TunnelState<D> {
+    pub const fn tunnel_mut(&mut self, tunnel_kind: TunnelKind) -> &mut TunnelState<Device> {
         match tunnel_kind {
             TunnelKind::Plain => &mut self.plain,
             TunnelKind::Encrypted => &mut self.encrypted,

@@ -32,7 +32,7 @@ pub fn script(family: IpFamily, changes: &[NftChange]) -> String {
             Some((verb, set, element)) => {
                 text.extend([verb, " element ", &table, " ", set, " { ", element]);
             }
-            None => text.extend([line((family, &table), change).as_str(), "\n"]),
+            None => text.extend([command(family, &table, change).as_str(), "\n"]),
         }
         open_list = element.map(|(verb, set, _)| (verb, set));
     }
@@ -53,7 +53,7 @@ fn element(change: &NftChange) -> Option<(&'static str, &str, String)> {
 }
 
 /// Renders a change to a table, set or chain as `nft` commands.
-fn line((family, table): (IpFamily, &str), change: &NftChange) -> String {
+fn command(family: IpFamily, table: &str, change: &NftChange) -> String {
     match change {
         NftChange::AddTable => format!("add table {table}"),
         NftChange::RemoveTable => format!("delete table {table}"),

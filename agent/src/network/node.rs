@@ -1,5 +1,6 @@
-//! Interface between the agent's main loop and the network subsystem. It passes the view to each component
-//! and collects their status. Its only decision is which local tasks accept connections.
+//! Interface between the agent's main loop and the network subsystem. It passes the manager's view of the
+//! networks, services and endpoints to each component, and collects their status. Its only decision is which
+//! local tasks accept connections.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,7 +18,7 @@ use crate::network::host::ipv6::Ipv6State;
 use crate::network::kernel::Kernel;
 use crate::network::kernel::features::FeatureMonitor;
 use crate::network::model::repairs::Repair;
-use crate::network::model::view::{TrafficEncryption, View, narrowed};
+use crate::network::model::view::{TrafficEncryption, View, with_local_readiness};
 use crate::network::probe::{ProbeTargets, Probes};
 use crate::network::reconciler::{
     FirewallReconciler, NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming,
@@ -38,7 +39,7 @@ pub struct NodeNetwork {
     features: FeatureMonitor,
     ipv6: Ipv6State,
     /// Set if a network on this node needs IPv6 and the host has none.
-    ipv4_only: Option<String>,
+    ipv6_problem: Option<String>,
     probes: Probes,
     _probing: AbortOnDropHandle<()>,
     published: PublishedView,
@@ -77,9 +78,16 @@ impl NetworkStatus {
 /// The state last passed to the components.
 #[derive(PartialEq, Eq)]
 enum PublishedView {
+    /// No view has arrived yet.
     Nothing,
-    /// The index of the assignment set, the inputs, and the view narrowed to the accepting tasks.
-    Set(u64, NetworkInputs, Arc<View>),
+    Set {
+        /// The Raft index of the assignment set.
+        index: u64,
+        inputs: NetworkInputs,
+        /// The view in which the local tasks that accept no connections are marked not ready.
+        view: Arc<View>,
+    },
+    /// The node is leaving, and the components remove their state.
     Clear,
 }
 
@@ -117,7 +125,7 @@ impl NodeNetwork {
             reconciler,
             features,
             ipv6,
-            ipv4_only: None,
+            ipv6_problem: None,
             dns: DnsServer::start(dns::DnsServerConfig::default()),
             probes,
             _probing: AbortOnDropHandle::new(tokio::spawn(async move { probing.run().await })),
@@ -156,26 +164,38 @@ impl NodeNetwork {
             accepting_tasks,
             tunnel_mtu: self.reconcile_status.borrow().mtu,
         };
-        let narrowed = match &self.published {
-            PublishedView::Set(last_index, last, _) if *last == inputs && *last_index == index => return,
-            PublishedView::Set(_, last, narrowed) if *last == inputs => Arc::clone(narrowed),
+        let local_view = match &self.published {
+            PublishedView::Set {
+                index: last_index,
+                inputs: last_inputs,
+                view: last_view,
+            } if *last_inputs == inputs => {
+                if *last_index == index {
+                    return;
+                }
+                Arc::clone(last_view)
+            }
             _ => self.publish(&inputs),
         };
         self.dns.set_custom_resolvers(custom_resolvers(local));
         self.reconciler.set_target(NetworkTarget::Apply {
-            view: Arc::clone(&narrowed),
+            view: Arc::clone(&local_view),
             index,
         });
-        self.published = PublishedView::Set(index, inputs, narrowed);
+        self.published = PublishedView::Set {
+            index,
+            inputs,
+            view: local_view,
+        };
     }
 
-    /// Narrows the view to the tasks that accept connections, and passes it to the probes, DNS, firewall and
-    /// WireGuard.
+    /// Marks the local tasks that accept no connections as not ready, and passes the resulting view to the
+    /// probes, DNS, firewall and WireGuard. Returns that view.
     fn publish(&mut self, inputs: &NetworkInputs) -> Arc<View> {
         let targets = ProbeTargets::from_view(&inputs.view, inputs.tunnel_mtu);
         self.probes.set_peers(targets);
-        self.ipv4_only = self.ipv6.problem(&inputs.view);
-        let view = narrowed(&inputs.view, |task| inputs.accepting_tasks.contains(&task));
+        self.ipv6_problem = self.ipv6.problem(&inputs.view);
+        let view = with_local_readiness(&inputs.view, |task| inputs.accepting_tasks.contains(&task));
         let view = Arc::new(self.ipv6.restrict(view));
         self.dns.set_view(Arc::clone(&view));
         self.firewall.set_view(&view);
@@ -187,7 +207,7 @@ impl NodeNetwork {
     pub fn clear(&mut self) {
         if self.published != PublishedView::Clear {
             self.published = PublishedView::Clear;
-            self.ipv4_only = None;
+            self.ipv6_problem = None;
             self.probes.set_peers(ProbeTargets::default());
             self.reconciler.set_target(NetworkTarget::Clear);
             self.dns.clear();
@@ -210,12 +230,13 @@ impl NodeNetwork {
         }
     }
 
-    /// Returns the index of the latest assignment set that is applied. `seen` is the latest one received.
+    /// Returns the index of the latest assignment set that is applied. `received` is the index of the latest
+    /// one received.
     #[must_use]
-    pub fn applied(&self, seen: u64) -> u64 {
+    pub fn applied(&self, received: u64) -> u64 {
         match self.published {
             // Without a view there is no work to wait for.
-            PublishedView::Nothing => seen,
+            PublishedView::Nothing => received,
             _ => self.reconcile_status.borrow().applied,
         }
     }
@@ -223,8 +244,10 @@ impl NodeNetwork {
     /// Returns whether all cluster state has been removed from the kernel.
     #[must_use]
     pub fn is_cleared(&self) -> bool {
-        let gone = self.reconcile_status.borrow().cleared && self.firewall_status.borrow().cleared;
-        self.published == PublishedView::Clear && gone && self.wireguard_status.borrow().cleared
+        self.published == PublishedView::Clear
+            && self.reconcile_status.borrow().cleared
+            && self.firewall_status.borrow().cleared
+            && self.wireguard_status.borrow().cleared
     }
 
     /// Returns the current status.
@@ -240,7 +263,7 @@ impl NodeNetwork {
         problems.extend(reconcile.problems.iter().cloned().chain(reconcile.unsettled));
         problems.extend(self.dns.problems().borrow().values().cloned());
         problems.extend(firewall.problems.iter().cloned().chain(self.probes.problem()));
-        problems.extend(wireguard.problem.into_iter().chain(self.ipv4_only.clone()));
+        problems.extend(wireguard.problem.into_iter().chain(self.ipv6_problem.clone()));
         // Remove duplicates, because the reconciler also reports missing kernel features.
         let mut seen = BTreeSet::new();
         problems.retain(|problem| seen.insert(problem.clone()));
@@ -272,7 +295,8 @@ impl NodeNetwork {
                     (_, Some(problem)) => problem.clone(),
                     _ => self.warning(assigned.service),
                 };
-                if let (true, Some(problem)) = (record.warning.is_empty(), &self.ipv4_only)
+                if record.warning.is_empty()
+                    && let Some(problem) = &self.ipv6_problem
                     && assigned.addresses.keys().any(has_ipv6)
                 {
                     record.warning.clone_from(problem);
@@ -283,7 +307,8 @@ impl NodeNetwork {
 
     /// Returns the service's port problem, else the node's first network outage, else an empty string.
     fn warning(&self, service: ServiceId) -> String {
-        let (reconcile, firewall) = (self.reconcile_status.borrow(), self.firewall_status.borrow());
+        let reconcile = self.reconcile_status.borrow();
+        let firewall = self.firewall_status.borrow();
         let outage = reconcile.problems.first().or(firewall.problems.first());
         let outage = || outage.map(|message| format!("network problem on this node: {message}"));
         let port_problem = reconcile.ports.get(&service).cloned();
@@ -350,34 +375,30 @@ mod tests {
 
     #[test]
     fn running_tasks_accept_connections() {
-        let mut bench = SimulatedNode::new();
-        bench.assign(vec![
+        let mut node = SimulatedNode::new();
+        node.assign(vec![
             assigned(1, DesiredState::Running),
             assigned(2, DesiredState::Running),
         ]);
-        assert!(accepting_tasks(&bench.local).is_empty());
-        bench.settle();
-        assert!(
-            accepting_tasks(&bench.local)
-                .iter()
-                .eq([&task_id(1), &task_id(2)])
-        );
+        assert!(accepting_tasks(&node.local).is_empty());
+        node.settle();
+        assert!(accepting_tasks(&node.local).iter().eq([&task_id(1), &task_id(2)]));
     }
 
     #[test]
     fn task_is_deregistered_before_its_container_stops() {
-        let mut bench = SimulatedNode::new();
-        bench.assign(vec![
+        let mut node = SimulatedNode::new();
+        node.assign(vec![
             assigned(1, DesiredState::Running),
             assigned(2, DesiredState::Running),
         ]);
-        bench.settle();
-        bench.assign(vec![
+        node.settle();
+        node.assign(vec![
             assigned(1, DesiredState::Shutdown),
             assigned(2, DesiredState::Running),
         ]);
-        assert!(accepting_tasks(&bench.local).iter().eq([&task_id(2)]));
-        assert!(bench.engine.calls.iter().all(|call| !call.starts_with("stop")));
+        assert!(accepting_tasks(&node.local).iter().eq([&task_id(2)]));
+        assert!(node.engine.calls.iter().all(|call| !call.starts_with("stop")));
     }
 
     #[tokio::test]

@@ -36,7 +36,7 @@ use packet::{IP_UDP_HEADERS_LEN, ProbePacket, SMALL_LEN};
 /// Interval between probe rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Full-size overlay probes are sent once in this many rounds.
-const FULL_EVERY: u64 = 2;
+const FULL_SIZE_INTERVAL_ROUNDS: u64 = 2;
 /// Maximum number of peers probed in one round.
 const PEERS_PER_ROUND_MAX: usize = 64;
 /// Retry interval for binding the probe port.
@@ -48,7 +48,7 @@ const PACKET_MAX: usize = 9_216;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProbeTargets {
     /// All nodes except this one.
-    pub others: BTreeMap<NodeId, PeerAddresses>,
+    pub nodes: BTreeMap<NodeId, PeerAddresses>,
     /// MTU of the plain tunnel, or 0 if it does not exist yet.
     pub tunnel_mtu: u32,
 }
@@ -93,8 +93,11 @@ impl ProbeTargets {
     pub fn from_view(view: &View, tunnel_mtu: u32) -> Self {
         let local_key = view.local_peer().and_then(|local| local.key);
         let addresses = |(id, peer, overlay): (NodeId, &Peer, Ipv4Addr)| {
-            let encrypted = local_key.and(peer.key);
-            let encrypted = encrypted.and_then(|_| peer.number.wireguard_address_in(view.overlay.subnet));
+            let encrypted = if local_key.is_some() && peer.key.is_some() {
+                peer.number.wireguard_address_in(view.overlay.subnet)
+            } else {
+                None
+            };
             let addresses = PeerAddresses {
                 host: peer.host,
                 overlay,
@@ -103,7 +106,7 @@ impl ProbeTargets {
             (id, addresses)
         };
         Self {
-            others: view::overlay_peers(view).map(addresses).collect(),
+            nodes: view::overlay_peers(view).map(addresses).collect(),
             tunnel_mtu,
         }
     }
@@ -117,12 +120,12 @@ impl PeerAddresses {
             return probes;
         }
         probes.push((ProbePath::Overlay, self.overlay, SMALL_LEN));
-        let full = payload_len(encrypted_mtu(tunnel_mtu) + naming::VXLAN_OVERHEAD);
+        let encrypted_len = payload_len(encrypted_mtu(tunnel_mtu) + naming::VXLAN_OVERHEAD);
         probes.extend(
             self.encrypted
-                .map(|address| (ProbePath::Encrypted, address, full)),
+                .map(|address| (ProbePath::Encrypted, address, encrypted_len)),
         );
-        if round.is_multiple_of(FULL_EVERY) {
+        if round.is_multiple_of(FULL_SIZE_INTERVAL_ROUNDS) {
             probes.push((ProbePath::OverlayFull, self.overlay, payload_len(tunnel_mtu)));
         }
         probes
@@ -141,8 +144,8 @@ impl Probes {
     pub fn unhealthy_hosts(&self) -> BTreeSet<Ipv4Addr> {
         let reachability = self.reachability();
         let peers = self.0.peers.borrow();
-        let unhealthy_hosts = reachability.iter().filter(|reach| reach.problem().is_some());
-        let hosts = unhealthy_hosts.filter_map(|reach| peers.others.get(&reach.node));
+        let unhealthy = reachability.iter().filter(|reach| reach.problem().is_some());
+        let hosts = unhealthy.filter_map(|reach| peers.nodes.get(&reach.node));
         hosts.map(|peer| peer.host).collect()
     }
 
@@ -187,7 +190,8 @@ impl Probes {
                 }
                 Err(error) => {
                     let message = format!("cannot bind UDP port {} for node probes: {error}", address.port());
-                    if lock(&self.0.problem).replace(message.clone()).as_ref() != Some(&message) {
+                    let previous = lock(&self.0.problem).replace(message.clone());
+                    if previous.as_ref() != Some(&message) {
                         tracing::warn!("{message}");
                     }
                 }
@@ -201,7 +205,8 @@ impl Probes {
         let port = socket.local_addr().map_or(PROBE_PORT, |address| address.port());
         let mut rounds = tokio::time::interval(ROUND_INTERVAL);
         rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut round, mut buffer) = (0_u64, vec![0; PACKET_MAX]);
+        let mut round = 0_u64;
+        let mut buffer = vec![0; PACKET_MAX];
         let mut peers = self.0.peers.subscribe();
         let mut allowed = allowed_sources(&peers.borrow());
         loop {
@@ -226,7 +231,7 @@ impl Probes {
     /// Drops the history of paths that no longer exist, then sends one round's probes.
     async fn probe_round(&self, socket: &UdpSocket, port: u16, peers: &ProbeTargets, round: u64) {
         self.history().retain(|id, path| {
-            let peer = peers.others.get(id);
+            let peer = peers.nodes.get(id);
             peer.is_some_and(|peer| path != ProbePath::Encrypted || peer.encrypted.is_some())
         });
         for (id, peer) in peers_for_round(peers, round) {
@@ -261,15 +266,15 @@ fn payload_len(mtu: u32) -> usize {
 
 /// Returns the peers to probe in a round.
 fn peers_for_round(peers: &ProbeTargets, round: u64) -> impl Iterator<Item = (&NodeId, &PeerAddresses)> {
-    let rounds = peers.others.len().div_ceil(PEERS_PER_ROUND_MAX).max(1);
+    let rounds = peers.nodes.len().div_ceil(PEERS_PER_ROUND_MAX).max(1);
     let first = usize::try_from(round).unwrap_or(0) % rounds * PEERS_PER_ROUND_MAX;
-    peers.others.iter().skip(first).take(PEERS_PER_ROUND_MAX)
+    peers.nodes.iter().skip(first).take(PEERS_PER_ROUND_MAX)
 }
 
 /// Returns the source addresses that get a reply. Other hosts can neither discover the service nor use it as
 /// a reflector.
 fn allowed_sources(peers: &ProbeTargets) -> BTreeSet<IpAddr> {
-    let addresses = peers.others.values();
+    let addresses = peers.nodes.values();
     let addresses = addresses.flat_map(|peer| [Some(peer.host), Some(peer.overlay), peer.encrypted]);
     addresses.flatten().map(IpAddr::V4).collect()
 }

@@ -1,5 +1,5 @@
 //! Network reconciler. Keeps the kernel's tunnels, routes, sysctls and nftables tables in line with the
-//! latest view.
+//! latest view: the networks, services, endpoints and peers that the manager sends to this node.
 //!
 //! A pass runs when the view changes, when the kernel reports a change to a managed object, and periodically.
 //! Each pass:
@@ -96,7 +96,7 @@ pub enum NetworkTarget {
     Apply {
         /// The manager's view, corrected with the local state of tasks.
         view: Arc<View>,
-        /// Index of the assignment set that the view belongs to.
+        /// Raft index of the assignment set that the view belongs to.
         index: u64,
     },
     /// Remove all cluster state from the kernel.
@@ -165,7 +165,7 @@ impl NetworkReconciler {
             repairs: Vec::new(),
             ineffective: IneffectiveRepairs::default(),
             last_full_read: None,
-            due: PendingRead::None,
+            pending_read: PendingRead::None,
             retry_ms: timing.retry_ms,
             timing,
         };
@@ -255,6 +255,7 @@ impl NetworkReconciler {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum PendingRead {
     None,
+    /// Only the devices and sysctls.
     Links,
     Full,
 }
@@ -275,7 +276,7 @@ struct ReconcileLoop {
     ineffective: IneffectiveRepairs,
     last_full_read: Option<Instant>,
     /// The read that kernel events have made necessary.
-    due: PendingRead,
+    pending_read: PendingRead,
     timing: ReconcileTiming,
     /// The delay after the next failed pass.
     retry_ms: u64,
@@ -298,6 +299,7 @@ impl ReconcileLoop {
             let wait = self.reconcile().await;
             let next_pass = Instant::now() + wait;
             loop {
+                // Wait for a reason to run the next pass.
                 tokio::select! {
                     changed = self.targets.changed() => match changed {
                         Ok(()) if self.acknowledge_if_unchanged(view.as_ref()) => continue,
@@ -313,7 +315,7 @@ impl ReconcileLoop {
     }
 
     /// Acknowledges new assignments without a pass if their view is already applied. The cost of a pass grows
-    /// with the number of peers.
+    /// with the number of peers. Returns whether the assignments were acknowledged.
     fn acknowledge_if_unchanged(&self, applied: Option<&Arc<View>>) -> bool {
         let NetworkTarget::Apply { view, index } = self.targets.borrow().clone() else {
             return false;
@@ -322,7 +324,8 @@ impl ReconcileLoop {
             && self.status.send_if_modified(|status| {
                 let is_settled = status.problems.is_empty() && status.ports.is_empty();
                 if is_settled {
-                    (status.applied, status.ports_index) = (index, index);
+                    status.applied = index;
+                    status.ports_index = index;
                 }
                 is_settled
             })
@@ -337,19 +340,19 @@ impl ReconcileLoop {
         let Some(first) = event else {
             // The event channel closed, so events may have been missed.
             *events = None;
-            self.due = PendingRead::Full;
+            self.pending_read = PendingRead::Full;
             return;
         };
         let more = events
             .iter_mut()
             .flat_map(|events| std::iter::from_fn(|| events.try_recv().ok()));
         for event in std::iter::once(first).chain(more).take(EVENT_BATCH_MAX) {
-            let due = match &self.observed {
+            let pending_read = match &self.observed {
                 _ if event == KernelEvent::Links => PendingRead::Links,
                 Some(observed) if event.is_consistent_with(observed) => PendingRead::None,
                 _ => PendingRead::Full,
             };
-            self.due = self.due.max(due);
+            self.pending_read = self.pending_read.max(pending_read);
         }
     }
 
@@ -361,7 +364,9 @@ impl ReconcileLoop {
             NetworkTarget::Clear => (None, 0),
             NetworkTarget::Apply { view, index } => (Some(View::clone(&view)), index),
         };
-        let ports = match &mut view {
+
+        // Reserve the published ports. Unavailable ports are removed from the view.
+        let port_problems = match &mut view {
             Some(view) => self.ports.reserve(view),
             None => {
                 self.ports = PortReservations::default();
@@ -372,9 +377,11 @@ impl ReconcileLoop {
         // Publish before changing the kernel, because a newly added task can receive connections as soon as
         // the first operation is applied.
         let mut status = self.status.borrow().clone();
-        (status.ports, status.ports_index) = (ports.clone(), ports_index);
+        status.ports = port_problems.clone();
+        status.ports_index = ports_index;
         status.routable.extend(&routable);
         send_if_changed(&self.status, status);
+
         let problems = match self.apply_view(view.as_ref()).await {
             Ok(problems) => problems,
             Err(error) => {
@@ -388,6 +395,8 @@ impl ReconcileLoop {
             problems = problems.len(),
             "network reconcile finished"
         );
+
+        // Publish the result.
         let observed = self.observed.as_ref();
         let mtu = |kind| Some(observed?.tunnel(kind).device?.mtu);
         let bridges = observed
@@ -404,7 +413,7 @@ impl ReconcileLoop {
             repairs: self.repairs.clone(),
             unsettled: self.ineffective.problem(),
             problems,
-            ports,
+            ports: port_problems,
             routable,
         };
         if !status.problems.is_empty() {
@@ -427,6 +436,7 @@ impl ReconcileLoop {
         let wanted = view.map_or_else(DesiredNetworkState::default, |view| {
             desired(view, &observed.local)
         });
+
         let ops = diff(&wanted, observed);
         let started = Instant::now();
         let failed = apply_all(self.kernel.as_ref(), &ops).await;
@@ -440,6 +450,7 @@ impl ReconcileLoop {
             return Ok(failure_messages(&failed));
         }
         ops.iter().for_each(|op| observed.apply(op));
+
         // A full read found nothing to repair, so any earlier repairs have settled.
         if ops.is_empty() && self.last_full_read != last_read {
             self.ineffective = IneffectiveRepairs::default();
@@ -449,6 +460,8 @@ impl ReconcileLoop {
             self.verify_repair(host, &wanted, &ops).await?;
         }
         self.applied_state = Some(wanted);
+
+        // Delete the conntrack entries of tasks that were removed or stopped being ready.
         let stale = stale_flows(self.applied_view.as_ref(), view);
         if stale != StaleFlows::default() {
             match self.kernel.delete_connections(&stale).await {
@@ -467,8 +480,10 @@ impl ReconcileLoop {
     /// Deletes leftover bridges. A failure is only logged, so that it cannot hold up the other networks.
     async fn remove_stale_bridges(&mut self, view: Option<&View>) {
         // A bridge may belong to a network of a newer view.
-        let is_current = !self.targets.has_changed().unwrap_or(true);
-        let Some(observed) = self.observed.as_mut().filter(|_| is_current) else {
+        if self.targets.has_changed().unwrap_or(true) {
+            return;
+        }
+        let Some(observed) = self.observed.as_mut() else {
             return;
         };
         for op in stale_bridges(view, &observed.local) {
@@ -511,25 +526,26 @@ impl ReconcileLoop {
     async fn refresh(&mut self, host: Option<Ipv4Addr>) -> Result<(), KernelError> {
         let since = self.last_full_read.map(|last_full_read| last_full_read.elapsed());
         let older_than = |ms| since.is_none_or(|since| since >= Duration::from_millis(ms));
-        let due = std::mem::replace(&mut self.due, PendingRead::None);
+        let pending_read = std::mem::replace(&mut self.pending_read, PendingRead::None);
         let resync_min_ms = self.resync_min_ms();
         if let Some(observed) = self.observed.as_mut() {
             let devices = (observed.plain.device, observed.encrypted.device);
-            if due >= PendingRead::Links {
+            if pending_read >= PendingRead::Links {
                 self.kernel.inspect_links(host, observed).await?;
             }
             // Deleting a tunnel device also deletes its addresses, neighbours and routes, so a changed device
             // needs a full read.
             let unchanged = devices == (observed.plain.device, observed.encrypted.device);
-            if unchanged && due < PendingRead::Full && !older_than(self.timing.resync_ms) {
+            if unchanged && pending_read < PendingRead::Full && !older_than(self.timing.resync_ms) {
                 return Ok(());
             }
             // Full reads are rate-limited, so postpone this one.
             if unchanged && !older_than(resync_min_ms) {
-                self.due = PendingRead::Full;
+                self.pending_read = PendingRead::Full;
                 return Ok(());
             }
         }
+        // If the read fails, the cache stays empty.
         self.observed = None;
         self.observed = Some(self.kernel.inspect(host).await?);
         self.last_full_read = Some(Instant::now());
@@ -549,7 +565,7 @@ impl ReconcileLoop {
             return wait;
         }
         self.retry_ms = self.timing.retry_ms;
-        let wait_ms = if self.due == PendingRead::Full {
+        let wait_ms = if self.pending_read == PendingRead::Full {
             self.resync_min_ms()
         } else {
             self.timing.resync_ms

@@ -114,6 +114,7 @@ pub(super) fn publish(view: &mut View, s: u8, n: u8, port: IngressPort) {
 }
 
 /// Adds or updates task `t` of service `s`, on network `n` and node `k`.
+/// Its address is `address(n, 100 + t)`.
 pub(super) fn put_task(view: &mut View, (t, s, n, k): (u8, u8, u8, u8), state: EndpointState) {
     let publishes = !service_mut(view, s).ports.is_empty();
     let new = Endpoint {
@@ -197,6 +198,8 @@ pub(super) fn enable_ipv6(view: &mut View, n: u8) {
 
 /// Generates views of small clusters.
 pub(super) fn views() -> impl Strategy<Value = View> {
+    // Each task is (task, service, network, node, state), and each port is (offset from 8000, service,
+    // network).
     let tasks = prop::collection::vec((0..12_u8, 1..4_u8, 1..4_u8, 1..5_u8, 0..2_u8), 0..12);
     let ports = prop::collection::vec((0..3_u8, 1..4_u8, 1..4_u8), 0..4);
     // The numbers of the encrypted network and of the dual-stack network. Zero means none.
@@ -214,13 +217,13 @@ pub(super) fn views() -> impl Strategy<Value = View> {
             put_task(&mut cluster, (t, s, n.min(networks), k.min(nodes)), state);
             virtual_ip(&mut cluster, s, n.min(networks));
         }
-        let mut taken = BTreeSet::new();
+        let mut published_offsets = BTreeSet::new();
         for (offset, s, n) in ports {
             let mut port = port(8_000 + u16::from(offset));
             if offset == 1 {
                 port.host_ip = Some(Ipv4Addr::LOCALHOST.into());
             }
-            if taken.insert(offset) {
+            if published_offsets.insert(offset) {
                 publish(&mut cluster, s, n.min(networks), port);
             }
         }

@@ -31,7 +31,7 @@ use shoal_proto::net::wireguard_key::WireGuardKey;
 use crate::network::model::naming::WIREGUARD_DEVICE;
 use crate::network::model::repairs::Repair;
 
-pub use diff::{SeenDevice, SeenPeer, WireguardChange, change};
+pub use diff::{ObservedPeer, ObservedWireguard, WireguardChange, change};
 pub use keys::{KeyError, Keyring, PrivateKey};
 pub use uapi::{UapiError, apply_and_get};
 

@@ -24,6 +24,7 @@ const FILE_BYTES_MAX: usize = 1 << 20;
 /// Block size of a tar archive, in bytes.
 const TAR_BLOCK: usize = 512;
 
+/// Creates the container and connects it to its networks. Returns its id.
 pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> EngineResult<String> {
     let log = log_driver(engine, plan).await?;
     let body = create::body(plan, &log, engine.api().await?)?;
@@ -114,6 +115,7 @@ async fn create_host_path(path: &Path) -> io::Result<()> {
                 let setgid = fs::metadata(&prefix).await?.permissions().mode() & 0o2000;
                 fs::set_permissions(&prefix, Permissions::from_mode(setgid | 0o755)).await?;
             }
+            // The path already exists.
             Err(_) if fs::try_exists(&prefix).await? => {}
             Err(error) => return Err(error),
         }

@@ -20,8 +20,10 @@ use crate::network::default_route::DefaultRoute;
 
 /// Maximum number of characters of a health check's output that are reported.
 const HEALTH_OUTPUT_MAX: usize = 300;
+/// Maximum length of a log line's timestamp: the 35 bytes of the longest RFC 3339 form, plus a margin.
+const TIMESTAMP_BYTES_MAX: usize = 40;
 
-pub(super) fn info(info: SystemInfo, api: (u32, u32)) -> EngineInfo {
+pub(super) fn engine_info(info: SystemInfo, api: (u32, u32)) -> EngineInfo {
     let labels = info.labels.unwrap_or_default();
     let labels = labels
         .iter()
@@ -55,9 +57,9 @@ pub(super) fn info(info: SystemInfo, api: (u32, u32)) -> EngineInfo {
 }
 
 /// Converts a container list entry. Returns `None` if the container has no valid task label.
-pub(super) fn listed(summary: ContainerSummary) -> Option<ListedContainer> {
+pub(super) fn listed_container(summary: ContainerSummary) -> Option<ListedContainer> {
     let task = summary.labels?.get(LABEL_TASK)?.parse().ok()?;
-    let state = state(summary.state?);
+    let state = state_from_summary(summary.state?);
     // Only the status text has the health in every API version: `Up 2 minutes (healthy)`, `Up 1 second
     // (health: starting)`.
     let status = summary.status.unwrap_or_default();
@@ -76,7 +78,7 @@ pub(super) fn listed(summary: ContainerSummary) -> Option<ListedContainer> {
 }
 
 /// Converts the state of a container list entry.
-pub(super) const fn state(state: ContainerSummaryStateEnum) -> ContainerState {
+pub(super) const fn state_from_summary(state: ContainerSummaryStateEnum) -> ContainerState {
     match state {
         ContainerSummaryStateEnum::CREATED => ContainerState::Created,
         ContainerSummaryStateEnum::REMOVING => ContainerState::Removing,
@@ -86,14 +88,14 @@ pub(super) const fn state(state: ContainerSummaryStateEnum) -> ContainerState {
 }
 
 /// Converts an inspect response. Returns `None` if the container has no valid task label.
-pub(super) fn observed(response: ContainerInspectResponse) -> Option<ObservedContainer> {
+pub(super) fn observed_container(response: ContainerInspectResponse) -> Option<ObservedContainer> {
     let labels = response
         .config
         .and_then(|config| config.labels)
         .unwrap_or_default();
     let task = labels.get(LABEL_TASK)?.parse().ok()?;
     let state = response.state.unwrap_or_default();
-    let run_state = container_state(&state);
+    let run_state = state_from_inspect(&state);
     let has_exited = run_state == ContainerState::Exited;
     let pid = state.pid.and_then(|pid| u32::try_from(pid).ok());
     let pid = pid.filter(|pid| *pid > 0 && run_state == ContainerState::Running);
@@ -116,7 +118,7 @@ pub(super) fn observed(response: ContainerInspectResponse) -> Option<ObservedCon
         memory_limit_bytes: memory_limit_bytes.unwrap_or(0),
         error: error_message::simplify(&state.error.unwrap_or_default()),
         pid,
-        default_route: pid.map_or(DefaultRoute::Unknown, DefaultRoute::of_process),
+        default_route: pid.map_or(DefaultRoute::Unknown, DefaultRoute::from_process),
         addresses: addresses(&settings),
         host_ports: host_ports(&settings),
         volumes: response
@@ -128,7 +130,7 @@ pub(super) fn observed(response: ContainerInspectResponse) -> Option<ObservedCon
     })
 }
 
-fn container_state(state: &EngineState) -> ContainerState {
+fn state_from_inspect(state: &EngineState) -> ContainerState {
     match state.status {
         Some(ContainerStateStatusEnum::CREATED) => ContainerState::Created,
         Some(ContainerStateStatusEnum::REMOVING) => ContainerState::Removing,
@@ -163,11 +165,11 @@ fn health(health: EngineHealth) -> Option<Health> {
 
 fn addresses(settings: &NetworkSettings) -> BTreeMap<String, IpAddr> {
     let networks = settings.networks.iter().flatten();
-    let known = networks.filter_map(|(name, endpoint)| {
+    let addresses = networks.filter_map(|(name, endpoint)| {
         let address = endpoint.ip_address.as_deref()?.parse().ok()?;
         Some((name.clone(), address))
     });
-    known.collect()
+    addresses.collect()
 }
 
 /// Returns the published ports as pairs of container port and host port.
@@ -209,8 +211,8 @@ pub(super) fn log_chunk(output: LogOutput) -> LogChunk {
     let is_terminal = matches!(output, LogOutput::Console { .. });
     let bytes = output.into_bytes();
     let space = bytes.iter().position(|byte| *byte == b' ');
-    // An RFC 3339 timestamp has at most 35 bytes, so a longer first word is not one.
-    let Some(space) = space.filter(|index| *index <= 40) else {
+    // A longer first word is not a timestamp.
+    let Some(space) = space.filter(|index| *index <= TIMESTAMP_BYTES_MAX) else {
         return LogChunk {
             stderr,
             time: String::new(),

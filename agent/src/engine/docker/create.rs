@@ -67,7 +67,8 @@ fn host_config(plan: &ContainerPlan, log: &LogDriver, api: (u32, u32)) -> Engine
         .iter()
         .cloned()
         .partition(|option| option == UNCONFINED_SYSTEM_PATHS);
-    let no_paths = (!unconfined.is_empty()).then(Vec::new);
+    // An empty list lifts the restrictions, and `None` keeps the Engine's defaults.
+    let system_paths = (!unconfined.is_empty()).then(Vec::new);
     let tmpfs: HashMap<String, String> = spec.mounts.iter().filter_map(tmpfs_entry).collect();
     let config = HostConfig {
         nano_cpus: nonzero(limits.nano_cpus),
@@ -99,8 +100,8 @@ fn host_config(plan: &ContainerPlan, log: &LogDriver, api: (u32, u32)) -> Engine
         privileged: Some(spec.privileged),
         readonly_rootfs: Some(spec.read_only),
         security_opt: non_empty(&security),
-        masked_paths: no_paths.clone(),
-        readonly_paths: no_paths,
+        masked_paths: system_paths.clone(),
+        readonly_paths: system_paths,
         shm_size: spec.shm_bytes.map(signed),
         sysctls: non_empty_map(&spec.sysctls),
         ..HostConfig::default()
@@ -295,7 +296,7 @@ fn ulimits(spec: &ContainerSpec) -> Vec<ResourcesUlimits> {
     mapped.collect()
 }
 
-/// An empty name selects the Engine's default driver.
+/// Converts the log driver. An empty name selects the Engine's default driver.
 fn log_config(log: &LogDriver) -> HostConfigLogConfig {
     HostConfigLogConfig {
         typ: Some(log.name.clone()),
@@ -349,7 +350,7 @@ fn port_key(port: &HostPort) -> String {
 fn port_bindings(ports: &[HostPort]) -> Option<PortMap> {
     let mut map = PortMap::new();
     for port in ports {
-        let bound = PortBinding {
+        let binding = PortBinding {
             host_ip: port.host_ip.map(|address| address.to_string()),
             // An empty string lets the Engine choose the port.
             host_port: Some(if port.published_port == 0 {
@@ -361,7 +362,7 @@ fn port_bindings(ports: &[HostPort]) -> Option<PortMap> {
         map.entry(port_key(port))
             .or_default()
             .get_or_insert_default()
-            .push(bound);
+            .push(binding);
     }
     (!map.is_empty()).then_some(map)
 }
@@ -370,15 +371,17 @@ fn port_bindings(ports: &[HostPort]) -> Option<PortMap> {
 fn extra_hosts(lines: &[String]) -> EngineResult<Vec<String>> {
     let mut entries = Vec::new();
     for line in lines {
-        let mut fields = line.split_whitespace();
-        let address = fields.next();
-        let mut names = fields.peekable();
-        let (Some(address), true) = (address, names.peek().is_some()) else {
-            return Err(EngineError::Rejected(format!(
-                "hosts line {line:?}: expected an address and names"
-            )));
-        };
-        entries.extend(names.map(|name| format!("{name}:{address}")));
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        match fields.as_slice() {
+            [address, names @ ..] if !names.is_empty() => {
+                entries.extend(names.iter().map(|name| format!("{name}:{address}")));
+            }
+            _ => {
+                return Err(EngineError::Rejected(format!(
+                    "hosts line {line:?}: expected an address and names"
+                )));
+            }
+        }
     }
     Ok(entries)
 }

@@ -27,6 +27,8 @@ use crate::engine::{EngineError, EngineResult};
 const RESPONSE_BYTES_MAX: u64 = 64 * 1024;
 /// Size of the frame header, which holds the stream id and the payload length. Terminal output has no frames.
 const FRAME_HEADER_BYTES: usize = 8;
+/// The stream id of stderr in a frame header.
+const STDERR_STREAM_ID: u8 = 2;
 /// First API version (Engine 23) that accepts an initial terminal size.
 const API_CONSOLE_SIZE: (u32, u32) = (1, 42);
 /// Attempts to set the initial terminal size. The terminal exists only a moment after the command starts.
@@ -57,7 +59,8 @@ pub(super) async fn run(
         working_dir: non_empty_text(&command.directory),
         ..ExecConfig::default()
     };
-    let (client, api) = (engine.client()?, engine.api().await?);
+    let client = engine.client()?;
+    let api = engine.api().await?;
     let id = engine.check(client.create_exec(container, config).await)?.id;
     if !attached {
         let options = StartExecOptions {
@@ -76,7 +79,9 @@ pub(super) async fn run(
     let started = start(&engine.socket, &id, &body).await;
     let stream = started
         .map_err(|error| EngineError::Unreachable(format!("{error} at {}", engine.socket.display())))??;
-    if let Some(size) = size.filter(|_| api < API_CONSOLE_SIZE) {
+    if api < API_CONSOLE_SIZE
+        && let Some(size) = size
+    {
         tokio::spawn(set_initial_size(client, id.clone(), size));
     }
     let (read, write) = split(stream);
@@ -116,7 +121,10 @@ async fn start(socket: &Path, id: &str, body: &str) -> std::io::Result<EngineRes
     );
     stream.write_all(request.as_bytes()).await?;
     let mut stream = BufReader::new(stream);
-    let (mut status_line, mut length) = (String::new(), 0);
+
+    // Read the status line and the headers.
+    let mut status_line = String::new();
+    let mut content_length = 0;
     loop {
         let mut line = String::new();
         (&mut stream)
@@ -129,17 +137,19 @@ async fn start(socket: &Path, id: &str, body: &str) -> std::io::Result<EngineRes
         }
         match line.split_once(':') {
             Some((name, value)) if name.eq_ignore_ascii_case("content-length") => {
-                length = value.trim().parse().unwrap_or(0);
+                content_length = value.trim().parse().unwrap_or(0);
             }
             _ if status_line.is_empty() => line.clone_into(&mut status_line),
             _ => {}
         }
     }
+
+    // 101 is "Switching Protocols". Any other response has an error message in its body.
     if status_line.split(' ').nth(1) == Some("101") {
         return Ok(Ok(stream));
     }
     let mut error_body = Vec::new();
-    let mut rest = stream.take(RESPONSE_BYTES_MAX.min(length));
+    let mut rest = stream.take(RESPONSE_BYTES_MAX.min(content_length));
     rest.read_to_end(&mut error_body).await?;
     let json: Option<serde_json::Value> = serde_json::from_slice(&error_body).ok();
     let message = json.and_then(|json| Some(json.get("message")?.as_str()?.to_owned()));
@@ -176,7 +186,7 @@ impl FrameReader {
             }
             self.read.read_exact(&mut header[1..]).await?;
             let [stream, _, _, _, length @ ..] = header;
-            self.stderr = stream == 2;
+            self.stderr = stream == STDERR_STREAM_ID;
             self.remaining = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
         }
         let max_bytes = if self.framed {
@@ -250,7 +260,10 @@ async fn send_signal(engine: &DockerEngine, id: &str, signal: Signal) -> EngineR
     let pid = response
         .pid
         .and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
-    let (Some(true), Some(pid), Some(container)) = (response.running, pid, response.container_id) else {
+    if response.running != Some(true) {
+        return Ok(false);
+    }
+    let (Some(pid), Some(container)) = (pid, response.container_id) else {
         return Ok(false);
     };
     let cgroups = tokio::fs::read_to_string(format!("/proc/{}/cgroup", pid.as_raw_nonzero())).await;

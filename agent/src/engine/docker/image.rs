@@ -114,7 +114,8 @@ pub(super) async fn resolve(
     credentials: Option<&RegistryCredentials>,
 ) -> EngineResult<ResolvedImage> {
     let client = engine.client_with_timeout(Duration::from_secs(RESOLVE_TIMEOUT_S))?;
-    let (tagged, credentials) = (with_tag(reference), credentials.map(to_engine));
+    let tagged = with_tag(reference);
+    let credentials = credentials.map(to_engine);
     let manifest = engine.check(client.inspect_registry_image(&tagged, credentials).await)?;
     let digest = manifest
         .descriptor

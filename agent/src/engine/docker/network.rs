@@ -164,28 +164,26 @@ fn matches_plan(plan: &NetworkPlan, existing: &Network) -> bool {
 
 /// Returns the IPAM configuration for IPv4 and, on a dual-stack network, for IPv6.
 fn ipam_configs(plan: &NetworkPlan) -> Vec<IpamConfig> {
-    let config = |subnet: String, block: Option<(String, String)>| {
-        let (gateway, ip_range) = block.unzip();
-        IpamConfig {
-            subnet: Some(subnet),
-            gateway,
-            ip_range,
-            ..IpamConfig::default()
-        }
-    };
     let Some(subnet) = plan.subnet else {
         return Vec::new();
     };
-    let block = plan
-        .block
-        .map(|block| (block.first().to_string(), block.to_string()));
-    let mut configs = vec![config(subnet.to_string(), block)];
-    configs.extend(plan.prefix.map(|prefix| {
+    // The gateway is the first address of this node's block, and the Engine allocates only from that block.
+    let mut configs = vec![IpamConfig {
+        subnet: Some(subnet.to_string()),
+        gateway: plan.block.map(|block| block.first().to_string()),
+        ip_range: plan.block.map(|block| block.to_string()),
+        ..IpamConfig::default()
+    }];
+    if let Some(prefix) = plan.prefix {
         let cidr = |(first, length): (Ipv6Addr, u8)| format!("{first}/{length}");
         let block = plan.block.map(|block| prefix.range(block));
-        let block = block.map(|range| (range.0.to_string(), cidr(range)));
-        config(cidr(prefix.range(subnet)), block)
-    }));
+        configs.push(IpamConfig {
+            subnet: Some(cidr(prefix.range(subnet))),
+            gateway: block.map(|(first, _)| first.to_string()),
+            ip_range: block.map(cidr),
+            ..IpamConfig::default()
+        });
+    }
     configs
 }
 
@@ -198,8 +196,8 @@ fn network_request(plan: &NetworkPlan, api: (u32, u32)) -> NetworkCreateRequest 
         set(OPTION_MASQUERADE, "false".to_owned());
         if api >= API_UNPROTECTED {
             // The Engine would drop traffic from the tunnel. The agent's own rules enforce network isolation.
-            let families = if plan.prefix.is_some() { 2 } else { 1 };
-            for option in &OPTIONS_GATEWAY_MODE[..families] {
+            let family_count = if plan.prefix.is_some() { 2 } else { 1 };
+            for option in &OPTIONS_GATEWAY_MODE[..family_count] {
                 set(option, "nat-unprotected".to_owned());
             }
         }

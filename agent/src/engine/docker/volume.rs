@@ -43,7 +43,7 @@ const FILE_OPERATION_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3_600);
 pub(super) async fn list(engine: &DockerEngine, cluster: ClusterId) -> EngineResult<Vec<ObservedVolume>> {
     let options = ListContainersOptionsBuilder::new().all(true);
     let containers = engine.list_containers(options).await?;
-    let listed = engine.check(engine.client()?.list_volumes(None::<ListVolumesOptions>).await)?;
+    let response = engine.check(engine.client()?.list_volumes(None::<ListVolumesOptions>).await)?;
     let mut users = BTreeMap::<String, Vec<VolumeUser>>::new();
     for container in &containers {
         for (volume, user) in users_in(container, cluster) {
@@ -66,7 +66,7 @@ pub(super) async fn list(engine: &DockerEngine, cluster: ClusterId) -> EngineRes
             users,
         }
     };
-    Ok(listed
+    Ok(response
         .volumes
         .unwrap_or_default()
         .into_iter()
@@ -95,7 +95,7 @@ fn users_in(summary: &ContainerSummary, cluster: ClusterId) -> Vec<(String, Volu
             container: summary.id.clone().unwrap_or_default(),
             name: name.unwrap_or_default().to_owned(),
             owner,
-            state: convert::state(summary.state?),
+            state: convert::state_from_summary(summary.state?),
             writable: mount.rw.unwrap_or(true),
         };
         Some((mount.name.clone()?, user))
@@ -137,8 +137,9 @@ struct HelperContainer {
 impl Drop for HelperContainer {
     fn drop(&mut self) {
         // Without a runtime the agent is exiting. It removes leftover helper containers at its next start.
-        let runtime = tokio::runtime::Handle::try_current();
-        if let (true, Ok(runtime)) = (self.exists, runtime) {
+        if self.exists
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
             let (engine, id) = (self.engine.detached(), self.id.clone());
             runtime.spawn(async move { remove_helper(&engine, &id).await });
         }
@@ -242,7 +243,7 @@ pub(super) async fn read(
 }
 
 /// Extracts a plain or compressed tar archive into a volume. An error in the stream aborts the upload.
-pub(super) async fn fill(
+pub(super) async fn write(
     engine: &DockerEngine,
     cluster: ClusterId,
     name: &str,
@@ -271,26 +272,27 @@ async fn host_dir(engine: &DockerEngine, name: &str) -> EngineResult<String> {
 }
 
 /// Swaps the contents of two volumes that are host directories, atomically if the file system supports it.
-/// Swaps them back and fails if a container uses `one`.
+/// Swaps them back and fails if a container uses `target`.
 pub(super) async fn exchange(
     engine: &DockerEngine,
     cluster: ClusterId,
-    one: &str,
-    other: &str,
+    target: &str,
+    replacement: &str,
 ) -> EngineResult<()> {
-    let dirs = (host_dir(engine, one).await?, host_dir(engine, other).await?);
+    let target_dir = host_dir(engine, target).await?;
+    let replacement_dir = host_dir(engine, replacement).await?;
     let exchange = || {
-        let (one, other) = &dirs;
-        exchange_dirs(Path::new(one), Path::new(other))
-            .map_err(|error| EngineError::Rejected(format!("cannot swap {one} and {other}: {error}")))
+        exchange_dirs(Path::new(&target_dir), Path::new(&replacement_dir)).map_err(|error| {
+            EngineError::Rejected(format!("cannot swap {target_dir} and {replacement_dir}: {error}"))
+        })
     };
     // Block container starts until it is certain that no container started with the old files.
     let _no_start = engine.start_lock.write().await;
     exchange()?;
     let failure = match list(engine, cluster).await {
         Ok(volumes) => {
-            let user = volumes.iter().find(|volume| volume.plan.name == one);
-            let Some(user) = user.and_then(ObservedVolume::active_user) else {
+            let volume = volumes.iter().find(|volume| volume.plan.name == target);
+            let Some(user) = volume.and_then(ObservedVolume::active_user) else {
                 return Ok(());
             };
             EngineError::Conflict(format!(
@@ -305,19 +307,19 @@ pub(super) async fn exchange(
     Err(failure)
 }
 
-fn exchange_dirs(one: &Path, other: &Path) -> std::io::Result<()> {
-    match renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE) {
+fn exchange_dirs(first: &Path, second: &Path) -> std::io::Result<()> {
+    match renameat_with(CWD, first, CWD, second, RenameFlags::EXCHANGE) {
         // The file system has no atomic exchange, so fall back to three renames.
         Err(Errno::INVAL | Errno::NOSYS) => {
-            let aside = one.with_extension("aside");
-            std::fs::rename(one, &aside)?;
-            if let Err(error) = std::fs::rename(other, one) {
-                std::fs::rename(&aside, one)?;
+            let temporary = first.with_extension("aside");
+            std::fs::rename(first, &temporary)?;
+            if let Err(error) = std::fs::rename(second, first) {
+                std::fs::rename(&temporary, first)?;
                 return Err(error);
             }
-            std::fs::rename(&aside, other)
+            std::fs::rename(&temporary, second)
         }
-        done => done.map_err(Into::into),
+        result => result.map_err(Into::into),
     }
 }
 

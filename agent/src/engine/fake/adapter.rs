@@ -11,7 +11,7 @@ use shoal_proto::id::ClusterId;
 use shoal_proto::object::service::Protocol;
 use shoal_proto::spec::command::{CommandSpec, TerminalSize};
 
-use super::{FakeCall, FakeContainer, FakeCore, missing};
+use super::{FakeCall, FakeContainer, FakeCore, no_such_container};
 use crate::engine::exec::Execution;
 use crate::engine::{
     ContainerPlan, ContainerState, Engine, EngineError, EngineEvent, EngineInfo, EngineResult, EngineStream,
@@ -76,7 +76,7 @@ impl Engine for FakeEngine {
     }
 
     async fn list(&self, _cluster: ClusterId) -> EngineResult<Vec<ListedContainer>> {
-        self.call(FakeCall::Read, |core| core.all().map(listed).collect())
+        self.call(FakeCall::Read, |core| core.all().map(listed_container).collect())
     }
 
     async fn inspect(&self, container: &str) -> EngineResult<Option<ObservedContainer>> {
@@ -210,21 +210,28 @@ impl Engine for FakeEngine {
         Ok(())
     }
 
-    async fn exchange_volumes(&self, _cluster: ClusterId, one: &str, other: &str) -> EngineResult<()> {
-        self.with(|core| core.exchange_volumes(one, other))
+    async fn exchange_volumes(
+        &self,
+        _cluster: ClusterId,
+        target: &str,
+        replacement: &str,
+    ) -> EngineResult<()> {
+        self.with(|core| core.exchange_volumes(target, replacement))
     }
 
     async fn logs(&self, container: &str, query: LogQuery) -> EngineResult<EngineStream<LogChunk>> {
         let written = self.call(FakeCall::Read, |core| core.logs.get(container).cloned())?;
         let written = written.unwrap_or_default();
-        let wanted = query.tail.and_then(|lines| usize::try_from(lines).ok());
-        let older = written.len().saturating_sub(wanted.unwrap_or(usize::MAX));
-        Ok(futures::stream::iter(written.into_iter().skip(older).map(Ok)).boxed())
+        let tail = query.tail.and_then(|lines| usize::try_from(lines).ok());
+        let skipped = written.len().saturating_sub(tail.unwrap_or(usize::MAX));
+        Ok(futures::stream::iter(written.into_iter().skip(skipped).map(Ok)).boxed())
     }
 
     async fn usage(&self, container: &str) -> EngineResult<Usage> {
         let known = self.call(FakeCall::Read, |core| core.containers.contains_key(container))?;
-        known.then(Usage::default).ok_or_else(|| missing(container))
+        known
+            .then(Usage::default)
+            .ok_or_else(|| no_such_container(container))
     }
 
     async fn exec(&self, container: &str, command: &CommandSpec) -> EngineResult<Execution> {
@@ -255,7 +262,7 @@ async fn read_all(mut archive: Upload) -> EngineResult<Vec<u8>> {
     Ok(bytes)
 }
 
-fn listed(observed: &ObservedContainer) -> ListedContainer {
+fn listed_container(observed: &ObservedContainer) -> ListedContainer {
     ListedContainer {
         id: observed.id.clone(),
         task: observed.task,

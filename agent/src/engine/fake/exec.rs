@@ -13,7 +13,7 @@ use futures::StreamExt as _;
 use shoal_proto::spec::command::{AttachMode, CommandSpec};
 use tokio::io::{AsyncReadExt as _, AsyncWrite, DuplexStream};
 
-use super::{FakeCall, FakeCore, missing};
+use super::{FakeCall, FakeCore, no_such_container};
 use crate::engine::exec::{ExecOutput, Execution};
 use crate::engine::{ContainerState, EngineError, EngineResult};
 
@@ -25,7 +25,10 @@ const SIGHUP_EXIT_CODE: i64 = 129;
 impl FakeCore {
     pub(super) fn exec(&mut self, container: &str, command: &CommandSpec) -> EngineResult<Execution> {
         self.check_failure(FakeCall::Read)?;
-        let entry = self.containers.get(container).ok_or_else(|| missing(container))?;
+        let entry = self
+            .containers
+            .get(container)
+            .ok_or_else(|| no_such_container(container))?;
         if entry.observed.state != ContainerState::Running {
             return Err(EngineError::Conflict(format!(
                 "Container {container} is not running"
@@ -38,7 +41,7 @@ impl FakeCore {
             ["sh", "-c", script] => script.split_whitespace().collect(),
             _ => args,
         };
-        let (exit, output, input) = match args.as_slice() {
+        let (exit_code, output, input) = match args.as_slice() {
             _ if command.attach == AttachMode::Detached => (Some(0), futures::stream::empty().boxed(), None),
             ["cat"] => {
                 let (input, read) = tokio::io::duplex(PIPE_BYTES);
@@ -51,19 +54,19 @@ impl FakeCore {
             }
             _ => (None, futures::stream::pending().boxed(), None),
         };
-        self.executions.insert(id.clone(), exit);
+        self.executions.insert(id.clone(), exit_code);
         Ok(Execution { id, output, input })
     }
 
     pub(super) fn exit_code(&mut self, execution: &str) -> EngineResult<Option<i64>> {
         self.check_failure(FakeCall::Read)?;
         let known = self.executions.get(execution).copied();
-        known.ok_or_else(|| missing(execution))
+        known.ok_or_else(|| no_such_container(execution))
     }
 
     pub(super) fn hang_up(&mut self, execution: &str) {
-        if let Some(exit) = self.executions.get_mut(execution) {
-            exit.get_or_insert(SIGHUP_EXIT_CODE);
+        if let Some(exit_code) = self.executions.get_mut(execution) {
+            exit_code.get_or_insert(SIGHUP_EXIT_CODE);
             self.calls.push(format!("hang up {execution}"));
         }
     }

@@ -44,13 +44,13 @@ impl FakeCore {
 
     pub(super) fn list_volumes(&mut self) -> EngineResult<Vec<ObservedVolume>> {
         self.check_failure(FakeCall::Read)?;
-        let seen = self.volumes.values().map(|volume| ObservedVolume {
+        let volumes = self.volumes.values().map(|volume| ObservedVolume {
             mountpoint: format!("/nowhere/{}", volume.plan.name),
             users: self.volume_users(&volume.plan.name),
             plan: volume.plan.clone(),
             created_at: Timestamp::ZERO,
         });
-        Ok(seen.collect())
+        Ok(volumes.collect())
     }
 
     fn volume_users(&self, volume: &str) -> Vec<VolumeUser> {
@@ -85,9 +85,9 @@ impl FakeCore {
         files.ok_or_else(|| EngineError::NotFound(format!("get {name}: no such volume")))
     }
 
-    pub(super) fn exchange_volumes(&mut self, one: &str, other: &str) -> EngineResult<()> {
+    pub(super) fn exchange_volumes(&mut self, target: &str, replacement: &str) -> EngineResult<()> {
         self.check_failure(FakeCall::Other)?;
-        let mut users = self.volume_users(one).into_iter();
+        let mut users = self.volume_users(target).into_iter();
         if let Some(user) = users.find(|user| user.state != ContainerState::Exited) {
             let message = format!(
                 "container {} started using the volume during the operation",
@@ -95,10 +95,10 @@ impl FakeCore {
             );
             return Err(EngineError::Conflict(message));
         }
-        let first = self.read_volume(one)?;
-        let second = self.read_volume(other)?;
-        self.put_files(one, &second);
-        self.put_files(other, &first);
+        let target_files = self.read_volume(target)?;
+        let replacement_files = self.read_volume(replacement)?;
+        self.put_files(target, &replacement_files);
+        self.put_files(replacement, &target_files);
         Ok(())
     }
 }

@@ -49,16 +49,18 @@ fn a_digest_replaces_the_tag() {
 fn networks_use_the_node_block_and_the_task_address() {
     let mut task = assigned(2, DesiredState::Running);
     let id = NetworkId::new(at(4), 4);
-    let used = TaskNetwork {
+    let task_network = TaskNetwork {
         network: NetworkTarget::Cluster(id),
         aliases: vec!["extra".to_owned()],
         driver_options: Default::default(),
     };
-    Arc::make_mut(&mut task.template).networks = vec![used];
+    Arc::make_mut(&mut task.template).networks = vec![task_network];
     assert!(
         plan(&task, &BTreeMap::new(), &facts()).is_err(),
         "a reference to an unknown network is an error"
     );
+
+    // With the network known, the plan has its addresses.
     let spec = NetworkSpec {
         name: "stack_net".to_owned(),
         driver: "overlay".to_owned(),
@@ -87,8 +89,11 @@ fn networks_use_the_node_block_and_the_task_address() {
         (network_plan.subnet, network_plan.block),
         (Some(subnet), Some(block.subnet))
     );
+    // A device name has at most 15 characters.
     assert_eq!((network_plan.bridge.len(), network_plan.mtu), (15, None));
     assert_eq!((network_plan.prefix, bridges[0].ipv6_address), (None, None));
+
+    // The MTU option must be a number.
     let options = &mut network.spec.driver_options;
     options.insert(super::OPTION_MTU.to_owned(), "1400".to_owned());
     let planned = plan(&task, &BTreeMap::from([(id, network.clone())]), &facts()).expect("plan");
@@ -108,14 +113,14 @@ fn networks_use_the_node_block_and_the_task_address() {
 fn a_task_has_an_ipv6_address_where_the_network_and_the_node_have_ipv6() {
     let mut task = assigned(2, DesiredState::Running);
     let id = NetworkId::new(at(4), 4);
-    let used = TaskNetwork {
+    let task_network = TaskNetwork {
         network: NetworkTarget::Cluster(id),
         aliases: Vec::new(),
         driver_options: Default::default(),
     };
-    Arc::make_mut(&mut task.template).networks = vec![used];
+    Arc::make_mut(&mut task.template).networks = vec![task_network];
     let spec = NetworkSpec {
-        name: "six".to_owned(),
+        name: "dual_stack".to_owned(),
         ipv6: true,
         ..NetworkSpec::default()
     };
@@ -144,8 +149,8 @@ fn a_task_has_an_ipv6_address_where_the_network_and_the_node_have_ipv6() {
         (None, None),
         "the MTU is below the IPv6 minimum"
     );
-    for without in [Ipv6State::Disabled, Ipv6State::Unsupported] {
-        assert_eq!(ipv6_settings(without, 1_500), (None, None));
+    for ipv6 in [Ipv6State::Disabled, Ipv6State::Unsupported] {
+        assert_eq!(ipv6_settings(ipv6, 1_500), (None, None));
     }
 }
 

@@ -89,7 +89,8 @@ impl Forwarder {
         &self,
         query: &[u8],
         transport: DnsTransport,
-        (custom, gateways): (&[IpAddr], &BTreeSet<Ipv4Addr>),
+        custom: &[IpAddr],
+        gateways: &BTreeSet<Ipv4Addr>,
     ) -> Result<Vec<u8>, ForwardError> {
         let list = if custom.is_empty() {
             self.resolvers.list(Instant::now(), gateways)
@@ -126,10 +127,13 @@ impl Forwarder {
                 Ok(Some(finished)) => finished,
                 // Every attempt has finished.
                 Ok(None) => return refusal,
+                // No resolver is left to try, so stop waiting for a better response.
                 Err(_) if next.is_none() && refusal.is_some() => return refusal,
                 // No response within `ATTEMPT_DELAY`. Keep waiting, and also query the next resolver.
                 Err(_) => {
-                    self.mark_unresponsive(next);
+                    if let Some(resolver) = next {
+                        self.mark_unresponsive(resolver);
+                    }
                     continue;
                 }
             };
@@ -140,7 +144,7 @@ impl Forwarder {
                 }
                 Ok(response) => refusal = Some(response),
                 // For example, connection refused.
-                Err(_) => self.mark_unresponsive(Some(resolver)),
+                Err(_) => self.mark_unresponsive(resolver),
             }
             failed.insert(resolver);
         }
@@ -155,9 +159,9 @@ impl Forwarder {
         list
     }
 
-    fn mark_unresponsive(&self, resolver: Option<SocketAddr>) {
+    fn mark_unresponsive(&self, resolver: SocketAddr) {
         let until = Instant::now() + Duration::from_secs(DEMOTION_S);
-        lock(&self.unresponsive).extend(resolver.map(|resolver| (resolver, until)));
+        lock(&self.unresponsive).insert(resolver, until);
     }
 }
 

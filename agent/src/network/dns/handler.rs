@@ -19,10 +19,11 @@ use super::names::{Answer, ClusterNames};
 /// Minimum interval between two failure log lines.
 const LOG_INTERVAL_S: u64 = 60;
 
-/// Counter of queries, labelled `about`: `cluster`, `outside`, `refused` or `wrong`.
+/// Counter of queries, labelled `about`: `cluster`, `outside` (an external name), `refused` or `wrong` (an
+/// invalid query).
 const QUERIES_METRIC: &str = "shoal_agent_dns_queries";
-/// Counter of failed queries and rejected connections, labelled `why`: `busy`, `list`, `nobody`, `silent` or
-/// `connections`.
+/// Counter of failed queries and rejected connections, labelled `why`: `connections` for a rejected
+/// connection, or the value that `record_failure` gives to a `ForwardError`.
 const FAILURES_METRIC: &str = "shoal_agent_dns_failures";
 
 /// Resolves DNS queries. All listeners share one handler.
@@ -122,11 +123,13 @@ impl DnsHandler {
     /// client.
     pub(super) async fn forward(&self, pending: Box<PendingForward>) -> Vec<u8> {
         let query = &pending.query;
-        let upstreams = (&pending.custom_resolvers[..], &*pending.gateways);
-        let answer = self
-            .forwarder
-            .forward(&pending.message, pending.transport, upstreams);
-        match answer.await {
+        let response = self.forwarder.forward(
+            &pending.message,
+            pending.transport,
+            &pending.custom_resolvers,
+            &pending.gateways,
+        );
+        match response.await {
             Ok(reply) if reply.len() <= query.relayed_max => reply,
             Ok(_) => query.truncated(),
             Err(error) => {

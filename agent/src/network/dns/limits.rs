@@ -103,14 +103,14 @@ mod tests {
     #[test]
     fn enforces_total_and_per_client_limits() {
         let limiter = ClientLimiter::new(3, 2);
-        let (one, other) = ([127, 0, 0, 1].into(), [127, 0, 0, 2].into());
-        let first = limiter.try_acquire(one).unwrap();
-        let second = limiter.try_acquire(one).unwrap();
-        assert!(limiter.try_acquire(one).is_none());
-        let third = limiter.try_acquire(other).unwrap();
-        assert!(limiter.try_acquire(other).is_none());
+        let (client_a, client_b) = ([127, 0, 0, 1].into(), [127, 0, 0, 2].into());
+        let first = limiter.try_acquire(client_a).unwrap();
+        let second = limiter.try_acquire(client_a).unwrap();
+        assert!(limiter.try_acquire(client_a).is_none());
+        let third = limiter.try_acquire(client_b).unwrap();
+        assert!(limiter.try_acquire(client_b).is_none());
         drop(first);
-        let fourth = limiter.try_acquire(other).unwrap();
+        let fourth = limiter.try_acquire(client_b).unwrap();
         drop((second, third, fourth));
         let counts = limiter.counts.lock().unwrap();
         assert!(counts.total == 0 && counts.per_client.is_empty());

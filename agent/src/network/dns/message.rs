@@ -24,6 +24,8 @@ const UDP_PAYLOAD_MIN: u16 = 512;
 pub(super) const MESSAGE_MAX: usize = 65_535;
 /// Length of the message header.
 const HEADER_LEN: usize = 12;
+/// The QR bit in byte 2 of the header, which marks a response.
+const RESPONSE_FLAG: u8 = 0x80;
 /// Length of a record without its name and data: type, class, TTL and data length.
 const RECORD_OVERHEAD: usize = 10;
 /// Length of a name compression pointer.
@@ -67,8 +69,8 @@ pub(super) struct DnsRequest {
 
 /// Parses and validates an incoming message.
 pub(super) fn parse(bytes: &[u8], transport: DnsTransport) -> ParsedMessage {
-    // The QR bit (0x80) marks a response. Responding to one could start an endless loop.
-    let is_query = bytes.get(2).is_some_and(|flags| flags & 0x80 == 0);
+    // Responding to a response could start an endless loop.
+    let is_query = bytes.get(2).is_some_and(|flags| flags & RESPONSE_FLAG == 0);
     if bytes.len() < HEADER_LEN || !is_query {
         return ParsedMessage::Ignored;
     }
@@ -148,10 +150,10 @@ impl DnsRequest {
         match answer {
             Answer::Addresses(addresses) => self.add_addresses(&mut response, addresses),
             Answer::Weighted(weights) => {
-                let chosen = weights
-                    .choose_weighted(&mut rand::rng(), |(_, count)| *count)
+                let entry = weights
+                    .choose_weighted(&mut rand::rng(), |(_, weight)| *weight)
                     .ok();
-                self.add_addresses(&mut response, Vec::from_iter(chosen.map(|(ip, _)| *ip)));
+                self.add_addresses(&mut response, Vec::from_iter(entry.map(|(ip, _)| *ip)));
             }
             Answer::Pointer(name) => response.answers.extend(self.pointer(&name)),
             Answer::NxDomain | Answer::Refused | Answer::External => {}
@@ -190,6 +192,9 @@ impl DnsRequest {
     fn add_addresses(&self, response: &mut Message, mut addresses: Vec<IpAddr>) {
         addresses.shuffle(&mut rand::rng());
         addresses.truncate(ADDRESSES_MAX);
+
+        // Count the records that fit. The first `POINTERS_MAX` have a compressed name, and the rest a full
+        // one.
         let remaining = self.limit.saturating_sub(encode(response).len());
         let ipv6 = addresses.first().is_some_and(IpAddr::is_ipv6);
         let record_len = RECORD_OVERHEAD + if ipv6 { 16 } else { 4 };
@@ -197,14 +202,14 @@ impl DnsRequest {
         // The encoded name is one byte longer than its text with the trailing dot.
         let name_len = self.query.name().len() + 1;
         let uncompressed = (remaining - compressed * (POINTER_LEN + record_len)) / (name_len + record_len);
-        let fit = if compressed < POINTERS_MAX {
+        let fitting_count = if compressed < POINTERS_MAX {
             compressed
         } else {
             compressed + uncompressed
         };
         // A TCP client has no larger transport to retry on.
-        response.metadata.truncation = fit < addresses.len() && self.limit < MESSAGE_MAX;
-        let records = addresses.into_iter().take(fit);
+        response.metadata.truncation = fitting_count < addresses.len() && self.limit < MESSAGE_MAX;
+        let records = addresses.into_iter().take(fitting_count);
         response
             .answers
             .extend(records.map(|address| self.record(address_data(address))));
@@ -236,7 +241,8 @@ fn encode(message: &Message) -> Vec<u8> {
 /// Returns whether `reply` is a response with the id and question of `query`. Both are in wire format, and
 /// `query` must already be validated.
 pub(super) fn matches_query(query: &[u8], reply: &[u8]) -> bool {
-    if reply.len() < HEADER_LEN || reply[..2] != query[..2] || reply[2] & 0x80 == 0 {
+    // Bytes 0 and 1 hold the id.
+    if reply.len() < HEADER_LEN || reply[..2] != query[..2] || reply[2] & RESPONSE_FLAG == 0 {
         return false;
     }
     // Bytes 4 and 5 hold the number of questions.
@@ -265,6 +271,7 @@ pub(super) fn is_refusal(reply: &[u8]) -> bool {
 /// compressed; the first name in a message has no earlier name to point to.
 fn question_bytes(query: &[u8]) -> Option<&[u8]> {
     let mut offset = HEADER_LEN;
+    // Skip the labels. Each has a length byte below 64; larger values start a compression pointer.
     while let Some(length @ 1..64) = query.get(offset).copied() {
         offset += 1 + usize::from(length);
     }

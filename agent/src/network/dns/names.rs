@@ -1,8 +1,8 @@
 //! Resolves cluster names against the lookup tables of one view. Deterministic and free of I/O.
 //!
 //! A name is looked up on the networks of the querying container. A known name never returns `NXDOMAIN` and
-//! is never forwarded. In the table, `SERVICE` is a service name or an alias. Any name may be qualified with
-//! `.NETWORK`.
+//! is never forwarded. In the table, `SERVICE` is a service name or an alias, and `SLOT` is the number of a
+//! replica. Any name may be qualified with `.NETWORK`.
 //!
 //! | Name | Resolves to |
 //! | --- | --- |
@@ -80,6 +80,7 @@ enum TaskSelector {
     Slot(u64),
     /// A global service's task on a node.
     Node(NodeId),
+    /// The task with this id.
     Task(TaskId),
 }
 
@@ -120,7 +121,7 @@ impl ClusterNames {
 
     /// Looks up a name as a service name or alias, then as a hostname or short container id.
     fn lookup(&self, client: &DnsClient, name: &str, kind: QueryType) -> Option<Answer> {
-        self.addresses(client, name, kind)
+        self.lookup_service(client, name, kind)
             .or_else(|| self.lookup_host(client, name, kind))
     }
 
@@ -151,10 +152,10 @@ impl ClusterNames {
         };
         let members: Vec<(&ZoneService, &ZoneTask)> = tasks.iter().filter_map(member).collect();
         let any_ready = members.iter().any(|(_, member)| member.is_ready());
-        let chosen = members.into_iter().filter(|(_, member)| {
+        let selected = members.into_iter().filter(|(_, member)| {
             member.is_ready() == any_ready && (kind != QueryType::Aaaa || member.has_ipv6)
         });
-        let addresses = chosen.filter_map(|(service, member)| service.address_for(member.address, kind));
+        let addresses = selected.filter_map(|(service, member)| service.address_for(member.address, kind));
         Some(Answer::Addresses(addresses.collect()))
     }
 
@@ -196,7 +197,7 @@ impl ClusterNames {
     ///
     /// The full name is tried before its parts, because an alias may look like `tasks.web`. IPv4 and IPv6
     /// answers come from the same network.
-    fn addresses(&self, client: &DnsClient, name: &str, kind: QueryType) -> Option<Answer> {
+    fn lookup_service(&self, client: &DnsClient, name: &str, kind: QueryType) -> Option<Answer> {
         name_patterns(name).find_map(|pattern| {
             let matched = self.matching_services(client, pattern.base)?;
             if matches!(pattern.selector, TaskSelector::Service) && matched.is_shared() {
@@ -215,13 +216,13 @@ impl ClusterNames {
     /// 2. The services in the client's own stack with that alias.
     /// 3. All services with that alias.
     fn matching_services<'a>(&'a self, client: &'a DnsClient, name: &'a str) -> Option<ServiceMatch<'a>> {
-        let services = |zone: &'a Zone, ids: &[ServiceId]| {
+        let services_by_id = |zone: &'a Zone, ids: &[ServiceId]| {
             let services = ids.iter().filter_map(|id| zone.services.get(id));
             services.collect::<Vec<_>>()
         };
         let named = self.zones(client).find_map(|zone| {
             let id = zone.owners.get(name)?.service?;
-            Some(services(zone, &[id]))
+            Some(services_by_id(zone, &[id]))
         });
         if let Some(services) = named {
             return Some(ServiceMatch {
@@ -231,13 +232,13 @@ impl ClusterNames {
         }
         let aliased = |zone: &'a Zone| {
             let ids = &zone.owners.get(name)?.aliased;
-            (!ids.is_empty()).then(|| services(zone, ids))
+            (!ids.is_empty()).then(|| services_by_id(zone, ids))
         };
-        let own = self.zones(client).find_map(|zone| {
-            let own = filter_own_stack(client.service.as_deref()?, name, &aliased(zone)?);
-            (!own.is_empty()).then_some(own)
+        let in_client_stack = self.zones(client).find_map(|zone| {
+            let services = filter_own_stack(client.service.as_deref()?, name, &aliased(zone)?);
+            (!services.is_empty()).then_some(services)
         });
-        let services = own.or_else(|| self.zones(client).find_map(aliased))?;
+        let services = in_client_stack.or_else(|| self.zones(client).find_map(aliased))?;
         Some(ServiceMatch {
             services,
             alias: Some(name),
@@ -337,18 +338,20 @@ fn filter_own_stack<'a>(client: &str, alias: &str, services: &[&'a ZoneService])
         stack.strip_suffix('_')
     });
     let stacks: Vec<&str> = stacks.collect();
-    let belongs_to = |service: &ZoneService, own: &str| {
-        let mut longer_stacks = stacks.iter().filter(|stack| in_stack(stack, own));
-        in_stack(&service.name, own) && !longer_stacks.any(|stack| in_stack(&service.name, stack))
+    let belongs_to = |service: &ZoneService, stack: &str| {
+        let mut longer_stacks = stacks.iter().filter(|other| in_stack(other, stack));
+        in_stack(&service.name, stack) && !longer_stacks.any(|longer| in_stack(&service.name, longer))
     };
     // Each prefix of the client's service name that ends at a `_` may be its stack. Try the longest first.
-    let mut own = client.rmatch_indices('_').map(|(end, _)| {
-        let own = services
-            .iter()
-            .filter(|service| belongs_to(service, &client[..end]));
-        own.copied().collect::<Vec<_>>()
-    });
-    own.find(|own| !own.is_empty()).unwrap_or_default()
+    for (end, _) in client.rmatch_indices('_') {
+        let stack = &client[..end];
+        let members = services.iter().filter(|service| belongs_to(service, stack));
+        let members: Vec<_> = members.copied().collect();
+        if !members.is_empty() {
+            return members;
+        }
+    }
+    Vec::new()
 }
 
 /// Returns the possible interpretations of a name, most literal first.
@@ -356,26 +359,28 @@ fn name_patterns(name: &str) -> impl Iterator<Item = NamePattern<'_>> {
     let pattern = |base, selector| NamePattern { base, selector };
     let tasks = name.strip_prefix("tasks.");
     let (base, last) = name.rsplit_once('.').unwrap_or((name, ""));
-    // Task names have the form `SERVICE.SLOT.TASK` or `SERVICE.NODE.TASK`.
-    let task = last.parse().ok().zip(base.rsplit_once('.'));
-    let task = task.filter(|(_, (_, slot_or_node))| {
-        slot(slot_or_node).is_some() || slot_or_node.parse::<NodeId>().is_ok()
-    });
+    let task = || {
+        // Task names have the form `SERVICE.SLOT.TASK` or `SERVICE.NODE.TASK`.
+        let task: TaskId = last.parse().ok()?;
+        let (service, slot_or_node) = base.rsplit_once('.')?;
+        let is_valid = parse_slot(slot_or_node).is_some() || slot_or_node.parse::<NodeId>().is_ok();
+        is_valid.then(|| pattern(service, TaskSelector::Task(task)))
+    };
     [
         Some(pattern(name, TaskSelector::Service)),
         tasks.map(|base| pattern(base, TaskSelector::Tasks)),
-        slot(last).map(|slot| pattern(base, TaskSelector::Slot(slot))),
+        parse_slot(last).map(|slot| pattern(base, TaskSelector::Slot(slot))),
         last.parse()
             .ok()
             .map(|node| pattern(base, TaskSelector::Node(node))),
-        task.map(|(task, (service, _))| pattern(service, TaskSelector::Task(task))),
+        task(),
     ]
     .into_iter()
     .flatten()
 }
 
 /// Parses a slot number in canonical form. `02` is rejected.
-fn slot(text: &str) -> Option<u64> {
+fn parse_slot(text: &str) -> Option<u64> {
     let slot: u64 = text.parse().ok()?;
     (slot.to_string() == text).then_some(slot)
 }

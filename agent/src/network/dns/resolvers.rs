@@ -204,6 +204,7 @@ mod tests {
             "127.0.0.53:53",
             "192.0.2.1:53",
             "[2001:db8::1]:53",
+            // The interface `lo` has the index 1.
             "[fe80::1%1]:53",
             "127.0.0.1:53",
             "192.0.2.2:53",
@@ -238,8 +239,8 @@ mod tests {
             container_resolvers(gateway, &custom, &path),
             ["10.1.0.1", "192.0.2.9", "192.0.2.8"]
         );
-        let inside = ["127.0.0.1".to_owned()];
-        assert_eq!(container_resolvers(gateway, &inside, &path), inside);
+        let in_container = ["127.0.0.1".to_owned()];
+        assert_eq!(container_resolvers(gateway, &in_container, &path), in_container);
         fs::write(&path, "nameserver 127.0.0.53\nnameserver 10.1.0.1\n").unwrap();
         assert_eq!(list(), ["10.1.0.1"]);
     }

@@ -54,7 +54,7 @@ pub type ListenerErrors = BTreeMap<Ipv4Addr, String>;
 pub struct DnsServer {
     handler: Arc<DnsHandler>,
     views: watch::Sender<Option<Arc<View>>>,
-    problems: watch::Receiver<ListenerErrors>,
+    errors: watch::Receiver<ListenerErrors>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -63,7 +63,7 @@ impl DnsServer {
     #[must_use]
     pub fn start(config: DnsServerConfig) -> Self {
         let (views, views_rx) = watch::channel(None);
-        let (problems_tx, problems) = watch::channel(ListenerErrors::new());
+        let (errors_tx, errors) = watch::channel(ListenerErrors::new());
         let forwarder = Forwarder::new(config.resolv_conf, config.resolver_port);
         let handler = Arc::new(DnsHandler::new(forwarder));
         let listeners = ListenerSet {
@@ -72,18 +72,18 @@ impl DnsServer {
             connections: connection_limiter(),
             wanted: BTreeSet::new(),
             open: BTreeMap::new(),
-            problems: problems_tx,
+            errors: errors_tx,
         };
         Self {
             handler,
             views,
-            problems,
+            errors,
             _task: AbortOnDropHandle::new(tokio::spawn(listeners.run(views_rx))),
         }
     }
 
-    /// Sets the view to serve. Local tasks that accept no connections must already be marked as not ready in
-    /// it. If several views arrive during a rebuild of the tables, only the last is used.
+    /// Sets the view to serve. The caller must have marked the local tasks that accept no connections as not
+    /// ready. If several views arrive during a rebuild of the tables, only the last is used.
     pub fn set_view(&self, view: Arc<View>) {
         self.views.send_replace(Some(view));
     }
@@ -101,7 +101,7 @@ impl DnsServer {
     /// Subscribes to the listener errors.
     #[must_use]
     pub fn problems(&self) -> watch::Receiver<ListenerErrors> {
-        self.problems.clone()
+        self.errors.clone()
     }
 }
 
@@ -113,7 +113,7 @@ struct ListenerSet {
     /// The gateways in the current view.
     wanted: BTreeSet<Ipv4Addr>,
     open: BTreeMap<Ipv4Addr, DnsListener>,
-    problems: watch::Sender<ListenerErrors>,
+    errors: watch::Sender<ListenerErrors>,
 }
 
 impl ListenerSet {
@@ -123,7 +123,10 @@ impl ListenerSet {
         loop {
             tokio::select! {
                 changed = views_rx.changed() => {
-                    let Ok(()) = changed else { return };
+                    if changed.is_err() {
+                        // The `DnsServer` was dropped.
+                        return;
+                    }
                     let view = views_rx.borrow_and_update().clone();
                     match view {
                         Some(view) => self.apply_view(view).await,
@@ -159,26 +162,27 @@ impl ListenerSet {
         {
             fd_store::remove(gateway);
         }
-        let mut problems = ListenerErrors::new();
+        let mut errors = ListenerErrors::new();
         for gateway in &self.wanted {
             if self.open.contains_key(gateway) {
                 continue;
             }
             match DnsListener::open(*gateway, self.port, &self.handler, &self.connections) {
                 Ok(listener) => _ = self.open.insert(*gateway, listener),
-                Err(problem) => {
-                    if self.problems.borrow().get(gateway) != Some(&problem) {
-                        tracing::warn!("{problem}");
+                Err(error) => {
+                    if self.errors.borrow().get(gateway) != Some(&error) {
+                        tracing::warn!("{error}");
                     }
-                    problems.insert(*gateway, problem);
+                    errors.insert(*gateway, error);
                 }
             }
         }
-        send_if_changed(&self.problems, problems);
+        send_if_changed(&self.errors, errors);
     }
 }
 
-/// Returns this node's gateway on each of its networks: the first address of its block.
+/// Returns this node's gateway on each of its networks: the first address of the node's address block in that
+/// network.
 fn gateways(view: &View) -> BTreeSet<Ipv4Addr> {
     let blocks = local_networks(view).filter_map(|(_, network)| network.blocks.get(&view.node));
     blocks.map(|block| block.first()).collect()

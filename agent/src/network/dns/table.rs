@@ -93,7 +93,7 @@ impl ZoneTask {
 
     /// Returns whether the task has this alias. `None` stands for the service name, which always matches.
     pub(super) fn matches_alias(&self, alias: Option<&str>) -> bool {
-        alias.is_none_or(|alias| self.aliases.iter().any(|own| own == alias))
+        alias.is_none_or(|alias| self.aliases.iter().any(|task_alias| task_alias == alias))
     }
 }
 
@@ -138,7 +138,7 @@ impl NameTable {
                 };
                 zones.push(*index);
                 let has_ipv6 = endpoint.node == view.node || has_ipv6(view, endpoint.node);
-                self.zones[*index].add_task((*id, has_ipv6), endpoint, *address);
+                self.zones[*index].add_task(*id, endpoint, *address, has_ipv6);
             }
             zones.sort_unstable();
             let service = view.services.get(&endpoint.service);
@@ -195,7 +195,7 @@ impl Zone {
         }
     }
 
-    fn add_task(&mut self, (id, has_ipv6): (TaskId, bool), endpoint: &Endpoint, address: Ipv4Addr) {
+    fn add_task(&mut self, id: TaskId, endpoint: &Endpoint, address: Ipv4Addr, has_ipv6: bool) {
         let aliases = endpoint.aliases.get(&self.network).into_iter().flatten();
         let aliases: Vec<String> = aliases.map(|alias| alias.to_lowercase()).collect();
         let Some(zone_service) = self.services.get_mut(&endpoint.service) else {

@@ -32,11 +32,11 @@ pub(super) fn view() -> View {
 
 /// Adds network `n`. Node 1's gateway on it is `127.n.128.0`.
 pub(super) fn add_network(view: &mut View, n: u8, name: &str) {
-    let own = block(gateway(n), 28);
+    let node_block = block(gateway(n), 28);
     let added = ViewNetwork {
         name: name.to_owned(),
         subnet: block(address(n, 0), 16),
-        blocks: BTreeMap::from([(node(1), own)]),
+        blocks: BTreeMap::from([(node(1), node_block)]),
         external_access: ExternalAccess::Allowed,
         isolation: Isolation::Connected,
         attachable: true,
@@ -56,7 +56,7 @@ pub(super) fn gateway(n: u8) -> Ipv4Addr {
 
 /// Adds service `s` to the given networks, with its aliases on each. Its virtual IPs are `address(network,
 /// 200 + s)`.
-pub(super) fn add_service(view: &mut View, s: u8, name: &str, on: &[(u8, &[&str])]) {
+pub(super) fn add_service(view: &mut View, s: u8, name: &str, networks: &[(u8, &[&str])]) {
     let aliases = |(n, aliases): &(u8, &[&str])| {
         let aliases = aliases.iter().map(|alias| (*alias).to_owned());
         (network(*n), aliases.collect())
@@ -64,11 +64,11 @@ pub(super) fn add_service(view: &mut View, s: u8, name: &str, on: &[(u8, &[&str]
     let added = ViewService {
         name: name.to_owned(),
         mode: EndpointMode::Vip,
-        addresses: on
+        addresses: networks
             .iter()
             .map(|(n, _)| (network(*n), address(*n, 200 + s)))
             .collect(),
-        aliases: on.iter().map(aliases).collect(),
+        aliases: networks.iter().map(aliases).collect(),
         ports: Vec::new(),
     };
     view.services.insert(service(s), added);
@@ -84,9 +84,12 @@ pub(super) fn use_round_robin(view: &mut View, s: u8) {
 /// Adds ready task `t` of service `s` on node 1. It gets `address(network, t)` on each of the service's
 /// networks.
 pub(super) fn add_task(view: &mut View, t: u16, s: u8, slot: Option<u64>) {
-    let of = &view.services[&service(s)];
+    let view_service = &view.services[&service(s)];
     let [high, low] = t.to_be_bytes();
-    let networks = view.networks.iter().filter(|(id, _)| of.aliases.contains_key(id));
+    let networks = view
+        .networks
+        .iter()
+        .filter(|(id, _)| view_service.aliases.contains_key(id));
     let addresses = networks.map(|(id, network)| {
         let [a, b, _, _] = network.subnet.first().octets();
         (*id, Ipv4Addr::new(a, b, high, low))
@@ -97,7 +100,7 @@ pub(super) fn add_task(view: &mut View, t: u16, s: u8, slot: Option<u64>) {
         slot,
         node: node(1),
         addresses: addresses.collect(),
-        aliases: of.aliases.clone(),
+        aliases: view_service.aliases.clone(),
         mesh: None,
         state: EndpointState::Ready,
     };

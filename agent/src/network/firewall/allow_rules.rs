@@ -1,5 +1,7 @@
 //! The traffic that a host firewall must allow for the cluster, rendered as rule matches for `iptables` and
 //! `nft`. Does no I/O.
+//!
+//! `shl+` in `iptables` syntax and `shl*` in `nft` syntax match all of Shoal's devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -116,7 +118,7 @@ impl AllowRules {
                 .map(move |family| (family.block(network.subnet), local.clone()))
         });
         Self {
-            host: view.local_peer().map(|this| this.host),
+            host: view.local_peer().map(|peer| peer.host),
             peers: view.remote_peers().map(|peer| peer.host).collect(),
             tunnel_port: view.overlay.port,
             uses_encryption: view::has_encrypted_network(view),
@@ -125,14 +127,14 @@ impl AllowRules {
         }
     }
 
-    /// Returns samples of the packets between this host and `other` that traverse the named hook.
-    pub(super) fn sample_packets(&self, hook: &str, other: Ipv4Addr) -> Vec<NodePacket> {
+    /// Returns samples of the packets between this host and `peer` that traverse the named hook.
+    pub(super) fn sample_packets(&self, hook: &str, peer: Ipv4Addr) -> Vec<NodePacket> {
         let Some(host) = self.host else {
             return Vec::new();
         };
         let (from, to) = match hook {
-            "output" | "postrouting" => (host, other),
-            _ => (other, host),
+            "output" | "postrouting" => (host, peer),
+            _ => (peer, host),
         };
         let packet = |port, state| NodePacket {
             from,
@@ -157,7 +159,7 @@ impl AllowRules {
     pub(super) fn subnets(&self, family: IpFamily) -> impl Iterator<Item = &IpNet> {
         self.networks
             .keys()
-            .filter(move |subnet| IpFamily::of(subnet.addr()) == family)
+            .filter(move |subnet| IpFamily::from_address(subnet.addr()) == family)
     }
 
     /// Returns the rules for a hook in `iptables` or `ip6tables` syntax, without comment and target.
@@ -184,12 +186,13 @@ impl AllowRules {
             (FirewallHook::Input, IpFamily::V4) => {
                 let dns = |protocol| format!("-i shl+ -p {protocol} -m {protocol} --dport {DNS_PORT}");
                 let mut rules = vec![rule(DNS, &dns("udp")), rule(DNS, &dns("tcp"))];
-                let (udp, ports) = ("-p udp -m multiport --dports", self.node_ports(","));
+                let udp = "-p udp -m multiport --dports";
+                let ports = self.node_ports(",");
                 for peer in &self.peers {
                     rules.push(rule(NODES, &format!("-s {peer}/32 {udp} {ports}")));
                 }
-                let inside = format!("-i {WIREGUARD_DEVICE} {udp} {ENCRYPTED_PORT},{PROBE_PORT}");
-                rules.extend(self.uses_encryption.then(|| rule(NODES, &inside)));
+                let over_wireguard = format!("-i {WIREGUARD_DEVICE} {udp} {ENCRYPTED_PORT},{PROBE_PORT}");
+                rules.extend(self.uses_encryption.then(|| rule(NODES, &over_wireguard)));
                 rules
             }
         }
@@ -243,10 +246,8 @@ impl AllowRules {
 
     /// Joins the UDP ports at which this node receives packets from other nodes.
     fn node_ports(&self, separator: &str) -> String {
-        let (ports, wireguard) = (
-            [self.tunnel_port, PROBE_PORT],
-            self.uses_encryption.then_some(WIREGUARD_PORT),
-        );
+        let ports = [self.tunnel_port, PROBE_PORT];
+        let wireguard = self.uses_encryption.then_some(WIREGUARD_PORT);
         join(ports.into_iter().chain(wireguard), separator)
     }
 }

@@ -53,6 +53,7 @@ impl<'a> TableRules<'a> {
             return ChainResult::Passed;
         }
         for rule in self.rules(chain).iter().copied() {
+            // Here `Returned` means that evaluation continues with the next rule.
             let result = match evaluate_rule(rule, packet) {
                 // Skip a rule that does not match, has no verdict, or only possibly drops the packet.
                 (Some(false), _) | (_, None) | (None, Some(NftVerdict::Drop)) => ChainResult::Returned,
@@ -82,7 +83,8 @@ pub(super) fn message(rule: &str, packet: &NodePacket) -> String {
 
 /// Returns whether a rule matches the packet (`None` if unknown), and the rule's verdict.
 fn evaluate_rule<'a>(rule: &'a Value, packet: &NodePacket) -> (Option<bool>, Option<NftVerdict<'a>>) {
-    let (mut rule_matches, mut verdict) = (Some(true), None);
+    let mut rule_matches = Some(true);
+    let mut verdict = None;
     let parts = rule["expr"].as_array().into_iter().flatten();
     for (kind, body) in parts.filter_map(Value::as_object).flatten() {
         let (matched, statement_verdict) = evaluate_statement(kind, body, packet);
@@ -130,12 +132,14 @@ fn evaluate_match(condition: &Value, packet: &NodePacket) -> Option<bool> {
         .or_else(|| left["ct"]["key"].as_str());
     let matched = match (header.as_str(), field.as_str(), key) {
         (_, _, Some("l4proto")) | (Some("ip"), Some("protocol"), _) => {
-            any(right, &|value| Some(value == "udp"))
+            any_element(right, &|value| Some(value == "udp"))
         }
-        (_, _, Some("state")) => any(right, &|value| Some(value == packet.state?)),
-        (Some("udp" | "th"), Some("dport"), _) => any(right, &|value| contains(value, packet.port.into())),
-        (Some("ip"), Some("saddr"), _) => any(right, &|value| contains(value, packet.from.to_bits())),
-        (Some("ip"), Some("daddr"), _) => any(right, &|value| contains(value, packet.to.to_bits())),
+        (_, _, Some("state")) => any_element(right, &|value| Some(value == packet.state?)),
+        (Some("udp" | "th"), Some("dport"), _) => {
+            any_element(right, &|value| contains(value, packet.port.into()))
+        }
+        (Some("ip"), Some("saddr"), _) => any_element(right, &|value| contains(value, packet.from.to_bits())),
+        (Some("ip"), Some("daddr"), _) => any_element(right, &|value| contains(value, packet.to.to_bits())),
         _ => None,
     };
     match condition["op"].as_str()? {
@@ -147,11 +151,11 @@ fn evaluate_match(condition: &Value, packet: &NodePacket) -> Option<bool> {
 
 /// Returns whether `predicate` holds for a single value or for any element of a set, or `None` if that is
 /// unknown.
-fn any(values: &Value, predicate: &dyn Fn(&Value) -> Option<bool>) -> Option<bool> {
+fn any_element(values: &Value, predicate: &dyn Fn(&Value) -> Option<bool>) -> Option<bool> {
     match values.as_array().or_else(|| values["set"].as_array()) {
-        Some(values) => values
-            .iter()
-            .try_fold(false, |found, value| Some(any(value, predicate)? || found)),
+        Some(values) => values.iter().try_fold(false, |found, value| {
+            Some(any_element(value, predicate)? || found)
+        }),
         // The elements of named sets are not examined.
         None if values.as_str().is_some_and(|name| name.starts_with('@')) => None,
         None => predicate(values),
@@ -218,14 +222,14 @@ mod tests {
                 .map(|(handle, parts)| json!({ "rule": { "chain": name, "handle": handle, "expr": parts } }));
             all.collect::<Vec<_>>()
         };
-        let mut listed = vec![chain("early", "prerouting".into()), chain("more", Value::Null)];
-        listed.extend(rules("early", 1, early));
-        listed.extend(rules("more", 101, more));
-        let listed = json!({ "nftables": listed });
-        TableRules::parse(&listed).blocking_rule(&base_chains(&listed)[0], &PACKET)
+        let mut listing = vec![chain("early", "prerouting".into()), chain("more", Value::Null)];
+        listing.extend(rules("early", 1, early));
+        listing.extend(rules("more", 101, more));
+        let listing = json!({ "nftables": listing });
+        TableRules::parse(&listing).blocking_rule(&base_chains(&listing)[0], &PACKET)
     }
 
-    fn drops(conditions: &[Value]) -> Value {
+    fn drop_rule(conditions: &[Value]) -> Value {
         let mut parts = conditions.to_vec();
         parts.extend([json!({ "counter": { "packets": 0 } }), json!({ "drop": null })]);
         parts.into()
@@ -244,7 +248,7 @@ mod tests {
             vec![payload("ip", "protocol", "==", "udp".into()), state],
             vec![payload("ip", "daddr", "!=", "10.99.0.12".into())],
         ] {
-            let reported = blocking_rule(&[drops(&conditions)], &[]);
+            let reported = blocking_rule(&[drop_rule(&conditions)], &[]);
             assert_eq!(
                 reported.as_deref(),
                 Some("ip raw early handle 1"),
@@ -261,29 +265,33 @@ mod tests {
             vec![json!({ "limit": { "rate": 5 } })],
             vec![json!({ "xt": { "type": "match", "name": "multiport" } })],
         ] {
-            assert_eq!(blocking_rule(&[drops(&conditions)], &[]), None, "{conditions:?}");
+            assert_eq!(
+                blocking_rule(&[drop_rule(&conditions)], &[]),
+                None,
+                "{conditions:?}"
+            );
         }
     }
 
     #[test]
     fn earlier_rules_and_jumps_are_evaluated() {
-        let with = |condition: Option<Value>, verdict: Value| {
+        let rule = |condition: Option<Value>, verdict: Value| {
             Value::from_iter(condition.into_iter().chain([verdict]))
         };
         let (accept, jump) = (json!({ "accept": null }), json!({ "jump": { "target": "more" } }));
         let device =
             json!({ "match": { "op": "==", "left": { "meta": { "key": "iifname" } }, "right": "eth1" } });
-        let last = drops(&[]);
-        let dns = with(Some(dport(53.into())), accept.clone());
-        assert!(blocking_rule(&[dns, last.clone()], &[]).is_some());
+        let drop_all = drop_rule(&[]);
+        let dns = rule(Some(dport(53.into())), accept.clone());
+        assert!(blocking_rule(&[dns, drop_all.clone()], &[]).is_some());
         assert_eq!(
-            blocking_rule(&[with(Some(device), accept), last.clone()], &[]),
+            blocking_rule(&[rule(Some(device), accept), drop_all.clone()], &[]),
             None
         );
-        let reported = blocking_rule(&[with(None, jump.clone())], std::slice::from_ref(&last));
+        let reported = blocking_rule(&[rule(None, jump.clone())], std::slice::from_ref(&drop_all));
         assert_eq!(reported.as_deref(), Some("ip raw more handle 101"));
-        let back = with(None, json!({ "return": null }));
-        let reported = blocking_rule(&[with(None, jump), last], &[back]);
+        let return_rule = rule(None, json!({ "return": null }));
+        let reported = blocking_rule(&[rule(None, jump), drop_all], &[return_rule]);
         assert_eq!(reported.as_deref(), Some("ip raw early handle 2"));
     }
 }

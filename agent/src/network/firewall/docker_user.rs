@@ -38,11 +38,15 @@ struct SamplePacket<'a> {
 /// One match of a rule, without its negation.
 #[derive(Debug)]
 enum RuleMatch<'a> {
+    /// `-i`: an interface name, or a prefix followed by `+`.
     Input(&'a str),
+    /// `-o`, in the same form.
     Output(&'a str),
+    /// `-s` or `-d`.
     Address(IpNet),
     Protocol(&'a str),
     Ports(Vec<RangeInclusive<u16>>),
+    /// Conntrack states, separated by commas.
     States(&'a str),
 }
 
@@ -172,7 +176,8 @@ impl<'a> SavedRule<'a> {
             matches: Vec::new(),
             target: "",
         };
-        let (mut tokens, mut negated) = (text.split_whitespace(), false);
+        let mut tokens = text.split_whitespace();
+        let mut negated = false;
         while let Some(option) = tokens.next() {
             if option == "!" {
                 negated = true;
@@ -192,7 +197,9 @@ impl<'a> SavedRule<'a> {
             negated = false;
         }
         // An unknown option may take any number of values, so the loop can miss the target.
-        if let ("", Some((_, target))) = (rule.target, text.rsplit_once(" -j ")) {
+        if rule.target.is_empty()
+            && let Some((_, target)) = text.rsplit_once(" -j ")
+        {
             rule.target = target.split(' ').next().unwrap_or_default();
         }
         rule

@@ -95,7 +95,7 @@ pub(super) async fn list_chains() -> Result<Value, FirewallCommandError> {
 }
 
 /// Returns the JSON listing of one nftables table with its rules.
-pub(super) async fn table((family, name): &NftTableName) -> Result<Value, FirewallCommandError> {
+pub(super) async fn list_table((family, name): &NftTableName) -> Result<Value, FirewallCommandError> {
     list_json(&["-j", "list", "table", family, name]).await
 }
 
@@ -121,5 +121,6 @@ pub(super) async fn nft(lines: &[String]) -> Result<(), FirewallCommandError> {
 }
 
 async fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, FirewallCommandError> {
+    // `drop` discards the process id.
     Ok(command::run(program, arguments, input, drop).await?)
 }

@@ -65,15 +65,15 @@ pub(super) fn is_owned(listing: &str) -> bool {
 impl Firewalld {
     /// Installs the zone and the policies. `listing` is firewalld's table as text.
     pub(super) async fn configure(&self, allow_rules: &AllowRules, listing: &str) -> FirewallStatus {
-        let mut state = FirewallStatus::default();
+        let mut status = FirewallStatus::default();
         match self.install(allow_rules, listing).await {
-            Ok(true) => state.installed.push("firewalld: zone shoal, policies shoal-forward and shoal-nodes".to_owned()),
-            Ok(false) => state.problems.push(
+            Ok(true) => status.installed.push("firewalld: zone shoal, policies shoal-forward and shoal-nodes".to_owned()),
+            Ok(false) => status.problems.push(
                 "firewalld blocks traffic to the tasks on this node because it has not loaded the zone shoal; run \
                  `firewall-cmd --check-config` and `firewall-cmd --reload`"
                     .to_owned(),
             ),
-            Err(error) => state.problems.push(format!(
+            Err(error) => status.problems.push(format!(
                 "firewalld blocks traffic to the tasks on this node: {error}; fix that, or set NftablesTableOwner=no in \
                  {CONFIG_DIR}/firewalld.conf and restart firewalld"
             )),
@@ -81,12 +81,12 @@ impl Firewalld {
         // An IPv6 client of a published port arrives on the tunnel, but the route to that client leads
         // elsewhere, so strict reverse-path filtering drops it.
         if allow_rules.uses_family(IpFamily::V6) && listing.contains("fib saddr . mark . iif") {
-            state.warnings.push(format!(
+            status.warnings.push(format!(
                 "firewalld drops IPv6 clients that reach this node's tasks through another node; set \
                  IPv6_rpfilter=loose in {CONFIG_DIR}/firewalld.conf and restart firewalld"
             ));
         }
-        state
+        status
     }
 
     /// Writes the configuration and reloads firewalld if needed. Returns whether firewalld has loaded the

@@ -71,8 +71,9 @@ impl IptablesTable {
         for line in text.lines() {
             if let Some(chain) = line.strip_prefix(':') {
                 let mut fields = chain.split_whitespace().map(str::to_owned);
-                let (name, policy) = (fields.next(), fields.next());
-                table.policies.extend(name.zip(policy));
+                if let (Some(name), Some(policy)) = (fields.next(), fields.next()) {
+                    table.policies.insert(name, policy);
+                }
             } else if let Some(rule) = line.strip_prefix("-A ") {
                 let (chain, rule) = rule.split_once(' ').unwrap_or((rule, ""));
                 let rules = table.rules.entry(chain.to_owned()).or_default();
@@ -92,11 +93,11 @@ impl IptablesTable {
     fn restricts(&self, hook: FirewallHook) -> bool {
         let chain = builtin_chain(hook);
         self.policies.get(chain).is_some_and(|policy| policy != "ACCEPT")
-            || !self.foreign(chain, hook).is_empty()
+            || !self.foreign_rules(chain, hook).is_empty()
     }
 
     /// Returns the rules of a chain other than the jump to Shoal's chain for `hook`.
-    fn foreign(&self, chain: &str, hook: FirewallHook) -> Vec<&String> {
+    fn foreign_rules(&self, chain: &str, hook: FirewallHook) -> Vec<&String> {
         let jump = format!("-j {}", managed_chain(hook));
         let rules = self.rules(chain).iter();
         rules.filter(|rule| !rule.ends_with(&jump)).collect()
@@ -105,7 +106,7 @@ impl IptablesTable {
     /// Returns the index of the jump to `DOCKER-USER` among the foreign rules of `FORWARD`.
     fn docker_user_jump(&self) -> Option<usize> {
         let jump = format!("-j {DOCKER_USER}");
-        let rules = self.foreign(builtin_chain(FirewallHook::Forward), FirewallHook::Forward);
+        let rules = self.foreign_rules(builtin_chain(FirewallHook::Forward), FirewallHook::Forward);
         rules.iter().position(|rule| rule.ends_with(&jump))
     }
 
@@ -116,19 +117,21 @@ impl IptablesTable {
 
     /// Returns the chains that must jump to Shoal's chain for `hook`, each with the index of the jump.
     fn jumps(&self, hook: FirewallHook) -> Vec<(&'static str, usize)> {
-        let before = |chain: &'static str, is_next: &dyn Fn(&str) -> bool| {
-            let rules = self.foreign(chain, hook);
+        // The position before the first foreign rule that satisfies `is_next`, or else the end of the chain.
+        let position_before = |chain: &'static str, is_next: &dyn Fn(&str) -> bool| {
+            let rules = self.foreign_rules(chain, hook);
             (chain, rules.iter().take_while(|rule| !is_next(rule)).count())
         };
         match (hook, self.docker_user_jump()) {
             (FirewallHook::Prerouting, _) => {
+                // The Engine's drop rules for containers have the match `! -i BRIDGE`.
                 let other_interface = format!("! -i {DEVICE_PREFIX}");
-                vec![before(builtin_chain(hook), &|rule| {
+                vec![position_before(builtin_chain(hook), &|rule| {
                     rule.contains(&other_interface)
                 })]
             }
             (FirewallHook::Forward, Some(index)) => vec![
-                before(DOCKER_USER, &|rule| rule == "-j RETURN"),
+                position_before(DOCKER_USER, &|rule| rule == "-j RETURN"),
                 (builtin_chain(hook), index + 1),
             ],
             _ => vec![(builtin_chain(hook), 0)],
@@ -150,8 +153,8 @@ impl IptablesTable {
         let is_readable = self
             .policies
             .contains_key(builtin_chain(FirewallHook::Prerouting));
-        let allow_rules =
-            allow_rules.filter(|rules| is_readable && rules.subnets(variant.1).next().is_some());
+        let (_, family) = variant;
+        let allow_rules = allow_rules.filter(|rules| is_readable && rules.subnets(family).next().is_some());
         self.plan("raw", &[(FirewallHook::Prerouting, allow_rules)], variant)
     }
 
@@ -173,7 +176,8 @@ impl IptablesTable {
             let rules = allow_rules.for_iptables(hook, family);
             lines.extend(self.install_chain(hook, &rules));
             let (from, _) = self.jumps(hook)[0];
-            let (to, allowed) = (managed_chain(hook), describe(&rules));
+            let to = managed_chain(hook);
+            let allowed = describe(&rules);
             result
                 .installed
                 .push(format!("{variant} {from} → {to}: {allowed}"));
@@ -198,10 +202,13 @@ impl IptablesTable {
                 format!("-A {managed_chain} {matches} -m comment --comment \"{comment}\" -j ACCEPT")
             }));
         }
-        let (jumps, jump, existing) = (self.jumps(hook), jump(hook), self.delete_jumps(hook));
+        // If any jump is missing, misplaced or surplus, delete all of them and insert them again.
+        let jumps = self.jumps(hook);
+        let jump = jump(hook);
+        let deletions = self.delete_jumps(hook);
         let is_in_place = |(chain, index): &(&str, usize)| self.rules(chain).get(*index) == Some(&jump);
-        if existing.len() != jumps.len() || !jumps.iter().all(is_in_place) {
-            lines.extend(existing);
+        if deletions.len() != jumps.len() || !jumps.iter().all(is_in_place) {
+            lines.extend(deletions);
             for (chain, index) in jumps {
                 lines.push(format!("-I {chain} {} {jump}", index + 1));
             }

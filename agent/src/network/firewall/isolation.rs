@@ -20,10 +20,10 @@ use crate::network::model::naming::{TABLE, fnv};
 const FAMILY: &str = "bridge";
 
 /// Returns the `nft -f` commands that install the isolation rules for `blocks`, or that remove them for
-/// `None`. `listed` is the output of `nft -j list chains`. The result is empty if the table is up to date.
-pub(super) fn commands(listed: &Value, blocks: Option<&BTreeSet<IpNet>>) -> Vec<String> {
+/// `None`. `listing` is the output of `nft -j list chains`. The result is empty if the table is up to date.
+pub(super) fn commands(listing: &Value, blocks: Option<&BTreeSet<IpNet>>) -> Vec<String> {
     let mut existing =
-        objects(listed, "chain").filter(|chain| chain["family"] == FAMILY && chain["table"] == TABLE);
+        objects(listing, "chain").filter(|chain| chain["family"] == FAMILY && chain["table"] == TABLE);
     let current_name = existing
         .next()
         .map(|chain| chain["name"].as_str().unwrap_or_default());
@@ -50,7 +50,9 @@ pub(super) fn commands(listed: &Value, blocks: Option<&BTreeSet<IpNet>>) -> Vec<
 fn isolation_chain(blocks: &BTreeSet<IpNet>) -> (String, Vec<String>) {
     let mut rules = Vec::new();
     for family in IpFamily::ALL {
-        let blocks = blocks.iter().filter(|block| IpFamily::of(block.addr()) == family);
+        let blocks = blocks
+            .iter()
+            .filter(|block| IpFamily::from_address(block.addr()) == family);
         let blocks: Vec<String> = blocks.map(ToString::to_string).collect();
         if blocks.is_empty() {
             continue;
@@ -78,7 +80,7 @@ mod tests {
     use super::commands;
     use crate::network::model::addressing::FamilyAddressing;
 
-    fn listed(names: &[&str]) -> Value {
+    fn listing(names: &[&str]) -> Value {
         let chain = |name: &&str| json!({ "chain": { "family": "bridge", "table": "shoal", "name": name } });
         let other = json!({ "chain": { "family": "ip", "table": "shoal", "name": "guard" } });
         let chains: Vec<Value> = names.iter().map(chain).chain([other]).collect();
@@ -89,7 +91,7 @@ mod tests {
     fn the_table_is_created_once_replaced_on_change_and_removed() {
         let ipv4_block = |text: &str| FamilyAddressing::V4.block(text.parse().unwrap());
         let blocks = BTreeSet::from([ipv4_block("10.1.0.0/20")]);
-        let created = commands(&listed(&[]), Some(&blocks));
+        let created = commands(&listing(&[]), Some(&blocks));
         let chain = created
             .iter()
             .find(|line| line.starts_with("add chain"))
@@ -101,22 +103,23 @@ mod tests {
                 .any(|line| line.contains("ip daddr { 10.1.0.0/20 } drop")),
             "{created:?}"
         );
-        assert_eq!(commands(&listed(&[name]), Some(&blocks)), Vec::<String>::new());
+        assert_eq!(commands(&listing(&[name]), Some(&blocks)), Vec::<String>::new());
         let ipv6_block =
             FamilyAddressing::V6("fd12::/96".parse().unwrap()).block("10.1.0.0/20".parse().unwrap());
         let dual = commands(
-            &listed(&[]),
+            &listing(&[]),
             Some(&BTreeSet::from([ipv4_block("10.1.0.0/20"), ipv6_block])),
         );
         let has = |text: &str| dual.iter().any(|line| line.contains(text));
         assert!(has("ip6 daddr { fd12::a01:0/116 } drop"), "{dual:?}");
         assert!(has("nd-neighbor-solicit drop"), "{dual:?}");
         let more = BTreeSet::from([ipv4_block("10.1.0.0/20"), ipv4_block("10.2.0.0/20")]);
-        assert!(commands(&listed(&[name]), Some(&more)).contains(&"delete table bridge shoal".to_owned()));
-        assert_eq!(commands(&listed(&[name]), None).len(), 2);
-        assert_eq!(commands(&listed(&[]), None), Vec::<String>::new());
+        assert!(commands(&listing(&[name]), Some(&more)).contains(&"delete table bridge shoal".to_owned()));
+        // Removal takes two commands: `add table` and `delete table`.
+        assert_eq!(commands(&listing(&[name]), None).len(), 2);
+        assert_eq!(commands(&listing(&[]), None), Vec::<String>::new());
         assert_eq!(
-            commands(&listed(&[]), Some(&BTreeSet::new())),
+            commands(&listing(&[]), Some(&BTreeSet::new())),
             Vec::<String>::new()
         );
     }

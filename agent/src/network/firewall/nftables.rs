@@ -31,14 +31,16 @@ pub(super) struct ForeignBaseChain {
 }
 
 /// Extracts the foreign base chains from the output of `nft -j list chains`.
-pub(super) fn base_chains(listed: &Value) -> Vec<ForeignBaseChain> {
-    let chains = objects(listed, "chain");
+pub(super) fn base_chains(listing: &Value) -> Vec<ForeignBaseChain> {
+    let chains = objects(listing, "chain");
     let base_chains = chains.filter_map(|chain| {
         let text = |name: &str| chain[name].as_str().map(str::to_owned);
         let (family, table) = (text("family")?, text("table")?);
         let is_foreign = table != TABLE && !IGNORED_TABLES.contains(&table.as_str());
         let is_ip_filter = ["ip", "ip6", "inet"].contains(&family.as_str()) && chain["type"] == "filter";
-        (is_foreign && is_ip_filter).then_some(())?;
+        if !is_foreign || !is_ip_filter {
+            return None;
+        }
         Some(ForeignBaseChain {
             table: (family, table),
             chain: text("name")?,
@@ -68,7 +70,7 @@ impl ForeignBaseChain {
     }
 
     /// Returns whether this is a built-in `filter` chain of `iptables-nft` for `family`.
-    pub(super) fn is_of_iptables(&self, family: IpFamily) -> bool {
+    pub(super) fn belongs_to_iptables(&self, family: IpFamily) -> bool {
         let filter = self.family() == Some(family) && self.table.1 == "filter";
         filter && ["INPUT", "FORWARD", "OUTPUT"].contains(&self.chain.as_str())
     }
@@ -105,9 +107,9 @@ impl ForeignBaseChain {
 pub(super) struct TableRules<'a>(BTreeMap<&'a str, Vec<&'a Value>>);
 
 impl<'a> TableRules<'a> {
-    pub(super) fn parse(listed: &'a Value) -> Self {
+    pub(super) fn parse(listing: &'a Value) -> Self {
         let mut rules = BTreeMap::<_, Vec<_>>::new();
-        for rule in objects(listed, "rule") {
+        for rule in objects(listing, "rule") {
             let chain = rule["chain"].as_str().unwrap_or_default();
             rules.entry(chain).or_default().push(rule);
         }
@@ -121,7 +123,8 @@ impl<'a> TableRules<'a> {
 
     /// Returns whether any rule that is reachable from `chain` may drop or reject a packet.
     fn may_drop(&self, chain: &str) -> bool {
-        let (mut seen, mut pending) = (BTreeSet::new(), vec![chain]);
+        let mut seen = BTreeSet::new();
+        let mut pending = vec![chain];
         while let Some(chain) = pending.pop() {
             let mut rules = self.rules(chain).iter().copied();
             if seen.insert(chain) && rules.any(|rule| has_drop(&rule["expr"], &mut pending)) {
@@ -140,17 +143,17 @@ impl<'a> TableRules<'a> {
     ) -> (Vec<String>, Option<String>) {
         let existing = self.rules(&base.chain);
         let restricts = base.drops || self.may_drop(&base.chain);
-        let desired = base.applicable_rules(allow_rules).zip(base.managed_hook());
-        let desired = desired.filter(|_| restricts);
-        let rules = desired.map_or_else(Vec::new, |(allow_rules, hook)| {
-            allow_rules.for_nft(hook, base.family())
-        });
+        let rules = match (base.applicable_rules(allow_rules), base.managed_hook()) {
+            (Some(allow_rules), Some(hook)) if restricts => allow_rules.for_nft(hook, base.family()),
+            _ => Vec::new(),
+        };
         let name = base.qualified_name();
         let installed = (!rules.is_empty()).then(|| format!("nft {name}: {}", describe(&rules)));
         let is_managed = |rule: &&&Value| comment(rule).split(' ').next() == Some(RULE_TAG);
         let managed = existing.iter().filter(is_managed);
-        let first: Vec<_> = existing.iter().copied().take(rules.len()).map(comment).collect();
-        if managed.clone().count() == rules.len() && are_installed(&rules, &first) {
+        // The chain is up to date if it starts with the desired rules and has no other rules of Shoal's.
+        let leading_comments: Vec<_> = existing.iter().copied().take(rules.len()).map(comment).collect();
+        if managed.clone().count() == rules.len() && are_installed(&rules, &leading_comments) {
             return (Vec::new(), installed);
         }
         let deletions = managed.map(|rule| format!("delete rule {name} handle {}", rule["handle"]));
@@ -187,8 +190,8 @@ fn has_drop<'a>(expression: &'a Value, targets: &mut Vec<&'a str>) -> bool {
 }
 
 /// Returns the objects of one kind, such as `chain` or `rule`, from the output of `nft -j list`.
-pub(super) fn objects<'a>(listed: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-    let entries = listed["nftables"].as_array().into_iter().flatten();
+pub(super) fn objects<'a>(listing: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
+    let entries = listing["nftables"].as_array().into_iter().flatten();
     entries.filter_map(move |object| object.get(kind))
 }
 

@@ -25,9 +25,9 @@ pub async fn repair(
 ) -> FirewallStatus {
     let mut status = FirewallStatus::default();
     let mut bases = match exec::list_chains().await {
-        Ok(listed) => {
-            repair_isolation(&listed, allow_rules, bridging).await;
-            base_chains(&listed)
+        Ok(listing) => {
+            repair_isolation(&listing, allow_rules, bridging).await;
+            base_chains(&listing)
         }
         Err(error) => {
             status.problems.push(error.to_string());
@@ -35,29 +35,36 @@ pub async fn repair(
         }
     };
     status.merge(repair_firewalld(firewalld, &mut bases, allow_rules).await);
-    // The base chains to edit with `nft` rather than with an iptables program.
+
+    // Repair each iptables variant that has a `filter` table.
+    // `native` collects the base chains to edit with `nft` instead.
     let mut native = Vec::new();
-    let kinds = IpFamily::ALL.map(|family| IptablesBackend::ALL.map(|backend| (backend, family)));
-    for (backend, family) in kinds.into_iter().flatten() {
-        let is_of_backend =
-            |base: &&ForeignBaseChain| backend == IptablesBackend::Nft && base.is_of_iptables(family);
+    let variants = IpFamily::ALL.map(|family| IptablesBackend::ALL.map(|backend| (backend, family)));
+    for (backend, family) in variants.into_iter().flatten() {
+        let belongs_to_backend =
+            |base: &&ForeignBaseChain| backend == IptablesBackend::Nft && base.belongs_to_iptables(family);
         let exists = match backend {
-            IptablesBackend::Nft => bases.iter().any(|base| base.is_of_iptables(family)),
+            IptablesBackend::Nft => bases.iter().any(|base| base.belongs_to_iptables(family)),
             IptablesBackend::Legacy => exec::has_legacy_table(family, "filter"),
         };
         if !exists {
             continue;
         }
         match exec::find_iptables(backend, family).await {
-            Some(program) => status.merge(repair_iptables(&program, (backend, family), allow_rules).await),
+            Some(program) => status.merge(repair_iptables(&program, backend, family, allow_rules).await),
             // The host has no iptables program that would read these chains, so it is safe to edit them with
             // `nft`.
-            None => native.extend(bases.iter().filter(is_of_backend)),
+            None => native.extend(bases.iter().filter(belongs_to_backend)),
         }
     }
-    let of_iptables =
-        |base: &&ForeignBaseChain| IpFamily::ALL.iter().any(|family| base.is_of_iptables(*family));
-    native.extend(bases.iter().filter(|base| !of_iptables(base)));
+
+    // Repair the remaining chains with `nft`, one table at a time.
+    let belongs_to_iptables = |base: &&ForeignBaseChain| {
+        IpFamily::ALL
+            .iter()
+            .any(|family| base.belongs_to_iptables(*family))
+    };
+    native.extend(bases.iter().filter(|base| !belongs_to_iptables(base)));
     let mut tables: BTreeMap<_, Vec<&ForeignBaseChain>> = BTreeMap::new();
     for base in native {
         tables.entry(&base.table).or_default().push(base);
@@ -73,12 +80,12 @@ pub async fn repair(
 /// inserts no accept rules. Changes no rules.
 pub async fn find_blocking_rules(allow_rules: &AllowRules, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {
     // `repair` already reports a failure to list the chains.
-    let listed = exec::list_chains().await.unwrap_or_default();
+    let listing = exec::list_chains().await.unwrap_or_default();
     let mut blocking = BTreeMap::new();
     let is_unmanaged_hook =
         |base: &ForeignBaseChain| base.managed_hook().is_none() && base.family() != Some(IpFamily::V6);
-    for base in base_chains(&listed).into_iter().filter(is_unmanaged_hook) {
-        let table = exec::table(&base.table).await.unwrap_or_default();
+    for base in base_chains(&listing).into_iter().filter(is_unmanaged_hook) {
+        let table = exec::list_table(&base.table).await.unwrap_or_default();
         let rules = TableRules::parse(&table);
         let packets = hosts
             .iter()
@@ -96,10 +103,10 @@ pub async fn find_blocking_rules(allow_rules: &AllowRules, hosts: &BTreeSet<Ipv4
 
 /// Updates the bridge isolation table. A kernel without support for it is tolerated, because the table
 /// matters only while the agent is down.
-async fn repair_isolation(listed: &Value, allow_rules: Option<&AllowRules>, bridging: Bridging) {
+async fn repair_isolation(listing: &Value, allow_rules: Option<&AllowRules>, bridging: Bridging) {
     let desired = allow_rules.filter(|_| bridging == Bridging::Plain);
     let subnets = desired.map(|allow_rules| allow_rules.networks.keys().copied().collect());
-    let lines = isolation::commands(listed, subnets.as_ref());
+    let lines = isolation::commands(listing, subnets.as_ref());
     if lines.is_empty() {
         return;
     }
@@ -134,16 +141,16 @@ async fn repair_firewalld(
     bases: &mut Vec<ForeignBaseChain>,
     allow_rules: Option<&AllowRules>,
 ) -> RepairResult {
-    let is_of_firewalld =
+    let belongs_to_firewalld =
         |base: &ForeignBaseChain| base.table.0 == "inet" && base.table.1 == firewalld::TABLE;
-    let is_running = bases.iter().any(is_of_firewalld);
+    let is_running = bases.iter().any(belongs_to_firewalld);
     let listing = if is_running {
         exec::firewalld_table().await?
     } else {
         String::new()
     };
     let is_owned = firewalld::is_owned(&listing);
-    bases.retain(|base| !(is_owned && is_of_firewalld(base)));
+    bases.retain(|base| !(is_owned && belongs_to_firewalld(base)));
     let mut status = FirewallStatus::default();
     match allow_rules {
         Some(allow_rules) if is_owned => status = firewalld.configure(allow_rules, &listing).await,
@@ -162,28 +169,30 @@ async fn repair_firewalld(
 /// `DOCKER-USER`.
 async fn repair_iptables(
     program: &str,
-    (backend, family): (IptablesBackend, IpFamily),
+    backend: IptablesBackend,
+    family: IpFamily,
     allow_rules: Option<&AllowRules>,
 ) -> RepairResult {
     let name = backend.display_name(family);
     let variant = (name.as_str(), family);
     let filter = IptablesTable::parse(&exec::save(program, "filter").await?);
-    let with_engine = allow_rules.filter(|_| filter.has_engine());
-    let mut steps = vec![filter.plan_filter(allow_rules, variant)];
+    // The `raw` table and `DOCKER-USER` matter only in the variant that the Engine uses.
+    let rules_if_engine = allow_rules.filter(|_| filter.has_engine());
+    let mut plans = vec![filter.plan_filter(allow_rules, variant)];
     // Listing a legacy table creates it, and the kernel may lack its module.
     if backend == IptablesBackend::Nft || exec::has_legacy_table(family, "raw") {
         // Without a readable `raw` table the Engine has no rules there either.
         let raw = exec::save(program, "raw").await.unwrap_or_default();
-        steps.push(IptablesTable::parse(&raw).plan_raw(with_engine, variant));
+        plans.push(IptablesTable::parse(&raw).plan_raw(rules_if_engine, variant));
     }
     let mut status = FirewallStatus::default();
-    for step in steps {
-        if let Some(script) = &step.script {
+    for plan in plans {
+        if let Some(script) = &plan.script {
             exec::restore(program, script).await?;
         }
-        status.installed.extend(step.installed);
+        status.installed.extend(plan.installed);
     }
-    if let Some(allow_rules) = with_engine {
+    if let Some(allow_rules) = rules_if_engine {
         status.problems = docker_user::blocking_rules(&filter, allow_rules, variant);
     }
     Ok(status)
@@ -207,8 +216,8 @@ async fn repair_nftables(
     if bases.is_empty() {
         return Ok(status);
     }
-    let listed = exec::table(table).await?;
-    let chains = TableRules::parse(&listed);
+    let listing = exec::list_table(table).await?;
+    let chains = TableRules::parse(&listing);
     let mut lines = Vec::new();
     for base in bases {
         let (commands, installed) = chains.plan(base, allow_rules);

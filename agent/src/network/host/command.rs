@@ -33,7 +33,7 @@ pub async fn run(
     program: &str,
     arguments: &[&str],
     input: &str,
-    on_spawn: impl FnMut(u32),
+    on_spawn: impl FnOnce(u32),
 ) -> Result<String, CommandError> {
     let spawn_error = |error| CommandError::Spawn(program.to_owned(), error);
     let mut child = Command::new(program)
@@ -44,7 +44,9 @@ pub async fn run(
         .kill_on_drop(true)
         .spawn()
         .map_err(spawn_error)?;
-    child.id().into_iter().for_each(on_spawn);
+    if let Some(pid) = child.id() {
+        on_spawn(pid);
+    }
     let mut stdin = child.stdin.take().expect("stdin is piped");
     let exchange = async {
         let written = stdin.write_all(input.as_bytes()).await;

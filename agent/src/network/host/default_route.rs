@@ -27,7 +27,7 @@ pub enum DefaultRoute {
 impl DefaultRoute {
     /// Reads the default route from the network namespace of a process.
     #[must_use]
-    pub fn of_process(pid: u32) -> Self {
+    pub fn from_process(pid: u32) -> Self {
         let routes = fs::read_to_string(format!("/proc/{pid}/net/route"));
         routes.map_or(Self::Unknown, |routes| Self::parse(&routes))
     }
@@ -43,8 +43,10 @@ impl DefaultRoute {
 /// Rereads the default routes of running containers. Connecting a container to another network manually can
 /// change its route.
 pub fn refresh_default_routes<'a>(containers: impl IntoIterator<Item = &'a mut ObservedContainer>) {
-    for seen in containers {
-        seen.default_route = seen.pid.map_or(DefaultRoute::Unknown, DefaultRoute::of_process);
+    for container in containers {
+        container.default_route = container
+            .pid
+            .map_or(DefaultRoute::Unknown, DefaultRoute::from_process);
     }
 }
 
@@ -55,11 +57,11 @@ pub fn misrouted_tasks<'a>(
     view: &View,
     containers: impl IntoIterator<Item = &'a ObservedContainer>,
 ) -> BTreeMap<TaskId, String> {
-    let problems = containers.into_iter().filter_map(|seen| {
-        let mesh = view.endpoints.get(&seen.task)?.mesh?;
-        let network = assignments.networks.get(&mesh)?;
+    let problems = containers.into_iter().filter_map(|container| {
+        let mesh_network = view.endpoints.get(&container.task)?.mesh?;
+        let network = assignments.networks.get(&mesh_network)?;
         let gateway = network.gateway_of(view.node)?;
-        let description = match seen.default_route {
+        let description = match container.default_route {
             DefaultRoute::Unknown => return None,
             DefaultRoute::Via(actual) if actual == gateway => return None,
             DefaultRoute::Via(actual) => format!("goes through {actual}"),
@@ -70,7 +72,7 @@ pub fn misrouted_tasks<'a>(
             "published ports cannot reach the task: its default route {description}, but must go through \
              {gateway}, the node's gateway on network {name}"
         );
-        Some((seen.task, problem))
+        Some((container.task, problem))
     });
     problems.collect()
 }
@@ -81,7 +83,7 @@ mod tests {
 
     use super::DefaultRoute;
 
-    const HEAD: &str =
+    const HEADER: &str =
         "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n";
 
     fn line(to: [u8; 4], gateway: [u8; 4], metric: u32, mask: [u8; 4]) -> String {
@@ -91,26 +93,26 @@ mod tests {
 
     #[test]
     fn picks_the_default_route_with_the_lowest_metric() {
-        let near = line([10, 1, 0, 0], [0; 4], 0, [255, 255, 0, 0]);
-        let one = line([0; 4], [10, 1, 128, 0], 5, [0; 4]);
-        let other = line([0; 4], [10, 2, 128, 0], 0, [0; 4]);
-        let of = |lines: &[&String]| {
+        let subnet_route = line([10, 1, 0, 0], [0; 4], 0, [255, 255, 0, 0]);
+        let high_metric = line([0; 4], [10, 1, 128, 0], 5, [0; 4]);
+        let low_metric = line([0; 4], [10, 2, 128, 0], 0, [0; 4]);
+        let parse = |lines: &[&String]| {
             let lines: String = lines.iter().map(|line| line.as_str()).collect();
-            DefaultRoute::parse(&format!("{HEAD}{lines}"))
+            DefaultRoute::parse(&format!("{HEADER}{lines}"))
         };
-        assert_eq!(of(&[&near]), DefaultRoute::Missing);
+        assert_eq!(parse(&[&subnet_route]), DefaultRoute::Missing);
         assert_eq!(
-            of(&[&near, &one]),
+            parse(&[&subnet_route, &high_metric]),
             DefaultRoute::Via(Ipv4Addr::new(10, 1, 128, 0))
         );
         assert_eq!(
-            of(&[&one, &other]),
+            parse(&[&high_metric, &low_metric]),
             DefaultRoute::Via(Ipv4Addr::new(10, 2, 128, 0))
         );
     }
 
     #[test]
     fn route_of_a_missing_process_is_unknown() {
-        assert_eq!(DefaultRoute::of_process(u32::MAX), DefaultRoute::Unknown);
+        assert_eq!(DefaultRoute::from_process(u32::MAX), DefaultRoute::Unknown);
     }
 }

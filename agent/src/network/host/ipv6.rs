@@ -142,10 +142,10 @@ mod tests {
                     fd120000000000000000000000000a80 04 70 00 82 shl00000001\n\
                     20010db8000000000000000000000007 02 40 00 80     eth0\n\
                     fe80000000000000000000fffe000001 02 40 20 80     eth0\n";
-        let own: Vec<_> = addresses(text).iter().map(ToString::to_string).collect();
-        assert_eq!(own, ["2001:db8::7"]);
-        for without in [Ipv6State::Disabled, Ipv6State::Unsupported] {
-            assert_eq!(without.addresses(), None);
+        let global: Vec<_> = addresses(text).iter().map(ToString::to_string).collect();
+        assert_eq!(global, ["2001:db8::7"]);
+        for state in [Ipv6State::Disabled, Ipv6State::Unsupported] {
+            assert_eq!(state.addresses(), None);
         }
         let many: String = (0..40)
             .map(|n| format!("20010db80000000000000000000000{n:02} 02 40 00 80 eth0\n"))
@@ -158,18 +158,26 @@ mod tests {
         let mut view = view(2, 2);
         let prefix = "fd12:3456:789a::/96".parse().ok();
         view.overlay.prefix = prefix;
-        view.networks.get_mut(&network(1)).expect("there").prefix = prefix;
+        view.networks
+            .get_mut(&network(1))
+            .expect("the network exists")
+            .prefix = prefix;
         assert_eq!(Ipv6State::Enabled.problem(&view), None);
         assert_eq!(Ipv6State::Enabled.restrict(view.clone()), view);
         let problem = Ipv6State::Disabled
             .problem(&view)
             .expect("disabled IPv6 is reported");
         assert!(problem.contains("(net1): IPv6 is off on this host"), "{problem}");
-        let carried = Ipv6State::Disabled.restrict(view.clone());
-        assert!(carried.overlay.prefix.is_none());
-        assert!(carried.networks.values().all(|network| network.prefix.is_none()));
-        let own = view.networks.remove(&network(1)).expect("there");
-        view.networks.insert(ingress_network(), own);
+        let restricted = Ipv6State::Disabled.restrict(view.clone());
+        assert!(restricted.overlay.prefix.is_none());
+        assert!(
+            restricted
+                .networks
+                .values()
+                .all(|network| network.prefix.is_none())
+        );
+        let dual_stack = view.networks.remove(&network(1)).expect("the network exists");
+        view.networks.insert(ingress_network(), dual_stack);
         assert_eq!(
             Ipv6State::Disabled.problem(&view),
             None,

@@ -52,7 +52,8 @@ fn listening_inodes(text: &str, protocol: Protocol, port: u16) -> Vec<String> {
         let columns: Vec<&str> = line.split_whitespace().collect();
         // Column 1 is the local address, column 3 the state and column 9 the inode.
         let matches = columns.get(1)?.ends_with(&suffix) && *columns.get(3)? == state;
-        matches.then(|| columns.get(9).map(|inode| (*inode).to_owned()))?
+        let inode = columns.get(9)?;
+        matches.then(|| (*inode).to_owned())
     });
     rows.collect()
 }

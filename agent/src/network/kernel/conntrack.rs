@@ -18,7 +18,8 @@ use crate::network::model::naming::upgraded_mark;
 
 /// `NFNL_SUBSYS_CTNETLINK`, the upper byte of the message type.
 const SUBSYSTEM: u16 = 1;
-/// Without `NLM_F_CREATE`, updates an existing connection.
+/// `IPCTNL_MSG_CT_NEW`, `_GET` and `_DELETE`. Without `NLM_F_CREATE`, the first updates an existing
+/// connection.
 const UPDATE: u16 = SUBSYSTEM << 8;
 const GET: u16 = SUBSYSTEM << 8 | 1;
 const DELETE: u16 = SUBSYSTEM << 8 | 2;
@@ -29,7 +30,7 @@ const ERROR: u16 = 2;
 const REQUEST: u16 = 0x01;
 const DUMP: u16 = 0x300;
 /// `AF_UNSPEC`, which selects all address families.
-const ANY: u8 = 0;
+const ANY_FAMILY: u8 = 0;
 /// Connection attributes: `CTA_TUPLE_ORIG`, `CTA_TUPLE_REPLY`, `CTA_ID` and `CTA_ZONE`.
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
@@ -77,7 +78,7 @@ pub(super) fn delete(stale: &StaleFlows) -> io::Result<usize> {
             count += 1;
             // No ack is requested, so an entry that has expired in the meantime causes no error.
             let family = family(entry.reply_source);
-            socket.send(&request((DELETE, family), 0, &identity(entry.attributes)), 0)?;
+            socket.send(&request(DELETE, family, 0, &identity(entry.attributes)), 0)?;
         }
         Ok(())
     })?;
@@ -98,16 +99,18 @@ pub(super) fn count(flows: &DnatFlows) -> io::Result<usize> {
 /// Rewrites the marks of release 0.1.0 on connections to these subnets, so that they survive an upgrade.
 /// Returns how many there were. Blocks.
 pub(super) fn upgrade_marks(subnets: &BTreeSet<IpNet>) -> io::Result<usize> {
-    let (listing, updating) = (open()?, open()?);
+    let (dump_socket, update_socket) = (open()?, open()?);
     let mut count = 0;
-    listing.send(&request((GET, ANY), DUMP, &[]), 0)?;
-    read_dump(&listing, |entry| {
+    dump_socket.send(&request(GET, ANY_FAMILY, DUMP, &[]), 0)?;
+    read_dump(&dump_socket, |entry| {
         let is_to_task = || subnets.iter().any(|subnet| subnet.contains(&entry.reply_source));
-        if let Some(mark) = entry.mark().and_then(upgraded_mark).filter(|_| is_to_task()) {
+        if let Some(mark) = entry.mark().and_then(upgraded_mark)
+            && is_to_task()
+        {
             count += 1;
             let mut attributes = identity(entry.attributes);
             write_attribute(&mut attributes, MARK, &mark.to_be_bytes());
-            updating.send(&request((UPDATE, family(entry.reply_source)), 0, &attributes), 0)?;
+            update_socket.send(&request(UPDATE, family(entry.reply_source), 0, &attributes), 0)?;
         }
         Ok(())
     })?;
@@ -131,11 +134,11 @@ fn for_each_entry(
 ) -> io::Result<()> {
     let socket = open()?;
     if addresses.len() > FILTERED_DUMPS_MAX || (addresses.len() > 1 && is_table_small()) {
-        socket.send(&request((GET, ANY), DUMP, &[]), 0)?;
+        socket.send(&request(GET, ANY_FAMILY, DUMP, &[]), 0)?;
         return read_dump(&socket, visit);
     }
     for address in addresses {
-        let dump_request = request((GET, family(*address)), DUMP, &reply_source_filter(*address));
+        let dump_request = request(GET, family(*address), DUMP, &reply_source_filter(*address));
         socket.send(&dump_request, 0)?;
         let mut visit = |entry: &ConntrackEntry| {
             if entry.reply_source == *address {
@@ -163,6 +166,7 @@ fn read_dump(socket: &Socket, mut visit: impl FnMut(&ConntrackEntry) -> io::Resu
             match kind {
                 DONE => return Ok(()),
                 ERROR => return Err(parse_error(body)),
+                // The attributes follow the nfnetlink header of 4 bytes.
                 _ => ConntrackEntry::parse(body.get(4..).unwrap_or_default())
                     .iter()
                     .try_for_each(&mut visit)?,
@@ -270,14 +274,14 @@ fn identity(attributes: &[u8]) -> Vec<u8> {
 
 /// Returns `AF_INET` or `AF_INET6`.
 fn family(address: IpAddr) -> u8 {
-    match IpFamily::of(address) {
+    match IpFamily::from_address(address) {
         IpFamily::V4 => 2,
         IpFamily::V6 => 10,
     }
 }
 
 /// Encodes a request: the netlink header, the nfnetlink header and the attributes.
-fn request((kind, family): (u16, u8), flags: u16, attributes: &[u8]) -> Vec<u8> {
+fn request(kind: u16, family: u8, flags: u16, attributes: &[u8]) -> Vec<u8> {
     let length = u32::try_from(HEADERS_LEN + attributes.len()).unwrap_or(u32::MAX);
     let mut message = length.to_ne_bytes().to_vec();
     message.extend(kind.to_ne_bytes());

@@ -26,7 +26,7 @@ pub struct FakeKernel {
     full_reads: AtomicUsize,
     watcher: Mutex<Option<mpsc::UnboundedSender<KernelEvent>>>,
     failing_ops: Mutex<BTreeSet<&'static str>>,
-    lacking: Mutex<BTreeSet<KernelFeature>>,
+    missing_features: Mutex<BTreeSet<KernelFeature>>,
     misread: Mutex<Option<fn(&mut ObservedNetworkState)>>,
 }
 
@@ -41,7 +41,7 @@ impl FakeKernel {
     }
 
     /// Returns and clears the recorded requests to delete conntrack entries.
-    pub fn deleted_flows(&self) -> Vec<StaleFlows> {
+    pub fn take_deleted_flows(&self) -> Vec<StaleFlows> {
         std::mem::take(&mut lock(&self.deleted_flows))
     }
 
@@ -57,15 +57,15 @@ impl FakeKernel {
         }
     }
 
-    /// Makes every operation fail if its name starts with one of these prefixes. An empty list restores
-    /// normal behaviour.
-    pub fn fail_ops(&self, steps: &[&'static str]) {
-        *lock(&self.failing_ops) = steps.iter().copied().collect();
+    /// Makes every operation fail if its name starts with one of these prefixes. The entry `wireguard` makes
+    /// `sync_wireguard` fail. An empty list restores normal behaviour.
+    pub fn fail_ops(&self, prefixes: &[&'static str]) {
+        *lock(&self.failing_ops) = prefixes.iter().copied().collect();
     }
 
     /// Sets the features that the kernel lacks.
     pub fn set_missing_features(&self, features: &[KernelFeature]) {
-        *lock(&self.lacking) = features.iter().copied().collect();
+        *lock(&self.missing_features) = features.iter().copied().collect();
     }
 
     /// Distorts the result of every full read, as a parser bug would. `None` restores correct reads.
@@ -95,11 +95,14 @@ impl Kernel for FakeKernel {
         _host: Option<Ipv4Addr>,
         state: &mut ObservedNetworkState,
     ) -> Result<(), KernelError> {
-        let now = self.state().clone();
-        (state.local, state.plain.device) = (now.local, now.plain.device);
-        state.encrypted.device = now.encrypted.device;
-        (state.ports, state.sysctls) = (now.ports, now.sysctls);
-        (state.proxies, state.link_local) = (now.proxies, now.link_local);
+        let current = self.state().clone();
+        state.local = current.local;
+        state.plain.device = current.plain.device;
+        state.encrypted.device = current.encrypted.device;
+        state.ports = current.ports;
+        state.sysctls = current.sysctls;
+        state.proxies = current.proxies;
+        state.link_local = current.link_local;
         Ok(())
     }
 
@@ -112,9 +115,9 @@ impl Kernel for FakeKernel {
         Ok(())
     }
 
-    async fn delete_connections(&self, deleted_flows: &StaleFlows) -> Result<usize, KernelError> {
-        lock(&self.deleted_flows).push(deleted_flows.clone());
-        Ok(deleted_flows.draining.len() + deleted_flows.removed.len())
+    async fn delete_connections(&self, stale: &StaleFlows) -> Result<usize, KernelError> {
+        lock(&self.deleted_flows).push(stale.clone());
+        Ok(stale.draining.len() + stale.removed.len())
     }
 
     async fn upgrade_marks(&self, _subnets: &BTreeSet<IpNet>) -> Result<usize, KernelError> {
@@ -126,7 +129,7 @@ impl Kernel for FakeKernel {
     }
 
     async fn missing_features(&self) -> BTreeSet<KernelFeature> {
-        lock(&self.lacking).clone()
+        lock(&self.missing_features).clone()
     }
 
     async fn sync_firewall(&self, allow_rules: Option<&AllowRules>) -> FirewallStatus {
@@ -145,10 +148,10 @@ impl Kernel for FakeKernel {
         config: Option<&WireguardConfig>,
         _before: Option<&WireguardConfig>,
     ) -> WireguardOutcome {
-        let refused = config.is_some() && lock(&self.failing_ops).contains("wireguard");
+        let is_failing = config.is_some() && lock(&self.failing_ops).contains("wireguard");
         WireguardOutcome {
-            backend: (config.is_some() && !refused).then_some(WireguardBackend::Kernel),
-            problem: refused.then(|| "refused".to_owned()),
+            backend: (config.is_some() && !is_failing).then_some(WireguardBackend::Kernel),
+            problem: is_failing.then(|| "refused".to_owned()),
             repaired: None,
         }
     }
@@ -162,9 +165,13 @@ impl Kernel for FakeKernel {
     async fn apply(&self, op: &NetworkOp) -> Result<(), KernelError> {
         let mut state = self.state();
         let name = format!("{op:?}");
-        let refused = lock(&self.failing_ops).iter().any(|step| name.starts_with(step));
-        require(!refused, "permission for this operation")?;
-        if matches!(op, NetworkOp::CreateDevice(..)) && lock(&self.lacking).contains(&KernelFeature::Vxlan) {
+        let is_failing = lock(&self.failing_ops)
+            .iter()
+            .any(|prefix| name.starts_with(prefix));
+        require(!is_failing, "permission for this operation")?;
+        if matches!(op, NetworkOp::CreateDevice(..))
+            && lock(&self.missing_features).contains(&KernelFeature::Vxlan)
+        {
             return Err(KernelError::MissingFeature(KernelFeature::Vxlan));
         }
         check(&state, op)?;
@@ -205,16 +212,16 @@ fn check(state: &ObservedNetworkState, op: &NetworkOp) -> Result<(), KernelError
             let up = route_tunnel.device.is_some_and(|device| device.up);
             require(up && !route_tunnel.addresses.is_empty(), "a device that is up")?;
             let mut routes = state.routes.iter();
-            let taken =
+            let is_duplicate =
                 routes.any(|other| (other.table, other.destination) == (route.table, route.destination));
-            require(!taken, "free slot for the route")
+            require(!is_duplicate, "free slot for the route")
         }
         NetworkOp::AddRule(rule) => {
-            let taken = state
+            let is_duplicate = state
                 .rules
                 .iter()
                 .any(|other| other.selector() == rule.selector());
-            require(!taken, "free slot for the rule")
+            require(!is_duplicate, "free slot for the rule")
         }
         NetworkOp::RemoveRoute(route) => require(state.routes.contains(route), "the route"),
         NetworkOp::RemoveRule(rule) => require(state.rules.contains(rule), "the rule"),
@@ -263,7 +270,7 @@ fn check_change(table: Option<&ObservedRuleset>, change: &NftChange) -> Result<(
     let Some(table) = table else {
         return require(false, "the table");
     };
-    let element = |set: &str, key: &str| {
+    let has_element = |set: &str, key: &str| {
         let set = table.sets.get(set);
         set.is_some_and(|(_, elements)| elements.contains_key(key))
     };
@@ -284,7 +291,7 @@ fn check_change(table: Option<&ObservedRuleset>, change: &NftChange) -> Result<(
         }
         NftChange::AddElement(set, key, value) => {
             require(
-                table.sets.contains_key(set) && !element(set, key),
+                table.sets.contains_key(set) && !has_element(set, key),
                 "free slot for the element",
             )?;
             let chain = value.as_deref().and_then(|value| value.strip_prefix("goto "));
@@ -293,7 +300,7 @@ fn check_change(table: Option<&ObservedRuleset>, change: &NftChange) -> Result<(
                 "the chain",
             )
         }
-        NftChange::RemoveElement(set, key) => require(element(set, key), "the element"),
+        NftChange::RemoveElement(set, key) => require(has_element(set, key), "the element"),
     }
 }
 

@@ -144,12 +144,12 @@ async fn monitor(
     interval: Duration,
 ) {
     loop {
-        let lacking = kernel.missing_features().await;
-        let none_missing = lacking.is_empty();
-        for feature in lacking.difference(&sender.borrow()) {
+        let missing = kernel.missing_features().await;
+        let none_missing = missing.is_empty();
+        for feature in missing.difference(&sender.borrow()) {
             tracing::warn!("{feature}");
         }
-        send_if_changed(&sender, lacking);
+        send_if_changed(&sender, missing);
         if none_missing {
             // Keep the sender alive, so that receivers do not mistake a closed channel for a change.
             std::future::pending::<()>().await;
@@ -174,13 +174,13 @@ mod tests {
             KernelFeature::ConntrackMarks,
             KernelFeature::Wireguard,
         ]);
-        let mut lacking = FeatureMonitor::start_with_interval(kernel.clone(), Duration::from_millis(5));
-        lacking
+        let mut monitor = FeatureMonitor::start_with_interval(kernel.clone(), Duration::from_millis(5));
+        monitor
             .missing
             .changed()
             .await
             .expect("the monitor probes the kernel");
-        let problems = lacking.problems();
+        let problems = monitor.problems();
         assert_eq!(problems.len(), 2, "{problems:?}");
         assert_eq!(
             problems[0],
@@ -188,17 +188,17 @@ mod tests {
              this node can still reach each other and external hosts"
         );
         assert!(problems[1].contains("nft_ct"), "{problems:?}");
-        let limitations = lacking.limitations();
+        let limitations = monitor.limitations();
         assert!(
             limitations.len() == 1 && limitations[0].ends_with("all others work"),
             "{limitations:?}"
         );
         kernel.set_missing_features(&[]);
-        lacking
+        monitor
             .missing
             .changed()
             .await
             .expect("the monitor probes the kernel again");
-        assert!(lacking.problems().is_empty() && lacking.limitations().is_empty());
+        assert!(monitor.problems().is_empty() && monitor.limitations().is_empty());
     }
 }

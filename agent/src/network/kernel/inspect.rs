@@ -40,14 +40,16 @@ pub(super) struct HostAddresses {
 /// jumbo frames, which NAT gateways rarely pass.
 pub(super) fn underlay_mtu(links: &Links, host_device: Option<u32>) -> u32 {
     let mtu = |index: u32| links.mtus.get(&index).copied();
-    let of_default_route = || {
+    let default_route_mtu = || {
         let table = std::fs::read_to_string("/proc/thread-self/net/route").ok()?;
         let defaults = routes::entries(&table).filter(|route| route.mask.is_unspecified());
         let device = defaults.min_by_key(|route| route.metric)?.device;
         let (index, _) = links.names.iter().find(|(_, name)| *name == device)?;
         Some(mtu(*index)?.min(DEFAULT_UNDERLAY_MTU))
     };
-    host_device.map_or_else(of_default_route, mtu).unwrap_or_default()
+    host_device
+        .map_or_else(default_route_mtu, mtu)
+        .unwrap_or_default()
 }
 
 impl LinuxKernel {
@@ -158,12 +160,12 @@ impl LinuxKernel {
             }
             let mut request = RuleMessage::default();
             request.header.family = family;
-            let listed = match self.dump(Message::GetRule(request), "rules").await {
+            let replies = match self.dump(Message::GetRule(request), "rules").await {
                 // A kernel without policy routing has no rules.
                 Err(error) if is_unsupported(&error) => Vec::new(),
-                listed => listed?,
+                replies => replies?,
             };
-            for message in listed {
+            for message in replies {
                 if let Message::NewRule(message) = message {
                     observed.rules.extend(messages::parse_rule(&message));
                 }

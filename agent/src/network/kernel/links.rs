@@ -107,9 +107,10 @@ impl Links {
     pub(super) fn parse(messages: &[LinkMessage]) -> Self {
         let mut links = Self::default();
         for message in messages {
-            let (index, Some(name)) = (message.header.index, name(message)) else {
+            let Some(name) = name(message) else {
                 continue;
             };
+            let index = message.header.index;
             links.mtus.insert(index, mtu(message));
             links.names.insert(index, name.to_owned());
             if let Some(kind) = tunnel_kind(message) {
@@ -121,6 +122,7 @@ impl Links {
                 links.bridges.insert(name.to_owned(), BTreeSet::new());
             }
         }
+        // With all bridges known, a second pass finds their ports.
         for message in messages {
             let bridge = controller(message).and_then(|index| links.names.get(&index));
             let ports = bridge.and_then(|bridge| links.bridges.get_mut(bridge));

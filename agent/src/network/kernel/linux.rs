@@ -225,14 +225,17 @@ impl Kernel for LinuxKernel {
         host: Option<Ipv4Addr>,
         observed: &mut ObservedNetworkState,
     ) -> Result<(), KernelError> {
+        // Read the devices and refresh the cached indexes.
         let links = Links::parse(&self.links().await?);
         let devices = links.devices.iter();
         *self.tunnel_indexes() = devices.map(|(kind, (index, _))| (*kind, *index)).collect();
-        let before = std::mem::replace(&mut *self.bridges(), links.indexes.clone());
+        let previous_bridges = std::mem::replace(&mut *self.bridges(), links.indexes.clone());
         // A deleted bridge loses its addresses and proxy entries, even if a new bridge has the same name.
-        let is_same_bridge = |bridge: &String| before.get(bridge) == self.bridges().get(bridge);
+        let is_same_bridge = |bridge: &String| previous_bridges.get(bridge) == self.bridges().get(bridge);
         observed.proxies.retain(|proxy| is_same_bridge(&proxy.bridge));
         observed.link_local.retain(is_same_bridge);
+
+        // Read the host state.
         let addresses = self.addresses().await?;
         let host_device = host.and_then(|host| addresses.devices_by_address.get(&IpAddr::V4(host)));
         let gateways = addresses.ipv4.iter();
@@ -258,6 +261,8 @@ impl Kernel for LinuxKernel {
             observed.tunnel_mut(kind).device = links.devices.get(&kind).map(|(_, device)| *device);
         }
         observed.ports = links.ports;
+
+        // Read every sysctl that the desired state can contain.
         let mut settings = sysctls(&observed.local, &TunnelKind::ALL);
         let bridges = observed.local.bridges.keys();
         settings.extend(sysctls6(&observed.local, &TunnelKind::ALL, bridges));
@@ -323,7 +328,8 @@ impl Kernel for LinuxKernel {
         };
         use messages::{address, fdb_entry, link_local, neighbour, proxy, route, rule};
 
-        let (index, description) = (self.device_of(op).await?, || format!("{op:?}"));
+        let index = self.device_of(op).await?;
+        let description = || format!("{op:?}");
         let (message, flags) = match op {
             NetworkOp::SetSysctl(path, value) => return sysctl::write(path, value),
             NetworkOp::Ruleset(..) => return self.apply_rulesets(std::slice::from_ref(op)).await,

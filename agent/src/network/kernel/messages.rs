@@ -28,23 +28,23 @@ pub(super) fn tunnel_at(devices: &TunnelIndexes, index: u32) -> Option<TunnelKin
 }
 
 /// Converts an IP family to its netlink value.
-pub(super) const fn family(of: IpFamily) -> AddressFamily {
-    match of {
+pub(super) const fn family(ip_family: IpFamily) -> AddressFamily {
+    match ip_family {
         IpFamily::V4 => AddressFamily::Inet,
         IpFamily::V6 => AddressFamily::Inet6,
     }
 }
 
-fn parse_family(of: AddressFamily) -> Option<IpFamily> {
+fn parse_family(address_family: AddressFamily) -> Option<IpFamily> {
     IpFamily::ALL
         .into_iter()
-        .find(|family| self::family(*family) == of)
+        .find(|family| self::family(*family) == address_family)
 }
 
 /// Builds an address message for a device.
 pub(super) fn address(device: u32, interface: IpNet) -> AddressMessage {
     let mut message = AddressMessage::default();
-    message.header.family = family(IpFamily::of(interface.addr()));
+    message.header.family = family(IpFamily::from_address(interface.addr()));
     if interface.addr().is_ipv6() {
         // Cluster addresses are unique, so skip duplicate address detection and make the address usable
         // immediately.
@@ -93,17 +93,17 @@ pub(super) fn parse_address(message: &AddressMessage) -> Option<(u32, IpNet)> {
 /// Builds a message for a permanent neighbour. A deletion needs no MAC address.
 pub(super) fn neighbour(device: u32, address: IpAddr, mac: Option<Mac>) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
-    message.header.family = family(IpFamily::of(address));
+    message.header.family = family(IpFamily::from_address(address));
     message.header.ifindex = device;
     message.header.state = NeighbourState::Permanent;
-    let address = NeighbourAttribute::Destination(neighbour_at(address));
+    let address = NeighbourAttribute::Destination(to_neighbour_address(address));
     message.attributes.push(address);
     let mac = mac.map(|mac| NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
     message.attributes.extend(mac);
     message
 }
 
-fn neighbour_at(address: IpAddr) -> NeighbourAddress {
+fn to_neighbour_address(address: IpAddr) -> NeighbourAddress {
     match address {
         IpAddr::V4(address) => NeighbourAddress::Inet(address),
         IpAddr::V6(address) => NeighbourAddress::Inet6(address),
@@ -178,7 +178,7 @@ pub(super) fn neighbour_address(message: &NeighbourMessage) -> Option<IpAddr> {
 /// Builds a message for a route through a device.
 pub(super) fn route(device: u32, route: TunnelRoute) -> RouteMessage {
     let mut message = RouteMessage::default();
-    message.header.address_family = family(IpFamily::of(route.destination.addr()));
+    message.header.address_family = family(IpFamily::from_address(route.destination.addr()));
     message.header.destination_prefix_length = route.destination.prefix_len();
     message.header.protocol = RouteProtocol::from(ROUTE_PROTOCOL);
     // Table ids above 255 fit only in the attribute.
@@ -278,8 +278,8 @@ pub(super) fn rule(rule: &RoutingRule) -> RuleMessage {
         ];
         message.attributes.extend(mark);
     }
-    let from = rule.input_device.clone().map(RuleAttribute::Iifname);
-    message.attributes.extend(from);
+    let input_device = rule.input_device.clone().map(RuleAttribute::Iifname);
+    message.attributes.extend(input_device);
     match rule.action {
         RoutingAction::Table(table) => {
             message.header.action = RuleAction::ToTable;

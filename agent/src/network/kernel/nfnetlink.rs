@@ -64,6 +64,7 @@ mod tests {
 
     #[test]
     fn splits_messages_and_attributes() {
+        // Each attribute is a length, a type and a padded value. The second type has the `NLA_F_NESTED` flag.
         let attributes = [
             &7_u16.to_ne_bytes()[..],
             &1_u16.to_ne_bytes(),
@@ -81,16 +82,18 @@ mod tests {
             None,
             "the attribute is truncated"
         );
-        let mut one = vec![20, 0, 0, 0, 9, 0];
-        one.resize(20, 5);
-        let two = [one.clone(), one].concat();
+
+        // A message of length 20 and type 9, in which all other bytes are 5.
+        let mut message = vec![20, 0, 0, 0, 9, 0];
+        message.resize(20, 5);
+        let datagram = [message.clone(), message].concat();
         let expected = RawMessage {
             kind: 9,
             port: 0x0505_0505,
             body: &[5; 4],
         };
-        assert_eq!(messages(&two).collect::<Vec<_>>(), [expected; 2]);
-        assert_eq!(messages(&two[..30]).count(), 1);
+        assert_eq!(messages(&datagram).collect::<Vec<_>>(), [expected; 2]);
+        assert_eq!(messages(&datagram[..30]).count(), 1);
     }
 
     #[test]

@@ -128,8 +128,8 @@ fn parse_error(reason: impl ToString) -> KernelError {
 
 /// Parses the output of `nft -j list table`.
 fn parse_table(json: &str) -> Result<ObservedRuleset, KernelError> {
-    let listed: Value = serde_json::from_str(json).map_err(parse_error)?;
-    let Some(objects) = listed["nftables"].as_array() else {
+    let listing: Value = serde_json::from_str(json).map_err(parse_error)?;
+    let Some(objects) = listing["nftables"].as_array() else {
         return Err(parse_error("expected an array of objects"));
     };
     let mut table = ObservedRuleset::default();
@@ -188,11 +188,11 @@ fn declared_type(set: &Value) -> String {
 
 /// Returns the name of a key or value type. For a `typeof` declaration, nft 1.0 prints the resulting type and
 /// nft 1.1 prints the expression.
-fn data_type(listed: &Value) -> String {
-    match listed {
+fn data_type(declaration: &Value) -> String {
+    match declaration {
         Value::String(name) => name.clone(),
         Value::Array(parts) => parts.iter().map(data_type).collect::<Vec<_>>().join(" . "),
-        _ if listed["typeof"]["numgen"].is_object() => "integer".to_owned(),
+        _ if declaration["typeof"]["numgen"].is_object() => "integer".to_owned(),
         other => other.to_string(),
     }
 }

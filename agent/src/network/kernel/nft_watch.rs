@@ -49,7 +49,7 @@ impl NftPids {
 
 /// Spawns a task that sends events until the receiver is dropped.
 pub(super) fn start(
-    own: NftPids,
+    agent_pids: NftPids,
     events: UnboundedSender<KernelEvent>,
 ) -> Result<JoinHandle<()>, KernelError> {
     let mut socket = TokioSocket::new(NETLINK_NETFILTER).map_err(KernelError::Open)?;
@@ -58,24 +58,26 @@ pub(super) fn start(
     opened.map_err(KernelError::Open)?;
     Ok(tokio::spawn(async move {
         let mut buffer = Vec::with_capacity(BUFFER_BYTES);
-        let mut touched = false;
+        let mut table_changed = false;
         loop {
             buffer.clear();
             let event = match socket.recv(&mut buffer).await {
-                Ok(_) => is_foreign_change(&buffer, &own, &mut touched).then_some(KernelEvent::Ruleset),
+                Ok(_) => is_foreign_change(&buffer, &agent_pids, &mut table_changed)
+                    .then_some(KernelEvent::Ruleset),
                 // The socket buffer overflowed, so a change may have been missed.
                 Err(_) => Some(KernelEvent::Ruleset),
             };
-            if event.is_some_and(|event| events.send(event).is_err()) || events.is_closed() {
+            let send_failed = event.is_some_and(|event| events.send(event).is_err());
+            if send_failed || events.is_closed() {
                 return;
             }
         }
     }))
 }
 
-/// Returns whether these messages complete another program's transaction on a managed table. `touched`
+/// Returns whether these messages complete another program's transaction on a managed table. `table_changed`
 /// carries the state of an unfinished transaction between calls.
-fn is_foreign_change(bytes: &[u8], own: &NftPids, touched: &mut bool) -> bool {
+fn is_foreign_change(bytes: &[u8], agent_pids: &NftPids, table_changed: &mut bool) -> bool {
     let mut foreign = false;
     for RawMessage { kind, port, body } in messages(bytes) {
         let (Some(family), Some(attributes)) = (body.first(), body.get(4..)) else {
@@ -84,10 +86,10 @@ fn is_foreign_change(bytes: &[u8], own: &NftPids, touched: &mut bool) -> bool {
         if kind == SUBSYSTEM << 8 | NEW_GENERATION {
             // The port id of nft's socket is its process id as the agent sees it. `NFTA_GEN_PROC_PID` is the
             // id in the initial PID namespace, which differs on a host that is itself a container.
-            foreign |= std::mem::take(touched) && !own.contains(port);
+            foreign |= std::mem::take(table_changed) && !agent_pids.contains(port);
         } else if kind >> 8 == SUBSYSTEM && FAMILIES.contains(family) {
             let table = attribute(attributes, TABLE_ATTRIBUTE);
-            *touched |= table.is_some_and(|name| name.strip_suffix(&[0]) == Some(TABLE.as_bytes()));
+            *table_changed |= table.is_some_and(|name| name.strip_suffix(&[0]) == Some(TABLE.as_bytes()));
         }
     }
     foreign
@@ -105,6 +107,7 @@ mod tests {
         bytes[..4].copy_from_slice(&length.to_ne_bytes());
         bytes[4..6].copy_from_slice(&(SUBSYSTEM << 8 | kind).to_ne_bytes());
         bytes[12..16].copy_from_slice(&port.to_ne_bytes());
+        // `NFPROTO_IPV4`, in the nfnetlink header.
         bytes[16] = 2;
         bytes
     }
@@ -113,12 +116,13 @@ mod tests {
     fn own_transactions_are_recognised_inside_a_pid_namespace() {
         const NEW_RULE: u16 = 6;
         const PROCESS_ID: u16 = 2;
-        let own = NftPids::default();
-        own.add(41);
+        let agent_pids = NftPids::default();
+        // The agent's `nft` has the pid 41 in the agent's PID namespace, and 30,041 in the initial one.
+        agent_pids.add(41);
         let is_foreign = |port| {
             let rule = message(NEW_RULE, port, TABLE_ATTRIBUTE, format!("{TABLE}\0").as_bytes());
             let end = message(NEW_GENERATION, port, PROCESS_ID, &30_041_u32.to_be_bytes());
-            is_foreign_change(&[rule, end].concat(), &own, &mut false)
+            is_foreign_change(&[rule, end].concat(), &agent_pids, &mut false)
         };
         assert!(!is_foreign(41));
         assert!(is_foreign(42));

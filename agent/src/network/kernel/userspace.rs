@@ -68,7 +68,7 @@ impl UserspaceProcess {
         // The child must not send systemd notifications in the agent's name.
         command.env_remove("NOTIFY_SOCKET").env_remove("WATCHDOG_USEC");
         let mut child = command.spawn().map_err(UserspaceProcessError::Start)?;
-        let listens = async {
+        let wait_for_socket = async {
             while apply_and_get(&self.socket, None).await.is_err() {
                 if let Ok(Some(status)) = child.try_wait() {
                     let message =
@@ -79,18 +79,20 @@ impl UserspaceProcess {
             }
             Ok(())
         };
-        timeout(TIMEOUT, listens).await.map_err(|_| UapiError::Timeout)?
+        timeout(TIMEOUT, wait_for_socket)
+            .await
+            .map_err(|_| UapiError::Timeout)?
     }
 
     /// Kills the process that listens on the control socket, even if it hangs, and waits until it is gone.
     pub(super) async fn stop(&self) -> Result<(), UserspaceProcessError> {
-        let gone = async {
+        let kill_listener = async {
             while let Some(pid) = listener_pid(&self.socket).await {
                 kill_process(pid, Signal::KILL).ok();
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(TIMEOUT, gone)
+        timeout(TIMEOUT, kill_listener)
             .await
             .map_err(|_| UserspaceProcessError::Hung)
     }

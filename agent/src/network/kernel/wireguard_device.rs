@@ -25,7 +25,8 @@ use crate::network::model::mtu::wireguard_mtu;
 use crate::network::model::naming::WIREGUARD_DEVICE;
 use crate::network::util::error_chain;
 use crate::network::wireguard::{
-    SeenDevice, WireguardBackend, WireguardChange, WireguardConfig, WireguardOutcome, apply_and_get, change,
+    ObservedWireguard, WireguardBackend, WireguardChange, WireguardConfig, WireguardOutcome, apply_and_get,
+    change,
 };
 
 /// Failure to set up WireGuard.
@@ -79,7 +80,8 @@ impl LinuxKernel {
             None => self.remove_wireguard().await.map(|()| None),
         };
         // A difference counts as drift only if the desired configuration has not changed.
-        let (problem, drift) = (result.as_ref().err(), drift.filter(|_| config == before));
+        let drift = drift.filter(|_| config == before);
+        let problem = result.as_ref().err();
         WireguardOutcome {
             problem: problem.map(|error| format!("encrypted networks: {}", error_chain(error))),
             backend: result.ok().flatten(),
@@ -97,7 +99,8 @@ impl LinuxKernel {
         Ok(self.remove_link(device.index, description).await?)
     }
 
-    /// Configures the device. Sets `drift` to the first part that differed from `config`, also on failure.
+    /// Configures the device and returns its backend. Sets `drift` to the first part that differed from
+    /// `config`, also on failure. The text precedes the device name in a message, as in `address of shlwg`.
     async fn configure_wireguard(
         &self,
         config: &WireguardConfig,
@@ -121,18 +124,19 @@ impl LinuxKernel {
             Some(device) => device,
             None => self.create_wireguard(config.port).await?,
         };
-        let (device, seen) = self.restart_if_needed(device, config).await?;
+        let (device, observed) = self.restart_if_needed(device, config).await?;
         let backend = device.backend;
+        // Peers keep the endpoints that they roamed to only if the device is up.
         let before = before.filter(|_| device.up);
-        if let Some(change) = change(config, &seen, before) {
+        if let Some(change) = change(config, &observed, before) {
             drift.get_or_insert("keys and peers of");
-            let done = self.exchange_config(backend, Some(change)).await;
-            if done.is_err() && backend == WireguardBackend::Userspace {
+            let result = self.exchange_config(backend, Some(change)).await;
+            if result.is_err() && backend == WireguardBackend::Userspace {
                 // After a failed change, the process would still report the requested configuration as
                 // applied.
                 self.remove_wireguard().await?;
             }
-            done?;
+            result?;
         }
         self.configure_link(&device, config, drift).await?;
         Ok(backend)
@@ -146,16 +150,17 @@ impl LinuxKernel {
         &self,
         device: WireguardLink,
         config: &WireguardConfig,
-    ) -> Result<(WireguardLink, SeenDevice), WireguardError> {
-        let seen = self.exchange_config(device.backend, None).await?;
-        let differs = seen.key.is_some_and(|key| key != config.key.public()) || seen.port != config.port;
-        if device.backend == WireguardBackend::Kernel || seen.key.is_none() || !differs {
-            return Ok((device, seen));
+    ) -> Result<(WireguardLink, ObservedWireguard), WireguardError> {
+        let observed = self.exchange_config(device.backend, None).await?;
+        let differs =
+            observed.key.is_some_and(|key| key != config.key.public()) || observed.port != config.port;
+        if device.backend == WireguardBackend::Kernel || observed.key.is_none() || !differs {
+            return Ok((device, observed));
         }
         self.remove_wireguard().await?;
         let device = self.create_wireguard(config.port).await?;
-        let seen = self.exchange_config(device.backend, None).await?;
-        Ok((device, seen))
+        let observed = self.exchange_config(device.backend, None).await?;
+        Ok((device, observed))
     }
 
     /// Applies the change, if there is one, and returns the resulting configuration.
@@ -163,18 +168,20 @@ impl LinuxKernel {
         &self,
         backend: WireguardBackend,
         change: Option<WireguardChange>,
-    ) -> Result<SeenDevice, WireguardError> {
+    ) -> Result<ObservedWireguard, WireguardError> {
         if backend == WireguardBackend::Userspace {
             let response = apply_and_get(&self.userspace.socket, change.as_ref()).await;
             return Ok(response.map_err(UserspaceProcessError::from)?);
         }
         let response = tokio::task::spawn_blocking(move || {
             let kernel = WireguardNetlink::open()?;
-            change.map_or(Ok(()), |change| kernel.set(&change))?;
+            if let Some(change) = change {
+                kernel.set(&change)?;
+            }
             kernel.get()
         });
-        let seen = response.await.map_err(io::Error::other).flatten();
-        seen.map_err(WireguardError::Netlink)
+        let observed = response.await.map_err(io::Error::other).flatten();
+        observed.map_err(WireguardError::Netlink)
     }
 
     async fn create_wireguard(&self, port: u16) -> Result<WireguardLink, WireguardError> {
@@ -210,7 +217,8 @@ impl LinuxKernel {
         config: &WireguardConfig,
         drift: &mut Option<&str>,
     ) -> Result<(), WireguardError> {
-        let (all_links, all_addresses) = (Links::parse(&self.links().await?), self.addresses().await?);
+        let all_links = Links::parse(&self.links().await?);
+        let all_addresses = self.addresses().await?;
         let host_device = all_addresses.devices_by_address.get(&config.host.into());
         let mtu = wireguard_mtu(underlay_mtu(&all_links, host_device.copied()));
         if device.mtu != mtu {

@@ -21,7 +21,7 @@ use rtnetlink::sys::{Socket, SocketAddr as Address};
 use shoal_proto::net::wireguard_key::WireGuardKey;
 
 use crate::network::model::naming::WIREGUARD_DEVICE;
-use crate::network::wireguard::{PeerConfig, SeenDevice, SeenPeer, WireguardChange};
+use crate::network::wireguard::{ObservedPeer, ObservedWireguard, PeerConfig, WireguardChange};
 
 /// Maximum number of peers in one message. A netlink attribute holds at most 64 KiB, and a peer takes about
 /// 100 bytes.
@@ -61,14 +61,14 @@ impl WireguardNetlink {
     ///
     /// # Errors
     /// Fails if the device does not exist.
-    pub(super) fn get(&self) -> io::Result<SeenDevice> {
+    pub(super) fn get(&self) -> io::Result<ObservedWireguard> {
         let responses = self.send_request(self.message(WireguardCmd::GetDevice, Vec::new()), NLM_F_DUMP)?;
-        let mut seen = SeenDevice::default();
+        let mut observed = ObservedWireguard::default();
         // A long peer list is split across several messages.
         responses
             .iter()
-            .for_each(|response| parse_device(&mut seen, &response.payload.attributes));
-        Ok(seen)
+            .for_each(|response| parse_device(&mut observed, &response.payload.attributes));
+        Ok(observed)
     }
 
     /// Applies a change to the managed device.
@@ -162,27 +162,27 @@ fn encode_peer(key: WireGuardKey, peer: &PeerConfig) -> WireguardPeer {
     ])
 }
 
-fn parse_device(seen: &mut SeenDevice, attributes: &[WireguardAttribute]) {
+fn parse_device(observed: &mut ObservedWireguard, attributes: &[WireguardAttribute]) {
     for attribute in attributes {
         match attribute {
-            WireguardAttribute::PublicKey(bytes) => seen.key = WireGuardKey::from_bytes(*bytes),
-            WireguardAttribute::ListenPort(port) => seen.port = *port,
-            WireguardAttribute::Peers(peers) => peers.iter().for_each(|peer| parse_peer(seen, &peer.0)),
+            WireguardAttribute::PublicKey(bytes) => observed.key = WireGuardKey::from_bytes(*bytes),
+            WireguardAttribute::ListenPort(port) => observed.port = *port,
+            WireguardAttribute::Peers(peers) => peers.iter().for_each(|peer| parse_peer(observed, &peer.0)),
             _ => {}
         }
     }
 }
 
-fn parse_peer(seen: &mut SeenDevice, attributes: &[WireguardPeerAttribute]) {
+fn parse_peer(observed: &mut ObservedWireguard, attributes: &[WireguardPeerAttribute]) {
     let mut key = None;
-    let mut peer = SeenPeer::default();
+    let mut peer = ObservedPeer::default();
     for attribute in attributes {
         match attribute {
             WireguardPeerAttribute::PublicKey(bytes) => key = WireGuardKey::from_bytes(*bytes),
             WireguardPeerAttribute::Endpoint(endpoint) => peer.endpoint = Some(*endpoint),
             WireguardPeerAttribute::AllowedIps(allowed) => {
                 peer.allowed
-                    .extend(allowed.iter().filter_map(|of| allowed_ip(&of.0)));
+                    .extend(allowed.iter().filter_map(|ip| allowed_ip(&ip.0)));
             }
             _ => {}
         }
@@ -191,7 +191,7 @@ fn parse_peer(seen: &mut SeenDevice, attributes: &[WireguardPeerAttribute]) {
         return;
     };
     // Merge with any earlier entry, because a peer can continue in the next message.
-    let known = seen.peers.entry(key).or_default();
+    let known = observed.peers.entry(key).or_default();
     known.endpoint = peer.endpoint.or(known.endpoint);
     known.allowed.extend(peer.allowed);
 }
@@ -216,20 +216,20 @@ mod tests {
 
     use super::{batches, parse_device};
     use crate::network::wireguard::change;
-    use crate::network::wireguard::diff::tests::{config, key, seen};
-    use crate::network::wireguard::{SeenDevice, WireguardChange};
+    use crate::network::wireguard::diff::tests::{config, key, observed};
+    use crate::network::wireguard::{ObservedWireguard, WireguardChange};
 
     #[test]
     fn configuration_round_trips() {
         let config = config(&[1, 2]);
-        let initial =
-            change(&config, &SeenDevice::default(), None).expect("a new device needs the full configuration");
+        let initial = change(&config, &ObservedWireguard::default(), None)
+            .expect("a new device needs the full configuration");
         let mut attributes = batches(&initial).concat();
         // The kernel derives the public key from the private key and reports it.
         attributes.push(WireguardAttribute::PublicKey(*config.key.public().as_bytes()));
-        let mut parsed = SeenDevice::default();
+        let mut parsed = ObservedWireguard::default();
         parse_device(&mut parsed, &attributes);
-        assert_eq!(parsed, seen(&config));
+        assert_eq!(parsed, observed(&config));
     }
 
     #[test]
@@ -243,15 +243,15 @@ mod tests {
                 .peers
                 .insert(WireGuardKey::from_bytes(bytes).unwrap(), peer);
         }
-        let attributes = batches(&change(&config, &SeenDevice::default(), None).unwrap()).concat();
+        let attributes = batches(&change(&config, &ObservedWireguard::default(), None).unwrap()).concat();
         assert!(
             attributes
                 .iter()
                 .all(|attribute| attribute.buffer_len() <= usize::from(u16::MAX))
         );
-        let mut configured = SeenDevice::default();
+        let mut configured = ObservedWireguard::default();
         parse_device(&mut configured, &attributes);
-        assert_eq!(configured.peers, seen(&config).peers);
+        assert_eq!(configured.peers, observed(&config).peers);
     }
 
     #[test]

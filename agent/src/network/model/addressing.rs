@@ -24,7 +24,7 @@ impl IpFamily {
 
     /// Returns the family of an address.
     #[must_use]
-    pub const fn of(address: IpAddr) -> Self {
+    pub const fn from_address(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(_) => Self::V4,
             IpAddr::V6(_) => Self::V6,
@@ -94,17 +94,17 @@ impl FamilyAddressing {
 
     /// Maps an address into this family.
     #[must_use]
-    pub fn address(self, of: Ipv4Addr) -> IpAddr {
+    pub fn address(self, ipv4: Ipv4Addr) -> IpAddr {
         match self {
-            Self::V4 => of.into(),
-            Self::V6(prefix) => prefix.address(of).into(),
+            Self::V4 => ipv4.into(),
+            Self::V6(prefix) => prefix.address(ipv4).into(),
         }
     }
 
     /// Maps a subnet into this family.
     #[must_use]
-    pub fn block(self, of: Subnet) -> IpNet {
-        self.with_prefix(of.first(), of.prefix())
+    pub fn block(self, subnet: Subnet) -> IpNet {
+        self.with_prefix(subnet.first(), subnet.prefix())
     }
 
     /// Maps an address and its IPv4 prefix length into this family.
@@ -112,15 +112,15 @@ impl FamilyAddressing {
     /// # Panics
     /// Panics if `prefix_len` exceeds 32.
     #[must_use]
-    pub fn with_prefix(self, of: Ipv4Addr, prefix_len: u8) -> IpNet {
-        let host = self.host_prefix(of);
+    pub fn with_prefix(self, ipv4: Ipv4Addr, prefix_len: u8) -> IpNet {
+        let host = self.host_prefix(ipv4);
         IpNet::new_assert(host.addr(), host.max_prefix_len() - 32 + prefix_len)
     }
 
     /// Maps an address to a host prefix (`/32` or `/128`) in this family.
     #[must_use]
-    pub fn host_prefix(self, of: Ipv4Addr) -> IpNet {
-        self.address(of).into()
+    pub fn host_prefix(self, ipv4: Ipv4Addr) -> IpNet {
+        self.address(ipv4).into()
     }
 }
 

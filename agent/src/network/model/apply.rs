@@ -10,10 +10,10 @@ impl ObservedNetworkState {
     /// and sysctls.
     #[must_use]
     pub fn without_device(mut self, tunnel_kind: TunnelKind) -> Self {
-        let of_device = |path: &str| path.contains(&format!("/{}/", tunnel_kind.device()));
+        let belongs_to_device = |path: &str| path.contains(&format!("/{}/", tunnel_kind.device()));
         *self.tunnel_mut(tunnel_kind) = TunnelState::default();
         self.routes.retain(|route| route.tunnel_kind != tunnel_kind);
-        self.sysctls.retain(|path, _| !of_device(path));
+        self.sysctls.retain(|path, _| !belongs_to_device(path));
         self
     }
 

@@ -25,9 +25,9 @@ pub fn tunnel_mtu(underlay_mtu: u32) -> u32 {
 /// Returns the MTU of the WireGuard device.
 #[must_use]
 pub fn wireguard_mtu(underlay_mtu: u32) -> u32 {
-    let inside = tunnel_mtu(underlay_mtu) + naming::VXLAN_OVERHEAD - naming::WIREGUARD_OVERHEAD;
+    let unpadded = tunnel_mtu(underlay_mtu) + naming::VXLAN_OVERHEAD - naming::WIREGUARD_OVERHEAD;
     // Round down, because WireGuard pads packets before it encrypts them.
-    inside / WIREGUARD_PADDING * WIREGUARD_PADDING
+    unpadded / WIREGUARD_PADDING * WIREGUARD_PADDING
 }
 
 /// Returns the MTU of the encrypted tunnel, given that of the plain tunnel.

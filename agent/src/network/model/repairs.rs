@@ -60,7 +60,9 @@ impl IneffectiveRepairs {
         if self.objects.is_empty() {
             "obsolete network state".clone_into(&mut self.objects);
         }
-        if let Some(problem) = self.problem().filter(|_| self.count == REPEAT_THRESHOLD) {
+        if self.count == REPEAT_THRESHOLD
+            && let Some(problem) = self.problem()
+        {
             tracing::error!("{problem}");
         }
     }
@@ -82,7 +84,7 @@ pub(crate) fn record_ops(history: &mut Vec<Repair>, ops: &[NetworkOp]) {
     record_repair(history, describe(ops));
 }
 
-/// Adds a repair of the named objects to the history.
+/// Adds a repair of the named objects to the history. Does nothing if `objects` is empty.
 pub(crate) fn record_repair(history: &mut Vec<Repair>, objects: String) {
     if objects.is_empty() {
         return;
@@ -181,14 +183,18 @@ mod tests {
     #[test]
     fn describes_restored_objects_only() {
         assert_eq!(repair_after(|_| {}), "");
-        let one = repair_after(|observed| {
+        let lost_route = repair_after(|observed| {
             observed.routes.pop_last();
         });
-        assert!(one.starts_with("route ") && !one.contains("more"), "{one}");
-        let bare = repair_after(|observed| *observed = observed.clone().without_device(TunnelKind::Plain));
         assert!(
-            bare.contains("device shlvx, ") && bare.contains(" more"),
-            "{bare}"
+            lost_route.starts_with("route ") && !lost_route.contains("more"),
+            "{lost_route}"
+        );
+        let lost_device =
+            repair_after(|observed| *observed = observed.clone().without_device(TunnelKind::Plain));
+        assert!(
+            lost_device.contains("device shlvx, ") && lost_device.contains(" more"),
+            "{lost_device}"
         );
         let flushed = repair_after(|observed| observed.rulesets.clear());
         assert_eq!(flushed, "nftables table ip shoal");

@@ -31,7 +31,7 @@ pub fn sysctls(local: &HostNetwork, tunnel_kinds: &[TunnelKind]) -> BTreeMap<Str
         // `127.0.0.1`.
         wanted.push((format!("net/ipv4/conf/{bridge}/route_localnet"), "1"));
     }
-    owned(wanted)
+    into_map(wanted)
 }
 
 /// Returns the required IPv6 sysctls for these tunnels and dual-stack bridges.
@@ -58,7 +58,7 @@ pub fn sysctls6<'a>(
         wanted.push((format!("net/ipv6/conf/{bridge}/proxy_ndp"), "1"));
         wanted.push((format!("net/ipv6/neigh/{bridge}/proxy_delay"), "0"));
     }
-    owned(wanted)
+    into_map(wanted)
 }
 
 /// Returns the path of a device's `accept_ra` sysctl. The value 1 accepts router advertisements only while
@@ -68,7 +68,7 @@ pub fn accept_ra(device: &str) -> String {
     format!("net/ipv6/conf/{device}/accept_ra")
 }
 
-fn owned(wanted: Vec<(String, &str)>) -> BTreeMap<String, String> {
+fn into_map(wanted: Vec<(String, &str)>) -> BTreeMap<String, String> {
     let wanted = wanted.into_iter();
     wanted.map(|(path, value)| (path, value.to_owned())).collect()
 }

@@ -1,5 +1,6 @@
 //! Re-exports the network view that the manager sends to each node, and adds the queries that only the agent
-//! needs.
+//! needs. A view lists the peers, networks, services and endpoints (task addresses) that are relevant to one
+//! node.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -113,7 +114,7 @@ pub fn local_endpoints(view: &View) -> impl Iterator<Item = (TaskId, &Endpoint)>
 /// Returns a copy of the view in which local tasks that accept no connections are marked not ready. This
 /// takes effect without a round trip to the manager.
 #[must_use]
-pub fn narrowed(view: &View, accepts_connections: impl Fn(TaskId) -> bool) -> View {
+pub fn with_local_readiness(view: &View, accepts_connections: impl Fn(TaskId) -> bool) -> View {
     let mut view = view.clone();
 
     for (task, endpoint) in &mut view.endpoints {

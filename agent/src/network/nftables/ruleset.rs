@@ -75,6 +75,8 @@ pub fn build(view: &View, addressing: FamilyAddressing) -> Ruleset {
     };
     add_sets(&mut ruleset, view, addressing);
     add_bridge_sets(&mut ruleset, view, addressing);
+
+    // Add a pool and a DNAT chain for each virtual IP with ready tasks.
     for (service, network, address) in virtual_ips(view) {
         let Some(members) = pools.get(&(service, network)) else {
             continue;
@@ -84,13 +86,15 @@ pub fn build(view: &View, addressing: FamilyAddressing) -> Ruleset {
         let chain = name.replacen("pool", "vip", 1);
         let address = addressing.address(address).to_string();
         ruleset.add_element("balanced", address, Some(goto(&chain)));
-        let rule = dnat_chain(family, (&name, members.len()), ("@transports", ""));
-        ruleset.chains.insert(chain, rule);
+        let dnat = dnat_chain(family, &name, members.len(), "@transports", None);
+        ruleset.chains.insert(chain, dnat);
         ruleset.pools.insert(name, members.clone());
     }
-    let published = published(view, addressing);
+
+    // Do the same for each published port.
+    let backends = port_backends(view, addressing);
     for (service, port) in published_ports(view, family) {
-        let Some(ready) = published.get(&service) else {
+        let Some(ready) = backends.get(&service) else {
             continue;
         };
         // `nft` rejects names that start with a digit.
@@ -103,10 +107,9 @@ pub fn build(view: &View, addressing: FamilyAddressing) -> Ruleset {
         let set = bound_to(port).map_or("open", |_| "open_at");
         let chain = format!("port-{}", key(port).replace(" . ", "-").replace(':', "_"));
         ruleset.add_element(set, key(port), Some(goto(&chain)));
-        let to = format!(" : {}", port.container_port);
         let protocol = port.protocol.to_string();
-        let rule = dnat_chain(family, (&name, members.len()), (&protocol, &to));
-        ruleset.chains.insert(chain, rule);
+        let dnat = dnat_chain(family, &name, members.len(), &protocol, Some(port.container_port));
+        ruleset.chains.insert(chain, dnat);
         ruleset.pools.insert(name, members.clone());
     }
     ruleset
@@ -128,7 +131,7 @@ pub(super) fn published_ports(
         .services
         .iter()
         .flat_map(|(id, service)| service.ports.iter().map(move |port| (*id, port)));
-    let in_family = move |host_ip: IpAddr| IpFamily::of(host_ip) == family;
+    let in_family = move |host_ip: IpAddr| IpFamily::from_address(host_ip) == family;
     ports.filter(move |(_, port)| port.published_port != 0 && port.host_ip.is_none_or(in_family))
 }
 
@@ -192,12 +195,12 @@ struct PortBackends {
 
 /// Collects each ready task's address on the network that has its default route. That network can differ
 /// between tasks during an update.
-fn published(view: &View, addressing: FamilyAddressing) -> BTreeMap<ServiceId, PortBackends> {
-    let mut published = BTreeMap::<ServiceId, PortBackends>::new();
+fn port_backends(view: &View, addressing: FamilyAddressing) -> BTreeMap<ServiceId, PortBackends> {
+    let mut backends = BTreeMap::<ServiceId, PortBackends>::new();
     let ready = view.endpoints.values();
     for endpoint in ready.filter(|endpoint| endpoint.state == EndpointState::Ready) {
         if let Some(address) = endpoint.mesh.and_then(|mesh| endpoint.addresses.get(&mesh)) {
-            let ready = published.entry(endpoint.service).or_default();
+            let ready = backends.entry(endpoint.service).or_default();
             ready.network = endpoint.mesh;
             ready.all.insert(addressing.address(*address));
             if endpoint.node == view.node {
@@ -205,7 +208,7 @@ fn published(view: &View, addressing: FamilyAddressing) -> BTreeMap<ServiceId, P
             }
         }
     }
-    published
+    backends
 }
 
 fn pool_name(service: ServiceId, network: NetworkId) -> String {
@@ -232,7 +235,8 @@ fn goto(chain: &str) -> String {
 ///
 /// Several protocols must be given as a named set. For each anonymous set, the kernel searches all sets of
 /// the table for a free name.
-fn dnat_chain(family: IpFamily, (pool, members): (&str, usize), (protocols, port): (&str, &str)) -> NftChain {
+fn dnat_chain(family: IpFamily, pool: &str, members: usize, protocols: &str, port: Option<u16>) -> NftChain {
+    let port = port.map(|port| format!(" : {port}")).unwrap_or_default();
     let to = format!("numgen random mod {members} map @{pool}{port}");
     let ip = family.nft_keyword();
     NftChain::new(None, vec![format!("meta l4proto {protocols} dnat {ip} to {to}")])
@@ -246,7 +250,8 @@ fn key(port: &IngressPort) -> String {
 
 /// Adds the sets that follow directly from the view. `build` adds the elements for services with ready tasks.
 fn add_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
-    let (address, block) = (|ip| addressing.address(ip), |subnet| addressing.block(subnet));
+    let address = |ip| addressing.address(ip);
+    let block = |subnet| addressing.block(subnet);
     let subnets = view.networks.values().map(|network| network.subnet);
     table.add_set(
         "subnets",
@@ -288,11 +293,12 @@ fn add_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
 
 /// Adds the sets that are keyed by bridge.
 fn add_bridge_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
-    let (mut own, mut closed, mut gateways, mut standalone) = (vec![], vec![], vec![], vec![]);
+    let (mut reachable_subnets, mut internal_bridges, mut gateways, mut standalone) =
+        (vec![], vec![], vec![], vec![]);
     for (id, network) in &view.networks {
         let bridge = naming::bridge(*id);
         if network.isolation == Isolation::Connected {
-            own.push(format!("{bridge} . {}", addressing.block(network.subnet)));
+            reachable_subnets.push(format!("{bridge} . {}", addressing.block(network.subnet)));
         }
         if let Some(block) = network.blocks.get(&view.node) {
             gateways.push(format!("{bridge} . {}", addressing.address(block.first())));
@@ -301,11 +307,11 @@ fn add_bridge_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressin
             }
         }
         if network.external_access == ExternalAccess::Blocked {
-            closed.push(bridge);
+            internal_bridges.push(bridge);
         }
     }
-    table.add_set("own", OWN, own);
-    table.add_set("closed", CLOSED, closed);
+    table.add_set("own", OWN, reachable_subnets);
+    table.add_set("closed", CLOSED, internal_bridges);
     table.add_set("gateways", GATEWAYS, gateways);
     table.add_set("by_hand", STANDALONE, standalone);
 }

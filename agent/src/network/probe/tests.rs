@@ -40,12 +40,12 @@ async fn wait_for(
 #[tokio::test]
 async fn detects_a_broken_tunnel() {
     // The peer replies only on its host address, so overlay probes are lost.
-    let free = StdSocket::bind("127.0.0.1:0")
+    let port = StdSocket::bind("127.0.0.1:0")
         .expect("a port")
         .local_addr()
         .expect("bound")
         .port();
-    let host = tokio::net::UdpSocket::bind((peer(9).host, free))
+    let host = tokio::net::UdpSocket::bind((peer(9).host, port))
         .await
         .expect("the peer's port");
     tokio::spawn(async move {
@@ -60,13 +60,13 @@ async fn detects_a_broken_tunnel() {
         }
     });
     let peers = ProbeTargets {
-        others: [(id(9), peer(9))].into(),
+        nodes: [(id(9), peer(9))].into(),
         tunnel_mtu: 1_450,
     };
     let probes = Probes::default();
     probes.set_peers(peers);
     let running = probes.clone();
-    let address = SocketAddr::from(([127, 0, 0, 1], free));
+    let address = SocketAddr::from(([127, 0, 0, 1], port));
     let run = tokio::spawn(async move { running.run_at(address).await });
     let reach = wait_for(&probes, "the tunnel to be found broken", |reach| {
         reach.problem().is_some()
@@ -98,7 +98,7 @@ async fn replies_only_to_peers() {
         .expect("a port");
     let request = ProbePacket::Request(5).encode(SMALL_LEN);
     let mut buffer = [0; 200];
-    let mut answered = async || {
+    let mut gets_reply = async || {
         client
             .send_to(&request, address)
             .await
@@ -107,14 +107,14 @@ async fn replies_only_to_peers() {
             .await
             .is_ok()
     };
-    assert!(!answered().await, "a host that is not a peer got a reply");
+    assert!(!gets_reply().await, "a host that is not a peer got a reply");
     probes.set_peers(ProbeTargets {
-        others: [(id(7), peer(7))].into(),
+        nodes: [(id(7), peer(7))].into(),
         tunnel_mtu: 0,
     });
     let mut replied = false;
     for _ in 0..50 {
-        replied = replied || answered().await;
+        replied = replied || gets_reply().await;
     }
     assert!(replied, "a peer gets a reply");
     run.abort();
@@ -122,8 +122,8 @@ async fn replies_only_to_peers() {
 
 #[tokio::test]
 async fn reports_a_port_in_use() {
-    let taken = StdSocket::bind("127.0.0.1:0").expect("a port");
-    let address = taken.local_addr().expect("bound");
+    let occupant = StdSocket::bind("127.0.0.1:0").expect("a port");
+    let address = occupant.local_addr().expect("bound");
     let probes = Probes::default();
     let running = probes.clone();
     let run = tokio::spawn(async move { running.run_at(address).await });
@@ -140,9 +140,9 @@ async fn reports_a_port_in_use() {
 
 #[test]
 fn many_peers_take_turns() {
-    let many = u64::try_from(PEERS_PER_ROUND_MAX).expect("small") * 2 + 1;
+    let peer_count = u64::try_from(PEERS_PER_ROUND_MAX).expect("small") * 2 + 1;
     let peers = ProbeTargets {
-        others: (1..=many).map(|n| (id(n), peer(1))).collect(),
+        nodes: (1..=peer_count).map(|n| (id(n), peer(1))).collect(),
         tunnel_mtu: 0,
     };
     let mut probed: Vec<NodeId> = (0..3)
@@ -152,12 +152,12 @@ fn many_peers_take_turns() {
                 .collect::<Vec<_>>()
         })
         .collect();
-    assert_eq!(u64::try_from(probed.len()).expect("small"), many);
+    assert_eq!(u64::try_from(probed.len()).expect("small"), peer_count);
     probed.sort_unstable();
     probed.dedup();
     assert_eq!(
         u64::try_from(probed.len()).expect("small"),
-        many,
+        peer_count,
         "each peer is probed once"
     );
 }

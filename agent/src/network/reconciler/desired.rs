@@ -28,14 +28,14 @@ const LOCAL_TABLE: u32 = 255;
 const PROXIED_BLOCK_ADDRESSES_MAX: u64 = 64;
 
 /// Returns the desired state of all kernel objects that Shoal manages on this node. It is empty until the
-/// node has an overlay number.
+/// manager has given the node an overlay number, from which its tunnel addresses derive.
 #[must_use]
 pub fn desired(view: &View, local: &HostNetwork) -> DesiredNetworkState {
     let overlay = view.overlay.subnet;
-    let this_node = view.local_peer();
-    let Some((this_node, address)) =
-        this_node.and_then(|this_node| Some((this_node, this_node.number.address_in(overlay)?)))
-    else {
+    let Some(this_node) = view.local_peer() else {
+        return DesiredNetworkState::default();
+    };
+    let Some(overlay_address) = this_node.number.address_in(overlay) else {
         return DesiredNetworkState::default();
     };
     let port_mode = required_port_mode(local.bridging);
@@ -49,9 +49,9 @@ pub fn desired(view: &View, local: &HostNetwork) -> DesiredNetworkState {
         .with_conntrack_timeout(local.conntrack_timeout);
     let mut desired = DesiredNetworkState {
         local: (),
-        plain: plain_tunnel(view, this_node, (address, local)),
+        plain: plain_tunnel(view, this_node, overlay_address, local),
         encrypted,
-        routes: routes((view, FamilyAddressing::V4), address, &tunnel_kinds),
+        routes: routes(view, FamilyAddressing::V4, overlay_address, &tunnel_kinds),
         rules: rules(view, IpFamily::V4),
         proxies: BTreeSet::new(),
         link_local: BTreeSet::new(),
@@ -60,7 +60,7 @@ pub fn desired(view: &View, local: &HostNetwork) -> DesiredNetworkState {
         rulesets: [(IpFamily::V4, ruleset)].into(),
     };
     if let Some((addressing, dual)) = view::dual_stack(view) {
-        desired.add_ipv6(&dual, addressing, (address, local));
+        desired.add_ipv6(&dual, addressing, overlay_address, local);
     }
     desired
 }
@@ -72,7 +72,8 @@ impl DesiredNetworkState {
         &mut self,
         view: &View,
         addressing: FamilyAddressing,
-        (address, local): (Ipv4Addr, &HostNetwork),
+        overlay_address: Ipv4Addr,
+        local: &HostNetwork,
     ) {
         let fits_ipv6 = |tunnel: &TunnelState<VxlanDevice>| {
             tunnel.device.is_some_and(|device| device.mtu >= MIN_IPV6_MTU)
@@ -82,6 +83,8 @@ impl DesiredNetworkState {
         if !tunnel_kinds.contains(&TunnelKind::Plain) {
             return;
         }
+
+        // Give each tunnel the IPv6 form of its addresses and neighbours.
         for tunnel_kind in &tunnel_kinds {
             let tunnel = self.tunnel_mut(*tunnel_kind);
             let to_ipv6 = |ip: &IpAddr| match ip {
@@ -100,11 +103,12 @@ impl DesiredNetworkState {
             };
             tunnel.addresses = tunnel.addresses.iter().flat_map(with_ipv6).collect();
             let neighbours = tunnel.neighbours.iter();
-            let neighbours: Vec<_> = neighbours.map(|(ip, link)| (to_ipv6(ip), *link)).collect();
+            let neighbours: Vec<_> = neighbours.map(|(ip, mac)| (to_ipv6(ip), *mac)).collect();
             tunnel.neighbours.extend(neighbours);
         }
+
         self.routes
-            .extend(routes((view, addressing), address, &tunnel_kinds));
+            .extend(routes(view, addressing, overlay_address, &tunnel_kinds));
         self.rules.extend(rules(view, addressing.family()));
         let in_view: BTreeSet<_> = view::local_networks(view)
             .map(|(id, _)| naming::bridge(id))
@@ -159,9 +163,10 @@ fn proxies(view: &View, addressing: FamilyAddressing, local: &HostNetwork) -> BT
 fn plain_tunnel(
     view: &View,
     this_node: &Peer,
-    (address, local): (Ipv4Addr, &HostNetwork),
+    overlay_address: Ipv4Addr,
+    local: &HostNetwork,
 ) -> TunnelState<VxlanDevice> {
-    let others = || view::overlay_peers(view);
+    let peers = || view::overlay_peers(view);
     let length = view.overlay.subnet.prefix();
     TunnelState {
         device: Some(VxlanDevice {
@@ -178,11 +183,11 @@ fn plain_tunnel(
             },
             mtu: tunnel_mtu(local.underlay_mtu),
         }),
-        addresses: BTreeSet::from([IpNet::new_assert(address.into(), length)]),
-        neighbours: others()
+        addresses: BTreeSet::from([IpNet::new_assert(overlay_address.into(), length)]),
+        neighbours: peers()
             .map(|(_, peer, ip)| (ip.into(), peer.number.mac()))
             .collect(),
-        forwarding: others()
+        forwarding: peers()
             .map(|(_, peer, _)| (peer.number.mac(), peer.host))
             .collect(),
     }
@@ -191,12 +196,14 @@ fn plain_tunnel(
 /// Returns the encrypted tunnel. It has no device if the node has no encrypted network or WireGuard is not
 /// up, and such traffic is then not sent at all.
 fn encrypted_tunnel(view: &View, this_node: &Peer, local: &HostNetwork) -> TunnelState<VxlanDevice> {
-    let own_address =
-        view::has_encrypted_network(view).then(|| this_node.number.wireguard_address_in(view.overlay.subnet));
-    let (Some(address), Some(wireguard_index)) = (own_address.flatten(), local.wireguard) else {
+    if !view::has_encrypted_network(view) {
+        return TunnelState::default();
+    }
+    let address = this_node.number.wireguard_address_in(view.overlay.subnet);
+    let (Some(address), Some(wireguard_index)) = (address, local.wireguard) else {
         return TunnelState::default();
     };
-    let others = || view::encrypted_peers(view);
+    let peers = || view::encrypted_peers(view);
     TunnelState {
         device: Some(VxlanDevice {
             tunnel: VxlanConfig {
@@ -209,18 +216,19 @@ fn encrypted_tunnel(view: &View, this_node: &Peer, local: &HostNetwork) -> Tunne
             mtu: encrypted_mtu(tunnel_mtu(local.underlay_mtu)),
         }),
         addresses: BTreeSet::from([IpNet::new_assert(address.into(), 32)]),
-        neighbours: others()
+        neighbours: peers()
             .map(|(_, peer, ip)| (ip.into(), peer.number.mac()))
             .collect(),
-        forwarding: others().map(|(_, peer, ip)| (peer.number.mac(), ip)).collect(),
+        forwarding: peers().map(|(_, peer, ip)| (peer.number.mac(), ip)).collect(),
     }
 }
 
 /// Returns the routes to remote tasks and blocks through their nodes, local routes for virtual IPs, and a
 /// return-path table for each peer. Encrypted networks are routed only through the encrypted tunnel.
 fn routes(
-    (view, addressing): (&View, FamilyAddressing),
-    address: Ipv4Addr,
+    view: &View,
+    addressing: FamilyAddressing,
+    overlay_address: Ipv4Addr,
     tunnel_kinds: &[TunnelKind],
 ) -> BTreeSet<TunnelRoute> {
     let address_of = |tunnel_kind, peer: &Peer| {
@@ -230,11 +238,13 @@ fn routes(
         };
         address.map(|address| addressing.address(address))
     };
-    let via = |network, node, destination: IpNet| {
+    let route_via_node = |network, node, destination: IpNet| {
         let tunnel_kind = view::tunnel_for(view, network);
-        let peer = view.peers.get(node).filter(|_| *node != view.node)?;
-        let next_hop =
-            NextHop::Via(address_of(tunnel_kind, peer).filter(|_| tunnel_kinds.contains(&tunnel_kind))?);
+        let peer = view.peers.get(node)?;
+        if *node == view.node || !tunnel_kinds.contains(&tunnel_kind) {
+            return None;
+        }
+        let next_hop = NextHop::Via(address_of(tunnel_kind, peer)?);
         Some(TunnelRoute {
             tunnel_kind,
             table: MAIN_TABLE,
@@ -245,12 +255,12 @@ fn routes(
     let tasks = view.endpoints.values().flat_map(|endpoint| {
         let addresses = endpoint.addresses.iter();
         addresses.filter_map(move |(network, address)| {
-            via(*network, &endpoint.node, addressing.host_prefix(*address))
+            route_via_node(*network, &endpoint.node, addressing.host_prefix(*address))
         })
     });
     let blocks = view.networks.iter().flat_map(|(id, network)| {
         let blocks = network.blocks.iter();
-        blocks.filter_map(move |(node, block)| via(*id, node, addressing.block(*block)))
+        blocks.filter_map(move |(node, block)| route_via_node(*id, node, addressing.block(*block)))
     });
     let services = view.services.values();
     let virtual_ips = services.flat_map(|service| service.addresses.values());
@@ -259,7 +269,7 @@ fn routes(
         table: LOCAL_TABLE,
         destination: addressing.host_prefix(*virtual_ip),
         next_hop: NextHop::Local {
-            source: addressing.address(address),
+            source: addressing.address(overlay_address),
         },
     });
     let return_routes = view::overlay_peers(view).flat_map(|(_, peer, _)| {

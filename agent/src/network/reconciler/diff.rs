@@ -21,6 +21,8 @@ type TunnelStates<'a> = (&'a TunnelState<VxlanDevice>, &'a TunnelState<ObservedD
 #[must_use]
 pub fn diff(desired: &DesiredNetworkState, observed: &ObservedNetworkState) -> Vec<NetworkOp> {
     let mut ops = Vec::new();
+
+    // Delete the unusable tunnel devices, and continue from the state that remains after that.
     let mut remaining = Cow::Borrowed(observed);
     for kind in TunnelKind::ALL {
         if must_remove_device(desired.tunnel(kind), observed.tunnel(kind)) {
@@ -29,25 +31,28 @@ pub fn diff(desired: &DesiredNetworkState, observed: &ObservedNetworkState) -> V
         }
     }
     let observed = &*remaining;
+
+    // Add and correct objects.
     let tunnels = TunnelKind::ALL.map(|kind| (kind, (desired.tunnel(kind), observed.tunnel(kind))));
     for (kind, states) in tunnels {
         configure_device(&mut ops, kind, states);
         add_device_entries(&mut ops, kind, states);
     }
-    let (late_routes, late_rules) = routing(&mut ops, desired, observed);
-    settings(&mut ops, desired, observed);
+    let (route_removals, rule_removals) = update_routing(&mut ops, desired, observed);
+    update_settings(&mut ops, desired, observed);
     for family in IpFamily::ALL {
         let (wanted, actual) = (desired.rulesets.get(&family), observed.rulesets.get(&family));
         let changes = diff::difference(wanted, actual).into_iter();
         ops.extend(changes.map(|changes| NetworkOp::Ruleset(family, changes)));
     }
+
     // Remove obsolete objects last, because traffic may still use them.
     let obsolete = observed.link_local.difference(&desired.link_local);
     ops.extend(obsolete.map(|bridge| NetworkOp::RemoveLinkLocal(bridge.clone())));
     let obsolete = observed.proxies.difference(&desired.proxies);
     ops.extend(obsolete.map(|proxy| NetworkOp::RemoveProxy(proxy.clone())));
-    ops.extend(late_rules);
-    ops.extend(late_routes);
+    ops.extend(rule_removals);
+    ops.extend(route_removals);
     for (kind, states) in tunnels {
         remove_device_entries(&mut ops, kind, states);
     }
@@ -115,37 +120,37 @@ fn remove_device_entries(ops: &mut Vec<NetworkOp>, kind: TunnelKind, (desired, o
 /// Appends the route and rule additions to `ops`, and returns the route and rule removals that can wait. A
 /// route with the same destination, or a rule with the same selector, is removed before its replacement is
 /// added.
-fn routing(
+fn update_routing(
     ops: &mut Vec<NetworkOp>,
     desired: &DesiredNetworkState,
     observed: &ObservedNetworkState,
 ) -> (Vec<NetworkOp>, Vec<NetworkOp>) {
     let routes = desired.routes.iter();
     let destinations: BTreeSet<_> = routes.map(|route| (route.table, route.destination)).collect();
-    let mut late_routes = Vec::new();
+    let mut route_removals = Vec::new();
     for route in observed.routes.difference(&desired.routes) {
         let replaced = destinations.contains(&(route.table, route.destination));
-        let list = if replaced { &mut *ops } else { &mut late_routes };
+        let list = if replaced { &mut *ops } else { &mut route_removals };
         list.push(NetworkOp::RemoveRoute(*route));
     }
     let wanted = desired.routes.difference(&observed.routes);
     ops.extend(wanted.map(|route| NetworkOp::AddRoute(*route)));
     let selectors: BTreeSet<_> = desired.rules.iter().map(RoutingRule::selector).collect();
-    let mut late_rules = Vec::new();
+    let mut rule_removals = Vec::new();
     for rule in observed.rules.difference(&desired.rules) {
         let replaced = selectors.contains(&rule.selector());
-        let list = if replaced { &mut *ops } else { &mut late_rules };
+        let list = if replaced { &mut *ops } else { &mut rule_removals };
         list.push(NetworkOp::RemoveRule(rule.clone()));
     }
     // Add the rules in reverse order, so that the target of each `goto` already exists.
     let wanted = desired.rules.iter().rev();
     let wanted = wanted.filter(|rule| !observed.rules.contains(*rule));
     ops.extend(wanted.map(|rule| NetworkOp::AddRule(rule.clone())));
-    (late_routes, late_rules)
+    (route_removals, rule_removals)
 }
 
 /// Sets the sysctls and bridge port modes that differ, and adds missing link-local addresses and NDP proxies.
-fn settings(ops: &mut Vec<NetworkOp>, desired: &DesiredNetworkState, observed: &ObservedNetworkState) {
+fn update_settings(ops: &mut Vec<NetworkOp>, desired: &DesiredNetworkState, observed: &ObservedNetworkState) {
     let mismatched = desired.sysctls.iter();
     let mismatched = mismatched.filter(|(path, value)| observed.sysctls.get(*path) != Some(value));
     // Enable forwarding last. Devices must first be configured to keep accepting router advertisements.

@@ -44,7 +44,7 @@ impl FirewallReconciler {
     pub fn start(kernel: Arc<dyn Kernel>, probes: Probes) -> Self {
         let (desired_tx, desired_rx) = watch::channel(DesiredFirewall::default());
         let (status_tx, status) = watch::channel(FirewallStatus::default());
-        let task = tokio::spawn(run((kernel, probes), desired_rx, status_tx));
+        let task = tokio::spawn(run(kernel, probes, desired_rx, status_tx));
         Self {
             desired_tx,
             status,
@@ -72,29 +72,32 @@ impl FirewallReconciler {
 
 /// Syncs the firewalls whenever the desired state changes, and at least every `POLL_INTERVAL`.
 async fn run(
-    (kernel, probes): (Arc<dyn Kernel>, Probes),
+    kernel: Arc<dyn Kernel>,
+    probes: Probes,
     mut desired_rx: watch::Receiver<DesiredFirewall>,
     status_tx: watch::Sender<FirewallStatus>,
 ) {
     loop {
         let desired = desired_rx.borrow_and_update().clone();
-        // The outer `None` skips the sync. The inner `None` removes all rules.
-        let allow_rules = match &desired {
-            DesiredFirewall::Unknown => None,
-            DesiredFirewall::Allow(allow_rules) => Some(Some(allow_rules)),
-            DesiredFirewall::Clear => Some(None),
-        };
-        if let Some(allow_rules) = allow_rules {
+        if desired != DesiredFirewall::Unknown {
+            // `None` removes all rules.
+            let allow_rules = match &desired {
+                DesiredFirewall::Allow(allow_rules) => Some(allow_rules),
+                DesiredFirewall::Unknown | DesiredFirewall::Clear => None,
+            };
             let mut status = kernel.sync_firewall(allow_rules).await;
             let failing_hosts = probes.unhealthy_hosts();
             // Listing whole tables can be slow, so do it only while probes fail.
-            if let Some(allow_rules) = allow_rules.filter(|_| !failing_hosts.is_empty()) {
+            if !failing_hosts.is_empty()
+                && let Some(allow_rules) = allow_rules
+            {
                 let blocking = kernel.blocking_rules(allow_rules, &failing_hosts).await;
                 status.problems.extend(blocking);
             }
             publish(&status_tx, status);
         }
 
+        // The inner error means that the handle was dropped.
         if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, desired_rx.changed()).await {
             return;
         }

@@ -42,7 +42,9 @@ pub(super) fn stale_flows(before: Option<&View>, after: Option<&View>) -> StaleF
         let addresses = families.iter().flat_map(|family| addresses_in(endpoint, *family));
         match after.and_then(|view| view.endpoints.get(task)) {
             None => stale_flows.removed.extend(addresses),
-            Some(now) if now.state == EndpointState::NotReady && endpoint.state == EndpointState::Ready => {
+            Some(current)
+                if current.state == EndpointState::NotReady && endpoint.state == EndpointState::Ready =>
+            {
                 stale_flows.draining.extend(addresses);
             }
             Some(_) => {}

@@ -29,6 +29,7 @@ struct PortKey {
 /// Whether a service's ports are published on IPv6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Ipv6Publishing {
+    /// The network with the tasks' default route has IPv6.
     Yes,
     /// The network with the tasks' default route has no IPv6.
     No,
@@ -59,7 +60,7 @@ impl PortReservations {
     /// Unavailable ports are removed from the view and retried on the next call. Returns the reasons, by
     /// service.
     pub(super) fn reserve(&mut self, view: &mut View) -> BTreeMap<ServiceId, String> {
-        let ipv6 = ipv6(view);
+        let ipv6 = ipv6_publishing(view);
         let services = view.services.iter();
         let port_keys =
             services.flat_map(|(id, service)| service.ports.iter().map(|port| keys(port, ipv6(*id))));
@@ -131,27 +132,31 @@ impl PortReservations {
 /// Checks whether a port is available for a new service. Returns the reason if it is not.
 #[must_use]
 pub fn check_conflict(port: &IngressPort) -> Option<String> {
-    conflict(port, std::process::id())
+    conflict_ignoring(port, std::process::id())
 }
 
 /// Like `check_conflict`, but ignores a port that is held by the process `agent_pid`.
-fn conflict(port: &IngressPort, agent_pid: u32) -> Option<String> {
+fn conflict_ignoring(port: &IngressPort, agent_pid: u32) -> Option<String> {
     // The reservation is released immediately.
     let problem = PortReservations::default()
         .reserve_port(port, Ipv6Publishing::Unknown)
         .err()?;
     // A port that the agent still holds for a removed service will be free shortly.
-    let is_own = owner_pid(port.protocol, port.published_port) == Some(agent_pid);
+    let is_held_by_agent = owner_pid(port.protocol, port.published_port) == Some(agent_pid);
     let is_valid = keys(port, Ipv6Publishing::Unknown).is_ok();
-    if is_own && is_valid { None } else { Some(problem) }
+    if is_held_by_agent && is_valid {
+        None
+    } else {
+        Some(problem)
+    }
 }
 
 /// Returns a function that looks up the IPv6 support of a service.
-fn ipv6(view: &View) -> impl Fn(ServiceId) -> Ipv6Publishing + use<> {
-    let anywhere = view.networks.values().any(|network| network.prefix.is_some());
+fn ipv6_publishing(view: &View) -> impl Fn(ServiceId) -> Ipv6Publishing + use<> {
+    let node_has_ipv6 = view.networks.values().any(|network| network.prefix.is_some());
     let published = view::published_on_ipv6(view);
     move |service| match published.get(&service) {
-        _ if !anywhere => Ipv6Publishing::Nowhere,
+        _ if !node_has_ipv6 => Ipv6Publishing::Nowhere,
         Some(true) => Ipv6Publishing::Yes,
         Some(false) => Ipv6Publishing::No,
         None => Ipv6Publishing::Unknown,
@@ -237,6 +242,7 @@ mod tests {
 
     #[test]
     fn reports_the_owner_and_reserves_once_free() {
+        // While another socket holds the port, the reservation fails and names its owner.
         let other = TcpListener::bind("127.0.0.1:0").unwrap();
         let number = other.local_addr().unwrap().port();
         let mut ports = PortReservations::default();
@@ -251,13 +257,15 @@ mod tests {
         assert!(message.contains(&process), "{message}");
         assert!(service_mut(&mut cluster, 1).ports.is_empty());
         assert_eq!(check_conflict(&port(number)), None, "this process holds the port");
-        assert_eq!(super::conflict(&port(number), 0).as_ref(), Some(message));
+        assert_eq!(super::conflict_ignoring(&port(number), 0).as_ref(), Some(message));
         let mut on_loopback = port(number);
         on_loopback.host_ip = Some(Ipv6Addr::LOCALHOST.into());
         assert!(
             check_conflict(&on_loopback).is_some(),
             "other problems are still reported"
         );
+
+        // Once the port is free, it is reserved, and `listen` locks out other processes.
         drop(other);
         assert_eq!(check_conflict(&port(number)), None);
         let mut cluster = published(number, Protocol::Tcp);
@@ -284,21 +292,22 @@ mod tests {
             service_mut(&mut cluster, 1).ports[0].host_ip = Some(address.into());
             ports.reserve(&mut cluster).remove(&service(1))
         };
-        let other: Ipv6Addr = "2001:db8::5".parse().unwrap();
-        let refused = message(&cluster, other).expect("no network has IPv6");
+        let global_address: Ipv6Addr = "2001:db8::5".parse().unwrap();
+        let refused = message(&cluster, global_address).expect("no network has IPv6");
         assert!(refused.contains("no network of this node has IPv6"), "{refused}");
         enable_ipv6(&mut cluster, 1);
-        assert_eq!(message(&cluster, other), None);
+        assert_eq!(message(&cluster, global_address), None);
         let refused = message(&cluster, Ipv6Addr::LOCALHOST).expect("the IPv6 loopback address is rejected");
         assert!(refused.contains("127.0.0.1"), "{refused}");
     }
 
     /// Returns whether the port can be bound on the IPv4 and on the IPv6 wildcard address.
-    fn free(number: u16) -> (bool, bool) {
-        let get = |address: IpAddr| super::bind_socket((address, number).into(), SocketType::STREAM).is_ok();
+    fn free_families(number: u16) -> (bool, bool) {
+        let can_bind =
+            |address: IpAddr| super::bind_socket((address, number).into(), SocketType::STREAM).is_ok();
         (
-            get(Ipv4Addr::UNSPECIFIED.into()),
-            get(Ipv6Addr::UNSPECIFIED.into()),
+            can_bind(Ipv4Addr::UNSPECIFIED.into()),
+            can_bind(Ipv6Addr::UNSPECIFIED.into()),
         )
     }
 
@@ -308,6 +317,7 @@ mod tests {
         let mut cluster = published(number, Protocol::Tcp);
         put_task(&mut cluster, (1, 1, 1, 1), EndpointState::Ready);
         let mut ports = PortReservations::default();
+        // Publishes the port on `address`. Returns `(reservation succeeded, (IPv4 is free, IPv6 is free))`.
         let mut reserve_and_check = |cluster: &View, address: Option<IpAddr>| {
             let mut cluster = cluster.clone();
             for port in &mut service_mut(&mut cluster, 1).ports {
@@ -315,7 +325,7 @@ mod tests {
             }
             let problem = ports.reserve(&mut cluster).remove(&service(1));
             ports.listen();
-            (problem.is_none(), free(number))
+            (problem.is_none(), free_families(number))
         };
         let ipv4 = Some(Ipv4Addr::UNSPECIFIED.into());
         let ipv6 = Some(Ipv6Addr::UNSPECIFIED.into());

@@ -1,3 +1,8 @@
+//! Tests of the reconcile loop against a fake kernel.
+//!
+//! The fixtures take numbers: `view(nodes, networks)` is node 1's view of a cluster, and `put_task` takes
+//! `(task, service, network, node)`.
+
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +13,7 @@ use super::{NetworkReconciler, NetworkTarget, ReconcileStatus, ReconcileTiming, 
 use crate::network::kernel::fake::FakeKernel;
 use crate::network::kernel::features::KernelFeature;
 use crate::network::kernel::{KernelEvent, KernelObject};
-use crate::network::model::view::{EndpointState, View, narrowed};
+use crate::network::model::view::{EndpointState, View, with_local_readiness};
 use crate::network::model::{ObservedNetworkState, TunnelKind};
 use crate::network::reconciler::desired::desired;
 use crate::network::reconciler::diff::diff;
@@ -95,6 +100,7 @@ impl ReconcilerScenario {
     }
 }
 
+/// Returns a view with this many ready tasks. Even ones run on this node, and odd ones on node 2.
 fn with_tasks(tasks: u8) -> View {
     let mut cluster = view(2, 2);
     virtual_ip(&mut cluster, 1, 1);
@@ -128,6 +134,8 @@ async fn repairs_drift_after_a_kernel_event() {
     let mut scenario = ReconcilerScenario::new();
     let cluster = with_tasks(4);
     scenario.settle(&cluster).await;
+
+    // Another program deletes a route.
     let route = scenario.kernel.state().routes.pop_first().expect("routes");
     scenario
         .kernel
@@ -139,11 +147,15 @@ async fn repairs_drift_after_a_kernel_event() {
         (repair.objects.as_str(), repair.count),
         (&*format!("route {}", route.destination), 1)
     );
+
+    // It flushes the nftables tables.
     scenario.kernel.state().rulesets.clear();
     scenario.kernel.emit(KernelEvent::Ruleset);
     scenario.wait_for_repair(&cluster).await;
-    let bare = scenario.kernel.state().clone().without_device(TunnelKind::Plain);
-    *scenario.kernel.state() = bare;
+
+    // It deletes the tunnel device.
+    let without_tunnel = scenario.kernel.state().clone().without_device(TunnelKind::Plain);
+    *scenario.kernel.state() = without_tunnel;
     scenario.kernel.emit(KernelEvent::Links);
     scenario.wait_for_repair(&cluster).await;
 }
@@ -229,7 +241,7 @@ async fn task_stays_routable_until_its_rules_are_removed() {
         "the task is on this node"
     );
     scenario.kernel.fail_ops(&["Ruleset"]);
-    scenario.set_view(&narrowed(&with_tasks(2), |_| false));
+    scenario.set_view(&with_local_readiness(&with_tasks(2), |_| false));
     assert!(
         scenario
             .wait_for(|status| !status.problems.is_empty())
@@ -263,13 +275,13 @@ fn finds_flows_of_removed_and_draining_tasks() {
     let mut later = all.clone();
     later.endpoints.remove(&task(1));
     put_task(&mut later, (2, 1, 1, 1), EndpointState::NotReady);
-    let ended = stale_flows(Some(&all), Some(&later));
+    let stale = stale_flows(Some(&all), Some(&later));
     assert!(
-        ended.removed.iter().eq([&IpAddr::V4(address(1, 101))]),
-        "{ended:?}"
+        stale.removed.iter().eq([&IpAddr::V4(address(1, 101))]),
+        "{stale:?}"
     );
     assert!(
-        ended.draining.iter().eq([&IpAddr::V4(address(1, 102))]),
-        "{ended:?}"
+        stale.draining.iter().eq([&IpAddr::V4(address(1, 102))]),
+        "{stale:?}"
     );
 }

@@ -60,7 +60,7 @@ impl WireguardReconciler {
             kernel,
             path: keys,
             keys: None,
-            before: None,
+            last_applied: None,
             status: status_tx,
         };
         let _task = AbortOnDropHandle::new(tokio::spawn(reconcile_loop.run(target_rx)));
@@ -95,7 +95,7 @@ struct WireguardLoop {
     path: PathBuf,
     keys: Option<Keyring>,
     /// The configuration of the last pass, if it succeeded.
-    before: Option<WireguardConfig>,
+    last_applied: Option<WireguardConfig>,
     status: watch::Sender<WireguardStatus>,
 }
 
@@ -109,6 +109,7 @@ impl WireguardLoop {
             // There is no need to poll while WireGuard is unused.
             let idle = matches!(current, WireguardTarget::Nothing) || self.status.borrow().cleared;
             let pause = if idle { Duration::MAX } else { POLL_INTERVAL };
+            // The inner error means that the handle was dropped.
             if let Ok(Err(_)) = tokio::time::timeout(pause, target.changed()).await {
                 return;
             }
@@ -124,10 +125,10 @@ impl WireguardLoop {
         };
         let outcome = match config {
             Ok(config) => {
-                let before = self.before.as_ref();
-                let state = self.kernel.sync_wireguard(Some(&config), before).await;
-                self.before = state.problem.is_none().then_some(config);
-                state
+                let last_applied = self.last_applied.as_ref();
+                let outcome = self.kernel.sync_wireguard(Some(&config), last_applied).await;
+                self.last_applied = outcome.problem.is_none().then_some(config);
+                outcome
             }
             Err(problem) => WireguardOutcome {
                 problem: Some(problem),
@@ -153,10 +154,11 @@ impl WireguardLoop {
         if current.cleared {
             return current;
         }
-        (self.keys, self.before) = (None, None);
+        self.keys = None;
+        self.last_applied = None;
         let deleted = Keyring::delete(&self.path).map_err(|error| error.to_string());
-        let state = self.kernel.sync_wireguard(None, None).await;
-        let problem = deleted.err().or(state.problem);
+        let outcome = self.kernel.sync_wireguard(None, None).await;
+        let problem = deleted.err().or(outcome.problem);
         WireguardStatus {
             cleared: problem.is_none(),
             problem,
@@ -198,6 +200,7 @@ impl WireguardLoop {
             None => Keyring::open(self.path.clone(), now)?,
         };
         let rotated = keys.rotate(advertised, now);
+        // Keep the keyring even if the rotation failed.
         let keys = self.keys.insert(keys);
         rotated?;
         Ok(keys)
@@ -206,17 +209,17 @@ impl WireguardLoop {
     /// Publishes the status, and logs a new problem, key or backend.
     fn publish(&self, status: WireguardStatus) {
         let previous = send_if_changed(&self.status, status.clone());
-        if let Some(problem) = status
-            .problem
-            .as_ref()
-            .filter(|_| previous.problem != status.problem)
+        if status.problem != previous.problem
+            && let Some(problem) = &status.problem
         {
             tracing::warn!("{problem}");
         }
         if status.key.is_some() && status.key != previous.key {
             tracing::info!("encrypted networks: using a new WireGuard key");
         }
-        if let Some(backend) = status.backend.filter(|_| status.backend != previous.backend) {
+        if status.backend != previous.backend
+            && let Some(backend) = status.backend
+        {
             tracing::info!(?backend, "encrypted networks: WireGuard backend selected");
         }
     }

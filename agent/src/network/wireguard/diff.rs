@@ -11,18 +11,18 @@ use super::{PeerConfig, PrivateKey, WireguardConfig};
 
 /// Observed configuration of the WireGuard device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SeenDevice {
+pub struct ObservedWireguard {
     /// The device's public key, or `None` if no key is set yet.
     pub key: Option<WireGuardKey>,
     /// UDP listen port.
     pub port: u16,
     /// Peers by public key.
-    pub peers: BTreeMap<WireGuardKey, SeenPeer>,
+    pub peers: BTreeMap<WireGuardKey, ObservedPeer>,
 }
 
 /// Observed configuration of a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SeenPeer {
+pub struct ObservedPeer {
     /// The configured endpoint, or the source of the peer's latest packet.
     pub endpoint: Option<SocketAddr>,
     /// Allowed IPs.
@@ -42,30 +42,33 @@ pub struct WireguardChange {
     pub put: BTreeMap<WireGuardKey, PeerConfig>,
 }
 
-/// Returns the change that turns `seen` into the desired configuration, or `None` if they match. `before` is
-/// the last configuration that was applied.
+/// Returns the change that turns `observed` into the desired configuration, or `None` if they match. `before`
+/// is the last configuration that was applied.
 #[must_use]
 pub fn change(
     config: &WireguardConfig,
-    seen: &SeenDevice,
+    observed: &ObservedWireguard,
     before: Option<&WireguardConfig>,
 ) -> Option<WireguardChange> {
     let is_current = |key: &WireGuardKey, peer: &PeerConfig| {
-        let Some(observed) = seen.peers.get(key) else {
+        let Some(observed_peer) = observed.peers.get(key) else {
             return false;
         };
         // WireGuard follows a peer that roams. Keep its current endpoint unless the desired one has changed.
         let previous = before.and_then(|before| before.peers.get(key));
         let endpoint = SocketAddr::V4(peer.endpoint);
         let endpoint_matches = previous.is_some_and(|previous| previous.endpoint == peer.endpoint)
-            || observed.endpoint == Some(endpoint);
-        endpoint_matches && observed.allowed == [IpNet::from(IpAddr::V4(peer.address))]
+            || observed_peer.endpoint == Some(endpoint);
+        endpoint_matches && observed_peer.allowed == [IpNet::from(IpAddr::V4(peer.address))]
     };
     let put = config.peers.iter().filter(|(key, peer)| !is_current(key, peer));
-    let removed = seen.peers.keys().filter(|key| !config.peers.contains_key(*key));
+    let removed = observed
+        .peers
+        .keys()
+        .filter(|key| !config.peers.contains_key(*key));
     let change = WireguardChange {
-        key: (seen.key != Some(config.key.public())).then(|| config.key.clone()),
-        port: (seen.port != config.port).then_some(config.port),
+        key: (observed.key != Some(config.key.public())).then(|| config.key.clone()),
+        port: (observed.port != config.port).then_some(config.port),
         removed: removed.copied().collect(),
         put: put.map(|(key, peer)| (*key, *peer)).collect(),
     };
@@ -78,7 +81,7 @@ pub(in crate::network) mod tests {
 
     use shoal_proto::net::wireguard_key::WireGuardKey;
 
-    use super::{IpNet, SeenDevice, SeenPeer, WireguardChange, change};
+    use super::{IpNet, ObservedPeer, ObservedWireguard, WireguardChange, change};
 
     use crate::network::wireguard::{PeerConfig, PrivateKey, WireguardConfig};
 
@@ -101,15 +104,15 @@ pub(in crate::network) mod tests {
     }
 
     /// Returns the configuration that is observed after `config` is applied.
-    pub(in crate::network) fn seen(config: &WireguardConfig) -> SeenDevice {
+    pub(in crate::network) fn observed(config: &WireguardConfig) -> ObservedWireguard {
         let peers = config.peers.iter().map(|(key, peer)| {
-            let seen = SeenPeer {
+            let observed = ObservedPeer {
                 endpoint: Some(SocketAddr::V4(peer.endpoint)),
                 allowed: vec![IpNet::from(IpAddr::V4(peer.address))],
             };
-            (*key, seen)
+            (*key, observed)
         });
-        SeenDevice {
+        ObservedWireguard {
             key: Some(config.key.public()),
             port: config.port,
             peers: peers.collect(),
@@ -119,27 +122,30 @@ pub(in crate::network) mod tests {
     #[test]
     fn configures_a_new_device_and_skips_a_correct_one() {
         let config = config(&[1, 2]);
-        let all =
-            change(&config, &SeenDevice::default(), None).expect("a new device needs the full configuration");
-        assert_eq!((all.port, all.put.len(), all.removed.len()), (Some(4_787), 2, 0));
-        assert!(all.key.is_some());
-        assert_eq!(change(&config, &seen(&config), None), None);
+        let initial = change(&config, &ObservedWireguard::default(), None)
+            .expect("a new device needs the full configuration");
+        assert_eq!(
+            (initial.port, initial.put.len(), initial.removed.len()),
+            (Some(4_787), 2, 0)
+        );
+        assert!(initial.key.is_some());
+        assert_eq!(change(&config, &observed(&config), None), None);
     }
 
     #[test]
     fn removes_only_the_departed_peer() {
-        let change = change(&config(&[1]), &seen(&config(&[1, 2])), None).expect("one peer is removed");
-        let only = WireguardChange {
+        let change = change(&config(&[1]), &observed(&config(&[1, 2])), None).expect("one peer is removed");
+        let expected = WireguardChange {
             removed: vec![key(2)],
             ..WireguardChange::default()
         };
-        assert_eq!(change, only);
+        assert_eq!(change, expected);
     }
 
     #[test]
     fn keeps_a_roamed_endpoint_until_the_view_changes() {
         let before = config(&[1]);
-        let mut roamed = seen(&before);
+        let mut roamed = observed(&before);
         let peer = roamed.peers.get_mut(&key(1)).expect("the peer exists");
         peer.endpoint = Some("198.51.100.7:99".parse().expect("an address"));
         assert_eq!(change(&before, &roamed, Some(&before)), None);
@@ -157,7 +163,7 @@ pub(in crate::network) mod tests {
     #[test]
     fn resets_a_peer_with_wider_allowed_ips() {
         let config = config(&[1]);
-        let mut wide = seen(&config);
+        let mut wide = observed(&config);
         let peer = wide.peers.get_mut(&key(1)).expect("the peer exists");
         peer.allowed = vec![IpNet::default()];
         assert!(change(&config, &wide, Some(&config)).is_some());

@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use zeroize::Zeroizing;
 
-use super::{PrivateKey, SeenDevice, SeenPeer, WireguardChange};
+use super::{ObservedPeer, ObservedWireguard, PrivateKey, WireguardChange};
 
 /// Request for the complete device configuration.
 const GET: &str = "get=1\n\n";
@@ -45,7 +45,10 @@ pub enum UapiError {
 ///
 /// # Errors
 /// Fails if the process does not respond, rejects the request or sends a malformed response.
-pub async fn apply_and_get(socket: &Path, change: Option<&WireguardChange>) -> Result<SeenDevice, UapiError> {
+pub async fn apply_and_get(
+    socket: &Path,
+    change: Option<&WireguardChange>,
+) -> Result<ObservedWireguard, UapiError> {
     if let Some(change) = change {
         parse_response(&exchange(socket, &encode_set(change)).await?)?;
     }
@@ -94,8 +97,8 @@ fn encode_set(change: &WireguardChange) -> Zeroizing<String> {
         .into()
 }
 
-fn parse_response(response: &str) -> Result<SeenDevice, UapiError> {
-    let mut seen = SeenDevice::default();
+fn parse_response(response: &str) -> Result<ObservedWireguard, UapiError> {
+    let mut observed = ObservedWireguard::default();
     let mut errno = None;
     // Peer fields belong to the preceding `public_key` line.
     let mut current_peer = None;
@@ -105,19 +108,19 @@ fn parse_response(response: &str) -> Result<SeenDevice, UapiError> {
         match name {
             "errno" => errno = Some(value.to_owned()),
             "private_key" => {
-                seen.key = Some(PrivateKey::from_bytes(decode_key(value).ok_or_else(malformed)?).public())
+                observed.key = Some(PrivateKey::from_bytes(decode_key(value).ok_or_else(malformed)?).public())
             }
-            "listen_port" => seen.port = value.parse().map_err(|_| malformed())?,
+            "listen_port" => observed.port = value.parse().map_err(|_| malformed())?,
             "public_key" => {
                 let key = decode_key(value)
                     .and_then(WireGuardKey::from_bytes)
                     .ok_or_else(malformed)?;
                 current_peer = Some(key);
-                seen.peers.insert(key, SeenPeer::default());
+                observed.peers.insert(key, ObservedPeer::default());
             }
             "endpoint" | "allowed_ip" => {
                 let peer = current_peer
-                    .and_then(|key| seen.peers.get_mut(&key))
+                    .and_then(|key| observed.peers.get_mut(&key))
                     .ok_or_else(malformed)?;
                 match name {
                     "endpoint" => peer.endpoint = Some(value.parse().map_err(|_| malformed())?),
@@ -129,7 +132,7 @@ fn parse_response(response: &str) -> Result<SeenDevice, UapiError> {
         }
     }
     match errno.as_deref() {
-        Some("0") => Ok(seen),
+        Some("0") => Ok(observed),
         Some(other) => Err(UapiError::Rejected(other.to_owned())),
         None => Err(UapiError::Malformed("no errno".to_owned())),
     }
@@ -144,13 +147,13 @@ fn decode_key(hex: &str) -> Option<[u8; 32]> {
 mod tests {
     use super::{UapiError, encode_set, parse_response};
     use crate::network::wireguard::change;
-    use crate::network::wireguard::diff::tests::{config, key, seen};
-    use crate::network::wireguard::{SeenDevice, WireguardChange};
+    use crate::network::wireguard::diff::tests::{config, key, observed};
+    use crate::network::wireguard::{ObservedWireguard, WireguardChange};
 
     #[test]
     fn set_request_lists_each_key_once_and_ends_with_a_blank_line() {
         let desired = config(&[1, 2]);
-        let mut update = change(&desired, &SeenDevice::default(), None)
+        let mut update = change(&desired, &ObservedWireguard::default(), None)
             .expect("a new device needs the full configuration");
         update.removed = vec![key(3)];
         let text = encode_set(&update).to_string();
@@ -176,7 +179,7 @@ mod tests {
         );
         assert_eq!(
             parse_response(&response).expect("a valid response"),
-            seen(&desired)
+            observed(&desired)
         );
     }
 

@@ -8,17 +8,19 @@ use super::{RenderedFile, SourceFile, render};
 use crate::engine::PlaceholderValues;
 use crate::secrets::FileKind;
 
+/// Renders `text` as the file `shop_site` of a task that also has the secret `key` and the config
+/// `/etc/part`.
 fn render_file(kind: FileKind, text: &str) -> Result<RenderedFile, String> {
-    let raw = |kind, name: &str, target: &str, full: &str, text: &str| SourceFile {
+    let source_file = |kind, name: &str, target: &str, path: &str, text: &str| SourceFile {
         kind,
         name: name.to_owned(),
-        paths: [target.to_owned(), full.to_owned()],
+        paths: [target.to_owned(), path.to_owned()],
         bytes: text.as_bytes().to_vec(),
     };
-    let file = raw(kind, "shop_site", "/etc/site", "/etc/site", text);
-    let all = Arc::new(vec![
-        raw(FileKind::Secret, "shop_key", "key", "/run/secrets/key", "s3cret"),
-        raw(
+    let file = source_file(kind, "shop_site", "/etc/site", "/etc/site", text);
+    let task_files = Arc::new(vec![
+        source_file(FileKind::Secret, "shop_key", "key", "/run/secrets/key", "s3cret"),
+        source_file(
             FileKind::Config,
             "shop_part",
             "/etc/part",
@@ -27,26 +29,26 @@ fn render_file(kind: FileKind, text: &str) -> Result<RenderedFile, String> {
         ),
         file.clone(),
     ]);
-    let own = |(k, v): (&str, &str)| (k.to_owned(), v.to_owned());
-    let plain = [
+    let to_owned = |(k, v): (&str, &str)| (k.to_owned(), v.to_owned());
+    let fields = [
         (".Node.Hostname", "h1"),
         (".Node.Platform.OS", "linux"),
         (".Task.Slot", "3"),
     ];
     let labels = [("tier", "front"), ("com.example.team", "shop")];
     let values = PlaceholderValues {
-        fields: plain.map(own).into(),
-        labels: labels.map(own).into(),
+        fields: fields.map(to_owned).into(),
+        labels: labels.map(to_owned).into(),
     };
     render(
         &file,
-        &all,
+        &task_files,
         &values,
         &["USER=anna".to_owned(), "EMPTY=".to_owned()],
     )
 }
 
-fn text(text: &str) -> String {
+fn render_text(text: &str) -> String {
     String::from_utf8(render_file(FileKind::Config, text).unwrap().bytes).unwrap()
 }
 
@@ -67,25 +69,25 @@ fn all_documented_functions_exist() {
 fn renders_env_placeholders_labels_and_configs() {
     let site = "{{env \"USER\"}}@{{.Node.Hostname}}.{{.Task.Slot}} {{.Service.Labels.tier}} \
                 {{index .Service.Labels \"com.example.team\"}} {{config \"/etc/part\"}}";
-    assert_eq!(text(site), "anna@h1.3 front shop part {{raw}}");
+    assert_eq!(render_text(site), "anna@h1.3 front shop part {{raw}}");
     assert_eq!(
-        text("{{if eq .Node.Platform.OS \"linux\"}}yes{{else}}no{{end}}"),
+        render_text("{{if eq .Node.Platform.OS \"linux\"}}yes{{else}}no{{end}}"),
         "yes"
     );
     assert_eq!(
-        text("{{env \"EMPTY\"}}{{index .Service.Labels \"none\"}}plain"),
+        render_text("{{env \"EMPTY\"}}{{index .Service.Labels \"none\"}}plain"),
         "plain"
     );
 }
 
 #[test]
 fn a_config_that_includes_a_secret_is_stored_as_a_secret() {
-    let with = render_file(
+    let rendered = render_file(
         FileKind::Config,
         "password={{secret \"key\"}} {{secret \"/run/secrets/key\"}}",
     )
     .unwrap();
-    assert!(with.bytes == b"password=s3cret s3cret" && with.kind == FileKind::Secret);
+    assert!(rendered.bytes == b"password=s3cret s3cret" && rendered.kind == FileKind::Secret);
     assert!(render_file(FileKind::Config, "none").unwrap().kind == FileKind::Config);
 }
 

@@ -51,12 +51,12 @@ fn ipv6_addresses(count: u32) -> Vec<IpAddr> {
 }
 
 fn addresses_in(reply: &Message) -> Vec<IpAddr> {
-    let addresses_in = reply.answers.iter().map(|record| match &record.data {
+    let returned = reply.answers.iter().map(|record| match &record.data {
         RData::A(address) => address.0.into(),
         RData::AAAA(address) => address.0.into(),
         other => panic!("{other:?}"),
     });
-    addresses_in.collect()
+    returned.collect()
 }
 
 #[test]
@@ -93,22 +93,25 @@ fn maps_answers_to_response_codes() {
 #[test]
 fn picks_one_address_by_weight() {
     let request = request(&query("api.", RecordType::A), DnsTransport::Udp);
-    let both = addresses(2);
-    let mut seen = [0_u32; 2];
+    let backends = addresses(2);
+    let mut counts = [0_u32; 2];
     for _ in 0..4_000 {
-        let reply = request.reply(Answer::Weighted(vec![(both[0], 3), (both[1], 1)]));
-        let addresses_in = addresses_in(&Message::from_vec(&reply).unwrap());
+        let reply = request.reply(Answer::Weighted(vec![(backends[0], 3), (backends[1], 1)]));
+        let returned = addresses_in(&Message::from_vec(&reply).unwrap());
         assert_eq!(
-            addresses_in.len(),
+            returned.len(),
             1,
             "given several addresses, a client would ignore the weights"
         );
-        seen[both.iter().position(|one| *one == addresses_in[0]).unwrap()] += 1;
+        counts[backends
+            .iter()
+            .position(|address| *address == returned[0])
+            .unwrap()] += 1;
     }
     // The expected count is 1,000. The margin is about seven standard deviations.
-    assert!((800..=1_200).contains(&seen[1]), "{seen:?}");
-    let none = Message::from_vec(&request.reply(Answer::Weighted(Vec::new()))).unwrap();
-    assert!(none.answers.is_empty() && none.metadata.response_code == ResponseCode::NoError);
+    assert!((800..=1_200).contains(&counts[1]), "{counts:?}");
+    let empty = Message::from_vec(&request.reply(Answer::Weighted(Vec::new()))).unwrap();
+    assert!(empty.answers.is_empty() && empty.metadata.response_code == ResponseCode::NoError);
 }
 
 #[test]
@@ -143,12 +146,12 @@ fn response_fits_the_client_size_limit() {
         let reply = Message::from_vec(&bytes).unwrap();
         assert_eq!(reply.metadata.truncation, transport == DnsTransport::Udp);
         assert_eq!(reply.edns.is_some(), message.edns.is_some());
-        let addresses_in = addresses_in(&reply);
+        let returned = addresses_in(&reply);
         if transport == DnsTransport::Tcp {
-            assert_eq!(addresses_in.len(), 1_000);
+            assert_eq!(returned.len(), 1_000);
         } else {
-            // One more record would not fit.
-            assert!(bytes.len() + 16 > limit && !addresses_in.is_empty());
+            // One more A record, of 16 bytes, would not fit.
+            assert!(bytes.len() + 16 > limit && !returned.is_empty());
         }
     }
 }
@@ -158,16 +161,21 @@ fn aaaa_response_fits_the_size_limit() {
     let request = request(&query("tasks.web.", RecordType::AAAA), DnsTransport::Udp);
     assert_eq!(request.question.kind, QueryType::Aaaa);
     let bytes = request.reply(Answer::Addresses(ipv6_addresses(1_000)));
+    // One more AAAA record, of 28 bytes, would not fit.
     assert!(bytes.len() <= 512 && bytes.len() + 28 > 512, "{}", bytes.len());
     let reply = Message::from_vec(&bytes).unwrap();
     assert!(reply.metadata.truncation);
     let expected = ipv6_addresses(1_000);
-    assert!(addresses_in(&reply).iter().all(|one| expected.contains(one)));
+    assert!(
+        addresses_in(&reply)
+            .iter()
+            .all(|address| expected.contains(address))
+    );
 }
 
 #[test]
 fn tcp_response_fits_with_long_names() {
-    for (labels, fit) in [(1, 1_500), (25, 200)] {
+    for (labels, min_count) in [(1, 1_500), (25, 200)] {
         let name = "123456789.".repeat(labels);
         let request = request(&query(&name, RecordType::AAAA), DnsTransport::Tcp);
         let bytes = request.reply(Answer::Addresses(ipv6_addresses(5_000)));
@@ -176,46 +184,40 @@ fn tcp_response_fits_with_long_names() {
             !reply.metadata.truncation,
             "a TCP response must not set the truncation flag"
         );
-        let addresses_in = addresses_in(&reply).len();
-        assert!(
-            addresses_in >= fit && addresses_in <= ADDRESSES_MAX,
-            "{addresses_in}"
-        );
+        let returned = addresses_in(&reply).len();
+        assert!(returned >= min_count && returned <= ADDRESSES_MAX, "{returned}");
     }
 }
 
 #[test]
 fn samples_large_address_sets() {
     let request = request(&query("tasks.web.", RecordType::A), DnsTransport::Tcp);
-    let every = addresses(5_000);
-    let mut seen = [(); 2].map(|()| {
-        let reply = request.reply(Answer::Addresses(every.clone()));
+    let all_addresses = addresses(5_000);
+    let mut samples = [(); 2].map(|()| {
+        let reply = request.reply(Answer::Addresses(all_addresses.clone()));
         addresses_in(&Message::from_vec(&reply).unwrap())
     });
-    assert!(
-        seen.iter()
-            .all(|addresses_in| addresses_in.len() == ADDRESSES_MAX)
-    );
-    assert_ne!(seen[0], seen[1]);
-    for addresses_in in &mut seen {
-        addresses_in.sort_unstable();
-        addresses_in.dedup();
-        assert_eq!(addresses_in.len(), ADDRESSES_MAX);
+    assert!(samples.iter().all(|returned| returned.len() == ADDRESSES_MAX));
+    assert_ne!(samples[0], samples[1]);
+    for returned in &mut samples {
+        returned.sort_unstable();
+        returned.dedup();
+        assert_eq!(returned.len(), ADDRESSES_MAX);
     }
 }
 
 #[test]
 fn rejects_invalid_queries() {
     let web = query("web.", RecordType::A);
-    let mut update = web.clone();
-    update.metadata.op_code = OpCode::Notify;
-    assert_eq!(error_code(&update), ResponseCode::NotImp);
-    let mut two = web.clone();
-    two.queries.push(two.queries[0].clone());
-    assert_eq!(error_code(&two), ResponseCode::FormErr);
-    let mut none = web.clone();
-    none.queries.clear();
-    assert_eq!(error_code(&none), ResponseCode::FormErr);
+    let mut notify = web.clone();
+    notify.metadata.op_code = OpCode::Notify;
+    assert_eq!(error_code(&notify), ResponseCode::NotImp);
+    let mut two_questions = web.clone();
+    two_questions.queries.push(two_questions.queries[0].clone());
+    assert_eq!(error_code(&two_questions), ResponseCode::FormErr);
+    let mut no_question = web.clone();
+    no_question.queries.clear();
+    assert_eq!(error_code(&no_question), ResponseCode::FormErr);
     let mut chaos = web.clone();
     chaos.queries[0].set_query_class(DNSClass::CH);
     assert_eq!(error_code(&chaos), ResponseCode::Refused);
@@ -223,29 +225,33 @@ fn rejects_invalid_queries() {
         error_code(&query("web.", RecordType::AXFR)),
         ResponseCode::Refused
     );
-    let mut later = with_payload(web, 1_232);
-    later.edns.as_mut().unwrap().set_version(1);
-    assert_eq!(u16::from(error_code(&later)), u16::from(ResponseCode::BADVERS));
+    let mut future_edns = with_payload(web, 1_232);
+    future_edns.edns.as_mut().unwrap().set_version(1);
+    assert_eq!(
+        u16::from(error_code(&future_edns)),
+        u16::from(ResponseCode::BADVERS)
+    );
 }
 
 #[test]
 fn ignores_responses_and_rejects_malformed_names() {
     let mut reply = query("web.", RecordType::A).to_vec().unwrap();
+    // Set the QR bit, which marks a response.
     reply[2] |= 0x80;
     for bytes in [&reply[..], &[], &[0; 11]] {
         assert!(matches!(parse(bytes, DnsTransport::Udp), ParsedMessage::Ignored));
     }
     // A compression pointer into the header.
-    let mut pointing = query("web.", RecordType::A).to_vec().unwrap();
-    pointing.splice(12..17, [0xc0, 0x05]);
+    let mut compressed = query("web.", RecordType::A).to_vec().unwrap();
+    compressed.splice(12..17, [0xc0, 0x05]);
     assert!(matches!(
-        parse(&pointing, DnsTransport::Udp),
+        parse(&compressed, DnsTransport::Udp),
         ParsedMessage::Invalid(_)
     ));
-    let mut cut = query("web.", RecordType::A).to_vec().unwrap();
-    cut.truncate(14);
+    let mut truncated = query("web.", RecordType::A).to_vec().unwrap();
+    truncated.truncate(14);
     assert!(matches!(
-        parse(&cut, DnsTransport::Udp),
+        parse(&truncated, DnsTransport::Udp),
         ParsedMessage::Invalid(_)
     ));
 }
@@ -256,16 +262,17 @@ fn matches_responses_to_queries() {
     let request = request(&Message::from_vec(&query_bytes).unwrap(), DnsTransport::Udp);
     let reply = request.reply(Answer::NxDomain);
     assert!(matches_query(&query_bytes, &reply) && !is_refusal(&reply));
-    let mut folded = reply.clone();
-    folded[12..].make_ascii_lowercase();
-    assert!(folded != reply && matches_query(&query_bytes, &folded));
+    // The question follows the header of 12 bytes, and its first letter is at offset 13.
+    let mut lowercased = reply.clone();
+    lowercased[12..].make_ascii_lowercase();
+    assert!(lowercased != reply && matches_query(&query_bytes, &lowercased));
     assert!(is_refusal(&request.servfail()));
-    let mut other = reply.clone();
-    other[0] ^= 1;
-    assert!(!matches_query(&query_bytes, &other));
-    let mut other = reply.clone();
-    other[13] = b'x';
-    assert!(!matches_query(&query_bytes, &other));
+    let mut wrong_id = reply.clone();
+    wrong_id[0] ^= 1;
+    assert!(!matches_query(&query_bytes, &wrong_id));
+    let mut wrong_name = reply.clone();
+    wrong_name[13] = b'x';
+    assert!(!matches_query(&query_bytes, &wrong_name));
     assert!(!matches_query(&query_bytes, &query_bytes));
     let last = reply.len() - 1;
     assert!(!matches_query(&query_bytes, &reply[..last]));

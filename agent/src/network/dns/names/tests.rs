@@ -41,9 +41,12 @@ fn weighted(shares: &[(Ipv4Addr, usize)]) -> Answer {
     Answer::Weighted(shares.collect())
 }
 
+/// The last byte of each virtual IP in `shop`. Service `s` has `address(network, 200 + s)`, and task `t` has
+/// `address(network, t)`.
 const WEB: u8 = 201;
 const DB: u8 = 202;
 const API: u8 = 203;
+const LONE: u8 = 204;
 
 #[test]
 fn resolves_names_on_the_client_networks() {
@@ -53,7 +56,7 @@ fn resolves_names_on_the_client_networks() {
         (web, "shop_web", answer_with(&[address(1, WEB)])),
         (web, "web", answer_with(&[address(1, WEB)])),
         (web, "api", answer_with(&[address(1, API)])),
-        (web, "lone", answer_with(&[address(1, 204)])),
+        (web, "lone", answer_with(&[address(1, LONE)])),
         (web, "tasks.web", answer_with(&[address(1, 1), address(1, 2)])),
         (
             web,
@@ -340,6 +343,7 @@ fn alias_prefers_the_client_stack() {
     add_service(&mut view, 4, "b_web", &[(1, &["web"])]);
     add_service(&mut view, 5, "a_b_web", &[(1, &["web"])]);
     add_service(&mut view, 6, "c_web", &[(1, &["web"])]);
+    // Tasks 4, 5 and 6 are clients in the stacks `b`, `a_b` and `c`.
     for s in 4..=6 {
         add_task(&mut view, s.into(), s, Some(1));
     }
@@ -402,15 +406,15 @@ fn shared_alias_is_weighted_by_ready_tasks() {
     add_task(&mut view, 14, 1, Some(4));
     add_task(&mut view, 15, 1, Some(5));
     add_task(&mut view, 22, 2, Some(2));
-    let (one, two) = (address(1, 14), address(1, 15));
+    let (task_14, task_15) = (address(1, 14), address(1, 15));
     assert_eq!(
         resolve(&view, web, "api"),
-        weighted(&[(one, 1), (two, 1), (canary, 1)])
+        weighted(&[(task_14, 1), (task_15, 1), (canary, 1)])
     );
     use_round_robin(&mut view, 2);
     assert_eq!(
         resolve(&view, web, "api"),
-        answer_with(&[one, two, address(1, 22)])
+        answer_with(&[task_14, task_15, address(1, 22)])
     );
 }
 
@@ -464,8 +468,8 @@ fn ingress_network_has_no_names() {
     add_task(&mut view, 1, 1, Some(1));
     assert_eq!(resolve(&view, address(1, 1), "web"), Answer::External);
     assert_eq!(resolve(&view, address(1, 1), "example.org"), Answer::External);
-    let own = resolve_type(&view, address(1, 1), QueryType::Ptr, "1.0.1.127.in-addr.arpa");
-    assert_eq!(own, Answer::NxDomain);
+    let reverse_answer = resolve_type(&view, address(1, 1), QueryType::Ptr, "1.0.1.127.in-addr.arpa");
+    assert_eq!(reverse_answer, Answer::NxDomain);
 }
 
 #[test]

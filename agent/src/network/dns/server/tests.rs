@@ -20,18 +20,21 @@ use crate::network::model::view::View;
 
 /// Timeout for operations that normally finish at once.
 const DEADLINE: Duration = Duration::from_secs(20);
+/// Slightly longer than the server caches `resolv.conf`.
+const RESOLV_CONF_EXPIRY: Duration = Duration::from_millis(1_100);
 
 /// A DNS server under test. Each test uses a different network, so that parallel tests bind different
 /// gateways.
-struct DnsBed {
+struct TestServer {
     dns: DnsServer,
+    /// The number of the network, which is `127.n.0.0/16`.
     n: u8,
     port: u16,
     resolv_conf: PathBuf,
     _folder: tempfile::TempDir,
 }
 
-impl DnsBed {
+impl TestServer {
     /// Starts a server on network `n`. It queries upstream resolvers on `resolver_port`, by default its own
     /// port.
     async fn new(n: u8, resolver_port: Option<u16>) -> Self {
@@ -43,16 +46,16 @@ impl DnsBed {
             resolv_conf: resolv_conf.clone(),
             resolver_port: resolver_port.unwrap_or(port),
         });
-        let bed = Self {
+        let server = Self {
             dns,
             n,
             port,
             resolv_conf,
             _folder: folder,
         };
-        bed.dns.set_view(Arc::new(cluster(n)));
-        bed.wait_for("web.", 1).await;
-        bed
+        server.dns.set_view(Arc::new(cluster(n)));
+        server.wait_for("web.", 1).await;
+        server
     }
 
     fn set_resolvers(&self, addresses: &[Ipv4Addr]) {
@@ -98,14 +101,18 @@ impl DnsBed {
         answers
     }
 
+    /// Waits until the response for `name` has `count` records.
     async fn wait_for(&self, name: &str, count: usize) {
-        let end = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + DEADLINE;
         loop {
-            let got = self.resolve(name).await;
-            if got.as_ref().is_some_and(|got| got.answers.len() == count) {
+            let response = self.resolve(name).await;
+            if response
+                .as_ref()
+                .is_some_and(|response| response.answers.len() == count)
+            {
                 return;
             }
-            assert!(Instant::now() < end, "{name}: {got:?}");
+            assert!(Instant::now() < deadline, "{name}: {response:?}");
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -140,19 +147,21 @@ fn query(name: &str) -> Message {
 }
 
 fn addresses_in(message: &Message) -> BTreeSet<Ipv4Addr> {
-    let addresses_in = message.answers.iter().map(|record| match &record.data {
+    let addresses = message.answers.iter().map(|record| match &record.data {
         RData::A(address) => address.0,
         other => panic!("{other:?}"),
     });
-    addresses_in.collect()
+    addresses.collect()
 }
 
 /// Behaviour of a mock upstream resolver.
 #[derive(Clone, Copy)]
 enum ResolverBehaviour {
+    /// Returns this address.
     Responds(Ipv4Addr),
     /// Returns this many addresses over TCP, and a truncated response over UDP.
     LargeResponse(u16),
+    /// Returns SERVFAIL.
     Fails,
     Unresponsive,
     /// Sends messages that do not match the query before the real response.
@@ -235,6 +244,7 @@ fn replies(message: &[u8], behaviour: ResolverBehaviour, over_udp: bool) -> Vec<
     let reply = reply.to_vec().unwrap();
     let mut wrong_id = reply.clone();
     wrong_id[0] ^= 0xff;
+    // The first letter of the question is at offset 13.
     let mut wrong_name = reply.clone();
     wrong_name[13] ^= 1;
     match behaviour {
@@ -245,123 +255,129 @@ fn replies(message: &[u8], behaviour: ResolverBehaviour, over_udp: bool) -> Vec<
 
 #[tokio::test]
 async fn names_are_answered_by_udp_and_tcp() {
-    let bed = DnsBed::new(31, None).await;
-    let over_udp = bed.resolve("web.").await.unwrap();
+    let server = TestServer::new(31, None).await;
+    let over_udp = server.resolve("web.").await.unwrap();
     assert_eq!(addresses_in(&over_udp), BTreeSet::from([address(31, 201)]));
-    let two = bed.query_tcp(vec![query("WEB."), query("tasks.web.")]).await;
-    assert_eq!(addresses_in(&two[0]), BTreeSet::from([address(31, 201)]));
-    assert_eq!(addresses_in(&two[1]), BTreeSet::from([address(31, 1)]));
+    let over_tcp = server.query_tcp(vec![query("WEB."), query("tasks.web.")]).await;
+    assert_eq!(addresses_in(&over_tcp[0]), BTreeSet::from([address(31, 201)]));
+    assert_eq!(addresses_in(&over_tcp[1]), BTreeSet::from([address(31, 1)]));
 }
 
 #[tokio::test]
 async fn large_answer_is_truncated_over_udp_only() {
-    let bed = DnsBed::new(32, None).await;
-    let plain = bed.resolve("many.").await.unwrap();
+    let server = TestServer::new(32, None).await;
+    let plain = server.resolve("many.").await.unwrap();
     assert!(plain.metadata.truncation && (20..40).contains(&plain.answers.len()));
     let mut large = query("tasks.many.");
     let mut edns = Edns::new();
     edns.set_max_payload(1_232);
     large.edns = Some(edns);
-    let large = bed.query_udp(large).await.unwrap();
+    let large = server.query_udp(large).await.unwrap();
     assert!(large.metadata.truncation && (60..80).contains(&large.answers.len()));
     assert_ne!(addresses_in(&plain), addresses_in(&large));
-    let all = bed.query_tcp(vec![query("tasks.many.")]).await;
+    let all = server.query_tcp(vec![query("tasks.many.")]).await;
     assert!(!all[0].metadata.truncation);
     assert_eq!(addresses_in(&all[0]).len(), 1_000);
 }
 
 #[tokio::test]
 async fn records_and_listeners_follow_the_view() {
-    let bed = DnsBed::new(33, None).await;
+    let server = TestServer::new(33, None).await;
     let mut view = cluster(33);
     add_task(&mut view, 2, 1, Some(2));
-    bed.dns.set_view(Arc::new(view.clone()));
-    bed.wait_for("tasks.web.", 2).await;
+    server.dns.set_view(Arc::new(view.clone()));
+    server.wait_for("tasks.web.", 2).await;
+
+    // A new network gets a listener, which occupies the port on its gateway.
     add_network(&mut view, 34, "another");
-    bed.dns.set_view(Arc::new(view.clone()));
-    let here = || UdpSocket::bind((gateway(34), bed.port));
-    let end = Instant::now() + DEADLINE;
-    while here().is_ok() {
-        assert!(Instant::now() < end);
+    server.dns.set_view(Arc::new(view.clone()));
+    let bind_new_gateway = || UdpSocket::bind((gateway(34), server.port));
+    let deadline = Instant::now() + DEADLINE;
+    while bind_new_gateway().is_ok() {
+        assert!(Instant::now() < deadline);
         sleep(Duration::from_millis(10)).await;
     }
-    bed.dns.set_view(Arc::new(cluster(33)));
-    while here().is_err() {
-        assert!(Instant::now() < end);
+
+    // Removing the network frees the port.
+    server.dns.set_view(Arc::new(cluster(33)));
+    while bind_new_gateway().is_err() {
+        assert!(Instant::now() < deadline);
         sleep(Duration::from_millis(10)).await;
     }
-    bed.wait_for("web.", 1).await;
+    server.wait_for("web.", 1).await;
 }
 
 #[tokio::test]
 async fn reports_a_busy_port_and_binds_it_once_free() {
-    let bed = DnsBed::new(35, None).await;
-    let held = UdpSocket::bind((gateway(36), bed.port)).unwrap();
+    let server = TestServer::new(35, None).await;
+    let occupant = UdpSocket::bind((gateway(36), server.port)).unwrap();
     let mut view = cluster(35);
     add_network(&mut view, 36, "another");
-    bed.dns.set_view(Arc::new(view));
-    let mut problems = bed.dns.problems();
-    let some = timeout(DEADLINE, problems.wait_for(|problems| !problems.is_empty()));
-    let message = some.await.unwrap().unwrap()[&gateway(36)].clone();
+    server.dns.set_view(Arc::new(view));
+    let mut problems = server.dns.problems();
+    let reported = timeout(DEADLINE, problems.wait_for(|problems| !problems.is_empty()));
+    let message = reported.await.unwrap().unwrap()[&gateway(36)].clone();
     assert!(
         message.contains(&format!(
             "cannot serve DNS on 127.36.128.0: port {} (udp) is in use by",
-            bed.port
+            server.port
         )),
         "{message}"
     );
-    bed.wait_for("web.", 1).await;
-    drop(held);
-    let none = timeout(DEADLINE, problems.wait_for(|problems| problems.is_empty()));
-    none.await.unwrap().unwrap();
+    server.wait_for("web.", 1).await;
+    drop(occupant);
+    let cleared = timeout(DEADLINE, problems.wait_for(|problems| problems.is_empty()));
+    cleared.await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn forwards_external_names_to_host_resolvers() {
     let (a, b) = (address(37, 51), address(37, 52));
     let port = free_port(a);
-    let bed = DnsBed::new(37, Some(port)).await;
-    let _one = MockResolver::new(a, port, ResolverBehaviour::Responds([192, 0, 2, 1].into())).await;
-    let _other = MockResolver::new(b, port, ResolverBehaviour::MismatchedFirst([192, 0, 2, 2].into())).await;
+    let server = TestServer::new(37, Some(port)).await;
+    let _first = MockResolver::new(a, port, ResolverBehaviour::Responds([192, 0, 2, 1].into())).await;
+    let _second = MockResolver::new(b, port, ResolverBehaviour::MismatchedFirst([192, 0, 2, 2].into())).await;
     // No resolver is configured yet. The server picks up a new `resolv.conf` without a restart.
-    let none = bed.resolve("example.org.").await.unwrap();
-    assert_eq!(none.metadata.response_code, ResponseCode::ServFail);
-    bed.set_resolvers(&[a]);
-    bed.wait_for("example.org.", 1).await;
+    let unresolved = server.resolve("example.org.").await.unwrap();
+    assert_eq!(unresolved.metadata.response_code, ResponseCode::ServFail);
+    server.set_resolvers(&[a]);
+    server.wait_for("example.org.", 1).await;
     let request = query("Example.ORG.");
-    let answer = bed.query_udp(request.clone()).await.unwrap();
+    let answer = server.query_udp(request.clone()).await.unwrap();
     assert_eq!(answer.metadata.id, request.metadata.id);
     assert_eq!(addresses_in(&answer), BTreeSet::from([[192, 0, 2, 1].into()]));
-    let over_tcp = bed.query_tcp(vec![request]).await;
+    let over_tcp = server.query_tcp(vec![request]).await;
     assert_eq!(
         addresses_in(&over_tcp[0]),
         BTreeSet::from([[192, 0, 2, 1].into()])
     );
-    bed.set_resolvers(&[b]);
-    let end = Instant::now() + DEADLINE;
-    while addresses_in(&bed.resolve("example.org.").await.unwrap()) != BTreeSet::from([[192, 0, 2, 2].into()])
+    server.set_resolvers(&[b]);
+    let deadline = Instant::now() + DEADLINE;
+    while addresses_in(&server.resolve("example.org.").await.unwrap())
+        != BTreeSet::from([[192, 0, 2, 2].into()])
     {
-        assert!(Instant::now() < end);
+        assert!(Instant::now() < deadline);
         sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test]
 async fn custom_resolvers_apply_to_external_names_only() {
-    let (host, own) = (address(43, 51), address(43, 52));
+    let (host, custom) = (address(43, 51), address(43, 52));
     let port = free_port(host);
-    let bed = DnsBed::new(43, Some(port)).await;
-    let _one = MockResolver::new(host, port, ResolverBehaviour::Responds([192, 0, 2, 1].into())).await;
-    let _other = MockResolver::new(own, port, ResolverBehaviour::Responds([192, 0, 2, 2].into())).await;
-    bed.set_resolvers(&[host]);
-    bed.dns
-        .set_custom_resolvers(BTreeMap::from([(address(43, 1), vec![own.into()])]));
-    let answer = bed.resolve("example.org.").await.unwrap();
+    let server = TestServer::new(43, Some(port)).await;
+    let _first = MockResolver::new(host, port, ResolverBehaviour::Responds([192, 0, 2, 1].into())).await;
+    let _second = MockResolver::new(custom, port, ResolverBehaviour::Responds([192, 0, 2, 2].into())).await;
+    server.set_resolvers(&[host]);
+    server
+        .dns
+        .set_custom_resolvers(BTreeMap::from([(address(43, 1), vec![custom.into()])]));
+    let answer = server.resolve("example.org.").await.unwrap();
     assert_eq!(addresses_in(&answer), BTreeSet::from([[192, 0, 2, 2].into()]));
-    assert_eq!(bed.resolve("web.").await.unwrap().answers.len(), 1);
-    bed.dns.set_custom_resolvers(BTreeMap::new());
-    bed.wait_for("example.org.", 1).await;
-    let answer = bed.resolve("example.org.").await.unwrap();
+    assert_eq!(server.resolve("web.").await.unwrap().answers.len(), 1);
+    server.dns.set_custom_resolvers(BTreeMap::new());
+    server.wait_for("example.org.", 1).await;
+    let answer = server.resolve("example.org.").await.unwrap();
     assert_eq!(addresses_in(&answer), BTreeSet::from([[192, 0, 2, 1].into()]));
 }
 
@@ -369,86 +385,86 @@ async fn custom_resolvers_apply_to_external_names_only() {
 async fn truncated_upstream_response_is_complete_over_tcp() {
     let resolver = address(38, 51);
     let port = free_port(resolver);
-    let bed = DnsBed::new(38, Some(port)).await;
-    let _one = MockResolver::new(resolver, port, ResolverBehaviour::LargeResponse(500)).await;
-    bed.set_resolvers(&[resolver]);
-    let truncated = bed.resolve("example.org.").await.unwrap();
+    let server = TestServer::new(38, Some(port)).await;
+    let _resolver = MockResolver::new(resolver, port, ResolverBehaviour::LargeResponse(500)).await;
+    server.set_resolvers(&[resolver]);
+    let truncated = server.resolve("example.org.").await.unwrap();
     assert!(truncated.metadata.truncation && truncated.answers.is_empty());
-    let all = bed.query_tcp(vec![query("example.org.")]).await;
+    let all = server.query_tcp(vec![query("example.org.")]).await;
     assert_eq!(all[0].answers.len(), 500);
 }
 
 #[tokio::test]
 async fn skips_dead_failing_and_hanging_resolvers() {
-    let [dead, failing, silent, good] = [51, 52, 53, 54].map(|host| address(39, host));
+    let [dead, failing, unresponsive, good] = [51, 52, 53, 54].map(|host| address(39, host));
     let port = free_port(dead);
-    let bed = DnsBed::new(39, Some(port)).await;
+    let server = TestServer::new(39, Some(port)).await;
     let _failing = MockResolver::new(failing, port, ResolverBehaviour::Fails).await;
-    let hanging = MockResolver::new(silent, port, ResolverBehaviour::Unresponsive).await;
+    let hanging = MockResolver::new(unresponsive, port, ResolverBehaviour::Unresponsive).await;
     let _good = MockResolver::new(good, port, ResolverBehaviour::Responds([192, 0, 2, 1].into())).await;
-    bed.set_resolvers(&[dead, failing, good]);
-    assert_eq!(bed.resolve("example.org.").await.unwrap().answers.len(), 1);
-    bed.set_resolvers(&[silent, good]);
-    sleep(Duration::from_millis(1_100)).await;
-    assert_eq!(bed.resolve("example.org.").await.unwrap().answers.len(), 1);
+    server.set_resolvers(&[dead, failing, good]);
+    assert_eq!(server.resolve("example.org.").await.unwrap().answers.len(), 1);
+    server.set_resolvers(&[unresponsive, good]);
+    sleep(RESOLV_CONF_EXPIRY).await;
+    assert_eq!(server.resolve("example.org.").await.unwrap().answers.len(), 1);
     // The unresponsive resolver moves to the end of the list, so the next query does not wait for it.
     assert_eq!(hanging.query_count(), 1);
-    assert_eq!(bed.resolve("example.org.").await.unwrap().answers.len(), 1);
+    assert_eq!(server.resolve("example.org.").await.unwrap().answers.len(), 1);
     assert_eq!(hanging.query_count(), 1);
 }
 
 #[tokio::test]
 async fn returns_servfail_before_the_client_times_out() {
-    let [failing, silent] = [51, 52].map(|host| address(40, host));
+    let [failing, unresponsive] = [51, 52].map(|host| address(40, host));
     let port = free_port(failing);
-    let bed = DnsBed::new(40, Some(port)).await;
+    let server = TestServer::new(40, Some(port)).await;
     let _failing = MockResolver::new(failing, port, ResolverBehaviour::Fails).await;
-    let _silent = MockResolver::new(silent, port, ResolverBehaviour::Unresponsive).await;
-    bed.set_resolvers(&[failing, silent]);
-    let refusal = bed.resolve("example.org.").await.unwrap();
+    let _unresponsive = MockResolver::new(unresponsive, port, ResolverBehaviour::Unresponsive).await;
+    server.set_resolvers(&[failing, unresponsive]);
+    let refusal = server.resolve("example.org.").await.unwrap();
     assert_eq!(refusal.metadata.response_code, ResponseCode::ServFail);
-    bed.set_resolvers(&[silent]);
-    sleep(Duration::from_millis(1_100)).await;
+    server.set_resolvers(&[unresponsive]);
+    sleep(RESOLV_CONF_EXPIRY).await;
     // The client times out after 5 s.
-    let given_up = bed.resolve("example.org.").await.unwrap();
-    assert_eq!(given_up.metadata.response_code, ResponseCode::ServFail);
+    let timed_out = server.resolve("example.org.").await.unwrap();
+    assert_eq!(timed_out.metadata.response_code, ResponseCode::ServFail);
     // Cluster names still resolve.
-    bed.wait_for("web.", 1).await;
+    server.wait_for("web.", 1).await;
 }
 
 #[tokio::test]
 async fn never_forwards_to_itself() {
-    let own = gateway(41);
-    let bed = DnsBed::new(41, None).await;
-    bed.set_resolvers(&[own]);
-    let answer = bed.resolve("example.org.").await.unwrap();
+    let server_address = gateway(41);
+    let server = TestServer::new(41, None).await;
+    server.set_resolvers(&[server_address]);
+    let answer = server.resolve("example.org.").await.unwrap();
     // A query forwarded to the server itself would return REFUSED, because its source is not a container.
     assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
 }
 
 #[tokio::test]
 async fn limits_in_flight_queries_per_container() {
-    let silent = address(42, 51);
-    let port = free_port(silent);
-    let bed = DnsBed::new(42, Some(port)).await;
-    let _silent = MockResolver::new(silent, port, ResolverBehaviour::Unresponsive).await;
-    bed.set_resolvers(&[silent]);
+    let unresponsive = address(42, 51);
+    let port = free_port(unresponsive);
+    let server = TestServer::new(42, Some(port)).await;
+    let _unresponsive = MockResolver::new(unresponsive, port, ResolverBehaviour::Unresponsive).await;
+    server.set_resolvers(&[unresponsive]);
     let socket = UdpSocket::bind((address(42, 1), 0)).unwrap();
     socket.set_nonblocking(true).unwrap();
-    socket.connect((gateway(42), bed.port)).unwrap();
+    socket.connect((gateway(42), server.port)).unwrap();
     let mut refused = 0;
-    let end = Instant::now() + Duration::from_secs(3);
+    let deadline = Instant::now() + Duration::from_secs(3);
     // The first 128 queries wait for the resolver. The rest fail immediately.
     for _ in 0..140 {
         socket.send(&query("example.org.").to_vec().unwrap()).unwrap();
     }
     while refused < 12 {
-        assert!(Instant::now() < end, "{refused}");
+        assert!(Instant::now() < deadline, "{refused}");
         sleep(Duration::from_millis(10)).await;
         let mut buffer = [0; 512];
         while socket.recv(&mut buffer).is_ok() {
             refused += 1;
         }
     }
-    bed.wait_for("web.", 1).await;
+    server.wait_for("web.", 1).await;
 }

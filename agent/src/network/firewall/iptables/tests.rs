@@ -14,17 +14,18 @@ fn allow_rules() -> AllowRules {
 const UFW: &str = ":INPUT DROP [1:2]\n:FORWARD DROP [0:0]\n:OUTPUT ACCEPT [0:0]\n:ufw-before-input - [0:0]\n\
     -A INPUT -j ufw-before-input\n-A FORWARD -j ufw-before-forward\n-A ufw-before-input -i lo -j ACCEPT\n";
 
+/// Returns the commands that install the allow rules in the `filter` table `text`.
 fn script(text: &str) -> Vec<String> {
-    let steps = IptablesTable::parse(text).plan_filter(Some(&allow_rules()), IPTABLES);
-    let script = steps.script.unwrap_or_default();
+    let plan = IptablesTable::parse(text).plan_filter(Some(&allow_rules()), IPTABLES);
+    let script = plan.script.unwrap_or_default();
     script.lines().map(str::to_owned).collect()
 }
 
 #[test]
 fn a_table_that_drops_nothing_is_left_alone() {
     let open = ":INPUT ACCEPT [0:0]\n:FORWARD ACCEPT [0:0]\n:OUTPUT DROP [0:0]\n";
-    let steps = IptablesTable::parse(open).plan_filter(Some(&allow_rules()), IPTABLES);
-    assert!(steps.script.is_none() && steps.installed.is_empty());
+    let plan = IptablesTable::parse(open).plan_filter(Some(&allow_rules()), IPTABLES);
+    assert!(plan.script.is_none() && plan.installed.is_empty());
 }
 
 #[test]
@@ -39,13 +40,14 @@ fn jumps_are_inserted_before_foreign_rules() {
         0,
         "the node's own address needs no rule"
     );
+    // The port of the DNS server, for UDP and TCP.
     assert_eq!(count("--dport 4753"), 2);
-    let kept = IptablesTable::parse(UFW)
+    let installed = IptablesTable::parse(UFW)
         .plan_filter(Some(&allow_rules()), IPTABLES)
         .installed;
     let expected =
         "iptables INPUT → SHOAL-INPUT: DNS queries from containers, tunnels and probes between nodes";
-    assert_eq!(kept[0], expected);
+    assert_eq!(installed[0], expected);
 }
 
 /// Simulates `iptables-restore` and returns the table as `iptables-save` would print it.
@@ -69,16 +71,17 @@ fn apply_script(text: &str, lines: &[String]) -> String {
 
 #[test]
 fn correct_rules_are_kept_and_drift_is_repaired() {
-    let kept = apply_script(UFW, &script(UFW));
-    assert_eq!(script(&kept), Vec::<String>::new());
+    let converged = apply_script(UFW, &script(UFW));
+    assert_eq!(script(&converged), Vec::<String>::new());
     // A foreign rule is inserted before Shoal's jump.
-    let pushed = kept.replacen("-A INPUT", "-A INPUT -j DROP\n-A INPUT", 1);
-    let lines = script(&pushed);
+    let displaced = converged.replacen("-A INPUT", "-A INPUT -j DROP\n-A INPUT", 1);
+    let lines = script(&displaced);
     assert!(lines.contains(&"-D INPUT -m comment --comment shoal -j SHOAL-INPUT".to_owned()));
     assert!(lines.contains(&"-I INPUT 1 -m comment --comment shoal -j SHOAL-INPUT".to_owned()));
     // A node joins.
-    let steps = IptablesTable::parse(&kept).plan_filter(Some(&AllowRules::from_view(&view(4, 1))), IPTABLES);
-    assert!(steps.script.expect("a change").contains("10.99.0.14/32"));
+    let plan =
+        IptablesTable::parse(&converged).plan_filter(Some(&AllowRules::from_view(&view(4, 1))), IPTABLES);
+    assert!(plan.script.expect("a change").contains("10.99.0.14/32"));
 }
 
 #[test]
@@ -101,8 +104,8 @@ fn the_forward_jump_goes_into_docker_user() {
     assert!(!lines.iter().any(|line| line.contains("SHOAL-INPUT")));
     // Docker starts after Shoal has installed its jump.
     let before = format!("{docker}-A FORWARD -m comment --comment shoal -j SHOAL-FORWARD\n");
-    let gone = "-D FORWARD -m comment --comment shoal -j SHOAL-FORWARD".to_owned();
-    assert!(script(&before).contains(&gone));
+    let deletion = "-D FORWARD -m comment --comment shoal -j SHOAL-FORWARD".to_owned();
+    assert!(script(&before).contains(&deletion));
 }
 
 #[test]
@@ -135,9 +138,9 @@ fn a_raw_table_that_iptables_cannot_list_is_left_alone() {
 
 #[test]
 fn cleanup_removes_all_managed_chains() {
-    let kept = apply_script(UFW, &script(UFW));
-    let steps = IptablesTable::parse(&kept).plan_filter(None, IPTABLES);
-    let script = steps.script.expect("a change");
+    let converged = apply_script(UFW, &script(UFW));
+    let plan = IptablesTable::parse(&converged).plan_filter(None, IPTABLES);
+    let script = plan.script.expect("a change");
     for line in [
         "-D INPUT -m comment --comment shoal -j SHOAL-INPUT",
         "-F SHOAL-INPUT",
@@ -146,7 +149,7 @@ fn cleanup_removes_all_managed_chains() {
     ] {
         assert!(script.lines().any(|actual| actual == line), "{line}: {script}");
     }
-    assert!(steps.installed.is_empty());
+    assert!(plan.installed.is_empty());
     assert!(
         IptablesTable::parse(UFW)
             .plan_filter(None, IPTABLES)
@@ -165,8 +168,8 @@ fn ipv6_rules_exist_only_with_a_dual_stack_network() {
     let mut dual_view = view(3, 1);
     enable_ipv6(&mut dual_view, 1);
     let allow_rules = AllowRules::from_view(&dual_view);
-    let steps = IptablesTable::parse(UFW).plan_filter(Some(&allow_rules), IP6TABLES);
-    let script = steps.script.expect("a change");
+    let plan = IptablesTable::parse(UFW).plan_filter(Some(&allow_rules), IP6TABLES);
+    let script = plan.script.expect("a change");
     assert!(script.contains("-A SHOAL-FORWARD -o shl+ -m conntrack --ctstate DNAT "));
     assert!(script.contains("--icmpv6-type 135 ") && script.contains("--icmpv6-type 136 "));
     assert!(
@@ -174,11 +177,16 @@ fn ipv6_rules_exist_only_with_a_dual_stack_network() {
         "{script}"
     );
     let expected = "ip6tables INPUT → SHOAL-INPUT: IPv6 neighbour discovery";
-    assert_eq!(steps.installed[0], expected);
+    assert_eq!(plan.installed[0], expected);
     // Shoal's IPv6 rules are removed when no dual-stack network remains.
     let lines: Vec<String> = script.lines().map(str::to_owned).collect();
-    let kept = IptablesTable::parse(&apply_script(UFW, &lines));
-    assert!(kept.plan_filter(Some(&allow_rules), IP6TABLES).script.is_none());
-    let left = kept.plan_filter(Some(&self::allow_rules()), IP6TABLES);
-    assert!(left.script.expect("a change").contains("-X SHOAL-FORWARD"));
+    let converged = IptablesTable::parse(&apply_script(UFW, &lines));
+    assert!(
+        converged
+            .plan_filter(Some(&allow_rules), IP6TABLES)
+            .script
+            .is_none()
+    );
+    let cleanup = converged.plan_filter(Some(&self::allow_rules()), IP6TABLES);
+    assert!(cleanup.script.expect("a change").contains("-X SHOAL-FORWARD"));
 }

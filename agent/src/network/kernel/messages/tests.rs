@@ -6,12 +6,14 @@ use rtnetlink::packet_route::rule::RuleAttribute;
 use shoal_proto::net::overlay::OverlayNumber;
 
 use super::{
-    TunnelIndexes, address as address_of, neighbour, parse_address, parse_neighbour, parse_proxy,
+    TunnelIndexes, address as address_message, neighbour, parse_address, parse_neighbour, parse_proxy,
     parse_route, parse_rule, proxy, route, rule,
 };
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming;
 use crate::network::model::{MarkMatch, NextHop, RoutingAction, RoutingRule, TunnelKind, TunnelRoute};
+
+const MAIN_TABLE: u32 = 254;
 
 fn number() -> OverlayNumber {
     OverlayNumber::new(7).expect("in range")
@@ -25,7 +27,7 @@ fn block(first: &str, length: u8) -> IpNet {
     IpNet::new_assert(first.parse().expect("an address"), length)
 }
 
-fn samples() -> Vec<RoutingRule> {
+fn sample_rules() -> Vec<RoutingRule> {
     let plain = RoutingRule {
         family: IpFamily::V4,
         preference: naming::RULE_END,
@@ -53,7 +55,7 @@ fn samples() -> Vec<RoutingRule> {
 
 #[test]
 fn rules_and_routes_round_trip() {
-    for sample in samples() {
+    for sample in sample_rules() {
         assert_eq!(parse_rule(&rule(&sample)), Some(sample));
     }
     for next_hop in [
@@ -74,33 +76,33 @@ fn rules_and_routes_round_trip() {
 
 #[test]
 fn ignores_foreign_rules_and_routes() {
-    let sample = &samples()[1];
-    let mut other = rule(sample);
-    other
+    let sample = &sample_rules()[1];
+    let mut foreign = rule(sample);
+    foreign
         .attributes
         .retain(|attribute| !matches!(attribute, RuleAttribute::Protocol(_)));
     assert_eq!(
-        parse_rule(&other),
+        parse_rule(&foreign),
         None,
         "a rule without Shoal's protocol number is ignored"
     );
-    let mut other = sample.clone();
-    other.preference = 5_210;
+    let mut foreign = sample.clone();
+    foreign.preference = 5_210;
     assert_eq!(
-        parse_rule(&rule(&other)),
+        parse_rule(&rule(&foreign)),
         None,
         "a rule with another preference is ignored"
     );
     let sample = TunnelRoute {
         tunnel_kind: TunnelKind::Encrypted,
-        table: 254,
+        table: MAIN_TABLE,
         destination: block("10.128.0.5", 32),
         next_hop: NextHop::Via([10, 255, 0, 2].into()),
     };
-    let mut other = route(3, sample);
-    other.header.protocol = RouteProtocol::Static;
+    let mut foreign = route(3, sample);
+    foreign.header.protocol = RouteProtocol::Static;
     assert_eq!(
-        parse_route(&devices(), &other),
+        parse_route(&devices(), &foreign),
         None,
         "a route with another protocol is ignored"
     );
@@ -108,7 +110,7 @@ fn ignores_foreign_rules_and_routes() {
 
 #[test]
 fn ipv6_objects_round_trip() {
-    for sample in samples() {
+    for sample in sample_rules() {
         let sample = RoutingRule {
             family: IpFamily::V6,
             ..sample
@@ -116,11 +118,11 @@ fn ipv6_objects_round_trip() {
         assert_eq!(parse_rule(&rule(&sample)), Some(sample));
     }
     let peer = "fd12:3456:789a::aff:2".parse().expect("an address");
-    for to in [block("fd12:3456:789a::a80:5", 128), IpFamily::V6.default_prefix()] {
+    for destination in [block("fd12:3456:789a::a80:5", 128), IpFamily::V6.default_prefix()] {
         let sample = TunnelRoute {
             tunnel_kind: TunnelKind::Plain,
-            table: 254,
-            destination: to,
+            table: MAIN_TABLE,
+            destination,
             next_hop: NextHop::Via(peer),
         };
         assert_eq!(parse_route(&devices(), &route(2, sample)), Some(sample));
@@ -138,8 +140,12 @@ fn ipv6_objects_round_trip() {
         parse_neighbour(&neighbour(2, peer, Some([2; 6]))),
         Some((2, peer, [2; 6]))
     );
-    for (at, read) in [("fd12:3456:789a::aff:1", true), ("fe80::5", false)] {
-        let of = block(at, 112);
-        assert_eq!(parse_address(&address_of(2, of)), read.then_some((2, of)), "{at}");
+    for (ip, is_parsed) in [("fd12:3456:789a::aff:1", true), ("fe80::5", false)] {
+        let interface = block(ip, 112);
+        assert_eq!(
+            parse_address(&address_message(2, interface)),
+            is_parsed.then_some((2, interface)),
+            "{ip}"
+        );
     }
 }

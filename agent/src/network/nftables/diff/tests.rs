@@ -1,3 +1,8 @@
+//! Tests of the nftables transactions.
+//!
+//! The fixtures take numbers: `view(nodes, networks)` is node 1's view of a cluster, and `put_task` takes
+//! `(task, service, network, node)`.
+
 use super::difference;
 use crate::network::model::addressing::{FamilyAddressing, IpFamily};
 use crate::network::model::nft::{NftChange, ObservedRuleset, Ruleset};

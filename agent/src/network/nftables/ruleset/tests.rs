@@ -1,3 +1,8 @@
+//! Tests of the desired nftables table.
+//!
+//! The fixtures take numbers: `view(nodes, networks)` is node 1's view of a cluster, and `put_task` takes
+//! `(task, service, network, node)`.
+
 use std::net::IpAddr;
 
 use shoal_proto::object::service::RoutingPreference;
@@ -10,6 +15,7 @@ use crate::network::testing::{
     address, network, node, port, publish, put_task, service_mut, view, virtual_ip,
 };
 
+/// Returns a view in which service 1 has the virtual IP 10.128.16.11 and publishes port 8080.
 fn with_service() -> View {
     let mut cluster = view(2, 1);
     virtual_ip(&mut cluster, 1, 1);
@@ -98,6 +104,7 @@ fn a_port_on_one_address_is_open_there_only() {
 
 #[test]
 fn isolated_tasks_reach_only_their_gateway() {
+    // Network 2 is isolated. Task 1 is only on that network, and task 2 is on both.
     let mut cluster = view(2, 2);
     put_task(&mut cluster, (1, 1, 2, 1), EndpointState::Ready);
     put_task(&mut cluster, (2, 2, 2, 1), EndpointState::Ready);

@@ -1,3 +1,8 @@
+//! Tests of the operations that reconcile a fake kernel.
+//!
+//! The fixtures take numbers: `view(nodes, networks)` is node 1's view of a cluster, and `put_task` takes
+//! `(task, service, network, node)`.
+
 use futures::executor::block_on;
 use proptest::prelude::{ProptestConfig, prop_assert, prop_assert_eq, proptest};
 
@@ -128,6 +133,7 @@ fn accept_ra_is_set_before_forwarding() {
     enable_ipv6(&mut cluster_view, 1);
     let kernel = FakeKernel::new(ObservedNetworkState {
         local: HostNetwork {
+            // This name sorts after `all`, so the order of the paths alone would be wrong.
             needs_accept_ra: ["zeth".to_owned()].into(),
             ..local(&cluster_view, 1)
         },
@@ -187,7 +193,7 @@ fn a_misconfigured_device_is_recreated_with_its_routes() {
     let mut cluster_view = view(2, 1);
     put_task(&mut cluster_view, (1, 1, 1, 2), EndpointState::Ready);
     let (kernel, wanted) = converged(&cluster_view);
-    let tunnel = |observed: &mut ObservedNetworkState| {
+    let set_wrong_port = |observed: &mut ObservedNetworkState| {
         observed
             .plain
             .device
@@ -195,7 +201,7 @@ fn a_misconfigured_device_is_recreated_with_its_routes() {
             .and_then(|device| device.tunnel.as_mut())
             .map(|device| device.port = 1)
     };
-    tunnel(&mut kernel.state());
+    set_wrong_port(&mut kernel.state());
     let ops = reconcile(&kernel, &wanted);
     assert_eq!(ops[0], NetworkOp::RemoveDevice(TunnelKind::Plain));
     assert!(

@@ -15,12 +15,12 @@ use crate::network::wireguard::Keyring;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-fn view_with(secrecy: TrafficEncryption) -> Arc<View> {
+fn view_with(encryption: TrafficEncryption) -> Arc<View> {
     let mut view = view(2, 1);
     view.networks
         .get_mut(&network(1))
         .expect("the network exists")
-        .encryption = secrecy;
+        .encryption = encryption;
     Arc::new(view)
 }
 

@@ -53,13 +53,14 @@ async fn send(sender: &GsoSender, mut packets: Vec<AddressedPacket>) {
 /// Receives `count` datagrams and returns the length and first byte of each.
 fn arrivals(receiver: &UdpSocket, count: usize) -> Vec<(usize, u8)> {
     let mut buffer = [0; 65_536];
-    let mut one = || (receiver.recv(&mut buffer).expect("a packet arrives"), buffer[0]);
-    (0..count).map(|_| one()).collect()
+    let mut receive = || (receiver.recv(&mut buffer).expect("a packet arrives"), buffer[0]);
+    (0..count).map(|_| receive()).collect()
 }
 
 #[tokio::test]
 async fn batches_packets_of_equal_length() {
     let to = receiver();
+    // With GRO, the receiver gets a batch as one datagram.
     setsockopt(&to, sockopt::UdpGroSegment, &true).expect("the kernel supports UDP GRO");
     send(
         &sender().await,
@@ -71,16 +72,16 @@ async fn batches_packets_of_equal_length() {
 
 #[tokio::test]
 async fn preserves_packet_boundaries_and_order() {
-    let (one, two) = (receiver(), receiver());
+    let (first, second) = (receiver(), receiver());
     let lengths = [100, 100, 40, 100, 300, 300, 300, 20, 20];
-    let mut mixed = packets(&lengths, address_of(&one));
-    mixed.extend(packets(&[50, 50], address_of(&two)));
-    mixed.extend(packets(&[60], address_of(&one)));
+    let mut mixed = packets(&lengths, address_of(&first));
+    mixed.extend(packets(&[50, 50], address_of(&second)));
+    mixed.extend(packets(&[60], address_of(&first)));
     send(&sender().await, mixed).await;
     let mut expected: Vec<(usize, u8)> = lengths.iter().copied().zip(0..).collect();
     expected.push((60, 0));
-    assert_eq!(arrivals(&one, expected.len()), expected);
-    assert_eq!(arrivals(&two, 2), [(50, 0), (50, 1)]);
+    assert_eq!(arrivals(&first, expected.len()), expected);
+    assert_eq!(arrivals(&second, 2), [(50, 0), (50, 1)]);
 }
 
 #[tokio::test]
