@@ -92,16 +92,17 @@ pub async fn complete(command: Command, words: &[String], env: &CompletionEnv) -
     let mut command = command;
     command.build();
     let line = PartialCommandLine::parse(&command, words);
-    let (mut candidates, mut directive) = (line.static_candidates(), Directive::None);
+    let mut candidates = line.static_candidates();
+    let mut directive = Directive::None;
     match line.value_source() {
         ValueSource::None => {}
         ValueSource::Files => directive = Directive::Files,
         ValueSource::Directories => directive = Directive::Directories,
-        ValueSource::Names(kind) => {
-            if matches!(kind, NameSet::ScaleSpecs(_)) {
+        ValueSource::Names(set) => {
+            if matches!(set, NameSet::ScaleSpecs(_)) {
                 directive = Directive::NoSpace;
             }
-            candidates.extend(name_candidates(&kind, &line, env).await);
+            candidates.extend(name_candidates(&set, &line, env).await);
         }
     }
     render(&candidates, directive)
@@ -132,14 +133,14 @@ fn render(candidates: &[Candidate], directive: Directive) -> String {
 
 /// Returns the object names that start with the typed text. Falls back to ids if no name matches.
 async fn name_candidates(
-    kind: &NameSet,
+    set: &NameSet,
     line: &PartialCommandLine<'_>,
     env: &CompletionEnv,
 ) -> Vec<Candidate> {
-    let mut names = names(kind, line, env).await;
+    let mut names = names(set, line, env).await;
     names.retain(|entry| !line.is_given(&entry.name) && !line.is_given(&entry.id));
     let candidate = |word: &str, description: String| Candidate {
-        word: format!("{}{word}{}", line.value_prefix(), kind.suffix()),
+        word: format!("{}{word}{}", line.value_prefix(), set.suffix()),
         description,
     };
     let has_prefix = |word: &str| !word.is_empty() && word.starts_with(line.typed());
@@ -158,22 +159,23 @@ async fn name_candidates(
 }
 
 /// Returns all names in the set: local contexts, or cluster objects fetched from a manager.
-async fn names(kind: &NameSet, line: &PartialCommandLine<'_>, env: &CompletionEnv) -> Vec<ObjectName> {
-    let kinds = kind.object_types();
-    if kinds.is_empty() {
+async fn names(set: &NameSet, line: &PartialCommandLine<'_>, env: &CompletionEnv) -> Vec<ObjectName> {
+    let queries = set.object_types();
+    // Only contexts have no object type.
+    if queries.is_empty() {
         return context_names(env.contexts.as_ref());
     }
     let mut fetched = Vec::new();
     // On timeout, use the names received so far.
-    let fetch = fetch_names(&kinds, line, env, &mut fetched);
+    let fetch = fetch_names(&queries, line, env, &mut fetched);
     timeout(env.timeouts.total, fetch).await.ok();
     fetched
 }
 
-/// Connects to a manager and appends its object names to `fetched`. Errors are ignored, because completion
-/// cannot display them.
+/// Connects to a manager and appends its object names to `fetched`. Returns `None` if it cannot connect.
+/// Errors are discarded, because completion cannot display them.
 async fn fetch_names(
-    kinds: &[NameQuery],
+    queries: &[NameQuery],
     line: &PartialCommandLine<'_>,
     env: &CompletionEnv,
     fetched: &mut Vec<ObjectName>,
@@ -185,8 +187,8 @@ async fn fetch_names(
     };
     let connecting = ClusterClient::connect(target, Freshness::BestEffort);
     let mut cluster = timeout(env.timeouts.connect, connecting).await.ok()?.ok()?;
-    for kind in kinds {
-        fetched.extend(cluster.names(kind).await.unwrap_or_default());
+    for query in queries {
+        fetched.extend(cluster.names(query).await.unwrap_or_default());
     }
     Some(())
 }

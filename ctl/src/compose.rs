@@ -2,8 +2,8 @@
 //!
 //! The pipeline reads local files and never contacts the cluster, so a stack can be fully checked before any
 //! change is made. Each stage adds its errors and warnings to a shared list and continues where it can, so
-//! one run reports all problems. Values keep their source locations up to the model, which lets a finding
-//! point at a file, line and column.
+//! one run reports all problems. Values keep their source locations up to the model, which lets each error or
+//! warning (a `Finding`) point at a file, line and column.
 //!
 //! | Stage | Module | Result |
 //! | --- | --- | --- |

@@ -68,22 +68,23 @@ mod tests {
     #[tokio::test]
     async fn accepts_only_yes_and_handles_ctrl_c() {
         read_confirmation("y\n".as_bytes()).await.unwrap();
-        let no = read_confirmation("\n".as_bytes()).await.unwrap_err();
-        assert_eq!(exit::from_error(&no), Exit::Failure);
+        let declined = read_confirmation("\n".as_bytes()).await.unwrap_err();
+        assert_eq!(exit::from_error(&declined), Exit::Failure);
 
         // Install a handler so that SIGINT does not kill the test process.
         let _handler = signal(SignalKind::interrupt()).unwrap();
         let (idle_writer, input) = std::os::unix::net::UnixStream::pair().unwrap();
         let mut prompt = std::pin::pin!(read_confirmation(BufReader::new(input)));
-        let stopped = loop {
+        // The prompt never gets a line. Send SIGINT repeatedly, because it may not be listening for it yet.
+        let interrupted = loop {
             tokio::select! {
-                stopped = &mut prompt => break stopped.unwrap_err(),
+                interrupted = &mut prompt => break interrupted.unwrap_err(),
                 () = tokio::time::sleep(Duration::from_millis(10)) => {
                     kill_process(getpid(), Signal::INT).unwrap();
                 }
             }
         };
-        assert_eq!(exit::from_error(&stopped), Exit::Interrupted);
+        assert_eq!(exit::from_error(&interrupted), Exit::Interrupted);
         drop(idle_writer);
     }
 }

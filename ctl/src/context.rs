@@ -82,8 +82,8 @@ impl ContextStore {
     /// Returns the default context: `SHOAL_CONTEXT` if set, or else the one selected by `context use`.
     #[must_use]
     pub fn current(&self) -> Option<String> {
-        let chosen = self.from_env.clone().or_else(|| self.saved_default());
-        chosen.map(|n| n.trim().to_owned()).filter(|n| !n.is_empty())
+        let selected = self.from_env.clone().or_else(|| self.saved_default());
+        selected.map(|n| n.trim().to_owned()).filter(|n| !n.is_empty())
     }
 
     fn saved_default(&self) -> Option<String> {

@@ -11,8 +11,8 @@ pub(crate) fn validate(text: &str) -> Result<(), String> {
         );
     }
     let invalid = |reason: &str| Err(format!("{text:?} is not an image: {reason}"));
-    let (rest, digest) = match text.split_once('@') {
-        Some((rest, digest)) => (rest, Some(digest)),
+    let (name_and_tag, digest) = match text.split_once('@') {
+        Some((name_and_tag, digest)) => (name_and_tag, Some(digest)),
         None => (text, None),
     };
     if let Some(digest) = digest {
@@ -22,10 +22,13 @@ pub(crate) fn validate(text: &str) -> Result<(), String> {
         }
     }
     // Look for the tag only in the last path component, because an earlier colon starts the registry's port.
-    let last_part = rest.rfind('/').map_or(0, |index| index + 1);
-    let (name, tag) = match rest[last_part..].rfind(':') {
-        Some(index) => (&rest[..last_part + index], Some(&rest[last_part + index + 1..])),
-        None => (rest, None),
+    let last_part_start = name_and_tag.rfind('/').map_or(0, |index| index + 1);
+    let (name, tag) = match name_and_tag[last_part_start..].rfind(':') {
+        Some(index) => (
+            &name_and_tag[..last_part_start + index],
+            Some(&name_and_tag[last_part_start + index + 1..]),
+        ),
+        None => (name_and_tag, None),
     };
     let is_tag_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
     if tag.is_some_and(|tag| tag.is_empty() || tag.len() > 128 || !tag.chars().all(is_tag_char)) {

@@ -97,7 +97,7 @@ pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
             _ if change.replaces_tasks => ChangeKind::Rolled,
             _ => ChangeKind::InPlace,
         };
-        let mut fields = diff_specs((before, after), (&deployed.names, &deployed.names));
+        let mut fields = diff_specs(before, after, &deployed.names, &deployed.names);
         if change.action == RELABELLED {
             fields.push(FieldChange {
                 field: "labels".to_owned(),
@@ -177,6 +177,7 @@ pub fn between_revisions(from: &StackRevisionDetail, to: &StackRevisionDetail) -
             .collect()
     };
     let (before, after) = (by_name(from), by_name(to));
+    // A pruned service belongs to the revision, but its spec has been deleted from the history.
     let pruned: BTreeSet<&String> = from.pruned_services.iter().chain(&to.pruned_services).collect();
     let names: BTreeSet<&String> = before
         .keys()
@@ -190,12 +191,12 @@ pub fn between_revisions(from: &StackRevisionDetail, to: &StackRevisionDetail) -
         if pruned.contains(name) {
             notes.push("the spec of this revision is no longer retained".to_owned());
         } else {
-            fields = diff_specs((old, new), (&from.names, &to.names));
+            fields = diff_specs(old, new, &from.names, &to.names);
         }
         let replaces_tasks = fields.iter().any(|field| field.effect != TaskImpact::InPlace);
-        let is_in =
+        let has_service =
             |detail: &StackRevisionDetail, has_spec: bool| has_spec || detail.pruned_services.contains(name);
-        let change_kind = match (is_in(from, old.is_some()), is_in(to, new.is_some())) {
+        let change_kind = match (has_service(from, old.is_some()), has_service(to, new.is_some())) {
             (false, _) => ChangeKind::Created,
             (true, false) => ChangeKind::Removed,
             (true, true) if replaces_tasks || pruned.contains(name) => ChangeKind::Rolled,
@@ -216,8 +217,10 @@ pub fn between_revisions(from: &StackRevisionDetail, to: &StackRevisionDetail) -
 /// Returns the differing fields, sorted by name. For a new service, these are its non-default fields. For a
 /// removed service, there are none.
 fn diff_specs(
-    (before, after): (Option<&ServiceSpec>, Option<&ServiceSpec>),
-    (names_before, names_after): (&SpecNames, &SpecNames),
+    before: Option<&ServiceSpec>,
+    after: Option<&ServiceSpec>,
+    names_before: &SpecNames,
+    names_after: &SpecNames,
 ) -> Vec<FieldChange> {
     let Some(after) = after else {
         return Vec::new();
@@ -241,8 +244,10 @@ fn diff_specs(
             .or(old_value)
             .map_or(TaskImpact::InPlace, |(_, effect)| *effect);
         let text = |value: Option<&(String, TaskImpact)>| value.map(|(text, _)| text.clone());
+        let (field, _entry) = key;
         changes.push(FieldChange {
-            field: key.0.clone(),
+            field: field.clone(),
+            // A new service has no old values. The defaults served only for the comparison.
             before: before.and(text(old_value)),
             after: text(new_value),
             effect,

@@ -159,8 +159,10 @@ impl DockerConfig {
         if let Some(auth) = non_empty(entry.auth.as_ref()) {
             return decode(auth).with_context(|| format!("the stored credentials for {host} are invalid"));
         }
-        let fields = entry.username.as_ref().zip(entry.password.as_ref());
-        Ok(fields.and_then(|(username, password)| non_empty_login(username, password)))
+        match (&entry.username, &entry.password) {
+            (Some(username), Some(password)) => Ok(non_empty_login(username, password)),
+            _ => Ok(None),
+        }
     }
 }
 
@@ -240,6 +242,7 @@ mod tests {
 
     #[test]
     fn keys_may_have_a_scheme_and_a_path() {
+        // The `auth` value is `ci:hunter2` in base64.
         let config = |key| format!(r#"{{"auths": {{"{key}": {{"auth": "Y2k6aHVudGVyMg=="}}}}}}"#);
         for key in [
             "r.example",
@@ -257,6 +260,7 @@ mod tests {
 
     #[test]
     fn entries_may_hold_fields_or_an_identity_token() {
+        // In base64, `Y2k6` is `ci:`, and `Y2k6aHVudGVyMg==` is `ci:hunter2`.
         for (entry, expected) in [
             (
                 r#"{"auth": "", "username": "ci", "password": "pw"}"#,
@@ -284,8 +288,8 @@ mod tests {
         for (settings, expected) in [
             (r#""credsStore": "store""#, "store:r.example"),
             (
-                r#""credsStore": "store", "credHelpers": {"r.example": "own"}"#,
-                "own:r.example",
+                r#""credsStore": "store", "credHelpers": {"r.example": "helper"}"#,
+                "helper:r.example",
             ),
             (
                 r#""credsStore": "store", "credHelpers": {"r.example": ""}"#,

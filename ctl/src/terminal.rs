@@ -27,11 +27,11 @@ pub(crate) struct RawModeGuard(Termios);
 impl RawModeGuard {
     /// Puts the terminal on standard input into raw mode.
     pub(crate) fn enable() -> std::io::Result<Self> {
-        let before = tcgetattr(stdin())?;
-        let mut raw = before.clone();
+        let original = tcgetattr(stdin())?;
+        let mut raw = original.clone();
         raw.make_raw();
         tcsetattr(stdin(), OptionalActions::Now, &raw)?;
-        Ok(Self(before))
+        Ok(Self(original))
     }
 }
 

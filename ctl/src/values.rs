@@ -84,9 +84,12 @@ fn unit_ns(unit: &str) -> Option<f64> {
 /// Formats milliseconds as a compact Go-style duration: 90,000 becomes `1m30s`.
 #[must_use]
 pub fn format_duration(ms: u64) -> String {
-    let (hours, minutes, seconds, rest) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1_000 % 60, ms % 1_000);
+    let hours = ms / 3_600_000;
+    let minutes = ms / 60_000 % 60;
+    let seconds = ms / 1_000 % 60;
+    let millis = ms % 1_000;
     let mut out = String::new();
-    for (number, unit) in [(hours, "h"), (minutes, "m"), (seconds, "s"), (rest, "ms")] {
+    for (number, unit) in [(hours, "h"), (minutes, "m"), (seconds, "s"), (millis, "ms")] {
         if number > 0 {
             write!(out, "{number}{unit}").expect("writing to a String cannot fail");
         }
@@ -154,6 +157,7 @@ pub fn parse_nano_cpus(text: &str) -> Result<u64, ParseValueError> {
             digits.parse::<u64>().map_err(|_| invalid())
         }
     };
+    // Pad the decimals with zeros to nine digits.
     let billionths = number(&format!("{decimals:0<9}"))?;
     number(whole)?
         .checked_mul(1_000_000_000)
@@ -321,6 +325,7 @@ pub(crate) fn split_command(text: &str) -> Result<Vec<String>, String> {
             .map_err(|_| "a quote in the command is not closed")
     };
     let (first, second) = (split("a", " ")?, split("b", "\t")?);
+    // An odd number of trailing backslashes leaves one with nothing to escape.
     if text.chars().rev().take_while(|c| *c == '\\').count() % 2 == 1 {
         return Err("the command ends with a backslash".to_owned());
     }

@@ -34,6 +34,7 @@ use crate::render::progress::{ProgressDisplay, ProgressMode};
 
 /// Time without progress after which a "still waiting" line is printed.
 const STILL_WAITING_AFTER: Duration = Duration::from_secs(10);
+
 /// The condition to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Goal {
@@ -89,11 +90,14 @@ pub async fn all(
 #[must_use]
 pub fn success_label(goals: &BTreeMap<String, Goal>) -> Option<&'static str> {
     let all = |expected: Goal| goals.values().all(|goal| *goal == expected);
-    match () {
-        () if goals.is_empty() => None,
-        () if all(Goal::Removed) => Some("removed"),
-        () if all(Goal::Drained) => Some("drained"),
-        () => Some("converged"),
+    if goals.is_empty() {
+        None
+    } else if all(Goal::Removed) {
+        Some("removed")
+    } else if all(Goal::Drained) {
+        Some("drained")
+    } else {
+        Some("converged")
     }
 }
 
@@ -127,7 +131,7 @@ where
         Format::Table => ProgressMode::detect(),
     };
     let has_drain = goals.values().any(|goal| *goal == Goal::Drained);
-    // Watch all services, because those affected by a drain are not known in advance.
+    // An empty list watches all services. Those affected by a drain are not known in advance.
     let watched_ids = if has_drain {
         Vec::new()
     } else {
@@ -175,14 +179,19 @@ where
 /// The outcome of a wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum WaitOutcome {
+    /// Every goal was reached.
     Done,
+    /// An update was rolled back, and nothing else failed.
     RolledBack(String),
+    /// A service failed or is paused, or others are blocked after a rollback.
     Failed(String),
     /// Tasks kept crashing for the whole crash timeout.
     Crashing(String),
     /// Another client removed the service or node.
     Deleted(String),
+    /// There was no progress for the whole timeout.
     TimedOut,
+    /// The user pressed Ctrl-C.
     Interrupted,
 }
 
@@ -191,12 +200,12 @@ struct WaitState {
     display: ProgressDisplay,
     goals: BTreeMap<String, Goal>,
     /// The snapshots from the latest poll.
-    last: Vec<Progress>,
+    snapshots: Vec<Progress>,
     stall_detector: StallDetector,
     last_progress_at: Instant,
     timeout: Duration,
     printed_still_waiting: bool,
-    /// When each service was first seen in its monitor period.
+    /// When each service was first seen in its monitor period, in which new tasks are watched for failures.
     monitored_since: BTreeMap<String, Instant>,
     /// Unhealthy services that are no longer waited for.
     skipped: BTreeSet<String>,
@@ -206,9 +215,9 @@ struct WaitState {
     /// Start of the period in which only crashing services and their dependents have remained.
     crashing_since: Option<Instant>,
     /// The services for which a failure has been printed.
-    failures: BTreeSet<String>,
+    printed_failures: BTreeSet<String>,
     /// The rollback and pause messages that have been printed.
-    decisions: BTreeSet<String>,
+    printed_decisions: BTreeSet<String>,
 }
 
 impl WaitState {
@@ -221,7 +230,7 @@ impl WaitState {
         Self {
             display: ProgressDisplay::new(mode),
             goals,
-            last: Vec::new(),
+            snapshots: Vec::new(),
             stall_detector: StallDetector::default(),
             last_progress_at: Instant::now(),
             timeout,
@@ -231,8 +240,8 @@ impl WaitState {
             down_nodes: BTreeSet::new(),
             crash_timeout,
             crashing_since: None,
-            failures: BTreeSet::new(),
-            decisions: BTreeSet::new(),
+            printed_failures: BTreeSet::new(),
+            printed_decisions: BTreeSet::new(),
         }
     }
 
@@ -262,27 +271,27 @@ impl WaitState {
 
     /// Processes the snapshots of one poll and updates the display. Returns the outcome if the wait is over.
     fn step(&mut self, mut snapshots: Vec<Progress>) -> Option<WaitOutcome> {
-        if let Some(gone) = self.gone(&snapshots) {
-            return Some(WaitOutcome::Deleted(gone));
+        if let Some(deleted) = self.find_deleted(&snapshots) {
+            return Some(WaitOutcome::Deleted(deleted));
         }
         self.count_pruned_tasks(&mut snapshots);
         self.update_countdowns(&mut snapshots);
         self.warn_of_down_nodes(&snapshots);
-        if snapshots != self.last {
-            self.last = snapshots;
-            if self.stall_detector.record(&self.last) {
+        if snapshots != self.snapshots {
+            self.snapshots = snapshots;
+            if self.stall_detector.record(&self.snapshots) {
                 self.last_progress_at = Instant::now();
                 self.printed_still_waiting = false;
             }
-            self.display.show(&self.last);
+            self.display.show(&self.snapshots);
         }
-        let outcome = self.end().or_else(|| self.crash_loop());
+        let outcome = self.outcome().or_else(|| self.crash_loop());
         if outcome.is_none()
             && self.last_progress_at.elapsed() > STILL_WAITING_AFTER
             && !self.printed_still_waiting
         {
             self.printed_still_waiting = true;
-            self.display.print_still_waiting(&self.last);
+            self.display.print_still_waiting(&self.snapshots);
         }
         outcome
     }
@@ -325,8 +334,8 @@ impl WaitState {
             .iter_mut()
             .filter(|progress| is_removal_or_drain(&progress.id))
         {
-            let last = self.last.iter().find(|last| last.id == progress.id);
-            let pruned = last.map_or(0, |last| last.total.saturating_sub(progress.total));
+            let previous = self.snapshots.iter().find(|previous| previous.id == progress.id);
+            let pruned = previous.map_or(0, |previous| previous.total.saturating_sub(progress.total));
             progress.total += pruned;
             progress.done += pruned;
         }
@@ -334,24 +343,28 @@ impl WaitState {
 
     /// Returns a service or node that has disappeared although its goal is not removal. Uses its name if an
     /// earlier poll saw it, and its id otherwise.
-    fn gone(&self, snapshots: &[Progress]) -> Option<String> {
+    fn find_deleted(&self, snapshots: &[Progress]) -> Option<String> {
         let expected = self.goals.iter().filter(|(_, goal)| **goal != Goal::Removed);
-        let gone = expected
+        let deleted = expected
             .map(|(id, _)| id)
             .find(|id| !snapshots.iter().any(|progress| progress.id == **id))?;
-        let named = self.last.iter().find(|progress| progress.id == *gone);
-        Some(named.map_or_else(|| gone.clone(), Progress::subject))
+        let previous = self.snapshots.iter().find(|progress| progress.id == *deleted);
+        Some(previous.map_or_else(|| deleted.clone(), Progress::subject))
     }
 
     /// Returns the outcome once no service is in progress, or `TimedOut` after too long without progress.
     /// Returns `None` to keep waiting.
-    fn end(&self) -> Option<WaitOutcome> {
+    fn outcome(&self) -> Option<WaitOutcome> {
         let timed_out = || (self.last_progress_at.elapsed() >= self.timeout).then_some(WaitOutcome::TimedOut);
-        if self.last.iter().any(|p| p.state == ProgressState::InProgress) {
+        if self
+            .snapshots
+            .iter()
+            .any(|progress| progress.state == ProgressState::InProgress)
+        {
             return timed_out();
         }
         let (mut failed, mut rolled_back, mut blocked) = (Vec::new(), Vec::new(), Vec::new());
-        for progress in &self.last {
+        for progress in &self.snapshots {
             let name = &progress.name;
             match &progress.state {
                 ProgressState::Paused(reason) => failed.push(format!("{name} is paused: {reason}")),
@@ -365,25 +378,28 @@ impl WaitState {
                 ProgressState::RolledBack(_) | ProgressState::Converged | ProgressState::InProgress => {}
             }
         }
-        match (failed.is_empty(), rolled_back.is_empty(), blocked.is_empty()) {
-            (true, true, true) => Some(WaitOutcome::Done),
-            (true, true, false) => timed_out(),
-            (true, false, true) => Some(WaitOutcome::RolledBack(rolled_back.join("; "))),
-            // Services that depend on a failed service stay blocked until an operator intervenes, so report
-            // them too.
-            _ => {
-                failed.append(&mut rolled_back);
-                failed.append(&mut blocked);
-                Some(WaitOutcome::Failed(failed.join("; ")))
-            }
+        if failed.is_empty() && rolled_back.is_empty() {
+            return if blocked.is_empty() {
+                Some(WaitOutcome::Done)
+            } else {
+                timed_out()
+            };
         }
+        if failed.is_empty() && blocked.is_empty() {
+            return Some(WaitOutcome::RolledBack(rolled_back.join("; ")));
+        }
+        // Services that depend on a failed service stay blocked until an operator intervenes, so report them
+        // too.
+        failed.append(&mut rolled_back);
+        failed.append(&mut blocked);
+        Some(WaitOutcome::Failed(failed.join("; ")))
     }
 
     /// Ends the wait once only crash loops have remained for the crash timeout. The delay allows for programs
     /// that crash until their database is up.
     fn crash_loop(&mut self) -> Option<WaitOutcome> {
         let in_progress: Vec<&Progress> = self
-            .last
+            .snapshots
             .iter()
             .filter(|progress| progress.state == ProgressState::InProgress)
             .collect();
@@ -405,21 +421,21 @@ impl WaitState {
     /// Returns the failed services, each with its most recent failed task. That task may already have been
     /// replaced.
     fn failed_services(&self) -> impl Iterator<Item = (&Progress, &TaskFailure)> {
-        let has_failed = |p: &&Progress| match p.state {
+        let has_failed = |progress: &&Progress| match progress.state {
             ProgressState::Paused(_) | ProgressState::Failed(_) | ProgressState::RolledBack(_) => true,
-            ProgressState::InProgress => p.is_crashing,
+            ProgressState::InProgress => progress.is_crashing,
             ProgressState::Converged | ProgressState::Blocked(_) => false,
         };
-        self.last
+        self.snapshots
             .iter()
             .filter(has_failed)
-            .filter_map(|p| Some((p, p.failed.as_ref()?)))
+            .filter_map(|progress| Some((progress, progress.failed.as_ref()?)))
     }
 
     /// Returns the first unfinished service or node, or else the first of all.
     fn first_unfinished(&self) -> Option<&Progress> {
-        let pending = self.last.iter().find(|p| p.state.is_pending());
-        pending.or(self.last.first())
+        let pending = self.snapshots.iter().find(|progress| progress.state.is_pending());
+        pending.or(self.snapshots.first())
     }
 }
 

@@ -28,9 +28,9 @@ pub(super) struct PartialCommandLine<'a> {
     /// The partial text at the cursor, without `value_prefix`.
     typed: String,
     /// Ids of the options given so far.
-    options: BTreeSet<String>,
+    given_options: BTreeSet<String>,
     /// Positional arguments of the innermost subcommand.
-    values: Vec<String>,
+    positionals: Vec<String>,
     /// Set after `--`, and within trailing arguments such as a container's command.
     positional_only: bool,
     /// The values of `--host` and `--context`, which select the cluster to fetch names from.
@@ -47,19 +47,19 @@ impl<'a> PartialCommandLine<'a> {
             cursor: CursorContext::Argument,
             value_prefix: String::new(),
             typed: String::new(),
-            options: BTreeSet::new(),
-            values: Vec::new(),
+            given_options: BTreeSet::new(),
+            positionals: Vec::new(),
             positional_only: false,
             host: None,
             context: None,
         };
-        let Some((last, complete)) = words.split_last() else {
+        let Some((partial, finished_words)) = words.split_last() else {
             return line;
         };
-        for word in complete {
+        for word in finished_words {
             line.consume(word);
         }
-        line.consume_partial(last);
+        line.consume_partial(partial);
         line
     }
 
@@ -77,9 +77,9 @@ impl<'a> PartialCommandLine<'a> {
         } else if let Some(subcommand) = self.subcommand(word) {
             self.command = subcommand;
             self.path.push(subcommand.get_name());
-            self.values.clear();
+            self.positionals.clear();
         } else {
-            self.values.push(word.to_owned());
+            self.positionals.push(word.to_owned());
             let is_trailing = self.next_positional().is_some_and(Arg::is_trailing_var_arg_set);
             self.positional_only |= is_trailing;
         }
@@ -90,10 +90,10 @@ impl<'a> PartialCommandLine<'a> {
         let Some(option) = self.find_long_option(name) else {
             return;
         };
-        self.options.insert(option.get_id().to_string());
+        self.given_options.insert(option.get_id().to_string());
         match value {
             Some(value) => self.record_option_value(option, value),
-            None if takes_next(option) => self.cursor = CursorContext::OptionValue(option),
+            None if takes_next_word(option) => self.cursor = CursorContext::OptionValue(option),
             None => {}
         }
     }
@@ -106,8 +106,8 @@ impl<'a> PartialCommandLine<'a> {
             let Some(option) = self.command.get_arguments().find(has_letter) else {
                 return;
             };
-            self.options.insert(option.get_id().to_string());
-            if !takes_next(option) {
+            self.given_options.insert(option.get_id().to_string());
+            if !takes_next_word(option) {
                 continue;
             }
             if letters.next().is_none() {
@@ -129,11 +129,11 @@ impl<'a> PartialCommandLine<'a> {
     /// Consumes the partial argument at the cursor.
     fn consume_partial(&mut self, word: &str) {
         word.clone_into(&mut self.typed);
-        let option = word.split_once('=').filter(|_| word.starts_with("--"));
         if matches!(self.cursor, CursorContext::OptionValue(_)) || self.positional_only {
             return;
         }
-        let Some((name, value)) = option else {
+        // In `--name=val`, only the value is completed.
+        let Some((name, value)) = word.split_once('=') else {
             return;
         };
         if let Some(option) = self.find_long_option(name).filter(|option| takes_value(option)) {
@@ -148,10 +148,10 @@ impl<'a> PartialCommandLine<'a> {
             return None;
         }
         let subcommands = self.command.get_subcommands();
-        let mut named = subcommands.filter(|subcommand| {
+        let mut matching = subcommands.filter(|subcommand| {
             subcommand.get_name() == word || subcommand.get_all_aliases().any(|a| a == word)
         });
-        named.next()
+        matching.next()
     }
 
     fn find_long_option(&self, name: &str) -> Option<&'a Arg> {
@@ -165,11 +165,11 @@ impl<'a> PartialCommandLine<'a> {
     fn next_positional(&self) -> Option<&'a Arg> {
         let args: Vec<&Arg> = self.command.get_positionals().collect();
         let repeated = args.last().filter(|last| takes_many(last));
-        args.get(self.values.len()).or(repeated).copied()
+        args.get(self.positionals.len()).or(repeated).copied()
     }
 
     /// Returns the option or positional argument that takes the value at the cursor.
-    fn arg(&self) -> Option<&'a Arg> {
+    fn arg_at_cursor(&self) -> Option<&'a Arg> {
         match self.cursor {
             CursorContext::OptionValue(option) => Some(option),
             CursorContext::Argument if self.is_option() => None,
@@ -182,11 +182,12 @@ impl<'a> PartialCommandLine<'a> {
         !self.positional_only && self.typed.starts_with('-')
     }
 
-    /// Returns the source of any candidates in addition to those from [`PartialCommandLine::static_candidates`].
+    /// Returns where to find the values for the argument at the cursor that clap does not know: files,
+    /// directories or object names.
     pub(super) fn value_source(&self) -> ValueSource {
         // Only `stack` subcommands use this value. Their first positional argument is the stack name.
-        let stack = self.values.first().map(String::as_str);
-        self.arg().map_or(ValueSource::None, |arg| {
+        let stack = self.positionals.first().map(String::as_str);
+        self.arg_at_cursor().map_or(ValueSource::None, |arg| {
             value_source::for_arg(&self.path, arg, stack)
         })
     }
@@ -207,7 +208,7 @@ impl<'a> PartialCommandLine<'a> {
         let matches_name =
             |value: &String| value == name || value.split_once('=').is_some_and(|(n, _)| n == name);
         let last_positional = self.command.get_positionals().count().saturating_sub(1);
-        is_positional && self.values.iter().skip(last_positional).any(matches_name)
+        is_positional && self.positionals.iter().skip(last_positional).any(matches_name)
     }
 
     /// Returns the value of the global `--host` option.
@@ -223,7 +224,7 @@ impl<'a> PartialCommandLine<'a> {
     /// Returns the subcommands, options and enumerated values that start with the typed text.
     pub(super) fn static_candidates(&self) -> Vec<Candidate> {
         if matches!(self.cursor, CursorContext::Argument) && self.is_option() {
-            return self.options();
+            return self.option_candidates();
         }
         let mut candidates = self.possible_values();
         if matches!(self.cursor, CursorContext::Argument) && !self.positional_only {
@@ -248,12 +249,12 @@ impl<'a> PartialCommandLine<'a> {
     }
 
     /// Returns the matching options that are repeatable or have not been given yet.
-    fn options(&self) -> Vec<Candidate> {
+    fn option_candidates(&self) -> Vec<Candidate> {
         let is_repeatable = |arg: &Arg| matches!(arg.get_action(), ArgAction::Append | ArgAction::Count);
         let is_available = |arg: &&Arg| {
             !arg.is_positional()
                 && !arg.is_hide_set()
-                && (is_repeatable(arg) || !self.options.contains(arg.get_id().as_str()))
+                && (is_repeatable(arg) || !self.given_options.contains(arg.get_id().as_str()))
         };
         let mut candidates = Vec::new();
         for arg in self.command.get_arguments().filter(is_available) {
@@ -271,8 +272,11 @@ impl<'a> PartialCommandLine<'a> {
 
     /// Returns the matching possible values that clap defines for the argument.
     fn possible_values(&self) -> Vec<Candidate> {
-        let listed = self.arg().map(Arg::get_possible_values).unwrap_or_default();
-        let matching = listed
+        let values = self
+            .arg_at_cursor()
+            .map(Arg::get_possible_values)
+            .unwrap_or_default();
+        let matching = values
             .iter()
             .filter(|value| !value.is_hide_set() && value.get_name().starts_with(&self.typed));
         let candidates = matching.map(|value| Candidate {
@@ -288,7 +292,7 @@ fn takes_value(option: &Arg) -> bool {
 }
 
 /// Returns whether the option takes its value from the next argument.
-fn takes_next(option: &Arg) -> bool {
+fn takes_next_word(option: &Arg) -> bool {
     takes_value(option) && !option.is_require_equals_set()
 }
 

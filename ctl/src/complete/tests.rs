@@ -1,4 +1,4 @@
-//! Tests that span several modules.
+//! Tests of shell completion, without a cluster (`line`) and against a fake manager (`live`).
 
 pub mod fake_manager;
 mod line;

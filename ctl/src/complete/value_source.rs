@@ -61,6 +61,8 @@ pub(super) fn for_arg(path: &[&str], arg: &Arg, stack: Option<&str>) -> ValueSou
         ValueHint::DirPath => return ValueSource::Directories,
         _ => {}
     }
+    // In `shoal service ps`, the noun is `service` and the verb is `ps`. An id is the name of the field in
+    // the command's clap struct, or of the flag in `crate::flags`.
     let noun = path.first().copied().unwrap_or_default();
     let verb = path.get(1).copied().unwrap_or_default();
     let id = arg.get_id().as_str();

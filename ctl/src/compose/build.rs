@@ -67,6 +67,7 @@ pub(super) fn assign_image_names(
     findings: &mut Findings,
 ) -> BTreeMap<String, ImageBuild> {
     let default_name = |name: &str| format!("{stack}-{name}").to_lowercase();
+    // Give each built service an image. Clearing `build` stops validation from reporting it as ignored.
     for (name, service) in &mut model.services {
         let Some(span) = service.build.take() else {
             continue;
@@ -78,6 +79,8 @@ pub(super) fn assign_image_names(
         (name.clone(), image)
     };
     let images: BTreeMap<String, String> = builds.iter().map(image).collect();
+
+    // Pass the image of each base service as a build context, and switch to full service names.
     let full_name = |name: &str| format!("{stack}_{name}");
     let builds = builds.into_iter().map(|(name, mut build)| {
         for (context, base) in &mut build.base_services {
@@ -122,12 +125,14 @@ pub fn build_order<'b>(
     let mut ordered = Vec::new();
     // Depth-first search. Each entry is a service and its base services that are not yet visited.
     let mut path = vec![(name, base_services(name))];
-    while let Some((name, rest)) = path.last_mut() {
-        let (name, next) = (*name, rest.next());
-        match next {
+    while let Some((name, unvisited)) = path.last_mut() {
+        let name = *name;
+        match unvisited.next() {
             None => {
                 path.pop();
-                ordered.extend(done.insert(name).then_some(name));
+                if done.insert(name) {
+                    ordered.push(name);
+                }
             }
             Some(base) if done.contains(base.as_str()) => {}
             Some(base) if path.iter().any(|(ancestor, _)| *ancestor == base.as_str()) => {

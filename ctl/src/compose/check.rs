@@ -2,8 +2,8 @@
 //!
 //! 1. `check_keys` looks up each key of the merged YAML tree in the `keys` table, and reports unknown and
 //!    unsupported keys.
-//! 2. `model` validates the typed model: names, references, ports and other rules that involve several keys.
-//!    It first adjusts settings that Swarm or Compose accept but the managers would reject.
+//! 2. `check_model` validates the typed model: names, references, ports and other rules that involve several
+//!    keys. It first adjusts settings that Swarm or Compose accept but the managers would reject.
 //! 3. `check_specs` runs the managers' own spec validation on the converted services.
 
 mod adjust;
@@ -29,7 +29,7 @@ use super::yaml::tree::{Node, Value};
 
 pub use names::{InvalidStackName, check_stack_name};
 
-/// The support status of each key, indexed by key pattern.
+/// The support status of each key, indexed by key pattern, such as `services.*.ports`.
 static KEY_SUPPORT: LazyLock<HashMap<&'static str, KeySupport>> = LazyLock::new(|| keys::all().collect());
 /// The known child keys of each pattern that has any.
 static CHILD_KEYS: LazyLock<BTreeMap<&'static str, Vec<&'static str>>> = LazyLock::new(|| {
@@ -64,15 +64,18 @@ fn walk(node: &Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) 
             }
         }
         Value::Map(map) => {
+            // A mapping without children in the table, such as `labels:`, has free-form keys.
             let Some(known_keys) = CHILD_KEYS.get(pattern) else {
                 return;
             };
             for entry in &map.entries {
                 let child = child_pattern(pattern, &entry.key);
                 let path = path.key(&entry.key);
-                let is_extension = entry.key.starts_with("x-") && !KEY_SUPPORT.contains_key(child.as_str());
+                // Skip the extension keys of other tools. Shoal's own `x-shoal` is in the table.
+                if entry.key.starts_with("x-") && !KEY_SUPPORT.contains_key(child.as_str()) {
+                    continue;
+                }
                 let finding = match KEY_SUPPORT.get(child.as_str()) {
-                    _ if is_extension => continue,
                     Some(_) if unknown::is_workflow(&child, entry) => {
                         Some(unknown::unknown_key_error(pattern, known_keys, entry, path))
                     }
@@ -101,7 +104,7 @@ fn walk(node: &Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) 
 
 /// Adjusts and validates the model as a whole. `stack` is the stack name, which counts towards the length of
 /// full names.
-pub fn model(model: &mut ComposeModel, stack: &str, findings: &mut Findings) {
+pub fn check_model(model: &mut ComposeModel, stack: &str, findings: &mut Findings) {
     if is_too_large(model, findings) {
         return;
     }
@@ -120,7 +123,7 @@ pub fn check_specs(model: &ComposeModel, spec: &StackSpec, findings: &mut Findin
         }
     }
     // This is only a warning: the limit applies to the objects that one deploy changes, so an existing stack
-    // may be larger.
+    // may be larger. A service counts as two objects, itself and its revision, and the stack as one.
     let objects = 2 * spec.services.len() + spec.networks.len() + spec.secrets.len() + spec.configs.len() + 1;
     if objects > TRANSACTION_OBJECTS_MAX {
         findings.push(Finding::warning("services", format!(

@@ -3,6 +3,9 @@
 //! The conversion adds the stack prefix to names, applies Swarm's labels and defaults, and turns mounted
 //! local files into configs and secrets. It cannot fail, because validation has already rejected invalid
 //! input.
+//!
+//! An object's key is its name in the Compose file, such as `web`. Its full name is its name in the cluster,
+//! such as `shop_web`.
 
 mod content;
 
@@ -251,10 +254,14 @@ impl Converter<'_> {
         else {
             return;
         };
-        if let Some(volume) = self.model.volumes.get(name).filter(|_| !name.is_empty()) {
+        // An anonymous volume has an empty name and no declaration.
+        if !name.is_empty()
+            && let Some(volume) = self.model.volumes.get(name)
+        {
             *name = full_name(self.stack, name, volume.name.as_deref(), volume.owner);
             if volume.owner == Ownership::External {
-                return labels.clear();
+                labels.clear();
+                return;
             }
             driver.clone_from(&volume.driver);
             driver_options.clone_from(&volume.driver_options);
@@ -290,8 +297,13 @@ impl Converter<'_> {
                 return predefined(network);
             }
             let attachment = service.networks.get(network_key);
-            let attachment = attachment.map(|at| at.value.clone()).unwrap_or_default();
-            let mut aliases = Vec::from_iter((!attachment.aliases_only).then(|| key.to_owned()));
+            let attachment = attachment
+                .map(|spanned| spanned.value.clone())
+                .unwrap_or_default();
+            let mut aliases = Vec::new();
+            if !attachment.aliases_only {
+                aliases.push(key.to_owned());
+            }
             aliases.extend(attachment.aliases);
             aliases.extend(service.container_name.clone());
             let mut seen = BTreeSet::new();

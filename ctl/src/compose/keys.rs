@@ -28,6 +28,7 @@ pub enum KeySupport {
 
 use KeySupport::{DependsOnValue, NoEffect, Rejected, Supported, Warning};
 
+// Messages for the table. They follow the key in a diagnostic or in the guide, so many omit the subject.
 const WINDOWS_ONLY: &str = "is ignored: it works on Windows only";
 const NAMESPACE_MODES: &str = "host and private are supported; the namespace of another service or container is rejected, because it \
      may be on another node";

@@ -162,8 +162,10 @@ pub fn load(options: &LoadOptions) -> Result<LoadedStack, Box<LoadReport>> {
 /// Runs the pipeline and collects findings in `report`. The result has an empty report, which the caller
 /// replaces.
 fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedStack> {
+    // Merge all files into one tree.
     let mut state = LoadState::new(&mut report.sources, &mut report.findings);
-    (state.unset, state.external_includes) = (options.unset, options.outside);
+    state.unset = options.unset;
+    state.external_includes = options.outside;
     let inputs = find_inputs(options, &mut state);
     let MergedProject {
         tree,
@@ -179,6 +181,8 @@ fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedSta
         findings.push(finding);
         return None;
     }
+
+    // Check the keys of the active services, and read them into the model.
     let profiles = profiles(options, &variables);
     let active_tree = without_inactive(tree.clone(), &profiles);
     check::check_keys(&active_tree, findings);
@@ -198,11 +202,13 @@ fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedSta
     let mut unset = unset::find(&active_tree, &reader);
     unset.append(&mut reader.env_files.unset);
     let unset_in_configs = unset::find_in_configs(&active_tree, &reader);
+
+    // Validate the model as a whole, and then the specs that it converts to.
     let stack = stack_name(&variables, &model, findings);
     if options.images == ImageSource::Built {
         builds = build::assign_image_names(&mut model, builds, &stack, findings);
     }
-    check::model(&mut model, &stack, findings);
+    check::check_model(&mut model, &stack, findings);
     if findings.can_deploy() {
         check::check_specs(&model, &convert(&model, &stack).spec, findings);
     }
@@ -264,8 +270,8 @@ struct ProjectInputs {
 ///
 /// Each environment file is read only once, because it may be a pipe.
 fn find_inputs(options: &LoadOptions, state: &mut LoadState<'_>) -> ProjectInputs {
-    let folder = project_dir(options, &options.files);
-    let mut env_files = select_env_files(options, &folder);
+    let initial_dir = project_dir(options, &options.files);
+    let mut env_files = select_env_files(options, &initial_dir);
     let mut variables = project::variables(state, &options.env, &env_files);
     let files = if options.files.is_empty() {
         let default_files = default_files::files(FilePath::new(""), &variables, state.findings);
@@ -292,6 +298,8 @@ fn find_inputs(options: &LoadOptions, state: &mut LoadState<'_>) -> ProjectInput
     }
 }
 
+/// Returns the base directory for relative paths: the one from the options, or else that of the first file.
+/// An empty path means the current directory.
 fn project_dir(options: &LoadOptions, files: &[ComposeInput]) -> PathBuf {
     let first = files.iter().find_map(|input| match input {
         ComposeInput::File(path) => path.parent().map(FilePath::to_path_buf),
@@ -317,6 +325,7 @@ struct MergedProject {
     default_name: String,
 }
 
+/// Parses and merges the files. The stack name is determined first, because interpolation may refer to it.
 fn merge_project(options: &LoadOptions, inputs: &ProjectInputs, state: &mut LoadState<'_>) -> MergedProject {
     let mut variables = inputs.variables.clone();
     let documents = project::parse_files(state, &inputs.files);
@@ -366,11 +375,11 @@ fn reject_v1_format(tree: &Node) -> Option<Finding> {
 
 /// Returns the stack name from the options or from `COMPOSE_PROJECT_NAME`, if set.
 fn explicit_name(options: &LoadOptions, variables: &Variables) -> Option<String> {
-    let given = options
+    let explicit = options
         .stack_name
         .as_ref()
         .or_else(|| variables.get(PROJECT_NAME_VAR));
-    given.filter(|name| !name.is_empty()).cloned()
+    explicit.filter(|name| !name.is_empty()).cloned()
 }
 
 /// Validates and returns the stack name that was used during interpolation.

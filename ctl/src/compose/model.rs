@@ -3,6 +3,9 @@
 //! The model holds the cluster's own spec types wherever it can. It adds only source locations, and the
 //! references between objects, which have the names that the user wrote. `check` validates those references,
 //! and `convert` resolves them and adds the stack prefix.
+//!
+//! An object's key is its name in the Compose file. A local file is shipped by uploading it to the cluster as
+//! a config or secret.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! Reads the merged YAML tree into the typed model.
 //!
-//! `ModelReader` provides typed accessors for strings, numbers, durations, lists and mappings, and the submodules
-//! use them to read one group of keys each. An accessor reports an invalid value as a finding and then treats
-//! it as absent, so reading never stops early and one run reports every error.
+//! `ModelReader` provides typed accessors for strings, numbers, durations, lists and mappings, and the
+//! submodules use them to read one group of keys each. An accessor reports an invalid value as an error and
+//! then treats it as absent, so reading never stops early and one run reports every error.
 //!
 //! Unknown keys are ignored here, because `check` reports them.
 
@@ -102,7 +102,10 @@ pub fn model(tree: &Node, reader: &mut ModelReader<'_>) -> ComposeModel {
 
 /// Reads the `build:` sections, by service key. Returns an empty map if building is disabled.
 pub fn builds(tree: &Node, reader: &mut ModelReader<'_>) -> BTreeMap<String, ImageBuild> {
-    let Some(map) = tree.as_map().filter(|_| reader.images == ImageSource::Built) else {
+    if reader.images != ImageSource::Built {
+        return BTreeMap::new();
+    }
+    let Some(map) = tree.as_map() else {
         return BTreeMap::new();
     };
     let path = KeyPath::Root;
@@ -198,10 +201,12 @@ impl ModelReader<'_> {
     /// paths to the project directory.
     #[must_use]
     fn resolve_path(&self, path: &str) -> PathBuf {
-        match path.strip_prefix('~').zip((self.lookup)("HOME")) {
-            Some((rest, home)) => PathBuf::from(home).join(rest.trim_start_matches('/')),
-            None => self.base.join(path),
+        if let Some(rest) = path.strip_prefix('~')
+            && let Some(home) = (self.lookup)("HOME")
+        {
+            return PathBuf::from(home).join(rest.trim_start_matches('/'));
         }
+        self.base.join(path)
     }
 
     /// Reports a value of the wrong type.
@@ -263,7 +268,7 @@ impl ModelReader<'_> {
         key: &str,
         read: impl FnOnce(&str) -> Result<T, E>,
     ) -> Option<T> {
-        self.parse_spanned(parent, key, read).map(|at| at.value)
+        self.parse_spanned(parent, key, read).map(|spanned| spanned.value)
     }
 
     /// Parses the scalar at `key` with `read`. A parse error is reported as the finding's message, so it
@@ -314,7 +319,7 @@ impl ModelReader<'_> {
 
     /// Reads a string.
     fn text(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<String> {
-        self.spanned_text(parent, key).map(|at| at.value)
+        self.spanned_text(parent, key).map(|spanned| spanned.value)
     }
 
     /// Reads a boolean. Also accepts the YAML 1.1 forms, such as `yes` and `off`.
@@ -341,7 +346,7 @@ impl ModelReader<'_> {
 
     /// Reads an integer.
     fn number<T: FromStr>(&mut self, parent: &Section<'_, '_>, key: &str) -> Option<T> {
-        self.spanned_number(parent, key).map(|at| at.value)
+        self.spanned_number(parent, key).map(|spanned| spanned.value)
     }
 
     /// Reads a duration, in milliseconds.

@@ -74,8 +74,8 @@ pub fn host(text: &str) -> Option<(&str, &str)> {
     Some((name.trim(), address)).filter(|(name, address)| !name.is_empty() && !address.is_empty())
 }
 
-/// Splits `host[:container[:permissions]]`. Returns `None` if there are more than three parts or one is
-/// empty.
+/// Splits a device into `(host, container, permissions)`, of which the last two are optional in the text.
+/// Returns `None` if there are more than three parts or one is empty.
 #[must_use]
 pub fn device(text: &str) -> Option<(&str, &str, &str)> {
     let parts: Vec<&str> = text.split(':').collect();
@@ -120,9 +120,14 @@ mod tests {
             ("[::1]:8080-8081:80-81/tcp", ("::1", "8080-8081", "80-81", "tcp")),
         ];
         for (text, (host_ip, published, target, protocol)) in cases {
-            let got = port(text);
-            let got = (&*got.host_ip, &*got.published, &*got.target, &*got.protocol);
-            assert_eq!(got, (host_ip, published, target, protocol), "{text}");
+            let actual = port(text);
+            let actual = (
+                &*actual.host_ip,
+                &*actual.published,
+                &*actual.target,
+                &*actual.protocol,
+            );
+            assert_eq!(actual, (host_ip, published, target, protocol), "{text}");
         }
     }
 

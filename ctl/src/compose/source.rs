@@ -1,4 +1,4 @@
-//! Source texts and spans within them, kept so that each finding can show its source line.
+//! Source texts and spans within them, kept so that each error or warning can show its source line.
 //!
 //! This module does no I/O. Code that reads a file must register it in `Sources`.
 
@@ -44,7 +44,7 @@ pub enum Redaction {
     HideValues,
 }
 
-/// All files of one load, in the order they were read.
+/// All files read while loading one Compose project, in the order they were read.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
     files: Vec<Source>,

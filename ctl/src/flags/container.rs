@@ -12,6 +12,7 @@ pub(super) fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
     &mut spec.template.container
 }
 
+/// Each entry has a name, an example value, help text and an action that applies value `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
     Flag::update(
         "image",

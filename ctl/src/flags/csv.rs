@@ -40,10 +40,10 @@ impl CsvFields {
 
     /// Removes and returns all fields that match one of `names`.
     pub(crate) fn take_all(&mut self, names: &[&str]) -> Vec<String> {
-        let taken = self
+        let matching = self
             .remaining
             .extract_if(.., |(key, _)| names.contains(&key.as_str()));
-        taken.map(|(_, value)| value).collect()
+        matching.map(|(_, value)| value).collect()
     }
 
     /// Removes and parses a boolean field. A bare key means true, and a missing one false.

@@ -9,6 +9,7 @@ use super::container::container;
 use super::{Flag, insert, set};
 use crate::values::parse_duration_ms;
 
+/// Each entry has a name, an example value, help text and an action that applies value `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
     Flag::new(
         "health-cmd",

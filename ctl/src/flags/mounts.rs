@@ -10,6 +10,7 @@ use super::csv::CsvFields;
 use super::{Flag, parse_key_value, remove_by};
 use crate::values::{self, DEFAULT_FILE_MODE};
 
+/// Each entry has a name, an example value, help text and an action that applies value `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
     Flag::update(
         "mount-rm",
@@ -28,7 +29,7 @@ pub(super) static FLAGS: &[Flag] = &[
         "secret-rm",
         "key",
         "Remove a secret",
-        Set(|s, v| remove_by(&mut container(s).secrets, "secret", v, |u| &u.name)),
+        Set(|s, v| remove_by(&mut container(s).secrets, "secret", v, |r| &r.name)),
     ),
     Flag::create(
         "secret",
@@ -41,7 +42,7 @@ pub(super) static FLAGS: &[Flag] = &[
         "config-rm",
         "conf",
         "Remove a config",
-        Set(|s, v| remove_by(&mut container(s).configs, "config", v, |u| &u.name)),
+        Set(|s, v| remove_by(&mut container(s).configs, "config", v, |r| &r.name)),
     ),
     Flag::create(
         "config",
@@ -99,7 +100,7 @@ fn parse_bind_mount(fields: &mut CsvFields, source: String) -> anyhow::Result<Mo
 
 fn parse_volume_mount(fields: &mut CsvFields, name: String) -> anyhow::Result<MountKind> {
     fn pairs<T: FromIterator<(String, String)>>(texts: Vec<String>) -> anyhow::Result<T> {
-        texts.iter().map(|t| parse_key_value(t)).collect()
+        texts.iter().map(|text| parse_key_value(text)).collect()
     }
     Ok(MountKind::Volume {
         name,
@@ -120,10 +121,10 @@ fn parse_image_mount(fields: &mut CsvFields, image: String) -> anyhow::Result<Mo
 fn parse_tmpfs_mount(fields: &mut CsvFields) -> anyhow::Result<MountKind> {
     let size_bytes = fields
         .take(&["tmpfs-size"])?
-        .map_or(Ok(0), |t| values::parse_bytes(&t))?;
+        .map_or(Ok(0), |text| values::parse_bytes(&text))?;
     let mode = fields
         .take(&["tmpfs-mode"])?
-        .map_or(Ok(0), |t| parse_octal_mode(&t))?;
+        .map_or(Ok(0), |text| parse_octal_mode(&text))?;
     Ok(MountKind::Tmpfs {
         size_bytes,
         mode,
@@ -157,7 +158,7 @@ fn parse_file_reference(
         gid: fields.take(&["gid"])?.unwrap_or_default(),
         mode: fields
             .take(&["mode"])?
-            .map_or(Ok(DEFAULT_FILE_MODE), |t| parse_octal_mode(&t))?,
+            .map_or(Ok(DEFAULT_FILE_MODE), |text| parse_octal_mode(&text))?,
     };
     fields.finish("source, target, uid, gid, mode")?;
     Ok((name, file))
@@ -166,7 +167,7 @@ fn parse_file_reference(
 fn secret_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let (name, file) = parse_file_reference(text, str::to_owned)?;
     let list = &mut spec.template.container.secrets;
-    if list.iter().any(|u| u.file.path == file.path) {
+    if list.iter().any(|reference| reference.file.path == file.path) {
         bail!(
             "duplicate secret target {}: each target must be unique",
             file.path
@@ -184,7 +185,7 @@ fn secret_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
 fn config_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let (name, file) = parse_file_reference(text, |name| format!("/{name}"))?;
     let list = &mut spec.template.container.configs;
-    if list.iter().any(|u| u.file.path == file.path) {
+    if list.iter().any(|reference| reference.file.path == file.path) {
         bail!(
             "duplicate config target {}: each target must be unique",
             file.path

@@ -18,6 +18,7 @@ const PUBLISH_HELP: &str = "Publish a port: [[ADDRESS:]PUBLISHED:]PORT[/PROTOCOL
      published=,target=,protocol=,mode=ingress|host,host_ip=,prefer=local (a node with ready tasks routes \
      only to its own)";
 
+/// Each entry has a name, an example value, help text and an action that applies value `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
     Flag::update(
         "network-rm",
@@ -195,6 +196,7 @@ fn publish(
     let host_ip = host_ip.map(parse_address).transpose()?;
     let targets = port_range(&parts.target)?;
     let published = match parts.published.as_str() {
+        // Published port 0 means that a free port is assigned.
         "" | "0" => vec![0; targets.len()],
         text => port_range(text)?.collect(),
     };
@@ -223,14 +225,14 @@ fn publish(
 /// `text`, if any, is ignored.
 pub(super) fn publish_rm(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let short = short_syntax::port(text);
-    let wanted = protocol(&short.protocol)?;
+    let port_protocol = protocol(&short.protocol)?;
     let (ingress, host) = (&mut spec.settings.ingress_ports, &mut spec.template.host_ports);
     for port in port_range(&short.target)? {
-        let before = ingress.len() + host.len();
-        ingress.retain(|p| (p.container_port, p.protocol) != (port, wanted));
-        host.retain(|p| (p.container_port, p.protocol) != (port, wanted));
-        if ingress.len() + host.len() == before {
-            bail!("the service does not publish its port {port}/{wanted}");
+        let count_before = ingress.len() + host.len();
+        ingress.retain(|p| (p.container_port, p.protocol) != (port, port_protocol));
+        host.retain(|p| (p.container_port, p.protocol) != (port, port_protocol));
+        if ingress.len() + host.len() == count_before {
+            bail!("the service does not publish its port {port}/{port_protocol}");
         }
     }
     Ok(())

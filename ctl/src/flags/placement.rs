@@ -7,6 +7,7 @@ use super::FlagAction::{Set, Unsupported};
 use super::{Flag, push, remove_if, set, set_number};
 use crate::values::{parse_bytes, parse_nano_cpus};
 
+/// Each entry has a name, an example value, help text and an action that applies value `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
     Flag::update(
         "constraint-rm",
@@ -110,9 +111,9 @@ pub(super) static FLAGS: &[Flag] = &[
 ];
 
 /// Compares two constraints, ignoring whitespace.
-fn is_same_constraint(one: &str, other: &str) -> bool {
+fn is_same_constraint(a: &str, b: &str) -> bool {
     let compact = |text: &str| text.replace(char::is_whitespace, "");
-    compact(one) == compact(other)
+    compact(a) == compact(b)
 }
 
 /// Adds a constraint. Only the syntax is checked here, to catch typos without a round trip; the manager

@@ -13,6 +13,7 @@ use crate::values::{
     parse_update_order,
 };
 
+/// Each entry has a name, an example value, help text and an action that applies value `v` to spec `s`.
 pub(super) static FLAGS: &[Flag] = &[
     Flag::create(
         "mode",

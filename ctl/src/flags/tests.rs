@@ -43,10 +43,10 @@ fn example_arg(name: &str, example: &str) -> Vec<String> {
 #[test]
 fn every_create_flag_changes_the_spec_or_is_rejected() {
     for flag in all_flags().filter(|f| applies_to(f, FlagScope::Create) && f.name != "env-file") {
-        let own = example_arg(flag.name, flag.example);
+        let flag_args = example_arg(flag.name, flag.example);
         let args: Vec<&str> = prerequisites(flag.name)
             .into_iter()
-            .chain(own.iter().map(String::as_str))
+            .chain(flag_args.iter().map(String::as_str))
             .collect();
         let base = parse_flags(FlagScope::Create, &prerequisites(flag.name)).unwrap();
         match (&flag.action, parse_flags(FlagScope::Create, &args)) {
@@ -117,13 +117,13 @@ fn gpus_flag_accepts_docker_run_syntax() {
     };
     assert_eq!(gpu_request("all").quantity, Quantity::All);
     assert_eq!(gpu_request("2").quantity, Quantity::Count(2));
-    let named = |names: &[&str]| Quantity::Specific(names.iter().map(|name| (*name).to_owned()).collect());
-    assert_eq!(gpu_request("device=0").quantity, named(&["0"]));
+    let specific = |names: &[&str]| Quantity::Specific(names.iter().map(|name| (*name).to_owned()).collect());
+    assert_eq!(gpu_request("device=0").quantity, specific(&["0"]));
     assert_eq!(
         gpu_request("device=GPU-1,GPU-2").quantity,
-        named(&["GPU-1", "GPU-2"])
+        specific(&["GPU-1", "GPU-2"])
     );
-    assert_eq!(gpu_request("\"device=0,1\"").quantity, named(&["0", "1"]));
+    assert_eq!(gpu_request("\"device=0,1\"").quantity, specific(&["0", "1"]));
     let long = gpu_request("driver=nvidia,count=2,\"capabilities=compute,utility\"");
     assert_eq!(
         (long.quantity, long.driver.as_str()),
@@ -135,8 +135,8 @@ fn gpus_flag_accepts_docker_run_syntax() {
         &["--gpus", "all", "--generic-resource", "ssd=1"],
     )
     .unwrap();
-    let none = all_flags().find(|flag| flag.name == "gpus").unwrap();
-    super::apply_one(&mut spec, none, "0").unwrap();
+    let gpus_flag = all_flags().find(|flag| flag.name == "gpus").unwrap();
+    super::apply_one(&mut spec, gpus_flag, "0").unwrap();
     assert_eq!(spec.template.generic.keys().collect::<Vec<_>>(), ["ssd"]);
     for (invalid, expected) in [
         ("some=2", "some"),

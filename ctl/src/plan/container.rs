@@ -64,13 +64,21 @@ pub(super) fn add(fields: &mut SpecFields, container: &ContainerSpec, names: &Sp
     for mount in &container.mounts {
         fields.entry("volumes", &mount.destination, format_mount(mount));
     }
-    for used in &container.secrets {
-        let value = format_content(used.version, &used.file, names);
-        fields.entry(&format!("secrets.{}", used.name), &used.file.path, value);
+    for reference in &container.secrets {
+        let value = format_content(reference.version, &reference.file, names);
+        fields.entry(
+            &format!("secrets.{}", reference.name),
+            &reference.file.path,
+            value,
+        );
     }
-    for used in &container.configs {
-        let value = format_content(used.version, &used.file, names);
-        fields.entry(&format!("configs.{}", used.name), &used.file.path, value);
+    for reference in &container.configs {
+        let value = format_content(reference.version, &reference.file, names);
+        fields.entry(
+            &format!("configs.{}", reference.name),
+            &reference.file.path,
+            value,
+        );
     }
     if let Some(check) = &container.health {
         add_healthcheck(fields, check);

@@ -1,4 +1,5 @@
-//! Flattens a service spec into comparable fields named after Compose keys.
+//! Flattens a service spec into fields named after Compose keys. A deployment plan compares the fields of two
+//! specs.
 //!
 //! Structs are destructured exhaustively, so a new spec field fails to compile until it is handled here. For the
 //! two large structs, `ContainerSpec` and `EngineOptions`, a test checks that each field appears in a plan.
@@ -38,6 +39,7 @@ pub(super) type FieldKey = (String, String);
 pub(super) struct SpecFields {
     /// The impact of the fields that are added next.
     effect: TaskImpact,
+    /// The formatted value of each field, with the impact of changing it.
     pub(super) values: BTreeMap<FieldKey, (String, TaskImpact)>,
 }
 
@@ -254,7 +256,7 @@ impl SpecFields {
             platforms_explicit,
         } = placement;
         self.list("deploy.placement.constraints", constraints);
-        let preferences = spread.iter().map(|by| format!("spread={by}"));
+        let preferences = spread.iter().map(|label| format!("spread={label}"));
         self.list("deploy.placement.preferences", preferences);
         self.nonzero("deploy.placement.max_replicas_per_node", max_replicas_per_node);
         self.nonzero("deploy.placement.x-shoal.max_skew", max_skew);

@@ -39,22 +39,23 @@ fn deployed(changes: Vec<StackChange>, names: SpecNames) -> DeployResult {
     }
 }
 
-fn change(what: &str, before: Option<ServiceSpec>, after: Option<ServiceSpec>) -> StackChange {
-    let rolls = match (&before, &after) {
+fn change(action: &str, before: Option<ServiceSpec>, after: Option<ServiceSpec>) -> StackChange {
+    let replaces_tasks = match (&before, &after) {
         (Some(before), Some(after)) => before.template != after.template,
         _ => false,
     };
     StackChange {
         kind: "service".to_owned(),
         name: "shop_web".to_owned(),
-        action: what.to_owned(),
+        action: action.to_owned(),
         before,
         after,
-        replaces_tasks: rolls,
+        replaces_tasks,
         ..StackChange::default()
     }
 }
 
+/// Returns the plan that updates the service from `web()` to `after`.
 fn updated(after: ServiceSpec) -> Vec<PlannedChange> {
     from_deployment(&deployed(
         vec![change("updated", Some(web()), Some(after))],
@@ -62,8 +63,8 @@ fn updated(after: ServiceSpec) -> Vec<PlannedChange> {
     ))
 }
 
-fn version(secret: u128) -> VersionId {
-    VersionId::new(Timestamp::from_ms(1), secret)
+fn version(number: u128) -> VersionId {
+    VersionId::new(Timestamp::from_ms(1), number)
 }
 
 fn secret(number: u128) -> SecretUse {
@@ -191,20 +192,20 @@ fn placement_change_replaces_only_misplaced_tasks() {
 
 #[test]
 fn notes_a_resumed_update_without_field_changes() {
-    let mut same = change("updated", Some(web()), Some(web()));
-    same.replaces_tasks = true;
+    let mut resumed = change("updated", Some(web()), Some(web()));
+    resumed.replaces_tasks = true;
     let expected =
         "~ service shop_web: rolling update\n    note: resumes the paused update\n1 rolling update\n";
-    let actual = from_deployment(&deployed(vec![same], SpecNames::default()));
+    let actual = from_deployment(&deployed(vec![resumed], SpecNames::default()));
     assert_eq!(render::plan::text(&actual), expected);
 }
 
 #[test]
 fn relabelling_a_config_creates_no_version() {
-    let config = |what: &str| StackChange {
+    let config = |action: &str| StackChange {
         kind: "config".to_owned(),
         name: "shop_site".to_owned(),
-        ..change(what, None, None)
+        ..change(action, None, None)
     };
     let changes = vec![config("relabelled"), config("updated")];
     let actual = from_deployment(&deployed(changes, SpecNames::default()));
@@ -217,9 +218,9 @@ fn relabelling_a_config_creates_no_version() {
 
 #[test]
 fn json_has_one_line_per_applied_change() {
-    let mut done = deployed(vec![change("updated", None, None)], SpecNames::default());
-    done.changes[0].scaled_by = Some("bob".to_owned());
-    let lines = render::plan::deployment_json("shop", &done, &from_deployment(&done));
+    let mut result = deployed(vec![change("updated", None, None)], SpecNames::default());
+    result.changes[0].scaled_by = Some("bob".to_owned());
+    let lines = render::plan::deployment_json("shop", &result, &from_deployment(&result));
     let (change, accepted) = (&lines[0], &lines[1]);
     let string_at = |line: &Value, key: &str| line[key].as_str().unwrap().to_owned();
     let actual = ["Type", "Kind", "Name", "Change"].map(|key| string_at(change, key));
@@ -324,22 +325,32 @@ fn notes_predicted_placement_and_pending_tasks() {
 
 #[test]
 fn nothing_to_do_is_one_line() {
-    let same = change("unchanged", None, None);
-    let text = render::plan::text(&from_deployment(&deployed(vec![same], SpecNames::default())));
+    let unchanged = change("unchanged", None, None);
+    let text = render::plan::text(&from_deployment(&deployed(vec![unchanged], SpecNames::default())));
     assert_eq!(text, "1 unchanged\n");
 }
 
 #[test]
 fn revisions_are_compared_service_by_service() {
-    let named = |name: &str| ServiceSpec {
+    let service_named = |name: &str| ServiceSpec {
         name: name.to_owned(),
         ..web()
     };
-    let mut newer = named("shop_web");
+    let mut newer = service_named("shop_web");
     newer.template.container.image = "nginx:2".to_owned();
-    let from = detail(1, vec![named("shop_old"), named("shop_same"), named("shop_web")]);
-    let mut to = detail(2, vec![named("shop_same"), named("shop_new"), newer]);
-    let actual = |changes: Vec<PlannedChange>| -> Vec<(String, ChangeKind)> {
+    let from = detail(
+        1,
+        vec![
+            service_named("shop_old"),
+            service_named("shop_same"),
+            service_named("shop_web"),
+        ],
+    );
+    let mut to = detail(
+        2,
+        vec![service_named("shop_same"), service_named("shop_new"), newer],
+    );
+    let change_kinds = |changes: Vec<PlannedChange>| -> Vec<(String, ChangeKind)> {
         changes
             .into_iter()
             .map(|change| (change.name, change.change_kind))
@@ -351,7 +362,9 @@ fn revisions_are_compared_service_by_service() {
         ("shop_same".to_owned(), ChangeKind::Unchanged),
         ("shop_web".to_owned(), ChangeKind::Rolled),
     ];
-    assert_eq!(actual(between_revisions(&from, &to)), expected);
+    assert_eq!(change_kinds(between_revisions(&from, &to)), expected);
+
+    // A service whose spec has been pruned counts as a rolling update, with a note.
     to.services.retain(|service| service.name != "shop_web");
     to.pruned_services.push("shop_web".to_owned());
     let changes = between_revisions(&from, &to);

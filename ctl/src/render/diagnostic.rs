@@ -1,4 +1,5 @@
-//! Renders Compose findings as compiler-style diagnostics with source lines, or as JSON.
+//! Renders findings, the errors and warnings about Compose files, as compiler-style diagnostics with source
+//! lines or as JSON.
 
 use std::collections::BTreeMap;
 
@@ -67,6 +68,7 @@ fn groups(findings: &Findings) -> Vec<Vec<&Finding>> {
     }
     let group = |finding| match warnings_by_key.get(&group_key(finding)) {
         Some(group) if finding.level == Severity::Warning && group.len() >= MIN_GROUP_SIZE => {
+            // Emit the whole group for its first finding, and nothing for the others.
             std::ptr::eq(group[0], finding).then(|| group.clone())
         }
         _ => Some(vec![finding]),
@@ -78,13 +80,14 @@ fn groups(findings: &Findings) -> Vec<Vec<&Finding>> {
 fn render_group_rest(sources: &Sources, group: &[&Finding]) -> String {
     let mut out = String::new();
     for finding in group.iter().skip(1).take(MAX_LISTED) {
-        let span = finding
+        let location = finding
             .span
             .map_or_else(|| finding.key.clone(), |span| sources.location(span));
-        let line = escape::line(&format!("{span}: {}", finding.message));
+        let line = escape::line(&format!("{location}: {}", finding.message));
         out.push_str(&format!("\n  also {line}"));
     }
-    if let Some(more @ 1..) = group.len().checked_sub(MAX_LISTED + 1) {
+    let more = group.len().saturating_sub(MAX_LISTED + 1);
+    if more > 0 {
         out.push_str(&format!(
             "\n  and {more} more of this kind; `shoal stack check --format json` lists them"
         ));

@@ -57,7 +57,7 @@ impl EventRow {
         }
     }
 
-    /// Converts the event to JSON.
+    /// Converts the event to JSON. `index` is the Raft index of the change.
     #[must_use]
     pub fn to_json(&self, index: u64) -> Value {
         let object = json!({
@@ -92,9 +92,9 @@ pub fn events_for_change(before: Option<&WatchedObject>, after: Option<&WatchedO
         // No event: a task's termination, or the removal of a service or stack, was reported before its
         // record is deleted.
         (Some(Object::Task(_) | Object::Service(_) | Object::Stack(_)), None) => Vec::new(),
-        (Some(object), None) => lifecycle_events(object, "removed", false),
-        (None, Some(object @ Object::Node(_))) => lifecycle_events(object, "joined", true),
-        (None, Some(object)) => lifecycle_events(object, "created", true),
+        (Some(object), None) => removal_events(object),
+        (None, Some(object @ Object::Node(_))) => creation_events(object, "joined"),
+        (None, Some(object)) => creation_events(object, "created"),
         (Some(_), Some(_)) | (None, None) => Vec::new(),
     };
     let Some((kind, name, meta)) = after.or(before).map(identify) else {
@@ -142,27 +142,39 @@ fn suffix(prefix: &str, text: &str) -> String {
     }
 }
 
-/// Builds a plain creation or removal event. The author is only known for an object that still `exists`.
-fn lifecycle_events(object: &WatchedObject, name: &str, exists: bool) -> Vec<Event> {
+/// Returns the event called `name` for a new object, with its author. Cluster settings yield no event.
+fn creation_events(object: &WatchedObject, name: &str) -> Vec<Event> {
     match identify(object) {
+        (_, _, Some(meta)) => vec![event(name, format!("{name}{}", author_suffix(meta)))],
         (_, _, None) => Vec::new(),
-        (_, _, Some(meta)) if exists => vec![event(name, format!("{name}{}", author_suffix(meta)))],
-        _ => vec![event(name, name)],
+    }
+}
+
+/// Returns the event for a deleted object, whose author is unknown. Cluster settings yield no event.
+fn removal_events(object: &WatchedObject) -> Vec<Event> {
+    match object {
+        WatchedObject::ClusterSpec(_) => Vec::new(),
+        _ => vec![event("removed", "removed")],
     }
 }
 
 /// Returns the events for a task that replaces another, gets a new pending reason, starts running, terminates
 /// or becomes unhealthy.
 fn task_events(before: Option<&TaskRow>, row: &TaskRow) -> Vec<EventRow> {
-    let (task, old) = (&row.task, before.map(|row| &row.task));
-    let (state, on_node) = (task.status.state, suffix(" on ", &row.node));
+    let task = &row.task;
+    let old = before.map(|row| &row.task);
+    let state = task.status.state;
+    let on_node = suffix(" on ", &row.node);
     let mut events = Vec::new();
     let mut add = |at, name: &str, message: String| {
         let mut event_row = EventRow::new("task", &row.name(), Some(at), event(name, message));
-        (event_row.service, event_row.node) = (row.service.clone(), row.node.clone());
+        event_row.service = row.service.clone();
+        event_row.node = row.node.clone();
         events.push(event_row);
     };
-    if let (None, Some((_, reason))) = (old, task.plan.replaces()) {
+    if old.is_none()
+        && let Some((_, reason)) = task.plan.replaces()
+    {
         let message = format!("replaced by a new task{on_node}: {reason}");
         add(task.meta.created_at, "replaced", message);
     }
@@ -193,10 +205,12 @@ fn task_events(before: Option<&TaskRow>, row: &TaskRow) -> Vec<EventRow> {
     events
 }
 
+/// Returns the events for a change of a node's state, or of its `plan`: its availability and role.
 fn node_events(before: &Node, after: &Node) -> Vec<EventRow> {
     let mut events = Vec::new();
     let mut add = |at, event| events.push(EventRow::new("node", &after.name(), Some(at), event));
-    let (status, plan, changed_at) = (&after.status, &after.plan, after.meta.updated_at);
+    let (status, plan) = (&after.status, &after.plan);
+    let changed_at = after.meta.updated_at;
     if before.status.state != status.state {
         let is_shutting_down = text_or_empty(status.reason.as_ref()) == HOST_SHUTDOWN;
         let message = match status.state {
@@ -214,8 +228,8 @@ fn node_events(before: &Node, after: &Node) -> Vec<EventRow> {
             Availability::Pause => "accepts no new tasks",
             Availability::Drain => "is drained",
         };
-        let by = author_suffix(&after.meta);
-        add(changed_at, event(plan.availability, format!("{message}{by}")));
+        let author = author_suffix(&after.meta);
+        add(changed_at, event(plan.availability, format!("{message}{author}")));
     }
     if before.plan.role != plan.role {
         add(changed_at, event(plan.role, format!("is now a {}", plan.role)));
@@ -224,22 +238,30 @@ fn node_events(before: &Node, after: &Node) -> Vec<EventRow> {
 }
 
 fn service_events(before: &Service, after: &Service) -> Vec<Event> {
-    let (mut events, by) = (Vec::new(), author_suffix(&after.meta));
+    let mut events = Vec::new();
+    let author = author_suffix(&after.meta);
     if after.removed_at.is_some() {
         if before.removed_at.is_none() {
-            events.push(event("removed", format!("removed{by}")));
+            events.push(event("removed", format!("removed{author}")));
         }
         return events;
     }
-    if let (SchedulingMode::Replicated { replicas: was }, SchedulingMode::Replicated { replicas }) =
-        (&before.settings.mode, &after.settings.mode)
-        && was != replicas
+    if let (
+        SchedulingMode::Replicated {
+            replicas: old_replicas,
+        },
+        SchedulingMode::Replicated { replicas },
+    ) = (&before.settings.mode, &after.settings.mode)
+        && old_replicas != replicas
     {
-        events.push(event("scaled", format!("scaled from {was} to {replicas}{by}")));
+        events.push(event(
+            "scaled",
+            format!("scaled from {old_replicas} to {replicas}{author}"),
+        ));
     }
     if before.revision != after.revision {
         let number = after.last_revision_number;
-        events.push(event("updated", format!("updating to revision {number}{by}")));
+        events.push(event("updated", format!("updating to revision {number}{author}")));
     }
     let old_state = before.rollout.as_ref().map(|old| (old.to, old.state));
     if let Some(rollout) = &after.rollout
@@ -263,11 +285,11 @@ fn service_events(before: &Service, after: &Service) -> Vec<Event> {
 fn stack_events(before: Option<&Stack>, after: &Stack) -> Vec<Event> {
     let newest = |stack: &Stack| stack.revisions.last().map(|revision| revision.number);
     let existed = before.is_some_and(|stack| stack.removed_at.is_none());
-    let by = author_suffix(&after.meta);
+    let author = author_suffix(&after.meta);
     match (after.removed_at, newest(after)) {
-        (Some(_), _) if existed => vec![event("removed", format!("removed{by}"))],
+        (Some(_), _) if existed => vec![event("removed", format!("removed{author}"))],
         (None, Some(number)) if before.and_then(newest) != Some(number) => {
-            vec![event("deployed", format!("is at revision {number}{by}"))]
+            vec![event("deployed", format!("is at revision {number}{author}"))]
         }
         _ => Vec::new(),
     }
@@ -275,11 +297,11 @@ fn stack_events(before: Option<&Stack>, after: &Stack) -> Vec<Event> {
 
 fn content_events(before: &ContentRow, after: &ContentRow) -> Vec<Event> {
     let newest = |row: &ContentRow| row.versions.last().map(|version| version.number);
-    let Some(number) = newest(after).filter(|_| newest(before) != newest(after)) else {
+    let Some(number) = newest(after).filter(|number| newest(before) != Some(*number)) else {
         return Vec::new();
     };
-    let by = author_suffix(&after.meta);
-    vec![event("updated", format!("updated to version {number}{by}"))]
+    let author = author_suffix(&after.meta);
+    vec![event("updated", format!("updated to version {number}{author}"))]
 }
 
 #[cfg(test)]

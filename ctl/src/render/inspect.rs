@@ -27,7 +27,8 @@ use crate::client::{ContentRow, NetworkRow, NodeRow, ServiceDetail, StackRevisio
 use crate::content_template::TEMPLATE_DRIVER;
 use crate::render::legacy::{Output, current_value, with_old_keys};
 
-/// JSON pointers to the reasons in the objects, which may mention nodes by id.
+/// JSON pointers to the fields that hold a reason. A reason may mention nodes by id, which the caller
+/// replaces with their names.
 pub(crate) const REASONS: &[&str] = &[
     "/UpdateStatus/Message",
     "/UpdateStatus/StopFirst",
@@ -260,10 +261,12 @@ pub fn node(row: &NodeRow) -> Value {
         })
     });
     let manager = node.plan.manager.as_ref().map(|planned| {
-let observed = row.manager.as_ref();
-let is_reachable = observed.is_some_and(|status| status.reachable);
-let reachability = if is_reachable { "reachable" } else { "unreachable" };
-json!({"Addr": planned.addr, "Leader": observed.is_some_and(|status| status.leader), "Reachability": reachability}) });
+        let observed = row.manager.as_ref();
+        let is_leader = observed.is_some_and(|status| status.leader);
+        let is_reachable = observed.is_some_and(|status| status.reachable);
+        let reachability = if is_reachable { "reachable" } else { "unreachable" };
+        json!({"Addr": planned.addr, "Leader": is_leader, "Reachability": reachability})
+    });
     merge(
         common_fields(node.id.to_string(), &node.meta),
         json!({
@@ -282,7 +285,8 @@ json!({"Addr": planned.addr, "Leader": observed.is_some_and(|status| status.lead
     )
 }
 
-/// Converts one version of a secret or config to JSON, with the services that refer to it.
+/// Converts one version of a secret or config to JSON, with the services that use it now (`UsedBy`) and
+/// those that refer to it only in an older revision (`KeptFor`).
 fn version(row: &ContentRow, version: &ContentVersion) -> Value {
     let users = |is_current: bool| -> Vec<&str> {
         let users = row.users.iter().filter(|user| user.version == version.number);

@@ -7,7 +7,7 @@
 
 use serde_json::Value;
 
-/// A JSON output that has renamed keys.
+/// A JSON output that has renamed keys, named after the command or the object that it belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Output {
     Cluster,
@@ -103,13 +103,17 @@ pub(crate) fn with_old_keys(output: Output, mut object: Value) -> Value {
 
 /// Returns the spelling that `value` has under `old_key`.
 pub(crate) fn old_value<'a>(old_key: &str, value: &'a str) -> &'a str {
-    let row = VALUES.iter().find(|row| (row.0, row.1) == (old_key, value));
+    let row = VALUES
+        .iter()
+        .find(|(key, current, _)| *key == old_key && *current == value);
     row.map_or(value, |(_, _, old)| old)
 }
 
 /// The inverse of [`old_value`], for values that the managers or `shoal_proto` give in their old spelling.
 pub(crate) fn current_value(old_key: &str, value: &str) -> String {
-    let row = VALUES.iter().find(|row| (row.0, row.2) == (old_key, value));
+    let row = VALUES
+        .iter()
+        .find(|(key, _, old)| *key == old_key && *old == value);
     row.map_or(value, |(_, current, _)| current).to_owned()
 }
 

@@ -48,23 +48,26 @@ pub fn host(ports: &[HostPort], assigned: &[(u16, u16)]) -> String {
 /// Returns the node port that the Engine chose for `container_port`, or 0 if it has not chosen yet. The task's status
 /// omits the protocol, so if the Engine chose different ports for TCP and UDP, this is the first of them.
 fn assigned_port(container_port: u16, ports: &[HostPort], assigned: &[(u16, u16)]) -> String {
-    let is_fixed = |node: u16| {
+    let is_fixed = |node_port: u16| {
         ports
             .iter()
-            .any(|p| (p.container_port, p.published_port) == (container_port, node))
+            .any(|p| (p.container_port, p.published_port) == (container_port, node_port))
     };
     let candidates = assigned
         .iter()
         .filter(|(container, _)| *container == container_port);
-    // The Engine may also choose the number of the other protocol's fixed port.
-    let chosen = candidates.min_by_key(|(_, node)| is_fixed(*node));
-    chosen.map_or(0, |(_, node)| *node).to_string()
+    // Prefer a node port that is not the other protocol's fixed port. The Engine may also choose that same
+    // number, so it is the fallback.
+    let assignment = candidates.min_by_key(|(_, node_port)| is_fixed(*node_port));
+    assignment.map_or(0, |(_, node_port)| *node_port).to_string()
 }
 
 #[cfg(test)]
 mod tests {
     use shoal_proto::object::service::{HostPort, Protocol};
 
+    /// Formats a task that publishes port 53 over TCP on `tcp_port`, and over UDP on a port that the Engine
+    /// chooses. A `tcp_port` of 0 also leaves the choice to the Engine.
     fn dns(tcp_port: u16, assigned: &[(u16, u16)]) -> String {
         let port = |protocol, published_port| HostPort {
             protocol,

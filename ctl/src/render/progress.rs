@@ -1,4 +1,6 @@
 //! Displays progress: redrawn in place on a terminal, one line per change in a pipe, or as JSON lines.
+//!
+//! Progress is counted in slots. A slot is one replica of a service, such as `web.2`.
 
 mod layout;
 
@@ -76,9 +78,9 @@ impl PrintedLines {
 }
 
 /// Strips the countdown from the managers' crash loop message.
-fn without_countdown(mut slot: String) -> String {
-    slot.truncate(slot.find(", next start in ").unwrap_or(slot.len()));
-    slot
+fn without_countdown(mut summary: String) -> String {
+    summary.truncate(summary.find(", next start in ").unwrap_or(summary.len()));
+    summary
 }
 
 impl ProgressDisplay {
@@ -119,10 +121,13 @@ impl ProgressDisplay {
     fn show_lines(&mut self, services: &[Progress]) {
         for progress in services {
             let printed = self.printed.entry(progress.id.clone()).or_default();
-            match printed.record(progress) {
-                true if self.mode == ProgressMode::Json => drop(print_line(to_json(progress))),
-                true => self.print(&progress.summary()),
-                false => {}
+            if !printed.record(progress) {
+                continue;
+            }
+            if self.mode == ProgressMode::Json {
+                print_line(to_json(progress));
+            } else {
+                self.print(&progress.summary());
             }
         }
     }
@@ -217,10 +222,10 @@ mod tests {
     #[test]
     fn restart_countdown_is_printed_once_per_failure() {
         let mut printed = PrintedLines::default();
-        let mut should_print = |ends: u64, left: u64| {
+        let mut should_print = |exits: u64, seconds_left: u64| {
             let mut progress = snapshot(0, TaskState::Ready);
             let slot = &mut progress.slots[0];
-            slot.note = format!("crash loop: {ends} exits in 40 s, next start in {left} s");
+            slot.note = format!("crash loop: {exits} exits in 40 s, next start in {seconds_left} s");
             slot.is_live = true;
             printed.record(&progress)
         };

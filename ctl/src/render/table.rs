@@ -76,11 +76,11 @@ pub fn natural_cmp(a: &str, b: &str) -> Ordering {
 /// Splits a name into sort keys for its runs of digits and of other characters. Leading zeros are dropped.
 fn sort_keys(name: &str) -> impl Iterator<Item = (usize, &str)> {
     let is_digit = |c: char| c.is_ascii_digit();
-    let same = move |a: &char, b: &char| is_digit(*a) == is_digit(*b);
+    let is_same_class = move |a: &char, b: &char| is_digit(*a) == is_digit(*b);
     let mut rest = name;
     std::iter::from_fn(move || {
         let first = rest.chars().next()?;
-        let end = rest.find(|c| !same(&first, &c)).unwrap_or(rest.len());
+        let end = rest.find(|c| !is_same_class(&first, &c)).unwrap_or(rest.len());
         let (part, after) = rest.split_at(end);
         rest = after;
         if is_digit(first) {

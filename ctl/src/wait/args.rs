@@ -55,7 +55,8 @@ impl WaitArgs {
 
     /// Prints the final status of a successful wait, such as `converged`.
     pub fn print_done(&self, label: Option<&str>) {
-        if let Some(label) = label.filter(|_| !self.detach && !self.quiet && self.format == Format::Table) {
+        let prints_status = !self.detach && !self.quiet && self.format == Format::Table;
+        if prints_status && let Some(label) = label {
             anstream::eprintln!("{label}");
         }
     }

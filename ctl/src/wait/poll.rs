@@ -28,8 +28,8 @@ pub(super) async fn poll(
         };
         let services = cluster.services(filters("id")).await?;
         let mut tasks: BTreeMap<String, Vec<TaskRow>> = BTreeMap::new();
-        let listed = cluster.tasks(filters("service")).await;
-        for row in listed.or_else(not_found_as_empty)? {
+        let task_rows = cluster.tasks(filters("service")).await;
+        for row in task_rows.or_else(not_found_as_empty)? {
             let service = row.task.plan.service.to_string();
             tasks.entry(service).or_default().push(row);
         }
@@ -54,6 +54,7 @@ pub(super) async fn poll(
     for (id, _) in drained {
         snapshots.extend(poll_node(cluster, id).await?);
     }
+    // Replace the node ids in the messages with names.
     for message in snapshots.iter_mut().flat_map(Progress::messages_mut) {
         cluster.name_nodes(message).await;
     }

@@ -1,5 +1,9 @@
 //! Computes the progress of a service, a service removal or a node drain from the managers' service and task
 //! listings. Does no I/O.
+//!
+//! Progress is counted in slots. A slot is one replica of a service, such as `web.2`, and is filled by one
+//! task after another. A task's `plan` holds the managers' decisions about it, and its `status` the observed
+//! state.
 
 mod job;
 
@@ -153,11 +157,13 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     let newest = newest_per_slot(tasks);
     let is_ready = |t: &&TaskRow| t.up_to_date && (is_settled(t) || is_between_runs(t, tasks));
     let ready: Vec<&TaskRow> = newest.values().copied().filter(is_ready).collect();
-    // The managers decide which slots are healthy. The tasks are a separate read, so both must agree.
+    // The managers decide which slots are healthy. The tasks are a separate read, so both must agree. A 0.1.0
+    // manager reports no count, and then only the tasks decide.
     let reported = row.status.reported_updated().unwrap_or(u64::MAX);
     let done = reported.min(ready.len() as u64);
     let monitor_ms = monitor_ms(row, &ready);
-    let state = state(row, tasks, &newest, (done, monitor_ms.is_some()));
+    let state = state(row, tasks, &newest, done, monitor_ms.is_some());
+    // Show the newest task of each slot, or its stopping task if the slot is being removed.
     let mut shown = stopping(tasks);
     shown.extend(&newest);
     let slots = shown.values().map(|t| slot_status(t)).collect();
@@ -179,7 +185,7 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
         slots,
         monitor_ms: monitor_ms.filter(|_| state == ProgressState::InProgress),
         state,
-        failed: failed(row, tasks),
+        failed: relevant_failure(row, tasks),
         is_crashing: row.status.crashing > 0 && rollout.is_none(),
         decision: decision(row),
         down_nodes: down_nodes(tasks.iter()),
@@ -230,15 +236,15 @@ fn monitor_ms(row: &ServiceRow, ready: &[&TaskRow]) -> Option<u64> {
     };
     let is_rolling = rollout.is_some_and(|rollout| rollout.state == RolloutState::Running);
     // Tasks that completed successfully need no monitoring.
-    let runs = |task: &&TaskRow| task.task.status.state == TaskState::Running;
-    let is_new = service.good_revision.is_none() && !ready.is_empty() && ready.iter().all(runs);
+    let is_running = |task: &&TaskRow| task.task.status.state == TaskState::Running;
+    let is_new = service.good_revision.is_none() && !ready.is_empty() && ready.iter().all(is_running);
     let is_monitored = (is_rolling || is_new) && ready.len() as u64 >= row.desired;
     is_monitored.then_some(policy.monitor_ms).filter(|ms| *ms > 0)
 }
 
 /// Returns the most recent failure of the desired revision or, during and after an automatic rollback, of the
 /// revision that caused the rollback.
-fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<TaskFailure> {
+fn relevant_failure(row: &ServiceRow, tasks: &[TaskRow]) -> Option<TaskFailure> {
     let rollout = row.service.rollout.as_ref();
     let started_at = rollout.map(|rollout| rollout.started_at).unwrap_or_default();
     let is_current = |t: &&TaskRow| t.up_to_date && t.task.status.since >= started_at;
@@ -271,7 +277,9 @@ pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Optio
         .iter()
         .filter(|row| matches!(row.task.status.state, TaskState::Failed | TaskState::Rejected));
     let last = failed.max_by_key(|row| (row.task.status.since, row.task.id))?;
-    let (name, status, note) = (last.name(), &last.task.status, note(last));
+    let name = last.name();
+    let status = &last.task.status;
+    let note = note(last);
     let code = status
         .exit_code
         // Omits code 0: a container that is stopped after a failed health check often exits cleanly.
@@ -296,13 +304,14 @@ pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Optio
 /// Computes the progress of a service removal. Returns `None` once no task records remain.
 #[must_use]
 pub fn for_removal(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
-    let last = per_slot(tasks.iter().filter(|row| is_status_known(row)), |row| {
+    // In each slot, prefer a task that may still have a container, and then the newest.
+    let task_by_slot = per_slot(tasks.iter().filter(|row| is_status_known(row)), |row| {
         (is_alive(row), row.task.id)
     });
-    let remaining = last.values().filter(|row| is_alive(row)).count() as u64;
-    let total = last.len() as u64;
+    let remaining = task_by_slot.values().filter(|row| is_alive(row)).count() as u64;
+    let total = task_by_slot.len() as u64;
     // A task that never got a node has nothing to stop.
-    let assigned = last.values().filter(|row| row.task.plan.node.is_some());
+    let assigned = task_by_slot.values().filter(|row| row.task.plan.node.is_some());
     Some(Progress {
         id: id.to_owned(),
         name: tasks.first()?.service.clone(),
@@ -332,11 +341,12 @@ pub fn for_drain(id: &str, node: &str, tasks: &[TaskRow]) -> Progress {
                 == (row.task.plan.service, row.task.plan.slot);
             same_slot && other.task.id > row.task.id && other.task.plan.desired.wants_to_run()
         });
-        let mut line = slot_status(row);
-        if let Some(next) = successor.map(slot_status) {
-            (line.note, line.is_live) = (format!("its replacement is {}", next.describe()), false);
+        let mut status = slot_status(row);
+        if let Some(replacement) = successor.map(slot_status) {
+            status.note = format!("its replacement is {}", replacement.describe());
+            status.is_live = false;
         }
-        line
+        status
     });
     Progress {
         id: id.to_owned(),
@@ -363,6 +373,7 @@ fn is_settled(row: &TaskRow) -> bool {
 /// successfully. A service that runs once a day then counts as converged.
 fn is_between_runs(row: &TaskRow, tasks: &[TaskRow]) -> bool {
     let plan = &row.task.plan;
+    // Desired state `Ready` means that the task is prepared but must not start yet.
     let is_held = plan.desired == DesiredState::Ready && plan.start_after.is_some() && plan.pending.is_none();
     let predecessor = plan.replaces().map(|(id, _)| id);
     let is_done = |other: &TaskRow| {
@@ -376,10 +387,12 @@ fn is_between_runs(row: &TaskRow, tasks: &[TaskRow]) -> bool {
 /// Returns the newest task of each slot, preferring tasks that should be running. After a failed
 /// `start-first` update, the old task keeps running although its replacement is newer.
 fn newest_per_slot(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
-    let wanted = tasks
+    let not_removed = tasks
         .iter()
         .filter(|t| t.task.plan.desired != DesiredState::Remove);
-    per_slot(wanted, |row| (row.task.plan.desired.wants_to_run(), row.task.id))
+    per_slot(not_removed, |row| {
+        (row.task.plan.desired.wants_to_run(), row.task.id)
+    })
 }
 
 /// Returns, for each slot, the newest task that is marked for removal but may still have a container.
@@ -410,13 +423,19 @@ fn state(
     row: &ServiceRow,
     tasks: &[TaskRow],
     newest: &BTreeMap<SlotKey, &TaskRow>,
-    (done, is_monitored): (u64, bool),
+    done: u64,
+    is_monitored: bool,
 ) -> ProgressState {
     let service = &row.service;
     if !service.waits_for.is_empty() {
-        let names: Vec<&str> = service.waits_for.iter().map(|on| on.service.as_str()).collect();
+        let names: Vec<&str> = service
+            .waits_for
+            .iter()
+            .map(|dependency| dependency.service.as_str())
+            .collect();
         return ProgressState::Blocked(format!("is waiting for {}", names.join(", ")));
     }
+    // A running or paused rollout determines the state by itself.
     let mut rolled_back = None;
     if let Some(rollout) = &service.rollout {
         let reason_text = text_or_empty(rollout.reason.as_ref());
@@ -428,34 +447,33 @@ fn state(
             (RolloutState::Paused, _) | (RolloutState::Completed, RolloutDirection::Update) => {}
         }
     }
+    // With enough slots done, only the monitor period and tasks that must still stop delay the result.
     if done >= row.desired {
-        let wanted = newest
+        let desired_to_run = newest
             .values()
             .filter(|t| t.task.plan.desired.wants_to_run() && is_status_known(t));
         // After a scale-down, surplus tasks are marked to stop only on the leader's next reconcile pass.
-        let too_many = wanted.count() as u64 > row.desired;
+        let has_surplus = desired_to_run.count() as u64 > row.desired;
         let is_leaving = |t: &TaskRow| !t.task.plan.desired.wants_to_run() || !t.up_to_date;
-        return if is_monitored
-            || too_many
-            || tasks
-                .iter()
-                .any(|t| is_leaving(t) && is_alive(t) && is_status_known(t))
-        {
+        let has_leaving_tasks = tasks
+            .iter()
+            .any(|t| is_leaving(t) && is_alive(t) && is_status_known(t));
+        return if is_monitored || has_surplus || has_leaving_tasks {
             ProgressState::InProgress
         } else {
             rolled_back.map_or(ProgressState::Converged, ProgressState::RolledBack)
         };
     }
     // The service has failed once every slot is either done or has a task that will not be restarted.
-    let failed_for_good: Vec<&&TaskRow> = newest
+    let permanent_failures: Vec<&&TaskRow> = newest
         .values()
         .filter(|t| final_stop_reason(t).is_some() && !is_settled(t))
         .collect();
-    match failed_for_good.first() {
-        Some(first) if done + failed_for_good.len() as u64 >= row.desired => {
+    match permanent_failures.first() {
+        Some(first) if done + permanent_failures.len() as u64 >= row.desired => {
             let reason_text = text_or_empty(final_stop_reason(first));
-            let line = slot_status(first);
-            ProgressState::Failed(format!("{} {}; {reason_text}", line.slot, line.describe()))
+            let status = slot_status(first);
+            ProgressState::Failed(format!("{} {}; {reason_text}", status.slot, status.describe()))
         }
         _ => ProgressState::InProgress,
     }
@@ -534,10 +552,12 @@ impl SlotStatus {
         } else {
             self.state.to_string()
         };
-        match (note.is_empty() || note == state, self.is_live) {
-            (true, _) => state,
-            (false, true) => note,
-            (false, false) => format!("{state}: {note}"),
+        if note.is_empty() || note == state {
+            state
+        } else if self.is_live {
+            note
+        } else {
+            format!("{state}: {note}")
         }
     }
 }

@@ -29,7 +29,10 @@ pub(super) async fn print_new_failures(cluster: &mut ClusterClient, waiting: &mu
     if !waiting.display.is_text() {
         return;
     }
-    let pending = waiting.last.iter().filter(|progress| progress.state.is_pending());
+    let pending = waiting
+        .snapshots
+        .iter()
+        .filter(|progress| progress.state.is_pending());
     let failures = pending.filter_map(|progress| Some((progress, progress.failed.as_ref()?)));
     let failures = clone_failures(failures.filter(|(_, failure)| !failure.is_recovered));
     report(cluster, waiting, failures).await;
@@ -47,12 +50,12 @@ fn clone_failures<'a>(
 /// Prints the failures and the rollback or pause messages that have not been printed yet.
 async fn report(cluster: &mut ClusterClient, waiting: &mut WaitState, failures: Vec<(String, TaskFailure)>) {
     for (service, failure) in failures {
-        if waiting.failures.len() < MAX_FAILURES && waiting.failures.insert(service) {
+        if waiting.printed_failures.len() < MAX_FAILURES && waiting.printed_failures.insert(service) {
             print_failure(cluster, &waiting.display, &failure).await;
         }
     }
-    for decision in waiting.last.iter().flat_map(|progress| &progress.decision) {
-        if waiting.decisions.insert(decision.clone()) {
+    for decision in waiting.snapshots.iter().flat_map(|progress| &progress.decision) {
+        if waiting.printed_decisions.insert(decision.clone()) {
             waiting.display.print(decision);
         }
     }
@@ -91,14 +94,14 @@ pub(super) async fn finish(
         let failures = clone_failures(waiting.failed_services());
         report(cluster, waiting, failures).await;
         if let Some((progress, failure)) = waiting.failed_services().next() {
-            let log = format!(
+            let log_hint = format!(
                 ", or `shoal service logs {}` for the failed task's full log",
                 failure.task
             );
-            let log = if failure.has_log { log.as_str() } else { "" };
+            let log_hint = if failure.has_log { log_hint.as_str() } else { "" };
             waiting
                 .display
-                .print(&format!("next: `shoal why {}`{log}", progress.name));
+                .print(&format!("next: `shoal why {}`{log_hint}", progress.name));
         }
     }
     let unfinished = waiting.first_unfinished();
@@ -122,10 +125,10 @@ pub(super) async fn finish(
             format!("{subject} was removed by another client while waiting"),
         ),
         WaitOutcome::TimedOut => {
-            let waited = format_duration(waiting.timeout.as_millis() as u64);
+            let timeout_text = format_duration(waiting.timeout.as_millis() as u64);
             let awaited = unfinished.map_or("the cluster".to_owned(), Progress::awaited);
             let message =
-                format!("timed out waiting for {awaited} after no progress for {waited}; {continues}");
+                format!("timed out waiting for {awaited} after no progress for {timeout_text}; {continues}");
             (Exit::TimedOut, message)
         }
         WaitOutcome::Interrupted => (Exit::Interrupted, format!("interrupted; {continues}")),

@@ -5,6 +5,7 @@ use serde_json::json;
 use super::args::outcome_json;
 use super::*;
 
+/// Returns a wait for services `s0`, `s1` and so on in the given states. Its crash timeout is zero.
 fn waiting(states: &[ProgressState]) -> WaitState {
     let goals = (0..states.len()).map(|index| (index.to_string(), Goal::Converged));
     let mut waiting = WaitState::new(
@@ -22,7 +23,7 @@ fn waiting(states: &[ProgressState]) -> WaitState {
         state: state.clone(),
         ..Progress::default()
     };
-    waiting.last = states.iter().enumerate().map(progress).collect();
+    waiting.snapshots = states.iter().enumerate().map(progress).collect();
     waiting
 }
 
@@ -30,7 +31,7 @@ fn waiting(states: &[ProgressState]) -> WaitState {
 fn reports_failed_tasks_only_for_failed_services() {
     let reason = || "1 of 1 slots failed".to_owned();
     let mut waiting = waiting(&[ProgressState::Paused(reason()), ProgressState::Converged]);
-    for progress in &mut waiting.last {
+    for progress in &mut waiting.snapshots {
         progress.failed = Some(TaskFailure {
             name: format!("{}.1", progress.name),
             ..TaskFailure::default()
@@ -58,7 +59,7 @@ fn skips_unchanged_services_with_preexisting_problems() {
     waiting
         .goals
         .extend(unchanged.map(|(id, goal)| (id.to_owned(), goal)));
-    let mut snapshots = waiting.last.clone();
+    let mut snapshots = waiting.snapshots.clone();
     let preexisting: Vec<bool> = snapshots
         .iter()
         .map(|progress| waiting.has_preexisting_problem(progress))
@@ -78,27 +79,27 @@ fn skips_unchanged_services_with_preexisting_problems() {
 
 #[test]
 fn json_outcome_covers_success_failure_and_detach() {
-    let result = |ended, detached| {
-        let result = outcome_json(&ended, detached);
-        (result["ExitCode"].clone(), result["Message"].clone())
+    let code_and_message = |result, is_detached| {
+        let outcome = outcome_json(&result, is_detached);
+        (outcome["ExitCode"].clone(), outcome["Message"].clone())
     };
-    let rejected = || Err(ExitError::with(Exit::Failure, "no"));
-    assert_eq!(result(Ok(Exit::Success), false), (json!(0), json!("")));
-    assert_eq!(result(rejected(), true), (json!(1), json!("no")));
+    let rejected = || Err(ExitError::with(Exit::Failure, "rejected"));
+    assert_eq!(code_and_message(Ok(Exit::Success), false), (json!(0), json!("")));
+    assert_eq!(code_and_message(rejected(), true), (json!(1), json!("rejected")));
     let accepted = json!("accepted; not waiting for completion");
-    assert_eq!(result(Ok(Exit::Success), true), (json!(0), accepted));
+    assert_eq!(code_and_message(Ok(Exit::Success), true), (json!(0), accepted));
 }
 
 #[test]
 fn waits_for_blocked_services_until_a_failure() {
-    let waits = ProgressState::Blocked("waits for s0".to_owned());
-    let end = |first: ProgressState| waiting(&[first, waits.clone()]).end();
-    assert_eq!(end(ProgressState::InProgress), None);
-    assert_eq!(end(ProgressState::Converged), None);
-    let failed = "s0: exit code 1; s1 waits for s0".to_owned();
+    let blocked = ProgressState::Blocked("waits for s0".to_owned());
+    let outcome_with = |first: ProgressState| waiting(&[first, blocked.clone()]).outcome();
+    assert_eq!(outcome_with(ProgressState::InProgress), None);
+    assert_eq!(outcome_with(ProgressState::Converged), None);
+    let message = "s0: exit code 1; s1 waits for s0".to_owned();
     assert_eq!(
-        end(ProgressState::Failed("exit code 1".to_owned())),
-        Some(WaitOutcome::Failed(failed))
+        outcome_with(ProgressState::Failed("exit code 1".to_owned())),
+        Some(WaitOutcome::Failed(message))
     );
 }
 
@@ -109,9 +110,9 @@ fn a_crash_loop_ends_the_wait_only_when_the_other_services_have_settled() {
         ProgressState::InProgress,
         ProgressState::Blocked("waits for s0".to_owned()),
     ]);
-    waiting.last[0].is_crashing = true;
+    waiting.snapshots[0].is_crashing = true;
     assert_eq!(waiting.crash_loop(), None);
-    waiting.last[1].state = ProgressState::Converged;
+    waiting.snapshots[1].state = ProgressState::Converged;
     assert!(matches!(waiting.crash_loop(), Some(WaitOutcome::Crashing(_))));
     waiting.crash_timeout = Duration::from_secs(3_600);
     assert_eq!(waiting.crash_loop(), None);

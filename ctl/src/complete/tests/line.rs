@@ -69,6 +69,7 @@ const FREE_FORM_ARGS: &[&str] = &[
     "words",
 ];
 
+/// Returns the candidates for a command line, without their descriptions.
 fn candidates(line: &[&str]) -> Vec<String> {
     let offline = CompletionEnv {
         contexts: None,
@@ -83,9 +84,9 @@ fn candidates(line: &[&str]) -> Vec<String> {
         .enable_all()
         .build()
         .unwrap();
-    let answer = runtime.block_on(complete(Cli::command(), &words, &offline));
+    let output = runtime.block_on(complete(Cli::command(), &words, &offline));
     let word = |line: &str| line.split('\t').next().unwrap_or_default().to_owned();
-    answer.lines().map(word).collect()
+    output.lines().map(word).collect()
 }
 
 #[test]
@@ -175,15 +176,15 @@ fn visit<'a>(command: &'a Command, path: &[&'a str], visitor: &mut impl FnMut(&[
 fn every_argument_has_candidates_or_is_free_form() {
     let mut command = Cli::command();
     command.build();
-    let (mut uncovered, mut known) = (Vec::new(), BTreeSet::<&str>::new());
+    let (mut uncovered, mut seen_free_form) = (Vec::new(), BTreeSet::<&str>::new());
     visit(&command, &[], &mut |path, arg| {
         let id = arg.get_id().as_str();
         let is_service_flag = crate::flags::supported().any(|(name, _)| name == id);
-        known.extend(FREE_FORM_ARGS.iter().filter(|free| **free == id));
-        let is_known = FREE_FORM_ARGS.contains(&id) || is_service_flag;
-        let takes = arg.get_action().takes_values() && !arg.is_hide_set();
-        if takes
-            && !is_known
+        seen_free_form.extend(FREE_FORM_ARGS.iter().filter(|free| **free == id));
+        let is_free_form = FREE_FORM_ARGS.contains(&id) || is_service_flag;
+        let takes_visible_value = arg.get_action().takes_values() && !arg.is_hide_set();
+        if takes_visible_value
+            && !is_free_form
             && arg.get_possible_values().is_empty()
             && value_source::for_arg(path, arg, Some("shop")) == ValueSource::None
         {
@@ -192,8 +193,8 @@ fn every_argument_has_candidates_or_is_free_form() {
     });
     assert!(uncovered.is_empty(), "{uncovered:#?}");
     assert_eq!(
-        known.len(),
+        seen_free_form.len(),
         FREE_FORM_ARGS.len(),
-        "FREE_FORM_ARGS lists {FREE_FORM_ARGS:?}, but only {known:?} exist"
+        "FREE_FORM_ARGS lists {FREE_FORM_ARGS:?}, but only {seen_free_form:?} exist"
     );
 }

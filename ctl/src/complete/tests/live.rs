@@ -33,9 +33,9 @@ fn workstation(dir: &Path, host: Option<&Path>) -> CompletionEnv {
 /// Returns the candidates for a command line, without their descriptions.
 async fn candidates(env: &CompletionEnv, line: &[&str]) -> Vec<String> {
     let words: Vec<String> = line.iter().map(|word| (*word).to_owned()).collect();
-    let answer = complete(Cli::command(), &words, env).await;
+    let output = complete(Cli::command(), &words, env).await;
     let word = |line: &str| line.split('\t').next().unwrap_or_default().to_owned();
-    answer.lines().map(word).collect()
+    output.lines().map(word).collect()
 }
 
 #[tokio::test]
@@ -142,29 +142,30 @@ async fn times_out_on_an_unresponsive_manager() {
 #[tokio::test]
 async fn completes_options_without_a_manager() {
     let dir = tempfile::tempdir().unwrap();
-    let missing = dir.path().join("gone");
+    let missing = dir.path().join("missing");
     let env = workstation(dir.path(), Some(&missing));
     assert!(candidates(&env, &["why", ""]).await.is_empty());
     assert_eq!(candidates(&env, &["why", "--k"]).await, ["--kind"]);
     // An unknown context gives no candidates and no error.
-    let line = ["--context", "gone", "service", "inspect", ""];
+    let line = ["--context", "missing", "service", "inspect", ""];
     assert!(candidates(&env, &line).await.is_empty());
 }
 
 /// Starts a fake manager with one service, and saves a context for it under `name`.
-async fn context(dir: &Path, name: &str, service: &'static str) {
-    let fixture = TestCa::new();
+async fn add_context(dir: &Path, name: &str, service: &'static str) {
+    let ca = TestCa::new();
     let now = clock::now().as_ms();
     let issue = |subject| {
         let key = PrivateKey::generate().unwrap();
-        fixture.issue(subject, key, now - 60 * DAY_MS, now + 30 * DAY_MS)
+        ca.issue(subject, key, now - 60 * DAY_MS, now + 30 * DAY_MS)
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let live = LiveCredentials::new(issue(manager()));
+    let credentials = LiveCredentials::new(issue(manager()));
+    // The last two arguments discard reports of rejected connections, and never shut the listener down.
     let incoming = accept(
         listener,
-        &live,
+        &credentials,
         AcceptLimits::default(),
         std::sync::Arc::new(drop),
         std::future::pending(),
@@ -181,8 +182,8 @@ async fn context(dir: &Path, name: &str, service: &'static str) {
 #[tokio::test]
 async fn command_line_selects_the_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    context(dir.path(), "prod", "billing").await;
-    context(dir.path(), "staging", "canary").await;
+    add_context(dir.path(), "prod", "billing").await;
+    add_context(dir.path(), "staging", "canary").await;
     let env = workstation(dir.path(), None);
     let billing: &[&str] = &["billing"];
     let cases: &[(&[&str], &[&str])] = &[
@@ -202,7 +203,7 @@ async fn command_line_selects_the_cluster() {
     let socket = dir.path().join("sock");
     FakeManager::OneService("local").listen(&socket);
     let host = format!("unix://{}", socket.display());
-    let other_env = workstation(dir.path(), Some(&dir.path().join("gone")));
+    let other_env = workstation(dir.path(), Some(&dir.path().join("missing")));
     let line = ["--host", &host, "service", "ps", ""];
     assert_eq!(candidates(&other_env, &line).await, ["local"]);
     // After a subcommand, the `--host` options add `/etc/hosts` entries and do not select a manager.
@@ -217,7 +218,7 @@ async fn command_line_selects_the_cluster() {
 async fn completion_does_not_modify_the_context() {
     let dir = tempfile::tempdir().unwrap();
     // The certificate is past half its lifetime, so any other command would renew it.
-    context(dir.path(), "prod", "billing").await;
+    add_context(dir.path(), "prod", "billing").await;
     let read_file = |name: &str| {
         let file = dir.path().join("contexts/prod").join(name);
         std::fs::read(file).unwrap_or_default()

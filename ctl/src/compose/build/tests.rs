@@ -27,13 +27,14 @@ fn an_image_is_built_for_the_platform_of_its_service() {
     assert_eq!(build.options, ["--platform", "linux/arm64/v8"]);
     assert_eq!(build.platforms.len(), 1);
 
-    let both = "services: {web: {build: {platforms: [linux/amd64, linux/arm64]}, platform: linux/arm64}}";
-    let build = &load_with_builds(both).unwrap().builds["st_web"];
+    let including_platform =
+        "services: {web: {build: {platforms: [linux/amd64, linux/arm64]}, platform: linux/arm64}}";
+    let build = &load_with_builds(including_platform).unwrap().builds["st_web"];
     assert_eq!(build.options, ["--platform", "linux/amd64,linux/arm64"]);
     assert_eq!(build.platforms.len(), 2);
 
-    let other = "services: {web: {build: {platforms: [linux/amd64]}, platform: linux/arm64}}";
-    let messages = load_with_builds(other).unwrap_err();
+    let excluding_platform = "services: {web: {build: {platforms: [linux/amd64]}, platform: linux/arm64}}";
+    let messages = load_with_builds(excluding_platform).unwrap_err();
     assert_eq!(messages.len(), 1, "{messages:?}");
     assert!(
         messages[0].contains("services.web.platform: the service requires platform linux/arm64,"),

@@ -15,15 +15,16 @@ pub(super) fn apply(model: &mut ComposeModel, findings: &mut Findings) {
         clamp_limits(name, service, findings);
     }
     ports::drop_unreachable(model, findings);
-    for (name, other) in find_cycle_edges(model) {
+    for (name, dependency_name) in find_cycle_edges(model) {
         let service = model.services.get_mut(&name);
-        let dependency = service.and_then(|service| service.depends_on.remove(&other));
+        let dependency = service.and_then(|service| service.depends_on.remove(&dependency_name));
         if let Some(dependency) = dependency {
-            let message =
-                format!("{name} and {other} form a dependency cycle, so this dependency is ignored");
+            let message = format!(
+                "{name} and {dependency_name} form a dependency cycle, so this dependency is ignored"
+            );
             findings.warning(
                 dependency.span,
-                format!("services.{name}.depends_on.{other}"),
+                format!("services.{name}.depends_on.{dependency_name}"),
                 message,
             );
         }
@@ -47,7 +48,9 @@ fn clamp_limits(name: &str, service: &mut Service, findings: &mut Findings) {
         }
     }
     let is_global = service.settings.mode.scale().is_none();
-    if is_global && std::mem::take(&mut service.template.placement.max_replicas_per_node) > 0 {
+    let placement = &mut service.template.placement;
+    if is_global && placement.max_replicas_per_node > 0 {
+        placement.max_replicas_per_node = 0;
         let message = "is ignored: a global service runs once on every node";
         warn("placement.max_replicas_per_node", message);
     }
@@ -76,8 +79,8 @@ fn find_cycle_edges(model: &ComposeModel) -> Vec<(String, String)> {
             on_path.insert(start);
             path.push((start, dependencies(start)));
         }
-        while let Some((name, rest)) = path.last_mut() {
-            match rest.next() {
+        while let Some((name, unvisited)) = path.last_mut() {
+            match unvisited.next() {
                 None => {
                     on_path.remove(*name);
                     path.pop();

@@ -14,6 +14,7 @@ type PublishedPort<'a> = (&'a str, &'a Spanned<Port>);
 
 /// Reports unusable ingress ports and conflicts between published ports.
 pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
+    // The entries so far, by published port and protocol.
     let mut seen: BTreeMap<_, Vec<PublishedPort<'_>>> = BTreeMap::new();
     for (name, service) in &model.services {
         reject_dnsrr_ingress(name, service, findings);
@@ -24,14 +25,18 @@ pub(super) fn check(model: &ComposeModel, findings: &mut Findings) {
                 continue;
             }
             let others = seen.entry((published, protocol)).or_default();
-            if let Some((other, first)) = others
+            if let Some((other_name, other_port)) = others
                 .iter()
-                .find(|(other, first)| conflicts(name, port, other, first))
+                .find(|(other_name, other_port)| conflicts(name, port, other_name, other_port))
             {
-                let owner = if *other == name { "this service" } else { other };
+                let owner = if *other_name == name {
+                    "this service"
+                } else {
+                    other_name
+                };
                 let message = format!("port {published}/{protocol} is already published by {owner}");
                 let finding = Finding::error(format!("services.{name}.ports"), message).at(port.span);
-                findings.push(finding.with_related(first.span, "published here"));
+                findings.push(finding.with_related(other_port.span, "published here"));
             }
             others.push((name, port));
         }
@@ -95,9 +100,9 @@ fn special_network_mode(model: &ComposeModel, service: &Service) -> Option<Spann
 
 /// Returns whether two entries with the same published port and protocol conflict. Host-mode ports of
 /// different services do not, because the scheduler places those tasks on different nodes.
-fn conflicts(name: &str, port: &Spanned<Port>, other: &str, first: &Spanned<Port>) -> bool {
-    let same_address = addresses_overlap(port.value.spec.host_ip, first.value.spec.host_ip);
-    let both_host = port.value.mode == PortMode::Host && first.value.mode == PortMode::Host;
-    let is_repeated = name == other && port.value == first.value;
-    same_address && !is_repeated && (name == other || !both_host)
+fn conflicts(name: &str, port: &Spanned<Port>, other_name: &str, other_port: &Spanned<Port>) -> bool {
+    let same_address = addresses_overlap(port.value.spec.host_ip, other_port.value.spec.host_ip);
+    let both_host = port.value.mode == PortMode::Host && other_port.value.mode == PortMode::Host;
+    let is_repeated = name == other_name && port.value == other_port.value;
+    same_address && !is_repeated && (name == other_name || !both_host)
 }

@@ -68,7 +68,7 @@ fn check_references(model: &ComposeModel, name: &str, service: &Service, finding
                 let message = undeclared_message("volumes", volume, &model.volumes, findings);
                 findings.error(mount.span, key, message);
             }
-            Some(found) if found.owner == Ownership::External && !labels.is_empty() => {
+            Some(declaration) if declaration.owner == Ownership::External && !labels.is_empty() => {
                 let message = format!("{volume} is external and keeps its own labels");
                 findings.warning(mount.span, key, message);
             }
@@ -91,24 +91,25 @@ fn check_references(model: &ComposeModel, name: &str, service: &Service, finding
 
 /// Reports mounts, secrets and configs that have the same target path in the container.
 fn check_targets(name: &str, service: &Service, findings: &mut Findings) {
+    // Each entry has the Compose key, the base directory for a relative path, the path and its location.
     let mut targets = Vec::new();
     for mount in &service.mounts {
         targets.push(("volumes", "", &mount.value.target, mount.span));
     }
-    for (kind, folder, references) in [
+    for (kind, base_dir, references) in [
         ("secrets", "/run/secrets/", &service.secrets),
         ("configs", "/", &service.configs),
     ] {
         targets.extend(
             references
                 .iter()
-                .map(|reference| (kind, folder, &reference.value.file.path, reference.span)),
+                .map(|reference| (kind, base_dir, &reference.value.file.path, reference.span)),
         );
     }
     let mut seen = BTreeMap::new();
-    for (kind, folder, path, span) in targets {
-        let folder = if path.starts_with('/') { "" } else { folder };
-        let mut target = format!("{folder}{path}");
+    for (kind, base_dir, path, span) in targets {
+        let base_dir = if path.starts_with('/') { "" } else { base_dir };
+        let mut target = format!("{base_dir}{path}");
         while target.len() > 1 && target.ends_with('/') {
             target.pop();
         }
@@ -178,16 +179,17 @@ fn warn_unused(model: &ComposeModel, findings: &mut Findings) {
     }
 }
 
+/// Reports `depends_on` entries that name a missing or inactive service, or whose condition may never be met.
 fn check_dependencies(model: &ComposeModel, name: &str, service: &Service, findings: &mut Findings) {
-    for (other, dependency) in &service.depends_on {
-        let key = format!("services.{name}.depends_on.{other}");
-        let finding = match (model.services.get(other), model.inactive.get(other)) {
+    for (target_name, dependency) in &service.depends_on {
+        let key = format!("services.{name}.depends_on.{target_name}");
+        let finding = match (model.services.get(target_name), model.inactive.get(target_name)) {
             (Some(target), _)
                 if dependency.value.condition == Condition::Healthy
                     && target.template.container.health.is_none() =>
             {
                 let message = format!(
-                    "{other} has no healthcheck: in this file; it can become healthy only if its image \
+                    "{target_name} has no healthcheck: in this file; it can become healthy only if its image \
                  defines one"
                 );
                 Finding::warning(key, message)
@@ -197,33 +199,37 @@ fn check_dependencies(model: &ComposeModel, name: &str, service: &Service, findi
                 if policy.is_none_or(|policy| policy.condition != RestartCondition::Any) {
                     continue;
                 }
-                let message =
-                    format!("{other} is restarted whenever it exits; set restart: \"no\" on that service");
+                let message = format!(
+                    "{target_name} is restarted whenever it exits; set restart: \"no\" on that service"
+                );
                 Finding::warning(key, message)
             }
             (Some(_), _) => continue,
             (None, Some(profiles)) if dependency.value.required => {
                 let message = format!(
-                    "{other} is not active; activate it with --profile {}, or set required: false",
+                    "{target_name} is not active; activate it with --profile {}, or set required: false",
                     profiles.first().map_or("NAME", String::as_str)
                 );
                 Finding::error(key, message)
             }
             (None, _) if !dependency.value.required => Finding::warning(
                 key,
-                format!("optional dependency {other} is not an active service, so it is ignored"),
+                format!("optional dependency {target_name} is not an active service, so it is ignored"),
             ),
             // Only warn: Swarm ignores `depends_on`, so Swarm files may refer to services of other stacks.
             (None, _) => {
                 // Beyond the limit the warning is dropped, so skip the expensive search for a suggestion.
                 let is_shown = findings.count(Severity::Warning) < MAX_FINDINGS;
-                let near = did_you_mean(
-                    other,
-                    model.services.keys().map(String::as_str).take_while(|_| is_shown),
-                );
+                let hint = if is_shown {
+                    did_you_mean(target_name, model.services.keys().map(String::as_str))
+                } else {
+                    String::new()
+                };
                 Finding::warning(
                     key,
-                    format!("{other} is not a service of this stack, so the dependency is ignored{near}"),
+                    format!(
+                        "{target_name} is not a service of this stack, so the dependency is ignored{hint}"
+                    ),
                 )
             }
         };

@@ -18,8 +18,8 @@ fn file_with(pattern: &str) -> String {
 
 #[test]
 fn unsupported_keys_report_their_reason() {
-    for (pattern, verdict) in keys::all() {
-        let (level, reason_text) = match verdict {
+    for (pattern, support) in keys::all() {
+        let (level, reason_text) = match support {
             KeySupport::Rejected(reason_text) => (Severity::Error, reason_text),
             KeySupport::Warning(reason_text) => (Severity::Warning, reason_text),
             KeySupport::Supported | KeySupport::NoEffect(_) | KeySupport::DependsOnValue(_) => continue,
@@ -55,8 +55,8 @@ fn table_has_no_duplicates_or_missing_parents() {
 
 #[test]
 fn reasons_are_well_formed() {
-    for (pattern, verdict) in keys::all() {
-        let reason = match verdict {
+    for (pattern, support) in keys::all() {
+        let reason = match support {
             KeySupport::Supported => continue,
             KeySupport::NoEffect(reason_text)
             | KeySupport::Warning(reason_text)

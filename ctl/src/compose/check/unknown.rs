@@ -38,23 +38,29 @@ fn other_format_hint(pattern: &str, key: &str) -> Option<&'static str> {
 /// Returns whether the entry is the `jobs:` of a CI workflow. Workflow jobs have `steps:`, and Compose jobs
 /// do not.
 pub(super) fn is_workflow(pattern: &str, entry: &Entry) -> bool {
-    let jobs = entry.value.as_map().filter(|_| pattern == "jobs");
-    let mut jobs = jobs.into_iter().flat_map(|jobs| &jobs.entries);
+    if pattern != "jobs" {
+        return false;
+    }
+    let mut jobs = entry.value.as_map().into_iter().flat_map(|jobs| &jobs.entries);
     jobs.any(|job| job.value.as_map().is_some_and(|job| job.get("steps").is_some()))
 }
 
 /// Returns the parent under which a misplaced key is valid, such as `deploy:` for `replicas`.
 fn valid_parent(pattern: &str, key: &str) -> Option<String> {
-    let service = "services.*";
+    let service_pattern = "services.*";
     let ends_with_key = |candidate: &str| candidate.rsplit_once('.').is_some_and(|(_, last)| last == key);
     let matches = keys::all()
         .map(|(pattern, _)| pattern)
         .filter(|candidate| ends_with_key(candidate));
-    let near = |candidate: &&str| candidate.starts_with(pattern) || pattern.starts_with(service);
-    let candidate = matches.filter(near).min_by_key(|candidate| candidate.len())?;
+    // Accept a key below the current position. Within a service, accept a key anywhere in the table.
+    let is_in_scope =
+        |candidate: &&str| candidate.starts_with(pattern) || pattern.starts_with(service_pattern);
+    let candidate = matches
+        .filter(is_in_scope)
+        .min_by_key(|candidate| candidate.len())?;
     let parent = candidate.rsplit_once('.').map(|(parent, _)| parent)?;
     let relative = parent.strip_prefix("services.*.").unwrap_or(parent);
-    Some(if relative == service {
+    Some(if relative == service_pattern {
         "the service itself".to_owned()
     } else {
         format!("{}:", relative.replace(".*", ""))

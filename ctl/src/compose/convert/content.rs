@@ -24,6 +24,7 @@ impl Converter<'_> {
         let (mut specs, mut external) = (Vec::new(), Vec::new());
         for (key, content) in contents {
             let name = full_name(self.stack, key, content.name.as_deref(), content.owner);
+            // In a valid model, only an external object has no contents.
             let Some(bytes) = &content.bytes else {
                 external.push(name);
                 continue;
@@ -133,7 +134,7 @@ impl Converter<'_> {
         shipped: impl Iterator<Item = (String, &'f LocalFile)>,
     ) -> Vec<(String, FileTarget)> {
         let mut files = Vec::new();
-        for ContentReference { source, file } in references.iter().map(|at| &at.value) {
+        for ContentReference { source, file } in references.iter().map(|reference| &reference.value) {
             let name = match declared.get(source) {
                 Some(content) => full_name(self.stack, source, content.name.as_deref(), content.owner),
                 None => self.prefixed(source),
@@ -142,7 +143,8 @@ impl Converter<'_> {
         }
         for (path, local) in shipped {
             let owner = local.owner.map(|(uid, gid)| (uid.to_string(), gid.to_string()));
-            let ((uid, gid), mode) = (owner.unwrap_or_default(), local.mode);
+            let (uid, gid) = owner.unwrap_or_default();
+            let mode = local.mode;
             files.push((self.local_file_name(local), FileTarget { path, uid, gid, mode }));
         }
         files.sort_by(|a, b| (&a.0, &a.1.path).cmp(&(&b.0, &b.1.path)));
@@ -161,7 +163,7 @@ fn local_files(service: &Service) -> impl Iterator<Item = (String, &LocalFile)> 
             let references = service.secrets.iter().chain(&service.configs);
             let mounts = service.mounts.iter().map(|other| &other.value.target);
             let targets = mounts
-                .chain(references.map(|at| &at.value.file.path))
+                .chain(references.map(|reference| &reference.value.file.path))
                 .map(Path::new);
             let is_nested = |target: &&Path| target.starts_with(root) && *target != Path::new(root);
             let nested: Vec<&Path> = targets.filter(is_nested).collect();

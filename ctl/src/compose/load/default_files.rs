@@ -37,9 +37,10 @@ pub(super) fn files(folder: &FilePath, variables: &Variables, findings: &mut Fin
     let Some(default_name) = DEFAULT_NAMES.iter().find(|name| exists(name)) else {
         return Vec::new();
     };
-    for other in OVERRIDE_NAMES.iter().filter(|name| exists(name)) {
-        let message =
-            format!("{other} is not loaded automatically; to use it, pass -c {default_name} -c {other}");
+    for unused_file in OVERRIDE_NAMES.iter().filter(|name| exists(name)) {
+        let message = format!(
+            "{unused_file} is not loaded automatically; to use it, pass -c {default_name} -c {unused_file}"
+        );
         findings.push(Finding::warning("", message));
     }
     vec![folder.join(default_name)]
@@ -71,8 +72,11 @@ mod tests {
             warnings.ends_with("-c compose.yml -c docker-compose.override.yml"),
             "{warnings}"
         );
-        let two = ("COMPOSE_FILE", "a.yml,b.yml");
-        assert_eq!(resolve(&[two, ("COMPOSE_PATH_SEPARATOR", ",")]).0, "a.yml b.yml");
-        assert_eq!(resolve(&[two]), ("a.yml,b.yml".to_owned(), String::new()));
+        let file_list = ("COMPOSE_FILE", "a.yml,b.yml");
+        assert_eq!(
+            resolve(&[file_list, ("COMPOSE_PATH_SEPARATOR", ",")]).0,
+            "a.yml b.yml"
+        );
+        assert_eq!(resolve(&[file_list]), ("a.yml,b.yml".to_owned(), String::new()));
     }
 }

@@ -38,7 +38,8 @@ pub fn parse(sources: &Sources, file: FileId, lookup: Lookup<'_>, findings: &mut
         file,
     };
     let mut out: Vec<EnvEntry> = Vec::new();
-    let (mut defined, mut bytes) = (HashMap::new(), 0);
+    let mut defined = HashMap::new();
+    let mut bytes = 0;
     while parser.find_next_line() {
         match parser.entry(&defined, lookup, findings) {
             Ok(variable) => {
@@ -150,16 +151,18 @@ impl DotenvParser {
                 return Err(Finding::error("", message).at(self.span(1)));
             }
         };
-        let template = self.value()?;
-        let resolve = |key: &str| lookup(key).or_else(|| defined.get(key).cloned().flatten());
-        let DotenvValue::Interpolated(template) = template else {
-            return Ok(EnvEntry {
-                name,
-                value: Some(template.into_text()),
-                unset: None,
-                span,
-            });
+        let template = match self.value()? {
+            DotenvValue::Interpolated(template) => template,
+            DotenvValue::Literal(text) => {
+                return Ok(EnvEntry {
+                    name,
+                    value: Some(text),
+                    unset: None,
+                    span,
+                });
+            }
         };
+        let resolve = |key: &str| lookup(key).or_else(|| defined.get(key).cloned().flatten());
         let expanded = expand(&template, &resolve).map_err(|error| match error {
             InterpolationError::Required { .. } => Finding::error("", error.to_string()).at(span),
             // Use a fixed message, because the original one would reveal part of a possibly secret value.
@@ -201,12 +204,12 @@ impl DotenvParser {
 
     /// Parses a quoted value, which may span several lines.
     fn quoted(&mut self, quote: char) -> Result<String, Finding> {
-        let opened = self.span(1);
+        let opening_quote = self.span(1);
         self.next();
         let mut out = String::new();
         loop {
             match self.next() {
-                None => return Err(Finding::error("", "this quote is not closed").at(opened)),
+                None => return Err(Finding::error("", "this quote is not closed").at(opening_quote)),
                 Some(c) if c == quote => break,
                 Some('\\') => out.push_str(&self.escape(quote)),
                 Some(c) => out.push(c),
@@ -217,10 +220,14 @@ impl DotenvParser {
             None | Some('\n' | '\r' | '#') => Ok(out),
             Some(c) => {
                 let message = format!("unexpected {c:?} after the closing quote");
-                let here = self.span(1);
+                let current = self.span(1);
                 // For a multi-line value, point at the opening quote. An excerpt of a later line would reveal
                 // the value.
-                let span = if here.line == opened.line { here } else { opened };
+                let span = if current.line == opening_quote.line {
+                    current
+                } else {
+                    opening_quote
+                };
                 Err(Finding::error("", message).at(span))
             }
         }
@@ -313,14 +320,6 @@ impl DotenvParser {
 enum DotenvValue {
     Interpolated(String),
     Literal(String),
-}
-
-impl DotenvValue {
-    fn into_text(self) -> String {
-        match self {
-            Self::Interpolated(text) | Self::Literal(text) => text,
-        }
-    }
 }
 
 fn is_blank(c: char) -> bool {

@@ -20,8 +20,13 @@ use crate::compose::yaml::tree::{Entry, Map, Node, Value};
 /// Maximum length of an `extends:` chain.
 pub const MAX_CHAIN: usize = 32;
 
-/// Identifies a service by file index and name. Index 0 is the file being expanded.
-type ServiceRef = (usize, String);
+/// Identifies a service in one of the resolver's files.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct ServiceRef {
+    /// An index into `ExtendsResolver::files`. Index 0 is the file being expanded.
+    file_index: usize,
+    name: String,
+}
 
 /// A file that provides base services.
 struct ExtendsFile {
@@ -43,7 +48,7 @@ struct ExtendsResolver<'r, 'a> {
 
 /// Expands every `extends:` in a file's tree.
 pub(super) fn expand(state: &mut LoadState<'_>, project: &Project, tree: &mut Node) {
-    let extending = |entry: &&Entry| {
+    let has_extends = |entry: &&Entry| {
         entry
             .value
             .as_map()
@@ -53,7 +58,7 @@ pub(super) fn expand(state: &mut LoadState<'_>, project: &Project, tree: &mut No
     let names: Vec<String> = services
         .entries
         .iter()
-        .filter(extending)
+        .filter(has_extends)
         .map(|entry| entry.key.clone())
         .collect();
     if names.is_empty() {
@@ -72,7 +77,13 @@ pub(super) fn expand(state: &mut LoadState<'_>, project: &Project, tree: &mut No
     };
     let bodies: HashMap<String, Node> = names
         .into_iter()
-        .filter_map(|name| Some((name.clone(), resolver.service((0, name), &mut Vec::new())?)))
+        .filter_map(|name| {
+            let id = ServiceRef {
+                file_index: 0,
+                name: name.clone(),
+            };
+            Some((name, resolver.service(id, &mut Vec::new())?))
+        })
         .collect();
     let Value::Map(map) = &mut tree.value else { return };
     let Some(Value::Map(services)) = map.get_mut("services").map(|node| &mut node.value) else {
@@ -113,7 +124,7 @@ impl ExtendsResolver<'_, '_> {
             let base = self.base(&id, &extends, chain);
             if let Some(base) = base {
                 let path = KeyPath::Root.key("services");
-                body = merge::merge_service(base, body, path.key(&id.1), self.state.findings);
+                body = merge::merge_service(base, body, path.key(&id.name), self.state.findings);
             }
             if !self.state.count(&body) {
                 return None;
@@ -124,7 +135,7 @@ impl ExtendsResolver<'_, '_> {
     }
 
     /// Returns a service's own definition, interpolated and normalised.
-    fn body(&mut self, (file_index, name): &ServiceRef) -> Option<Node> {
+    fn body(&mut self, ServiceRef { file_index, name }: &ServiceRef) -> Option<Node> {
         let extends_file = &self.files[*file_index];
         let entry = extends_file.services.get(name)?;
         let Some((file, folder)) = &extends_file.external else {
@@ -148,12 +159,12 @@ impl ExtendsResolver<'_, '_> {
     /// Returns the fully expanded base of a service, or reports why it cannot be resolved.
     fn base(&mut self, id: &ServiceRef, extends: &Entry, chain: &mut Vec<ServiceRef>) -> Option<Node> {
         let path = KeyPath::Root.key("services");
-        let path = path.key(&id.1);
+        let path = path.key(&id.name);
         let path = path.key("extends");
         check::check_subtree_keys(&extends.value, "services.*.extends", path, self.state.findings);
         let result = self.resolve_reference(id, &extends.value).and_then(|base| {
             if base == *id || chain.contains(&base) {
-                return Err(format!("{} extends itself{}", base.1, via_suffix(id, &base)));
+                return Err(format!("{} extends itself{}", base.name, via_suffix(id, &base)));
             }
             if chain.len() >= MAX_CHAIN {
                 return Err(format!(
@@ -173,7 +184,7 @@ impl ExtendsResolver<'_, '_> {
                 let finding = Finding::error(path.to_string(), message);
                 self.state.findings.push(finding.at(extends.value.span));
                 // Suppress follow-up errors about keys that the services in the chain would have inherited.
-                for (file_index, name) in chain.iter().chain([id]) {
+                for ServiceRef { file_index, name } in chain.iter().chain([id]) {
                     if let Some(entry) = self.files[*file_index].services.get(name) {
                         self.state.findings.suppress(entry.span);
                     }
@@ -194,19 +205,22 @@ impl ExtendsResolver<'_, '_> {
         };
         let service = text("service").ok_or(expected)?;
         let file_index = match text("file") {
-            Some(file) => self.open(id.0, file)?,
-            None => id.0,
+            Some(file) => self.open(id.file_index, file)?,
+            None => id.file_index,
         };
         let services = &self.files[file_index].services;
         if services.contains_key(service) {
-            return Ok((file_index, service.to_owned()));
+            return Ok(ServiceRef {
+                file_index,
+                name: service.to_owned(),
+            });
         }
         // Once the error limit is reached, skip the expensive search for a suggestion.
         let names = services.keys().filter(|_| !self.state.findings.is_full());
-        let near = shoal_proto::suggest::nearest(service, names.map(String::as_str));
-        let near = near.map_or_else(String::new, |near| format!("; did you mean {near}?"));
+        let closest = shoal_proto::suggest::nearest(service, names.map(String::as_str));
+        let suggestion = closest.map_or_else(String::new, |name| format!("; did you mean {name}?"));
         let file_name = text("file").unwrap_or("this file");
-        Err(format!("service {service} not found in {file_name}{near}"))
+        Err(format!("service {service} not found in {file_name}{suggestion}"))
     }
 
     /// Loads `file`, relative to the file with index `from`, unless it is cached. Returns its index.
@@ -238,11 +252,12 @@ impl ExtendsResolver<'_, '_> {
     }
 }
 
+/// Returns ` via NAME` for the message about a cycle, or nothing if the service extends itself directly.
 fn via_suffix(id: &ServiceRef, base: &ServiceRef) -> String {
     if id == base {
         String::new()
     } else {
-        format!(" via {}", id.1)
+        format!(" via {}", id.name)
     }
 }
 

@@ -91,6 +91,7 @@ fn parse_item(node: &Node) -> Result<IncludeItem, String> {
 }
 
 /// Loads an item's files as one tree, and rebases its relative paths onto the including project's directory.
+/// Returns `None` if none of the files could be parsed.
 fn load_item(
     state: &mut LoadState<'_>,
     project: &Project,
@@ -120,20 +121,20 @@ fn load_item(
             .filter(|default_file| default_file.is_file())
             .into_iter()
             .collect(),
-        named => named.iter().map(|path| project.dir.join(path)).collect(),
+        paths => paths.iter().map(|path| project.dir.join(path)).collect(),
     };
     // The including project's variables take precedence over the included project's environment files.
     let variables = project::variables(state, &project.variables, &env_files);
-    let inner = Project {
+    let included_project = Project {
         variables: Rc::new(variables),
         dir,
         ..project.clone()
     };
     let files: Vec<ComposeInput> = files.into_iter().map(ComposeInput::File).collect();
-    let tree = project::tree(state, &inner, &files);
+    let tree = project::tree(state, &included_project, &files);
     Ok(tree.map(|mut tree| {
-        resolve_inherited_variables(&mut tree, &inner.variables);
-        relocate(&mut tree, &inner.dir, &project.dir);
+        resolve_inherited_variables(&mut tree, &included_project.variables);
+        relocate(&mut tree, &included_project.dir, &project.dir);
         tree
     }))
 }
@@ -176,8 +177,8 @@ fn check_includable(
         true => PathBuf::from("."),
         false => project.root_dir.clone(),
     };
-    let inside = root.canonicalize().is_ok_and(|root| canonical.starts_with(root));
-    if inside || state.external_includes == ExternalIncludes::Allow {
+    let is_inside = root.canonicalize().is_ok_and(|root| canonical.starts_with(root));
+    if is_inside || state.external_includes == ExternalIncludes::Allow {
         return Ok(());
     }
     Err(format!(
@@ -190,8 +191,8 @@ fn check_includable(
 /// # Errors
 /// Fails for URLs and for Git and OCI references, which are never fetched.
 pub(super) fn require_local(path: &str) -> Result<(), String> {
-    let remote = path.contains("://") || path.starts_with("git@") || path.starts_with("oci:");
-    if remote {
+    let is_remote = path.contains("://") || path.starts_with("git@") || path.starts_with("oci:");
+    if is_remote {
         return Err(format!(
             "cannot load {path}: remote files are not supported; download it and use its local path"
         ));
@@ -199,7 +200,7 @@ pub(super) fn require_local(path: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Copies the included definitions into `map`, and reports conflicts.
+/// Copies the included definitions into `map`, and reports conflicts. `item` is the item of `include:`.
 fn import(state: &mut LoadState<'_>, map: &mut Map, included: Node, item: &Node) {
     let Value::Map(included) = included.value else {
         return;
@@ -216,25 +217,27 @@ fn import(state: &mut LoadState<'_>, map: &mut Map, included: Node, item: &Node)
         if matches!(section.key.as_str(), "name" | "version") || section.key.starts_with("x-") {
             continue;
         }
-        let Some(own) = map.get_mut(&section.key) else {
+        let Some(existing_section) = map.get_mut(&section.key) else {
             map.entries.push(section);
             continue;
         };
-        if own.is_null() {
-            *own = section.value;
+        if existing_section.is_null() {
+            *existing_section = section.value;
             continue;
         }
         // Later validation reports sections that are unknown or are not mappings.
-        let (Value::Map(own), Value::Map(included_section)) = (&mut own.value, section.value.value) else {
+        let (Value::Map(existing_section), Value::Map(included_section)) =
+            (&mut existing_section.value, section.value.value)
+        else {
             continue;
         };
-        for (name, span, other) in merge_sections(own, included_section) {
+        for (name, span, included_span) in merge_sections(existing_section, included_section) {
             let message = format!(
                 "{name} is defined differently in an included file; rename one, or override the included \
                  definition in another file passed with -c"
             );
             let finding = Finding::error(format!("{}.{name}", section.key), message).at(span);
-            let finding = finding.with_related(other, "defined here as well");
+            let finding = finding.with_related(included_span, "defined here as well");
             state
                 .findings
                 .push(finding.with_related(item.span, "included here"));
@@ -242,19 +245,19 @@ fn import(state: &mut LoadState<'_>, map: &mut Map, included: Node, item: &Node)
     }
 }
 
-/// A name that both files define differently, with the location of each definition.
+/// A name that both files define differently, with its location in the including and in the included file.
 type IncludeConflict = (String, SourceSpan, SourceSpan);
 
-/// Adds the included definitions that `own` lacks, and returns the names that the two define differently.
-fn merge_sections(own: &mut Map, included_section: Map) -> Vec<IncludeConflict> {
-    let entries = own.entries.iter().enumerate();
+/// Adds the included definitions that `section` lacks, and returns the names that the two define differently.
+fn merge_sections(section: &mut Map, included_section: Map) -> Vec<IncludeConflict> {
+    let entries = section.entries.iter().enumerate();
     let index: HashMap<String, usize> = entries
         .map(|(position, entry)| (entry.key.clone(), position))
         .collect();
     let mut conflicts = Vec::new();
     for entry in included_section.entries {
-        match index.get(&entry.key).map(|position| &own.entries[*position]) {
-            None => own.entries.push(entry),
+        match index.get(&entry.key).map(|position| &section.entries[*position]) {
+            None => section.entries.push(entry),
             Some(existing) if existing.value.is_equivalent(&entry.value) => {}
             Some(existing) => conflicts.push((entry.key, existing.span, entry.span)),
         }

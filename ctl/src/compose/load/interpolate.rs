@@ -13,7 +13,7 @@ use crate::compose::yaml::tree::{Node, QuoteStyle, Value};
 /// Maximum nesting depth of `${A:-${B:-…}}`.
 pub const MAX_NESTING: usize = 32;
 /// Maximum size of one interpolated value.
-pub const MAX_TEXT_BYTES: usize = 1024 * 1024;
+pub const MAX_VALUE_BYTES: usize = 1024 * 1024;
 
 /// Maximum total size of the interpolated values in one file.
 pub const MAX_TOTAL_BYTES: usize = 8 * 1024 * 1024;
@@ -144,7 +144,8 @@ fn interpolate_scalar(node: &mut Node, path: KeyPath<'_>, context: &mut Interpol
                  interpolation"
                 );
                 let finding = Finding::error(path.to_string(), message).at(node.span);
-                return context.findings.push_and_suppress(finding);
+                context.findings.push_and_suppress(finding);
+                return;
             }
             for name in &expanded.unset {
                 let finding = match context.unset {
@@ -215,9 +216,9 @@ impl Expander<'_, '_> {
                     self.rest = &self.rest[c.len_utf8()..];
                 }
             }
-            if out.len() > MAX_TEXT_BYTES {
+            if out.len() > MAX_VALUE_BYTES {
                 return Err(InterpolationError::Malformed(format!(
-                    "the interpolated value exceeds the limit of {MAX_TEXT_BYTES} bytes"
+                    "the interpolated value exceeds the limit of {MAX_VALUE_BYTES} bytes"
                 )));
             }
         }
@@ -237,6 +238,7 @@ impl Expander<'_, '_> {
             out.push('$');
         } else if let Some(rest) = after.strip_prefix("{}") {
             self.rest = rest;
+            // `${}` is kept literally.
             out.push_str("${}");
         } else if let Some(rest) = after.strip_prefix('{') {
             self.rest = rest;
@@ -314,6 +316,7 @@ impl Expander<'_, '_> {
         let word = self.text(depth + 1);
         self.skip_depth -= skipped;
         let word = word?;
+        // Skip the closing brace.
         self.rest = &self.rest[1..];
         Ok(word)
     }

@@ -99,8 +99,8 @@ fn apply_resets(mut node: Node) -> Node {
 /// Merges the later value `over` into the earlier value `base`. `pattern`, such as `services.*.ports`,
 /// selects the rule, and `path` is used in messages.
 fn merge_nodes(base: Node, over: Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) -> Node {
-    let replaced = matches!(over.tag, MergeTag::Override | MergeTag::Reset) || base.tag == MergeTag::Reset;
-    if replaced || matches!(rule(pattern), MergeRule::Replace) || base.is_null() {
+    let is_replaced = matches!(over.tag, MergeTag::Override | MergeTag::Reset) || base.tag == MergeTag::Reset;
+    if is_replaced || matches!(rule(pattern), MergeRule::Replace) || base.is_null() {
         return over;
     }
     let span = base.span;
@@ -207,11 +207,11 @@ fn merge_maps(base: Map, over: Map, pattern: &str, path: KeyPath<'_>, findings: 
             merged.entries.push(entry);
             continue;
         };
-        let slot = &mut merged.entries[*position];
-        let earlier = std::mem::replace(&mut slot.value, Node::null_at(entry.span));
+        let existing = &mut merged.entries[*position];
+        let earlier = std::mem::replace(&mut existing.value, Node::null_at(entry.span));
         let pattern = child_pattern(pattern, &entry.key);
-        slot.value = merge_nodes(earlier, entry.value, &pattern, path.key(&entry.key), findings);
-        slot.span = entry.span;
+        existing.value = merge_nodes(earlier, entry.value, &pattern, path.key(&entry.key), findings);
+        existing.span = entry.span;
     }
     merged
 }
@@ -227,14 +227,14 @@ fn merge_lists(base: Vec<Node>, over: Vec<Node>, rule: MergeRule) -> Vec<Node> {
         | MergeRule::Source => |_| None,
     };
     let mut merged = base;
-    let mut earlier: HashMap<String, usize> = HashMap::new();
+    let mut position_by_key: HashMap<String, usize> = HashMap::new();
     for (position, item) in merged.iter().enumerate() {
         if let Some(key) = key(item) {
-            earlier.entry(key).or_insert(position);
+            position_by_key.entry(key).or_insert(position);
         }
     }
     for item in over {
-        match key(&item).and_then(|key| earlier.get(&key)) {
+        match key(&item).and_then(|key| position_by_key.get(&key)) {
             Some(position) => merged[*position] = item,
             None => merged.push(item),
         }

@@ -53,7 +53,7 @@ pub fn child_pattern(parent: &str, key: &str) -> String {
 /// Returns the conversion for a key pattern, if it has one.
 #[must_use]
 pub fn long_form_of(pattern: &str) -> Option<LongForm> {
-    let shape = match pattern {
+    let form = match pattern {
         "services.*.environment"
         | "services.*.sysctls"
         | "services.*.build.args"
@@ -101,7 +101,7 @@ pub fn long_form_of(pattern: &str) -> Option<LongForm> {
         | "services.*.deploy.placement.constraints" => LongForm::List,
         _ => return None,
     };
-    Some(shape)
+    Some(form)
 }
 
 /// Converts a whole file to long syntax.
@@ -110,8 +110,8 @@ pub fn normalise(tree: &mut Node, findings: &mut Findings) {
 }
 
 fn walk(node: &mut Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findings) {
-    if let Some(shape) = long_form_of(pattern) {
-        reshape(node, shape, path, findings);
+    if let Some(form) = long_form_of(pattern) {
+        reshape(node, form, path, findings);
     }
     match &mut node.value {
         Value::Scalar(_) => {}
@@ -131,10 +131,10 @@ fn walk(node: &mut Node, pattern: &str, path: KeyPath<'_>, findings: &mut Findin
 }
 
 /// Converts one node to its long form, without descending into its children.
-fn reshape(node: &mut Node, shape: LongForm, path: KeyPath<'_>, findings: &mut Findings) {
+fn reshape(node: &mut Node, form: LongForm, path: KeyPath<'_>, findings: &mut Findings) {
     let span = node.span;
     let is_scalar = node.as_scalar().is_some();
-    match shape {
+    match form {
         LongForm::List if is_scalar => *node = with_tag_of(node, Node::list_at(span, vec![node.clone()])),
         LongForm::Nested(key) if is_scalar => {
             let entry = Entry {
@@ -144,7 +144,7 @@ fn reshape(node: &mut Node, shape: LongForm, path: KeyPath<'_>, findings: &mut F
             };
             *node = with_tag_of(node, Node::map_at(span, vec![entry]));
         }
-        LongForm::KeyValue | LongForm::Labels | LongForm::Names => list_to_map(node, shape, path, findings),
+        LongForm::KeyValue | LongForm::Labels | LongForm::Names => list_to_map(node, form, path, findings),
         LongForm::Hosts => normalise_hosts(node, path, findings),
         LongForm::List | LongForm::Nested(_) => {}
     }
@@ -156,7 +156,8 @@ fn with_tag_of(old: &Node, mut new: Node) -> Node {
     new
 }
 
-fn list_to_map(node: &mut Node, shape: LongForm, path: KeyPath<'_>, findings: &mut Findings) {
+/// Converts a list of `NAME=value` items or of names to a mapping. A repeated name keeps its last value.
+fn list_to_map(node: &mut Node, form: LongForm, path: KeyPath<'_>, findings: &mut Findings) {
     let Value::List(items) = &node.value else { return };
     let mut entries: Vec<Entry> = Vec::new();
     let mut index_by_key: HashMap<&str, usize> = HashMap::new();
@@ -167,8 +168,8 @@ fn list_to_map(node: &mut Node, shape: LongForm, path: KeyPath<'_>, findings: &m
             continue;
         };
         let (key, mut value) = match scalar.text.split_once('=') {
-            Some((key, value)) if shape != LongForm::Names => (key, Node::text_at(item.span, value)),
-            _ if shape == LongForm::Labels => (&*scalar.text, Node::text_at(item.span, "")),
+            Some((key, value)) if form != LongForm::Names => (key, Node::text_at(item.span, value)),
+            _ if form == LongForm::Labels => (&*scalar.text, Node::text_at(item.span, "")),
             _ => (&*scalar.text, Node::null_at(item.span)),
         };
         value.tag = item.tag;
@@ -206,10 +207,11 @@ fn normalise_hosts(node: &mut Node, path: KeyPath<'_>, findings: &mut Findings) 
         }
         return;
     }
-    let scalar = std::slice::from_ref(node);
+    // A single value counts as a list of one, and null as an empty list.
+    let single = std::slice::from_ref(node);
     let items = node
         .as_list()
-        .unwrap_or(if node.is_null() { &[] } else { scalar });
+        .unwrap_or(if node.is_null() { &[] } else { single });
     let mut entries: Vec<Entry> = Vec::new();
     let mut index_by_key: HashMap<&str, usize> = HashMap::new();
     for (index, item) in items.iter().enumerate() {

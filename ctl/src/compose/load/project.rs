@@ -91,10 +91,10 @@ pub(super) fn expand_and_merge(
 ) -> Option<Node> {
     let mut trees = Vec::new();
     for RawDocument { file, path, mut tree } in raw_documents {
-        let mut inner = project.clone();
-        inner.include_stack.extend(path);
+        let mut including_project = project.clone();
+        including_project.include_stack.extend(path);
         interpolate_and_normalise(state, project, file, &mut tree);
-        include::expand(state, &inner, &mut tree);
+        include::expand(state, &including_project, &mut tree);
         extends::expand(state, project, &mut tree);
         trees.push(tree);
     }

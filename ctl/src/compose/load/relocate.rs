@@ -10,6 +10,7 @@ use crate::compose::yaml::tree::{Entry, Node, Value};
 
 /// Rewrites all paths in `tree` that are relative to `from` so that they are relative to `to`.
 pub(super) fn relocate(tree: &mut Node, from: &FilePath, to: &FilePath) {
+    // The prefix leads from the new base directory back to the old one.
     let Some(prefix) = relative_path(to, from) else {
         return;
     };

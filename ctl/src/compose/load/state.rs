@@ -44,6 +44,7 @@ pub(super) struct LoadState<'a> {
     pub(super) unset: UnsetPolicy,
     pub(super) external_includes: ExternalIncludes,
     pub(super) scopes: Scopes,
+    /// The running totals for `MAX_FILES`, `MAX_VALUES` and `MAX_BYTES`.
     files: usize,
     values: usize,
     bytes: usize,

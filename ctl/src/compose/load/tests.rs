@@ -121,26 +121,26 @@ fn conflict_between_files_reports_both_locations() {
 
 #[test]
 fn stack_name_prefers_caller_then_file_then_directory() {
-    let name = |text: &str, given: Option<&str>| {
+    let name = |text: &str, from_caller: Option<&str>| {
         let options = LoadOptions {
             files: vec![ComposeInput::Text("x".to_owned(), text.to_owned())],
             project_dir: Some(PathBuf::from("/srv/My Shop.2")),
-            stack_name: given.map(str::to_owned),
+            stack_name: from_caller.map(str::to_owned),
             ..LoadOptions::default()
         };
         load(&options).unwrap().stack
     };
     assert_eq!(name("services: {a: {image: x}}", None), "myshop2");
-    assert_eq!(name("name: own\nservices: {a: {image: x}}", None), "own");
+    assert_eq!(name("name: file\nservices: {a: {image: x}}", None), "file");
     assert_eq!(
-        name("name: own\nservices: {a: {image: x}}", Some("given")),
-        "given"
+        name("name: file\nservices: {a: {image: x}}", Some("caller")),
+        "caller"
     );
 }
 
 #[test]
 fn compose_project_name_is_honoured_and_always_defined() {
-    let named = |env: &[(&str, &str)], text: &str| {
+    let stack_and_image = |env: &[(&str, &str)], text: &str| {
         let loaded = load(&LoadOptions {
             files: vec![ComposeInput::Text("x".to_owned(), text.to_owned())],
             project_dir: Some(PathBuf::from("/srv/shop")),
@@ -154,14 +154,20 @@ fn compose_project_name_is_honoured_and_always_defined() {
         let image = loaded.model.services["a"].image.clone().unwrap().value;
         (loaded.stack, image)
     };
-    let text = "name: ${OWN:-file}\nservices: {a: {image: 'x/${COMPOSE_PROJECT_NAME}'}}";
-    let both = |name: &str| (name.to_owned(), format!("x/{name}"));
-    assert_eq!(named(&[], text), both("file"));
-    assert_eq!(named(&[("OWN", "mine")], text), both("mine"));
-    assert_eq!(named(&[("COMPOSE_PROJECT_NAME", "caller")], text), both("caller"));
+    let text = "name: ${STACK:-file}\nservices: {a: {image: 'x/${COMPOSE_PROJECT_NAME}'}}";
+    let expected_for = |name: &str| (name.to_owned(), format!("x/{name}"));
+    assert_eq!(stack_and_image(&[], text), expected_for("file"));
     assert_eq!(
-        named(&[], &text.replace("name: ${OWN:-file}\n", "")),
-        both("shop")
+        stack_and_image(&[("STACK", "variable")], text),
+        expected_for("variable")
+    );
+    assert_eq!(
+        stack_and_image(&[("COMPOSE_PROJECT_NAME", "caller")], text),
+        expected_for("caller")
+    );
+    assert_eq!(
+        stack_and_image(&[], &text.replace("name: ${STACK:-file}\n", "")),
+        expected_for("shop")
     );
 }
 
@@ -173,16 +179,16 @@ fn merged_output_loads_the_same_from_another_directory() {
     for (name, text) in [("app.env", "A=1\n"), ("key", "k"), ("compose.yaml", text)] {
         std::fs::write(folder.path().join(name), text).unwrap();
     }
-    let from = |input: ComposeInput| {
+    let load_input = |input: ComposeInput| {
         let options = LoadOptions {
             files: vec![input],
             ..LoadOptions::default()
         };
         load(&options).unwrap()
     };
-    let loaded = from(ComposeInput::File(folder.path().join("compose.yaml")));
+    let loaded = load_input(ComposeInput::File(folder.path().join("compose.yaml")));
     let printed = crate::compose::yaml::emit::to_yaml(&loaded.to_standalone_tree());
-    let reloaded = from(ComposeInput::Text("printed".to_owned(), printed));
+    let reloaded = load_input(ComposeInput::Text("printed".to_owned(), printed));
     assert_eq!(reloaded.stack, loaded.stack);
     let spec = |loaded: &LoadedStack| convert(&loaded.model, &loaded.stack);
     assert_eq!(spec(&reloaded), spec(&loaded));
@@ -261,6 +267,7 @@ fn limits_the_interpolated_size() {
 
 #[test]
 fn rejects_pathological_files_quickly() {
+    // An alias bomb: each level refers three times to the previous one.
     let mut bomb = String::from("a0: &a0 {x: 1, y: 2}\n");
     for level in 1..40 {
         bomb.push_str(&format!("a{level}: &a{level} [*a{0}, *a{0}, *a{0}]\n", level - 1));

@@ -21,31 +21,36 @@ pub(super) fn find(tree: &Node, reader: &ModelReader<'_>) -> Vec<UnsetUse> {
     let services = tree.as_map().and_then(|root| root.get("services"));
     for (service, body) in services.into_iter().flat_map(entries) {
         for (key, value) in entries(body) {
-            let parts: Vec<(String, Option<String>)> = match key {
-                "environment" | "deploy" => entries(value)
-                    .map(|(name, inner)| {
-                        // An entry without a value takes it from the variable of the same name.
-                        let is_unset_passthrough = key == "environment"
-                            && inner.is_null()
-                            && reader.variable(inner.span, name).is_none();
-                        (
-                            format!("{key}.{name}"),
-                            is_unset_passthrough
-                                .then(|| name.to_owned())
-                                .or_else(|| first_unset(inner, reader)),
-                        )
-                    })
-                    .collect(),
-                _ => vec![(key.to_owned(), first_unset(value, reader))],
-            };
-            uses.extend(parts.into_iter().filter_map(|(key, variable)| {
-                Some(UnsetUse {
-                    service: service.to_owned(),
+            for (key, variable) in unset_under_key(key, value, reader) {
+                let service = service.to_owned();
+                uses.push(UnsetUse {
+                    service,
                     key,
-                    variable: variable?,
-                })
-            }));
+                    variable,
+                });
+            }
         }
+    }
+    uses
+}
+
+/// Returns `(key path, variable)` for the first unset variable under one key of a service. Each entry of
+/// `environment` and `deploy` is searched separately.
+fn unset_under_key(key: &str, value: &Node, reader: &ModelReader<'_>) -> Vec<(String, String)> {
+    let mut uses = Vec::new();
+    if !matches!(key, "environment" | "deploy") {
+        uses.extend(first_unset(value, reader).map(|variable| (key.to_owned(), variable)));
+        return uses;
+    }
+    for (name, node) in entries(value) {
+        // An `environment` entry without a value takes it from the variable of the same name.
+        let is_passthrough = key == "environment" && node.is_null();
+        let variable = if is_passthrough && reader.variable(node.span, name).is_none() {
+            Some(name.to_owned())
+        } else {
+            first_unset(node, reader)
+        };
+        uses.extend(variable.map(|variable| (format!("{key}.{name}"), variable)));
     }
     uses
 }
@@ -69,6 +74,7 @@ fn entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
         .map(|entry| (entry.key.as_str(), &entry.value))
 }
 
+/// Returns the first unset variable in a subtree, by interpolating the original text of its scalars again.
 fn first_unset(node: &Node, reader: &ModelReader<'_>) -> Option<String> {
     match &node.value {
         Value::Scalar(scalar) => {

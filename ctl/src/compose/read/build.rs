@@ -62,8 +62,10 @@ pub(super) fn read(
     let context = reader.text(section, "context").unwrap_or_else(|| ".".to_owned());
     let context = resolve_context(reader, &context);
     let inline_dockerfile = reader.text(section, "dockerfile_inline");
-    let (mut environment, mut bases) = (BTreeMap::new(), BTreeMap::new());
+    let mut environment = BTreeMap::new();
+    let mut bases = BTreeMap::new();
     let mut options = simple_options(reader, section);
+    // Secrets claim their variables first, so that a build argument of the same name cannot overwrite one.
     let secrets = secrets(reader, root, section, &mut environment);
     options.extend(build_args(reader, section, entry.span, &mut environment));
     options.extend(key_value_options(reader, root, section, &mut bases));
@@ -105,17 +107,18 @@ fn platforms(
     section: &Section<'_, '_>,
 ) -> (Vec<String>, Vec<Platform>) {
     let parse = |name: &str| Ok((name.to_owned(), super::service::parse_platform(name)?));
-    let listed = reader.parse_texts(section, "platforms", |_, name| parse(name));
-    let (names, platforms): (Vec<_>, Vec<_>) = listed.into_iter().unzip();
-    let service_platform = reader.spanned_text(service, "platform");
-    // An invalid `platform:` is reported when the service itself is read.
-    let service_platform =
-        service_platform.and_then(|name| Some((super::service::parse_platform(&name.value).ok()?, name)));
-    let Some((service_platform, name)) =
-        service_platform.filter(|(service_platform, _)| !platforms.contains(service_platform))
-    else {
+    let parsed = reader.parse_texts(section, "platforms", |_, name| parse(name));
+    let (names, platforms): (Vec<_>, Vec<_>) = parsed.into_iter().unzip();
+    let Some(name) = reader.spanned_text(service, "platform") else {
         return (names, platforms);
     };
+    // An invalid `platform:` is reported when the service itself is read.
+    let Ok(service_platform) = super::service::parse_platform(&name.value) else {
+        return (names, platforms);
+    };
+    if platforms.contains(&service_platform) {
+        return (names, platforms);
+    }
     if platforms.is_empty() {
         return (vec![name.value], vec![service_platform]);
     }
@@ -163,14 +166,14 @@ fn build_args(
     let args = reader.section_or_empty(section, "args");
     for entry in &args.map.entries {
         let name = &entry.key;
-        let given = match entry.value.as_scalar() {
+        let value = match entry.value.as_scalar() {
             Some(scalar) => Some(scalar.text.clone()),
             None => reader.variable(span, name),
         };
         // Without a value, the Dockerfile's default applies.
-        let Some(value) = given else { continue };
-        let is_taken = environment.get(name).is_some_and(|existing| *existing != value);
-        if is_taken || affects_docker(name) {
+        let Some(value) = value else { continue };
+        let has_other_value = environment.get(name).is_some_and(|existing| *existing != value);
+        if has_other_value || affects_docker(name) {
             out.push(format!("--build-arg={name}={value}"));
         } else {
             out.push(format!("--build-arg={name}"));
@@ -235,10 +238,10 @@ fn contexts(
         let body = services
             .and_then(|services| services.get(service))
             .and_then(Node::as_map);
-        let given = |key: &str| body.and_then(|body| body.get(key)).filter(|node| !node.is_null());
-        if given("build").is_some() {
+        let service_field = |key: &str| body.and_then(|body| body.get(key)).filter(|node| !node.is_null());
+        if service_field("build").is_some() {
             bases.insert(name.clone(), service.to_owned());
-        } else if let Some(image) = given("image").and_then(Node::as_scalar) {
+        } else if let Some(image) = service_field("image").and_then(Node::as_scalar) {
             out.push(format!("--build-context={name}=docker-image://{}", image.text));
         } else {
             let message = format!("service {service} does not exist or has no image");
@@ -274,11 +277,11 @@ fn secrets(
         let body = declared
             .and_then(|secrets| secrets.get(&source.text))
             .and_then(Node::as_map);
-        let given = |key: &str| body.and_then(|body| body.get(key)).and_then(Node::as_scalar);
-        if let Some(file) = given("file") {
-            let full = reader.resolve_path(&file.text);
-            out.push(format!("--secret=id={id},src={}", full.display()));
-        } else if let Some(name) = given("environment") {
+        let secret_field = |key: &str| body.and_then(|body| body.get(key)).and_then(Node::as_scalar);
+        if let Some(file) = secret_field("file") {
+            let full_path = reader.resolve_path(&file.text);
+            out.push(format!("--secret=id={id},src={}", full_path.display()));
+        } else if let Some(name) = secret_field("environment") {
             if let Some(value) = reader.variable(item.span, &name.text) {
                 environment.insert(name.text.clone(), value);
             }

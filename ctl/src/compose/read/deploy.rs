@@ -18,10 +18,10 @@ use crate::values;
 const DEFAULT_CPU_PERIOD_US: u64 = 100_000;
 
 /// Reads a service's scaling, placement, resource, restart and update settings into `service`.
-pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, service: &mut Service) {
-    let deploy = &reader.section_or_empty(s, "deploy");
+pub(super) fn read(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, service: &mut Service) {
+    let deploy = &reader.section_or_empty(section, "deploy");
     let (settings, template) = (&mut service.settings, &mut service.template);
-    settings.mode = mode(reader, s, deploy);
+    settings.mode = mode(reader, section, deploy);
     settings.labels = reader.text_map(deploy, "labels");
     settings.update = update_policy(reader, deploy, "update_config", &settings.mode);
     settings.rollback = update_policy(reader, deploy, "rollback_config", &settings.mode);
@@ -31,22 +31,25 @@ pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, service: &
         settings.endpoint = endpoint.value;
         service.dnsrr = (endpoint.value == EndpointMode::DnsRoundRobin).then_some(endpoint.span);
     }
-    service.restart = restart_policy(reader, deploy).or(restart(reader, s));
-    template.placement = placement(reader, s, deploy);
+    service.restart = restart_policy(reader, deploy).or(restart(reader, section));
+    template.placement = placement(reader, section, deploy);
     let resources = reader.section_or_empty(deploy, "resources");
     let limits = reader.section_or_empty(&resources, "limits");
     let reservations = reader.section_or_empty(&resources, "reservations");
     template.resources.limits = read_resources(reader, &limits);
     template.resources.reservations = read_resources(reader, &reservations);
-    apply_legacy_limits(reader, s, &mut template.resources);
-    template.generic = generic_resources::read(reader, s, &reservations);
+    apply_legacy_limits(reader, section, &mut template.resources);
+    template.generic = generic_resources::read(reader, section, &reservations);
 }
 
 /// Reads `mode:` with the replica count and `max_concurrent:`, and reports those that the mode does not have.
-fn mode(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, deploy: &Section<'_, '_>) -> SchedulingMode {
+fn mode(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, deploy: &Section<'_, '_>) -> SchedulingMode {
     let declared = reader.parse_spanned(deploy, "mode", values::parse_mode);
-    let mut mode = declared.as_ref().map(|at| at.value.clone()).unwrap_or_default();
-    if let Some(Spanned { value: count, span }) = replicas(reader, s, deploy) {
+    let mut mode = declared
+        .as_ref()
+        .map(|spanned| spanned.value.clone())
+        .unwrap_or_default();
+    if let Some(Spanned { value: count, span }) = replicas(reader, service, deploy) {
         let path = deploy.path.key("replicas");
         if count > REPLICAS_MAX {
             let message = format!("{count} replicas exceed the limit of {REPLICAS_MAX}");
@@ -76,11 +79,11 @@ fn mode(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, deploy: &Section<'_, 
 /// Reads `deploy.replicas`, or else `scale`. It is an error if the two disagree.
 fn replicas(
     reader: &mut ModelReader<'_>,
-    s: &Section<'_, '_>,
+    service: &Section<'_, '_>,
     deploy: &Section<'_, '_>,
 ) -> Option<Spanned<u64>> {
     let replicas = reader.spanned_number::<u64>(deploy, "replicas");
-    let scale = reader.spanned_number(s, "scale");
+    let scale = reader.spanned_number(service, "scale");
     if let (Some(replicas), Some(scale)) = (&replicas, &scale)
         && replicas.value != scale.value
     {
@@ -88,7 +91,7 @@ fn replicas(
             "scale is {} and deploy.replicas is {}; keep one of them",
             scale.value, replicas.value
         );
-        let finding = Finding::error(s.path.key("scale").to_string(), message).at(scale.span);
+        let finding = Finding::error(service.path.key("scale").to_string(), message).at(scale.span);
         let finding = finding.with_related(replicas.span, "deploy.replicas is set here");
         reader.findings.push(finding);
     }
@@ -96,7 +99,7 @@ fn replicas(
 }
 
 /// Reads `deploy.placement` with its `x-shoal` extensions, and the service's `platform:`.
-fn placement(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, deploy: &Section<'_, '_>) -> Placement {
+fn placement(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, deploy: &Section<'_, '_>) -> Placement {
     let section = &reader.section_or_empty(deploy, "placement");
     let extension = &reader.section_or_empty(section, "x-shoal");
     let mut constraints = reader.spanned_texts(section, "constraints");
@@ -116,7 +119,7 @@ fn placement(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, deploy: &Section
         }
         Some(text.value)
     });
-    let platform = reader.parse(s, "platform", super::service::parse_platform);
+    let platform = reader.parse(service, "platform", super::service::parse_platform);
     Placement {
         constraints: constraints.into_iter().map(|text| text.value).collect(),
         spread,
@@ -150,32 +153,35 @@ fn nano_cpus(text: &str) -> Result<u64, String> {
         return values::parse_nano_cpus(text).map_err(|error| error.to_string());
     };
     let number = |text: &str| text.trim().parse::<u64>().ok();
-    let nanos = number(numerator).zip(number(denominator).filter(|denominator| *denominator > 0));
-    let nanos =
-        nanos.and_then(|(numerator, denominator)| Some((numerator.checked_mul(1_000_000_000)?, denominator)));
-    match nanos {
-        Some((nanos, denominator)) if nanos % denominator == 0 => Ok(nanos / denominator),
-        Some(_) => Err(format!("{text:?} is finer than a billionth of a core")),
-        None => Err(format!(
-            "{text:?} is not a number of cores; expected one such as 0.5"
-        )),
+    let invalid = || format!("{text:?} is not a number of cores; expected one such as 0.5");
+    let nanos = number(numerator)
+        .and_then(|cores| cores.checked_mul(1_000_000_000))
+        .ok_or_else(invalid)?;
+    let denominator = number(denominator)
+        .filter(|denominator| *denominator > 0)
+        .ok_or_else(invalid)?;
+    if !nanos.is_multiple_of(denominator) {
+        return Err(format!("{text:?} is finer than a billionth of a core"));
     }
+    Ok(nanos / denominator)
 }
 
 /// Reads `deploy.restart_policy`. The condition may also use the names of `restart:`, such as `always`.
 fn restart_policy(reader: &mut ModelReader<'_>, deploy: &Section<'_, '_>) -> Option<RestartPolicy> {
-    let s = &reader.section(deploy, "restart_policy")?;
+    let policy = &reader.section(deploy, "restart_policy")?;
     let default = RestartPolicy::default();
-    let condition = reader.parse(s, "condition", |text| match text {
+    let condition = reader.parse(policy, "condition", |text| match text {
         "no" => Ok(RestartCondition::None),
         "always" | "unless-stopped" => Ok(RestartCondition::Any),
         _ => values::parse_restart_condition(text),
     });
     Some(RestartPolicy {
         condition: condition.unwrap_or(default.condition),
-        delay_ms: reader.duration_ms(s, "delay").unwrap_or(default.delay_ms),
-        max_attempts: reader.number(s, "max_attempts").unwrap_or(default.max_attempts),
-        window_ms: reader.duration_ms(s, "window").unwrap_or(default.window_ms),
+        delay_ms: reader.duration_ms(policy, "delay").unwrap_or(default.delay_ms),
+        max_attempts: reader
+            .number(policy, "max_attempts")
+            .unwrap_or(default.max_attempts),
+        window_ms: reader.duration_ms(policy, "window").unwrap_or(default.window_ms),
     })
 }
 
@@ -254,8 +260,10 @@ fn quota(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> u64 {
         let message = "has no effect without cpu_quota; use deploy.resources.limits.cpus";
         reader.warning(period.span, service.path.key("cpu_period"), message);
     }
-    let period_us = period.map_or(DEFAULT_CPU_PERIOD_US, |at| at.value);
-    quota.map_or(0, |at| at.value.saturating_mul(1_000_000_000) / period_us)
+    let period_us = period.map_or(DEFAULT_CPU_PERIOD_US, |spanned| spanned.value);
+    quota.map_or(0, |spanned| {
+        spanned.value.saturating_mul(1_000_000_000) / period_us
+    })
 }
 
 /// Reads `update_config:` or `rollback_config:`. Jobs have neither.
@@ -265,32 +273,45 @@ fn update_policy(
     key: &str,
     mode: &SchedulingMode,
 ) -> UpdatePolicy {
-    let s = &reader.section_or_empty(deploy, key);
-    let extension = &reader.section_or_empty(s, "x-shoal");
-    let (default, is_rollback) = (UpdatePolicy::default(), key == "rollback_config");
-    if let Some(span) = deploy.key_span(key).filter(|_| mode.is_job()) {
+    let policy = &reader.section_or_empty(deploy, key);
+    let extension = &reader.section_or_empty(policy, "x-shoal");
+    let default = UpdatePolicy::default();
+    let is_rollback = key == "rollback_config";
+    if mode.is_job()
+        && let Some(span) = deploy.key_span(key)
+    {
         let message = format!(
             "jobs do not support rolling updates: a change stops all tasks and reruns the job; remove {key}"
         );
-        reader.error(span, s.path, message);
+        reader.error(span, policy.path, message);
     }
-    let mut action = reader.parse_spanned(s, "failure_action", values::parse_failure_action);
-    if let Some(circular) = action.take_if(|at| is_rollback && at.value == FailureAction::Rollback) {
+    let mut action = reader.parse_spanned(policy, "failure_action", values::parse_failure_action);
+    // A rollback cannot itself be rolled back, so that action is dropped in favour of the default.
+    if let Some(circular) = action.take_if(|spanned| is_rollback && spanned.value == FailureAction::Rollback)
+    {
         let message = "a rollback that fails is paused, as in Swarm";
-        reader.warning(circular.span, s.path.key("failure_action"), message);
+        reader.warning(circular.span, policy.path.key("failure_action"), message);
     }
-    let order = reader.parse(s, "order", values::parse_update_order);
-    let ratio = reader.parse(s, "max_failure_ratio", values::parse_ratio_ppm);
+    let order = reader.parse(policy, "order", values::parse_update_order);
+    let ratio = reader.parse(policy, "max_failure_ratio", values::parse_ratio_ppm);
     let deadline_ms = reader.duration_ms(extension, "progress_deadline");
-    let pause_after = (!is_rollback).then(|| reader.parse(extension, "pause_after", str::parse));
+    let pause_after = if is_rollback {
+        None
+    } else {
+        reader.parse(extension, "pause_after", str::parse)
+    };
     UpdatePolicy {
-        parallelism: reader.number(s, "parallelism").unwrap_or(default.parallelism),
-        delay_ms: reader.duration_ms(s, "delay").unwrap_or(default.delay_ms),
-        failure_action: action.map_or(default.failure_action, |at| at.value),
-        monitor_ms: reader.duration_ms(s, "monitor").unwrap_or(default.monitor_ms),
+        parallelism: reader
+            .number(policy, "parallelism")
+            .unwrap_or(default.parallelism),
+        delay_ms: reader.duration_ms(policy, "delay").unwrap_or(default.delay_ms),
+        failure_action: action.map_or(default.failure_action, |spanned| spanned.value),
+        monitor_ms: reader
+            .duration_ms(policy, "monitor")
+            .unwrap_or(default.monitor_ms),
         max_failure_ratio_ppm: ratio.unwrap_or(default.max_failure_ratio_ppm),
         order: order.unwrap_or(default.order),
         progress_deadline_ms: deadline_ms.unwrap_or(default.progress_deadline_ms),
-        pause_after: pause_after.flatten().unwrap_or(default.pause_after),
+        pause_after: pause_after.unwrap_or(default.pause_after),
     }
 }

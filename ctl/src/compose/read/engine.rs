@@ -1,53 +1,69 @@
-//! Reads the service keys that are passed through to the Engine: namespace modes, cgroup settings, CPU shares
-//! and block I/O limits.
+//! Reads the service keys that are passed through to the Docker Engine: namespace modes, cgroup settings, CPU
+//! shares and block I/O limits.
 
 use shoal_proto::spec::engine::{self, BlockIo, DeviceRate, EngineOptions, IpcMode, NamespaceMode};
 
 use super::{ModelReader, Section};
 use crate::compose::model::Service;
 
-/// Reads the Engine options from the section `s` of one service.
-pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> EngineOptions {
-    let cgroup = reader.parse(s, "cgroup", parse_namespace_mode);
-    let legacy_cgroup = reader.parse(s, "cgroupns_mode", parse_namespace_mode);
+/// Reads the Engine options of one service.
+pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> EngineOptions {
+    let cgroup = reader.parse(service, "cgroup", parse_namespace_mode);
+    let legacy_cgroup = reader.parse(service, "cgroupns_mode", parse_namespace_mode);
     EngineOptions {
-        ipc: reader.parse(s, "ipc", parse_ipc_mode).unwrap_or_default(),
-        pid: reader.parse(s, "pid", parse_namespace_mode).unwrap_or_default(),
-        uts: reader.parse(s, "uts", parse_namespace_mode).unwrap_or_default(),
+        ipc: reader.parse(service, "ipc", parse_ipc_mode).unwrap_or_default(),
+        pid: reader
+            .parse(service, "pid", parse_namespace_mode)
+            .unwrap_or_default(),
+        uts: reader
+            .parse(service, "uts", parse_namespace_mode)
+            .unwrap_or_default(),
         users: reader
-            .parse(s, "userns_mode", parse_namespace_mode)
+            .parse(service, "userns_mode", parse_namespace_mode)
             .unwrap_or_default(),
         cgroup: cgroup.or(legacy_cgroup).unwrap_or_default(),
-        cgroup_parent: reader.text(s, "cgroup_parent").unwrap_or_default(),
-        cpuset: reader.parse(s, "cpuset", engine::cpuset).unwrap_or_default(),
-        cpu_shares: reader.number(s, "cpu_shares").unwrap_or_default(),
-        memory_swap_bytes: reader.parse(s, "memswap_limit", swap).filter(|bytes| *bytes != 0),
-        swappiness: reader.parse(s, "mem_swappiness", |text| engine::swappiness(number(text)?)),
-        oom_kill_disable: reader.is_true(s, "oom_kill_disable"),
-        block_io: block_io(reader, s),
-        device_rules: reader.parse_texts(s, "device_cgroup_rules", |_, rule| {
+        cgroup_parent: reader.text(service, "cgroup_parent").unwrap_or_default(),
+        cpuset: reader
+            .parse(service, "cpuset", engine::cpuset)
+            .unwrap_or_default(),
+        cpu_shares: reader.number(service, "cpu_shares").unwrap_or_default(),
+        memory_swap_bytes: reader
+            .parse(service, "memswap_limit", swap)
+            .filter(|bytes| *bytes != 0),
+        swappiness: reader.parse(service, "mem_swappiness", |text| {
+            engine::swappiness(number(text)?)
+        }),
+        oom_kill_disable: reader.is_true(service, "oom_kill_disable"),
+        block_io: block_io(reader, service),
+        device_rules: reader.parse_texts(service, "device_cgroup_rules", |_, rule| {
             engine::validate_device_rule(rule)
         }),
-        storage: reader.text_map(s, "storage_opt"),
-        runtime: reader.parse(s, "runtime", engine::runtime).unwrap_or_default(),
-        annotations: reader.text_map(s, "annotations"),
+        storage: reader.text_map(service, "storage_opt"),
+        runtime: reader
+            .parse(service, "runtime", engine::runtime)
+            .unwrap_or_default(),
+        annotations: reader.text_map(service, "annotations"),
         // If `hostname` is set, `domainname` is read as part of the host name instead.
-        domain_name: match reader.text(s, "hostname") {
+        domain_name: match reader.text(service, "hostname") {
             Some(_) => String::new(),
-            None => reader.text(s, "domainname").unwrap_or_default(),
+            None => reader.text(service, "domainname").unwrap_or_default(),
         },
     }
 }
 
 /// Reports incompatible Engine options at the conflicting key.
-pub(super) fn check(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, service: &Service) {
+pub(super) fn check(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, service: &Service) {
     let container = &service.template.container;
     let memory_bytes = service.template.resources.limits.memory_bytes;
     if let Some((key, reason)) = container
         .engine
         .conflict(container.hostname.as_deref(), memory_bytes)
     {
-        reader.error(s.key_span(key).unwrap_or(service.span), s.path.key(key), reason);
+        reader.error(
+            section.key_span(key).unwrap_or(service.span),
+            section.path.key(key),
+            reason,
+        );
     }
 }
 
@@ -102,21 +118,23 @@ fn block_io(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>) -> 
     };
     BlockIo {
         weight: reader.parse(io, "weight", weight).unwrap_or_default(),
-        device_weights: rates(reader, io, ("weight_device", "weight"), |text| {
+        device_weights: rates(reader, io, "weight_device", "weight", |text| {
             weight(text).map(u64::from)
         }),
-        read_bps: rates(reader, io, ("device_read_bps", "rate"), bytes),
-        write_bps: rates(reader, io, ("device_write_bps", "rate"), bytes),
-        read_iops: rates(reader, io, ("device_read_iops", "rate"), count),
-        write_iops: rates(reader, io, ("device_write_iops", "rate"), count),
+        read_bps: rates(reader, io, "device_read_bps", "rate", bytes),
+        write_bps: rates(reader, io, "device_write_bps", "rate", bytes),
+        read_iops: rates(reader, io, "device_read_iops", "rate", count),
+        write_iops: rates(reader, io, "device_write_iops", "rate", count),
     }
 }
 
-/// Reads a list of per-device limits, such as `[{path: /dev/sda, rate: 1m}]`.
+/// Reads the per-device limits under `key`, such as `[{path: /dev/sda, rate: 1m}]`. `value_key` is `rate` or
+/// `weight`.
 fn rates(
     reader: &mut ModelReader<'_>,
     io: &Section<'_, '_>,
-    (key, value_key): (&str, &str),
+    key: &str,
+    value_key: &str,
     read: impl Fn(&str) -> Result<u64, String>,
 ) -> Vec<DeviceRate> {
     reader.list(io, key, |reader, item, path| {

@@ -46,12 +46,14 @@ pub(super) fn variables(
 ) -> BTreeMap<String, Option<String>> {
     let mut out = BTreeMap::new();
     for variable in files(reader, service, "env_file") {
+        // A line with only a name takes its value from the variables used for interpolation.
         let value = variable
             .value
             .or_else(|| reader.variable(variable.span, &variable.name));
         let unset = variable
             .unset
             .or_else(|| value.is_none().then(|| variable.name.clone()));
+        // The last key of the section's path is the service's name.
         if let (Some(unset), KeyPath::Key(_, name)) = (unset, service.path) {
             reader.env_files.unset.push(UnsetUse {
                 service: name.to_owned(),
@@ -59,10 +61,11 @@ pub(super) fn variables(
                 variable: unset,
             });
         }
-        match value {
-            Some(value) => out.insert(variable.name, Some(value)),
-            None => out.remove(&variable.name).flatten().map(Some),
-        };
+        if value.is_some() {
+            out.insert(variable.name, value);
+        } else {
+            out.remove(&variable.name);
+        }
     }
     out.extend(inline_variables(reader, service));
     out
@@ -132,13 +135,13 @@ fn is_ambiguous_yaml(scalar: &Scalar) -> bool {
         return false;
     }
     let digits = text.trim_start_matches(['+', '-']);
-    let octal = digits.len() > 1 && digits.starts_with('0') && digits.bytes().all(|b| b.is_ascii_digit());
-    let radix = ["0x", "0o", "0b"].iter().any(|prefix| digits.starts_with(prefix));
-    let float = digits.contains(['.', 'e', 'E'])
+    let is_octal = digits.len() > 1 && digits.starts_with('0') && digits.bytes().all(|b| b.is_ascii_digit());
+    let has_radix_prefix = ["0x", "0o", "0b"].iter().any(|prefix| digits.starts_with(prefix));
+    let is_reformatted_float = digits.contains(['.', 'e', 'E'])
         && text
             .parse::<f64>()
             .is_ok_and(|number| number.is_finite() && number.to_string() != text);
-    octal || radix || float || is_date(text)
+    is_octal || has_radix_prefix || is_reformatted_float || is_date(text)
 }
 
 /// Returns whether `text` starts with `YYYY-MM-DD`.
@@ -163,20 +166,20 @@ pub(super) fn labels(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) ->
 /// Returns the entries of all files listed under `key`, in order.
 fn files(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, key: &str) -> Vec<EnvEntry> {
     let mut out = Vec::new();
-    let Some((node, list)) = service.get(key) else {
+    let Some((node, list_path)) = service.get(key) else {
         return out;
     };
-    for (index, item) in reader.items(node, list).iter().enumerate() {
-        let Some(file) = read_file_ref(reader, item, list.item(index)) else {
+    for (index, item) in reader.items(node, list_path).iter().enumerate() {
+        let Some(file) = read_file_ref(reader, item, list_path.item(index)) else {
             continue;
         };
-        let lines = load_entries(reader, &file, list.item(index));
+        let lines = load_entries(reader, &file, list_path.item(index));
         reader.env_files.entries_used += lines.len();
         if reader.env_files.entries_used > MAX_VALUES {
             let message = format!(
                 "the variables loaded from files exceed the limit of {MAX_VALUES} across all services"
             );
-            reader.error(file.span, list.item(index), message);
+            reader.error(file.span, list_path.item(index), message);
             break;
         }
         out.extend(lines.iter().cloned());
@@ -223,11 +226,11 @@ fn read_file_ref(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -
 
 /// Returns the parsed entries of a file, from the cache if possible. A missing optional file has none.
 fn load_entries(reader: &mut ModelReader<'_>, file: &EnvFileRef, path: KeyPath<'_>) -> Rc<[EnvEntry]> {
-    let full = reader.resolve_path(&file.path);
-    if !file.required && !full.exists() {
+    let full_path = reader.resolve_path(&file.path);
+    if !file.required && !full_path.exists() {
         return Rc::default();
     }
-    let id = match reader.env_files.open(full, reader.sources) {
+    let id = match reader.env_files.open(full_path, reader.sources) {
         Ok(id) => id,
         Err(message) => {
             reader.error(file.span, path, message);

@@ -87,13 +87,13 @@ fn read_device(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> 
         let message = "capabilities must name one kind of generic resource, such as [gpu]";
         return reader.reject(item.span, path, message);
     };
-    let others = capabilities
+    let extra_capabilities = capabilities
         .into_iter()
         .filter(|capability| !capability.eq_ignore_ascii_case(&kind));
     let request = ResourceRequest {
         quantity,
         driver,
-        capabilities: others.collect(),
+        capabilities: extra_capabilities.collect(),
         options,
     };
     Some((kind, request))

@@ -6,10 +6,10 @@ use super::{ModelReader, Section, environment, service};
 use crate::compose::yaml::key_path::KeyPath;
 use crate::compose::yaml::tree::Node;
 
-pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Hooks {
+pub(super) fn read(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>) -> Hooks {
     Hooks {
-        post_start: reader.list(s, "post_start", hook),
-        pre_stop: reader.list(s, "pre_stop", hook),
+        post_start: reader.list(service_section, "post_start", hook),
+        pre_stop: reader.list(service_section, "pre_stop", hook),
     }
 }
 

@@ -40,16 +40,16 @@ pub(super) fn apply(reader: &mut ModelReader<'_>, root: &Section<'_, '_>, model:
     }
 }
 
-/// Adds an optional dependency of `from` on `name`, unless one is already declared or it would create a
-/// cycle.
-fn add_start_dependency(model: &mut ComposeModel, from: &str, name: &str, span: SourceSpan) {
-    if !model.services.contains_key(name) || depends_transitively(model, name, from) {
+/// Adds an optional dependency of `service_name` on `linked`, unless one is already declared or it would
+/// create a cycle.
+fn add_start_dependency(model: &mut ComposeModel, service_name: &str, linked: &str, span: SourceSpan) {
+    if !model.services.contains_key(linked) || depends_transitively(model, linked, service_name) {
         return;
     }
-    if let Some(service) = model.services.get_mut(from) {
-        let mut dependency = Dependency::on(name, Condition::Started);
+    if let Some(service) = model.services.get_mut(service_name) {
+        let mut dependency = Dependency::on(linked, Condition::Started);
         dependency.required = false;
-        let entry = service.depends_on.entry(name.to_owned());
+        let entry = service.depends_on.entry(linked.to_owned());
         entry.or_insert(span.wrap(dependency));
     }
 }

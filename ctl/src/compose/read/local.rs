@@ -91,7 +91,8 @@ fn read_directory(
                 .to_owned(),
         );
     }
-    let (mut files, mut bytes) = (BTreeMap::new(), 0);
+    let mut files = BTreeMap::new();
+    let mut bytes = 0;
     for relative in list_files(&root)? {
         let file = read_file(reader, &format!("{}/{relative}", source.trim_end_matches('/')));
         let file = file.map_err(|reason| format!("cannot be shipped: {relative} {reason}"))?;
@@ -115,11 +116,14 @@ fn read_directory(
 /// Lists the files under `root` as relative paths. `root` must be canonical. Symlinks are followed, and one
 /// that leads outside `root` is an error.
 fn list_files(root: &FilePath) -> Result<Vec<String>, String> {
-    let (mut files, mut directories, mut entries) = (Vec::new(), vec![String::new()], 0);
+    let mut files = Vec::new();
+    let mut entries = 0;
+    // The directories still to list, as prefixes such as `sub/`. The empty prefix is `root` itself.
+    let mut directories = vec![String::new()];
     while let Some(prefix) = directories.pop() {
-        let failed = |error: std::io::Error| format!("cannot be shipped: ./{prefix}: {error}");
-        for entry in std::fs::read_dir(root.join(&prefix)).map_err(failed)? {
-            let name = entry.map_err(failed)?.file_name().into_string();
+        let io_error_message = |error: std::io::Error| format!("cannot be shipped: ./{prefix}: {error}");
+        for entry in std::fs::read_dir(root.join(&prefix)).map_err(io_error_message)? {
+            let name = entry.map_err(io_error_message)?.file_name().into_string();
             let relative = prefix.clone()
                 + &name.map_err(|name| format!("cannot be shipped: the name {name:?} is not UTF-8"))?;
             entries += 1;
@@ -145,22 +149,21 @@ fn list_files(root: &FilePath) -> Result<Vec<String>, String> {
 /// Loads a local file with its mode. `owner` is set only if the file is shipped as a secret. An error is a
 /// phrase that follows the file name, such as `is a directory`.
 fn read_file(reader: &mut ModelReader<'_>, source: &str) -> Result<LocalFile, String> {
-    let failed = |error: std::io::Error| format!("cannot be read on this machine: {error}");
-    let full = reader.resolve_path(source);
-    let read = reader.files.read(&full, CONFIG_BYTES_MAX);
+    let io_error_message = |error: std::io::Error| format!("cannot be read on this machine: {error}");
+    let full_path = reader.resolve_path(source);
+    let read = reader.files.read(&full_path, CONFIG_BYTES_MAX);
     let bytes = read.map_err(|error| match error {
         FileReadError::Directory => "is a directory".to_owned(),
         FileReadError::NotRegular => "is not a regular file or directory".to_owned(),
         FileReadError::TooLarge(limit) => format!("exceeds the limit of {limit} bytes for a shipped file"),
-        FileReadError::Io(error) => failed(error),
+        FileReadError::Io(error) => io_error_message(error),
     })?;
-    let metadata = std::fs::metadata(&full).map_err(failed)?;
+    let metadata = std::fs::metadata(&full_path).map_err(io_error_message)?;
     // Secrets cannot be empty, so an empty file is always shipped as a config.
-    let (mode, owner) = private_permissions(&metadata)
-        .filter(|_| !bytes.is_empty())
-        .map_or((READABLE | execute_bits(&metadata), None), |(mode, owner)| {
-            (mode, Some(owner))
-        });
+    let (mode, owner) = match private_permissions(&metadata) {
+        Some((mode, owner)) if !bytes.is_empty() => (mode, Some(owner)),
+        _ => (READABLE | execute_bits(&metadata), None),
+    };
     if owner.is_some() && bytes.len() > SECRET_BYTES_MAX {
         return Err(format!(
             "is treated as a secret because only its owner can read it, and exceeds the limit of \

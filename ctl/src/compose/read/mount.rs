@@ -53,7 +53,9 @@ fn from_short(
     path: KeyPath<'_>,
     short: ShortMount,
 ) -> Option<Mount> {
-    let (mut read_only, mut no_copy, mut propagation) = (false, false, String::new());
+    let mut read_only = false;
+    let mut no_copy = false;
+    let mut propagation = String::new();
     let mut relabel = false;
     for option in &short.options {
         match option.as_str() {
@@ -61,6 +63,7 @@ fn from_short(
             "rw" => read_only = false,
             "nocopy" => no_copy = true,
             "z" | "Z" => relabel = true,
+            // These apply only to Docker Desktop.
             "cached" | "delegated" | "consistent" => {}
             name if PROPAGATIONS.contains(&name) => propagation = name.to_owned(),
             other => reader.warning(
@@ -83,6 +86,7 @@ fn from_short(
                 recursion: BindRecursion::default(),
             })
         }
+        // A backslash marks a local path on Windows.
         Some(source) if source.starts_with(['.', '~']) || source.contains('\\') => {
             local::read(reader, (item.span, path), &source, (&short.target, read_only))?
         }

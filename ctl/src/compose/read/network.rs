@@ -54,10 +54,9 @@ fn read_spec(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> Network
     if network.driver != "bridge" {
         warn_overlay_options(reader, section);
     }
-    if let (Some(span), Some(false)) = (
-        section.key_span("enable_ipv4"),
-        reader.flag(section, "enable_ipv4"),
-    ) {
+    if reader.flag(section, "enable_ipv4") == Some(false)
+        && let Some(span) = section.key_span("enable_ipv4")
+    {
         let message = "is ignored: every network has IPv4 addresses, and enable_ipv6: true adds IPv6 ones";
         reader.warning(span, section.path.key("enable_ipv4"), message);
     }
@@ -95,6 +94,7 @@ fn encrypted(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &
         reader.error(span, section.path.key("encrypted"), message);
     } else if enabled {
         let options = &mut network.driver_options;
+        // As in Docker, an empty value turns the option on.
         options.entry(ENCRYPTED_OPTION.to_owned()).or_default();
     }
 }
@@ -102,6 +102,7 @@ fn encrypted(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &
 /// Reads `ipam:`. Only the first IPv4 subnet and its gateway are used.
 fn ipam(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &mut NetworkSpec) {
     let ipam = reader.section_or_empty(section, "ipam");
+    // The driver is only validated.
     reader.parse(&ipam, "driver", |text| match text {
         "default" | "" => Ok(()),
         _ => Err(format!("unsupported IPAM driver {text:?}; expected default")),
@@ -116,7 +117,9 @@ fn ipam(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &mut N
             }
         });
         let Some(subnet) = subnet else {
-            if let Some(gateway) = gateway.filter(|_| config.map.get("subnet").is_none()) {
+            if let Some(gateway) = gateway
+                && config.map.get("subnet").is_none()
+            {
                 let message = "is ignored without subnet:";
                 reader.warning(gateway.span, config.path.key("gateway"), message);
             }
@@ -126,7 +129,7 @@ fn ipam(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, network: &mut N
             reader.warning(subnet.span, config.path.key("subnet"), IPV6_SUBNET_WARNING);
         } else if network.subnet.is_empty() {
             network.subnet = subnet.value;
-            network.gateway = gateway.map(|at| at.value).unwrap_or_default();
+            network.gateway = gateway.map(|spanned| spanned.value).unwrap_or_default();
         } else {
             let message = "is ignored: a network has one subnet, so make the first one larger";
             reader.warning(subnet.span, path, message);
@@ -161,16 +164,17 @@ pub(super) fn read_volume(reader: &mut ModelReader<'_>, entry: &Entry, path: Key
     }
 }
 
-/// Reads an object's `external:` and `name:`. `conflicts` lists the keys that have no effect on an external
-/// object and produce a warning.
+/// Reads an object's `external:` and `name:`. `ignored_keys` lists the keys that have no effect on an
+/// external object and produce a warning.
 pub(super) fn owner(
     reader: &mut ModelReader<'_>,
     section: &Section<'_, '_>,
-    conflicts: &[&str],
+    ignored_keys: &[&str],
 ) -> (Ownership, Option<String>) {
     let name = reader
         .spanned_text(section, "name")
         .filter(|name| !name.value.is_empty());
+    // The deprecated form is `external: {name: NAME}`.
     let legacy = section.map.get("external").and_then(|node| node.as_map());
     let path = section.path.key("external");
     let (owner, legacy_name) = match legacy {
@@ -187,12 +191,12 @@ pub(super) fn owner(
         reader.error(legacy.span, path, "name and external.name differ; keep name:");
     }
     if owner == Ownership::External {
-        for key in conflicts {
+        for key in ignored_keys {
             if let Some(span) = section.key_span(key) {
                 let message = format!("{key}: has no effect on an external object");
                 reader.warning(span, section.path.key(key), message);
             }
         }
     }
-    (owner, name.or(legacy_name).map(|at| at.value))
+    (owner, name.or(legacy_name).map(|spanned| spanned.value))
 }

@@ -24,11 +24,11 @@ struct RawPort {
 
 pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> Vec<Spanned<Port>> {
     let mut out = Vec::new();
-    let Some((node, list)) = service.get("ports") else {
+    let Some((node, list_path)) = service.get("ports") else {
         return out;
     };
-    for (index, item) in reader.items(node, list).iter().enumerate() {
-        let path = list.item(index);
+    for (index, item) in reader.items(node, list_path).iter().enumerate() {
+        let path = list_path.item(index);
         let Some(raw) = read_raw_port(reader, item, path) else {
             continue;
         };

@@ -5,11 +5,11 @@ use shoal_proto::spec::container::PullPolicy;
 use super::{ModelReader, Section};
 use crate::compose::build::ImageSource;
 
-pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> PullPolicy {
-    let Some(policy) = reader.spanned_text(s, "pull_policy") else {
+pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> PullPolicy {
+    let Some(policy) = reader.spanned_text(service, "pull_policy") else {
         return PullPolicy::Missing;
     };
-    let path = s.path.key("pull_policy");
+    let path = service.path.key("pull_policy");
     if is_age_based(&policy.value) {
         let message = "treated as always, because the age of a node's image is not checked";
         reader.warning(policy.span, path, message);
@@ -20,7 +20,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> PullPol
         reader.warning(policy.span, path, message);
     }
     reader
-        .parse(s, "pull_policy", parse_pull_policy)
+        .parse(service, "pull_policy", parse_pull_policy)
         .unwrap_or_default()
 }
 

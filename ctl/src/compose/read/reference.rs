@@ -14,6 +14,7 @@ pub(super) fn read(
     item: &Node,
     path: KeyPath<'_>,
 ) -> Option<Spanned<ContentReference>> {
+    // The short syntax is only the source name. It gets an empty section, so every setting has its default.
     let short = item.as_scalar().map(|scalar| scalar.text.clone());
     let long = match short {
         Some(_) => reader.as_section_or_empty(None, path),
@@ -22,6 +23,7 @@ pub(super) fn read(
     let target = reader.text(&long, "target");
     let source = reader.text(&long, "source").filter(|source| !source.is_empty());
     let Some(source) = short.or(source) else {
+        // An item with only `target:` that follows another item probably has a stray dash.
         let hint = match (target, path) {
             (Some(_), KeyPath::Item(_, 1..)) => "; did you mean to merge this item with the previous one?",
             _ => "",

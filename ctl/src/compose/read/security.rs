@@ -36,10 +36,8 @@ pub(super) fn normalize(reader: &ModelReader<'_>, option: &str) -> Result<String
         "systempaths" => (value == "unconfined", "unconfined"),
         "credentialspec" => return Err("works on Windows only, and Shoal's nodes run Linux".to_owned()),
         _ => {
-            let (suggestion, names) = (
-                did_you_mean(name, OPTION_NAMES.into_iter()),
-                OPTION_NAMES.join(", "),
-            );
+            let suggestion = did_you_mean(name, OPTION_NAMES.into_iter());
+            let names = OPTION_NAMES.join(", ");
             return Err(format!(
                 "{name:?} is not a security option{suggestion}; expected one of {names}"
             ));
@@ -53,7 +51,7 @@ pub(super) fn normalize(reader: &ModelReader<'_>, option: &str) -> Result<String
 }
 
 fn is_label(value: &str) -> bool {
-    let has_value = |kind: &&str| value.len() > kind.len() && value.starts_with(*kind);
+    let has_value = |prefix: &&str| value.len() > prefix.len() && value.starts_with(*prefix);
     matches!(value, "disable" | "nested") || LABEL_PREFIXES.iter().any(has_value)
 }
 

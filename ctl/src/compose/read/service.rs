@@ -22,79 +22,81 @@ pub(super) fn read(reader: &mut ModelReader<'_>, entry: &Entry, path: KeyPath<'_
     if entry.value.is_null() {
         return reader.reject(span, path, "the service has no body; expected at least image:");
     }
-    let s = &reader.as_section(&entry.value, path)?;
+    let section = &reader.as_section(&entry.value, path)?;
     let mut service = Service {
         span,
         settings: ServiceSettings::default(),
         template: TaskTemplate {
-            container: container(reader, s),
-            log_driver: logging(reader, s),
+            container: container(reader, section),
+            log_driver: logging(reader, section),
             ..TaskTemplate::default()
         },
-        image: reader.spanned_text(s, "image"),
-        build: s.key_span("build"),
+        image: reader.spanned_text(section, "image"),
+        build: section.key_span("build"),
         dnsrr: None,
         restart: None,
-        mounts: mount::read(reader, s),
-        secrets: reader.list(s, "secrets", reference::read),
-        configs: reader.list(s, "configs", reference::read),
-        ports: port::read(reader, s),
-        network_mode: network_mode(reader, s),
-        networks: by_name(reader, s, "networks", attachment),
-        depends_on: by_name(reader, s, "depends_on", dependency),
-        container_name: reader.text(s, "container_name").filter(|name| !name.is_empty()),
-        profiles: reader.texts(s, "profiles"),
+        mounts: mount::read(reader, section),
+        secrets: reader.list(section, "secrets", reference::read),
+        configs: reader.list(section, "configs", reference::read),
+        ports: port::read(reader, section),
+        network_mode: network_mode(reader, section),
+        networks: by_name(reader, section, "networks", attachment),
+        depends_on: by_name(reader, section, "depends_on", dependency),
+        container_name: reader
+            .text(section, "container_name")
+            .filter(|name| !name.is_empty()),
+        profiles: reader.texts(section, "profiles"),
     };
-    deploy::read(reader, s, &mut service);
-    engine::check(reader, s, &service);
+    deploy::read(reader, section, &mut service);
+    engine::check(reader, section, &service);
     Some(service)
 }
 
 /// Reads the container spec. `convert` adds the image, mounts, secrets and configs.
-fn container(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> ContainerSpec {
-    let mut labels = environment::labels(reader, s);
-    labels.extend(reader.text_map(s, "labels"));
-    let hosts = hosts(reader, s).into_iter();
-    let cap_add = capabilities(reader, s, "cap_add");
+fn container(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> ContainerSpec {
+    let mut labels = environment::labels(reader, service);
+    labels.extend(reader.text_map(service, "labels"));
+    let hosts = hosts(reader, service).into_iter();
+    let cap_add = capabilities(reader, service, "cap_add");
     // A capability in both lists is added.
-    let cap_drop = &capabilities(reader, s, "cap_drop") - &cap_add;
+    let cap_drop = &capabilities(reader, service, "cap_drop") - &cap_add;
     ContainerSpec {
-        entrypoint: command(reader, s, "entrypoint").map(normalize_entrypoint),
-        command: command(reader, s, "command"),
-        env: environment::entries(environment::variables(reader, s)),
+        entrypoint: command(reader, service, "entrypoint").map(normalize_entrypoint),
+        command: command(reader, service, "command"),
+        env: environment::entries(environment::variables(reader, service)),
         labels,
-        hostname: hostname(reader, s),
-        dir: reader.text(s, "working_dir"),
-        user: reader.text(s, "user").filter(|user| !user.is_empty()),
-        groups: reader.texts(s, "group_add"),
-        tty: reader.is_true(s, "tty"),
-        open_stdin: reader.is_true(s, "stdin_open"),
-        read_only: reader.is_true(s, "read_only"),
-        init: reader.flag(s, "init"),
-        stop_signal: reader.parse(s, "stop_signal", parse_signal),
-        stop_grace_ms: reader.duration_ms(s, "stop_grace_period"),
-        health: health(reader, s),
+        hostname: hostname(reader, service),
+        dir: reader.text(service, "working_dir"),
+        user: reader.text(service, "user").filter(|user| !user.is_empty()),
+        groups: reader.texts(service, "group_add"),
+        tty: reader.is_true(service, "tty"),
+        open_stdin: reader.is_true(service, "stdin_open"),
+        read_only: reader.is_true(service, "read_only"),
+        init: reader.flag(service, "init"),
+        stop_signal: reader.parse(service, "stop_signal", parse_signal),
+        stop_grace_ms: reader.duration_ms(service, "stop_grace_period"),
+        health: health(reader, service),
         hosts: hosts.map(|(name, address)| format!("{address} {name}")).collect(),
-        dns: dns(reader, s),
+        dns: dns(reader, service),
         cap_add: cap_add.into_iter().collect(),
         cap_drop: cap_drop.into_iter().collect(),
-        privileged: reader.is_true(s, "privileged"),
-        security_opt: reader.parse_texts(s, "security_opt", security::normalize),
-        sysctls: reader.text_map(s, "sysctls"),
-        ulimits: ulimits(reader, s),
-        devices: reader.list(s, "devices", device),
-        shm_bytes: reader.bytes(s, "shm_size"),
-        oom_score_adj: reader.parse(s, "oom_score_adj", parse_oom_score),
-        pull: pull::read(reader, s),
-        engine: engine::read(reader, s),
-        hooks: hook::read(reader, s),
+        privileged: reader.is_true(service, "privileged"),
+        security_opt: reader.parse_texts(service, "security_opt", security::normalize),
+        sysctls: reader.text_map(service, "sysctls"),
+        ulimits: ulimits(reader, service),
+        devices: reader.list(service, "devices", device),
+        shm_bytes: reader.bytes(service, "shm_size"),
+        oom_score_adj: reader.parse(service, "oom_score_adj", parse_oom_score),
+        pull: pull::read(reader, service),
+        engine: engine::read(reader, service),
+        hooks: hook::read(reader, service),
         ..ContainerSpec::default()
     }
 }
 
 /// Reads a list of capabilities as normalised names. `ALL` replaces the rest of the list.
-fn capabilities(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, key: &str) -> BTreeSet<String> {
-    let names = reader.texts(s, key);
+fn capabilities(reader: &mut ModelReader<'_>, service: &Section<'_, '_>, key: &str) -> BTreeSet<String> {
+    let names = reader.texts(service, key);
     let mut names: BTreeSet<String> = names.iter().map(|name| normalize_capability(name)).collect();
     if names.contains("ALL") {
         names.retain(|name| name == "ALL");
@@ -103,10 +105,14 @@ fn capabilities(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, key: &str) ->
 }
 
 /// Reads a command. A list is used as is; a string is split by shell quoting rules.
-pub(super) fn command(reader: &mut ModelReader<'_>, s: &Section<'_, '_>, key: &str) -> Option<Vec<String>> {
-    match s.get(key)?.0.value {
-        Value::Scalar(_) => reader.parse(s, key, split_command),
-        Value::List(_) | Value::Map(_) => Some(reader.texts(s, key)),
+pub(super) fn command(
+    reader: &mut ModelReader<'_>,
+    parent: &Section<'_, '_>,
+    key: &str,
+) -> Option<Vec<String>> {
+    match parent.get(key)?.0.value {
+        Value::Scalar(_) => reader.parse(parent, key, split_command),
+        Value::List(_) | Value::Map(_) => Some(reader.texts(parent, key)),
     }
 }
 
@@ -121,9 +127,9 @@ fn normalize_entrypoint(entrypoint: Vec<String>) -> Vec<String> {
 }
 
 /// Reads `hostname:` and appends `domainname:`, if set, to form the fully qualified name.
-fn hostname(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<String> {
-    let hostname = reader.text(s, "hostname")?;
-    Some(match reader.text(s, "domainname") {
+fn hostname(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> Option<String> {
+    let hostname = reader.text(service, "hostname")?;
+    Some(match reader.text(service, "domainname") {
         Some(domain) => format!("{hostname}.{domain}"),
         None => hostname,
     })
@@ -171,8 +177,8 @@ pub(super) fn parse_platform(text: &str) -> Result<Platform, String> {
     Ok(Platform { os, arch })
 }
 
-fn health(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<HealthCheck> {
-    let section = reader.section(s, "healthcheck")?;
+fn health(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> Option<HealthCheck> {
+    let section = reader.section(service, "healthcheck")?;
     let mut test = health_test(reader, &section).unwrap_or_default();
     if let Some(span) = section.key_span("disable")
         && reader.is_true(&section, "disable")
@@ -207,6 +213,7 @@ fn health_test(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> Optio
     };
     match args.first()?.as_str() {
         "NONE" => args.truncate(1),
+        // Spell out the shell: `[CMD-SHELL, script, arg]` becomes `[CMD, /bin/sh, -c, script, arg]`.
         "CMD-SHELL" if args.len() > 2 => drop(args.splice(..1, ["CMD", "/bin/sh", "-c"].map(str::to_owned))),
         "CMD" | "CMD-SHELL" => {}
         _ => {
@@ -218,8 +225,8 @@ fn health_test(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> Optio
 }
 
 /// Reads `extra_hosts:` as `(name, address)` pairs.
-pub(super) fn hosts(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<(String, String)> {
-    let section = reader.section_or_empty(s, "extra_hosts");
+pub(super) fn hosts(reader: &mut ModelReader<'_>, parent: &Section<'_, '_>) -> Vec<(String, String)> {
+    let section = reader.section_or_empty(parent, "extra_hosts");
     let mut out = Vec::new();
     for entry in &section.map.entries {
         let path = section.path.key(&entry.key);
@@ -236,22 +243,22 @@ pub(super) fn hosts(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<(S
     out
 }
 
-fn dns(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> DnsConfig {
-    let mut nameservers = reader.parse_texts(s, "dns", |_, text| match text.parse::<IpAddr>() {
+fn dns(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> DnsConfig {
+    let mut nameservers = reader.parse_texts(service, "dns", |_, text| match text.parse::<IpAddr>() {
         Err(_) if !text.is_empty() => Err(format!("{text:?} is not an address")),
         _ => Ok(text.to_owned()),
     });
     nameservers.retain(|server| !server.is_empty());
     DnsConfig {
         nameservers,
-        search: reader.texts(s, "dns_search"),
-        options: reader.texts(s, "dns_opt"),
+        search: reader.texts(service, "dns_search"),
+        options: reader.texts(service, "dns_opt"),
     }
 }
 
 /// Reads `ulimits:`. A single value sets both the soft and the hard limit, and -1 means unlimited.
-pub(super) fn ulimits(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<Ulimit> {
-    let section = reader.section_or_empty(s, "ulimits");
+pub(super) fn ulimits(reader: &mut ModelReader<'_>, parent: &Section<'_, '_>) -> Vec<Ulimit> {
+    let section = reader.section_or_empty(parent, "ulimits");
     let ulimit = |entry: &Entry| {
         let (name, path) = (entry.key.clone(), section.path.key(&entry.key));
         let (soft, hard) = match entry.value.as_map() {
@@ -261,6 +268,7 @@ pub(super) fn ulimits(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Vec<
                 reader.parse(&Section { map, path }, "hard", parse_ulimit),
             ),
         };
+        // A missing limit defaults to the other one.
         let (soft, hard) = (soft.or(hard)?, hard.or(soft)?);
         if hard != -1 && (soft == -1 || soft > hard) {
             return reader.reject(entry.span, path, "the soft limit is above the hard one");
@@ -277,11 +285,13 @@ fn device(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Optio
             container: container.to_owned(),
             permissions: permissions.to_owned(),
         }),
-        None => reader.as_section(item, path).and_then(|s| {
-            let host = reader.text(&s, "source")?;
+        None => reader.as_section(item, path).and_then(|section| {
+            let host = reader.text(&section, "source")?;
             Some(Device {
-                container: reader.text(&s, "target").unwrap_or_else(|| host.clone()),
-                permissions: reader.text(&s, "permissions").unwrap_or_else(|| "rwm".to_owned()),
+                container: reader.text(&section, "target").unwrap_or_else(|| host.clone()),
+                permissions: reader
+                    .text(&section, "permissions")
+                    .unwrap_or_else(|| "rwm".to_owned()),
                 host,
             })
         }),
@@ -296,8 +306,8 @@ fn device(reader: &mut ModelReader<'_>, item: &Node, path: KeyPath<'_>) -> Optio
     reader.reject(item.span, path, message)
 }
 
-fn logging(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<LogDriver> {
-    let section = reader.section(s, "logging")?;
+fn logging(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> Option<LogDriver> {
+    let section = reader.section(service, "logging")?;
     Some(LogDriver {
         name: reader.text(&section, "driver").unwrap_or_default(),
         options: reader.text_map(&section, "options"),
@@ -305,8 +315,8 @@ fn logging(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<LogDrive
 }
 
 /// Reads `network_mode:`. Returns `None` unless it is `host` or `none` and `networks:` is absent.
-fn network_mode(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<Spanned<NetworkTarget>> {
-    let (node, path) = s.get("network_mode")?;
+fn network_mode(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> Option<Spanned<NetworkTarget>> {
+    let (node, path) = service.get("network_mode")?;
     let mode = match node.as_scalar().map(|scalar| scalar.text.as_str()) {
         Some("host") => NetworkTarget::Host,
         Some("none") => NetworkTarget::None,
@@ -325,9 +335,9 @@ fn network_mode(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<Spa
             return None;
         }
     };
-    if let Some(span) = s.key_span("networks") {
+    if let Some(span) = service.key_span("networks") {
         let message = "network_mode: is ignored when networks: is set, as in Swarm";
-        reader.warning(span, s.path.key("networks"), message);
+        reader.warning(span, service.path.key("networks"), message);
         return None;
     }
     Some(node.span.wrap(mode))
@@ -336,11 +346,11 @@ fn network_mode(reader: &mut ModelReader<'_>, s: &Section<'_, '_>) -> Option<Spa
 /// Reads a mapping from names to optional settings, such as `networks:`.
 fn by_name<T>(
     reader: &mut ModelReader<'_>,
-    s: &Section<'_, '_>,
+    service: &Section<'_, '_>,
     key: &str,
     read: fn(&mut ModelReader<'_>, &str, &Section<'_, '_>) -> T,
 ) -> BTreeMap<String, Spanned<T>> {
-    let section = reader.section_or_empty(s, key);
+    let section = reader.section_or_empty(service, key);
     let mut out = BTreeMap::new();
     for Entry { key, span, value } in &section.map.entries {
         let settings = reader.as_section_or_empty(Some(value), section.path.key(key));

@@ -254,6 +254,7 @@ p: 0440
         fn any_tree_round_trips(tree in tree()) {
             let keyed = Node::map_at(tree.span, vec![Entry { key: "k".into(), span: tree.span, value: tree.clone() }]);
             let text = to_yaml(&keyed);
+            // Skip keys that contain `${`, which cause a warning when they are read back.
             if !text.contains("${") {
                 prop_assert_eq!(canonical(&read(&text)), canonical(&keyed), "{}", text);
             }

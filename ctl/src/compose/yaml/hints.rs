@@ -68,12 +68,13 @@ pub fn check_tab_indentation(
     multiline: &[(usize, usize)],
     in_brackets: &BTreeMap<usize, usize>,
 ) -> Option<Finding> {
-    let mut blocks = multiline.iter().peekable();
+    let mut scalars = multiline.iter().peekable();
     for (number, line) in text.lines().enumerate().map(|(index, line)| (index + 1, line)) {
-        while blocks.next_if(|(_, last)| *last < number).is_some() {}
+        // Skip the scalars that end before this line.
+        while scalars.next_if(|(_, last)| *last < number).is_some() {}
         let content = line.trim_start();
         let indent = &line[..line.len() - content.len()];
-        let in_multiline_scalar = blocks.peek().is_some_and(|(first, _)| *first < number);
+        let in_multiline_scalar = scalars.peek().is_some_and(|(first, _)| *first < number);
         if content.is_empty()
             || content.starts_with('#')
             || in_multiline_scalar
@@ -108,8 +109,8 @@ pub fn add_hint(mut finding: Finding, text: &str) -> Finding {
         return finding;
     }
     // The parser detects a broken line only at the next token, which is often on the following line.
-    let from = span.line.saturating_sub(2);
-    for (number, line) in text.lines().enumerate().skip(from).take(2) {
+    let previous_line_index = span.line.saturating_sub(2);
+    for (number, line) in text.lines().enumerate().skip(previous_line_index).take(2) {
         let Some(key) = key_without_space(line) else {
             continue;
         };

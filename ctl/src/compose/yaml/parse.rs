@@ -22,6 +22,8 @@ pub const MAX_NODES: usize = 200_000;
 const MAX_DOCUMENTS: usize = 100;
 /// Maximum size of the text in one file after alias expansion.
 pub const MAX_TEXT_BYTES: usize = 16 * 1024 * 1024;
+/// The parser's anchor id for a value without an anchor.
+const NO_ANCHOR: usize = 0;
 
 /// Parses a file that must contain exactly one document. Returns `None` if there is no usable tree. Errors
 /// may be added to `findings` even if a tree is returned.
@@ -44,22 +46,10 @@ pub fn parse(sources: &Sources, file: FileId, findings: &mut Findings) -> Option
 /// Parses all non-empty documents of a file. Returns an empty list if the file is not valid YAML.
 pub fn documents(sources: &Sources, file: FileId, findings: &mut Findings) -> Vec<Node> {
     let text = &sources.get(file).text;
-    let built = hints::check_input(text, file).map_or(Ok(()), Err).and_then(|()| {
-        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-        build(text, TreeBuilder::new(file, BTreeMap::new())).or_else(|finding| match reindent::indent(text) {
-            // If both attempts fail, report the error on the later line, as Docker would.
-            Some(indented) => {
-                build(&indented.text, TreeBuilder::new(file, indented.added)).map_err(|retry_error| {
-                    if line_of(&retry_error) > line_of(&finding) {
-                        retry_error
-                    } else {
-                        finding
-                    }
-                })
-            }
-            None => Err(finding),
-        })
-    });
+    let built = match hints::check_input(text, file) {
+        Some(finding) => Err(finding),
+        None => build_or_reindent(text.strip_prefix('\u{feff}').unwrap_or(text), file),
+    };
     match built {
         Ok(builder) => {
             builder
@@ -72,6 +62,22 @@ pub fn documents(sources: &Sources, file: FileId, findings: &mut Findings) -> Ve
             findings.push(hints::add_hint(finding, text));
             Vec::new()
         }
+    }
+}
+
+/// Parses `text`. If that fails, retries with the indentation that YAML requires and Docker does not.
+fn build_or_reindent(text: &str, file: FileId) -> Result<TreeBuilder, Finding> {
+    let first_error = match build(text, TreeBuilder::new(file, BTreeMap::new())) {
+        Ok(builder) => return Ok(builder),
+        Err(finding) => finding,
+    };
+    let Some(indented) = reindent::indent(text) else {
+        return Err(first_error);
+    };
+    // If both attempts fail, report the error on the later line, as Docker would.
+    match build(&indented.text, TreeBuilder::new(file, indented.added)) {
+        Err(retry_error) if line_of(&retry_error) <= line_of(&first_error) => Err(first_error),
+        result => result,
     }
 }
 
@@ -104,7 +110,7 @@ struct Anchor {
 /// A list or mapping that is still being parsed.
 struct OpenCollection {
     span: SourceSpan,
-    /// The parser's anchor id, or 0 if the collection has no anchor.
+    /// The parser's anchor id, or `NO_ANCHOR`.
     anchor: usize,
     tag: MergeTag,
     contents: CollectionContents,
@@ -237,7 +243,7 @@ impl TreeBuilder {
             return Err(too_deep(span));
         }
         self.charge_limits(1, 0, span)?;
-        let tag = parse_tag(span, tag)?.0;
+        let (tag, _) = parse_tag(span, tag)?;
         self.open.push(OpenCollection {
             span,
             anchor,
@@ -280,7 +286,7 @@ impl TreeBuilder {
         }
         // Check the limits before cloning the value.
         self.charge_limits(nodes, bytes, span)?;
-        self.finish(self.anchors[&id].node.clone(), 0, nodes, height)
+        self.finish(self.anchors[&id].node.clone(), NO_ANCHOR, nodes, height)
     }
 
     /// Adds to the running totals, and fails if either exceeds its limit.
@@ -297,9 +303,10 @@ impl TreeBuilder {
         Err(Finding::error("", format!("more than {excess} after expanding aliases")).at(span))
     }
 
-    /// Records the anchor of a completed value, if any, and adds the value to its parent collection.
+    /// Records the anchor of a completed value, if any, and adds the value to its parent collection. `nodes`
+    /// and `height` are the size and the nesting depth of the value.
     fn finish(&mut self, node: Node, anchor: usize, nodes: usize, height: usize) -> Result<(), Finding> {
-        if anchor > 0 {
+        if anchor != NO_ANCHOR {
             // The stored copy also counts towards the limits, because nested anchors multiply the memory use.
             self.charge_limits(nodes, node.text_bytes(), node.span)?;
             self.anchors.insert(
@@ -324,6 +331,7 @@ impl TreeBuilder {
     /// Returns the full path of a key in the mapping that is being parsed.
     fn path(&self, key: &str) -> String {
         let mut path = String::new();
+        // Every open collection except the innermost, which is the mapping itself.
         for open in self.open.iter().rev().skip(1).rev() {
             match &open.contents {
                 CollectionContents::List(items) => path.push_str(&format!("[{}]", items.len())),
@@ -345,7 +353,9 @@ impl TreeBuilder {
                     Finding::error("", format!("more than {MAX_DOCUMENTS} YAML documents")).at(node.span),
                 );
             }
-            self.documents.extend((!node.is_null()).then_some(node));
+            if !node.is_null() {
+                self.documents.push(node);
+            }
             return Ok(());
         };
         open.nodes += nodes;
@@ -456,6 +466,7 @@ fn parse_tag(span: SourceSpan, tag: Option<&YamlTag>) -> Result<(MergeTag, Optio
     match tag.suffix.as_str() {
         "reset" => Ok((MergeTag::Reset, None)),
         "override" => Ok((MergeTag::Override, None)),
+        // A bare `!` marks a string.
         "" => Ok((MergeTag::None, Some(QuoteStyle::Text))),
         other => {
             let message = format!("unknown tag !{other}; Compose supports !reset and !override");

@@ -18,19 +18,22 @@ pub(super) struct Indented {
 pub(super) fn indent(text: &str) -> Option<Indented> {
     let mut out = Indented::default();
     let mut scanner = FlowScanner::default();
-    // `parent` is the indentation of the collection that contains the last value. While `in_scalar` is set,
-    // deeper lines continue a plain or block scalar.
-    let (mut parent, mut in_scalar) = (0, false);
+    // The indentation of the collection that contains the last value.
+    let mut parent_indent = 0;
+    // While this is set, deeper lines continue a plain or block scalar.
+    let mut in_scalar = false;
     for (index, line) in text.split_inclusive('\n').enumerate() {
         let content = line.trim_start_matches(' ');
         let depth = line.len() - content.len();
+        let is_blank_or_comment = content.trim().is_empty() || content.starts_with('#');
+        let continues_scalar = in_scalar && depth > parent_indent;
         if scanner.is_open() {
-            out.text.extend(std::iter::repeat_n(' ', parent + 1));
-            out.added.insert(index + 1, parent + 1);
+            out.text.extend(std::iter::repeat_n(' ', parent_indent + 1));
+            out.added.insert(index + 1, parent_indent + 1);
             scanner.scan(line);
-        } else if !(content.trim().is_empty() || content.starts_with('#') || (in_scalar && depth > parent)) {
+        } else if !is_blank_or_comment && !continues_scalar {
             let (column, value) = split_value(line);
-            parent = column.unwrap_or(parent);
+            parent_indent = column.unwrap_or(parent_indent);
             in_scalar = !value.is_empty() && !value.starts_with(['[', '{', '"', '\'', '#']);
             if !in_scalar {
                 scanner = FlowScanner::default();
@@ -94,8 +97,10 @@ impl FlowScanner {
         self.brackets > 0 || self.quote.is_some()
     }
 
+    /// Updates the state with the brackets and quotes of one line, up to its comment.
     fn scan(&mut self, line: &str) {
-        let (mut characters, mut previous) = (line.chars().peekable(), ' ');
+        let mut characters = line.chars().peekable();
+        let mut previous = ' ';
         while let Some(character) = characters.next() {
             match (self.quote, character) {
                 (Some('"'), '\\') => drop(characters.next()),
@@ -103,11 +108,16 @@ impl FlowScanner {
                 (Some(_), _) => {}
                 (None, '#') if previous.is_whitespace() => return,
                 (None, '"' | '\'') if !self.in_plain => self.quote = Some(character),
-                (None, '[' | '{') => (self.brackets, self.in_plain) = (self.brackets + 1, false),
+                (None, '[' | '{') => {
+                    self.brackets += 1;
+                    self.in_plain = false;
+                }
                 (None, ']' | '}') => {
-                    (self.brackets, self.in_plain) = (self.brackets.saturating_sub(1), false)
+                    self.brackets = self.brackets.saturating_sub(1);
+                    self.in_plain = false;
                 }
                 (None, ',') => self.in_plain = false,
+                // Inside a plain scalar, a colon ends a key only if whitespace follows.
                 (None, ':')
                     if !self.in_plain || characters.peek().is_none_or(|next| next.is_whitespace()) =>
                 {

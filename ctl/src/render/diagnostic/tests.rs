@@ -62,6 +62,7 @@ fn crops_long_lines_around_the_span() {
         format!("a: [{}x{}]", "é, ".repeat(400), ", b".repeat(400)),
     );
     let mut findings = Findings::default();
+    // Column 1205 is the `x` in the middle of the line.
     findings.push(Finding::error("a", "wrong").at(SourceSpan {
         file,
         line: 1,
@@ -110,6 +111,7 @@ fn many_warnings_are_grouped_and_do_not_block_deploy() {
         !findings.can_deploy() && output.contains("is missing"),
         "{output}"
     );
+    // Of the 500 warnings that are kept, one is shown in full and ten are listed.
     assert!(
         output.contains("and 489 more of this kind") && output.lines().count() < 20,
         "{output}"

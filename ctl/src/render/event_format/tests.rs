@@ -65,7 +65,7 @@ fn by_ann(action: &str) -> Meta {
 }
 
 fn service(replicas: u64) -> Service {
-    let read = json!({
+    let fields = json!({
         "id": ServiceId::new(Timestamp::ZERO, 1).to_string(),
         "meta": by_ann("service scale web=5"),
         "name": "web",
@@ -80,14 +80,14 @@ fn service(replicas: u64) -> Service {
         "rollout": null,
         "removed_at": null,
     });
-    let mut service: Service = serde_json::from_value(read).unwrap();
+    let mut service: Service = serde_json::from_value(fields).unwrap();
     service.settings.mode = SchedulingMode::Replicated { replicas };
     service
 }
 
 fn event_lines(before: Option<&WatchedObject>, after: Option<&WatchedObject>) -> Vec<String> {
-    let event = events_for_change(before, after).into_iter();
-    event
+    let events = events_for_change(before, after).into_iter();
+    events
         .map(|event| format!("{} {}: {}", event.kind, event.name, event.message))
         .collect()
 }
@@ -147,16 +147,16 @@ fn reports_node_changes_with_their_author() {
 #[test]
 fn reports_service_scaling_and_removal() {
     let object = |service: &Service| WatchedObject::Service(Box::new(service.clone()));
-    let (two, mut five) = (service(2), service(5));
+    let (two_replicas, mut five_replicas) = (service(2), service(5));
     assert_eq!(
-        event_lines(Some(&object(&two)), Some(&object(&five))),
+        event_lines(Some(&object(&two_replicas)), Some(&object(&five_replicas))),
         ["service web: scaled from 2 to 5 by ann (service scale web=5)"]
     );
-    five.removed_at = Some(Timestamp::ZERO);
-    let events = event_lines(Some(&object(&two)), Some(&object(&five)));
+    five_replicas.removed_at = Some(Timestamp::ZERO);
+    let events = event_lines(Some(&object(&two_replicas)), Some(&object(&five_replicas)));
     assert!(events[0].starts_with("service web: removed by ann"), "{events:?}");
     assert!(
-        event_lines(Some(&object(&five)), None).is_empty(),
+        event_lines(Some(&object(&five_replicas)), None).is_empty(),
         "the removal was already reported"
     );
 }

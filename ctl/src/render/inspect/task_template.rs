@@ -104,7 +104,7 @@ fn reservations(template: &TaskTemplate) -> Value {
 /// Converts the generic resources that a node advertises or a task holds to Docker's format, with one entry
 /// per named resource.
 pub(crate) fn generic_resources(resources: &GenericResources) -> Value {
-    let convert = |(kind, amount_of_kind): (&String, &ResourceAmount)| match amount_of_kind {
+    let convert = |(kind, amount): (&String, &ResourceAmount)| match amount {
         ResourceAmount::Count(count) => vec![json!({"DiscreteResourceSpec": {"Kind": kind, "Value": count}})],
         ResourceAmount::Named(names) => names
             .iter()

@@ -1,4 +1,6 @@
 //! Lays out the live progress display. Shows all services in as much detail as fits the terminal.
+//!
+//! A slot is one replica of a service, such as `web.2`. It is unsettled until it reaches the desired state.
 
 use shoal_proto::object::task::TaskState;
 
@@ -70,17 +72,23 @@ pub(super) fn lines(services: &[Progress], screen: Screen) -> Vec<String> {
 }
 
 fn lines_at_level(services: &[Progress], detail: DetailLevel) -> Vec<String> {
-    let name_width = services.iter().map(|p| p.title().chars().count()).max();
-    let count_width = services.iter().map(|p| p.count_text().chars().count()).max();
+    let name_width = services
+        .iter()
+        .map(|progress| progress.title().chars().count())
+        .max();
+    let count_width = services
+        .iter()
+        .map(|progress| progress.count_text().chars().count())
+        .max();
     let (name_width, count_width) = (name_width.unwrap_or(0), count_width.unwrap_or(0));
-    let header = |p: &Progress| {
-        let countdown = p
+    let header = |progress: &Progress| {
+        let countdown = progress
             .monitor_countdown()
             .map_or_else(String::new, |text| format!("  {text}"));
         format!(
             "{:<name_width$}  {:<count_width$}{countdown}",
-            p.title(),
-            p.count_text()
+            progress.title(),
+            progress.count_text()
         )
     };
     let mut out = Vec::new();
@@ -99,14 +107,23 @@ fn lines_at_level(services: &[Progress], detail: DetailLevel) -> Vec<String> {
                 }
             }
         }
-        DetailLevel::Services => out.extend(services.iter().map(|p| with_slot_status(&header(p), p))),
+        DetailLevel::Services => out.extend(
+            services
+                .iter()
+                .map(|progress| with_slot_status(&header(progress), progress)),
+        ),
         DetailLevel::UnconvergedServices => {
-            let (mut unconverged, done): (Vec<&Progress>, Vec<&Progress>) =
-                services.iter().partition(|p| p.state != ProgressState::Converged);
+            let (mut unconverged, done): (Vec<&Progress>, Vec<&Progress>) = services
+                .iter()
+                .partition(|progress| progress.state != ProgressState::Converged);
             // List failing services first.
-            unconverged.sort_by_key(|p| !is_failing(p));
+            unconverged.sort_by_key(|progress| !is_failing(progress));
             out.push(format!("{} of {} services are done", done.len(), services.len()));
-            out.extend(unconverged.iter().map(|p| with_slot_status(&header(p), p)));
+            out.extend(
+                unconverged
+                    .iter()
+                    .map(|progress| with_slot_status(&header(progress), progress)),
+            );
         }
     }
     out

@@ -8,7 +8,8 @@ use crate::client::{ServiceRow, TaskRow};
 use crate::render::text_or_empty;
 use crate::wait::progress::{Phase, Progress, ProgressState, SlotStatus, last_failed, per_slot, slot_status};
 
-/// Computes the progress of a job's current iteration. `tasks` may include earlier iterations.
+/// Computes the progress of a job's current iteration. `tasks` may include earlier iterations. An
+/// iteration is one run of the job, and is identified by its revision.
 pub(crate) fn for_job(row: &ServiceRow, job: &JobStatus, tasks: &[TaskRow]) -> Progress {
     let current = tasks.iter().filter(|row| row.task.plan.revision == job.iteration);
     let newest = per_slot(current.clone(), |row| {
@@ -34,7 +35,6 @@ pub(crate) fn for_job(row: &ServiceRow, job: &JobStatus, tasks: &[TaskRow]) -> P
         phase: Phase::Completed,
         slots,
         state,
-
         failed: last_failed(current),
         is_crashing: row.status.crashing > 0,
         ..Progress::default()

@@ -13,7 +13,9 @@ use shoal_proto::time::Timestamp;
 use super::{ProgressState, for_service};
 use crate::client::{ServiceRow, TaskRow};
 
+/// The number of an outdated revision.
 const OLD: u128 = 1;
+/// The number of the service's desired revision.
 const NEW: u128 = 2;
 
 fn revision(revision_number: u128) -> RevisionId {
@@ -46,7 +48,6 @@ fn service(replicas: u64, rollout: Option<(RolloutDirection, RolloutState)>) -> 
         desired: replicas,
         completed: 0,
         image: String::new(),
-
         stack: String::new(),
         ipv6_addresses: Default::default(),
         status: Default::default(),
@@ -87,6 +88,7 @@ fn running_rollout() -> Rollout {
     .unwrap()
 }
 
+/// Returns a task of `web` on node `h1`. A higher `id` means a newer task.
 fn task(id: u128, slot: u64, revision_number: u128, desired: DesiredState, state: TaskState) -> TaskRow {
     let plan: TaskPlan = serde_json::from_value(serde_json::json!({
         "service": ServiceId::new(Timestamp::ZERO, 1).to_string(),
@@ -209,22 +211,23 @@ fn scale_down_lists_stopping_tasks() {
 fn monitors_the_first_tasks_of_a_new_service() {
     let mut row = service(1, None);
     row.service.good_revision = None;
-    let mut runs = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
-    let progress = for_service(&row, std::slice::from_ref(&runs));
+    let mut first_task = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
+    let progress = for_service(&row, std::slice::from_ref(&first_task));
     assert_eq!(
         (progress.state, progress.monitor_ms),
         (ProgressState::InProgress, Some(5_000))
     );
     // A one-shot task that has completed needs no monitoring.
-    (runs.task.plan.desired, runs.task.status.state) = (DesiredState::Shutdown, TaskState::Complete);
-    runs.task.plan.stop_reason = Some(Box::new(Reason::RestartNotRequired));
+    (first_task.task.plan.desired, first_task.task.status.state) =
+        (DesiredState::Shutdown, TaskState::Complete);
+    first_task.task.plan.stop_reason = Some(Box::new(Reason::RestartNotRequired));
     assert_eq!(
-        for_service(&row, std::slice::from_ref(&runs)).state,
+        for_service(&row, std::slice::from_ref(&first_task)).state,
         ProgressState::Converged
     );
-    let runs = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
+    let first_task = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
     row.service.settings.update.monitor_ms = 0;
-    assert_eq!(for_service(&row, &[runs]).state, ProgressState::Converged);
+    assert_eq!(for_service(&row, &[first_task]).state, ProgressState::Converged);
     row.service.settings = service(0, None).service.settings;
     row.desired = 0;
     assert_eq!(
@@ -250,13 +253,14 @@ fn reports_the_last_failure_after_its_replacement_starts() {
     );
     // After a rollback, the failed task belongs to the revision that was rolled back.
     let rolled_back = service(1, Some((RolloutDirection::Rollback, RolloutState::Completed)));
-    let before = task(3, 1, NEW, DesiredState::Running, TaskState::Running);
+    let restored = task(3, 1, NEW, DesiredState::Running, TaskState::Running);
     (failed.task.plan.revision, failed.up_to_date) = (revision(OLD), false);
-    assert_eq!(failed_task(&rolled_back, &[failed, before]).as_ref(), Some(&id));
+    assert_eq!(failed_task(&rolled_back, &[failed, restored]).as_ref(), Some(&id));
 }
 
 #[test]
 fn old_task_counts_when_its_replacement_failed() {
+    // The update was rolled back, so the old task has the desired revision again.
     let old = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
     let failed = task(2, 1, OLD, DesiredState::Shutdown, TaskState::Failed);
     let progress = for_service(&service(1, None), &[old, failed]);
@@ -297,8 +301,8 @@ fn pause_and_rollback_include_the_reason() {
 #[test]
 fn a_service_with_a_paused_update_can_be_stopped() {
     let paused = service(0, Some((RolloutDirection::Update, RolloutState::Paused)));
-    let stops = task(1, 1, OLD, DesiredState::Shutdown, TaskState::Running);
-    assert_eq!(for_service(&paused, &[stops]).state, ProgressState::InProgress);
+    let stopping = task(1, 1, OLD, DesiredState::Shutdown, TaskState::Running);
+    assert_eq!(for_service(&paused, &[stopping]).state, ProgressState::InProgress);
     assert_eq!(for_service(&paused, &[]).state, ProgressState::Converged);
 }
 

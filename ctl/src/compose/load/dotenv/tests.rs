@@ -8,6 +8,7 @@ fn lookup(name: &str) -> Option<String> {
     (name == "HOME").then(|| "/root".to_owned())
 }
 
+/// Parses a file. Returns its names and values, and its diagnostics as `LOCATION: MESSAGE`.
 fn read(text: &str) -> (Vec<(String, Option<String>)>, Vec<String>) {
     let mut sources = Sources::default();
     let file = sources.add(".env", text);
@@ -21,6 +22,7 @@ fn read(text: &str) -> (Vec<(String, Option<String>)>, Vec<String>) {
     (list.into_iter().map(|v| (v.name, v.value)).collect(), messages)
 }
 
+/// Returns the value of the last entry, and asserts that there are no diagnostics.
 fn value(line: &str) -> String {
     let (list, messages) = read(line);
     assert!(messages.is_empty(), "{messages:?}");

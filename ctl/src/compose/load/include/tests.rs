@@ -29,6 +29,7 @@ fn messages(report: &LoadReport) -> Vec<String> {
 #[test]
 fn limits_the_number_of_included_files() {
     let folder = tempfile::tempdir().unwrap();
+    // Both files of each level include both files of the next, so the number of includes doubles per level.
     for level in 0..12 {
         let next = level + 1;
         let text = format!("include: [a{next}.yaml, b{next}.yaml]\n");
@@ -67,21 +68,21 @@ fn limits_the_include_depth() {
 #[test]
 fn files_outside_the_project_require_opt_in() {
     let folder = tempfile::tempdir().unwrap();
-    let inside = folder.path().join("shop");
-    fs::create_dir(&inside).unwrap();
+    let project_dir = folder.path().join("shop");
+    fs::create_dir(&project_dir).unwrap();
     fs::write(
         folder.path().join("common.yaml"),
         "services: {s: {image: x, env_file: e.env}}",
     )
     .unwrap();
     fs::write(folder.path().join("e.env"), "A=1").unwrap();
-    fs::write(inside.join("compose.yaml"), "include: [../common.yaml]").unwrap();
-    let errors = messages(&load_in(&inside, ExternalIncludes::Deny).unwrap_err());
+    fs::write(project_dir.join("compose.yaml"), "include: [../common.yaml]").unwrap();
+    let errors = messages(&load_in(&project_dir, ExternalIncludes::Deny).unwrap_err());
     assert!(
         errors.iter().any(|message| message.contains("--include-outside")),
         "{errors:?}"
     );
-    let loaded = load_in(&inside, ExternalIncludes::Allow).unwrap();
+    let loaded = load_in(&project_dir, ExternalIncludes::Allow).unwrap();
     assert_eq!(loaded.model.services["s"].template.container.env, ["A=1"]);
 }
 

@@ -23,6 +23,7 @@ fn one_line(node: &Node) -> String {
     }
 }
 
+/// Merges the files. Returns the result on one line, and the diagnostic messages.
 fn merged(files: &[&str]) -> (String, Vec<String>) {
     let mut sources = Sources::default();
     let mut findings = Findings::default();
@@ -238,7 +239,7 @@ fn warns_about_a_duplicate_name_in_a_list() {
 }
 
 /// Generates files with one service that combines keys with different merge rules.
-fn body() -> impl Strategy<Value = String> {
+fn service_file() -> impl Strategy<Value = String> {
     let name = prop::sample::select(vec!["a", "b", "c"]);
     let key = prop_oneof![
         name.clone().prop_map(|n| format!("environment: {{{n}: {n}}}")),
@@ -263,12 +264,12 @@ fn body() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn merging_a_file_with_itself_changes_nothing(file in body()) {
+    fn merging_a_file_with_itself_changes_nothing(file in service_file()) {
         prop_assert_eq!(merged(&[&file, &file]).0, merged(&[&file]).0);
     }
 
     #[test]
-    fn merging_is_associative(a in body(), b in body(), c in body()) {
+    fn merging_is_associative(a in service_file(), b in service_file(), c in service_file()) {
         let mut sources = Sources::default();
         let mut findings = Findings::default();
         let mut tree = |text: &str| {

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::compose::source::MAX_FILE_BYTES;
 
+/// Parses a file. Returns its tree, and its diagnostics as `LOCATION: MESSAGE`.
 fn read(text: &str) -> (Option<Node>, Vec<String>) {
     let mut sources = Sources::default();
     let file = sources.add("c.yml", text);
@@ -13,11 +14,14 @@ fn read(text: &str) -> (Option<Node>, Vec<String>) {
     let messages = findings
         .sorted()
         .iter()
-        .map(|f| {
+        .map(|finding| {
             format!(
                 "{}: {}",
-                f.span.map(|p| sources.location(p)).unwrap_or_default(),
-                f.message
+                finding
+                    .span
+                    .map(|span| sources.location(span))
+                    .unwrap_or_default(),
+                finding.message
             )
         })
         .collect();
@@ -98,7 +102,7 @@ fn duplicate_key_reports_both_locations() {
     let mut findings = Findings::default();
     assert!(parse(&sources, file, &mut findings).is_some());
     let finding = findings.sorted()[0].clone();
-    assert_eq!(finding.span.map(|p| (p.line, p.column)), Some((3, 3)));
+    assert_eq!(finding.span.map(|span| (span.line, span.column)), Some((3, 3)));
     assert_eq!(finding.related[0].0.line, 2);
 }
 
