@@ -20,8 +20,9 @@
 //! reaper                     delete old tasks, slots and revisions
 //! ```
 //!
-//! Every stage writes to the step's `Draft`, which limits the number of changes. When it is full, the service
-//! requests another step. New tasks have no node: the scheduler assigns one later in the same step.
+//! A *step* is one reconcile pass of the leader. Every stage writes to the step's `Draft`, a buffer for a
+//! limited number of changes. When it is full, the service requests another step. New tasks have no node:
+//! the scheduler assigns one later in the same step.
 
 pub mod capacity;
 pub mod connection_drain;
@@ -114,9 +115,9 @@ fn reconcile_live(
         return state.slots_of(service.id).map(|slot| slot.key).collect();
     };
     let mut slots = slot::classify_slots(&scope, tasks);
-    if let Some(released) = depends::remove_met(state, service, draft.now) {
+    if let Some(updated) = depends::remove_met(state, service, draft.now) {
         // A dependency was met. Reconcile the tasks in the next step, against the updated service.
-        draft.put_service(released);
+        draft.put_service(updated);
         draft.wake_by(draft.now);
         return slots.into_keys().collect();
     }
@@ -129,21 +130,23 @@ fn reconcile_live(
             return job::reconcile(draft, &scope, &slots);
         }
     };
-    let wanted: BTreeSet<SlotKey> = desired_slots
+    let desired_keys: BTreeSet<SlotKey> = desired_slots
         .kept
         .iter()
         .chain(&desired_slots.create)
         .copied()
         .collect();
+    // Stop the tasks of surplus slots.
     for (key, surplus) in &desired_slots.surplus {
-        let is_recreated = wanted.contains(key);
+        let is_recreated = desired_keys.contains(key);
         if let Some(slot_tasks) = slots.get(key).filter(|_| !is_recreated) {
             remove_slot(draft, slot_tasks, surplus);
         }
     }
-    if !slots.keys().eq(&wanted) {
-        slots.retain(|key, _| wanted.contains(key));
-        for key in &wanted {
+    // Reduce `slots` to the desired slots, and add an empty entry for each new one.
+    if !slots.keys().eq(&desired_keys) {
+        slots.retain(|key, _| desired_keys.contains(key));
+        for key in &desired_keys {
             slots.entry(*key).or_insert_with(|| SlotTasks::empty(*key));
         }
     }
@@ -151,7 +154,7 @@ fn reconcile_live(
     if !plan.service_changed {
         SlotReconciler::new(draft, &scope, &plan).reconcile_all(slots.values(), desired_slots.truncated);
     }
-    wanted
+    desired_keys
 }
 
 /// Starts the replacement tasks that were assigned a node in this step, unless they have to wait.
@@ -176,12 +179,12 @@ fn may_start(draft: &Draft<'_>, id: TaskId) -> bool {
     let Some((old, reason)) = task.plan.replaces() else {
         return false;
     };
-    let Some(old) = draft
-        .task(old)
-        .filter(|_| restart::delayed_until(task, draft.now).is_none())
-    else {
+    let Some(old) = draft.task(old) else {
         return false;
     };
+    if restart::delayed_until(task, draft.now).is_some() {
+        return false;
+    }
     if !old.plan.desired.wants_to_run() {
         return slot::blocking_predecessor(draft, task).is_none();
     }

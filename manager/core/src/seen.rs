@@ -177,7 +177,7 @@ impl Seen {
     /// Records the end of a session. This does not mark the node down: it can reconnect until its heartbeat
     /// deadline.
     pub fn session_closed(&mut self, node: NodeId, session: SessionId) {
-        if let Ok(seen) = self.current(node, session) {
+        if let Ok(seen) = self.current_session_mut(node, session) {
             seen.connection = SessionState::Closed;
         }
     }
@@ -193,7 +193,7 @@ impl Seen {
         applied_index: u64,
         now: Timestamp,
     ) -> Result<(), SeenError> {
-        let seen = self.current(node, session)?;
+        let seen = self.current_session_mut(node, session)?;
         seen.last_heartbeat_at = seen.last_heartbeat_at.max(now);
         seen.applied_index = seen.applied_index.max(applied_index);
         Ok(())
@@ -210,7 +210,10 @@ impl Seen {
         session: SessionId,
         period_ms: u64,
     ) -> Result<(), SeenError> {
-        let before = self.current(node, session)?.period_ms.replace(period_ms);
+        let before = self
+            .current_session_mut(node, session)?
+            .period_ms
+            .replace(period_ms);
         self.changes += u64::from(before != Some(period_ms));
         Ok(())
     }
@@ -226,7 +229,7 @@ impl Seen {
         health: EngineHealth,
         now: Timestamp,
     ) -> Result<(), SeenError> {
-        let seen = self.current(node, session)?;
+        let seen = self.current_session_mut(node, session)?;
         seen.engine_unresponsive_since = match health {
             EngineHealth::Responsive => None,
             EngineHealth::Unresponsive => seen.engine_unresponsive_since.or(Some(now)),
@@ -240,7 +243,7 @@ impl Seen {
     /// # Errors
     /// Fails if `session` is not the node's newest session.
     pub fn host_shutdown(&mut self, node: NodeId, session: SessionId) -> Result<(), SeenError> {
-        self.current(node, session)?.shutting_down = true;
+        self.current_session_mut(node, session)?.shutting_down = true;
         self.changes += 1;
         Ok(())
     }
@@ -255,7 +258,7 @@ impl Seen {
         session: SessionId,
         progress: TaskProgress,
     ) -> Result<(), SeenError> {
-        self.current(progress.node, session)?;
+        self.current_session_mut(progress.node, session)?;
         if !is_transient(progress.state) {
             self.tasks.remove(&task_id);
             return Ok(());
@@ -309,7 +312,7 @@ impl Seen {
     }
 
     /// Returns a node's entry. Fails if `session` is not the node's newest session.
-    fn current(&mut self, node: NodeId, session: SessionId) -> Result<&mut SeenNode, SeenError> {
+    fn current_session_mut(&mut self, node: NodeId, session: SessionId) -> Result<&mut SeenNode, SeenError> {
         match self.nodes.get_mut(&node) {
             Some(seen) if seen.session == session => Ok(seen),
             _ => Err(SeenError::Stale { node, session }),

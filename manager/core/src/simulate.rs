@@ -99,7 +99,7 @@ pub fn simulate(state: &State, events: &BTreeSet<SimulatedEvent>, now: Timestamp
     // Finish work that is already in progress, so that it is not attributed to the events.
     cluster.settle();
     let before = cluster.state.clone();
-    let mut outcome = SimulationResult {
+    let mut result = SimulationResult {
         warnings: warnings(&before, events),
         ..SimulationResult::default()
     };
@@ -111,16 +111,16 @@ pub fn simulate(state: &State, events: &BTreeSet<SimulatedEvent>, now: Timestamp
         }
     }
     if !cluster.run() {
-        outcome.warnings.push(format!(
+        result.warnings.push(format!(
             "the simulation did not finish within {STEPS_MAX} steps or {} minutes of cluster time; the \
              results are partial",
             HORIZON_MS / 60_000
         ));
     }
-    outcome.duration_ms = cluster.settled_at.ms_since(started_at);
-    let touched: BTreeSet<NodeId> = events.iter().map(SimulatedEvent::node).collect();
-    outcome.tasks = compare::task_outcomes(&before, &cluster.state, &touched);
-    outcome
+    result.duration_ms = cluster.settled_at.ms_since(started_at);
+    let affected_nodes: BTreeSet<NodeId> = events.iter().map(SimulatedEvent::node).collect();
+    result.tasks = compare::task_outcomes(&before, &cluster.state, &affected_nodes);
+    result
 }
 
 impl SimulatedEvent {
@@ -157,7 +157,8 @@ fn warnings(state: &State, events: &BTreeSet<SimulatedEvent>) -> Vec<String> {
 
 fn no_op_warning(state: &State, event: &SimulatedEvent) -> Option<String> {
     let node = state.node(event.node())?;
-    let (name, state) = (node.name(), node.status.state);
+    let name = node.name();
+    let state = node.status.state;
     match event {
         SimulatedEvent::Kill(_) if state != NodeState::Ready => {
             Some(format!("node {name} is already {state}"))

@@ -7,9 +7,9 @@
 //! ```
 //!
 //! - A task on a node that is down or removed is `unknown` and never counts as running.
-//! - A slot is available while one of its tasks runs. An unavailable slot is `updating` if its task is
-//!   starting normally. It is `down` after a lost node, a crash, a failure to find a suitable node, or a
-//!   missed progress deadline.
+//! - A slot (one replica) is available while one of its tasks runs. An unavailable slot is `updating` if its
+//!   task is starting normally. It is `down` after a lost node, a crash, a failure to find a suitable node,
+//!   or a missed progress deadline.
 //! - A service with a slot that is down is `degraded`, or `down` if no slot is available.
 //! - On a manager that cannot confirm its state with a quorum, every object is `unknown`.
 
@@ -69,7 +69,7 @@ impl<'a> StatusEvaluator<'a> {
     }
 
     /// Replaces `health` with `unknown` if the state cannot be confirmed.
-    fn confirmed(&self, health: Health) -> Health {
+    fn unknown_if_stale(&self, health: Health) -> Health {
         self.unconfirmed_since.map_or(health, |since| {
             Unknown.with_reason("this manager's copy of the state may be out of date", since)
         })
@@ -91,7 +91,7 @@ impl<'a> StatusEvaluator<'a> {
             .description
             .as_ref()
             .and_then(|description| description.network_problems.first());
-        self.confirmed(match (status.state, node.full_disk(), network_problem) {
+        self.unknown_if_stale(match (status.state, node.full_disk(), network_problem) {
             (NodeState::Down | NodeState::EngineDown, ..) => {
                 let reason = status
                     .reason
@@ -129,7 +129,7 @@ impl<'a> StatusEvaluator<'a> {
         let worst = service_health
             .into_iter()
             .max_by_key(|(_, health)| (health.state, health.since));
-        self.confirmed(match worst {
+        self.unknown_if_stale(match worst {
             None => Healthy.with_reason("", stack.meta.updated_at),
             Some((_, worst)) if worst.state == Healthy => Healthy.with_reason("", worst.since),
             Some((name, worst)) => {

@@ -72,11 +72,11 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_btree_map(edits in prop::collection::vec((0..40_u8, any::<u8>()), 0..200)) {
-            let (mut list, mut tree) = (VecMap::default(), BTreeMap::new());
+            let (mut vec_map, mut btree_map) = (VecMap::default(), BTreeMap::new());
             for (key, value) in edits {
-                prop_assert_eq!(list.get(&key), tree.get(&key));
-                prop_assert_eq!(list.or_insert(key, value), tree.entry(key).or_insert(value));
-                prop_assert!(list.values().eq(tree.values()));
+                prop_assert_eq!(vec_map.get(&key), btree_map.get(&key));
+                prop_assert_eq!(vec_map.or_insert(key, value), btree_map.entry(key).or_insert(value));
+                prop_assert!(vec_map.values().eq(btree_map.values()));
             }
         }
     }

@@ -32,28 +32,29 @@ fn spec(name: &str, replicas: u64, networks: &[&str]) -> ServiceSpec {
     spec
 }
 
-fn service(world: &mut World, name: &str, replicas: u64, networks: &[&str]) -> ServiceId {
+fn create_service(world: &mut World, name: &str, replicas: u64, networks: &[&str]) -> ServiceId {
     let spec = spec(name, replicas, networks);
     world
         .operator(|request| revise::create(request, spec, None))
         .expect("a valid service")
 }
 
-fn nodes(world: &mut World, count: usize) {
+fn add_nodes(world: &mut World, count: usize) {
     for number in 1..=count {
         world.add_node(&format!("n{number}"), Resources::default());
     }
 }
 
-fn fail(world: &mut World, task: &Task) {
+fn fail_task(world: &mut World, task: &Task) {
     world.end_task(task, TaskState::Failed, Fault::Own, None);
 }
 
 fn addresses(state: &State, service: ServiceId) -> Vec<Ipv4Addr> {
-    let open = state
+    let unfinished = state
         .tasks_of_service(service)
         .filter(|task| !task.status.state.is_terminal());
-    open.flat_map(|task| &task.plan.addresses)
+    unfinished
+        .flat_map(|task| &task.plan.addresses)
         .map(|(_, address)| *address)
         .collect()
 }
@@ -61,23 +62,27 @@ fn addresses(state: &State, service: ServiceId) -> Vec<Ipv4Addr> {
 #[test]
 fn assigned_task_has_an_address() {
     let mut world = World::new(1);
-    nodes(&mut world, 2);
+    add_nodes(&mut world, 2);
     let net = world.add_network("net", "10.1.0.0/24");
-    let web = service(&mut world, "web", 3, &["net"]);
+    let web = create_service(&mut world, "web", 3, &["net"]);
     world.settle();
     assert_eq!(addresses(&world.state, web).len(), 3);
     let vip = &world.state.service(web).unwrap().addresses;
     assert_eq!(vip.len(), 1);
     let network = world.state.network(net).unwrap();
-    let carriers: BTreeSet<_> = world.state.nodes_on_network(net).collect();
-    assert_eq!(network.blocks.keys().copied().collect::<BTreeSet<_>>(), carriers);
+    let nodes_with_tasks: BTreeSet<_> = world.state.nodes_on_network(net).collect();
+    assert_eq!(
+        network.blocks.keys().copied().collect::<BTreeSet<_>>(),
+        nodes_with_tasks
+    );
+    // Three tasks and the virtual IP.
     assert_eq!(address::usage(&world.state, network).unwrap().used, 4);
 }
 
 #[test]
 fn failing_slot_uses_every_address_before_reusing_one() {
     let mut world = World::new(1);
-    nodes(&mut world, 1);
+    add_nodes(&mut world, 1);
     world.add_network("net", "10.1.0.0/26");
     let mut spec = spec("web", 1, &["net"]);
     // Bounded restart attempts disable the growing backoff.
@@ -90,17 +95,17 @@ fn failing_slot_uses_every_address_before_reusing_one() {
         let running = world.running(web);
         let task = running.first().expect("the task was restarted");
         assert!(seen.insert(task.plan.addresses[0].1), "round {round}: {seen:?}");
-        fail(&mut world, task);
+        fail_task(&mut world, task);
     }
 }
 
 #[test]
 fn tasks_on_a_full_network_wait_until_quarantine_ends() {
     let mut world = World::new(1);
-    nodes(&mut world, 2);
+    add_nodes(&mut world, 2);
     world.add_network("net", "10.1.0.0/26");
-    let web = service(&mut world, "web", 20, &["net"]);
-    let api = service(&mut world, "api", 20, &["net"]);
+    let web = create_service(&mut world, "web", 20, &["net"]);
+    let api = create_service(&mut world, "api", 20, &["net"]);
     world.advance(10_000);
     // 31 addresses, minus two virtual IPs.
     assert_eq!(world.running(web).len() + world.running(api).len(), 29);
@@ -150,9 +155,9 @@ fn perform(world: &mut World, action: &Action) {
             Some(id) => drop(world.operator(|request| revise::scale(request, id, *replicas))),
             None => {
                 let networks: &[&str] = if *service_index == 2 {
-                    &["one", "two"]
+                    &["small", "large"]
                 } else {
-                    &["one"]
+                    &["small"]
                 };
                 let spec = spec(&name(service_index), *replicas, networks);
                 world.operator(|request| revise::create(request, spec, None));
@@ -166,7 +171,7 @@ fn perform(world: &mut World, action: &Action) {
                 .map(|task| Task::clone(task))
                 .collect();
             if let Some(task) = running.get(which % running.len().max(1)) {
-                fail(world, task);
+                fail_task(world, task);
             }
         }
         Action::Wait(ms) => world.advance(*ms),
@@ -190,8 +195,8 @@ proptest! {
     #[test]
     fn all_addresses_and_blocks_are_released(actions in prop::collection::vec(action(), 1..25)) {
         let mut world = World::new(7);
-        nodes(&mut world, 3);
-        let networks = [world.add_network("one", "10.1.0.0/26"), world.add_network("two", "10.2.0.0/24")];
+        add_nodes(&mut world, 3);
+        let networks = [world.add_network("small", "10.1.0.0/26"), world.add_network("large", "10.2.0.0/24")];
         for action in &actions {
             perform(&mut world, action);
         }

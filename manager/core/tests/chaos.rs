@@ -27,43 +27,58 @@ const HEAVY_NANO_CPUS: u64 = 2_500_000_000;
 
 const SERVICES: [&str; 5] = ["web", "api", "agent", "db", "batch"];
 
+/// One random action. Services are indexes into `SERVICES`, and node `i` is named `n{i}`.
 #[derive(Debug, Clone)]
 enum Event {
     Scale(usize, u64),
-    Update(usize, u8, Policy),
+    /// Updates a service to the image with this tag.
+    Update(usize, u8, UpdateParams),
     Rollback(usize),
     Drain(usize),
     Pause(usize),
     Activate(usize),
+    /// Disconnects a node.
     Lose(usize),
+    /// Reconnects a node.
     Return(usize),
     Reboot(usize),
+    /// Sets whether a node has the label that constrained services avoid.
     Label(usize, bool),
+    /// Crashes the nth running task.
     Fail(usize),
+    /// Ends the nth running task as an Engine restart would.
     EngineRestart(usize),
+    /// Gives the image with this tag one of the behaviors in `apply_event`.
     ImageBehavior(u8, u8),
     LeaderChange,
+    /// Runs one reconcile pass.
     Step,
+    /// Lets the agents advance each task by one state.
     Work,
+    /// Runs the leader and the agents until they are idle.
     Settle,
+    /// Advances time by this many milliseconds.
     Advance(u64),
 }
 
 #[derive(Debug, Clone)]
-struct Policy {
+struct UpdateParams {
     parallelism: u64,
     delay_ms: u64,
     monitor_ms: u64,
+    /// The failure action: 0 pauses, 1 continues and 2 rolls back.
     action: u8,
+    /// Whether the service avoids nodes with the label `skip=yes`.
     constrained: bool,
+    /// Whether `web` reserves `HEAVY_NANO_CPUS`.
     heavy: bool,
 }
 
-fn policy() -> impl Strategy<Value = Policy> {
+fn update_params() -> impl Strategy<Value = UpdateParams> {
     let waits = prop_oneof![Just(0_u64), Just(3_000)];
     let content = (any::<bool>(), any::<bool>());
     (0_u64..4, waits.clone(), waits, 0_u8..3, content).prop_map(
-        |(parallelism, delay_ms, monitor_ms, action, (constrained, heavy))| Policy {
+        |(parallelism, delay_ms, monitor_ms, action, (constrained, heavy))| UpdateParams {
             parallelism,
             delay_ms,
             monitor_ms,
@@ -79,7 +94,7 @@ fn event() -> impl Strategy<Value = Event> {
     let node = 0..NODES;
     prop_oneof![
         1 => (0_usize..2, 0_u64..7).prop_map(|(service, replicas)| Event::Scale(service, replicas)),
-        4 => (service.clone(), 1_u8..5, policy()).prop_map(|(s, image, p)| Event::Update(s, image, p)),
+        4 => (service.clone(), 1_u8..5, update_params()).prop_map(|(service, image, params)| Event::Update(service, image, params)),
         1 => service.clone().prop_map(Event::Rollback),
         1 => node.clone().prop_map(Event::Drain),
         1 => node.clone().prop_map(Event::Pause),
@@ -87,7 +102,7 @@ fn event() -> impl Strategy<Value = Event> {
         1 => node.clone().prop_map(Event::Lose),
         2 => node.clone().prop_map(Event::Return),
         1 => node.clone().prop_map(Event::Reboot),
-        1 => (node, any::<bool>()).prop_map(|(node, on)| Event::Label(node, on)),
+        1 => (node, any::<bool>()).prop_map(|(node, is_skipped)| Event::Label(node, is_skipped)),
         1 => (0_usize..20).prop_map(Event::Fail),
         1 => (0_usize..20).prop_map(Event::EngineRestart),
         1 => (1_u8..5, 0_u8..5).prop_map(|(image, behavior)| Event::ImageBehavior(image, behavior)),
@@ -119,7 +134,7 @@ fn cluster(seed: u64) -> World {
         spec.settings.restart.delay_ms = 1_000;
         match name {
             "agent" => spec.settings.mode = SchedulingMode::Global,
-            "db" => spec.template.container.mounts.push(data()),
+            "db" => spec.template.container.mounts.push(data_volume()),
             "batch" => {
                 spec.settings.mode = SchedulingMode::ReplicatedJob {
                     max_concurrent: 2,
@@ -156,7 +171,7 @@ fn make_jobs_complete(world: &mut World) {
     }
 }
 
-fn data() -> Mount {
+fn data_volume() -> Mount {
     Mount {
         destination: "/data".to_owned(),
         read_only: false,
@@ -179,10 +194,14 @@ fn apply_event(world: &mut World, event: &Event) {
             let id = world.service_named(SERVICES[*service]).id;
             // `api` uses a host port, so more replicas than nodes cannot be placed and an update would never
             // finish.
-            let most = if *service == 1 { NODES as u64 } else { u64::MAX };
-            world.operator(|request| revise::scale(request, id, (*replicas).min(most)));
+            let max_replicas = if SERVICES[*service] == "api" {
+                NODES as u64
+            } else {
+                u64::MAX
+            };
+            world.operator(|request| revise::scale(request, id, (*replicas).min(max_replicas)));
         }
-        Event::Update(service, image, policy) => update(world, SERVICES[*service], *image, policy),
+        Event::Update(service, image, params) => update(world, SERVICES[*service], *image, params),
         Event::Rollback(service) => {
             let id = world.service_named(SERVICES[*service]).id;
             world.operator(|request| revise::rollback(request, id, None, RollbackScope::Template));
@@ -193,8 +212,8 @@ fn apply_event(world: &mut World, event: &Event) {
         Event::Lose(number) => world.disconnect(&node(number)),
         Event::Return(number) if !alive(world, number) => world.reconnect(&node(number), Rebooted::No),
         Event::Reboot(number) => world.reconnect(&node(number), Rebooted::Yes),
-        Event::Label(number, on) => {
-            let skip = if *on { "yes" } else { "no" };
+        Event::Label(number, is_skipped) => {
+            let skip = if *is_skipped { "yes" } else { "no" };
             world.change_node(&node(number), |node| {
                 node.plan.labels.insert("skip".to_owned(), skip.to_owned());
             });
@@ -245,7 +264,7 @@ fn fail_task(world: &mut World, nth: usize, fault: Fault, reason: Option<Reason>
     }
 }
 
-fn update(world: &mut World, name: &str, image: u8, policy: &Policy) {
+fn update(world: &mut World, name: &str, image: u8, params: &UpdateParams) {
     let service = world.service_named(name);
     let revision = world.state.revision(service.revision).expect("its revision");
     let mut spec = ServiceSpec {
@@ -257,14 +276,14 @@ fn update(world: &mut World, name: &str, image: u8, policy: &Policy) {
     let repository = if is_job { "batch" } else { "app" };
     spec.template.container.image = format!("{repository}:{image}");
     spec.template.placement.constraints.clear();
-    if policy.constrained {
+    if params.constrained {
         spec.template
             .placement
             .constraints
             .push("node.labels.skip!=yes".to_owned());
     }
     if name == "web" {
-        spec.template.resources.reservations.nano_cpus = if policy.heavy {
+        spec.template.resources.reservations.nano_cpus = if params.heavy {
             HEAVY_NANO_CPUS
         } else {
             LIGHT_NANO_CPUS
@@ -281,13 +300,13 @@ fn update(world: &mut World, name: &str, image: u8, policy: &Policy) {
         world.operator(|request| revise::update(request, service.id, spec));
         return;
     }
-    for rules in [&mut spec.settings.update, &mut spec.settings.rollback] {
-        rules.parallelism = policy.parallelism;
-        rules.delay_ms = policy.delay_ms;
-        rules.monitor_ms = policy.monitor_ms;
-        rules.order = order;
+    for policy in [&mut spec.settings.update, &mut spec.settings.rollback] {
+        policy.parallelism = params.parallelism;
+        policy.delay_ms = params.delay_ms;
+        policy.monitor_ms = params.monitor_ms;
+        policy.order = order;
     }
-    spec.settings.update.failure_action = match policy.action {
+    spec.settings.update.failure_action = match params.action {
         0 => FailureAction::Pause,
         1 => FailureAction::Continue,
         _ => FailureAction::Rollback,
@@ -340,8 +359,8 @@ fn heal(world: &mut World) {
 /// Reverts `web` to the light reservation, because an update that does not fit never finishes.
 fn make_light(world: &mut World) {
     let web = world.service_named("web");
-    let wanted = world.state.revision(web.revision).expect("its revision");
-    let mut template = TaskTemplate::clone(&wanted.template);
+    let desired = world.state.revision(web.revision).expect("its revision");
+    let mut template = TaskTemplate::clone(&desired.template);
     if template.resources.reservations.nano_cpus == HEAVY_NANO_CPUS {
         template.resources.reservations.nano_cpus = LIGHT_NANO_CPUS;
         let spec = ServiceSpec {
@@ -356,20 +375,20 @@ fn make_light(world: &mut World) {
 /// Asserts that a task has the desired container spec and meets the constraints. Its revision number may
 /// differ.
 fn check_content(world: &World, service: &Service, task: &Task) {
-    let wanted = &world
+    let desired = &world
         .state
         .revision(service.revision)
         .expect("its revision")
         .template;
     let actual = world.state.template_of(task).expect("its template");
     let (name, log) = (&service.name, world.log_text());
-    assert_eq!(actual.container, wanted.container, "{name}\n{log}");
+    assert_eq!(actual.container, desired.container, "{name}\n{log}");
     let node = task
         .plan
         .node
         .and_then(|node| world.state.node(node))
         .expect("a node");
-    let constraints = constraint::parse_all(&wanted.placement.constraints).expect("valid constraints");
+    let constraints = constraint::parse_all(&desired.placement.constraints).expect("valid constraints");
     assert!(
         constraints.iter().all(|constraint| constraint.matches(node)),
         "a task of {name} violates its constraints\n{log}"
@@ -383,13 +402,13 @@ fn check_healed(world: &mut World) {
             assert_eq!(job.state, JobState::Complete, "{name}\n{}", world.log_text());
             continue;
         }
-        let wanted = match service.settings.mode {
+        let desired = match service.settings.mode {
             SchedulingMode::Replicated { replicas } => replicas as usize,
             _ => NODES,
         };
         let running = world.running(service.id);
         let log = world.log_text();
-        assert_eq!(running.len(), wanted, "running tasks of {name}\n{log}");
+        assert_eq!(running.len(), desired, "running tasks of {name}\n{log}");
         for task in &running {
             check_content(world, &service, task);
         }
@@ -407,7 +426,7 @@ fn check_healed(world: &mut World) {
 /// Regression test from the property below: the update advances in the same transaction as the scale-down.
 #[test]
 fn scale_down_during_an_update_step() {
-    let policy = Policy {
+    let params = UpdateParams {
         parallelism: 0,
         delay_ms: 0,
         monitor_ms: 0,
@@ -415,11 +434,11 @@ fn scale_down_during_an_update_step() {
         constrained: false,
         heavy: false,
     };
-    heals_from(
+    assert_heals_after(
         0,
         &[
             Event::Settle,
-            Event::Update(0, 1, policy),
+            Event::Update(0, 1, params),
             Event::Step,
             Event::Work,
             Event::Scale(0, 1),
@@ -427,7 +446,7 @@ fn scale_down_during_an_update_step() {
     );
 }
 
-fn heals_from(seed: u64, events: &[Event]) {
+fn assert_heals_after(seed: u64, events: &[Event]) {
     let mut world = cluster(seed);
     for event in events {
         let line = format!("-- {event:?}");
@@ -448,7 +467,7 @@ proptest! {
     })]
     #[test]
     fn the_cluster_heals_from_everything(seed in any::<u64>(), events in prop::collection::vec(event(), 1..40)) {
-        heals_from(seed, &events);
+        assert_heals_after(seed, &events);
     }
 }
 

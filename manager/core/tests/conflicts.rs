@@ -40,12 +40,12 @@ fn cluster(seed: u64) -> World {
 /// Returns the number of running tasks, the number of non-terminal tasks, and the rollout state.
 fn outcome(world: &World) -> (usize, usize, Option<RolloutState>) {
     let service = world.service_named("web");
-    let open = world
+    let unfinished = world
         .state
         .tasks()
         .filter(|task| !task.status.state.is_terminal());
     let rollout = service.rollout.map(|rollout| rollout.state);
-    (world.running(service.id).len(), open.count(), rollout)
+    (world.running(service.id).len(), unfinished.count(), rollout)
 }
 
 /// A scale-down leaves no surplus tasks even if every second group is rejected.
@@ -69,17 +69,17 @@ proptest! {
     fn conflicting_groups_are_retried(
         seed in any::<u64>(),
         contention in 2_usize..6,
-        first in 0_u64..8,
-        then in 0_u64..8,
+        initial_replicas in 0_u64..8,
+        updated_replicas in 0_u64..8,
         drained in any::<bool>(),
         lost in any::<bool>(),
     ) {
         let mut world = cluster(seed);
         world.contention = contention;
-        let id = world.operator(|request| revise::create(request, spec("app:1", first), None)).expect("created");
+        let id = world.operator(|request| revise::create(request, spec("app:1", initial_replicas), None)).expect("created");
         world.settle();
-        prop_assert_eq!(outcome(&world).0 as u64, first, "{}", world.log_text());
-        world.operator(|request| revise::update(request, id, spec("app:2", then)));
+        prop_assert_eq!(outcome(&world).0 as u64, initial_replicas, "{}", world.log_text());
+        world.operator(|request| revise::update(request, id, spec("app:2", updated_replicas)));
         if drained {
             world.change_node("n1", |node| node.plan.availability = Availability::Drain);
         }
@@ -88,8 +88,8 @@ proptest! {
         }
         world.advance(120_000);
         let running = world.running(id).iter().filter(|task| task.plan.desired.wants_to_run()).count();
-        prop_assert_eq!(running as u64, then, "{}", world.log_text());
-        let done = outcome(&world).2;
-        prop_assert!(done != Some(RolloutState::Running), "{done:?}\n{}", world.log_text());
+        prop_assert_eq!(running as u64, updated_replicas, "{}", world.log_text());
+        let rollout_state = outcome(&world).2;
+        prop_assert!(rollout_state != Some(RolloutState::Running), "{rollout_state:?}\n{}", world.log_text());
     }
 }

@@ -21,6 +21,7 @@ use shoal_proto::object::task::Task;
 use shoal_proto::object::{Cause, Meta};
 use shoal_proto::spec::container::LogDriver;
 use shoal_proto::spec::resources::Resources;
+use shoal_proto::time::Timestamp;
 
 use world::World;
 
@@ -29,6 +30,7 @@ struct Host {
     cores: u64,
     gib: u64,
     zone: Option<u8>,
+    /// 0 drains the node, 1 pauses it, and any other value leaves it active.
     availability: u8,
     is_down: bool,
     is_arm: bool,
@@ -47,14 +49,17 @@ struct ServiceParams {
     replicas: u64,
     half_cores: u64,
     mib: u64,
+    /// Indexes into `CONSTRAINTS`.
     constraints: Vec<u8>,
     max_per_node: u64,
     host_port: Option<u16>,
+    /// Whether the service requires linux/arm64.
     platform: bool,
+    /// Whether the service requires the log plugin `fancy`.
     plugin: bool,
     generic_request: &'static str,
     /// Whether to spread over zones with a `max_skew` of 1.
-    even: bool,
+    limits_skew: bool,
 }
 
 const CONSTRAINTS: [&str; 7] = [
@@ -101,17 +106,21 @@ fn service_params() -> impl Strategy<Value = ServiceParams> {
         prop::bool::weighted(0.2),
     );
     (amounts, constraints, 0_u64..3, port, kinds).prop_map(
-        |(amounts, constraints, max_per_node, host_port, kinds)| ServiceParams {
-            replicas: amounts.0,
-            half_cores: amounts.1,
-            mib: amounts.2,
-            constraints,
-            max_per_node,
-            host_port,
-            platform: kinds.0,
-            plugin: kinds.1,
-            generic_request: kinds.2,
-            even: kinds.3,
+        |(amounts, constraints, max_per_node, host_port, kinds)| {
+            let (replicas, half_cores, mib) = amounts;
+            let (platform, plugin, generic_request, limits_skew) = kinds;
+            ServiceParams {
+                replicas,
+                half_cores,
+                mib,
+                constraints,
+                max_per_node,
+                host_port,
+                platform,
+                plugin,
+                generic_request,
+                limits_skew,
+            }
         },
     )
 }
@@ -128,7 +137,7 @@ fn spec(number: usize, params: &ServiceParams) -> ServiceSpec {
         .iter()
         .map(|index| CONSTRAINTS[usize::from(*index)].to_owned());
     placement.constraints = constraints.collect();
-    if params.even {
+    if params.limits_skew {
         placement.spread.push("node.labels.zone".to_owned());
         placement.max_skew = 1;
     }
@@ -224,7 +233,7 @@ fn disrupt_nodes(world: &mut World, hosts: &[Host]) {
     world.advance(20_000);
 }
 
-fn write(state: &mut State, now: shoal_proto::time::Timestamp, build: impl FnOnce(&mut Group)) {
+fn write(state: &mut State, now: Timestamp, build: impl FnOnce(&mut Group)) {
     let mut group = Group::new();
     build(&mut group);
     let proposal = Proposal::new(now, Cause::default(), vec![group]);
@@ -233,7 +242,7 @@ fn write(state: &mut State, now: shoal_proto::time::Timestamp, build: impl FnOnc
 }
 
 /// Returns a copy of the state with the fix applied.
-fn apply(world: &World, task: TaskId, fix: &Fix) -> State {
+fn state_with_fix(world: &World, task: TaskId, fix: &Fix) -> State {
     let (mut state, now) = (world.state.clone(), world.now);
     let service = |id| world.state.task(id).map(|task| task.plan.service);
     for change in &fix.changes {
@@ -273,18 +282,13 @@ fn apply(world: &World, task: TaskId, fix: &Fix) -> State {
             Remedy::FreeGenericResource(node, _, holders) => {
                 delete_tasks(&mut state, now, *node, |id| holders.contains(&id));
             }
-            Remedy::NewNode(suggested) => join(&mut state, now, suggested),
+            Remedy::NewNode(suggested) => add_suggested_node(&mut state, now, suggested),
         }
     }
     state
 }
 
-fn recover_node(
-    state: &mut State,
-    now: shoal_proto::time::Timestamp,
-    id: NodeId,
-    edit: impl FnOnce(&mut NodeDescription),
-) {
+fn recover_node(state: &mut State, now: Timestamp, id: NodeId, edit: impl FnOnce(&mut NodeDescription)) {
     let mut status = state.node(id).expect("the node").status.clone();
     status.state = NodeState::Ready;
     edit(status.description.as_mut().expect("the node has a description"));
@@ -297,12 +301,7 @@ fn recover_node(
 }
 
 /// Deletes the node's tasks that match the predicate.
-fn delete_tasks(
-    state: &mut State,
-    now: shoal_proto::time::Timestamp,
-    node: NodeId,
-    should_delete: impl Fn(TaskId) -> bool,
-) {
+fn delete_tasks(state: &mut State, now: Timestamp, node: NodeId, should_delete: impl Fn(TaskId) -> bool) {
     let tasks: Vec<Arc<Task>> = state
         .tasks_on_node(node)
         .filter(|task| should_delete(task.id))
@@ -315,7 +314,7 @@ fn delete_tasks(
     }
 }
 
-fn join(state: &mut State, now: shoal_proto::time::Timestamp, suggested: &SuggestedNode) {
+fn add_suggested_node(state: &mut State, now: Timestamp, suggested: &SuggestedNode) {
     let platform = suggested.platform.clone().unwrap_or_default();
     let description = NodeDescription {
         hostname: "new".to_owned(),
@@ -344,7 +343,7 @@ fn join(state: &mut State, now: shoal_proto::time::Timestamp, suggested: &Sugges
 }
 
 /// Returns whether the scheduler assigns a node to this task.
-fn can_be_placed(state: &State, now: shoal_proto::time::Timestamp, task: TaskId) -> bool {
+fn can_be_placed(state: &State, now: Timestamp, task: TaskId) -> bool {
     let mut ids = IdSource::from_seed(1);
     let mut draft = Draft::new(state, &mut ids, now);
     scheduler::place(&mut draft, &mut NodeCache::new(state), &[task]);
@@ -380,7 +379,7 @@ fn check_fixes(world: &World) -> Result<(), TestCaseError> {
             "no fix: {explanation:?}"
         );
         for fix in &explanation.fixes {
-            let state = apply(world, id, fix);
+            let state = state_with_fix(world, id, fix);
             prop_assert!(
                 can_be_placed(&state, world.now, id),
                 "does not help: {fix:?} of {explanation:?}"
@@ -414,7 +413,7 @@ fn suggested_node_names_a_usable_zone() {
         platform: false,
         plugin: false,
         generic_request: "gpu=2",
-        even: true,
+        limits_skew: true,
     };
     let hosts = [host(None, 0, "gpu=a,b,licence=2"), host(Some(0), 2, "")];
     check_fixes(&cluster(0, &hosts, &[params])).unwrap();

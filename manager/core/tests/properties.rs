@@ -22,10 +22,14 @@ use shoal_proto::spec::resources::Resources;
 use world::agent::ImageBehavior;
 use world::{World, parse_generic_request, parse_generic_resources};
 
+/// A value of `Host::availability` that leaves the node active.
+const ACTIVE: u8 = 5;
+
 #[derive(Debug, Clone)]
 struct Host {
     cores: u64,
     zone: u8,
+    /// 0 drains the node, 1 pauses it, and any other value leaves it active.
     availability: u8,
     generic_resources: &'static str,
 }
@@ -35,6 +39,7 @@ struct ServiceParams {
     replicas: u64,
     half_cores: u64,
     zone: Option<u8>,
+    /// Whether the constraint excludes `zone` instead of requiring it.
     not_zone: bool,
     max_per_node: u64,
     host_port: Option<u16>,
@@ -113,7 +118,7 @@ fn build_spec(number: usize, params: &ServiceParams) -> ServiceSpec {
     spec
 }
 
-fn hosts(world: &mut World, hosts: &[Host]) {
+fn add_hosts(world: &mut World, hosts: &[Host]) {
     for (number, host) in hosts.iter().enumerate() {
         let name = format!("n{number}");
         let resources = Resources {
@@ -121,8 +126,8 @@ fn hosts(world: &mut World, hosts: &[Host]) {
             ..Resources::default()
         };
         world.add_node(&name, resources);
-        world.change_description(&name, |known| {
-            known.generic = Some(parse_generic_resources(host.generic_resources))
+        world.change_description(&name, |description| {
+            description.generic = Some(parse_generic_resources(host.generic_resources))
         });
         world.change_node(&name, |node| {
             node.plan.labels.insert("zone".to_owned(), host.zone.to_string());
@@ -135,7 +140,8 @@ fn hosts(world: &mut World, hosts: &[Host]) {
     }
 }
 
-fn counts(state: &State, tasks: &[Task], eligible: &BTreeSet<NodeId>) -> Vec<usize> {
+/// Returns the number of tasks on each of the `eligible` nodes.
+fn tasks_per_node(state: &State, tasks: &[Task], eligible: &BTreeSet<NodeId>) -> Vec<usize> {
     let mut counts: BTreeMap<NodeId, usize> = eligible.iter().map(|node| (*node, 0)).collect();
     for task in tasks {
         *counts.entry(task.plan.node.expect("placed")).or_default() += 1;
@@ -164,8 +170,8 @@ fn max_skew(world: &World, running: &[Task], over_zones: bool) -> usize {
         } else {
             node.id.to_string()
         };
-        let here = running.iter().filter(|task| task.plan.node == Some(node.id));
-        *counts.entry(domain).or_default() += here.count();
+        let on_node = running.iter().filter(|task| task.plan.node == Some(node.id));
+        *counts.entry(domain).or_default() += on_node.count();
     }
     counts.values().max().unwrap_or(&0) - counts.values().min().unwrap_or(&0)
 }
@@ -181,7 +187,7 @@ proptest! {
         services in prop::collection::vec(service_params(), 1..6),
     ) {
         let mut world = World::new(seed);
-        hosts(&mut world, &nodes);
+        add_hosts(&mut world, &nodes);
         for (number, params) in services.iter().enumerate() {
             let spec = build_spec(number, params);
             world.operator(|request| revise::create(request, spec, None));
@@ -190,7 +196,7 @@ proptest! {
             }
         }
         world.settle();
-        let waiting: Vec<Task> = world.state.tasks().filter(|t| t.plan.node.is_none()).map(|t| Task::clone(t)).collect();
+        let waiting: Vec<Task> = world.state.tasks().filter(|task| task.plan.node.is_none()).map(|task| Task::clone(task)).collect();
         for task in &waiting {
             prop_assert!(matches!(task.plan.pending.as_deref(), Some(Reason::NoSuitableNode(_))), "{task:?} has no pending reason");
         }
@@ -209,34 +215,35 @@ proptest! {
         seed in any::<u64>(),
         zones in prop::collection::vec(0_u8..3, 1..8),
         first in 0_u64..15,
-        grown in 0_u64..15,
+        added in 0_u64..15,
         spread in any::<bool>(),
     ) {
         let mut world = World::new(seed);
-        let hosts_of: Vec<Host> = zones.iter().map(|zone| Host { cores: 8, zone: *zone, availability: 5, generic_resources: "" }).collect();
-        hosts(&mut world, &hosts_of);
+        let hosts: Vec<Host> = zones.iter().map(|zone| Host { cores: 8, zone: *zone, availability: ACTIVE, generic_resources: "" }).collect();
+        add_hosts(&mut world, &hosts);
         let mut spec = spec("web".to_owned(), first);
         if spread {
             spec.template.placement.spread.push("node.labels.zone".to_owned());
         }
         let id = world.operator(|request| revise::create(request, spec, None)).expect("created");
         world.settle();
-        world.operator(|request| revise::scale(request, id, first + grown));
+        world.operator(|request| revise::scale(request, id, first + added));
         world.settle();
         let running = world.running(id);
-        prop_assert_eq!(running.len() as u64, first + grown);
+        prop_assert_eq!(running.len() as u64, first + added);
         let eligible: BTreeSet<NodeId> = world.state.nodes().map(|node| node.id).collect();
         if !spread {
-            let counts = counts(&world.state, &running, &eligible);
+            let counts = tasks_per_node(&world.state, &running, &eligible);
             prop_assert!(differ_by_at_most_one(&counts), "{counts:?}");
             return Ok(());
         }
+        // Each zone's task count, and the task count of each node in it.
         let mut by_zone: BTreeMap<String, (usize, BTreeMap<NodeId, usize>)> = BTreeMap::new();
         for node in world.state.nodes() {
-            let here = running.iter().filter(|task| task.plan.node == Some(node.id)).count();
+            let on_node = running.iter().filter(|task| task.plan.node == Some(node.id)).count();
             let zone = by_zone.entry(node.plan.labels["zone"].clone()).or_default();
-            zone.0 += here;
-            zone.1.insert(node.id, here);
+            zone.0 += on_node;
+            zone.1.insert(node.id, on_node);
         }
         let zones: Vec<usize> = by_zone.values().map(|zone| zone.0).collect();
         prop_assert!(differ_by_at_most_one(&zones), "{zones:?}");
@@ -253,8 +260,8 @@ proptest! {
         spread in any::<bool>(),
     ) {
         let mut world = World::new(rollout.seed);
-        let roomy = |zone: &u8| Host { cores: 8, zone: *zone, availability: 5, generic_resources: "" };
-        hosts(&mut world, &zones.iter().map(roomy).collect::<Vec<_>>());
+        let large_host = |zone: &u8| Host { cores: 8, zone: *zone, availability: ACTIVE, generic_resources: "" };
+        add_hosts(&mut world, &zones.iter().map(large_host).collect::<Vec<_>>());
         let mut spec = spec("web".to_owned(), rollout.replicas);
         spec.settings.update.parallelism = rollout.parallelism;
         spec.settings.update.order = rollout.order;
@@ -274,25 +281,26 @@ proptest! {
     #[test]
     fn an_update_keeps_its_bounds_at_every_moment(rollout in update()) {
         let mut world = start_update(&rollout, None);
-        let least = Rc::new(RefCell::new((usize::MAX, 0_usize)));
-        let seen = Rc::clone(&least);
+        // The fewest and the most tasks that were running after any log entry.
+        let extremes = Rc::new(RefCell::new((usize::MAX, 0_usize)));
+        let watched_extremes = Rc::clone(&extremes);
         world.watcher = Some(Box::new(move |state| {
             let running = state.tasks().filter(|task| task.status.state == TaskState::Running).count();
-            let mut bounds = seen.borrow_mut();
+            let mut bounds = watched_extremes.borrow_mut();
             *bounds = (bounds.0.min(running), bounds.1.max(running));
         }));
         world.advance(300_000);
-        let (fewest, most) = *least.borrow();
+        let (fewest, most) = *extremes.borrow();
         let replicas = rollout.replicas as usize;
-        let at_once = if rollout.parallelism == 0 { replicas } else { rollout.parallelism as usize };
+        let parallelism = if rollout.parallelism == 0 { replicas } else { rollout.parallelism as usize };
         match rollout.order {
             UpdateOrder::StopFirst => {
-                prop_assert!(fewest + at_once >= replicas, "{fewest} of {replicas} ran\n{}", world.log_text());
+                prop_assert!(fewest + parallelism >= replicas, "{fewest} of {replicas} ran\n{}", world.log_text());
                 prop_assert!(most <= replicas, "{most} ran\n{}", world.log_text());
             }
             UpdateOrder::StartFirst => {
                 prop_assert!(fewest >= replicas, "{fewest} of {replicas} ran\n{}", world.log_text());
-                prop_assert!(most <= replicas + at_once, "{most} ran\n{}", world.log_text());
+                prop_assert!(most <= replicas + parallelism, "{most} ran\n{}", world.log_text());
             }
         }
         prop_assert_eq!(outcome(&world), Some((RolloutState::Completed, replicas, replicas)));
@@ -308,9 +316,9 @@ proptest! {
             _ => None,
         };
         let rollout = Update { action, ..rollout };
-        let mut quiet = start_update(&rollout, behavior);
-        let steps = run_steps(&mut quiet, None);
-        let expected = outcome(&quiet);
+        let mut baseline = start_update(&rollout, behavior);
+        let steps = run_steps(&mut baseline, None);
+        let expected = outcome(&baseline);
         for failover_step in (0..steps).step_by(1 + steps / 12) {
             let mut world = start_update(&rollout, behavior);
             run_steps(&mut world, Some(failover_step));
@@ -328,6 +336,7 @@ struct Update {
     delay_ms: u64,
     monitor_ms: u64,
     order: UpdateOrder,
+    /// The failure action: 0 pauses, 1 continues and 2 rolls back.
     action: u8,
 }
 
@@ -414,7 +423,7 @@ fn run_steps(world: &mut World, failover_step: Option<usize>) -> usize {
 fn outcome(world: &World) -> Option<(RolloutState, usize, usize)> {
     let service = world.service_named("web");
     let running = world.running(service.id);
-    let image = |task: &&Task| {
+    let has_new_image = |task: &&Task| {
         world
             .state
             .template_of(task)
@@ -427,6 +436,6 @@ fn outcome(world: &World) -> Option<(RolloutState, usize, usize)> {
         "two tasks run in one slot\n{}",
         world.log_text()
     );
-    let new = running.iter().filter(image).count();
+    let new = running.iter().filter(has_new_image).count();
     Some((service.rollout?.state, running.len(), new))
 }

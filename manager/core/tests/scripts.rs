@@ -45,12 +45,15 @@ fn run_script(text: &str) -> String {
 
 #[test]
 fn scripts_match_their_golden_output() {
-    let only = std::env::var("SHOAL_SCRIPT").unwrap_or_default();
+    let name_filter = std::env::var("SHOAL_SCRIPT").unwrap_or_default();
     let bless = std::env::var("SHOAL_BLESS").is_ok();
     let mut failures = Vec::new();
-    let all = scripts();
-    assert!(all.len() > 1, "no scripts found");
-    for path in all.iter().filter(|path| path.to_string_lossy().contains(&only)) {
+    let paths = scripts();
+    assert!(paths.len() > 1, "no scripts found");
+    for path in paths
+        .iter()
+        .filter(|path| path.to_string_lossy().contains(&name_filter))
+    {
         let text = std::fs::read_to_string(path).expect("a script");
         let name = path
             .file_name()
@@ -77,23 +80,24 @@ fn scripts_match_their_golden_output() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-fn difference(path: &Path, text: &str, actual: &str) -> String {
+/// Formats the expected and the actual text from their first differing line on.
+fn difference(path: &Path, expected: &str, actual: &str) -> String {
     let name = path
         .file_name()
         .unwrap_or_default()
         .to_string_lossy()
         .into_owned();
-    let first = text
+    let first = expected
         .lines()
         .zip(actual.lines())
-        .position(|(one, other)| one != other);
-    let from = first.unwrap_or_else(|| text.lines().count().min(actual.lines().count()));
-    let some = |all: &str| all.lines().skip(from).take(12).collect::<Vec<_>>().join("\n");
+        .position(|(expected_line, actual_line)| expected_line != actual_line);
+    let from = first.unwrap_or_else(|| expected.lines().count().min(actual.lines().count()));
+    let excerpt = |lines: &str| lines.lines().skip(from).take(12).collect::<Vec<_>>().join("\n");
     format!(
         "{name}, line {}:\nexpected:\n{}\nactual:\n{}",
         from + 1,
-        some(text),
-        some(actual)
+        excerpt(expected),
+        excerpt(actual)
     )
 }
 

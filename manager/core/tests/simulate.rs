@@ -75,15 +75,16 @@ fn spec(number: usize, params: &ServiceParams) -> ServiceSpec {
 
 /// Maps each slot to the node of its running task. Only ready, active nodes count.
 fn placements(state: &State) -> BTreeMap<(ServiceId, SlotKey), NodeId> {
-    let working = state
+    let running = state
         .tasks()
         .filter(|task| task.status.state == TaskState::Running && task.plan.desired.wants_to_run());
-    let here = working.filter_map(|task| {
+    let placements = running.filter_map(|task| {
         let node = state.node(task.plan.node?)?;
-        let stays = node.status.state == NodeState::Ready && node.plan.availability == Availability::Active;
-        stays.then_some(((task.plan.service, task.plan.slot), node.id))
+        let is_active =
+            node.status.state == NodeState::Ready && node.plan.availability == Availability::Active;
+        is_active.then_some(((task.plan.service, task.plan.slot), node.id))
     });
-    here.collect()
+    placements.collect()
 }
 
 proptest! {
@@ -113,17 +114,19 @@ proptest! {
             world.operator(|request| revise::create(request, spec, None));
         }
         world.advance(10_000);
-        let earlier = world.state.clone();
-        let before = placements(&earlier);
-        let chosen: Vec<&String> = victims.iter().filter_map(|at| names.get(*at)).collect();
-        let events: BTreeSet<SimulatedEvent> = chosen
+        // Predict the outcome.
+        let state_before = world.state.clone();
+        let before = placements(&state_before);
+        let victim_names: Vec<&String> = victims.iter().filter_map(|index| names.get(*index)).collect();
+        let events: BTreeSet<SimulatedEvent> = victim_names
             .iter()
             .map(|name| world.node_named(name).id)
             .map(|id| if kill { SimulatedEvent::Kill(id) } else { SimulatedEvent::Drain(id) })
             .collect();
         let predicted = simulate(&world.state, &events, world.now);
 
-        for name in chosen {
+        // Perform the events.
+        for name in victim_names {
             if kill {
                 world.disconnect(name);
             } else {
@@ -132,11 +135,12 @@ proptest! {
         }
         world.advance(180_000);
         let after = placements(&world.state);
+        // Compare the prediction with the result.
         let outcomes: BTreeMap<(ServiceId, SlotKey), SlotResult> = predicted
             .tasks
             .iter()
             .filter_map(|outcome| {
-                let task = earlier.task(outcome.task)?;
+                let task = state_before.task(outcome.task)?;
                 Some(((task.plan.service, task.plan.slot), outcome.result.clone()))
             })
             .collect();

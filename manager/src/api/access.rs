@@ -77,9 +77,10 @@ impl Api {
 
     /// Checks that the caller of a write may change the referenced service, if it exists.
     pub(crate) fn authorize_service(&self, intent: &WriteContext, reference: &str) -> Result<(), Status> {
-        let (state, Some(caller)) = (self.state(), &intent.caller) else {
+        let Some(caller) = &intent.caller else {
             return Ok(());
         };
+        let state = self.state();
         self.authorize(&state, caller, &intent.cause.action, |permissions| {
             refs::service(&state, reference).map_or(Ok(()), |service| permissions.check_service(&service))
         })
@@ -87,9 +88,10 @@ impl Api {
 
     /// Checks that the caller of a write may manage the referenced stack, if it exists.
     pub(crate) fn authorize_stack(&self, intent: &WriteContext, reference: &str) -> Result<(), Status> {
-        let (state, Some(caller)) = (self.state(), &intent.caller) else {
+        let Some(caller) = &intent.caller else {
             return Ok(());
         };
+        let state = self.state();
         self.authorize(&state, caller, &intent.cause.action, |permissions| {
             refs::stack(&state, reference).map_or(Ok(()), |stack| permissions.check_stack(&stack.name))
         })
@@ -100,15 +102,15 @@ impl Api {
         &self,
         intent: &WriteContext,
         service: &str,
-        needs: Vec<RequiredGrant>,
+        grants: Vec<RequiredGrant>,
     ) -> Result<(), Status> {
         let state = self.state();
         if let Some(caller) = &intent.caller {
             self.authorize(&state, caller, &intent.cause.action, |permissions| {
-                permissions.check_needs(&format!("service {service}"), needs.clone())
+                permissions.check_needs(&format!("service {service}"), grants.clone())
             })?;
         }
-        check_policy(&state, service, needs).map_err(from_rejection)
+        check_policy(&state, service, grants).map_err(from_rejection)
     }
 
     /// Checks every change of a write that was planned against `state`.
@@ -118,11 +120,10 @@ impl Api {
         intent: &WriteContext,
         group: &Group,
     ) -> Result<(), Status> {
-        let Some((caller, operator)) = intent
-            .caller
-            .as_ref()
-            .and_then(|caller| Some((caller, caller.restricted()?)))
-        else {
+        let Some(caller) = &intent.caller else {
+            return Ok(());
+        };
+        let Some(operator) = caller.restricted() else {
             return Ok(());
         };
         self.authorize(state, caller, &intent.cause.action, |permissions| {

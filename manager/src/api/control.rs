@@ -1,8 +1,7 @@
 //! The `shoal.v1.Control` gRPC service: the API that operators use through the CLI.
 //!
-//! A table in `handler` routes each method of the generated trait, and the handlers are grouped by
-//! resource: cluster, node, service, stack, task, network, volume and so on. A handler takes one of three
-//! forms:
+//! `handler` maps each gRPC method to a function in the module of its resource: cluster, node, service,
+//! stack, task, network, volume and so on. A handler takes one of three forms:
 //!
 //! - A read takes a `ReadView` of the state, which is linearizable unless the request allows stale data, and
 //!   converts objects to their wire types.
@@ -10,7 +9,7 @@
 //!   planning closure to `Api::write`. The closure may run several times, for example after a conflict, and
 //!   does not run at all for a retry of a request that was already committed.
 //! - A request for data that only the nodes have, such as volumes, images or resource usage, goes to the
-//!   agents through the dispatcher.
+//!   agents through the dispatcher, which holds the agents' sessions.
 //!
 //! Authorization and forwarding to the leader happen before a request reaches a handler.
 

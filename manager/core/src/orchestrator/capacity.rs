@@ -74,12 +74,13 @@ mod tests {
             },
             ..TaskDemand::default()
         };
-        let free = |nodes: &NodeCache| nodes.get(node).unwrap().free(None).memory_bytes >> 30;
-        for left in [7, 6] {
-            let plan = TaskPlan::new(web, SlotKey::Number(left), revision, DesiredState::Ready);
+        let free_gib = |nodes: &NodeCache| nodes.get(node).unwrap().free(None).memory_bytes >> 30;
+        // The fixture's node has 8 GiB, and each reservation takes one.
+        for expected_gib in [7, 6] {
+            let plan = TaskPlan::new(web, SlotKey::Number(expected_gib), revision, DesiredState::Ready);
             capacity.reserve(node, plan, &demand, fixture.now);
-            assert_eq!(free(&capacity.nodes), left);
+            assert_eq!(free_gib(&capacity.nodes), expected_gib);
         }
-        assert_eq!(free(&capacity.into_nodes(&fixture.state)), 8);
+        assert_eq!(free_gib(&capacity.into_nodes(&fixture.state)), 8);
     }
 }

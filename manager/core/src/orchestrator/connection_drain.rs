@@ -1,6 +1,6 @@
 //! Connection draining: takes a task out of load balancing before it is stopped.
 //!
-//! 1. The task is marked as draining, which removes it from the nodes' network views.
+//! 1. The task is marked as draining, which removes it from the endpoint lists that the nodes receive.
 //! 2. The leader waits until every node that could send traffic to the task has acknowledged the change, or
 //!    until the ack timeout expires.
 //! 3. Open connections get the service's drain period to finish.
@@ -78,13 +78,13 @@ fn has_other_endpoint(draft: &Draft<'_>, task: &Task) -> bool {
 /// Returns the senders that have not acknowledged the log entry with the drain mark. If the mark is not
 /// committed yet, these are all senders.
 fn unacked(state: &State, seen: Option<&Seen>, task: &Task) -> Vec<NodeId> {
-    let marked = state
+    let draining_task = state
         .task(task.id)
         .filter(|stored| stored.plan.connection_drain.is_some());
     let senders = senders(state, task);
-    match (marked, seen) {
-        (Some(marked), Some(seen)) => seen
-            .lagging(senders, marked.meta.changed_at)
+    match (draining_task, seen) {
+        (Some(draining_task), Some(seen)) => seen
+            .lagging(senders, draining_task.meta.changed_at)
             .take(UNACKED_MAX)
             .collect(),
         _ => senders.into_iter().take(UNACKED_MAX).collect(),

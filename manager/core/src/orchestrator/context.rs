@@ -204,36 +204,42 @@ impl<'a> ServiceContext<'a> {
     /// target is no longer available or suitable.
     #[must_use]
     pub fn move_target(&self, task: &Task) -> Option<NodeId> {
-        let to = task.plan.moves_to.filter(|to| task.plan.node != Some(*to))?;
+        let target = task
+            .plan
+            .moves_to
+            .filter(|target| task.plan.node != Some(*target))?;
         // The replacement of an up-to-date task uses the desired revision.
         let revision = if self.is_up_to_date(task) {
             self.desired.id
         } else {
             task.plan.revision
         };
-        let (node, request) = (self.state.node(to)?, self.request(revision)?);
+        let (node, request) = (self.state.node(target)?, self.request(revision)?);
         let obstacle = availability_obstacle(node).or_else(|| request.suitability_obstacle(node));
-        obstacle.is_none().then_some(to)
+        obstacle.is_none().then_some(target)
     }
 
     /// Returns the reason why a task that should leave its node cannot, given that `volume` pins it there.
     #[must_use]
     pub fn pinned_reason(&self, task: &Task, volume: &str) -> Option<Reason> {
         let id = task.plan.node?;
-        let here = match self.task_node_state(task) {
+        let current_node_obstacle = match self.task_node_state(task) {
             TaskNodeState::Lost(_) => Obstacle::NotReady,
             TaskNodeState::MustLeave(Reason::NodeUnsuitable(_, obstacle)) => *obstacle,
             TaskNodeState::MustLeave(_) => Obstacle::Drained,
             TaskNodeState::Valid | TaskNodeState::NodeRemoved(_) => return None,
         };
-        let others = self.state.nodes().filter(|node| node.id != id).count();
-        let elsewhere = Obstacle::VolumeElsewhere {
+        let other_nodes = self.state.nodes().filter(|node| node.id != id).count();
+        let volume_obstacle = Obstacle::VolumeElsewhere {
             volume: volume.to_owned(),
             node: id,
         };
-        let mut obstacles = vec![(here, 1)];
-        if others > 0 {
-            obstacles.insert(0, (elsewhere, u32::try_from(others).unwrap_or(u32::MAX)));
+        let mut obstacles = vec![(current_node_obstacle, 1)];
+        if other_nodes > 0 {
+            obstacles.insert(
+                0,
+                (volume_obstacle, u32::try_from(other_nodes).unwrap_or(u32::MAX)),
+            );
         }
         Some(Reason::NoSuitableNode(obstacles))
     }

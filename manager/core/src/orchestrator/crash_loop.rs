@@ -22,14 +22,15 @@ const DELAY_MIN_MS: u64 = 500;
 /// Records a termination that was the task's own fault. A successful exit or a stable run resets the failure
 /// count.
 pub fn record(slot: &mut Slot, ended: &Task, at: Timestamp) {
-    let (status, before) = (&ended.status, slot.crashes);
+    let status = &ended.status;
+    let previous_streak = slot.crashes;
     let ran_ms = status
         .running_since
         .map_or(0, |since| status.since.ms_since(since));
     let crashed = status.state != TaskState::Complete && ran_ms < STABLE_RUN_MS;
     slot.crashes = crashed.then(|| CrashStreak {
-        count: before.map_or(0, |crashes| crashes.count) + 1,
-        since: before.map_or(at, |crashes| crashes.since),
+        count: previous_streak.map_or(0, |crashes| crashes.count) + 1,
+        since: previous_streak.map_or(at, |crashes| crashes.since),
     });
 }
 

@@ -40,19 +40,17 @@ pub fn remove_met(state: &State, service: &Service, now: Timestamp) -> Option<Se
     if waits_for.len() == service.waits_for.len() {
         return None;
     }
-    let mut released = Service {
+    let mut updated = Service {
         waits_for,
         ..service.clone()
     };
-    // The rollout's deadline starts now.
-    if let Some(rollout) = released
-        .rollout
-        .as_mut()
-        .filter(|_| released.waits_for.is_empty())
+    // The rollout's progress deadline starts when the last dependency is met.
+    if updated.waits_for.is_empty()
+        && let Some(rollout) = &mut updated.rollout
     {
         rollout.resumed_at = Some(now);
     }
-    Some(released)
+    Some(updated)
 }
 
 /// Returns whether tasks of `revision` must stay prepared because the service waits for dependencies.
@@ -108,13 +106,13 @@ pub(super) fn blocks_rollout(draft: &mut Draft<'_>, scope: &ServiceContext<'_>) 
     else {
         return false;
     };
-    let Some(waits) = draft.dependency_wait_reason(scope.service.id, scope.desired.id) else {
+    let Some(wait_reason) = draft.dependency_wait_reason(scope.service.id, scope.desired.id) else {
         return false;
     };
-    if rollout.reason.as_ref() != Some(&waits) {
+    if rollout.reason.as_ref() != Some(&wait_reason) {
         let mut service = Service::clone(scope.service);
         service.rollout = Some(Rollout {
-            reason: Some(waits),
+            reason: Some(wait_reason),
             ..rollout.clone()
         });
         draft.put_service(service);
@@ -133,9 +131,9 @@ pub fn has_run(state: &State, service: ServiceId) -> bool {
 /// one that is still pending.
 #[must_use]
 pub fn reason(state: &State, service: &Service) -> Option<Reason> {
-    let stuck =
+    let is_stuck =
         |dependency: &&Dependency| matches!(evaluate(state, service, dependency), DependencyState::Stuck(_));
-    let first = service.waits_for.iter().find(stuck);
+    let first = service.waits_for.iter().find(is_stuck);
     let first = first.or(service.waits_for.first())?;
     let obstacle = match evaluate(state, service, first) {
         DependencyState::Stuck(cause) => Some(Box::new(cause)),
@@ -157,8 +155,8 @@ fn evaluate(state: &State, waiting: &Service, dependency: &Dependency) -> Depend
             DependencyState::Met
         };
     };
-    if let Some(unready) = state_from_rollout(waiting, target) {
-        return unready;
+    if let Some(rollout_result) = state_from_rollout(waiting, target) {
+        return rollout_result;
     }
     let Some(scope) = ServiceContext::new(state, target) else {
         return DependencyState::Pending;
@@ -181,14 +179,16 @@ fn state_from_rollout(waiting: &Service, target: &Service) -> Option<DependencyS
     let deployed_at = waiting
         .rollout
         .as_ref()
-        .map_or(waiting.meta.created_at, |own| own.started_at);
-    let failed = rollout.direction == RolloutDirection::Rollback
+        .map_or(waiting.meta.created_at, |waiting_rollout| {
+            waiting_rollout.started_at
+        });
+    let rolled_back_since_deploy = rollout.direction == RolloutDirection::Rollback
         && rollout.started_at > deployed_at
         && matches!(rollout.reason, Some(Reason::TooManyFailures { .. }));
     match rollout.state {
         RolloutState::Running => Some(DependencyState::Pending),
         RolloutState::Paused => Some(DependencyState::Stuck(cause())),
-        RolloutState::Completed => failed.then(|| DependencyState::Stuck(cause())),
+        RolloutState::Completed => rolled_back_since_deploy.then(|| DependencyState::Stuck(cause())),
     }
 }
 

@@ -63,13 +63,13 @@ pub fn started_state(state: &State, service: ServiceId) -> DesiredState {
 /// again.
 #[must_use]
 pub fn is_completion_record(state: &State, task: &Task) -> bool {
-    let is_of_job = || {
+    let job_service = || {
         state
             .service(task.plan.service)
             .filter(|service| service.settings.mode.is_job())
     };
     task.status.state == TaskState::Complete
-        && is_of_job().is_some_and(|service| is_done(task, service.revision))
+        && job_service().is_some_and(|service| is_done(task, service.revision))
 }
 
 /// Returns the progress of a slot in the current iteration.
@@ -170,6 +170,7 @@ fn plan_replicated(
         limit => usize::try_from(limit).unwrap_or(usize::MAX),
     };
     let count = |wanted: JobSlotStage| stages.values().filter(|stage| **stage == wanted).count();
+    // Keep up to `total` of the slots that are complete, active or exhausted.
     let filled = stages
         .iter()
         .filter(|(_, stage)| **stage <= JobSlotStage::Exhausted);
@@ -183,14 +184,15 @@ fn plan_replicated(
     // for it.
     let capacity = concurrency.saturating_sub(count(JobSlotStage::Active) + redundant);
     let is_stopping = |key: &&SlotKey| stages.get(key) == Some(&JobSlotStage::Stopping);
-    let successors = free.iter().filter(is_stopping).take(capacity);
-    let fresh = free.iter().filter(|key| !is_stopping(key));
-    let fresh = fresh.take(capacity.saturating_sub(count(JobSlotStage::Stopping)));
-    let mut create: Vec<SlotKey> = successors.chain(fresh).copied().collect();
+    let stopping_slots = free.iter().filter(is_stopping).take(capacity);
+    let empty_slots = free.iter().filter(|key| !is_stopping(key));
+    let empty_slots = empty_slots.take(capacity.saturating_sub(count(JobSlotStage::Stopping)));
+    let mut create: Vec<SlotKey> = stopping_slots.chain(empty_slots).copied().collect();
     create.sort_unstable();
     let budget = step_budget(stages.len());
     let truncated = create.len() > budget;
     create.truncate(budget);
+    // Remove the slots that are neither kept nor needed for a later task.
     let unwanted = stages
         .keys()
         .filter(|key| !kept.contains(key) && free.binary_search(key).is_err());
@@ -256,10 +258,12 @@ fn reconcile_slots<'a>(
         .kept
         .iter()
         .filter(|key| stages.get(key) == Some(&JobSlotStage::Active));
-    let empty: Vec<SlotTasks<'_>> = desired.create.iter().copied().map(SlotTasks::empty).collect();
-    let created = empty.iter().map(|empty| slots.get(&empty.key).unwrap_or(empty));
-    let open = active.filter_map(|key| slots.get(key)).chain(created);
-    SlotReconciler::new(draft, scope, &plan).reconcile_all(open, desired.truncated);
+    let new_slots: Vec<SlotTasks<'_>> = desired.create.iter().copied().map(SlotTasks::empty).collect();
+    let created = new_slots
+        .iter()
+        .map(|empty| slots.get(&empty.key).unwrap_or(empty));
+    let slots_to_reconcile = active.filter_map(|key| slots.get(key)).chain(created);
+    SlotReconciler::new(draft, scope, &plan).reconcile_all(slots_to_reconcile, desired.truncated);
 }
 
 /// Stops leftover tasks in completed slots and updates the job status.
@@ -270,7 +274,7 @@ fn update_status(
     stages: &BTreeMap<SlotKey, JobSlotStage>,
     job_plan: &JobPlan,
 ) {
-    let kept = |wanted: JobSlotStage| {
+    let kept_in_stage = |wanted: JobSlotStage| {
         let has_stage = move |key: &&SlotKey| stages.get(key) == Some(&wanted);
         job_plan
             .desired
@@ -279,7 +283,7 @@ fn update_status(
             .filter(has_stage)
             .filter_map(|key| slots.get(key))
     };
-    for slot_tasks in kept(JobSlotStage::Complete) {
+    for slot_tasks in kept_in_stage(JobSlotStage::Complete) {
         stop_redundant_tasks(draft, scope.desired.id, slot_tasks);
     }
     let stopping = slots
@@ -288,8 +292,9 @@ fn update_status(
     if let Some(until) = stopping.filter(|until| *until > draft.now).min() {
         draft.wake_by(until);
     }
-    let unfinished = job_plan.deferred + job_plan.desired.create.len() + kept(JobSlotStage::Active).count();
-    let failed = kept(JobSlotStage::Exhausted).count();
+    let unfinished =
+        job_plan.deferred + job_plan.desired.create.len() + kept_in_stage(JobSlotStage::Active).count();
+    let failed = kept_in_stage(JobSlotStage::Exhausted).count();
     // A global job without any suitable node has not run yet, so it is not complete.
     let has_no_nodes = scope.is_global() && job_plan.desired.kept.is_empty();
     let (state, reason) = match failed {
@@ -299,7 +304,7 @@ fn update_status(
             let reason = Reason::TooManyFailures {
                 failed: failed as u64,
                 total: job_plan.desired.kept.len() as u64,
-                last: last_error(kept(JobSlotStage::Exhausted)),
+                last: last_error(kept_in_stage(JobSlotStage::Exhausted)),
             };
             (JobState::Failed, Some(reason))
         }
@@ -307,6 +312,7 @@ fn update_status(
     write_status(draft, scope, state, reason);
 }
 
+/// Writes the job status to the service if it has changed.
 fn write_status(draft: &mut Draft<'_>, scope: &ServiceContext<'_>, state: JobState, reason: Option<Reason>) {
     let iteration = scope.desired.id;
     let current = scope.service.job.as_ref();

@@ -15,19 +15,19 @@ use crate::state::predicates::{is_lost, is_running, node_of};
 impl Draft<'_> {
     /// Returns whether stopping a task for an update or a move would violate `min_available`. If so, records
     /// that as the task's pending reason.
-    pub(crate) fn is_needed(&mut self, id: TaskId, reason: &Reason) -> bool {
-        let may_wait = *reason == Reason::Updated || is_move(reason);
+    pub(crate) fn min_available_blocks_stop(&mut self, id: TaskId, reason: &Reason) -> bool {
+        let is_voluntary = *reason == Reason::Updated || is_move(reason);
         let shortage = self
             .task(id)
-            .filter(|_| may_wait)
+            .filter(|_| is_voluntary)
             .and_then(|task| shortage(self, task));
-        let needed = shortage.is_some();
-        if needed {
+        let is_blocked = shortage.is_some();
+        if is_blocked {
             self.set_pending(id, shortage);
             // The task may already be draining, and must receive connections again.
             self.cancel_drain(id);
         }
-        needed
+        is_blocked
     }
 }
 
@@ -44,23 +44,23 @@ fn shortage(draft: &Draft<'_>, task: &Task) -> Option<Reason> {
         let matching = tasks.iter().filter(|other| predicate(other));
         matching.map(|other| other.plan.slot).collect::<BTreeSet<_>>()
     };
-    let others = slots_where(&|other| {
+    let available_slots = slots_where(&|other| {
         other.id != task.id && other.plan.connection_drain.is_none() && is_available(draft, other)
     });
     // If the task's replacement is already running, stopping the task does not reduce availability.
-    if others.contains(&task.plan.slot) {
+    if available_slots.contains(&task.plan.slot) {
         return None;
     }
-    let running = others.len() as u64;
+    let running = available_slots.len() as u64;
     let is_on_down_node = |task: &Task| node_of(draft.state, task).is_some_and(|node| is_lost(node));
-    let slots = match service.settings.mode {
+    let desired_slots = match service.settings.mode {
         SchedulingMode::Replicated { replicas } => replicas,
         // Exclude global tasks on down nodes. They cannot be replaced, so the other tasks must not wait for
         // them.
         _ => slots_where(&|other| other.plan.desired.wants_to_run() && !is_on_down_node(other)).len() as u64,
     };
     // Always allow one slot to be down, or no task could ever be replaced.
-    let required = min_available.min(slots.saturating_sub(1));
+    let required = min_available.min(desired_slots.saturating_sub(1));
     (running < required).then_some(Reason::MinAvailable { running, required })
 }
 
@@ -107,7 +107,7 @@ mod tests {
         });
         let mut ids = IdSource::from_seed(7);
         let mut draft = Draft::new(&fixture.state, &mut ids, fixture.now);
-        assert!(!draft.is_needed(tasks[1], &Reason::NodeDrained(drained)));
+        assert!(!draft.min_available_blocks_stop(tasks[1], &Reason::NodeDrained(drained)));
     }
 
     #[test]
@@ -123,10 +123,10 @@ mod tests {
         });
         let mut ids = IdSource::from_seed(7);
         let mut draft = Draft::new(&fixture.state, &mut ids, fixture.now);
-        assert!(!draft.is_needed(tasks[1], &Reason::NodeDrained(drained)));
+        assert!(!draft.min_available_blocks_stop(tasks[1], &Reason::NodeDrained(drained)));
         // Another task fails in the meantime.
         draft.task_mut(tasks[2]).unwrap().status.state = TaskState::Failed;
-        assert!(draft.is_needed(tasks[1], &Reason::NodeDrained(drained)));
+        assert!(draft.min_available_blocks_stop(tasks[1], &Reason::NodeDrained(drained)));
         assert_eq!(draft.task(tasks[1]).unwrap().plan.connection_drain, None);
     }
 }

@@ -15,9 +15,14 @@ use crate::draft::Draft;
 use crate::state::ObjectKey;
 use crate::state::predicates::is_unfinished;
 
-/// Garbage-collects one service. `tasks` must hold all of its tasks, sorted by slot. `slots` holds the
-/// desired slots.
-pub fn reap(draft: &mut Draft<'_>, service: ServiceId, tasks: &[&Arc<Task>], slots: &BTreeSet<SlotKey>) {
+/// Garbage-collects one service. `tasks` must hold all of its tasks, sorted by slot. The records of
+/// `desired_slots` are kept.
+pub fn reap(
+    draft: &mut Draft<'_>,
+    service: ServiceId,
+    tasks: &[&Arc<Task>],
+    desired_slots: &BTreeSet<SlotKey>,
+) {
     let state = draft.state;
     let spec = state.cluster_spec();
     for slot_tasks in tasks.chunk_by(|task, next| task.plan.slot == next.plan.slot) {
@@ -26,9 +31,12 @@ pub fn reap(draft: &mut Draft<'_>, service: ServiceId, tasks: &[&Arc<Task>], slo
         }
         reap_slot(draft, slot_tasks, spec.task_history_limit as usize);
     }
-    for slot in state.slots_of(service).filter(|slot| !slots.contains(&slot.key)) {
-        let mut left = tasks_in(tasks, slot.key).iter();
-        if left.all(|task| draft.deleted.contains(&ObjectKey::Task(task.id))) {
+    for slot in state
+        .slots_of(service)
+        .filter(|slot| !desired_slots.contains(&slot.key))
+    {
+        let mut slot_tasks = tasks_in(tasks, slot.key).iter();
+        if slot_tasks.all(|task| draft.deleted.contains(&ObjectKey::Task(task.id))) {
             draft.delete(ObjectKey::Slot(service, slot.key));
         }
     }
@@ -47,7 +55,9 @@ fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize) {
     // Skip building the history if the slot cannot exceed the limit.
     let may_exceed = tasks.len() > limit;
     for task in tasks {
-        let (id, task) = (task.id, draft.tasks.get(&task.id).unwrap_or(task));
+        let id = task.id;
+        // Prefer this step's version of the task to the stored one.
+        let task = draft.tasks.get(&id).unwrap_or(task);
         if task.plan.desired.wants_to_run() {
             continue;
         }
@@ -95,7 +105,7 @@ fn reap_revisions(draft: &mut Draft<'_>, service: &Arc<Service>, limit: usize) {
     if surplus == 0 {
         return;
     }
-    let needed = |id: RevisionId| {
+    let is_referenced = |id: RevisionId| {
         let rollout = service.rollout.as_ref().map(|rollout| [rollout.from, rollout.to]);
         let referenced = [
             Some(service.revision),
@@ -108,7 +118,7 @@ fn reap_revisions(draft: &mut Draft<'_>, service: &Arc<Service>, limit: usize) {
             || draft.state.stack_retaining(id).is_some()
     };
     let old = draft.state.revisions_of(service.id).take(surplus);
-    let old = old.map(|revision| revision.id).filter(|id| !needed(*id));
+    let old = old.map(|revision| revision.id).filter(|id| !is_referenced(*id));
     let old: Vec<RevisionId> = old.collect();
     for id in old {
         draft.delete(ObjectKey::Revision(id));

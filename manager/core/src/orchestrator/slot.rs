@@ -90,9 +90,9 @@ impl<'a> SlotTasks<'a> {
             let old = task.plan.replaces().map(|(old, _)| old);
             old.is_some_and(|old| live.iter().any(|other| other.id == old))
         };
-        let (nexts, mains): (Vec<&'a Arc<Task>>, Vec<&'a Arc<Task>>) =
+        let (replacements, originals): (Vec<&'a Arc<Task>>, Vec<&'a Arc<Task>>) =
             live.iter().copied().partition(|task| replaces_live(task));
-        let main = mains.iter().copied().max_by_key(|task| {
+        let main = originals.iter().copied().max_by_key(|task| {
             (
                 scope.task_node_state(task).is_valid(),
                 is_unfinished(task),
@@ -100,7 +100,7 @@ impl<'a> SlotTasks<'a> {
                 task.id,
             )
         });
-        let next = nexts
+        let next = replacements
             .iter()
             .copied()
             .max_by_key(|task| (scope.is_up_to_date(task), task.id));
@@ -154,8 +154,8 @@ impl<'a> SlotTasks<'a> {
 /// Returns the predecessor that must stop before `task` may start.
 #[must_use]
 pub fn blocking_predecessor<'d>(draft: &'d Draft<'_>, task: &Task) -> Option<&'d Task> {
-    let (before, _) = task.plan.replaces()?;
-    unfinished_predecessor(draft, before, task.plan.inherits_from)
+    let (replaced, _) = task.plan.replaces()?;
+    unfinished_predecessor(draft, replaced, task.plan.inherits_from)
 }
 
 /// Returns the first task in the replacement chain of `replaced` that has yet to stop.
@@ -168,16 +168,19 @@ pub fn unfinished_predecessor<'d>(
     replaced: TaskId,
     inherits: Option<TaskId>,
 ) -> Option<&'d Task> {
-    let mut before = draft.task(replaced)?;
+    let mut predecessor = draft.task(replaced)?;
     loop {
-        if is_unfinished(before) && inherits != Some(before.id) && is_reachable(draft.state, before) {
-            return Some(before);
+        if is_unfinished(predecessor)
+            && inherits != Some(predecessor.id)
+            && is_reachable(draft.state, predecessor)
+        {
+            return Some(predecessor);
         }
-        if before.status.running_since.is_some() {
+        if predecessor.status.running_since.is_some() {
             return None;
         }
-        let (older, _) = before.plan.replaces()?;
-        before = draft.task(older)?;
+        let (older, _) = predecessor.plan.replaces()?;
+        predecessor = draft.task(older)?;
     }
 }
 

@@ -24,7 +24,7 @@ use super::slot::{SlotTasks, unfinished_predecessor};
 use super::surge;
 use super::update::{self, RolloutPlan};
 use crate::draft::{Draft, EvictionBudget, NewTask};
-use crate::scheduler::volumes::{moving, node_bound};
+use crate::scheduler::volumes::{moving_volume, node_bound};
 use crate::state::State;
 use crate::state::predicates::is_unfinished;
 
@@ -120,7 +120,8 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         let mut stopped_any = false;
         for task in slot_tasks.live().filter(|task| task.plan.node.is_some()) {
             let template = state.template_of(task);
-            if let Some(volume) = template.and_then(|template| moving(state, template, task.plan.node)) {
+            if let Some(volume) = template.and_then(|template| moving_volume(state, template, task.plan.node))
+            {
                 let reason = Reason::VolumeMoving(volume.to_owned());
                 self.draft.stop(task.id, DesiredState::Shutdown, reason);
                 stopped_any = true;
@@ -160,13 +161,19 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             TaskNodeState::MustLeave(_) => exclusive,
             TaskNodeState::Lost(_) | TaskNodeState::NodeRemoved(_) => false,
         };
-        let leaving = slot_tasks.stopping_task().filter(is_blocking);
-        let replaces = leaving.or(slot_tasks.all.last().copied().filter(|_| is_updating));
+        let blocking_task = slot_tasks.stopping_task().filter(is_blocking);
+        // The new task replaces the task that it must wait for, or else, in an update, the slot's last task.
+        let replaces = blocking_task.or(slot_tasks.all.last().copied().filter(|_| is_updating));
         let replaces = replaces.map(|task| {
             let stop_reason = task.plan.stop_reason.as_deref().filter(|_| !is_updating);
             (task.id, stop_reason.cloned().unwrap_or(Reason::Updated))
         });
-        let start = StartMode::new(leaving.is_some(), start_after);
+        let start = if blocking_task.is_some() {
+            StartMode::Prepared
+        } else {
+            StartMode::Now
+        };
+        let start = start.or_delayed(start_after);
         self.create(slot_tasks.key, self.scope.desired.id, replaces, start);
     }
 
@@ -199,9 +206,9 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             TaskNodeState::Lost(_) | TaskNodeState::MustLeave(_) => self.stay_pinned(main),
             TaskNodeState::Valid => {
                 let plan = self.plan;
-                let updates = [&plan.begin, &plan.retry, &plan.deferred];
-                let updates = updates.iter().any(|slots| slots.contains(&slot_tasks.key));
-                match self.scope.move_target(main).filter(|_| !updates) {
+                let rollout_slots = [&plan.begin, &plan.retry, &plan.deferred];
+                let awaits_update = rollout_slots.iter().any(|slots| slots.contains(&slot_tasks.key));
+                match self.scope.move_target(main).filter(|_| !awaits_update) {
                     Some(to) if main.status.state == TaskState::Running => {
                         return self.begin_move(main, Reason::Rebalanced(to));
                     }
@@ -227,7 +234,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         let is_job = self.scope.service.settings.mode.is_job();
         let may_return = main.status.state == TaskState::Running && !is_job;
         if may_return {
-            let start = StartMode::new(false, self.restart_delay(slot_tasks.key, revision));
+            let start = StartMode::Now.or_delayed(self.restart_delay(slot_tasks.key, revision));
             self.create(slot_tasks.key, revision, Some((main.id, reason)), start);
         } else {
             self.replace_now_with(main, reason, revision);
@@ -235,19 +242,20 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
     }
 
     /// Returns the revision for the replacement of a task on a down node. This is normally the task's own
-    /// revision, or the update's revision once the own one has exhausted its attempts. Returns `None` if no
+    /// revision, or the update's revision once the task's has exhausted its attempts. Returns `None` if no
     /// attempt is left.
     fn replacement_revision(&self, slot_tasks: &SlotTasks<'a>, main: &Task) -> Option<RevisionId> {
-        let (own, desired) = (self.revision_for(main), self.scope.desired.id);
+        let current = self.revision_for(main);
+        let desired = self.scope.desired.id;
         let is_exhausted = |revision| self.is_exhausted_for(slot_tasks.key, revision);
         let last = slot_tasks.all.last();
-        let took_over = last.is_some_and(|last| update::replaces_lost_outdated(self.scope, last));
-        let chosen = if !self.scope.is_paused() && (took_over || is_exhausted(own)) {
+        let already_switched = last.is_some_and(|last| update::replaces_lost_outdated(self.scope, last));
+        let next_revision = if !self.scope.is_paused() && (already_switched || is_exhausted(current)) {
             desired
         } else {
-            own
+            current
         };
-        (!is_exhausted(chosen)).then_some(chosen)
+        (!is_exhausted(next_revision)).then_some(next_revision)
     }
 
     /// Takes one eviction from the rate limit. If none is available, schedules a wake-up for the next one and
@@ -258,11 +266,11 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             .draft
             .evictions
             .get_or_insert_with(|| EvictionBudget::compute(state, now));
-        let taken = evictions.take();
-        if let Err(next_at) = taken {
+        let result = evictions.take();
+        if let Err(next_at) = result {
             self.draft.wake_by(next_at);
         }
-        taken.is_ok()
+        result.is_ok()
     }
 
     /// Returns whether the slot has exhausted its restart attempts for `revision`.
@@ -313,7 +321,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
 
     /// Creates a replacement that stays prepared until a later step promotes it.
     fn prepare_replacement(&mut self, main: &Task, reason: Reason, revision: RevisionId) {
-        let start = StartMode::new(true, self.restart_delay(main.plan.slot, revision));
+        let start = StartMode::Prepared.or_delayed(self.restart_delay(main.plan.slot, revision));
         self.create(main.plan.slot, revision, Some((main.id, reason)), start);
     }
 
@@ -331,7 +339,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
             .filter(|_| restart::delayed_until(main, self.draft.now).is_some());
         let start_after = restart_delay.filter(|_| !is_update);
         self.draft.stop(main.id, DesiredState::Shutdown, reason.clone());
-        let start = StartMode::new(false, start_after);
+        let start = StartMode::Now.or_delayed(start_after);
         self.create(main.plan.slot, revision, Some((main.id, reason)), start);
     }
 
@@ -364,21 +372,22 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         if main.plan.moves_to.is_some()
             && let Some(task) = self.draft.task_mut(main.id)
         {
-            (task.plan.moves_to, task.plan.pending) = (None, None);
+            task.plan.moves_to = None;
+            task.plan.pending = None;
         }
     }
 
     /// Updates the pending reason of an assigned task, which can only be waiting for a dependency.
     fn update_pending_reason(&mut self, main: &'a Arc<Task>) {
-        let waits = match main.plan.desired {
+        let wait_reason = match main.plan.desired {
             DesiredState::Ready => self
                 .draft
                 .dependency_wait_reason(main.plan.service, main.plan.revision),
             _ => None,
         };
         let current = self.draft.latest_task(main).plan.pending.as_deref();
-        if main.plan.node.is_some() && current != waits.as_ref() {
-            self.draft.set_pending(main.id, waits);
+        if main.plan.node.is_some() && current != wait_reason.as_ref() {
+            self.draft.set_pending(main.id, wait_reason);
         }
     }
 
@@ -419,10 +428,10 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         let service = self.scope.service.id;
         let old = replaces.as_ref().map(|(old, _)| *old);
         let dependency = self.draft.dependency_wait_reason(service, revision);
-        let waits = dependency.is_some()
+        let must_wait = dependency.is_some()
             || old.is_some_and(|old| unfinished_predecessor(self.draft, old, None).is_some());
         let (desired, start_after) = match start {
-            StartMode::Now if !waits => (job::started_state(self.scope.state, service), None),
+            StartMode::Now if !must_wait => (job::started_state(self.scope.state, service), None),
             StartMode::Now | StartMode::Prepared => (DesiredState::Ready, None),
             StartMode::Delayed(since, delay_ms) => (DesiredState::Ready, Some((since, delay_ms))),
         };
@@ -441,11 +450,11 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
 }
 
 impl StartMode {
-    fn new(prepared_first: bool, restart_delay: Option<(Timestamp, u64)>) -> Self {
+    /// Returns `Delayed` if there is a restart delay, and otherwise this mode.
+    fn or_delayed(self, restart_delay: Option<(Timestamp, u64)>) -> Self {
         match restart_delay {
             Some((since, delay_ms)) => Self::Delayed(since, delay_ms),
-            None if prepared_first => Self::Prepared,
-            None => Self::Now,
+            None => self,
         }
     }
 }

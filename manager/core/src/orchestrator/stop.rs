@@ -12,7 +12,7 @@ impl Draft<'_> {
     /// The task keeps running while `min_available` requires it and while its connections drain, so the
     /// caller must repeat the call in every step. A task without a node becomes terminal immediately.
     pub(super) fn stop(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
-        if !self.is_needed(id, &reason) && self.advance_drain(id) {
+        if !self.min_available_blocks_stop(id, &reason) && self.advance_drain(id) {
             self.stop_immediately(id, desired, reason);
         }
     }

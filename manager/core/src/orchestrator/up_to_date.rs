@@ -33,14 +33,14 @@ pub fn differs_only_in_placement(old: &TaskTemplate, new: &TaskTemplate) -> bool
         force_update,
         generic,
     } = old;
-    let same = *force_update == new.force_update
+    let other_fields_match = *force_update == new.force_update
         && *resources == new.resources
         && *networks == new.networks
         && *host_ports == new.host_ports
         && *log_driver == new.log_driver
         && *generic == new.generic
         && *container == new.container;
-    same && is_limit_not_lowered(placement, &new.placement)
+    other_fields_match && is_limit_not_lowered(placement, &new.placement)
 }
 
 fn is_limit_not_lowered(old: &Placement, new: &Placement) -> bool {
@@ -54,6 +54,7 @@ fn is_limit_not_lowered(old: &Placement, new: &Placement) -> bool {
         max_skew: _,
         max_replicas_per_node,
     } = old;
+    // Zero means no limit.
     match (*max_replicas_per_node, new.max_replicas_per_node) {
         (_, 0) => true,
         (old, new) => old != 0 && old <= new,

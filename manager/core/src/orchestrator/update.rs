@@ -71,14 +71,18 @@ pub fn counts_as_failure(scope: &ServiceContext<'_>, task: &Task) -> bool {
     let belongs_to_rollout = created_by_rollout
         || (existed_at_resume(rollout, task) && Some(task.status.since) >= rollout.resumed_at);
     let monitor_ms = scope.policy().monitor_ms;
-    let early = match task.status.running_since {
+    let ended_early = match task.status.running_since {
         None => true,
         Some(since) => monitor_ms > 0 && task.status.since.ms_since(since) <= monitor_ms,
     };
     // A run-once task that completed has not failed.
     let ran_once = task.status.state == TaskState::Complete
         && scope.service.settings.restart.condition != RestartCondition::Any;
-    task.status.fault == Fault::Own && belongs_to_rollout && early && !ran_once && scope.is_up_to_date(task)
+    task.status.fault == Fault::Own
+        && belongs_to_rollout
+        && ended_early
+        && !ran_once
+        && scope.is_up_to_date(task)
 }
 
 /// Returns whether a task existed when an operator resumed the rollout. Only its failures after the resume
@@ -111,7 +115,7 @@ pub fn plan<'a>(
     }
     let service = scope.service;
     let mut rollout = service.rollout.clone();
-    plan.begin = progress.begin(draft, rollout.as_mut());
+    plan.begin = progress.select_next_slots(draft, rollout.as_mut());
     progress.update_status(draft, rollout.as_mut(), plan.begin.is_empty());
     let good_revision = progress.good_revision(draft);
     plan.deferred = progress
@@ -204,16 +208,17 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
     fn classify_slot(&mut self, slot_tasks: &SlotTasks<'a>, draft: &Draft<'_>) {
         let (slot, now) = (draft.slot(self.scope.service.id, slot_tasks.key), draft.now);
         let overdue = self.check_deadline(slot_tasks, draft);
-        let started = self.scope.running_rollout().map(|rollout| rollout.started_at);
-        let recorded = started.is_some() && slot.and_then(|slot| slot.update_failed_at) >= started;
+        let rollout_started_at = self.scope.running_rollout().map(|rollout| rollout.started_at);
+        let failed_earlier =
+            rollout_started_at.is_some() && slot.and_then(|slot| slot.update_failed_at) >= rollout_started_at;
         let has_failed = |task: &Arc<Task>| !is_unfinished(task) && counts_as_failure(self.scope, task);
-        let failed = overdue || recorded || slot_tasks.live().any(has_failed);
+        let failed = overdue || failed_earlier || slot_tasks.live().any(has_failed);
         if failed {
             self.failed.push(slot_tasks.key);
         }
         let is_new_task = |task: &&Arc<Task>| is_update_replacement(task) && self.scope.is_up_to_date(task);
         let new_task = slot_tasks.live().find(is_new_task);
-        self.begun |= failed || new_task.is_some_and(|task| Some(task.meta.created_at) >= started);
+        self.begun |= failed || new_task.is_some_and(|task| Some(task.meta.created_at) >= rollout_started_at);
         if !failed {
             self.extend_monitoring(slot_tasks);
         }
@@ -262,14 +267,16 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
     fn is_in_progress(&self, slot_tasks: &SlotTasks<'a>, now: Timestamp) -> bool {
         let scope = self.scope;
         // A replacement for another reason, such as a node drain, is not part of the rollout.
-        let pair = slot_tasks.next.is_some_and(|next| is_update_replacement(next));
+        let has_update_replacement = slot_tasks.next.is_some_and(|next| is_update_replacement(next));
         let mut live = slot_tasks.live();
         let is_replacing = live.any(|task| {
             let is_new_task = is_update_replacement(task)
                 && scope.is_up_to_date(task)
                 && is_unfinished(task)
                 && !is_only_pending(self.scope.state, slot_tasks);
-            is_new_task && (task.status.running_since.is_none() || pair) && !self.on_lost_node(task)
+            is_new_task
+                && (task.status.running_since.is_none() || has_update_replacement)
+                && !self.on_lost_node(task)
         });
         is_replacing
             || self
@@ -292,8 +299,9 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
     /// Returns the stop deadline of the slot's old tasks, after which they are treated as stopped.
     fn old_task_deadline(&self, slot_tasks: &SlotTasks<'a>) -> Option<Timestamp> {
         let stopping = slot_tasks.all.iter().filter(|task| {
-            let old = task.plan.stop_reason.as_deref() == Some(&Reason::Updated) && is_unfinished(task);
-            old && task.status.running_since.is_some() && !self.on_lost_node(task)
+            let is_stopping_for_update =
+                task.plan.stop_reason.as_deref() == Some(&Reason::Updated) && is_unfinished(task);
+            is_stopping_for_update && task.status.running_since.is_some() && !self.on_lost_node(task)
         });
         stopping
             .filter_map(|task| Some(task.plan.stop_since? + stop_timeout_ms(self.scope.state, task)))
@@ -304,22 +312,19 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
     /// exhausted its restarts with another template. One that exhausted them with the desired template is
     /// not.
     fn is_outdated(&self, slot_tasks: &SlotTasks<'a>, slot: Option<&Slot>) -> bool {
-        let is_exhausted_with = |desired_template: bool| {
-            let policy = &self.scope.service.settings.restart;
-            slot.is_some_and(|slot| {
-                restart::is_exhausted(policy, slot)
-                    && self.scope.has_desired_template(slot.revision) == desired_template
-            })
-        };
+        let policy = &self.scope.service.settings.restart;
+        let exhausted = slot.filter(|slot| restart::is_exhausted(policy, slot));
+        let desired_is_exhausted =
+            exhausted.is_some_and(|slot| self.scope.has_desired_template(slot.revision));
         match (slot_tasks.main, slot_tasks.next) {
-            (None, _) => is_exhausted_with(false),
+            (None, _) => exhausted.is_some() && !desired_is_exhausted,
             (Some(main), None) => {
-                !self.scope.is_up_to_date(main) && !is_exhausted_with(true) && self.can_replace(main)
+                !self.scope.is_up_to_date(main) && !desired_is_exhausted && self.can_replace(main)
             }
             // An outdated replacement created by a node drain is itself replaced when the slot's turn comes.
             (Some(_), Some(next)) => {
                 self.is_outdated_pair(slot_tasks)
-                    && !is_exhausted_with(true)
+                    && !desired_is_exhausted
                     && next.status.state < TaskState::Running
             }
         }
@@ -350,7 +355,7 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
 
     /// Returns the slots to start replacing now. With a delay, a batch starts only after the previous batch
     /// has finished. Without one, slots start whenever the parallelism allows.
-    fn begin(&self, draft: &mut Draft<'_>, rollout: Option<&mut Rollout>) -> BTreeSet<SlotKey> {
+    fn select_next_slots(&self, draft: &mut Draft<'_>, rollout: Option<&mut Rollout>) -> BTreeSet<SlotKey> {
         let policy = self.scope.policy();
         if !self.scope.service.waits_for.is_empty() {
             // The service is still waiting for dependencies, so it has no running task to protect.
@@ -367,21 +372,21 @@ impl<'r, 'a> RolloutProgress<'r, 'a> {
         } else {
             policy.parallelism
         };
-        let free = parallelism.saturating_sub(self.in_progress);
-        if self.outdated.is_empty() || free == 0 {
+        let free_parallelism = parallelism.saturating_sub(self.in_progress);
+        if self.outdated.is_empty() || free_parallelism == 0 {
             return BTreeSet::new();
         }
-        if draft.retries_pending && free <= self.may_be_placed {
+        if draft.retries_pending && free_parallelism <= self.may_be_placed {
             // The scheduler may place the pending tasks in this step, which would use up the parallelism.
             // Decide in the next step.
             draft.wake_by(draft.now);
             return BTreeSet::new();
         }
-        let due = self.is_batch_due(draft, rollout);
-        let free = usize::try_from(free).unwrap_or(usize::MAX);
+        let is_batch_due = self.is_batch_due(draft, rollout);
+        let free_parallelism = usize::try_from(free_parallelism).unwrap_or(usize::MAX);
         let next = self.outdated.iter().copied();
-        next.filter(|key| due || self.is_on_drained_node(*key))
-            .take(free)
+        next.filter(|key| is_batch_due || self.is_on_drained_node(*key))
+            .take(free_parallelism)
             .collect()
     }
 
@@ -423,11 +428,12 @@ fn is_only_pending(state: &State, slot_tasks: &SlotTasks<'_>) -> bool {
     let main = slot_tasks
         .main
         .filter(|main| main.plan.node.is_none() && is_unfinished(main));
-    let before = main
+    let predecessor = main
         .and_then(|main| main.plan.replaces())
-        .and_then(|(before, _)| state.task(before));
-    let had_run =
-        before.is_some_and(|before| before.status.running_since.is_some() && !was_final_attempt(before));
+        .and_then(|(predecessor, _)| state.task(predecessor));
+    let had_run = predecessor.is_some_and(|predecessor| {
+        predecessor.status.running_since.is_some() && !was_final_attempt(predecessor)
+    });
     main.is_some() && !had_run && slot_tasks.next.is_none() && slot_tasks.stopping_task().is_none()
 }
 

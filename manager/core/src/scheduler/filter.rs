@@ -2,7 +2,8 @@
 //! there, if any. Filters never rank nodes.
 //!
 //! The first obstacle wins. The order is: availability, constraints, platform, plugins, agent level, volumes,
-//! resources, generic resources, host ports, replicas per node, and skew.
+//! resources, generic resources, host ports, replicas per node, and skew. An agent's *level* is its
+//! compatibility level, which determines the template fields that it understands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -171,7 +172,7 @@ impl<'a> PlacementRequest<'a> {
             .or_else(|| self.suitability_obstacle(&view.node))
             .or_else(|| volume_obstacle(binding, view.id()))
             .or_else(|| shortages(view.shortfall(&self.demand, inherits)).next())
-            .or_else(|| self.generic_resources(view, inherits).into_iter().next())
+            .or_else(|| self.generic_resource_obstacles(view, inherits).into_iter().next())
             .or_else(|| view.taken_ports(&self.demand, inherits).next().map(port_obstacle))
             .or_else(|| self.max_replicas_obstacle(view, inherits))
             .or_else(|| self.skew_obstacle(view))
@@ -197,7 +198,7 @@ impl<'a> PlacementRequest<'a> {
         obstacles.extend(self.agent_level_obstacle(node));
         obstacles.extend(volume_obstacle(binding, view.id()));
         obstacles.extend(shortages(view.shortfall(&self.demand, inherits)));
-        obstacles.extend(self.generic_resources(view, inherits));
+        obstacles.extend(self.generic_resource_obstacles(view, inherits));
         obstacles.extend(view.taken_ports(&self.demand, inherits).map(port_obstacle));
         obstacles.extend(self.max_replicas_obstacle(view, inherits));
         obstacles.extend(self.skew_obstacle(view));
@@ -300,7 +301,7 @@ impl<'a> PlacementRequest<'a> {
         }
         let names: Vec<String> = required
             .iter()
-            .map(|p| format!("{}/{}", p.os, normalize_arch(&p.arch)))
+            .map(|platform| format!("{}/{}", platform.os, normalize_arch(&platform.arch)))
             .collect();
         Some(Obstacle::Platform(names.join(" or ")))
     }
@@ -314,20 +315,21 @@ impl<'a> PlacementRequest<'a> {
             .iter()
             .flat_map(|description| &description.plugins);
         let lacks = move |(kind, name): &&(&str, &str)| {
-            let of_kind = || {
+            let installed_of_kind = || {
                 installed
                     .clone()
-                    .filter_map(|p| p.strip_prefix(*kind)?.strip_prefix('/'))
+                    .filter_map(|plugin| plugin.strip_prefix(*kind)?.strip_prefix('/'))
             };
             let latest = format!("{name}:latest");
-            of_kind().next().is_some() && !of_kind().any(|p| p == *name || p == latest)
+            installed_of_kind().next().is_some()
+                && !installed_of_kind().any(|plugin| plugin == *name || plugin == latest)
         };
         let missing_plugins = self.plugins.iter().filter(lacks);
         missing_plugins.map(|(kind, name)| Obstacle::Plugin(format!("{kind}/{name}")))
     }
 
     /// Returns the obstacles for unavailable generic resources. Most tasks request none.
-    fn generic_resources(&self, view: &NodeView, inherits: Option<TaskId>) -> Vec<Obstacle> {
+    fn generic_resource_obstacles(&self, view: &NodeView, inherits: Option<TaskId>) -> Vec<Obstacle> {
         let requests = &self.template.generic;
         if requests.is_empty() {
             return Vec::new();
@@ -340,9 +342,9 @@ impl<'a> PlacementRequest<'a> {
     /// Checks `max_replicas_per_node`, where 0 means no limit. The task `inherits` does not count.
     fn max_replicas_obstacle(&self, view: &NodeView, inherits: Option<TaskId>) -> Option<Obstacle> {
         let limit = self.template.placement.max_replicas_per_node;
-        let own = u32::from(inherits.is_some_and(|old| view.has_active_reservation(old)));
-        let others = || u64::from(view.replicas(self.service) - own);
-        (limit > 0 && others() >= limit).then_some(Obstacle::MaxReplicas { limit })
+        let inherited_replicas = u32::from(inherits.is_some_and(|old| view.has_active_reservation(old)));
+        let other_replicas = || u64::from(view.replicas(self.service) - inherited_replicas);
+        (limit > 0 && other_replicas() >= limit).then_some(Obstacle::MaxReplicas { limit })
     }
 
     fn skew_obstacle(&self, view: &NodeView) -> Option<Obstacle> {
@@ -365,7 +367,7 @@ pub fn availability_obstacle(node: &Node) -> Option<Obstacle> {
     (node.plan.availability == Availability::Pause).then_some(Obstacle::Paused)
 }
 
-/// Like `availability`, but returns all obstacles. For example, a drained node may also be down.
+/// Like `availability_obstacle`, but returns all obstacles. For example, a drained node may also be down.
 fn availability_obstacles(node: &Node) -> Vec<Obstacle> {
     let mut obstacles: Vec<Obstacle> = availability_obstacle(node).into_iter().collect();
     let down = node.status.state != NodeState::Ready;
@@ -424,10 +426,10 @@ fn volume_obstacle(binding: &VolumeBinding, node: NodeId) -> Option<Obstacle> {
         VolumeBinding::Moving(volume) => return Some(Obstacle::VolumeMoving(volume.clone())),
         VolumeBinding::Pinned(volumes) => volumes,
     };
-    let elsewhere = volumes.iter().find(|location| !location.nodes.contains(&node))?;
+    let missing = volumes.iter().find(|location| !location.nodes.contains(&node))?;
     Some(Obstacle::VolumeElsewhere {
-        volume: elsewhere.volume.clone(),
-        node: elsewhere.holder,
+        volume: missing.volume.clone(),
+        node: missing.holder,
     })
 }
 

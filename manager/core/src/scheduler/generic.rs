@@ -63,7 +63,7 @@ pub struct Inventory<'v> {
     /// The current holders, except those in the inherited reservation.
     others: Vec<ResourceHolder<'v>>,
     /// The named resources in the inherited reservation.
-    own: BTreeSet<&'v str>,
+    inherited: BTreeSet<&'v str>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -78,20 +78,20 @@ impl<'v> Inventory<'v> {
     /// Builds the inventory of `kind` on a node. The resources of the task `inherits` count as free.
     #[must_use]
     pub fn new(view: &'v NodeView, kind: &'v str, inherits: Option<TaskId>) -> Self {
-        let own_reservation = view.reservation(inherits);
+        let inherited_reservation = view.reservation(inherits);
         let mut inventory = Self {
             kind,
             advertised: view.generic_resources().and_then(|resources| resources.get(kind)),
             others: Vec::new(),
-            own: BTreeSet::new(),
+            inherited: BTreeSet::new(),
         };
         for (reservation, task, resources) in view.generic_allocations() {
             let Some(amount) = resources.get(kind) else {
                 continue;
             };
-            if Some(reservation) == own_reservation {
+            if Some(reservation) == inherited_reservation {
                 inventory
-                    .own
+                    .inherited
                     .extend(names_of(Some(amount)).iter().map(String::as_str));
                 continue;
             }
@@ -129,7 +129,7 @@ impl<'v> Inventory<'v> {
         }
     }
 
-    /// Returns the tasks that hold the other units.
+    /// Returns the tasks that hold units, except those in the inherited reservation.
     pub fn holders(&self) -> impl Iterator<Item = TaskId> + '_ {
         self.others.iter().map(|holder| holder.task)
     }
@@ -166,12 +166,16 @@ impl<'v> Inventory<'v> {
             return Ok(ResourceAmount::Count(count));
         };
         // Prefer the predecessor's devices, which still have its caches and settings.
-        let (own, others): (Vec<&String>, Vec<&String>) = names
+        let (preferred, remaining): (Vec<&String>, Vec<&String>) = names
             .iter()
             .filter(|name| self.holder(name).is_none())
-            .partition(|name| self.own.contains(name.as_str()));
-        let chosen = own.into_iter().chain(others).take(count as usize).collect();
-        Ok(ResourceAmount::Named(in_order(names, &chosen)))
+            .partition(|name| self.inherited.contains(name.as_str()));
+        let allocated = preferred
+            .into_iter()
+            .chain(remaining)
+            .take(count as usize)
+            .collect();
+        Ok(ResourceAmount::Named(in_order(names, &allocated)))
     }
 
     /// Allocates the `requested` resources, each given by its name or by its index in the node's list.
@@ -181,12 +185,12 @@ impl<'v> Inventory<'v> {
             let by_index = || names.get(requested.parse::<usize>().ok()?);
             names.iter().find(|name| *name == requested).or_else(by_index)
         };
-        let (mut chosen, mut missing) = (BTreeSet::new(), Vec::new());
+        let (mut allocated, mut missing) = (BTreeSet::new(), Vec::new());
         for requested in requested {
             let found = find(requested);
             let holder = found.and_then(|name| self.holder(name));
             match found.filter(|_| holder.is_none()) {
-                Some(name) => drop(chosen.insert(name)),
+                Some(name) => drop(allocated.insert(name)),
                 None => missing.push(Obstacle::NamedResource {
                     kind: self.kind.to_owned(),
                     name: found.unwrap_or(requested).clone(),
@@ -195,7 +199,7 @@ impl<'v> Inventory<'v> {
             }
         }
         if missing.is_empty() {
-            Ok(ResourceAmount::Named(in_order(names, &chosen)))
+            Ok(ResourceAmount::Named(in_order(names, &allocated)))
         } else {
             Err(missing)
         }

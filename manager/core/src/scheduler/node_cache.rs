@@ -1,5 +1,5 @@
-//! The scheduler's cache of all node views. It lives across steps and is refreshed for nodes that changed.
-//! Dropping it costs time but changes no decision.
+//! The scheduler's cache of node views (each node with its current usage). It lives across steps and is
+//! refreshed for nodes that changed. Dropping it costs time but changes no decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -130,6 +130,7 @@ impl NodeCache {
     /// Returns whether the cache reflects the task's current state, so that its node needs no refresh.
     #[must_use]
     pub fn reflects(&self, task: &Task) -> bool {
+        // The cache has no entry for a terminal task, and records whether any other task is active.
         let cached_active = task.plan.node.and_then(|node| self.get(node)?.is_active(task.id));
         let is_unfinished = !task.status.state.is_terminal();
         cached_active == is_unfinished.then(|| task.plan.desired.wants_to_run())
@@ -195,12 +196,16 @@ impl NodeCache {
         if request.uses_node_identity() {
             return explain::no_suitable_node(request, &VolumeBinding::Free, None, self.iter());
         }
-        let (shared, mut others) = self.buckets.summarise(request, |node| &self.views[node].view);
-        others.sort_unstable();
-        let others = others.into_iter().map(|node| &self.views[node].view);
-        let views = others.chain(self.unavailable.iter().filter_map(|node| self.get(*node)));
-        let single = views.filter_map(|view| Some((request.obstacle(view, &VolumeBinding::Free, None)?, 1)));
-        Reason::NoSuitableNode(explain::tally_counted(shared.into_iter().chain(single)))
+        let (bucket_obstacles, mut unsummarised_nodes) =
+            self.buckets.summarise(request, |node| &self.views[node].view);
+        unsummarised_nodes.sort_unstable();
+        let unsummarised_nodes = unsummarised_nodes.into_iter().map(|node| &self.views[node].view);
+        let views = unsummarised_nodes.chain(self.unavailable.iter().filter_map(|node| self.get(*node)));
+        let node_obstacles =
+            views.filter_map(|view| Some((request.obstacle(view, &VolumeBinding::Free, None)?, 1)));
+        Reason::NoSuitableNode(explain::tally_counted(
+            bucket_obstacles.into_iter().chain(node_obstacles),
+        ))
     }
 
     /// Returns the node with the fewest tasks among those that `accepts` accepts. Nodes that lack CPU or
@@ -212,10 +217,10 @@ impl NodeCache {
         accepts: &mut dyn FnMut(&NodeView) -> bool,
     ) -> Option<NodeId> {
         let view = |node: usize| &self.views[node].view;
-        let suitability = |class, node| suitability.get(class, || request.suits_node_class(&view(node).node));
+        let class_suits = |class, node| suitability.get(class, || request.suits_node_class(&view(node).node));
         let found = self
             .buckets
-            .first(request.demand.resources, suitability, |node| accepts(view(node)));
+            .least_loaded(request.demand.resources, class_suits, |node| accepts(view(node)));
         found.map(|node| self.ids[node])
     }
 }

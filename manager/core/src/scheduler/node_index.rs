@@ -84,7 +84,7 @@ pub(super) struct NodeIndex {
 }
 
 impl SortKey {
-    fn of(node: usize, view: &NodeView) -> Self {
+    fn new(node: usize, view: &NodeView) -> Self {
         Self(u64::from(view.total_replicas()) << u32::BITS | node as u64)
     }
 
@@ -117,7 +117,7 @@ impl<T> SortedDeque<T> {
 
 impl NodeClass {
     /// Returns the class of a node, or `None` if the node is unavailable.
-    fn of(node: &Node) -> Option<Self> {
+    fn for_node(node: &Node) -> Option<Self> {
         let description = node.status.description.as_ref();
         let description = description.filter(|_| availability_obstacle(node).is_none())?;
         Some(Self {
@@ -133,7 +133,7 @@ impl NodeClass {
 }
 
 impl CapacityBits {
-    fn of(amounts: Resources) -> Self {
+    fn new(amounts: Resources) -> Self {
         let bits = |amount: u64| u64::BITS - amount.leading_zeros();
         Self {
             cpu: bits(amounts.nano_cpus),
@@ -145,13 +145,14 @@ impl CapacityBits {
 impl NodeIndex {
     /// Adds a node to the index. Returns `None` if the node is unavailable.
     pub(super) fn insert(&mut self, node: usize, view: &NodeView) -> Option<BucketPos> {
-        let next = self.classes.len();
-        let class = *self.classes.entry(NodeClass::of(&view.node)?).or_insert(next);
+        let next_class_id = self.classes.len();
+        let class = *self
+            .classes
+            .entry(NodeClass::for_node(&view.node)?)
+            .or_insert(next_class_id);
         let free = view.free(None);
-        let (bucket, key) = (
-            self.bucket(class, CapacityBits::of(free)),
-            SortKey::of(node, view),
-        );
+        let bucket = self.bucket(class, CapacityBits::new(free));
+        let key = SortKey::new(node, view);
         self.edit(bucket, |entries| entries.insert(key, free));
         Some(BucketPos { bucket, key })
     }
@@ -177,21 +178,23 @@ impl NodeIndex {
         let heads = self.heads.0.iter_mut().map(|(key, _)| key);
         let positions = positions.map(|position| &mut position.key);
         let entries = buckets.map(|(key, _)| key).chain(heads).chain(positions);
+        // Replace the node number in the low bits, and keep the task count.
         entries.for_each(|key| key.0 = key.0 - key.node() as u64 + new(key.node()) as u64);
     }
 
     /// Repositions a node after its task count or free resources have changed.
     pub(super) fn reposition(&mut self, position: &mut BucketPos, view: &NodeView) {
-        let (before, free) = (*position, view.free(None));
-        position.key = SortKey::of(before.key.node(), view);
-        if before.bucket.free == CapacityBits::of(free) {
+        let before = *position;
+        let free = view.free(None);
+        position.key = SortKey::new(before.key.node(), view);
+        if before.bucket.free == CapacityBits::new(free) {
             return self.edit(position.bucket, |entries| {
                 entries.remove(before.key);
                 entries.insert(position.key, free);
             });
         }
         self.remove(before);
-        position.bucket = self.bucket(before.bucket.class, CapacityBits::of(free));
+        position.bucket = self.bucket(before.bucket.class, CapacityBits::new(free));
         self.edit(position.bucket, |entries| entries.insert(position.key, free));
     }
 
@@ -276,7 +279,7 @@ impl NodeIndex {
             }
         });
         let obstacle = |index: usize| request.obstacle(view(index), &VolumeBinding::Free, None);
-        let requested = CapacityBits::of(request.demand.resources).cpu;
+        let requested = CapacityBits::new(request.demand.resources).cpu;
         // With fewer bits than the bucket's free CPU, the request has enough CPU on every node.
         if requested == 0 || requested < bucket.free.cpu {
             obstacle(most_free.memory).filter(|obstacle| matches!(obstacle, Obstacle::Memory { .. }))
@@ -287,13 +290,13 @@ impl NodeIndex {
 
     /// Returns the least loaded node that has `requested` free and that `accepts` accepts. `class_suits`
     /// receives a class id and one node of that class, and returns whether the class is suitable.
-    pub(super) fn first(
+    pub(super) fn least_loaded(
         &self,
         requested: Resources,
         mut class_suits: impl FnMut(usize, usize) -> bool,
         mut accepts: impl FnMut(usize) -> bool,
     ) -> Option<usize> {
-        let bits = CapacityBits::of(requested);
+        let bits = CapacityBits::new(requested);
         let mut found: Option<SortKey> = None;
         for (head, bucket) in &self.heads.0 {
             // Buckets are sorted by their first node, so no later bucket has a better node.

@@ -148,26 +148,25 @@ impl NodeView {
     /// Adds a task's reservation. A task that inherits from a task on this node shares that task's
     /// reservation.
     pub fn add(&mut self, task: &Task, demand: &TaskDemand) {
-        let root = self.reservation(task.plan.inherits_from).unwrap_or(task.id);
-        self.add_to_reservation(root, task, demand);
+        let owner = self.reservation(task.plan.inherits_from).unwrap_or(task.id);
+        self.add_to_reservation(owner, task, demand);
     }
 
-    /// Adds `task` to the reservation owned by `root`, and creates that reservation if necessary.
-    fn add_to_reservation(&mut self, root: TaskId, task: &Task, demand: &TaskDemand) {
+    /// Adds `task` to the reservation owned by `owner`, and creates that reservation if necessary.
+    fn add_to_reservation(&mut self, owner: TaskId, task: &Task, demand: &TaskDemand) {
         let (service, active) = (task.plan.service, task.plan.desired.wants_to_run());
-        let before = self.usage_of(root);
+        let before = self.usage_of(owner);
         let empty = Reservation {
             service,
             resources: Resources::default(),
             active: false,
         };
-        let reservation = self.reservations.or_insert(root, empty);
+        let reservation = self.reservations.or_insert(owner, empty);
         reservation.grow_to(demand.resources);
-        if root == task.id {
+        if owner == task.id {
             reservation.active = active;
         } else {
-            self.shared
-                .insert(task.id, SharedReservation { owner: root, active });
+            self.shared.insert(task.id, SharedReservation { owner, active });
         }
         if !demand.ports.is_empty() {
             self.ports.insert(task.id, demand.ports.clone());
@@ -176,16 +175,16 @@ impl NodeView {
             self.generic_allocations
                 .insert(task.id, task.plan.generic_resources.clone());
         }
-        self.update_totals(service, before, self.usage_of(root));
+        self.update_totals(service, before, self.usage_of(owner));
     }
 
     /// Marks a task as stopping. It keeps its reservation until it is terminal, but no longer counts as a
     /// replica.
     pub fn mark_stopping(&mut self, task: TaskId) {
-        let Some(root) = self.reservation(Some(task)) else {
+        let Some(owner) = self.reservation(Some(task)) else {
             return;
         };
-        let before = self.usage_of(root);
+        let before = self.usage_of(owner);
         if let Some(sharer) = self.shared.get_mut(&task) {
             sharer.active = false;
         } else if let Some(reservation) = self.reservations.get_mut(&task) {
@@ -193,19 +192,19 @@ impl NodeView {
         }
         if let Some(service) = self
             .reservations
-            .get(&root)
+            .get(&owner)
             .map(|reservation| reservation.service)
         {
-            self.update_totals(service, before, self.usage_of(root));
+            self.update_totals(service, before, self.usage_of(owner));
         }
     }
 
-    /// Returns the contribution of the reservation owned by `root`, or zero if there is none.
-    fn usage_of(&self, root: TaskId) -> ReservationUsage {
-        let Some(reservation) = self.reservations.get(&root) else {
+    /// Returns the contribution of the reservation owned by `owner`, or zero if there is none.
+    fn usage_of(&self, owner: TaskId) -> ReservationUsage {
+        let Some(reservation) = self.reservations.get(&owner) else {
             return ReservationUsage::default();
         };
-        let mut shared = self.shared.values().filter(|sharer| sharer.owner == root);
+        let mut shared = self.shared.values().filter(|sharer| sharer.owner == owner);
         ReservationUsage {
             resources: reservation.resources,
             active: reservation.active || shared.any(|sharer| sharer.active),
@@ -220,8 +219,8 @@ impl NodeView {
         adjust(&mut self.used.memory_bytes, old.memory_bytes, new.memory_bytes);
         adjust(&mut self.used.pids, old.pids, new.pids);
         if before.active != after.active {
-            let of_service = self.active_by_service.or_insert(service, 0);
-            for counter in [of_service, &mut self.active_total] {
+            let service_replicas = self.active_by_service.or_insert(service, 0);
+            for counter in [service_replicas, &mut self.active_total] {
                 *counter = if after.active { *counter + 1 } else { *counter - 1 };
             }
         }
@@ -238,6 +237,7 @@ impl NodeView {
     #[must_use]
     pub fn shortfall(&self, demand: &TaskDemand, inherits: Option<TaskId>) -> Resources {
         let (capacity, inherited) = (self.capacity(), self.reserved_by(inherits));
+        // A shared reservation grows to the larger of the inherited and the requested amount.
         let missing = |requested: u64, used: u64, inherited: u64, capacity: u64| match requested {
             0 => 0,
             requested => (used - inherited + inherited.max(requested)).saturating_sub(capacity),
@@ -325,7 +325,7 @@ impl NodeView {
     pub fn reserved_by(&self, inherits: Option<TaskId>) -> Resources {
         let reservation = self
             .reservation(inherits)
-            .and_then(|root| self.reservations.get(&root));
+            .and_then(|owner| self.reservations.get(&owner));
         reservation
             .map(|reservation| reservation.resources)
             .unwrap_or_default()
@@ -354,17 +354,17 @@ impl NodeView {
         demand: &'v TaskDemand,
         inherits: Option<TaskId>,
     ) -> impl Iterator<Item = (u16, TaskId)> + 'v {
-        let own = self.reservation(inherits);
+        let inherited = self.reservation(inherits);
         // Skip the scan in the common case that no ports are requested.
         let port_holders = (!demand.ports.is_empty()).then_some(&self.ports);
         let others = port_holders
             .into_iter()
             .flatten()
-            .filter(move |(task, _)| self.reservation(Some(**task)) != own);
+            .filter(move |(task, _)| self.reservation(Some(**task)) != inherited);
         others.flat_map(move |(task, ports)| {
-            let conflicts = move |port: &&HostPort| ports.iter().any(|taken| ports_conflict(taken, port));
-            let taken = demand.ports.iter().filter(conflicts);
-            taken.map(move |port| (port.published_port, *task))
+            let conflicts = move |port: &&HostPort| ports.iter().any(|held| ports_conflict(held, port));
+            let conflicting = demand.ports.iter().filter(conflicts);
+            conflicting.map(move |port| (port.published_port, *task))
         })
     }
 
@@ -379,7 +379,7 @@ impl NodeView {
     #[must_use]
     pub fn has_active_reservation(&self, task: TaskId) -> bool {
         self.reservation(Some(task))
-            .is_some_and(|root| self.usage_of(root).active)
+            .is_some_and(|owner| self.usage_of(owner).active)
     }
 
     /// Returns whether a task is active, or `None` if it has no reservation on this node.
@@ -414,20 +414,24 @@ impl NodeView {
 /// Returns the original owner of a task's reservation, by following the inheritance chain. Iteration order
 /// cannot be used instead, because ids created at the same time are not ordered.
 fn reservation_owner(state: &State, task: &Task) -> TaskId {
-    let mut root = task;
-    while let Some(before) = root.plan.inherits_from.and_then(|before| state.task(before)) {
-        if before.status.state.is_terminal() || before.plan.node != task.plan.node {
+    let mut owner = task;
+    while let Some(predecessor) = owner
+        .plan
+        .inherits_from
+        .and_then(|predecessor| state.task(predecessor))
+    {
+        if predecessor.status.state.is_terminal() || predecessor.plan.node != task.plan.node {
             break;
         }
-        root = before;
+        owner = predecessor;
     }
-    root.id
+    owner.id
 }
 
 /// Returns whether two host ports conflict.
-fn ports_conflict(one: &HostPort, other: &HostPort) -> bool {
-    let same = one.protocol == other.protocol && one.published_port == other.published_port;
-    same && addresses_overlap(one.host_ip, other.host_ip)
+fn ports_conflict(a: &HostPort, b: &HostPort) -> bool {
+    let same_port = a.protocol == b.protocol && a.published_port == b.published_port;
+    same_port && addresses_overlap(a.host_ip, b.host_ip)
 }
 
 #[cfg(test)]

@@ -30,20 +30,22 @@ pub fn place(draft: &mut Draft<'_>, nodes: &mut NodeCache, unplaced: &[TaskId]) 
     // Use several short passes over all tasks, so that their cache misses overlap.
     let mut tasks: Vec<_> = unplaced.iter().filter_map(|id| draft.shared_task(*id)).collect();
     tasks.retain(|task| needs_node(task));
+    // Collect the replacement tasks of each service.
     let mut successors: BTreeMap<ServiceId, Vec<TaskId>> = BTreeMap::new();
     for task in tasks.iter().filter(|task| task.plan.replaces.is_some()) {
         successors.entry(task.plan.service).or_default().push(task.id);
     }
     // Global tasks can run on only one node, so they reserve capacity before tasks that have a choice.
-    let group_of = |task: &Task| (has_choice(task), task.plan.service, task.plan.revision);
-    tasks.sort_by_key(|task| (group_of(task), task.plan.slot, task.id));
+    let batch_key = |task: &Task| (has_choice(task), task.plan.service, task.plan.revision);
+    tasks.sort_by_key(|task| (batch_key(task), task.plan.slot, task.id));
+    // Split the tasks into one batch per revision. Clone them, because placing a batch modifies the draft.
     let (state, draft_revisions) = (draft.state, draft.revisions.clone());
     let revision = |id| draft_revisions.get(&id).or_else(|| state.revision(id));
-    let groups = tasks.chunk_by(|one, next| group_of(one) == group_of(next));
-    let groups = groups.filter_map(|batch| Some((batch, revision(batch[0].plan.revision)?.as_ref())));
-    let (groups, revisions): (Vec<_>, Vec<_>) = groups.unzip();
-    let sizes: Vec<usize> = groups.iter().map(|batch| batch.len()).collect();
-    let tasks: Vec<Arc<Task>> = groups.into_iter().flatten().copied().cloned().collect();
+    let batches = tasks.chunk_by(|task, next| batch_key(task) == batch_key(next));
+    let batches = batches.filter_map(|batch| Some((batch, revision(batch[0].plan.revision)?.as_ref())));
+    let (batches, revisions): (Vec<_>, Vec<_>) = batches.unzip();
+    let sizes: Vec<usize> = batches.iter().map(|batch| batch.len()).collect();
+    let tasks: Vec<Arc<Task>> = batches.into_iter().flatten().copied().cloned().collect();
     let mut tasks = tasks.into_iter();
     for (request, size) in PlacementRequest::for_revisions(&revisions).into_iter().zip(sizes) {
         let successors = successors.get(&request.service).map_or(&[][..], Vec::as_slice);

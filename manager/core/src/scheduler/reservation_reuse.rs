@@ -37,7 +37,7 @@ impl ReservationReuse {
         };
         let order = draft
             .service(task.plan.service)
-            .map_or(UpdateOrder::StopFirst, |s| update_order(&s));
+            .map_or(UpdateOrder::StopFirst, |service| update_order(&service));
         let is_exclusive = volumes::exclusive_volume(template).is_some();
         if order == UpdateOrder::StopFirst || is_exclusive || !old.plan.desired.wants_to_run() {
             return Self::Preferred(old.id, node);

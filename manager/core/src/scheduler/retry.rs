@@ -36,7 +36,7 @@ pub fn tasks_to_retry(
         !had_no_suitable_node
             || triggers.services.contains(&task.plan.service)
             || (!triggers.freed_nodes.is_empty()
-                && may_fit(draft, nodes, (task, triggers.freed_nodes), &mut cache))
+                && may_fit(draft, nodes, task, triggers.freed_nodes, &mut cache))
     };
     let pending = pending.iter().filter_map(|id| draft.task(*id));
     pending
@@ -50,7 +50,8 @@ pub fn tasks_to_retry(
 fn may_fit(
     draft: &Draft<'_>,
     nodes: &NodeCache,
-    (task, freed_nodes): (&Task, &BTreeSet<NodeId>),
+    task: &Task,
+    freed_nodes: &BTreeSet<NodeId>,
     cache: &mut BTreeMap<(RevisionId, Option<TaskId>), bool>,
 ) -> bool {
     let Some(revision) = draft.state.revision(task.plan.revision) else {

@@ -111,13 +111,13 @@ impl SpreadVertex {
     }
 
     fn choose(&mut self, fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
-        let chosen = if self.branches.is_empty() {
+        let node = if self.branches.is_empty() {
             self.choose_in_leaf(fits)
         } else {
             self.choose_in_branches(fits)
         };
-        self.replicas += u32::from(chosen.is_some());
-        chosen
+        self.replicas += u32::from(node.is_some());
+        node
     }
 
     fn choose_in_leaf(&mut self, fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
@@ -138,8 +138,8 @@ impl SpreadVertex {
     /// Chooses from the branch with the fewest replicas. Drops branches in which no node fits.
     fn choose_in_branches(&mut self, fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
         loop {
-            let least = self.branches.iter().min_by_key(|(_, branch)| branch.replicas)?;
-            let value = least.0.clone();
+            let (value, _) = self.branches.iter().min_by_key(|(_, branch)| branch.replicas)?;
+            let value = value.clone();
             let branch = self.branches.get_mut(&value)?;
             if let Some(node) = branch.choose(fits) {
                 return Some(node);
@@ -150,8 +150,8 @@ impl SpreadVertex {
 }
 
 /// Returns a node's value for a spread label, or the empty string if the label is not set.
-pub(crate) fn label_value<'n>(level: &NodeAttribute, node: &'n Node) -> &'n str {
-    let value = match level {
+pub(crate) fn label_value<'n>(label: &NodeAttribute, node: &'n Node) -> &'n str {
+    let value = match label {
         NodeAttribute::NodeLabel(name) => node.plan.labels.get(name),
         NodeAttribute::EngineLabel(name) => node
             .status

@@ -68,8 +68,10 @@ pub fn volume_node_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Op
         Some(node) if !is_lost(node) => return Some(volume_node),
         Some(node) => node.status.since,
         None => {
-            let held = volumes().filter(|volume| volume.node == volume_node);
-            held.map(|volume| volume.meta.updated_at)
+            // The node was removed, so the last update of its volume records stands in for the time of loss.
+            let lost_copies = volumes().filter(|volume| volume.node == volume_node);
+            lost_copies
+                .map(|volume| volume.meta.updated_at)
                 .max()
                 .unwrap_or_default()
         }
@@ -130,7 +132,7 @@ pub fn needed_on(state: &State, node: NodeId) -> BTreeMap<&str, &str> {
 /// Returns a volume of the template that is being copied from or to `node`, or between any nodes if `node` is
 /// `None`.
 #[must_use]
-pub fn moving<'t>(state: &State, template: &'t TaskTemplate, node: Option<NodeId>) -> Option<&'t str> {
+pub fn moving_volume<'t>(state: &State, template: &'t TaskTemplate, node: Option<NodeId>) -> Option<&'t str> {
     node_bound(template).find(|name| {
         let mut moves = state.volumes_named(name).filter_map(|volume| volume.copying());
         moves.any(|relocation| node.is_none_or(|node| [relocation.from, relocation.to].contains(&node)))
@@ -148,7 +150,7 @@ pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Volum
         SlotKey::Node(node) => Some(node),
         SlotKey::Number(_) => slot.and_then(|slot| volume_node_of(draft.state, slot, template)),
     };
-    if let Some(volume) = moving(draft.state, template, volume_node) {
+    if let Some(volume) = moving_volume(draft.state, template, volume_node) {
         return VolumeBinding::Moving(volume.to_owned());
     }
     if matches!(task.plan.slot, SlotKey::Node(_)) {
@@ -184,8 +186,8 @@ pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Volum
     }
 }
 
-/// Returns the nodes with a copy of a volume that a slot may use. `previous_node` is the slot's previous
-/// volume node.
+/// Returns the nodes with a copy of a volume that a slot may use. `volumes` holds the node and the owning
+/// service of each copy. `previous_node` is the slot's previous volume node.
 ///
 /// Each slot has its own copy, so copies that belong to other slots of the service are excluded.
 fn holders(
@@ -199,8 +201,9 @@ fn holders(
         return volumes.iter().map(|(node, _)| *node).collect();
     }
     let claimed = draft.volume_nodes(service);
-    let own = volumes.iter().filter(|(_, owner)| *owner == service);
-    own.map(|(node, _)| *node)
+    let service_copies = volumes.iter().filter(|(_, owner)| *owner == service);
+    service_copies
+        .map(|(node, _)| *node)
         .filter(|node| Some(*node) == previous_node || !claimed.contains(node))
         .collect()
 }

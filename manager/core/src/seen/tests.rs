@@ -9,6 +9,7 @@ fn a_new_session_makes_the_old_one_stale() {
     let node = fixture.node();
     let mut seen = Seen::new(fixture.now);
     let (first, second) = (fixture.ids.session(fixture.now), fixture.ids.session(fixture.now));
+    // The first session has epoch 1 and acknowledges index 7. The second has epoch 2.
     seen.session_opened(node, first, 1, fixture.now);
     seen.heartbeat(node, first, 7, fixture.now).unwrap();
     seen.session_opened(node, second, 2, fixture.now);

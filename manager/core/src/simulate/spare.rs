@@ -184,11 +184,11 @@ fn simulate_node_loss(
         is_pinned: task.plan.pending.as_deref().is_some_and(is_pinned),
     });
     // `false` sorts first, so a task that is not pinned is preferred.
-    let first = losses.min_by_key(|loss| loss.is_pinned);
+    let loss = losses.min_by_key(|loss| loss.is_pinned);
     let mut touched: BTreeSet<NodeId> = draft.touched_nodes().collect();
     touched.insert(node.id);
     node_cache.refresh(state, &touched);
-    first
+    loss
 }
 
 /// Returns whether a volume on another node is among the obstacles in `reason`.

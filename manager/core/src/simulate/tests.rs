@@ -6,10 +6,11 @@ use shoal_proto::object::node::{Availability, NodeRole};
 use shoal_proto::object::service::{HostPort, SchedulingMode, SlotKey, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, TaskState};
 
-use super::{SimulatedEvent, SimulationResult, SlotResult, TaskOutcome, preview_placement, simulate};
+use super::{SimulatedEvent, SimulationResult, SlotResult, preview_placement, simulate};
 use crate::fixture::{Fixture, volume_mount};
 use crate::state::Group;
 
+/// The fixture's nodes have 8 GiB each, so a second 5 GiB task lacks 2 GiB.
 const GIB: u64 = 1 << 30;
 
 fn service(
@@ -47,11 +48,7 @@ fn results(outcome: &SimulationResult) -> Vec<(&str, &SlotResult)> {
     outcome
         .tasks
         .iter()
-        .map(
-            |TaskOutcome {
-                 name, result: end, ..
-             }| (name.as_str(), end),
-        )
+        .map(|task| (task.name.as_str(), &task.result))
         .collect()
 }
 
@@ -103,13 +100,17 @@ fn combined_events_leave_less_capacity() {
         template.placement.max_replicas_per_node = 2
     });
     add_running_tasks(&mut fixture, web, &nodes);
-    let one = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);
-    assert_eq!(one.losses(), 0, "{one:?}");
-    let two = what_if(
+    let after_kill = what_if(&fixture, &[SimulatedEvent::Kill(nodes[0])]);
+    assert_eq!(after_kill.losses(), 0, "{after_kill:?}");
+    let after_kill_and_drain = what_if(
         &fixture,
         &[SimulatedEvent::Kill(nodes[0]), SimulatedEvent::Drain(nodes[1])],
     );
-    assert_eq!((two.losses(), two.tasks.len()), (1, 2), "{two:?}");
+    assert_eq!(
+        (after_kill_and_drain.losses(), after_kill_and_drain.tasks.len()),
+        (1, 2),
+        "{after_kill_and_drain:?}"
+    );
 }
 
 #[test]
@@ -255,10 +256,10 @@ fn preview_reports_nodes_and_pending_reasons() {
     let web = service(&mut fixture, "web", 2, |template| {
         template.resources.reservations.memory_bytes = 5 * GIB
     });
-    let mut more = shoal_proto::object::service::Service::clone(fixture.state.service(web.0).unwrap());
-    more.settings.mode = SchedulingMode::Replicated { replicas: 3 };
+    let mut scaled_up = shoal_proto::object::service::Service::clone(fixture.state.service(web.0).unwrap());
+    scaled_up.settings.mode = SchedulingMode::Replicated { replicas: 3 };
     let mut group = Group::new();
-    group.put(more);
+    group.put(scaled_up);
     let before = fixture.state.clone();
     let preview = preview_placement(&fixture.state, group, &BTreeSet::from([web.0]), fixture.now);
     assert_eq!(fixture.state, before, "nothing is written");

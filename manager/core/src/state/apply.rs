@@ -1,5 +1,5 @@
-//! Applies log entries to the state. This is the only write path. Each group is applied atomically if its
-//! guards hold, and the result is the same on every manager.
+//! Applies log entries to the state. This is the only write path. Each group (transaction) is applied
+//! atomically if its guards (preconditions) hold, and the result is the same on every manager.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -54,8 +54,8 @@ impl State {
                 repeated: true,
             };
         }
-        let groups = proposal.groups.len();
-        let (mut events, mut results) = (Vec::with_capacity(groups), Vec::with_capacity(groups));
+        let group_count = proposal.groups.len();
+        let (mut events, mut results) = (Vec::with_capacity(group_count), Vec::with_capacity(group_count));
         // Few proposals change an object twice, so track the written objects only for those.
         let mut touched = has_duplicate_targets(proposal).then(BTreeSet::new);
         let proposal_cause = Arc::new(proposal.cause.clone());
@@ -73,7 +73,9 @@ impl State {
                 self.audit.append(Arc::clone(record));
             }
         }
-        if let (Some(request), true) = (proposal.request, results.iter().any(Result::is_ok)) {
+        if let Some(request) = proposal.request
+            && results.iter().any(Result::is_ok)
+        {
             self.idempotency.insert(
                 request,
                 IdempotencyRecord {
@@ -283,14 +285,14 @@ impl State {
 
 fn has_duplicate_targets(proposal: &Proposal) -> bool {
     let changes = proposal.groups.iter().flat_map(|group| &group.changes);
-    let touched = changes.map(Change::target);
+    let targets = changes.map(Change::target);
     // Strictly ascending targets have no duplicates, which saves the allocation and the sort.
-    if touched.clone().is_sorted_by(|one, next| one < next) {
+    if targets.clone().is_sorted_by(|target, next| target < next) {
         return false;
     }
-    let mut touched: Vec<WriteTarget> = touched.collect();
-    touched.sort();
-    touched.windows(2).any(|pair| pair[0] == pair[1])
+    let mut targets: Vec<WriteTarget> = targets.collect();
+    targets.sort();
+    targets.windows(2).any(|pair| pair[0] == pair[1])
 }
 
 #[cfg(test)]

@@ -44,12 +44,12 @@ impl EventBatch {
             .map(|position| &self.events[*position as usize])
     }
 
-    /// Returns every event that may change the assignments or the view of the node with this view. The result
-    /// is unordered and may contain duplicates.
+    /// Returns every event that may change a node's assignments or its `view` (the networks, services and
+    /// endpoints that it receives). The result is unordered and may contain duplicates.
     pub fn relevant_to<'b>(&'b self, view: &View) -> impl Iterator<Item = &'b StateEvent> {
         let index = self.index();
         let first = index.by_node.partition_point(|(node, _)| *node < view.node);
-        let own = index.by_node[first..]
+        let local_tasks = index.by_node[first..]
             .iter()
             .take_while(|(node, _)| *node == view.node);
         let publishes = |id: &ServiceId| {
@@ -57,15 +57,15 @@ impl EventBatch {
                 .get(id)
                 .is_some_and(|service| !service.ports.is_empty())
         };
-        let published = index.by_service.iter().filter(move |(id, _)| publishes(id));
-        let neighbours = index
+        let published_services = index.by_service.iter().filter(move |(id, _)| publishes(id));
+        let shared_networks = index
             .by_network
             .iter()
             .filter(|(id, _)| view.networks.contains_key(id));
-        let tasks = own
+        let tasks = local_tasks
             .map(|(_, position)| position)
-            .chain(published.flat_map(|(_, positions)| positions))
-            .chain(neighbours.flat_map(|(_, positions)| positions));
+            .chain(published_services.flat_map(|(_, positions)| positions))
+            .chain(shared_networks.flat_map(|(_, positions)| positions));
         self.general()
             .chain(tasks.map(|position| &self.events[*position as usize]))
     }

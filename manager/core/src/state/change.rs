@@ -112,7 +112,8 @@ impl Group {
             self.guards.extend(addresses_free(&key, &service.addresses));
         }
         if let Object::Network(network) = &object
-            && let (0, Some(subnet)) = (network.meta.version, network.subnet)
+            && network.meta.version == 0
+            && let Some(subnet) = network.subnet
         {
             self.guards.push(Guard::SubnetFree {
                 network: network.id,
@@ -187,6 +188,7 @@ impl Group {
     }
 }
 
+/// Returns a guard for each fixed port that the service publishes.
 fn ports_free(service: &Service) -> impl Iterator<Item = Guard> + '_ {
     let ports = service.settings.ingress_ports.iter();
     ports

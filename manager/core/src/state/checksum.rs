@@ -35,6 +35,7 @@ impl State {
                 bytes.clear();
                 bytes.extend(so_far.as_bytes());
             }
+            // Hash the new object as `Ok`, or the key of a deleted one as `Err`.
             let written = event.after().ok_or_else(|| event.key());
             // Managers of different releases must compute the same checksum. Encoding fails only in a dry run
             // with content above the cluster's level, and a dry run's checksum is never used.

@@ -1,4 +1,4 @@
-//! The errors returned to the proposer when a group is rejected.
+//! The errors returned to the proposer when a group (a transaction in a log entry) is rejected.
 
 use std::net::Ipv4Addr;
 

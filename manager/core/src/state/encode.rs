@@ -1,4 +1,5 @@
-//! Encodes proposals and snapshots: a header with the format and the level, then positional MessagePack.
+//! Encodes proposals and snapshots: a header with the format and the compatibility level, then positional
+//! MessagePack.
 //!
 //! The content has exactly the fields of its level (see [`shoal_proto::level`]), and newer fields decode as
 //! their default. An unknown field, variant, format or level is an error, and is never dropped.
@@ -103,11 +104,11 @@ impl State {
     /// Fails if the proposal exceeds a limit or uses a field or variant above the cluster's level.
     pub fn encode_entry(&self, proposal: &mut Proposal) -> Result<Vec<u8>, EncodeError> {
         let changes = proposal.groups.iter().flat_map(|group| &group.changes);
-        let written = changes.filter_map(|change| match change {
+        let new_levels = changes.filter_map(|change| match change {
             Change::Put(Object::Cluster(cluster)) => Some(cluster.level),
             _ => None,
         });
-        proposal.level = written.fold(self.level(), u32::max);
+        proposal.level = new_levels.fold(self.level(), u32::max);
         proposal.to_bytes()
     }
 }
@@ -163,13 +164,13 @@ pub(super) fn decode<T: DeserializeOwned>(
     what: &'static str,
     mut input: impl Read,
 ) -> Result<(u32, T), DecodeError> {
-    let unreadable = |source| DecodeError::Io { what, source };
+    let io_error = |source| DecodeError::Io { what, source };
     let mut header = Vec::with_capacity(HEADER_BYTES);
     input
         .by_ref()
         .take(HEADER_BYTES as u64)
         .read_to_end(&mut header)
-        .map_err(unreadable)?;
+        .map_err(io_error)?;
     let [high, low, level @ ..] =
         <[u8; HEADER_BYTES]>::try_from(header).map_err(|header| DecodeError::Short {
             what,
@@ -190,15 +191,15 @@ pub(super) fn decode<T: DeserializeOwned>(
             supported: LEVEL,
         });
     }
-    let unknown = |source| DecodeError::Unknown {
+    let content_error = |source| DecodeError::Unknown {
         what,
         format,
         level,
         source,
     };
-    let content = rmp_serde::decode::from_read(&mut input).map_err(unknown)?;
-    if input.read(&mut [0]).map_err(unreadable)? > 0 {
-        return Err(unknown(rmp_serde::decode::Error::LengthMismatch(0)));
+    let content = rmp_serde::decode::from_read(&mut input).map_err(content_error)?;
+    if input.read(&mut [0]).map_err(io_error)? > 0 {
+        return Err(content_error(rmp_serde::decode::Error::LengthMismatch(0)));
     }
     Ok((level, content))
 }

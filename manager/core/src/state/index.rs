@@ -94,7 +94,7 @@ impl Indexes {
     /// Updates the indexes after a write. Tasks have a fast path, because most writes are either status
     /// reports, which affect no index, or node assignments.
     pub(crate) fn replace(&mut self, before: &Object, after: &Object) {
-        let identity = |Task { id, plan, .. }: &Task| {
+        let indexed_fields = |Task { id, plan, .. }: &Task| {
             (
                 *id,
                 plan.service,
@@ -104,7 +104,7 @@ impl Indexes {
             )
         };
         match (before, after) {
-            (Object::Task(old), Object::Task(new)) if identity(old) == identity(new) => {
+            (Object::Task(old), Object::Task(new)) if indexed_fields(old) == indexed_fields(new) => {
                 if !has_same_placement(old, new) {
                     self.update_placement(old, IndexEdit::Remove);
                     self.update_placement(new, IndexEdit::Insert);
@@ -120,37 +120,39 @@ impl Indexes {
 
     /// Inserts or removes the entries of an object in all indexes except `names`.
     fn update_entries(&mut self, object: &Object, edit: IndexEdit) {
-        if let (Some(stack), false) = (object.stack(), matches!(object, Object::Stack(_))) {
-            edit.on_multi(&mut self.stack_members, stack, object.key());
+        if let Some(stack) = object.stack()
+            && !matches!(object, Object::Stack(_))
+        {
+            edit.apply_to_multi(&mut self.stack_members, stack, object.key());
         }
         for version in object.versions() {
-            edit.on_multi(&mut self.blob_holders, version.digest, object.key());
+            edit.apply_to_multi(&mut self.blob_holders, version.digest, object.key());
         }
         match object {
             Object::Task(task) => {
                 let plan = &task.plan;
                 let page = (plan.service, page_of(plan.slot));
-                edit.on_list(&mut self.tasks_by_slot, page, (plan.slot, task.id));
-                edit.on_count(&mut self.task_counts, plan.revision);
+                edit.apply_to_list(&mut self.tasks_by_slot, page, (plan.slot, task.id));
+                edit.apply_to_count(&mut self.task_counts, plan.revision);
                 if plan.replaces.is_some() {
-                    edit.on_count(&mut self.replacement_counts, plan.service);
+                    edit.apply_to_count(&mut self.replacement_counts, plan.service);
                 }
                 self.update_placement(task, edit);
             }
-            Object::Node(node) => edit.on_entry(&mut self.peers, node.id, peer_of(node)),
+            Object::Node(node) => edit.apply_to_entry(&mut self.peers, node.id, peer_of(node)),
             Object::Revision(revision) => {
-                edit.on_multi(
+                edit.apply_to_multi(
                     &mut self.revisions_by_service,
                     revision.service,
                     (revision.number, revision.id),
                 );
                 for used in used_by(&revision.template) {
-                    edit.on_multi(&mut self.uses, used, revision.id);
+                    edit.apply_to_multi(&mut self.uses, used, revision.id);
                 }
             }
             Object::Service(service) => {
                 for (network, address) in &service.addresses {
-                    edit.on_multi(&mut self.addresses, (*network, *address), object.key());
+                    edit.apply_to_multi(&mut self.addresses, (*network, *address), object.key());
                 }
                 let live = service.removed_at.is_none();
                 for port in service
@@ -159,17 +161,17 @@ impl Indexes {
                     .iter()
                     .filter(|port| live && port.published_port != 0)
                 {
-                    edit.on_multi(&mut self.ports, (port.protocol, port.published_port), service.id);
+                    edit.apply_to_multi(&mut self.ports, (port.protocol, port.published_port), service.id);
                 }
             }
             Object::Volume(volume) => {
-                edit.on_multi(
+                edit.apply_to_multi(
                     &mut self.volumes_by_name,
                     volume.name.clone(),
                     (volume.node, volume.id),
                 );
-                edit.on_multi(&mut self.volumes_by_node, volume.node, volume.id);
-                edit.on_multi(&mut self.volumes_by_service, volume.service, volume.id);
+                edit.apply_to_multi(&mut self.volumes_by_node, volume.node, volume.id);
+                edit.apply_to_multi(&mut self.volumes_by_service, volume.service, volume.id);
             }
             Object::Stack(stack) if stack.removed_at.is_none() => {
                 let referenced = stack
@@ -178,7 +180,7 @@ impl Indexes {
                     .flat_map(|revision| revision.services.values());
                 // Stack revisions share unchanged service revisions, so insert or remove each id only once.
                 for revision in referenced.collect::<BTreeSet<_>>() {
-                    edit.on_multi(&mut self.stack_history, *revision, stack.id);
+                    edit.apply_to_multi(&mut self.stack_history, *revision, stack.id);
                 }
             }
             _ => {}
@@ -189,19 +191,19 @@ impl Indexes {
     /// compare the same fields.
     fn update_placement(&mut self, task: &Task, edit: IndexEdit) {
         if let Some(node) = task.plan.node {
-            edit.on_list(&mut self.tasks_by_node, node, task.id);
+            edit.apply_to_list(&mut self.tasks_by_node, node, task.id);
         }
         for (network, address) in &task.plan.addresses {
-            edit.on_multi(&mut self.tasks_by_network, *network, task.id);
+            edit.apply_to_multi(&mut self.tasks_by_network, *network, task.id);
             if task.status.state.is_terminal() {
                 let ended = (task.status.since, task.id);
-                edit.on_multi(&mut self.ended_by_network, *network, ended);
+                edit.apply_to_multi(&mut self.ended_by_network, *network, ended);
                 continue;
             }
             let holder = ObjectKey::Task(task.id);
-            edit.on_multi(&mut self.addresses, (*network, *address), holder);
+            edit.apply_to_multi(&mut self.addresses, (*network, *address), holder);
             if let Some(node) = task.plan.node {
-                edit.on_multi(&mut self.tasks_by_network_node, (*network, node), task.id);
+                edit.apply_to_multi(&mut self.tasks_by_network_node, (*network, node), task.id);
             }
         }
     }
@@ -223,8 +225,10 @@ fn peer_of(node: &Node) -> Option<Peer> {
 }
 
 fn has_same_placement(old: &Task, new: &Task) -> bool {
-    let ended = |task: &Task| task.status.state.is_terminal().then_some(task.status.since);
-    old.plan.node == new.plan.node && old.plan.addresses == new.plan.addresses && ended(old) == ended(new)
+    let ended_at = |task: &Task| task.status.state.is_terminal().then_some(task.status.since);
+    old.plan.node == new.plan.node
+        && old.plan.addresses == new.plan.addresses
+        && ended_at(old) == ended_at(new)
 }
 
 /// Whether to add or remove entries, so that one function lists the index entries of an object for both.
@@ -235,7 +239,7 @@ enum IndexEdit {
 }
 
 impl IndexEdit {
-    fn on_count<K: Ord + Copy>(self, index: &mut OrdMap<K, u64>, key: K) {
+    fn apply_to_count<K: Ord + Copy>(self, index: &mut OrdMap<K, u64>, key: K) {
         match (self, index.get_mut(&key)) {
             (Self::Insert, Some(count)) => *count += 1,
             (Self::Insert, None) => drop(index.insert(key, 1)),
@@ -244,7 +248,7 @@ impl IndexEdit {
         }
     }
 
-    fn on_entry<K: Ord + Copy, V: Clone>(self, index: &mut OrdMap<K, V>, key: K, value: Option<V>) {
+    fn apply_to_entry<K: Ord + Copy, V: Clone>(self, index: &mut OrdMap<K, V>, key: K, value: Option<V>) {
         match (self, value) {
             (Self::Insert, Some(value)) => drop(index.insert(key, value)),
             (Self::Remove, Some(_)) => drop(index.remove(&key)),
@@ -252,14 +256,14 @@ impl IndexEdit {
         }
     }
 
-    fn on_list<K: Ord + Copy, V: Ord + Copy>(self, index: &mut ListIndex<K, V>, key: K, value: V) {
+    fn apply_to_list<K: Ord + Copy, V: Ord + Copy>(self, index: &mut ListIndex<K, V>, key: K, value: V) {
         match self {
             Self::Insert => index.insert(key, value),
             Self::Remove => index.remove(key, value),
         }
     }
 
-    fn on_multi<K: Ord + Clone, V: Ord + Clone>(self, index: &mut MultiIndex<K, V>, key: K, value: V) {
+    fn apply_to_multi<K: Ord + Clone, V: Ord + Clone>(self, index: &mut MultiIndex<K, V>, key: K, value: V) {
         match self {
             Self::Insert => index.insert(key, value),
             Self::Remove => index.remove(key, value),

@@ -1,7 +1,7 @@
 //! Merge rules for task and node statuses.
 //!
-//! A report from an older epoch is ignored, and a task never moves backwards or leaves a terminal state.
-//! These rules make guards on status writes unnecessary.
+//! A report from an older epoch (an earlier session of the agent) is ignored, and a task never moves
+//! backwards or leaves a terminal state. These rules make guards on status writes unnecessary.
 
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::{Node, NodeStatus};

@@ -106,7 +106,7 @@ impl ObjectKey {
 }
 
 /// Evaluates an expression on the inner value of any variant.
-macro_rules! each {
+macro_rules! with_inner {
     ($object:expr, $inner:ident => $then:expr) => {
         match $object {
             Object::Cluster($inner) => $then,
@@ -150,12 +150,12 @@ impl Object {
     /// Returns the object's metadata. For a task or node, it describes the plan and not the status.
     #[must_use]
     pub fn meta(&self) -> &Meta {
-        each!(self, inner => &inner.meta)
+        with_inner!(self, inner => &inner.meta)
     }
 
     #[must_use]
     pub(crate) fn with_meta(mut self, meta: Meta) -> Self {
-        each!(&mut self, inner => Arc::make_mut(inner).meta = meta);
+        with_inner!(&mut self, inner => Arc::make_mut(inner).meta = meta);
         self
     }
 
@@ -241,7 +241,8 @@ impl fmt::Display for ObjectKey {
     }
 }
 
-macro_rules! from {
+/// Implements `From<T>` and `From<Arc<T>>` for each kind of object.
+macro_rules! impl_from {
     ($($kind:ident),*) => {$(
         impl From<$kind> for Object {
             fn from(object: $kind) -> Self {
@@ -255,6 +256,6 @@ macro_rules! from {
         }
     )*};
 }
-from!(
+impl_from!(
     Cluster, Node, Service, Revision, Slot, Task, Network, Secret, Config, Volume, Stack, Registry, Operator
 );

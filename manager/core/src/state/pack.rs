@@ -1,4 +1,4 @@
-//! Packs groups into log entries that stay within the limits.
+//! Packs groups (transactions) into log entries that stay within the limits.
 
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
@@ -73,11 +73,11 @@ mod tests {
         let proposals = pack(groups.clone());
         assert_eq!(proposals.len(), 3);
         assert!(proposals.iter().all(|proposal| proposal.to_bytes().is_ok()));
-        let again: Vec<_> = proposals
+        let unpacked: Vec<_> = proposals
             .into_iter()
             .flat_map(|proposal| proposal.groups)
             .collect();
-        assert_eq!(again, groups);
+        assert_eq!(unpacked, groups);
         assert!(pack(Vec::new()).is_empty());
     }
 

@@ -360,13 +360,13 @@ macro_rules! tables {
     ($($one:ident, $all:ident, $key:ident, $value:ident;)*) => {
         impl State {
             $(
-                #[doc = concat!("The ", stringify!($one), " of this id.")]
+                #[doc = concat!("Looks up the ", stringify!($one), " with this id.")]
                 #[must_use]
                 pub fn $one(&self, id: $key) -> Option<&Arc<$value>> {
                     self.$all.get(&id)
                 }
 
-                #[doc = concat!("All ", stringify!($all), ", oldest id first.")]
+                #[doc = concat!("Returns all ", stringify!($all), ", oldest id first.")]
                 pub fn $all(&self) -> impl DoubleEndedIterator<Item = &Arc<$value>> {
                     self.$all.iter()
                 }

@@ -1,4 +1,4 @@
-//! Blob upload and garbage collection.
+//! Upload and garbage collection of blobs, which hold the content of secrets and configs.
 
 use std::sync::Arc;
 
@@ -32,19 +32,19 @@ impl State {
     /// expires. The caller deletes each with `BlobDelete`, guarded by `BlobUnused`.
     #[must_use]
     pub fn expired_blobs(&self, now: Timestamp) -> (Vec<Digest>, Option<Timestamp>) {
-        let (mut due, mut next) = (Vec::new(), None::<Timestamp>);
+        let (mut expired, mut next_expiry) = (Vec::new(), None::<Timestamp>);
         for (digest, blob) in self.blobs.entries() {
             if self.blob_holder(digest).is_some() {
                 continue;
             }
             let expires_at = blob.touched_at + BLOB_RETENTION_MS;
             if expires_at <= now {
-                due.push(*digest);
+                expired.push(*digest);
             } else {
-                next = Some(next.map_or(expires_at, |earlier| earlier.min(expires_at)));
+                next_expiry = Some(next_expiry.map_or(expires_at, |earlier| earlier.min(expires_at)));
             }
         }
-        (due, next)
+        (expired, next_expiry)
     }
 
     /// Returns the unused blobs to delete early, oldest first, so that `bytes` more fit within the limit.

@@ -111,7 +111,7 @@ impl StatusEvaluator<'_> {
         }
         let problems = entries.iter().filter(|entry| entry.health.state.is_problem());
         let first_problem_at = problems.clone().map(|entry| entry.health.since).min();
-        self.confirmed(match (entries.first(), first_problem_at) {
+        self.unknown_if_stale(match (entries.first(), first_problem_at) {
             (Some(worst), Some(since)) => {
                 let state = if worst.health.state == Paused {
                     Paused

@@ -1,4 +1,4 @@
-//! Derives a service's task counts and health from its slots and its rollout.
+//! Derives a service's task counts and health from its slots (replicas) and its rollout.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ impl StatusEvaluator<'_> {
         };
         let tasks = tasks_by_slot(self.state, service.id);
         let slots: Vec<_> = tasks
-            .chunk_by(|one, next| one.plan.slot == next.plan.slot)
+            .chunk_by(|task, next| task.plan.slot == next.plan.slot)
             .collect();
         let count =
             |predicate: &dyn Fn(&Task) -> bool| tasks.iter().filter(|task| predicate(task)).count() as u64;
@@ -49,7 +49,8 @@ impl StatusEvaluator<'_> {
                 .filter(|slot| slot.iter().any(|task| predicate(task)))
                 .count() as u64
         };
-        let is_new = |task: &Task| task.plan.desired.wants_to_run() && scope.is_up_to_date(task);
+        let is_active_and_current =
+            |task: &Task| task.plan.desired.wants_to_run() && scope.is_up_to_date(task);
         let desired = match service.settings.mode {
             SchedulingMode::Replicated { replicas } => replicas,
             SchedulingMode::ReplicatedJob {
@@ -57,14 +58,17 @@ impl StatusEvaluator<'_> {
                 total_completions,
             } => total_completions,
             SchedulingMode::ReplicatedJob { max_concurrent, .. } => max_concurrent,
-            SchedulingMode::Global => self.global_slots(&scope, &tasks),
+            SchedulingMode::Global => self.count_global_slots(&scope, &tasks),
             SchedulingMode::GlobalJob => count_slots(&|task| task.plan.desired.wants_to_run()),
         };
-        let slot_health: Vec<Health> = slots.iter().filter_map(|slot| self.slot(&scope, slot)).collect();
+        let slot_health: Vec<Health> = slots
+            .iter()
+            .filter_map(|slot| self.slot_health(&scope, slot))
+            .collect();
         let available = slot_health.iter().filter(|slot| slot.state == Healthy).count() as u64;
         let health = match &service.job {
-            Some(job) => self.job(job, &slot_health),
-            None => self.combine(&scope, &slot_health, available, desired),
+            Some(job) => self.job_health(job, &slot_health),
+            None => self.combined_health(&scope, &slot_health, available, desired),
         };
         ServiceStatus {
             desired,
@@ -75,10 +79,10 @@ impl StatusEvaluator<'_> {
                 count(&|task| task.status.state == TaskState::Complete)
             },
             health: ServiceHealth {
-                health: self.confirmed(health),
+                health: self.unknown_if_stale(health),
                 available,
-                updated: self.updated_slots(&scope, &slots),
-                crashing: count_slots(&|task| is_new(task) && self.crash_loop(task).is_some()),
+                updated: self.count_updated_slots(&scope, &slots),
+                crashing: count_slots(&|task| is_active_and_current(task) && self.crash_loop(task).is_some()),
             },
         }
     }
@@ -91,14 +95,14 @@ impl StatusEvaluator<'_> {
     }
 
     /// Counts the slots that would be available without the tasks of other revisions.
-    fn updated_slots(&self, scope: &ServiceContext<'_>, slots: &[&[&Arc<Task>]]) -> u64 {
+    fn count_updated_slots(&self, scope: &ServiceContext<'_>, slots: &[&[&Arc<Task>]]) -> u64 {
         let updated = slots.iter().filter(|slot| {
             let current: Vec<_> = slot
                 .iter()
                 .copied()
                 .filter(|task| scope.is_up_to_date(task))
                 .collect();
-            self.slot(scope, &current)
+            self.slot_health(scope, &current)
                 .is_some_and(|health| health.state == Healthy)
         });
         updated.count() as u64
@@ -106,7 +110,7 @@ impl StatusEvaluator<'_> {
 
     /// Counts the desired slots of a global service. Includes slots that the leader has yet to fill, so that
     /// a new service does not look complete.
-    fn global_slots(&self, scope: &ServiceContext<'_>, tasks: &[&Arc<Task>]) -> u64 {
+    fn count_global_slots(&self, scope: &ServiceContext<'_>, tasks: &[&Arc<Task>]) -> u64 {
         let wanted = tasks
             .iter()
             .filter(|task| task.plan.desired.wants_to_run() && self.unknown_task(task).is_none());
@@ -116,7 +120,7 @@ impl StatusEvaluator<'_> {
     }
 
     /// Returns the health of a job from its state and the health of its slots.
-    fn job(&self, job: &JobStatus, slots: &[Health]) -> Health {
+    fn job_health(&self, job: &JobStatus, slots: &[Health]) -> Health {
         match (job.state, slots.iter().find(|slot| slot.state == Down)) {
             (JobState::Complete, _) => Healthy.with_reason("", job.since),
             (JobState::Running, None) => Updating.with_reason("the job is running", job.since),
@@ -129,8 +133,14 @@ impl StatusEvaluator<'_> {
     }
 
     /// Returns the health of a service that is not a job, from the health of its slots and its rollout.
-    fn combine(&self, scope: &ServiceContext<'_>, slots: &[Health], available: u64, desired: u64) -> Health {
-        let is_short = available < desired || (scope.is_global() && available == 0);
+    fn combined_health(
+        &self,
+        scope: &ServiceContext<'_>,
+        slots: &[Health],
+        available: u64,
+        desired: u64,
+    ) -> Health {
+        let lacks_replicas = available < desired || (scope.is_global() && available == 0);
         // For a global service, a slot on a lost node counts against the node, unless no other slot is left.
         let is_broken = |slot: &&Health| {
             slot.state == Down || (slot.state == Unknown && (!scope.is_global() || desired == 0))
@@ -139,8 +149,8 @@ impl StatusEvaluator<'_> {
             .iter()
             .filter(is_broken)
             .min_by_key(|slot| slot.since)
-            .filter(|_| is_short);
-        let update = self.update(scope).filter(|_| desired > 0);
+            .filter(|_| lacks_replicas);
+        let update = self.rollout_health(scope).filter(|_| desired > 0);
         match (broken, update) {
             (Some(slot), _) if available == 0 => Down.with_reason(&slot.reason, slot.since),
             (_, Some(update)) if update.state == Paused => update,
@@ -163,7 +173,7 @@ impl StatusEvaluator<'_> {
     }
 
     /// Returns the health implied by an unfinished update or rollback.
-    fn update(&self, scope: &ServiceContext<'_>) -> Option<Health> {
+    fn rollout_health(&self, scope: &ServiceContext<'_>) -> Option<Health> {
         let rollout = scope.service.rollout.as_ref()?;
         let (state, verb, since) = match rollout.state {
             RolloutState::Completed => return None,

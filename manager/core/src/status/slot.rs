@@ -1,4 +1,4 @@
-//! The health of one task and of one slot.
+//! The health of one task and of one slot (one replica of a service).
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ impl StatusEvaluator<'_> {
     }
 
     /// Returns the health that a task's reported state implies.
-    fn reported(&self, scope: &ServiceContext<'_>, task: &Task) -> Health {
+    fn reported_health(&self, scope: &ServiceContext<'_>, task: &Task) -> Health {
         let status = &task.status;
         match status.state {
             TaskState::Running if status.healthy == Some(false) => {
@@ -52,12 +52,12 @@ impl StatusEvaluator<'_> {
             TaskState::Failed | TaskState::Rejected | TaskState::Orphaned => {
                 Down.with_reason(text::reason(self.state, &restart::end_reason(task)), status.since)
             }
-            _ => self.starting(scope, task),
+            _ => self.starting_health(scope, task),
         }
     }
 
     /// Returns the health of a task that is not running yet.
-    fn starting(&self, scope: &ServiceContext<'_>, task: &Task) -> Health {
+    fn starting_health(&self, scope: &ServiceContext<'_>, task: &Task) -> Health {
         let since = task.meta.created_at;
         let explain = |reason: &Reason| text::reason(self.state, reason);
         let deadline_ms = scope.policy().progress_deadline_ms;
@@ -90,29 +90,29 @@ impl StatusEvaluator<'_> {
 
     /// Returns the health of the slot that holds `tasks`, which are ordered oldest first. `None` if the slot
     /// holds only history.
-    pub(super) fn slot(&self, scope: &ServiceContext<'_>, tasks: &[&Arc<Task>]) -> Option<Health> {
+    pub(super) fn slot_health(&self, scope: &ServiceContext<'_>, tasks: &[&Arc<Task>]) -> Option<Health> {
         let last = tasks.last()?;
-        let wanted = || tasks.iter().filter(|task| task.plan.desired.wants_to_run());
-        if wanted().next().is_none() {
+        let active_tasks = || tasks.iter().filter(|task| task.plan.desired.wants_to_run());
+        if active_tasks().next().is_none() {
             // A slot without an active task counts only if it has exhausted its restarts.
             let record = self.state.slot(last.plan.service, last.plan.slot)?;
             return restart::is_exhausted(&scope.service.settings.restart, record).then(|| {
                 self.unknown_task(last)
-                    .unwrap_or_else(|| self.reported(scope, last))
+                    .unwrap_or_else(|| self.reported_health(scope, last))
             });
         }
         // An old task that still runs keeps the slot available. Otherwise the newest task explains it best.
-        let task_health = wanted().rev().map(|task| self.task(scope, task));
+        let task_health = active_tasks().rev().map(|task| self.task_health(scope, task));
         task_health.min_by_key(|health| health.state != Healthy)
     }
 
     /// Returns the health of a task that should run.
-    fn task(&self, scope: &ServiceContext<'_>, task: &Task) -> Health {
+    fn task_health(&self, scope: &ServiceContext<'_>, task: &Task) -> Health {
         if let Some(unknown) = self.unknown_task(task) {
             return unknown;
         }
         let Some(crashes) = self.crash_loop(task) else {
-            return self.reported(scope, task);
+            return self.reported_health(scope, task);
         };
         let last_exit = task
             .plan

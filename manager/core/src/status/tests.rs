@@ -14,6 +14,7 @@ fn status(fixture: &Fixture, service: ServiceId) -> ServiceStatus {
     StatusEvaluator::new(&fixture.state, fixture.now).service(fixture.state.service(service).unwrap())
 }
 
+/// Returns a service's health, its number of running tasks and its number of desired tasks.
 fn summary(fixture: &Fixture, service: ServiceId) -> (HealthState, u64, u64) {
     let status = status(fixture, service);
     (status.health.health.state, status.running, status.desired)
@@ -38,7 +39,7 @@ fn a_lost_node_takes_its_volume_bound_service_down_and_degrades_the_others() {
     assert_eq!(summary(&fixture, db), (Updating, 0, 1));
     fixture.settle(&mut leader);
     fixture.node();
-    let (each, _) = fixture.service_with("each", SchedulingMode::Global, TaskTemplate::default());
+    let (global, _) = fixture.service_with("log", SchedulingMode::Global, TaskTemplate::default());
     let (web, _) = fixture.service("web", 4);
     fixture.settle(&mut leader);
     assert_eq!(
@@ -53,7 +54,7 @@ fn a_lost_node_takes_its_volume_bound_service_down_and_degrades_the_others() {
     assert_eq!(summary(&fixture, web), (Degraded, 2, 4));
     fixture.settle(&mut leader);
     assert_eq!(summary(&fixture, web), (Healthy, 4, 4));
-    assert_eq!(summary(&fixture, each), (Healthy, 1, 1));
+    assert_eq!(summary(&fixture, global), (Healthy, 1, 1));
     let health = status(&fixture, db).health.health;
     assert_eq!(
         health,
@@ -180,8 +181,8 @@ fn a_node_is_unknown_until_it_connects_to_a_new_leader() {
     let node = fixture.node();
     let health = |seen: &Seen| {
         let status = StatusEvaluator::new(&fixture.state, fixture.now).with_sessions(Some(seen));
-        let of_node = status.node(fixture.state.node(node).unwrap());
-        (of_node.state, status.cluster(&managers(1, 1)).health.state)
+        let node_health = status.node(fixture.state.node(node).unwrap());
+        (node_health.state, status.cluster(&managers(1, 1)).health.state)
     };
     let mut seen = Seen::new(fixture.now);
     assert_eq!(health(&seen), (Unknown, Degraded));

@@ -1,4 +1,7 @@
 //! The interpreter for golden scripts. Executes one command line at a time against a test cluster.
+//!
+//! A line is a command, usually an object's name, and `key=value` settings, such as `service web replicas=3`.
+//! `run_command` and `inject_event` list the commands. A final `quietly` suppresses the line's output.
 
 use std::collections::BTreeMap;
 
@@ -63,7 +66,7 @@ impl Scenario {
         let line = self.with_ids(line);
         let tokens: Vec<&str> = line.split_whitespace().collect();
         let (command, rest) = tokens.split_first().expect("a command");
-        self.command(command, rest);
+        self.run_command(command, rest);
         if rest.last() == Some(&"quietly") {
             self.world.log.clear();
         }
@@ -79,36 +82,36 @@ impl Scenario {
         line
     }
 
-    fn command(&mut self, command: &str, rest: &[&str]) {
+    fn run_command(&mut self, command: &str, rest: &[&str]) {
         let first = rest.first().copied().unwrap_or_default();
         match command {
             "nodes" => {
-                let resources = resources(&settings(&rest[1..]));
+                let resources = node_resources(&parse_settings(&rest[1..]));
                 for number in 1..=first.parse::<u32>().expect("a number of nodes") {
                     self.world.add_node(&format!("n{number}"), resources);
                 }
             }
-            "node" => self.node(first, &rest[1..]),
+            "node" => self.configure_node(first, &rest[1..]),
             "service" => self.create(first, &rest[1..]),
             "deploy" => self.deploy(first, &rest[1..]),
             "update" => self.update(first, &rest[1..]),
             "scale" => {
-                let (id, replicas) = (self.id(first), rest[1].parse().expect("a number"));
+                let (id, replicas) = (self.service_id(first), rest[1].parse().expect("a number"));
                 self.world
                     .operator(|request| revise::scale(request, id, replicas));
             }
             "rollback" => self.rollback(first, &rest[1..]),
-            "steer" => self.steer(first, rest[1]),
+            "steer" => self.control_rollout(first, rest[1]),
             "rehome" => self.abandon_volumes(first),
             "restore" => self.restore(first, &rest[1..]),
             "remove" => {
-                let id = self.id(first);
+                let id = self.service_id(first);
                 self.world.operator(|request| revise::remove(request, id));
             }
-            "cluster" => self.cluster(&settings(rest)),
+            "cluster" => self.configure_cluster(&parse_settings(rest)),
             "settle" => self.world.settle(),
             "count" => {
-                let id = self.id(first);
+                let id = self.service_id(first);
                 let mut nodes: BTreeMap<&str, usize> = BTreeMap::new();
                 let running = self.world.running(id);
                 for task in &running {
@@ -125,7 +128,7 @@ impl Scenario {
             }
             "advance" => self.world.advance(duration_ms(first)),
             "leader-change" => self.world.change_leader(),
-            "image" => self.behavior(first, &rest[1..]),
+            "image" => self.set_image_behavior(first, &rest[1..]),
             "show" => self.show(first),
             "network" => drop(
                 self.world
@@ -135,44 +138,57 @@ impl Scenario {
                 let description = self.world.describe_network(first);
                 self.world.log.push(description);
             }
-            _ => self.event(command, first),
+            _ => self.inject_event(command, first),
         }
     }
 
-    fn event(&mut self, command: &str, first: &str) {
-        let availability = |availability| {
+    /// Handles the commands that act on one task or node, and `rebalance`.
+    fn inject_event(&mut self, command: &str, target: &str) {
+        let set_availability = |availability| {
             move |node: &mut shoal_proto::object::node::Node| {
                 node.plan.availability = availability;
             }
         };
         match command {
-            "fail" => self.end(first, TaskState::Failed, Fault::Own, None),
-            "complete" => self.end(first, TaskState::Complete, Fault::Own, None),
+            "fail" => self.end_task(target, TaskState::Failed, Fault::Own, None),
+            "complete" => self.end_task(target, TaskState::Complete, Fault::Own, None),
             "engine-restart" => {
-                self.end(
-                    first,
+                self.end_task(
+                    target,
                     TaskState::Failed,
                     Fault::None,
                     Some(Reason::EngineRestarted),
                 );
             }
-            "gone" => self.end(first, TaskState::Failed, Fault::None, Some(Reason::ContainerGone)),
-            "drain" => self.world.change_node(first, availability(Availability::Drain)),
-            "pause" => self.world.change_node(first, availability(Availability::Pause)),
-            "activate" => self.world.change_node(first, availability(Availability::Active)),
+            "gone" => self.end_task(
+                target,
+                TaskState::Failed,
+                Fault::None,
+                Some(Reason::ContainerGone),
+            ),
+            "drain" => self
+                .world
+                .change_node(target, set_availability(Availability::Drain)),
+            "pause" => self
+                .world
+                .change_node(target, set_availability(Availability::Pause)),
+            "activate" => self
+                .world
+                .change_node(target, set_availability(Availability::Active)),
+            // `lag` freezes the agent's acknowledgements, and `heed` resumes them.
             "lag" | "heed" => {
                 let index = self.world.state.index();
-                let node = self.world.node_named(first).id;
+                let node = self.world.node_named(target).id;
                 let agent = self.world.agents.get_mut(&node).expect("an agent");
                 agent.lags_since = (command == "lag").then_some(index);
             }
-            "lose" => self.world.disconnect(first),
-            "return" => self.world.reconnect(first, Rebooted::No),
-            "reboot" => self.world.reconnect(first, Rebooted::Yes),
+            "lose" => self.world.disconnect(target),
+            "return" => self.world.reconnect(target, Rebooted::No),
+            "reboot" => self.world.reconnect(target, Rebooted::Yes),
             "removing" => {
                 let now = self.world.now;
                 self.world
-                    .change_node(first, |node| node.plan.removing_since = Some(now));
+                    .change_node(target, |node| node.plan.removing_since = Some(now));
             }
             "rebalance" => {
                 let plan = rebalance::rebalance(&self.world.state, self.world.now);
@@ -180,7 +196,7 @@ impl Scenario {
                 self.world.apply(vec![group]);
             }
             "remove-node" => {
-                let node = self.world.node_named(first);
+                let node = self.world.node_named(target);
                 self.world.agents.remove(&node.id);
                 let mut group = Group::new();
                 group.delete(node);
@@ -190,11 +206,12 @@ impl Scenario {
         }
     }
 
-    fn node(&mut self, name: &str, rest: &[&str]) {
-        let settings = settings(rest);
+    /// Creates the node if it does not exist, and applies the settings to it.
+    fn configure_node(&mut self, name: &str, rest: &[&str]) {
+        let settings = parse_settings(rest);
         let exists = self.world.state.nodes().any(|node| node.name() == name);
         if !exists {
-            self.world.add_node(name, resources(&settings));
+            self.world.add_node(name, node_resources(&settings));
         }
         for (key, value) in &settings {
             let (key, value) = (key.as_str(), value.clone());
@@ -232,7 +249,7 @@ impl Scenario {
                 self.world
                     .change_node_status(name, |status| status.addr = Some(addr));
             } else if exists && ["cpu", "memory", "pids"].contains(&key) {
-                let amounts = resources(&settings);
+                let amounts = node_resources(&settings);
                 self.world
                     .change_description(name, |description| description.resources = amounts);
             }
@@ -280,7 +297,7 @@ impl Scenario {
     fn update(&mut self, name: &str, rest: &[&str]) {
         let service = self.world.service_named(name);
         let mut spec = self.world.state.spec_of(&service).expect("its revision");
-        apply_settings(&mut spec, &settings(rest));
+        apply_settings(&mut spec, &parse_settings(rest));
         self.world
             .operator(|request| revise::update(request, service.id, spec));
     }
@@ -288,7 +305,7 @@ impl Scenario {
     /// Handles `restore db volume=data node=n3`. Writes the volume record that restoring a backup to a node
     /// produces.
     fn restore(&mut self, service: &str, rest: &[&str]) {
-        let settings = settings(rest);
+        let settings = parse_settings(rest);
         let value = |wanted: &str| {
             let found = settings.iter().find(|(key, _)| key == wanted);
             found.map(|(_, value)| value.clone()).expect("volume= and node=")
@@ -302,7 +319,7 @@ impl Scenario {
                 self.world.ids.volume(self.world.now),
                 &name,
                 node,
-                self.id(service),
+                self.service_id(service),
             ),
         };
         let mut group = Group::new();
@@ -314,8 +331,8 @@ impl Scenario {
     }
 
     fn rollback(&mut self, name: &str, rest: &[&str]) {
-        let id = self.id(name);
-        let to = settings(rest)
+        let id = self.service_id(name);
+        let to = parse_settings(rest)
             .iter()
             .find(|(key, _)| key == "to")
             .map(|(_, to)| to.parse().expect("a number"));
@@ -325,7 +342,7 @@ impl Scenario {
 
     /// Abandons the data in a service's volumes, so that its tasks can start on other nodes with empty ones.
     fn abandon_volumes(&mut self, name: &str) {
-        let id = self.id(name);
+        let id = self.service_id(name);
         self.world.operator(|request| {
             let state = request.state;
             let mut group = Group::new();
@@ -346,8 +363,8 @@ impl Scenario {
         });
     }
 
-    fn steer(&mut self, name: &str, action: &str) {
-        let id = self.id(name);
+    fn control_rollout(&mut self, name: &str, action: &str) {
+        let id = self.service_id(name);
         let action = match action {
             "pause" => RolloutAction::Pause,
             "resume" => RolloutAction::Resume,
@@ -359,7 +376,7 @@ impl Scenario {
             .operator(|request| rollout_action::apply_rollout_action(request, id, action));
     }
 
-    fn cluster(&mut self, settings: &[(String, String)]) {
+    fn configure_cluster(&mut self, settings: &[(String, String)]) {
         let mut cluster = (**self.world.state.cluster().expect("a cluster")).clone();
         let spec: &mut ClusterSpec = &mut cluster.spec;
         for (key, value) in settings {
@@ -374,7 +391,7 @@ impl Scenario {
         self.world.apply(vec![group]);
     }
 
-    fn behavior(&mut self, image: &str, rest: &[&str]) {
+    fn set_image_behavior(&mut self, image: &str, rest: &[&str]) {
         let behavior = match rest {
             ["no-pull"] => Some(ImageBehavior::PullFails),
             ["slow-pull"] => Some(ImageBehavior::SlowPull),
@@ -391,15 +408,16 @@ impl Scenario {
         };
     }
 
-    fn id(&self, name: &str) -> ServiceId {
+    fn service_id(&self, name: &str) -> ServiceId {
         self.world.service_named(name).id
     }
 
-    fn end(&mut self, slot: &str, state: TaskState, fault: Fault, reason: Option<Reason>) {
-        let state_now = &self.world.state;
-        let found = state_now
-            .tasks()
-            .find(|task| task.status.state == TaskState::Running && log::slot(state_now, task) == slot);
+    /// Ends the running task of a slot such as `web.1`.
+    fn end_task(&mut self, slot: &str, state: TaskState, fault: Fault, reason: Option<Reason>) {
+        let cluster_state = &self.world.state;
+        let found = cluster_state.tasks().find(|task| {
+            task.status.state == TaskState::Running && log::slot_name(cluster_state, task) == slot
+        });
         let Some(task) = found.map(|task| Task::clone(task)) else {
             self.world.log.push(format!("no running task in {slot}"));
             return;
@@ -409,7 +427,7 @@ impl Scenario {
 
     /// Prints the service's non-terminal tasks, one line per node.
     fn show(&mut self, name: &str) {
-        let id = self.id(name);
+        let id = self.service_id(name);
         let mut lines: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for node in self.world.state.nodes() {
             lines.insert(node.name().into_owned(), Vec::new());
@@ -437,7 +455,7 @@ impl Scenario {
     }
 }
 
-fn settings(tokens: &[&str]) -> Vec<(String, String)> {
+fn parse_settings(tokens: &[&str]) -> Vec<(String, String)> {
     let pair = |word: &&str| {
         let (key, value) = word
             .split_once('=')
@@ -447,7 +465,8 @@ fn settings(tokens: &[&str]) -> Vec<(String, String)> {
     tokens.iter().map(pair).collect()
 }
 
-fn resources(settings: &[(String, String)]) -> Resources {
+/// Returns a node's resources: 4 cores and 8 GiB, unless the settings override them.
+fn node_resources(settings: &[(String, String)]) -> Resources {
     let mut amounts = Resources {
         nano_cpus: 4_000_000_000,
         memory_bytes: 8 << 30,
@@ -456,7 +475,7 @@ fn resources(settings: &[(String, String)]) -> Resources {
     for (key, value) in settings {
         match key.as_str() {
             "cpu" => amounts.nano_cpus = nano_cpus(value),
-            "memory" => amounts.memory_bytes = mebibytes(value),
+            "memory" => amounts.memory_bytes = mib_to_bytes(value),
             "pids" => amounts.pids = value.parse().expect("a number"),
             _ => {}
         }
@@ -466,13 +485,15 @@ fn resources(settings: &[(String, String)]) -> Resources {
 
 fn apply_settings(spec: &mut ServiceSpec, settings: &[(String, String)]) {
     for (key, value) in settings {
-        if !setting(spec, key, value) && !template(&mut spec.template, key, value) {
+        if !apply_service_setting(spec, key, value) && !apply_template_setting(&mut spec.template, key, value)
+        {
             panic!("unknown setting {key}");
         }
     }
 }
 
-fn setting(spec: &mut ServiceSpec, key: &str, value: &str) -> bool {
+/// Applies a setting outside the task template. Returns `false` if the key is unknown.
+fn apply_service_setting(spec: &mut ServiceSpec, key: &str, value: &str) -> bool {
     let settings = &mut spec.settings;
     match key {
         "replicas" => {
@@ -527,13 +548,14 @@ fn setting(spec: &mut ServiceSpec, key: &str, value: &str) -> bool {
                 Some(key) => (&mut settings.rollback, key),
                 None => (&mut settings.update, key),
             };
-            return self::policy(policy, key, value);
+            return apply_policy_setting(policy, key, value);
         }
     }
     true
 }
 
-fn policy(policy: &mut UpdatePolicy, key: &str, value: &str) -> bool {
+/// Applies an update or rollback setting. Returns `false` if the key is unknown.
+fn apply_policy_setting(policy: &mut UpdatePolicy, key: &str, value: &str) -> bool {
     match key {
         "parallelism" => policy.parallelism = value.parse().expect("a number"),
         "delay" => policy.delay_ms = duration_ms(value),
@@ -555,7 +577,8 @@ fn policy(policy: &mut UpdatePolicy, key: &str, value: &str) -> bool {
     true
 }
 
-fn template(template: &mut TaskTemplate, key: &str, value: &str) -> bool {
+/// Applies a task template setting. Returns `false` if the key is unknown.
+fn apply_template_setting(template: &mut TaskTemplate, key: &str, value: &str) -> bool {
     let placement: &mut Placement = &mut template.placement;
     match key {
         "image" => value.clone_into(&mut template.container.image),
@@ -573,7 +596,7 @@ fn template(template: &mut TaskTemplate, key: &str, value: &str) -> bool {
             });
         }
         "reserve-cpu" => template.resources.reservations.nano_cpus = nano_cpus(value),
-        "reserve-memory" => template.resources.reservations.memory_bytes = mebibytes(value),
+        "reserve-memory" => template.resources.reservations.memory_bytes = mib_to_bytes(value),
         "reserve-pids" => template.resources.reservations.pids = value.parse().expect("a number"),
         "needs" => template.generic = parse_generic_request(value),
         "stop-grace" => template.container.stop_grace_ms = Some(duration_ms(value)),
@@ -634,7 +657,7 @@ fn nano_cpus(value: &str) -> u64 {
     (value.parse::<f64>().expect("a number of cores") * 1e9) as u64
 }
 
-fn mebibytes(value: &str) -> u64 {
+fn mib_to_bytes(value: &str) -> u64 {
     value.parse::<u64>().expect("mebibytes") << 20
 }
 
@@ -662,6 +685,6 @@ fn parse_spec(name: &str, rest: &[&str]) -> ServiceSpec {
     };
     "app:1".clone_into(&mut spec.template.container.image);
     spec.settings.restart.delay_ms = 5_000;
-    apply_settings(&mut spec, &settings(rest));
+    apply_settings(&mut spec, &parse_settings(rest));
     spec
 }

@@ -57,6 +57,7 @@ impl Agent {
         }
     }
 
+    /// Returns the time at which the next container exits by itself, if the agent is connected.
     pub(crate) fn wakes_at(&self, now: Timestamp) -> Option<Timestamp> {
         let next = self
             .exit_times
@@ -84,9 +85,9 @@ impl World {
                 self.work_on(id, &mut reports);
             }
         }
-        let any = !reports.is_empty();
+        let has_reports = !reports.is_empty();
         self.apply(reports);
-        any
+        has_reports
     }
 
     fn work_on(&mut self, id: NodeId, reports: &mut Vec<Group>) {
@@ -109,42 +110,44 @@ impl World {
         }
     }
 
+    /// Returns the status that the agent reports next for a task, or `None` if there is no change.
     fn next_status(&mut self, id: NodeId, task: &Task) -> Option<TaskStatus> {
         if task.status.state.is_terminal() {
             return None;
         }
         let behavior = self.behavior_of(task);
-        let runs = self.agents[&id].containers.contains(&task.id);
+        let has_container = self.agents[&id].containers.contains(&task.id);
+        // The desired states after `Complete` ask for the task to stop.
         if task.plan.desired > DesiredState::Complete {
-            let ignores_stop = runs && behavior == Some(ImageBehavior::NeverStops);
-            return (!ignores_stop).then(|| self.ended(TaskState::Shutdown, Fault::None, None, ""));
+            let ignores_stop = has_container && behavior == Some(ImageBehavior::NeverStops);
+            return (!ignores_stop).then(|| self.terminal_status(TaskState::Shutdown, Fault::None, None, ""));
         }
-        if runs {
-            return self.next_of_running(id, task, behavior);
+        if has_container {
+            return self.next_status_with_container(id, task, behavior);
         }
         if task.status.state < TaskState::Ready {
             return match behavior {
                 Some(ImageBehavior::SlowPull) => None,
                 Some(ImageBehavior::PullFails) => {
-                    Some(self.ended(TaskState::Rejected, Fault::Own, None, "no such image"))
+                    Some(self.terminal_status(TaskState::Rejected, Fault::Own, None, "no such image"))
                 }
                 _ => Some(self.status(TaskState::Ready)),
             };
         }
-        let before = task
+        let running_predecessor = task
             .plan
             .inherits_from
             .filter(|old| self.agents[&id].containers.contains(old));
-        if task.plan.desired == DesiredState::Ready || before.is_some() {
+        if task.plan.desired == DesiredState::Ready || running_predecessor.is_some() {
             return None;
         }
         if behavior == Some(ImageBehavior::Crash) {
-            return Some(self.ended(TaskState::Failed, Fault::Own, Some(1), ""));
+            return Some(self.terminal_status(TaskState::Failed, Fault::Own, Some(1), ""));
         }
         Some(self.status(TaskState::Running))
     }
 
-    fn next_of_running(
+    fn next_status_with_container(
         &mut self,
         id: NodeId,
         task: &Task,
@@ -165,7 +168,7 @@ impl World {
             .expect("an agent")
             .exit_times
             .insert(task.id, end);
-        (end <= self.now).then(|| self.ended(state, Fault::Own, Some(code), ""))
+        (end <= self.now).then(|| self.terminal_status(state, Fault::Own, Some(code), ""))
     }
 
     fn behavior_of(&self, task: &Task) -> Option<ImageBehavior> {
@@ -181,7 +184,13 @@ impl World {
         }
     }
 
-    fn ended(&self, state: TaskState, fault: Fault, exit_code: Option<i64>, message: &str) -> TaskStatus {
+    fn terminal_status(
+        &self,
+        state: TaskState,
+        fault: Fault,
+        exit_code: Option<i64>,
+        message: &str,
+    ) -> TaskStatus {
         TaskStatus {
             fault,
             exit_code,
@@ -203,7 +212,7 @@ impl World {
         };
         let status = TaskStatus {
             reason: reason.map(Box::new),
-            ..self.ended(state, fault, code, "")
+            ..self.terminal_status(state, fault, code, "")
         };
         self.apply(vec![report(node, epoch, task.id, status)]);
     }
@@ -220,14 +229,18 @@ impl World {
         let epoch = node.status.epoch + 1;
         let session = self.ids.session(self.now);
         let agent = self.agents.get_mut(&node.id).expect("an agent");
-        (agent.alive, agent.epoch, agent.session) = (true, epoch, session);
+        agent.alive = true;
+        agent.epoch = epoch;
+        agent.session = session;
         let lost = match rebooted {
             Rebooted::Yes => std::mem::take(&mut agent.containers),
             Rebooted::No => BTreeSet::new(),
         };
         self.seen.session_opened(node.id, session, epoch, self.now);
         let mut status = node.status.clone();
-        (status.state, status.epoch, status.since) = (NodeState::Ready, epoch, self.now);
+        status.state = NodeState::Ready;
+        status.epoch = epoch;
+        status.since = self.now;
         let mut group = Group::new();
         group.change(Change::NodeStatus {
             node: node.id,

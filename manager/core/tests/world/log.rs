@@ -16,6 +16,7 @@ pub(crate) fn log_line(world: &mut World, message: String) {
     world.log.push(format!("{:>6.1}s {message}", ms as f64 / 1e3));
 }
 
+/// Logs the node, task and service changes since `before`.
 pub(crate) fn log_changes(world: &mut World, before: &State) {
     let state = world.state.clone();
     for (old, new) in state.nodes_since(before) {
@@ -34,7 +35,7 @@ pub(crate) fn log_changes(world: &mut World, before: &State) {
     for (old, new) in tasks {
         match (old, new) {
             (None, Some(task)) => {
-                name(world, &state, task);
+                assign_task_name(world, &state, task);
                 let message = describe_new_task(world, &state, task);
                 log_line(world, message);
             }
@@ -48,21 +49,22 @@ pub(crate) fn log_changes(world: &mut World, before: &State) {
     }
     for (old, new) in state.services_since(before) {
         match (old, new) {
-            (Some(old), Some(new)) => service(world, &state, old, new),
+            (Some(old), Some(new)) => log_service_change(world, &state, old, new),
             (Some(old), None) => log_line(world, format!("{}: forgotten", old.name)),
             _ => {}
         }
     }
 }
 
-fn name(world: &mut World, state: &State, task: &Task) {
-    let slot = slot(state, task);
+/// Names a new task after its slot and its position in it: `web.1/2` is the second task of slot `web.1`.
+fn assign_task_name(world: &mut World, state: &State, task: &Task) {
+    let slot = slot_name(state, task);
     let nth = world.tasks_created.entry(slot.clone()).or_insert(0_usize);
     *nth += 1;
     world.names.insert(task.id, format!("{slot}/{nth}"));
 }
 
-pub(crate) fn slot(state: &State, task: &Task) -> String {
+pub(crate) fn slot_name(state: &State, task: &Task) -> String {
     let service = state
         .service(task.plan.service)
         .map_or("?", |service| service.name.as_str());
@@ -81,13 +83,13 @@ fn describe_new_task(world: &World, state: &State, task: &Task) -> String {
         world.names[&task.id], task.plan.desired
     );
     match (task.plan.node, task.plan.pending.as_deref()) {
-        (Some(node), waits) => {
+        (Some(node), pending) => {
             message += &format!(
                 ", on {}{}",
                 node_name(state, node),
                 describe_generic_resources(task)
             );
-            message += &waits
+            message += &pending
                 .map(|cause| format!(", {}", format_reason(world, cause)))
                 .unwrap_or_default();
         }
@@ -149,11 +151,11 @@ fn log_task_change(world: &mut World, state: &State, old: &Task, new: &Task) {
         let message = format!("{task_label} waits: {}", format_reason(world, reason));
         log_line(world, message);
     }
-    let bad = matches!(
+    let ended_by_itself = matches!(
         new.status.state,
         TaskState::Failed | TaskState::Rejected | TaskState::Orphaned | TaskState::Complete
     );
-    if old.status.state != new.status.state && bad {
+    if old.status.state != new.status.state && ended_by_itself {
         log_line(world, format!("{task_label} {}", new.status.state));
     }
 }
@@ -177,7 +179,7 @@ fn log_drain(world: &mut World, name: &str, old: &Task, new: &Task) {
             let unacked: Vec<String> = new.unacked.iter().map(|node| world.nodes[node].clone()).collect();
             let message = match unacked.as_slice() {
                 [] => format!("{name} drains"),
-                some => format!("{name} drains, {} not waited for any longer", some.join(" ")),
+                nodes => format!("{name} drains, {} not waited for any longer", nodes.join(" ")),
             };
             log_line(world, message);
         }
@@ -185,7 +187,7 @@ fn log_drain(world: &mut World, name: &str, old: &Task, new: &Task) {
     }
 }
 
-fn service(world: &mut World, state: &State, old: &Service, new: &Service) {
+fn log_service_change(world: &mut World, state: &State, old: &Service, new: &Service) {
     let number = |id| state.revision(id).map_or(0, |revision| revision.number);
     if old.revision != new.revision {
         log_line(world, format!("{}: wants r{}", new.name, number(new.revision)));
@@ -219,10 +221,10 @@ fn service(world: &mut World, state: &State, old: &Service, new: &Service) {
             .filter(|r| r.state == RolloutState::Running);
         running.and_then(|rollout| rollout.reason.clone())
     };
-    if let (true, Some(reason)) = (
-        stage(old) == stage(new) && waits_for(old) != waits_for(new),
-        waits_for(new),
-    ) {
+    if stage(old) == stage(new)
+        && waits_for(old) != waits_for(new)
+        && let Some(reason) = waits_for(new)
+    {
         log_line(
             world,
             format!("{}: update waits: {}", new.name, format_reason(world, &reason)),
@@ -240,7 +242,9 @@ fn service(world: &mut World, state: &State, old: &Service, new: &Service) {
         log_line(world, format!("{}: job {}{cause}", new.name, job.state));
     }
     let stops_first = |service: &Service| service.rollout.as_ref().and_then(|it| it.stop_first.clone());
-    if let (None, Some(reason)) = (stops_first(old), stops_first(new)) {
+    if stops_first(old).is_none()
+        && let Some(reason) = stops_first(new)
+    {
         let cause = format_reason(world, &reason);
         log_line(world, format!("{}: stops old tasks first: {cause}", new.name));
     }
@@ -284,7 +288,14 @@ pub(crate) fn outcome(world: &World) -> Vec<String> {
     let mut lines = Vec::new();
     for service in state.services() {
         let rollout = service.rollout.as_ref();
-        let rollout = rollout.map(|it| (it.direction, it.state, number(it.to), it.failed_slots));
+        let rollout = rollout.map(|rollout| {
+            (
+                rollout.direction,
+                rollout.state,
+                number(rollout.to),
+                rollout.failed_slots,
+            )
+        });
         let good = service.good_revision.map(number);
         lines.push(format!(
             "{} r{} {rollout:?} good {good:?}",
@@ -292,10 +303,10 @@ pub(crate) fn outcome(world: &World) -> Vec<String> {
             number(service.revision)
         ));
         // Skip terminal tasks, because the time at which they are pruned varies.
-        let open = |task: &&std::sync::Arc<Task>| !task.status.state.is_terminal();
-        for task in state.tasks_of_service(service.id).filter(open) {
+        let is_unfinished = |task: &&std::sync::Arc<Task>| !task.status.state.is_terminal();
+        for task in state.tasks_of_service(service.id).filter(is_unfinished) {
             let (slot, node) = (
-                slot(state, task),
+                slot_name(state, task),
                 task.plan.node.map(|node| node_name(state, node)),
             );
             lines.push(format!(

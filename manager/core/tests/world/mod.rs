@@ -1,8 +1,8 @@
 //! A deterministic in-memory cluster for tests: one state, one leader and simulated agents.
 //!
-//! The leader's groups are applied directly, without Raft, and time advances only when the test advances it.
-//! All invariants are checked after every applied entry. Tests can inject node failures, leader changes and
-//! write conflicts.
+//! The leader's groups (transactions) are applied directly, without Raft, and time advances only when the
+//! test advances it. All invariants are checked after every applied entry. Tests can inject node failures,
+//! leader changes and write conflicts.
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
 
 pub(crate) mod agent;
@@ -77,9 +77,11 @@ pub(crate) struct World {
     pub(crate) failover_at: Option<(usize, FailoverTimeouts)>,
     /// The state's index at the last pass.
     last_index: u64,
-    decided: usize,
+    /// The number of groups that the leader has proposed under contention.
+    proposed_groups: usize,
     wake_at: Option<Timestamp>,
-    leaders: u64,
+    /// Incremented at each leader change, so that each leader generates different ids.
+    leader_seed: u64,
 }
 
 impl World {
@@ -104,9 +106,9 @@ impl World {
             steps: Vec::new(),
             failover_at: None,
             last_index: 0,
-            decided: 0,
+            proposed_groups: 0,
             wake_at: None,
-            leaders: seed,
+            leader_seed: seed,
         };
         let cluster = Cluster::new(world.ids.cluster(now), 1, RootCa::default());
         let mut group = Group::new();
@@ -120,6 +122,7 @@ impl World {
         self.apply_for(Cause::default(), groups);
     }
 
+    /// Like [`Self::apply`], with the cause that is stored on the written objects.
     pub(crate) fn apply_for(&mut self, cause: Cause, groups: Vec<Group>) {
         if groups.is_empty() {
             return;
@@ -171,13 +174,14 @@ impl World {
             }
         }
         let index = self.state.index();
-        let any = self.reconcile_stacks() || self.reconcile();
-        if std::mem::replace(&mut self.last_index, index) != index || any {
+        let has_changes = self.reconcile_stacks() || self.reconcile();
+        if std::mem::replace(&mut self.last_index, index) != index || has_changes {
             self.steps.push(self.passes);
         }
-        any
+        has_changes
     }
 
+    /// Applies the first stack change that is due, and returns whether there was one.
     fn reconcile_stacks(&mut self) -> bool {
         let due = self
             .state
@@ -195,17 +199,17 @@ impl World {
         self.heartbeats();
         let step = self.leader.step(&self.state, &self.seen, self.now);
         self.wake_at = step.wake_at;
-        let any = !step.groups.is_empty();
+        let has_changes = !step.groups.is_empty();
         if self.contention > 0 {
-            self.check_choice(&step.groups);
+            self.check_decisions(&step.groups);
         }
         let groups = self.drop_conflicting(step.groups);
         self.apply(groups);
-        any
+        has_changes
     }
 
     /// Checks the leader's placement choices as if no group were rejected.
-    fn check_choice(&self, groups: &[Group]) {
+    fn check_decisions(&self, groups: &[Group]) {
         let mut after = self.state.clone();
         let proposal = Proposal::new(self.now, Cause::default(), groups.to_vec());
         let applied = after.apply(self.state.index() + 1, &proposal);
@@ -227,8 +231,8 @@ impl World {
     fn drop_conflicting(&mut self, mut groups: Vec<Group>) -> Vec<Group> {
         if self.contention > 0 {
             groups.retain(|_| {
-                self.decided += 1;
-                !self.decided.is_multiple_of(self.contention)
+                self.proposed_groups += 1;
+                !self.proposed_groups.is_multiple_of(self.contention)
             });
         }
         groups
@@ -270,8 +274,8 @@ impl World {
 
     /// Replaces the leader with a new one that has only the replicated state.
     pub(crate) fn change_leader(&mut self) {
-        self.leaders += 1;
-        self.leader = Leader::new(IdSource::from_seed(self.leaders << 32));
+        self.leader_seed += 1;
+        self.leader = Leader::new(IdSource::from_seed(self.leader_seed << 32));
         self.seen = Seen::new(self.now);
         for agent in self.agents.values().filter(|agent| agent.alive) {
             self.seen
@@ -399,17 +403,17 @@ fn join<T: std::fmt::Display>(all: &[T]) -> String {
 
 /// Parses a node's generic resources, such as `gpu=a,b,licence=2`. The text may be empty.
 pub(crate) fn parse_generic_resources(text: &str) -> GenericResources {
-    let read = |text| generic::parse(text).expect("generic resources such as gpu=a,b");
+    let parse = |text| generic::parse(text).expect("generic resources such as gpu=a,b");
     Some(text)
         .filter(|text| !text.is_empty())
-        .map(read)
+        .map(parse)
         .unwrap_or_default()
 }
 
 /// Parses a task's request for one generic resource kind, such as `gpu=1`. The text may be empty.
 pub(crate) fn parse_generic_request(text: &str) -> ResourceRequests {
-    let read = |text| generic::parse_request(text).expect("a resource request such as gpu=1");
-    let request = Some(text).filter(|text| !text.is_empty()).map(read);
+    let parse = |text| generic::parse_request(text).expect("a resource request such as gpu=1");
+    let request = Some(text).filter(|text| !text.is_empty()).map(parse);
     let request = request.map(|(kind, quantity)| (kind, ResourceRequest::new(quantity)));
     request.into_iter().collect()
 }

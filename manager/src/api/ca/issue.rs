@@ -22,6 +22,7 @@ use crate::ca::{
 
 impl CaService {
     /// Makes the admission decision and commits it, retrying on conflicts, then signs the certificate.
+    /// Returns the certificate and the warnings for the caller.
     async fn commit_and_sign(
         &self,
         caller: &Caller,
@@ -88,9 +89,12 @@ impl CaService {
     /// no longer valid.
     fn vouching_identity(&self, caller: &Caller) -> Result<Option<Identity>, Status> {
         if let Principal::Local { .. } = caller.principal {
-            let me = self.identity;
-            let subject = caller.forwarded_by.map_or(me.subject, Subject::Manager);
-            return Ok(Some(Identity { subject, ..me }));
+            let this_manager = self.identity;
+            let subject = caller.forwarded_by.map_or(this_manager.subject, Subject::Manager);
+            return Ok(Some(Identity {
+                subject,
+                ..this_manager
+            }));
         }
         let (Principal::Member(identity), Some(key)) = (&caller.principal, &caller.key) else {
             return Ok(None);

@@ -61,13 +61,13 @@ impl CaService {
     async fn remote_leader(&self) -> Result<Option<Channel>, Status> {
         let mut leadership = self.raft.leadership();
         let has_leader = leadership
-            .wait_for(|view| view.is_ready_leader() || (!view.is_leader() && view.leader.is_some()));
-        let view = match tokio::time::timeout(LEADER_TIMEOUT, has_leader).await {
-            Ok(Ok(view)) => view.clone(),
+            .wait_for(|status| status.is_ready_leader() || (!status.is_leader() && status.leader.is_some()));
+        let status = match tokio::time::timeout(LEADER_TIMEOUT, has_leader).await {
+            Ok(Ok(status)) => status.clone(),
             _ => return Err(Status::unavailable("the cluster has no leader: try again")),
         };
-        match view.leader {
-            Some(leader) if !view.is_ready_leader() => {
+        match status.leader {
+            Some(leader) if !status.is_ready_leader() => {
                 let channel = self.peers.open(&leader);
                 channel
                     .map(Some)

@@ -28,7 +28,10 @@ pub(super) async fn list(
             "{message}; until then, see the managers' journals"
         )));
     }
-    let until_ms = Some(request.until_ms).filter(|ms| *ms > 0).unwrap_or(u64::MAX);
+    let until_ms = match request.until_ms {
+        0 => u64::MAX,
+        ms => ms,
+    };
     let is_match = |record: &&Arc<AuditRecord>| {
         (request.since_ms..=until_ms).contains(&record.at.as_ms())
             && filters.matches("operator", |name| name.eq_ignore_ascii_case(&record.operator))

@@ -103,8 +103,9 @@ pub(super) async fn modify_cluster(
 ) -> Result<WriteOutcome, Status> {
     let written = api.write(intent, |plan| {
         let before = require_cluster(plan.state)?;
-        let (mut next, mut group) = (before.clone(), Group::new());
+        let mut next = before.clone();
         edit(&mut next)?;
+        let mut group = Group::new();
         if next != *before {
             group.put(next);
         }
@@ -178,7 +179,8 @@ fn stray_task_warnings(api: &Api, state: &State) -> impl Iterator<Item = String>
     state.nodes().filter_map(|node| {
         let tasks: Vec<_> = api.sessions.strays(node.id).into_values().collect();
         let remedy = "redeploy any missing services, then run `shoal cluster purge` to remove these tasks";
-        let (name, tasks) = (node.name(), tasks.join(", "));
+        let name = node.name();
+        let tasks = tasks.join(", ");
         (!tasks.is_empty()).then(|| {
             format!("node {name} has tasks that were known only to the lost managers ({tasks}): {remedy}")
         })
@@ -205,7 +207,8 @@ fn lag_warnings(api: &Api, view: &ReadView) -> Vec<String> {
     let nodes = api.sessions.lagging(ack_timeout).into_iter();
     nodes
         .map(|(id, since)| {
-            let (name, since) = (node_name(&view.state, id), since.as_secs());
+            let name = node_name(&view.state, id);
+            let since = since.as_secs();
             format!("node {name} is lagging: no progress on assignments sent {since} s ago")
         })
         .collect()
@@ -263,6 +266,7 @@ fn changed_settings(before: &ClusterSpec, after: &ClusterSpec) -> String {
     changed.map(describe).collect()
 }
 
+/// Handles `GetJoinToken`: returns the reusable token of a role, rotates it, or creates a one-use token.
 pub(super) async fn join_token(
     api: &Api,
     request: Request<wire::GetJoinTokenRequest>,

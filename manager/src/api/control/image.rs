@@ -34,7 +34,7 @@ fn is_ready(node: &Node) -> bool {
 }
 
 /// Returns whether the node's agent supports the image requests. Level 1 agents do not.
-fn is_supported(node: &Node) -> bool {
+fn supports_image_requests(node: &Node) -> bool {
     node.status
         .description
         .as_ref()
@@ -55,7 +55,9 @@ pub(super) async fn inspect(
         })?;
     }
     let inspection = inspect_on_all(api, &state, &request.image).await;
-    let pull_node = state.nodes().find(|node| is_ready(node) && is_supported(node));
+    let pull_node = state
+        .nodes()
+        .find(|node| is_ready(node) && supports_image_requests(node));
     let Some(node) = pull_node.filter(|_| request.pull && inspection.node_ids.is_empty()) else {
         return Ok(Response::new(inspection));
     };
@@ -70,9 +72,10 @@ pub(super) async fn inspect(
     }
 }
 
+/// Queries all ready nodes for an image. Nodes that are too old or do not respond are listed as unknown.
 async fn inspect_on_all(api: &Api, state: &State, image: &str) -> wire::ImageInspection {
     let inspect = async |node: &Node| {
-        let response = match is_supported(node) {
+        let response = match supports_image_requests(node) {
             true => query_agent(api, node.id, AgentRequest::InspectImage(image.to_owned()))
                 .await
                 .ok(),
@@ -102,7 +105,8 @@ async fn inspect_on_all(api: &Api, state: &State, image: &str) -> wire::ImageIns
 /// Background loop that sends every node the list of images to keep. Active only on the leader, with image
 /// pruning enabled and scheduling not paused.
 pub(crate) async fn prune(api: Api) {
-    let (mut last_keep, mut unchanged_checks) = (BTreeSet::new(), 0_u32);
+    let mut last_keep = BTreeSet::new();
+    let mut unchanged_checks = 0_u32;
     while api
         .stop
         .run_until_cancelled(tokio::time::sleep(PRUNE_INTERVAL))
@@ -124,6 +128,7 @@ pub(crate) async fn prune(api: Api) {
             0
         };
         last_keep = keep;
+        // Prune in the first rounds after a change, and again at the start of each period.
         if unchanged_checks % PERIODIC_PRUNE_CHECKS > PRUNE_ROUNDS {
             continue;
         }
@@ -132,7 +137,7 @@ pub(crate) async fn prune(api: Api) {
         });
         let nodes: Vec<_> = state
             .nodes()
-            .filter(|node| is_ready(node) && is_supported(node))
+            .filter(|node| is_ready(node) && supports_image_requests(node))
             .map(|node| node.id)
             .collect();
         // Errors are ignored: the node logs the failure and receives the request again in the next round.

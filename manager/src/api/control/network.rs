@@ -90,6 +90,7 @@ pub(super) async fn create(
 /// Rejects new networks with an MTU option above the tunnel MTU of any node, because each of their tasks
 /// would fail. Nodes that do not respond are ignored.
 pub(super) async fn check_mtu(api: &Api, new_networks: &[&NetworkSpec]) -> Result<(), Status> {
+    // Returns the network's name, whether it is encrypted, and its MTU.
     let requested_mtu = |spec: &&NetworkSpec| {
         let text = spec.driver_options.get(OPTION_MTU)?;
         Some((spec.name.clone(), spec.is_encrypted(), text.parse::<u32>().ok()?))

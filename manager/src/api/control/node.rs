@@ -96,8 +96,8 @@ pub(super) fn resolve(api: &Api, state: &State, reference: &str) -> Result<Arc<N
     if reference != "self" {
         return refs::node(state, reference);
     }
-    let own = state.node(api.node).cloned();
-    own.ok_or_else(|| Status::not_found("this manager's own node was not found"))
+    let local_node = state.node(api.node).cloned();
+    local_node.ok_or_else(|| Status::not_found("this manager's own node was not found"))
 }
 
 pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>) -> RpcResult<wire::Done> {
@@ -127,7 +127,7 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
             let mut group = Group::new();
             let mut next = apply_changes(&node.plan, &request)?;
             if role == Some(NodeRole::Manager) && node.plan.role == NodeRole::Worker {
-                promotion_token = Some(role::token(&mut group, plan, &node)?);
+                promotion_token = Some(role::create_promotion_token(&mut group, plan, &node)?);
             }
             next.availability = availability.unwrap_or(next.availability);
             next.desired_role = role.unwrap_or(next.desired_role);

@@ -118,10 +118,13 @@ pub(super) async fn add(api: &Api, request: Request<wire::AddOperatorRequest>) -
         format!("operator add{flags} {}", request.name),
     )?;
     let outcome = api.write(&intent, |plan| {
-        let secret = Digest::of(token(plan.state, &intent)?.secret());
+        let secret = Digest::of(one_use_token(plan.state, &intent)?.secret());
         operator::add(plan, &settings, secret).map_err(from_rejection)
     });
-    Ok(token_response(api, &token(&outcome.await?.state, &intent)?))
+    Ok(token_response(
+        api,
+        &one_use_token(&outcome.await?.state, &intent)?,
+    ))
 }
 
 pub(super) async fn update(
@@ -129,10 +132,12 @@ pub(super) async fn update(
     request: Request<wire::UpdateOperatorRequest>,
 ) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
-    let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    let non_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let changes = OperatorUpdate {
-        name: given(&request.name).map(|name| parse_name(&name)).transpose()?,
-        role: given(&request.role)
+        name: non_empty(&request.name)
+            .map(|name| parse_name(&name))
+            .transpose()?,
+        role: non_empty(&request.role)
             .map(|role| parse_field("role", &role))
             .transpose()?,
         stacks: request
@@ -146,7 +151,7 @@ pub(super) async fn update(
     let action = format!("operator update{} {}", to_flags(&changes), request.r#ref);
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let is_restricting = changes.role.is_some_and(|role| role != OperatorRole::Admin);
-    let mut warnings = warnings(&api.state(), &request.r#ref, is_restricting);
+    let mut warnings = former_admin_warnings(&api.state(), &request.r#ref, is_restricting);
     let was_deployer = refs::operator(&api.state(), &request.r#ref)
         .is_ok_and(|stored| stored.rights.role == OperatorRole::Deployer);
     if changes.role == Some(OperatorRole::Deployer) && !was_deployer && changes.stacks.is_none() {
@@ -174,10 +179,13 @@ pub(super) async fn replace_token(
     )?;
     let outcome = write_keeping_an_admin(api, &caller, &intent, |plan| {
         let stored = refs::operator(plan.state, &request.r#ref)?;
-        let secret = Digest::of(token(plan.state, &intent)?.secret());
+        let secret = Digest::of(one_use_token(plan.state, &intent)?.secret());
         operator::replace_token(plan, &stored, secret).map_err(from_rejection)
     });
-    Ok(token_response(api, &token(&outcome.await?.state, &intent)?))
+    Ok(token_response(
+        api,
+        &one_use_token(&outcome.await?.state, &intent)?,
+    ))
 }
 
 pub(super) async fn revoke(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
@@ -187,7 +195,7 @@ pub(super) async fn revoke(api: &Api, request: Request<wire::RemoveRequest>) -> 
         &request.request_id,
         format!("operator revoke {}", request.r#ref),
     )?;
-    let warnings = warnings(&api.state(), &request.r#ref, true);
+    let warnings = former_admin_warnings(&api.state(), &request.r#ref, true);
     let outcome = write_keeping_an_admin(api, &caller, &intent, |plan| {
         Ok(operator::revoke(
             plan,
@@ -211,7 +219,8 @@ pub(super) async fn revoke_shared(
         "operator revoke --shared".to_owned(),
     )?;
     let outcome = write_keeping_an_admin(api, &caller, &intent, |plan| {
-        let (cluster, mut group) = (require_cluster(plan.state)?, Group::new());
+        let cluster = require_cluster(plan.state)?;
+        let mut group = Group::new();
         if !cluster.shared_access_revoked {
             group.put(Cluster {
                 shared_access_revoked: true,
@@ -243,7 +252,7 @@ async fn write_keeping_an_admin(
 }
 
 /// Returns the warning for a change that takes the admin role away from the referenced operator.
-fn warnings(state: &State, reference: &str, is_restricting: bool) -> Vec<String> {
+fn former_admin_warnings(state: &State, reference: &str, is_restricting: bool) -> Vec<String> {
     let is_admin = |operator: Arc<Operator>| {
         operator.rights.role == OperatorRole::Admin
             && operator.revoked_at.is_none()
@@ -257,7 +266,7 @@ fn warnings(state: &State, reference: &str, is_restricting: bool) -> Vec<String>
 }
 
 /// Derives the one-use token from the request's id, so that a retry returns the same token.
-fn token(state: &State, intent: &WriteContext) -> Result<JoinToken, Status> {
+fn one_use_token(state: &State, intent: &WriteContext) -> Result<JoinToken, Status> {
     let authority = authority(require_cluster(state)?)?;
     Ok(token_for_request(&authority, Role::Operator, intent.request))
 }

@@ -23,8 +23,8 @@ pub(super) async fn rebalance(
     let planned =
         simulate::run_blocking(api, &view.state, move |state| rebalance::rebalance(state, now)).await?;
     if request.dry_run {
-        let moves = (&planned.moves[..], planned.truncated);
-        return Ok(view.respond(to_response(&view.state, moves, view.index())));
+        let response = to_response(&view.state, &planned.moves, planned.truncated, view.index());
+        return Ok(view.respond(response));
     }
     let outcome = api
         .write(&intent, |plan| {
@@ -32,16 +32,16 @@ pub(super) async fn rebalance(
         })
         .await?;
     let in_progress = rebalance::moves_in_progress(&outcome.state);
-    let moves = (&in_progress[..], planned.truncated);
-    Ok(Response::new(to_response(&outcome.state, moves, outcome.index)))
+    let response = to_response(&outcome.state, &in_progress, planned.truncated, outcome.index);
+    Ok(Response::new(response))
 }
 
-/// Builds the response. `more` is true if the list of moves was truncated.
-fn to_response(state: &State, (moves, more): (&[TaskMove], bool), index: u64) -> wire::Rebalanced {
+/// Builds the response. `truncated` is true if more tasks could move than `moves` lists.
+fn to_response(state: &State, moves: &[TaskMove], truncated: bool, index: u64) -> wire::Rebalanced {
     let context = ExplainContext::new(state, state.newest_time());
     let tasks = moves
         .iter()
-        .filter_map(|task_move| state.task(task_move.task).zip(Some(task_move)));
+        .filter_map(|task_move| Some((state.task(task_move.task)?, task_move)));
     let mut tasks: Vec<TaskOutcome> = tasks
         .map(|(task, task_move)| TaskOutcome {
             name: context.task_name(task),
@@ -57,6 +57,6 @@ fn to_response(state: &State, (moves, more): (&[TaskMove], bool), index: u64) ->
             .map(|outcome| simulate::outcome_to_wire(state, outcome))
             .collect(),
         index,
-        more,
+        more: truncated,
     }
 }

@@ -51,7 +51,7 @@ pub(super) async fn login(api: &Api, request: Request<wire::LoginRegistryRequest
     let outcome = api
         .write(&intent, |plan| {
             let mut group = Group::new();
-            put(&mut group, plan.state, credentials.clone());
+            put_credentials(&mut group, plan.state, credentials.clone());
             Ok(group)
         })
         .await?;
@@ -105,7 +105,7 @@ fn parse_credential(credential: wire::RegistryCredential) -> Result<Registry, In
 }
 
 /// Adds a write of the credentials to `group`, unless the same ones are already stored.
-fn put(group: &mut Group, state: &State, credentials: Registry) {
+fn put_credentials(group: &mut Group, state: &State, credentials: Registry) {
     match state.registry(&credentials.host) {
         Some(stored)
             if stored.username == credentials.username && stored.password == credentials.password => {}
@@ -126,7 +126,7 @@ pub(super) fn store_credential(
         return Ok(());
     };
     let credentials = parse_credential(credential.clone()).map_err(|error| error.within("credential"))?;
-    put(group, state, credentials);
+    put_credentials(group, state, credentials);
     Ok(())
 }
 

@@ -31,6 +31,8 @@ use crate::api::{Api, RpcResult, refs, required};
 
 /// Maximum number of services in one scale request.
 const SCALES_MAX: usize = 200;
+/// An expected version that matches every version of a service.
+const ANY_VERSION: u64 = 0;
 
 pub(super) async fn list(
     api: &Api,
@@ -73,7 +75,8 @@ const fn mode_name(mode: &SchedulingMode) -> &'static str {
 
 /// Builds the row of a service for a listing, with its image, task counts and health.
 fn row(view: &ReadView, service: &Arc<Service>) -> wire::ServiceRow {
-    let (state, status) = (&view.state, view.status().service(service));
+    let state = &view.state;
+    let status = view.status().service(service);
     let template = state
         .revision(service.revision)
         .map(|revision| &revision.template);
@@ -225,7 +228,7 @@ pub(super) async fn rollback(
     let action = format!("service rollback {}", request.r#ref);
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let to = (request.to_revision != 0).then_some(request.to_revision);
-    let scope = scope(request.settings);
+    let scope = rollback_scope(request.settings);
     revise_service(
         api,
         &intent,
@@ -237,7 +240,7 @@ pub(super) async fn rollback(
 }
 
 /// Converts a request's `settings` flag to a rollback scope.
-pub(super) const fn scope(settings: bool) -> RollbackScope {
+pub(super) const fn rollback_scope(settings: bool) -> RollbackScope {
     if settings {
         RollbackScope::TemplateAndSettings
     } else {
@@ -260,7 +263,7 @@ pub(super) async fn control_rollout(
     revise_service(
         api,
         &intent,
-        (&request.r#ref, 0),
+        (&request.r#ref, ANY_VERSION),
         &SideWrites::default(),
         |context, id| rollout_action::apply_rollout_action(context, id, action_kind),
     )
@@ -292,12 +295,12 @@ pub(super) async fn scale(api: &Api, request: Request<wire::ScaleServicesRequest
         );
         return Err(InvalidField::new("scales", reason).into());
     }
-    let named: Vec<String> = request
+    let arguments: Vec<String> = request
         .scales
         .iter()
         .map(|entry| format!("{}={}", entry.r#ref, entry.replicas))
         .collect();
-    let action = format!("service scale {}", named.join(" "));
+    let action = format!("service scale {}", arguments.join(" "));
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
     request
         .scales
@@ -313,17 +316,17 @@ pub(super) async fn scale(api: &Api, request: Request<wire::ScaleServicesRequest
 /// Plans the scaling of all services as one transaction.
 fn plan_scaling(plan: &mut PlanContext<'_>, scales: &[wire::Scale], writer: &str) -> Result<Group, Status> {
     let mut group = Group::new();
-    let mut seen = Vec::new();
+    let mut scaled_ids = Vec::new();
     for entry in scales {
         let service = refs::service(plan.state, &entry.r#ref)?;
-        if seen.contains(&service.id) {
+        if scaled_ids.contains(&service.id) {
             return Err(InvalidField::new(
                 "scales",
                 format!("service {} is specified more than once", service.name),
             )
             .into());
         }
-        seen.push(service.id);
+        scaled_ids.push(service.id);
         let planned =
             revise::scale(&mut plan.revise_as(writer), service.id, entry.replicas).map_err(from_rejection)?;
         group.guards.extend(planned.group.guards);
@@ -339,7 +342,7 @@ struct SideWrites<'a> {
     volumes: DiscoveredVolumes,
 }
 
-/// Applies `revise` to one service. Fails unless the service is at `version`; 0 matches any version.
+/// Applies `revise` to one service. Fails unless the service is at `version`, or that is `ANY_VERSION`.
 async fn revise_service(
     api: &Api,
     intent: &WriteContext,

@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status};
 use super::network::check_mtu;
 use super::registry;
 use super::service::port_conflicts;
-use super::service::scope;
+use super::service::rollback_scope;
 use super::volume::discovery;
 use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
@@ -81,6 +81,7 @@ pub(super) async fn deploy(
         },
         caller: stack_caller(&intent, &writer, request.dry_run),
     };
+    // Check the spec against the nodes.
     let new_networks = spec.networks.iter();
     let new_networks: Vec<_> = new_networks
         .filter(|network| state.network_named(&network.name).is_none())
@@ -88,6 +89,7 @@ pub(super) async fn deploy(
     check_mtu(api, &new_networks).await?;
     let port_warnings = port_conflicts::warnings(api, &state, &spec.services).await;
     let volumes = discovery::discover(api, &intent, &spec.services, &request.external_volumes).await?;
+    // Commit the deploy.
     let mut dry_run_plan = None;
     let mut response = commit_plan(api, &intent, &spec.name, |plan| {
         check_revision(plan.state, &spec.name, request.if_revision)?;
@@ -103,6 +105,7 @@ pub(super) async fn deploy(
     })
     .await
     .map_err(|status| explain_deploy_race(api, &state, &spec.name, status))?;
+    // Add warnings and, for a dry run, the predicted placement.
     let state = api.state();
     let path_warnings = host_paths::missing_path_warnings(api, &state, &spec.services).await;
     let spec_warnings = spec.services.iter().flat_map(|service| {
@@ -114,7 +117,7 @@ pub(super) async fn deploy(
     let warnings = spec_warnings.chain(path_warnings).chain(port_warnings);
     response.get_mut().warnings.extend(warnings);
     if let Some((state, group)) = dry_run_plan {
-        placement::add_predictions(api, (state, group), response.get_mut()).await?;
+        placement::add_predictions(api, state, group, response.get_mut()).await?;
     }
     Ok(response)
 }
@@ -159,7 +162,7 @@ pub(super) async fn rollback(
         let command = StackRollbackRequest {
             stack: &stack,
             to: request.to_revision,
-            cause: RollbackCause::Requested(scope(request.settings)),
+            cause: RollbackCause::Requested(rollback_scope(request.settings)),
             caller: stack_caller(&intent, &writer, request.dry_run),
         };
         stack::rollback::rollback(plan, &command).map_err(from_rejection)
@@ -217,17 +220,17 @@ fn stack_caller<'a>(intent: &'a WriteContext, writer: &'a str, dry_run: bool) ->
     }
 }
 
-/// Commits the plan that `make` returns, and responds with the change to each object.
+/// Commits the plan that `make_plan` returns, and responds with the change to each object.
 async fn commit_plan(
     api: &Api,
     intent: &WriteContext,
     stack: &str,
-    mut make: impl FnMut(&mut PlanContext<'_>) -> Result<StackPlan, Status> + Send,
+    mut make_plan: impl FnMut(&mut PlanContext<'_>) -> Result<StackPlan, Status> + Send,
 ) -> RpcResult<wire::StackDeployed> {
     let mut planned_response = None;
     let outcome = api
         .write(intent, |plan| {
-            let planned = make(plan)?;
+            let planned = make_plan(plan)?;
             planned_response = Some(planned.response);
             Ok(planned.group)
         })

@@ -133,14 +133,14 @@ pub(crate) enum ServiceOrTask {
 
 /// Resolves a name, an id or a partial id to a service or, failing that, to a task.
 pub(crate) fn service_or_task(state: &State, reference: &str) -> Result<ServiceOrTask, Status> {
-    let no_service = match refs::service_or_removed(state, reference) {
+    let service_error = match refs::service_or_removed(state, reference) {
         Ok(service) => return Ok(ServiceOrTask::Service(service)),
         Err(status) => status,
     };
     match by_name(state, reference).map_or_else(|| refs::task(state, reference), Ok) {
         Ok(task) => Ok(ServiceOrTask::Task(task)),
-        Err(no_task) if no_task.code() != Code::NotFound => Err(no_task),
-        Err(_) if no_service.code() != Code::NotFound => Err(no_service),
+        Err(task_error) if task_error.code() != Code::NotFound => Err(task_error),
+        Err(_) if service_error.code() != Code::NotFound => Err(service_error),
         Err(_) => Err(Status::not_found(format!(
             "service or task {reference:?} not found: list them with `shoal service ls` and `shoal service \
              ps SERVICE`{}",
@@ -191,7 +191,7 @@ impl TaskSelector {
                 .map(|service| refs::stack_name(state, service.stack))
                 .unwrap_or_default()
         };
-        let current = is_up_to_date(state, task);
+        let up_to_date = is_up_to_date(state, task);
         let no_labels = BTreeMap::new();
         let labels = state
             .template_of(task)
@@ -202,7 +202,7 @@ impl TaskSelector {
             && filters.matches("desired-state", |value| {
                 matches_desired_state(value, task.plan.desired)
             })
-            && filters.matches("up-to-date", |value| (value == "true") == current)
+            && filters.matches("up-to-date", |value| (value == "true") == up_to_date)
             && filters.matches("stack", |value| value == stack())
             && filters.matches_labels("label", labels)
     }
@@ -219,7 +219,9 @@ fn matches_desired_state(value: &str, desired: DesiredState) -> bool {
 pub(crate) fn progress(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> TaskProgress {
     let tasks: Vec<TaskId> = tasks.into_iter().collect();
     let mut progress = reported_progress(api, tasks.iter().copied());
-    let (state, now) = (api.state(), api.leader.with_seen(|_, now| now));
+    let state = api.state();
+    // `None` on a follower.
+    let now = api.leader.with_seen(|_, now| now);
     let crash_loops = tasks.into_iter().filter_map(|id| {
         let message = crash_loop(&state, state.task(id)?, now?)?;
         Some((id, message))

@@ -56,6 +56,7 @@ pub(super) async fn list(
     }))
 }
 
+/// Queries every node that has an agent for its volumes. With `sizes`, the agents also measure them.
 pub(super) async fn list_on_all_nodes(api: &Api, state: &State, sizes: bool) -> NodeVolumes {
     let nodes: Vec<NodeId> = state
         .nodes()
@@ -105,7 +106,8 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     let row = match select(
         &state,
         node_volumes,
-        (&request.name, &request.node),
+        &request.name,
+        &request.node,
         VolumeCandidates::All,
     ) {
         Err(status) if status.code() == Code::NotFound && is_retry && all_responded => {
@@ -180,16 +182,17 @@ pub(super) async fn remove_on_node(api: &Api, node: NodeId, name: &str) -> Resul
 /// The volumes that a name may resolve to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum VolumeCandidates {
+    /// Considers every volume, including the records on removed nodes.
     All,
     /// Considers the record on a removed node only if no current member has a volume of that name.
     PreferMembers,
 }
 
-/// Queries the nodes for the volume to back up or restore.
-async fn resolve(api: &Api, reference: (&str, &str)) -> Result<wire::VolumeRow, Status> {
+/// Queries the nodes for the volume to back up or restore. An empty `node` matches any node.
+async fn resolve(api: &Api, name: &str, node: &str) -> Result<wire::VolumeRow, Status> {
     let state = api.linearizable_view().await?.state;
     let node_volumes = list_on_all_nodes(api, &state, false).await;
-    select(&state, node_volumes, reference, VolumeCandidates::PreferMembers)
+    select(&state, node_volumes, name, node, VolumeCandidates::PreferMembers)
 }
 
 /// Resolves a volume name and an optional node to one volume. Fails if the volume's node is a member that did
@@ -197,17 +200,18 @@ async fn resolve(api: &Api, reference: (&str, &str)) -> Result<wire::VolumeRow, 
 fn select(
     state: &State,
     node_volumes: NodeVolumes,
-    reference: (&str, &str),
+    name: &str,
+    node: &str,
     candidates: VolumeCandidates,
 ) -> Result<wire::VolumeRow, Status> {
     let unresponsive_nodes = unresponsive_nodes(state, &node_volumes);
     let mut rows = rows::rows(state, node_volumes);
     // A row has no hostname if its node was removed.
-    let is_on_member = |row: &wire::VolumeRow| row.name == reference.0 && !row.hostname.is_empty();
+    let is_on_member = |row: &wire::VolumeRow| row.name == name && !row.hostname.is_empty();
     if candidates == VolumeCandidates::PreferMembers && rows.iter().any(is_on_member) {
         rows.retain(is_on_member);
     }
-    let row = rows::select_one(rows, &unresponsive_nodes, reference)?;
+    let row = rows::select_one(rows, &unresponsive_nodes, name, node)?;
     if row.answered || row.hostname.is_empty() {
         return Ok(row);
     }

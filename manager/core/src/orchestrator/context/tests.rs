@@ -22,8 +22,8 @@ proptest! {
     #[test]
     fn task_stays_if_its_own_or_an_equivalent_template_allows_the_node(
         zone in 0_u8..2,
-        own in prop::option::of(0_u8..2),
-        wanted in prop::option::of(0_u8..2),
+        task_zone in prop::option::of(0_u8..2),
+        desired_zone in prop::option::of(0_u8..2),
         image in 1_u8..3,
     ) {
         let mut fixture = Fixture::new();
@@ -31,13 +31,14 @@ proptest! {
         fixture.edit_node(node, |node| {
             node.plan.labels.insert("zone".to_owned(), zone.to_string());
         });
-        let web = fixture.service_with("web", SchedulingMode::default(), zoned_template(1, own));
+        let web = fixture.service_with("web", SchedulingMode::default(), zoned_template(1, task_zone));
         let task = fixture.task(web, 1, Some(node), TaskState::Running);
-        let revision = fixture.revision(web.0, 2, zoned_template(image, wanted));
+        let revision = fixture.revision(web.0, 2, zoned_template(image, desired_zone));
         fixture.edit_service(web.0, |service| service.revision = revision);
         let scope = ServiceContext::new(&fixture.state, fixture.state.service(web.0).unwrap()).unwrap();
         let allows_zone = |required: Option<u8>| required.is_none_or(|required| required == zone);
-        let expected = allows_zone(own) || (image == 1 && allows_zone(wanted));
+        // With the same image, the two templates differ only in placement.
+        let expected = allows_zone(task_zone) || (image == 1 && allows_zone(desired_zone));
         prop_assert_eq!(scope.task_node_state(&fixture.get_task(task)).is_valid(), expected);
     }
 }

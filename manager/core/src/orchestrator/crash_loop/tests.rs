@@ -43,9 +43,10 @@ fn ended(state: TaskState, ms: u64, ran_ms: Option<u64>) -> Task {
     }
 }
 
+/// Returns the restart delay after each of `failures` consecutive crashes.
 fn delays(policy: &RestartPolicy, failures: u64) -> Vec<u64> {
     let mut slot = slot();
-    let failures = (1..=failures).map(|nth| {
+    let delays = (1..=failures).map(|nth| {
         record(
             &mut slot,
             &ended(TaskState::Failed, nth * 1_000, Some(10)),
@@ -53,7 +54,7 @@ fn delays(policy: &RestartPolicy, failures: u64) -> Vec<u64> {
         );
         delay_ms(policy, &slot)
     });
-    failures.collect()
+    delays.collect()
 }
 
 fn policy(delay_ms: u64) -> RestartPolicy {
@@ -65,10 +66,10 @@ fn policy(delay_ms: u64) -> RestartPolicy {
 
 #[test]
 fn the_delay_doubles_from_the_third_failure_on_up_to_five_minutes() {
-    let grown = [
+    let expected = [
         5_000, 5_000, 10_000, 20_000, 40_000, 80_000, 160_000, 300_000, 300_000,
     ];
-    assert_eq!(delays(&policy(5_000), 9), grown);
+    assert_eq!(delays(&policy(5_000), 9), expected);
     assert_eq!(delays(&policy(0), 5), [0, 0, 1_000, 2_000, 4_000]);
     assert_eq!(delays(&policy(u64::MAX / 2), 100)[99], u64::MAX / 2);
     assert_eq!(delays(&policy(3_600_000), 4), [3_600_000; 4]);
@@ -85,7 +86,7 @@ fn no_backoff_with_max_attempts() {
 
 #[test]
 fn a_stable_run_or_successful_exit_resets_the_backoff() {
-    for (last, continues) in [
+    for (last, streak_continues) in [
         (ended(TaskState::Failed, 100_000, Some(59_999)), true),
         (ended(TaskState::Failed, 100_000, Some(60_000)), false),
         (ended(TaskState::Rejected, 100_000, None), true),
@@ -96,7 +97,7 @@ fn a_stable_run_or_successful_exit_resets_the_backoff() {
             record(&mut slot, &ended(TaskState::Failed, ms, None), at(ms));
         }
         record(&mut slot, &last, at(100_000));
-        let expected = continues.then(|| CrashStreak {
+        let expected = streak_continues.then(|| CrashStreak {
             count: 4,
             since: at(1_000),
         });

@@ -26,11 +26,13 @@ proptest! {
 
     #[test]
     fn deletes_only_removed_tasks_and_excess_history(
+        // Each task is (index into `DESIRED`, whether it has ended, index into `nodes`).
         tasks in prop::collection::vec((0_usize..4, any::<bool>(), 0_usize..3), 0..12),
     ) {
         let mut fixture = Fixture::new();
         let removed_node: NodeId = fixture.ids.node(fixture.now);
-        let nodes = [None, Some(fixture.node()), Some(removed_node)];
+        let live_node = fixture.node();
+        let nodes = [None, Some(live_node), Some(removed_node)];
         let web = fixture.service_with("web", SchedulingMode::default(), TaskTemplate::default());
         let (mut expected, mut history) = (BTreeSet::<TaskId>::new(), Vec::new());
         for (desired, has_ended, node) in tasks {
@@ -40,7 +42,7 @@ proptest! {
                 task.status.state = if has_ended { TaskState::Failed } else { TaskState::Running };
             });
             match DESIRED[desired] {
-                DesiredState::Remove if has_ended || nodes[node] != nodes[1] => {
+                DesiredState::Remove if has_ended || nodes[node] != Some(live_node) => {
                     expected.insert(id);
                 }
                 DesiredState::Shutdown if has_ended => history.push(id),

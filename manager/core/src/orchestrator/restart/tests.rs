@@ -49,6 +49,7 @@ fn ended(state: TaskState, fault: Fault, ms: u64) -> Task {
     }
 }
 
+/// Fails a task at each of the times `ends_ms`, and returns whether each one is restarted.
 fn restarts(policy: &RestartPolicy, ends_ms: &[u64]) -> Vec<bool> {
     let mut slot = slot();
     let decisions = ends_ms.iter().map(|ms| {
@@ -113,14 +114,14 @@ fn slot_stays_exhausted_until_max_attempts_is_raised() {
         attempts: 2,
         max_attempts: 2,
     });
-    let allowed = |max_attempts| RestartPolicy {
+    let policy_with = |max_attempts| RestartPolicy {
         max_attempts,
         window_ms: 100,
         ..RestartPolicy::default()
     };
-    assert!(is_exhausted(&allowed(2), &slot));
-    assert!(!is_exhausted(&allowed(3), &slot));
-    assert!(!is_exhausted(&allowed(0), &slot));
+    assert!(is_exhausted(&policy_with(2), &slot));
+    assert!(!is_exhausted(&policy_with(3), &slot));
+    assert!(!is_exhausted(&policy_with(0), &slot));
 }
 
 #[test]

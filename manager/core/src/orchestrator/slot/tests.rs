@@ -24,6 +24,7 @@ proptest! {
     /// task.
     #[test]
     fn classifies_any_set_of_tasks(
+        // Each task is (whether it is active, index into `STATES`, index of the task that it replaces).
         tasks in prop::collection::vec((any::<bool>(), 0_usize..4, prop::option::of(0_usize..4)), 0..5),
     ) {
         let mut fixture = Fixture::new();
@@ -50,7 +51,7 @@ proptest! {
         prop_assert_eq!(slot_tasks.and_then(|slot_tasks| Some(slot_tasks.main?.id)), main.map(|(id, ..)| *id));
         prop_assert_eq!(slot_tasks.and_then(|slot_tasks| Some(slot_tasks.next?.id)), next);
         let extra_count = slot_tasks.map_or(0, |slot_tasks| slot_tasks.extra.len());
-        let chosen = usize::from(main.is_some()) + usize::from(next.is_some());
-        prop_assert_eq!(extra_count, live().count() - chosen);
+        let main_and_next_count = usize::from(main.is_some()) + usize::from(next.is_some());
+        prop_assert_eq!(extra_count, live().count() - main_and_next_count);
     }
 }

@@ -26,7 +26,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
             return self.abandon_replacement(main, next, restart::end_reason(next));
         }
         if !is_unfinished(next) {
-            return self.next_ended(next);
+            return self.handle_ended_replacement(next);
         }
         if is_rebalance && next.plan.node.is_none() {
             let pending_reason = next.plan.pending.as_deref().cloned();
@@ -34,9 +34,9 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         }
         let is_update = cause == Reason::Updated || self.plan.begin.contains(&main.plan.slot);
         if is_update && !self.scope.is_up_to_date(next) {
-            if let TaskNodeState::Lost(lost) = self.scope.task_node_state(main) {
+            if let TaskNodeState::Lost(lost_reason) = self.scope.task_node_state(main) {
                 // No task of the slot is known to be running, so switch to the desired revision immediately.
-                self.draft.stop(main.id, DesiredState::Shutdown, lost);
+                self.draft.stop(main.id, DesiredState::Shutdown, lost_reason);
                 return self.replace_now_with(next, Reason::Updated, self.scope.desired.id);
             }
             return self.abandon_replacement(main, next, Reason::Updated);
@@ -50,11 +50,15 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
             }
         }
         if self.must_fall_back(main, next, &cause) {
-            let waits = next.plan.pending.as_deref().cloned();
-            return self.abandon_replacement(main, next, waits.unwrap_or(Reason::Superseded(main.id)));
+            let pending_reason = next.plan.pending.as_deref().cloned();
+            return self.abandon_replacement(
+                main,
+                next,
+                pending_reason.unwrap_or(Reason::Superseded(main.id)),
+            );
         }
         if !is_unfinished(main) {
-            return self.main_ended(main, next);
+            return self.handle_ended_main(main, next);
         }
         self.choose_active_task(main, next, cause);
     }
@@ -73,14 +77,17 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
                     paused || matches!(next.plan.pending.as_deref(), Some(Reason::NoSuitableNode(_)))
                 }
             };
-        let waits = next.plan.node.is_none() || paused;
-        *cause == Reason::Updated && next.status.state < TaskState::Running && needs_replacement && waits
+        let update_is_blocked = next.plan.node.is_none() || paused;
+        *cause == Reason::Updated
+            && next.status.state < TaskState::Running
+            && needs_replacement
+            && update_is_blocked
     }
 
     /// Decides which task should run when neither has ended and the replacement's node is usable.
     fn choose_active_task(&mut self, main: &'a Arc<Task>, next: &'a Arc<Task>, cause: Reason) {
         let is_update = cause == Reason::Updated;
-        let is_running = is_running(next);
+        let next_is_running = is_running(next);
         let is_rebalance = matches!(cause, Reason::Rebalanced(_)) && self.scope.move_target(main).is_some();
         match self.scope.task_node_state(main) {
             TaskNodeState::NodeRemoved(reason) => {
@@ -89,10 +96,12 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
                 self.promote_after_delay(next);
             }
             // The old task's node may recover before the replacement runs.
-            TaskNodeState::Lost(_) if !is_running && (is_update || matches!(cause, Reason::NodeDown(_))) => {
+            TaskNodeState::Lost(_)
+                if !next_is_running && (is_update || matches!(cause, Reason::NodeDown(_))) =>
+            {
                 // A replacement created for the node failure has already counted against the eviction limit.
-                let counts = is_update && next.plan.desired == DesiredState::Ready;
-                if !counts || self.try_acquire_eviction() {
+                let is_new_eviction = is_update && next.plan.desired == DesiredState::Ready;
+                if !is_new_eviction || self.try_acquire_eviction() {
                     self.promote_after_delay(next);
                 }
             }
@@ -101,7 +110,9 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
                 self.promote_after_delay(next);
             }
             TaskNodeState::Valid if is_rebalance => self.hand_over(main, next, cause),
-            TaskNodeState::Valid if !is_running && (!is_update || self.was_promoted_early(next, &cause)) => {
+            TaskNodeState::Valid
+                if !next_is_running && (!is_update || self.was_promoted_early(next, &cause)) =>
+            {
                 self.abandon_replacement(main, next, Reason::Superseded(main.id));
             }
             // The node is suitable again, but the replacement is already running. Keep only the replacement.
@@ -133,7 +144,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
     }
 
     /// Counts the attempt of a replacement that has ended, and retires it. The old task stays in the slot.
-    fn next_ended(&mut self, next: &'a Arc<Task>) {
+    fn handle_ended_replacement(&mut self, next: &'a Arc<Task>) {
         if self.defer_until_delay_ends(next) {
             return;
         }
@@ -144,7 +155,8 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         self.draft.stop(next.id, DesiredState::Shutdown, reason);
     }
 
-    fn main_ended(&mut self, main: &'a Arc<Task>, next: &'a Arc<Task>) {
+    /// Retires an old task that has ended, and lets its replacement start.
+    fn handle_ended_main(&mut self, main: &'a Arc<Task>, next: &'a Arc<Task>) {
         self.draft
             .stop(main.id, DesiredState::Shutdown, restart::end_reason(main));
         self.promote_after_delay(next);
@@ -153,8 +165,8 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
     /// Advances the handover. With start-first, promotes `next` and stops `main` once `next` runs. With
     /// stop-first, stops `main` once `next` is prepared; `next` is normally promoted in a later step.
     fn hand_over(&mut self, main: &'a Arc<Task>, next: &'a Arc<Task>, cause: Reason) {
-        let is_running = is_running(next);
-        let paused = cause == Reason::Updated && self.scope.is_paused() && !is_running;
+        let next_is_running = is_running(next);
+        let paused = cause == Reason::Updated && self.scope.is_paused() && !next_is_running;
         let delayed_until = restart::delayed_until(next, self.draft.now);
         if let Some(until) = delayed_until {
             self.draft.wake_by(until);
@@ -164,7 +176,7 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         }
         if surge::may_start_first(self.scope.state, self.scope.service, next, &cause) {
             self.draft.promote(next.id);
-            if is_running {
+            if next_is_running {
                 self.draft.stop(main.id, DesiredState::Shutdown, cause);
             } else {
                 self.keep_serving(main);
@@ -210,8 +222,9 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         if let Some(until) = restart::delayed_until(task, self.draft.now) {
             return self.draft.wake_by(until);
         }
-        let until = blocking_predecessor(self.draft, task)
-            .and_then(|before| Some(before.plan.stop_since? + stop_timeout_ms(self.scope.state, before)));
+        let until = blocking_predecessor(self.draft, task).and_then(|predecessor| {
+            Some(predecessor.plan.stop_since? + stop_timeout_ms(self.scope.state, predecessor))
+        });
         match until.filter(|until| *until > self.draft.now) {
             Some(until) => self.draft.wake_by(until),
             None => self.draft.promote(task.id),

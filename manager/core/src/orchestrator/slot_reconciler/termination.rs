@@ -28,10 +28,11 @@ impl<'a> SlotReconciler<'_, '_, 'a> {
         self.draft.stop(main.id, DesiredState::Shutdown, reason.clone());
         let policy = &self.scope.service.settings.restart;
         let slot = self.draft.slot(main.plan.service, main.plan.slot);
-        let delayed = slot.filter(|_| main.status.fault == Fault::Own);
-        let start_after = restart::restart_delay(policy, delayed, self.draft.now);
+        // Only a task that ended by its own fault delays its replacement.
+        let slot_at_fault = slot.filter(|_| main.status.fault == Fault::Own);
+        let start_after = restart::restart_delay(policy, slot_at_fault, self.draft.now);
         let replaces = Some((main.id, reason));
-        let start = StartMode::new(false, start_after);
+        let start = StartMode::Now.or_delayed(start_after);
         self.create(main.plan.slot, self.revision_for(main), replaces, start);
     }
 

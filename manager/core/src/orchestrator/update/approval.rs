@@ -21,9 +21,9 @@ impl RolloutProgress<'_, '_> {
         };
         let has_begun = |slot_tasks: &SlotTasks<'_>| {
             let slot = draft.slot(self.scope.service.id, slot_tasks.key);
-            let mut fresh = slot_tasks.all.iter().filter(|task| task.meta.created_at >= since);
+            let mut new_tasks = slot_tasks.all.iter().filter(|task| task.meta.created_at >= since);
             slot.and_then(|slot| slot.update_failed_at) >= Some(since)
-                || fresh.any(|task| is_update_replacement(task) && self.scope.is_up_to_date(task))
+                || new_tasks.any(|task| is_update_replacement(task) && self.scope.is_up_to_date(task))
         };
         self.slots.values().any(has_begun)
     }
@@ -37,9 +37,11 @@ impl RolloutProgress<'_, '_> {
         if let Some(until) = self.monitored_until.filter(|until| *until > draft.now) {
             return draft.wake_by(until);
         }
-        let (left, total, name) = (self.outdated.len(), self.slots.len(), &self.scope.service.name);
+        let remaining = self.outdated.len();
+        let total = self.slots.len();
+        let name = &self.scope.service.name;
         let message = format!(
-            "{left} of {total} tasks are waiting for approval: run `shoal service update --resume \
+            "{remaining} of {total} tasks are waiting for approval: run `shoal service update --resume \
                  {name}`, or use --abort"
         );
         rollout.reason_before_pause = rollout.reason.replace(Reason::Operator(message));

@@ -35,12 +35,13 @@ impl<'a> RolloutProgress<'_, 'a> {
         let rollout = self.scope.running_rollout()?;
         let deadline_ms = Some(self.scope.policy().progress_deadline_ms).filter(|ms| *ms > 0)?;
         let task = self.starting_task(slot_tasks)?;
-        let held = depends::blocks_revision(self.scope.state, self.scope.service.id, task.plan.revision);
-        if held || min_available_wait(slot_tasks).is_some() {
+        let waits_for_dependency =
+            depends::blocks_revision(self.scope.state, self.scope.service.id, task.plan.revision);
+        if waits_for_dependency || min_available_wait(slot_tasks).is_some() {
             return None;
         }
-        let before = task.plan.replaces();
-        let before = before.and_then(|(before, _)| self.scope.state.task(before));
+        let predecessor = task.plan.replaces();
+        let predecessor = predecessor.and_then(|(predecessor, _)| self.scope.state.task(predecessor));
         let start_times = [
             Some(task.meta.created_at),
             Some(rollout.started_at),
@@ -48,9 +49,9 @@ impl<'a> RolloutProgress<'_, 'a> {
             task.plan.start_after().map(|(since, delay_ms)| since + delay_ms),
             // The time that the old task takes to stop does not count.
             self.old_task_deadline(slot_tasks),
-            before
-                .filter(|before| !is_unfinished(before))
-                .map(|before| before.status.since),
+            predecessor
+                .filter(|predecessor| !is_unfinished(predecessor))
+                .map(|predecessor| predecessor.status.since),
             last_progress_at(draft, task),
         ];
         Some(start_times.into_iter().flatten().max()? + deadline_ms)

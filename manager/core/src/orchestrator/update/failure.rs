@@ -25,8 +25,8 @@ const WHOLE_PPM: u64 = 1_000_000;
 impl RolloutProgress<'_, '_> {
     /// Returns whether the share of failed slots exceeds the policy's `max_failure_ratio_ppm`.
     pub(super) fn too_many_failures(&self) -> bool {
-        let accepted = u64::from(self.scope.policy().max_failure_ratio_ppm) * self.slots.len() as u64;
-        self.failed.len() as u64 * WHOLE_PPM > accepted
+        let allowed_ppm = u64::from(self.scope.policy().max_failure_ratio_ppm) * self.slots.len() as u64;
+        self.failed.len() as u64 * WHOLE_PPM > allowed_ppm
     }
 
     /// Applies the failure action and returns the changed service, or `None` if the action is to continue.
@@ -48,8 +48,11 @@ impl RolloutProgress<'_, '_> {
         if let Some(rollback) = rollback {
             // The failed revision does not become `previous_revision`, so a later rollback never returns to
             // it.
-            let same = |id: &RevisionId| digest_of(draft, *id) == digest_of(draft, rollback.to);
-            service.previous_revision = service.previous_revision.filter(|id| !same(id));
+            let matches_rollback_target =
+                |id: &RevisionId| digest_of(draft, *id) == digest_of(draft, rollback.to);
+            service.previous_revision = service
+                .previous_revision
+                .filter(|id| !matches_rollback_target(id));
             service.revision = rollback.to;
             service.last_revision_number += 1;
             service.rollout = Some(rollback);
@@ -91,12 +94,12 @@ fn start_rollback(
     reason: &Reason,
 ) -> Option<Rollout> {
     let candidates = [scope.service.good_revision, Some(rollout.from)].into_iter();
-    let others = candidates.flatten().filter(|id| !scope.has_desired_template(*id));
-    let mut others = others
+    let targets = candidates.flatten().filter(|id| !scope.has_desired_template(*id));
+    let mut targets = targets
         .filter_map(|id| draft.revision(id))
         .map(|older| with_current_ports(scope, &older));
     // After adjustment for the current ports, the older template may equal the one that failed.
-    let older = others.find(|older| older.digest != scope.desired.digest)?;
+    let older = targets.find(|older| older.digest != scope.desired.digest)?;
     let to = draft.copy_revision(&older, scope.service.last_revision_number + 1);
     Some(Rollout {
         reason: Some(reason.clone()),
@@ -135,7 +138,7 @@ mod tests {
     use crate::ids::IdSource;
 
     /// Creates a service on an internal network, and publishes a port after its revision was created.
-    fn published() -> (Fixture, (ServiceId, RevisionId), NetworkId) {
+    fn service_with_late_port() -> (Fixture, (ServiceId, RevisionId), NetworkId) {
         let mut fixture = Fixture::new();
         let ingress = subnet::ingress(fixture.state.cluster_spec()).unwrap();
         fixture.put(ingress);
@@ -156,7 +159,7 @@ mod tests {
 
     #[test]
     fn old_template_joins_ingress_if_ports_were_published_since() {
-        let (fixture, web, inner) = published();
+        let (fixture, web, inner) = service_with_late_port();
         let service = fixture.state.service(web.0).unwrap();
         let scope = ServiceContext::new(&fixture.state, service).unwrap();
         let adjusted = with_current_ports(&scope, scope.desired);
@@ -167,7 +170,7 @@ mod tests {
 
     #[test]
     fn never_rolls_back_to_the_failed_template() {
-        let (mut fixture, web, _) = published();
+        let (mut fixture, web, _) = service_with_late_port();
         let service = fixture.state.service(web.0).unwrap();
         let scope = ServiceContext::new(&fixture.state, service).unwrap();
         let failed = Revision {

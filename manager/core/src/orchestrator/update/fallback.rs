@@ -74,7 +74,7 @@ impl<'a> RolloutProgress<'_, 'a> {
         // If the main task is lost, the update replaces its substitute as well, so that reservation can be
         // reused.
         let old = if self.on_lost_node(main) { newest } else { main };
-        let Some((node, inherits)) = self.find_node(&request, (slot_tasks.key, old), draft) else {
+        let Some((node, inherits)) = self.find_node(&request, slot_tasks.key, old, draft) else {
             return false;
         };
         if let Some(view) = self.capacity.nodes.get(node) {
@@ -101,21 +101,24 @@ impl<'a> RolloutProgress<'_, 'a> {
     fn find_node(
         &mut self,
         request: &PlacementRequest<'_>,
-        (slot, old): (SlotKey, &Task),
+        slot: SlotKey,
+        old: &Task,
         draft: &Draft<'_>,
     ) -> Option<(NodeId, Option<TaskId>)> {
         let binding = volumes::binding(draft, request.template, old);
         let fits = |view: &&NodeView, old| request.obstacle(view, &binding, old).is_none();
-        if let Some(own) = reserved_node(&self.capacity.nodes, old).filter(|own| fits(own, Some(old.id))) {
-            return Some((own.id(), Some(old.id)));
+        if let Some(slot_node) =
+            reserved_node(&self.capacity.nodes, old).filter(|slot_node| fits(slot_node, Some(old.id)))
+        {
+            return Some((slot_node.id(), Some(old.id)));
         }
         let nodes = &self.capacity.nodes;
         if let SlotKey::Node(node) = slot {
-            let own = nodes.get(node).filter(|view| fits(view, None));
-            return own.map(|view| (view.id(), None));
+            let slot_node = nodes.get(node).filter(|view| fits(view, None));
+            return slot_node.map(|view| (view.id(), None));
         }
-        let mut others = nodes.iter().enumerate().skip(self.skipped_nodes);
-        let found = others.find(|(_, view)| fits(view, None));
+        let mut candidates = nodes.iter().enumerate().skip(self.skipped_nodes);
+        let found = candidates.find(|(_, view)| fits(view, None));
         // Without volumes or a skew limit, a node that was rejected for this slot fits no later slot.
         if binding == VolumeBinding::Free && !request.has_skew_limit() {
             self.skipped_nodes = found.map_or(usize::MAX, |(index, _)| index);

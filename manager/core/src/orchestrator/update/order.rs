@@ -13,7 +13,8 @@ impl RolloutProgress<'_, '_> {
     /// Sorts the outdated slots: first those that are not running, then those that must leave their node.
     /// Ties alternate between zones.
     pub(super) fn sort_outdated(&mut self) {
-        let (scope, slots, zone_positions) = (self.scope, self.slots, self.zone_positions());
+        let (scope, slots) = (self.scope, self.slots);
+        let zone_positions = self.zone_positions();
         self.outdated.sort_by_cached_key(|key| {
             let slot_tasks = slots.get(key);
             let main = slot_tasks.and_then(|slot_tasks| slot_tasks.main);

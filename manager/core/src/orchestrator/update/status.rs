@@ -81,7 +81,7 @@ impl RolloutProgress<'_, '_> {
             return last_good;
         }
         let monitor_ms = self.scope.policy().monitor_ms;
-        let mut until = None;
+        let mut monitored_until = None;
         for slot_tasks in self.slots.values() {
             let main = slot_tasks
                 .main
@@ -90,11 +90,11 @@ impl RolloutProgress<'_, '_> {
             let Some(since) = running.and_then(|main| main.status.running_since) else {
                 return last_good;
             };
-            until = until.max(Some(since + monitor_ms));
+            monitored_until = monitored_until.max(Some(since + monitor_ms));
         }
-        match until {
-            Some(until) if until <= draft.now => return Some(service.revision),
-            Some(until) => draft.wake_by(until),
+        match monitored_until {
+            Some(monitored_until) if monitored_until <= draft.now => return Some(service.revision),
+            Some(monitored_until) => draft.wake_by(monitored_until),
             None => {}
         }
         last_good

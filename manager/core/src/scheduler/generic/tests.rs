@@ -90,6 +90,7 @@ fn ignores_allocations_that_are_no_longer_advertised() {
 #[test]
 fn allocates_by_name_or_index_or_reports_the_holder() {
     let (fixture, node, task) = node_with_allocation("gpu=a");
+    // In a list, a number is an index: GPU 0 is `a` and GPU 1 is `b`.
     assert_eq!(try_allocate(&fixture, node, "gpu=b,1", None).unwrap(), "gpu=b");
     let unavailable = |name: &str, holder| {
         let (kind, name) = ("gpu".to_owned(), name.to_owned());
@@ -120,21 +121,21 @@ fn replacement_shares_its_predecessors_resources() {
         task.plan.generic_resources = resources("gpu=b,ssd=2");
     });
     let view = NodeView::new(&fixture.state, fixture.state.node(node).unwrap());
-    let left = |kind| Inventory::new(&view, kind, None).free();
-    assert_eq!((left("gpu"), left("ssd")), (1, 1));
+    let free_units = |kind| Inventory::new(&view, kind, None).free();
+    assert_eq!((free_units("gpu"), free_units("ssd")), (1, 1));
 }
 
 #[test]
 fn only_named_resources_can_be_withdrawn() {
     let (mut fixture, node, _) = node_with_allocation("gpu=a");
     let held = resources("gpu=a,ssd=4");
-    let gone = |fixture: &Fixture| find_withdrawn(fixture.state.node(node).unwrap(), &held);
-    assert_eq!(gone(&fixture), None);
+    let withdrawn = |fixture: &Fixture| find_withdrawn(fixture.state.node(node).unwrap(), &held);
+    assert_eq!(withdrawn(&fixture), None);
     fixture.advertise(node, "gpu=a");
-    assert_eq!(gone(&fixture), None);
+    assert_eq!(withdrawn(&fixture), None);
     fixture.advertise(node, "gpu=b,ssd=4");
     assert!(
-        gone(&fixture)
+        withdrawn(&fixture)
             .unwrap()
             .to_string()
             .contains("does not have gpu a")

@@ -39,6 +39,8 @@ fn repeated_label_changes_use_bounded_memory() {
 proptest! {
     #[test]
     fn explanation_by_bucket_matches_a_full_scan(
+        // Each edit is (node, free CPU, free memory, kind). Kind 0 pauses the node, and kind 1 sets the label
+        // that the first constraint rejects.
         edits in prop::collection::vec((0..6_usize, 0..12_u64, 0..12_u64, 0..8_u8), 1..30),
         requested in (0..14_u64, 0..14_u64),
         constraint in prop::sample::select(vec!["node.labels.kind!=1", "node.hostname!=n1", "node.role==worker"]),
@@ -52,10 +54,10 @@ proptest! {
         (reserved.nano_cpus, reserved.memory_bytes) = requested;
         let request = PlacementRequest::for_template(&template);
         for (node, cpu, memory, kind) in edits {
-            let all = nodes.get(ids[node]).unwrap().node.status.description.as_ref().unwrap().resources;
+            let total = nodes.get(ids[node]).unwrap().node.status.description.as_ref().unwrap().resources;
             fixture.edit_node(ids[node], |node| {
-                node.plan.reserved.nano_cpus = all.nano_cpus.saturating_sub(cpu);
-                node.plan.reserved.memory_bytes = all.memory_bytes.saturating_sub(memory);
+                node.plan.reserved.nano_cpus = total.nano_cpus.saturating_sub(cpu);
+                node.plan.reserved.memory_bytes = total.memory_bytes.saturating_sub(memory);
                 node.plan.labels.insert("kind".to_owned(), u8::from(kind == 1).to_string());
                 node.plan.availability = if kind == 0 { Availability::Pause } else { Availability::Active };
             });

@@ -23,10 +23,11 @@ const CONSTRAINTS: [&str; 6] = [
     "node.labels.zone!=0",
     "node.hostname==n2",
     "node.labels.zone==1 || node.hostname!=n1",
-    "nonsense",
+    "not a constraint",
 ];
 
-fn node(fixture: &mut Fixture, (zone, arch, availability, cores): (u8, u8, u8, u64)) -> NodeId {
+/// Adds a node. `arch` 0 is x86_64 and 1 is aarch64. `availability` 0 pauses the node.
+fn add_node(fixture: &mut Fixture, (zone, arch, availability, cores): (u8, u8, u8, u64)) -> NodeId {
     let id = fixture.node();
     fixture.edit_node(id, |node| {
         node.plan.labels.insert("zone".to_owned(), zone.to_string());
@@ -65,12 +66,13 @@ proptest! {
 
     #[test]
     fn index_search_matches_a_full_scan(
+        // The tuples are destructured below and in `add_node`. One event precedes each request.
         hosts in prop::collection::vec((0_u8..3, 0_u8..2, 0_u8..5, 1_u64..9), 1..10),
         requests in prop::collection::vec((0_u64..5, 0_u64..3, 0_usize..6, 0_usize..3), 1..40),
         events in prop::collection::vec((0_u8..12, 0_usize..10), 40),
     ) {
         let mut fixture = Fixture::new();
-        let hosts: Vec<NodeId> = hosts.into_iter().map(|host| node(&mut fixture, host)).collect();
+        let hosts: Vec<NodeId> = hosts.into_iter().map(|host| add_node(&mut fixture, host)).collect();
         let service = fixture.service_with("web", SchedulingMode::default(), TaskTemplate::default());
         let mut nodes = NodeCache::new(&fixture.state);
         for ((half_cores, gib, constraint, arch), (event, which)) in requests.into_iter().zip(events) {
@@ -104,6 +106,7 @@ proptest! {
             let task = fixture.task(service, 1, None, TaskState::New);
             let task = fixture.get_task(task);
             nodes.change(node, |view| view.add(&task, &request.demand));
+            // Event 2 stops the task right after its placement.
             if event == 2 {
                 nodes.change(node, |view| view.mark_stopping(task.id));
             }

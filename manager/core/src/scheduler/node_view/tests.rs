@@ -8,6 +8,8 @@ use shoal_proto::spec::resources::Resources;
 use super::{NodeView, TaskDemand};
 use crate::fixture::Fixture;
 
+/// Returns a template that reserves 3 cores, 5 GiB and port 80. On the fixture's node (4 cores, 8 GiB), a
+/// second task lacks 2 cores and 2 GiB.
 fn template() -> TaskTemplate {
     let mut template = TaskTemplate::default();
     template.resources.reservations = Resources {
@@ -92,7 +94,7 @@ proptest! {
     #[test]
     fn shared_reservation_counts_once(
         active in prop::collection::vec(any::<bool>(), 1..5),
-        again in 0_usize..5,
+        repeated_task in 0_usize..5,
     ) {
         let mut fixture = Fixture::new();
         let node = fixture.node();
@@ -106,15 +108,16 @@ proptest! {
                 task.plan.desired = if *active { DesiredState::Running } else { DesiredState::Shutdown };
             }));
         }
-        let (demand, stored) = (TaskDemand::from_template(&template()), NodeView::new(&fixture.state, &empty.node));
-        let mut counted = empty;
+        let demand = TaskDemand::from_template(&template());
+        let rebuilt = NodeView::new(&fixture.state, &empty.node);
+        let mut incremental = empty;
         for task in &tasks {
-            counted.add(&fixture.get_task(*task), &demand);
+            incremental.add(&fixture.get_task(*task), &demand);
         }
         // Adding a task twice has no effect.
-        counted.add(&fixture.get_task(tasks[again % tasks.len()]), &demand);
+        incremental.add(&fixture.get_task(tasks[repeated_task % tasks.len()]), &demand);
         let replicas = u32::from(active.contains(&true));
-        for view in [&stored, &counted] {
+        for view in [&rebuilt, &incremental] {
             prop_assert_eq!((view.replicas(service.0), view.total_replicas()), (replicas, replicas));
             prop_assert_eq!(view.shortfall(&demand, None).nano_cpus, 2_000_000_000);
             for (task, active) in tasks.iter().zip(&active) {

@@ -50,6 +50,7 @@ fn retried(fixture: &Fixture, services: &[ServiceId], freed_nodes: &[NodeId]) ->
 fn retries_only_tasks_that_a_change_may_help() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
+    // The node has 8 GiB of memory and no labels.
     let (_, small) = add_pending_task(&mut fixture, "small", 8, None);
     add_pending_task(&mut fixture, "large", 9, None);
     let (pinned, task) = add_pending_task(&mut fixture, "pinned", 0, Some("node.labels.disk==ssd"));

@@ -71,7 +71,9 @@ proptest! {
     /// The scheduler skips the tree while some node has no replica. That shortcut must not change the result.
     #[test]
     fn placement_matches_the_tree(
+        // Each running task is (index into `nodes`, index into `services`).
         running in prop::collection::vec((0_usize..5, 0_usize..3), 0..20),
+        // 5 is past the last node, so that no node is paused.
         paused in 0_usize..6,
         tasks in 1_u64..12,
     ) {
@@ -86,19 +88,19 @@ proptest! {
         template.resources.reservations.memory_bytes = 3 << 30;
         let web = fixture.service_with("web", SchedulingMode::default(), template);
         let services = [fixture.service("a", 1), fixture.service("b", 1), web];
-        let mut held = BTreeMap::<NodeId, usize>::new();
+        let mut web_tasks = BTreeMap::<NodeId, usize>::new();
         for (index, (node, service)) in running.into_iter().enumerate() {
             fixture.task(services[service], index as u64 + 100, Some(nodes[node]), TaskState::Running);
-            *held.entry(nodes[node]).or_default() += usize::from(service == 2);
+            *web_tasks.entry(nodes[node]).or_default() += usize::from(service == 2);
         }
         let tasks: Vec<TaskId> = (1..=tasks).map(|slot| fixture.task(web, slot, None, TaskState::New)).collect();
         let mut views = NodeCache::new(&fixture.state);
         let subject = SpreadSubject { service: web.0, digest: Digest::of(&1_u64.to_be_bytes()), now: fixture.now };
         let mut tree = SpreadTree::new(&[], subject, views.iter(), &PendingReplacements::default());
         let mut fits = |node: NodeId| {
-            let held = held.entry(node).or_default();
-            let fits = Some(node) != paused && *held < 2;
-            *held += usize::from(fits);
+            let web_tasks = web_tasks.entry(node).or_default();
+            let fits = Some(node) != paused && *web_tasks < 2;
+            *web_tasks += usize::from(fits);
             fits
         };
         let expected: Vec<Option<NodeId>> = tasks.iter().map(|_| tree.choose(&mut fits)).collect();

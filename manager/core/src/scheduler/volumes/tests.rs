@@ -15,7 +15,7 @@ use crate::scheduler::NodeCache;
 use crate::scheduler::filter::PlacementRequest;
 
 /// Creates three nodes and a service with one pending task that mounts these volumes.
-fn bed(volumes: &[&str]) -> (Fixture, [NodeId; 3], (ServiceId, TaskId)) {
+fn pending_db_task(volumes: &[&str]) -> (Fixture, [NodeId; 3], (ServiceId, TaskId)) {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node(), fixture.node()];
     let mut template = TaskTemplate::default();
@@ -65,47 +65,47 @@ fn candidate_nodes(fixture: &Fixture, task: TaskId) -> Vec<NodeId> {
 
 #[test]
 fn volumes_on_different_nodes_block_placement() {
-    let (mut fixture, [one, other, _], (_, task)) = bed(&["x", "y"]);
-    let (other_service, _) = fixture.service("lender", 1);
+    let (mut fixture, [first, second, _], (_, task)) = pending_db_task(&["x", "y"]);
+    let (other_service, _) = fixture.service("backup", 1);
     assert_eq!(candidate_nodes(&fixture, task).len(), 3);
-    add_volume(&mut fixture, other_service, "x", one);
-    assert_eq!(candidate_nodes(&fixture, task), [one]);
-    add_volume(&mut fixture, other_service, "y", other);
+    add_volume(&mut fixture, other_service, "x", first);
+    assert_eq!(candidate_nodes(&fixture, task), [first]);
+    add_volume(&mut fixture, other_service, "y", second);
     assert_eq!(candidate_nodes(&fixture, task).len(), 0);
-    add_volume(&mut fixture, other_service, "y", one);
-    assert_eq!(candidate_nodes(&fixture, task), [one]);
+    add_volume(&mut fixture, other_service, "y", first);
+    assert_eq!(candidate_nodes(&fixture, task), [first]);
 }
 
 #[test]
 fn pinned_slot_still_checks_a_new_volume() {
-    let (mut fixture, [one, other, _], (db, task)) = bed(&["x", "y"]);
-    let (other_service, _) = fixture.service("lender", 1);
-    add_volume(&mut fixture, db, "x", one);
-    pin_slot(&mut fixture, task, one);
+    let (mut fixture, [first, second, _], (db, task)) = pending_db_task(&["x", "y"]);
+    let (other_service, _) = fixture.service("backup", 1);
+    add_volume(&mut fixture, db, "x", first);
+    pin_slot(&mut fixture, task, first);
     assert_eq!(
         candidate_nodes(&fixture, task),
-        [one],
+        [first],
         "volume y is created on the node that has x"
     );
-    add_volume(&mut fixture, other_service, "y", other);
+    add_volume(&mut fixture, other_service, "y", second);
     assert_eq!(candidate_nodes(&fixture, task).len(), 0);
 }
 
 #[test]
 fn follows_a_restore_after_node_loss() {
-    let (mut fixture, [one, other, third], (db, task)) = bed(&["data"]);
-    add_volume(&mut fixture, db, "data", one);
+    let (mut fixture, [first, second, third], (db, task)) = pending_db_task(&["data"]);
+    add_volume(&mut fixture, db, "data", first);
     // A leftover volume from a removed slot.
     add_volume(&mut fixture, db, "data", third);
-    pin_slot(&mut fixture, task, one);
-    assert_eq!(candidate_nodes(&fixture, task), [one]);
-    fixture.mark_down(one);
+    pin_slot(&mut fixture, task, first);
+    assert_eq!(candidate_nodes(&fixture, task), [first]);
+    fixture.mark_down(first);
     assert_eq!(
         candidate_nodes(&fixture, task).len(),
         0,
         "the node may return with its data"
     );
-    add_volume(&mut fixture, db, "data", other);
+    add_volume(&mut fixture, db, "data", second);
     assert_eq!(
         candidate_nodes(&fixture, task).len(),
         0,
@@ -117,20 +117,20 @@ fn follows_a_restore_after_node_loss() {
 
 #[test]
 fn waits_for_a_restore_after_node_removal() {
-    let (mut fixture, [one, other, third], (db, task)) = bed(&["data"]);
+    let (mut fixture, [first, second, third], (db, task)) = pending_db_task(&["data"]);
     // An old copy, from which the data was brought to the first node.
     add_volume(&mut fixture, db, "data", third);
-    add_volume(&mut fixture, db, "data", one);
-    pin_slot(&mut fixture, task, one);
-    let removed = Node::clone(fixture.state.node(one).unwrap());
+    add_volume(&mut fixture, db, "data", first);
+    pin_slot(&mut fixture, task, first);
+    let removed = Node::clone(fixture.state.node(first).unwrap());
     fixture
         .group(|group| {
             group.delete(removed);
         })
         .unwrap();
     assert_eq!(candidate_nodes(&fixture, task).len(), 0);
-    restore(&mut fixture, db, "data", other);
-    assert_eq!(candidate_nodes(&fixture, task), [other]);
+    restore(&mut fixture, db, "data", second);
+    assert_eq!(candidate_nodes(&fixture, task), [second]);
 }
 
 #[test]

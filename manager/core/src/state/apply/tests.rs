@@ -11,6 +11,7 @@ use crate::state::WriteEffect;
 use crate::state::limit::{IDEMPOTENCY_RECORDS_MAX, IDEMPOTENCY_TTL_MS};
 use crate::state::{Change, Conflict, Group, Guard, ObjectKey, Proposal, StateEvent};
 
+/// Returns registry credentials, which serve as the simplest object to write.
 fn registry(host: &str) -> Registry {
     Registry {
         meta: Default::default(),
@@ -53,21 +54,20 @@ fn objects_of_one_entry_share_their_cause() {
         group
     });
     fixture.groups(groups.into());
-    let [one, other] = ["a", "b"].map(|host| &fixture.state.registry(host).unwrap().meta.cause);
-    assert!(Arc::ptr_eq(one, other));
+    let [first, second] = ["a", "b"].map(|host| &fixture.state.registry(host).unwrap().meta.cause);
+    assert!(Arc::ptr_eq(first, second));
 }
 
 #[test]
 fn second_write_at_the_same_version_conflicts() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
-    let read = fixture.state.service(web).unwrap().clone();
-    let both = [&read, &read].map(|service| {
+    let stored = fixture.state.service(web).unwrap().clone();
+    let [first, second] = [&stored, &stored].map(|service| {
         let mut group = Group::new();
         group.put(service.clone());
         group
     });
-    let [first, second] = both;
     assert!(fixture.groups(vec![first]).results[0].is_ok());
     let conflict = Conflict::Version {
         key: ObjectKey::Service(web),
@@ -81,13 +81,13 @@ fn second_write_at_the_same_version_conflicts() {
 fn guard_fails_after_the_object_changes_or_is_deleted() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
-    let seen = fixture.state.node(node).unwrap().clone();
+    let stale_node = fixture.state.node(node).unwrap().clone();
     fixture.edit_node(node, |node| node.plan.availability = Availability::Drain);
-    let relying = |group: &mut Group| {
-        group.rely_on(seen.clone()).put(registry("a"));
+    let guarded_write = |group: &mut Group| {
+        group.rely_on(stale_node.clone()).put(registry("a"));
     };
     assert_eq!(
-        fixture.group(relying),
+        fixture.group(guarded_write),
         Err(Conflict::Version {
             key: ObjectKey::Node(node),
             expected: 1,
@@ -97,11 +97,11 @@ fn guard_fails_after_the_object_changes_or_is_deleted() {
     assert!(fixture.state.registry("a").is_none());
     let drained = fixture.state.node(node).unwrap().clone();
     fixture.group(|group| discard(group.delete(drained))).unwrap();
-    let gone = Err(Conflict::Missing(ObjectKey::Node(node)));
+    let missing = Err(Conflict::Missing(ObjectKey::Node(node)));
     let exists = Guard::Exists(ObjectKey::Node(node));
     assert_eq!(
         fixture.group(|group| discard(group.guard(exists).put(registry("a")))),
-        gone
+        missing
     );
 }
 
@@ -109,22 +109,26 @@ fn guard_fails_after_the_object_changes_or_is_deleted() {
 fn status_guard_fails_after_the_status_changes() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
-    let seen = fixture.state.node(node).unwrap().clone();
-    let mut down = seen.status.clone();
+    let stale_node = fixture.state.node(node).unwrap().clone();
+    let mut down = stale_node.status.clone();
     down.state = shoal_proto::object::node::NodeState::Down;
     fixture.change(Change::NodeStatus {
         node,
         status: Box::new(down),
     });
-    let relying = |group: &mut Group| discard(group.rely_on_status(&seen).put(registry("a")));
+    let guarded_write = |group: &mut Group| discard(group.rely_on_status(&stale_node).put(registry("a")));
     let conflict = Conflict::Status {
         key: ObjectKey::Node(node),
         expected: 1,
         found: 2,
     };
-    assert_eq!(fixture.group(relying), Err(conflict));
-    let now = fixture.state.node(node).unwrap().clone();
-    assert!(fixture.group(|group| discard(group.rely_on_status(&now))).is_ok());
+    assert_eq!(fixture.group(guarded_write), Err(conflict));
+    let current_node = fixture.state.node(node).unwrap().clone();
+    assert!(
+        fixture
+            .group(|group| discard(group.rely_on_status(&current_node)))
+            .is_ok()
+    );
 }
 
 #[test]
@@ -139,11 +143,11 @@ fn creating_an_existing_object_conflicts() {
 fn names_are_unique_per_kind_ignoring_case_until_removal() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("Web", 1);
-    let taken = Guard::NameFree {
+    let service_name_free = Guard::NameFree {
         kind: ObjectKind::Service,
         name: "wEB".to_owned(),
     };
-    let other_kind = Guard::NameFree {
+    let secret_name_free = Guard::NameFree {
         kind: ObjectKind::Secret,
         name: "web".to_owned(),
     };
@@ -153,13 +157,21 @@ fn names_are_unique_per_kind_ignoring_case_until_removal() {
         holder: ObjectKey::Service(web),
     };
     assert_eq!(
-        fixture.group(|group| discard(group.guard(taken.clone()))),
+        fixture.group(|group| discard(group.guard(service_name_free.clone()))),
         Err(conflict)
     );
-    assert!(fixture.group(|group| discard(group.guard(other_kind))).is_ok());
+    assert!(
+        fixture
+            .group(|group| discard(group.guard(secret_name_free)))
+            .is_ok()
+    );
     let now = fixture.now;
     fixture.edit_service(web, |web| web.removed_at = Some(now));
-    assert!(fixture.group(|group| discard(group.guard(taken))).is_ok());
+    assert!(
+        fixture
+            .group(|group| discard(group.guard(service_name_free)))
+            .is_ok()
+    );
 }
 
 #[test]
@@ -203,13 +215,13 @@ fn groups_are_atomic_and_independent() {
 #[test]
 fn a_proposal_changes_an_object_at_most_once() {
     let mut fixture = Fixture::new();
-    let twice = |group: &mut Group| {
+    let put_twice = |group: &mut Group| {
         group
             .change(Change::Put(registry("a").into()))
             .change(Change::Put(registry("a").into()));
     };
     let conflict_result = Err(Conflict::ChangedTwice("registry a".to_owned()));
-    assert_eq!(fixture.group(twice), conflict_result);
+    assert_eq!(fixture.group(put_twice), conflict_result);
     let groups = [(); 2].map(|()| {
         let mut group = Group::new();
         group.change(Change::Put(registry("a").into()));
@@ -294,12 +306,12 @@ fn repeated_request_returns_the_stored_result() {
     let request = fixture.ids.request(fixture.now);
     let mut group = Group::new();
     group.put(registry("a"));
-    let call = Proposal::new(fixture.now, Cause::default(), vec![group]).with_request(request);
-    let first = fixture.apply(&call);
-    let again = fixture.apply(&call);
-    assert!(!first.repeated && again.repeated);
-    assert_eq!(first.results, again.results);
-    assert!(again.events.is_empty());
+    let proposal = Proposal::new(fixture.now, Cause::default(), vec![group]).with_request(request);
+    let first = fixture.apply(&proposal);
+    let retry = fixture.apply(&proposal);
+    assert!(!first.repeated && retry.repeated);
+    assert_eq!(first.results, retry.results);
+    assert!(retry.events.is_empty());
     assert_eq!(fixture.state.registry("a").unwrap().meta.version, 1);
     assert_eq!(
         fixture.state.idempotency_record(request).unwrap().index,
@@ -312,38 +324,38 @@ fn request_id_is_reusable_after_a_conflict() {
     let mut fixture = Fixture::new();
     fixture.put(registry("a"));
     let request = fixture.ids.request(fixture.now);
-    let call = |object: Registry, now| {
+    let proposal_for = |object: Registry, now| {
         let mut group = Group::new();
         group.put(object);
         Proposal::new(now, Cause::default(), vec![group]).with_request(request)
     };
-    assert!(fixture.apply(&call(registry("a"), fixture.now)).results[0].is_err());
-    let read = (**fixture.state.registry("a").unwrap()).clone();
-    assert!(fixture.apply(&call(read, fixture.now)).results[0].is_ok());
+    assert!(fixture.apply(&proposal_for(registry("a"), fixture.now)).results[0].is_err());
+    let stored = (**fixture.state.registry("a").unwrap()).clone();
+    assert!(fixture.apply(&proposal_for(stored, fixture.now)).results[0].is_ok());
 }
 
 #[test]
 fn idempotency_records_expire_by_age_and_count() {
     let mut fixture = Fixture::new();
-    let call = |fixture: &mut Fixture| {
+    let apply_request = |fixture: &mut Fixture| {
         let request = fixture.ids.request(fixture.now);
         let group = Group::new();
         let proposal = Proposal::new(fixture.now, Cause::default(), vec![group]).with_request(request);
         fixture.apply(&proposal);
         request
     };
-    let first = call(&mut fixture);
+    let first = apply_request(&mut fixture);
     fixture.now = fixture.now + IDEMPOTENCY_TTL_MS;
-    let second = call(&mut fixture);
+    let second = apply_request(&mut fixture);
     assert!(fixture.state.idempotency_record(first).is_some());
     fixture.now = fixture.now + 1;
     for _ in 0..IDEMPOTENCY_RECORDS_MAX {
-        call(&mut fixture);
+        apply_request(&mut fixture);
     }
     assert!(fixture.state.idempotency_record(first).is_none());
     assert!(fixture.state.idempotency_record(second).is_some());
-    call(&mut fixture);
-    call(&mut fixture);
+    apply_request(&mut fixture);
+    apply_request(&mut fixture);
     assert!(fixture.state.idempotency_record(second).is_none());
 }
 
@@ -372,8 +384,8 @@ fn indexes_follow_a_task_from_node_to_removal() {
             .count(),
         1
     );
-    let read = fixture.get_task(task);
-    fixture.group(|group| discard(group.delete(read))).unwrap();
+    let stored = fixture.get_task(task);
+    fixture.group(|group| discard(group.delete(stored))).unwrap();
     assert_eq!(fixture.state.tasks_on_node(node).count(), 0);
     assert_eq!(fixture.state.tasks_of_service(web.0).count(), 0);
     assert_eq!(fixture.state.services_with_tasks().count(), 0);

@@ -87,13 +87,13 @@ fn different_templates_have_different_digests() {
 #[test]
 fn adjacent_values_are_unambiguous() {
     let pairs = [("ab", "c"), ("a", "bc"), ("", "abc"), ("abc", "")];
-    let all: BTreeSet<_> = pairs.iter().map(canonical::encode).collect();
-    assert_eq!(all.len(), pairs.len());
+    let encodings: BTreeSet<_> = pairs.iter().map(canonical::encode).collect();
+    assert_eq!(encodings.len(), pairs.len());
     let nested = [
         vec![vec![1_u8, 2]],
         vec![vec![1], vec![2]],
         vec![vec![], vec![1, 2]],
     ];
-    let all: BTreeSet<_> = nested.iter().map(canonical::encode).collect();
-    assert_eq!(all.len(), nested.len());
+    let encodings: BTreeSet<_> = nested.iter().map(canonical::encode).collect();
+    assert_eq!(encodings.len(), nested.len());
 }

@@ -8,6 +8,7 @@ use shoal_proto::time::Timestamp;
 use super::{DecodeError, EncodeError, decode, encode};
 use crate::state::{FORMAT, Group, LEVEL, Proposal};
 
+/// A stored type as an older build defines it.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Old {
     a: u32,
@@ -19,6 +20,7 @@ enum OldKind {
     First,
 }
 
+/// The same type with one more field and one more variant.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct New {
     a: u32,
@@ -57,10 +59,10 @@ fn unknown_field_error_names_format_and_level() {
         kind: NewKind::First,
         later: None,
     };
-    let error = decode::<Old>("thing", encode(1, &newer).unwrap().as_slice()).unwrap_err();
+    let error = decode::<Old>("snapshot", encode(1, &newer).unwrap().as_slice()).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "thing of format 1 and level 1 is corrupt or contains fields unknown to this build"
+        "snapshot of format 1 and level 1 is corrupt or contains fields unknown to this build"
     );
 }
 
@@ -69,7 +71,7 @@ fn unknown_variant_is_an_error() {
     let newer = (1, NewKind::Second(3));
     let bytes = encode(1, &newer).unwrap();
     assert!(matches!(
-        decode::<Old>("thing", bytes.as_slice()),
+        decode::<Old>("snapshot", bytes.as_slice()),
         Err(DecodeError::Unknown { .. })
     ));
 }
@@ -80,7 +82,7 @@ fn missing_field_takes_its_default() {
         a: 1,
         kind: OldKind::First,
     };
-    let (_, newer) = decode::<New>("thing", encode(1, &older).unwrap().as_slice()).unwrap();
+    let (_, newer) = decode::<New>("snapshot", encode(1, &older).unwrap().as_slice()).unwrap();
     assert_eq!(
         newer,
         New {
@@ -142,6 +144,7 @@ fn container_id_encodes_as_text() {
 fn ids_encode_as_bytes_and_also_decode_from_text() {
     let id = TaskId::new(Timestamp::from_ms(3), 7);
     let bytes = rmp_serde::to_vec(&id).unwrap();
+    // A two-byte MessagePack header and the 16 bytes of the id.
     assert_eq!(bytes.len(), 18);
     assert_eq!(rmp_serde::from_slice::<TaskId>(&bytes).unwrap(), id);
     let text = rmp_serde::to_vec(&id.to_string()).unwrap();

@@ -26,6 +26,7 @@ fn a_report_of_an_older_epoch_or_of_another_node_is_ignored() {
     let (node, other) = (fixture.node(), fixture.node());
     let web = fixture.service("web", 1);
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
+    // The last argument of `report` is the epoch.
     fixture.report(task, other, TaskState::Running, 9);
     assert_eq!(fixture.get_task(task).status.state, TaskState::Assigned);
     fixture.report(task, node, TaskState::Ready, 3);
@@ -121,7 +122,7 @@ fn managers_end_a_task_whose_agent_is_gone() {
 fn node_report_keeps_empty_fields_and_ignores_older_epochs() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
-    let down = |epoch, state| NodeStatus {
+    let report = |epoch, state| NodeStatus {
         epoch,
         state,
         ..NodeStatus::default()
@@ -130,11 +131,11 @@ fn node_report_keeps_empty_fields_and_ignores_older_epochs() {
         node,
         status: Box::new(status),
     };
-    fixture.change(change(down(2, NodeState::Down)));
+    fixture.change(change(report(2, NodeState::Down)));
     let stored = fixture.state.node(node).unwrap().clone();
     assert_eq!(stored.name(), "n1");
     assert_eq!((stored.status.state, stored.status.version), (NodeState::Down, 2));
-    fixture.change(change(down(1, NodeState::Ready)));
+    fixture.change(change(report(1, NodeState::Ready)));
     assert_eq!(*fixture.state.node(node).unwrap(), stored);
     assert_eq!(stored.meta.version, 1);
 }

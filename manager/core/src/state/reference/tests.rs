@@ -34,7 +34,7 @@ fn secret(fixture: &mut Fixture) -> SecretId {
     id
 }
 
-fn using(fixture: &Fixture, id: SecretId) -> TaskTemplate {
+fn template_using(fixture: &Fixture, id: SecretId) -> TaskTemplate {
     let version = fixture.state.secret(id).unwrap().versions[0].id;
     let file = FileTarget {
         path: "x".to_owned(),
@@ -62,7 +62,7 @@ fn using(fixture: &Fixture, id: SecretId) -> TaskTemplate {
 fn desired_revision_pins_its_secret() {
     let mut fixture = Fixture::new();
     let secret = secret(&mut fixture);
-    let template = using(&fixture, secret);
+    let template = template_using(&fixture, secret);
     let (web, _) = fixture.service_with("web", SchedulingMode::default(), template);
     let key = ObjectKey::Secret(secret);
     let conflict = Err(Conflict::Referenced {
@@ -83,7 +83,7 @@ fn rotated_secret_is_released_after_rollout_and_task_exit() {
     let mut fixture = Fixture::new();
     let secret = secret(&mut fixture);
     let key = ObjectKey::Secret(secret);
-    let template = using(&fixture, secret);
+    let template = template_using(&fixture, secret);
     let (web, old) = fixture.service_with("web", SchedulingMode::default(), template);
     let node = fixture.node();
     let task = fixture.task((web, old), 1, Some(node), TaskState::Running);
@@ -167,7 +167,7 @@ fn a_volume_is_held_by_the_task_that_mounts_it() {
 
 /// Builds a stack with one deployment per given service revision.
 fn stack(fixture: &mut Fixture, deployed: &[(ServiceId, RevisionId)]) -> Stack {
-    let one = |(index, (service, revision)): (usize, &(ServiceId, RevisionId))| StackRevision {
+    let deployment = |(index, (service, revision)): (usize, &(ServiceId, RevisionId))| StackRevision {
         number: index as u64 + 1,
         created_at: fixture.now,
         deployed_by: "ann".to_owned(),
@@ -182,7 +182,7 @@ fn stack(fixture: &mut Fixture, deployed: &[(ServiceId, RevisionId)]) -> Stack {
         id: fixture.ids.stack(fixture.now),
         meta: Default::default(),
         name: "shop".to_owned(),
-        revisions: deployed.iter().enumerate().map(one).collect(),
+        revisions: deployed.iter().enumerate().map(deployment).collect(),
         removed_at: None,
     }
 }
@@ -217,15 +217,18 @@ fn only_revisions_of_deleted_services_are_orphaned() {
     let (web, web_first) = fixture.service("web", 1);
     let (old, old_first) = fixture.service("old", 1);
     let shop = stack(&mut fixture, &[(web, web_first), (old, old_first)]);
-    let gone = fixture.state.service(old).unwrap().clone();
+    let deleted = fixture.state.service(old).unwrap().clone();
     assert!(fixture.state.orphaned_revisions(&shop.revisions, &[]).is_empty());
     fixture
         .group(|group| {
-            group.delete(gone);
+            group.delete(deleted);
         })
         .unwrap();
-    let left = fixture.state.orphaned_revisions(&shop.revisions, &[]);
-    assert_eq!(left.iter().map(|one| one.id).collect::<Vec<_>>(), [old_first]);
+    let orphaned = fixture.state.orphaned_revisions(&shop.revisions, &[]);
+    assert_eq!(
+        orphaned.iter().map(|revision| revision.id).collect::<Vec<_>>(),
+        [old_first]
+    );
     assert!(
         fixture
             .state

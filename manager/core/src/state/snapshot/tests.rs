@@ -14,9 +14,9 @@ use crate::state::{Change, Group, Proposal, State};
 /// A random operation on the state. Indexes select among the existing objects.
 #[derive(Debug, Clone)]
 enum Action {
-    Node,
-    Service(String),
-    Task {
+    AddNode,
+    AddService(String),
+    AddTask {
         service: usize,
         slot: u64,
         node: usize,
@@ -32,18 +32,18 @@ enum Action {
         address: Option<u8>,
     },
     Delete(usize),
-    Registry {
+    PutRegistry {
         host: String,
         request: bool,
     },
-    Blob(Vec<u8>),
+    UploadBlob(Vec<u8>),
 }
 
 fn action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        Just(Action::Node),
-        "[a-zA-Z]{1,2}".prop_map(Action::Service),
-        (any::<usize>(), 1..4_u64, any::<usize>()).prop_map(|(service, slot, node)| Action::Task {
+        Just(Action::AddNode),
+        "[a-zA-Z]{1,2}".prop_map(Action::AddService),
+        (any::<usize>(), 1..4_u64, any::<usize>()).prop_map(|(service, slot, node)| Action::AddTask {
             service,
             slot,
             node
@@ -56,8 +56,8 @@ fn action() -> impl Strategy<Value = Action> {
         (any::<usize>(), 0..4_usize, prop::option::of(0..3_u8))
             .prop_map(|(task, node, address)| Action::Place { task, node, address }),
         any::<usize>().prop_map(Action::Delete),
-        ("[a-c]", any::<bool>()).prop_map(|(host, request)| Action::Registry { host, request }),
-        prop::collection::vec(any::<u8>(), 0..20).prop_map(Action::Blob),
+        ("[a-c]", any::<bool>()).prop_map(|(host, request)| Action::PutRegistry { host, request }),
+        prop::collection::vec(any::<u8>(), 0..20).prop_map(Action::UploadBlob),
     ]
 }
 
@@ -80,15 +80,15 @@ const STATES: [TaskState; 13] = [
 fn act(fixture: &mut Fixture, action: Action) {
     fixture.now = fixture.now + 1;
     match action {
-        Action::Node => {
+        Action::AddNode => {
             fixture.node();
         }
-        Action::Service(name) => {
+        Action::AddService(name) => {
             if fixture.state.service_named(&name).is_none() {
                 fixture.service(&name, 1);
             }
         }
-        Action::Task { service, slot, node } => {
+        Action::AddTask { service, slot, node } => {
             let services: Vec<_> = fixture.state.services().map(|s| (s.id, s.revision)).collect();
             let nodes: Vec<_> = fixture.state.nodes().map(|node| node.id).collect();
             if !services.is_empty() && !nodes.is_empty() {
@@ -119,6 +119,7 @@ fn act(fixture: &mut Fixture, action: Action) {
             }
         }
         Action::Delete(which) => {
+            // Skip the cluster object, which comes first.
             let objects: Vec<_> = fixture.state.objects().skip(1).collect();
             if let Some(object) = objects.get(which % objects.len().max(1)) {
                 let mut group = Group::new();
@@ -126,7 +127,7 @@ fn act(fixture: &mut Fixture, action: Action) {
                 fixture.groups(vec![group]);
             }
         }
-        Action::Registry { host, request } => {
+        Action::PutRegistry { host, request } => {
             let mut group = Group::new();
             group.put(Registry {
                 meta: Default::default(),
@@ -134,11 +135,11 @@ fn act(fixture: &mut Fixture, action: Action) {
                 username: String::new(),
                 password: String::new(),
             });
-            let mut call = Proposal::new(fixture.now, Default::default(), vec![group]);
-            call.request = request.then(|| fixture.ids.request(fixture.now));
-            fixture.apply(&call);
+            let mut proposal = Proposal::new(fixture.now, Default::default(), vec![group]);
+            proposal.request = request.then(|| fixture.ids.request(fixture.now));
+            fixture.apply(&proposal);
         }
-        Action::Blob(bytes) => fixture.change(Change::BlobChunk(Chunk {
+        Action::UploadBlob(bytes) => fixture.change(Change::BlobChunk(Chunk {
             digest: shoal_proto::digest::Digest::of(&bytes),
             total_bytes: bytes.len() as u64,
             offset: 0,
@@ -157,9 +158,9 @@ proptest! {
             act(&mut fixture, action);
         }
         let bytes = fixture.state.to_snapshot().unwrap();
-        let read = State::from_snapshot(&bytes).unwrap();
-        prop_assert_eq!(&read, &fixture.state);
-        prop_assert_eq!(read.to_snapshot().unwrap(), bytes);
+        let restored = State::from_snapshot(&bytes).unwrap();
+        prop_assert_eq!(&restored, &fixture.state);
+        prop_assert_eq!(restored.to_snapshot().unwrap(), bytes);
     }
 
     #[test]
@@ -180,13 +181,14 @@ proptest! {
 fn restored_state_keeps_task_order_across_pages() {
     let mut fixture = Fixture::new();
     let web = fixture.service("web", 200);
+    // The task index has 64 slots per page, so slots 63 and 64 are on different pages.
     let task_ids = [200, 64, 1, 63, 64].map(|slot| fixture.task(web, slot, None, TaskState::New));
-    let read = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
-    assert_eq!(read, fixture.state);
-    let all: Vec<_> = read.tasks_of_service(web.0).map(|task| task.id).collect();
+    let restored = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
+    assert_eq!(restored, fixture.state);
+    let all: Vec<_> = restored.tasks_of_service(web.0).map(|task| task.id).collect();
     assert_eq!(all, [2, 3, 1, 4, 0].map(|nth| task_ids[nth]));
-    let of_one = read.tasks_of_slot(web.0, read.task(task_ids[1]).unwrap().plan.slot);
-    assert!(of_one.map(|task| task.id).eq([task_ids[1], task_ids[4]]));
+    let slot_64_tasks = restored.tasks_of_slot(web.0, restored.task(task_ids[1]).unwrap().plan.slot);
+    assert!(slot_64_tasks.map(|task| task.id).eq([task_ids[1], task_ids[4]]));
 }
 
 #[test]
@@ -195,8 +197,8 @@ fn restored_objects_share_their_cause() {
     let node = fixture.node();
     let web = fixture.service("web", 2);
     let tasks = [1, 2].map(|slot| fixture.task(web, slot, Some(node), TaskState::Assigned));
-    let read = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
-    let [one, other] = tasks.map(|task| &read.task(task).unwrap().meta.cause);
+    let restored = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
+    let [one, other] = tasks.map(|task| &restored.task(task).unwrap().meta.cause);
     assert!(Arc::ptr_eq(one, other));
 }
 
@@ -205,7 +207,7 @@ fn restored_state_applies_entries_identically() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
-    let mut read = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
+    let mut restored = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
     let mut group = Group::new();
     group.put(shoal_proto::object::task::Task {
@@ -213,7 +215,10 @@ fn restored_state_applies_entries_identically() {
         ..fixture.get_task(task)
     });
     let entry = Proposal::new(fixture.now, Default::default(), vec![group]);
-    read.apply(fixture.state.index(), &entry);
-    assert_eq!(read.tasks_on_node(node).count(), 1);
-    assert_eq!(read.to_snapshot().unwrap(), fixture.state.to_snapshot().unwrap());
+    restored.apply(fixture.state.index(), &entry);
+    assert_eq!(restored.tasks_on_node(node).count(), 1);
+    assert_eq!(
+        restored.to_snapshot().unwrap(),
+        fixture.state.to_snapshot().unwrap()
+    );
 }

@@ -111,9 +111,12 @@ fn blob_expires_an_hour_after_its_last_reference() {
     let mut group = Group::new();
     group.delete(config);
     fixture.groups(vec![group]);
-    let ends = fixture.now + BLOB_RETENTION_MS;
-    assert_eq!(fixture.state.expired_blobs(fixture.now), (vec![], Some(ends)));
-    assert_eq!(fixture.state.expired_blobs(ends), (vec![digest], None));
+    let expires_at = fixture.now + BLOB_RETENTION_MS;
+    assert_eq!(
+        fixture.state.expired_blobs(fixture.now),
+        (vec![], Some(expires_at))
+    );
+    assert_eq!(fixture.state.expired_blobs(expires_at), (vec![digest], None));
     fixture
         .group(|group| {
             group
@@ -126,6 +129,7 @@ fn blob_expires_an_hour_after_its_last_reference() {
 
 #[test]
 fn debug_output_hides_blob_content() {
+    // 104 and 117 are the first two bytes of the content.
     let printed = format!("{:?}", Change::BlobChunk(chunk(b"hunter2", 0, 7)));
     assert!(
         printed.contains("7 bytes") && !printed.contains("104, 117"),
@@ -137,15 +141,16 @@ fn debug_output_hides_blob_content() {
 fn evicts_unused_blobs_for_a_new_upload() {
     let mut fixture = Fixture::new();
     let size = BLOB_BYTES_MAX as u64;
-    let begin = |number: u64| Chunk {
+    let first_chunk = |number: u64| Chunk {
         digest: Digest::of(&number.to_be_bytes()),
         total_bytes: size,
         offset: 0,
         bytes: vec![0].into(),
     };
     assert_eq!(fixture.state.blobs_to_evict(size), []);
+    // Start uploads until the store is full. Each counts with its declared size.
     let rejected = (0..)
-        .find(|number| upload(&mut fixture, begin(*number)).is_err())
+        .find(|number| upload(&mut fixture, first_chunk(*number)).is_err())
         .unwrap();
     let evicted = fixture.state.blobs_to_evict(size);
     assert_eq!(evicted.len(), 1);
@@ -154,5 +159,5 @@ fn evicts_unused_blobs_for_a_new_upload() {
             group.change(Change::BlobDelete(evicted[0]));
         })
         .unwrap();
-    upload(&mut fixture, begin(rejected)).unwrap();
+    upload(&mut fixture, first_chunk(rejected)).unwrap();
 }

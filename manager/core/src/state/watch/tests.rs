@@ -9,10 +9,10 @@ use crate::fixture::Fixture;
 use crate::state::{Group, ObjectKey};
 
 /// Creates three registries. Returns a buffer that received their events, and the log index before the first.
-fn filled(events_max: usize) -> (EventRing, u64) {
+fn ring_with_three_events(events_max: usize) -> (EventRing, u64) {
     let mut fixture = Fixture::new();
-    let first = fixture.state.index();
-    let mut ring = EventRing::new(first, events_max);
+    let start_index = fixture.state.index();
+    let mut ring = EventRing::new(start_index, events_max);
     for host in ["a", "b", "c"] {
         let mut group = Group::new();
         group.put(shoal_proto::object::registry::Registry {
@@ -24,13 +24,13 @@ fn filled(events_max: usize) -> (EventRing, u64) {
         let applied = fixture.groups(vec![group]);
         ring.push(applied.index, fixture.now, applied.events);
     }
-    (ring, first)
+    (ring, start_index)
 }
 
 #[test]
 fn a_watcher_gets_everything_after_its_index_in_order() {
-    let (ring, first) = filled(10);
-    let WatchResult::Events { upto, events } = ring.since(first + 1, &WatchFilter::default()) else {
+    let (ring, start_index) = ring_with_three_events(10);
+    let WatchResult::Events { upto, events } = ring.since(start_index + 1, &WatchFilter::default()) else {
         panic!("the ring should still contain the index");
     };
     let received: Vec<_> = events
@@ -38,8 +38,11 @@ fn a_watcher_gets_everything_after_its_index_in_order() {
         .map(|(index, event)| (*index, event.key()))
         .collect();
     let registry = |host: &str| ObjectKey::Registry(host.to_owned());
-    assert_eq!(received, [(first + 2, registry("b")), (first + 3, registry("c"))]);
-    assert_eq!(upto, first + 3);
+    assert_eq!(
+        received,
+        [(start_index + 2, registry("b")), (start_index + 3, registry("c"))]
+    );
+    assert_eq!(upto, start_index + 3);
     assert_eq!(
         ring.since(upto, &WatchFilter::default()),
         WatchResult::Events { upto, events: vec![] }
@@ -48,14 +51,14 @@ fn a_watcher_gets_everything_after_its_index_in_order() {
 
 #[test]
 fn index_outside_the_buffer_requires_a_resync() {
-    let (ring, first) = filled(2);
+    let (ring, start_index) = ring_with_three_events(2);
     let newest = ring.newest();
     assert_eq!(
-        ring.since(first, &WatchFilter::default()),
+        ring.since(start_index, &WatchFilter::default()),
         WatchResult::Resync { newest }
     );
     assert!(matches!(
-        ring.since(first + 1, &WatchFilter::default()),
+        ring.since(start_index + 1, &WatchFilter::default()),
         WatchResult::Events { .. }
     ));
     assert_eq!(
@@ -63,19 +66,19 @@ fn index_outside_the_buffer_requires_a_resync() {
         WatchResult::Resync { newest }
     );
     assert_eq!(
-        ring.since(first - 1, &WatchFilter::default()),
+        ring.since(start_index - 1, &WatchFilter::default()),
         WatchResult::Resync { newest }
     );
 }
 
 #[test]
 fn unfiltered_readers_share_batches() {
-    let (ring, first) = filled(2);
-    let (upto, entries) = ring.all_since(first + 1).unwrap();
-    assert_eq!((upto, entries.len()), (first + 3, 2));
-    let (_, again) = ring.all_since(first + 2).unwrap();
-    assert!(again.len() == 1 && Arc::ptr_eq(&again[0], &entries[1]));
-    assert!(ring.all_since(first).is_none(), "the entry was evicted");
+    let (ring, start_index) = ring_with_three_events(2);
+    let (upto, entries) = ring.all_since(start_index + 1).unwrap();
+    assert_eq!((upto, entries.len()), (start_index + 3, 2));
+    let (_, later_entries) = ring.all_since(start_index + 2).unwrap();
+    assert!(later_entries.len() == 1 && Arc::ptr_eq(&later_entries[0], &entries[1]));
+    assert!(ring.all_since(start_index).is_none(), "the entry was evicted");
     assert!(ring.all_since(upto + 1).is_none(), "the index is in the future");
 }
 
@@ -88,9 +91,9 @@ fn filter_matches_deleted_objects() {
     let mut ring = EventRing::new(fixture.state.index(), 100);
     let task = fixture.task(web, 1, Some(node), TaskState::Running);
     fixture.task(other, 1, None, TaskState::Pending);
-    let read = fixture.get_task(task);
+    let stored = fixture.get_task(task);
     let mut group = Group::new();
-    group.delete(read);
+    group.delete(stored);
     let applied = fixture.groups(vec![group]);
     ring.push(applied.index, fixture.now, applied.events.clone());
     let count_events = |filter: WatchFilter| match ring.since(applied.index - 2, &filter) {

@@ -1,4 +1,5 @@
-//! Handles `FinishUpgrade`: raises the cluster level once every manager supports the current one.
+//! Handles `FinishUpgrade`: raises the cluster's compatibility level, which determines the fields that
+//! managers may store, once every manager supports the newest one.
 
 use shoal_core::state::State;
 use shoal_proto::{level, wire};
@@ -80,17 +81,21 @@ mod tests {
 
     #[test]
     fn the_reminder_names_old_and_unreachable_managers() {
-        let new = |name, reachable| manager(name, level::VERSION, level::CURRENT, reachable);
+        let upgraded = |name, reachable| manager(name, level::VERSION, level::CURRENT, reachable);
         let text = reminder(
             &State::default(),
-            &[new("h1", true), manager("h2", "0.1.0", 1, true), new("h3", false)],
+            &[
+                upgraded("h1", true),
+                manager("h2", "0.1.0", 1, true),
+                upgraded("h3", false),
+            ],
         )
         .unwrap();
         assert!(
             text.contains("h2 runs 0.1.0") && text.contains("h3 is unreachable") && !text.contains("h1"),
             "{text}"
         );
-        let text = reminder(&State::default(), &[new("h1", true)]).unwrap();
+        let text = reminder(&State::default(), &[upgraded("h1", true)]).unwrap();
         assert!(text.contains("upgrade --finish"), "{text}");
     }
 }

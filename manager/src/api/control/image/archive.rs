@@ -70,17 +70,19 @@ impl Rewriter {
     fn push(&mut self, mut input: &[u8]) -> Result<Vec<u8>, String> {
         let mut output = Vec::new();
         while !input.is_empty() {
-            let (wanted, buffer) = match (self.remaining, self.destination) {
+            // Between entries, collect the next header. Within an entry, copy its content to its destination.
+            let (needed_bytes, buffer) = match (self.remaining, self.destination) {
                 (0, _) => ((BLOCK_BYTES - self.header.len()) as u64, Some(&mut self.header)),
                 (remaining, Destination::Output) => (remaining, Some(&mut output)),
                 (remaining, Destination::Manifest) => (remaining, Some(&mut self.manifest)),
                 (remaining, Destination::Discard) => (remaining, None),
             };
-            let (taken, rest) = input.split_at(wanted.min(input.len() as u64) as usize);
-            buffer
-                .into_iter()
-                .for_each(|buffer| buffer.extend_from_slice(taken));
-            (input, self.remaining) = (rest, self.remaining.saturating_sub(taken.len() as u64));
+            let (consumed, rest) = input.split_at(needed_bytes.min(input.len() as u64) as usize);
+            if let Some(buffer) = buffer {
+                buffer.extend_from_slice(consumed);
+            }
+            input = rest;
+            self.remaining = self.remaining.saturating_sub(consumed.len() as u64);
             if self.header.len() == BLOCK_BYTES {
                 let block = std::mem::take(&mut self.header);
                 self.start_entry(Header::from_byte_slice(&block), &mut output)
@@ -90,6 +92,7 @@ impl Rewriter {
         Ok(output)
     }
 
+    /// Chooses the destination of the entry that `header` begins, and writes a new header if it is copied.
     fn start_entry(&mut self, header: &Header, output: &mut Vec<u8>) -> std::io::Result<()> {
         // Empty blocks mark the end of the archive.
         if header.as_bytes().iter().all(|byte| *byte == 0) {
@@ -175,6 +178,7 @@ mod tests {
 
     use super::{new_header, with_only_tag};
 
+    /// Builds a tar file from (path, content, symlink target) entries.
     fn archive(entries: &[(&str, &str, Option<&str>)]) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());
         for (path, content, link) in entries {
@@ -240,12 +244,15 @@ mod tests {
     #[tokio::test]
     async fn rejects_an_archive_without_exactly_one_whole_image() {
         let entry = r#"{"Config":"c","Layers":[]}"#;
-        let (one, two) = (format!("[{entry}]"), format!("[{entry},{entry}]"));
+        let (one_image, two_images) = (format!("[{entry}]"), format!("[{entry},{entry}]"));
         for (input, expected) in [
-            (archive(&[("manifest.json", &two, None)]), "exactly one image"),
+            (
+                archive(&[("manifest.json", &two_images, None)]),
+                "exactly one image",
+            ),
             (archive(&[]), "exactly one image"),
             (
-                archive(&[("manifest.json", &one, None)])[..600].to_vec(),
+                archive(&[("manifest.json", &one_image, None)])[..600].to_vec(),
                 "truncated",
             ),
             (vec![0x1f; 2_048], "invalid"),

@@ -36,6 +36,7 @@ pub(crate) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp
             "messages after the first must contain image data",
         )),
     });
+    // A deployer's archive must not move the tags of other images.
     let chunks = match caller.restricted() {
         Some(_) => with_only_tag(chunks.boxed(), start.image),
         None => chunks.boxed(),

@@ -29,9 +29,8 @@ pub(crate) async fn diagnose(
     let state = &view.state;
     let mut nodes: Vec<&Node> = state.nodes().map(AsRef::as_ref).collect();
     nodes.sort_by_key(|node| (node.name(), node.id));
-    let late = lagging_nodes(api, state);
     let queries = nodes.iter().map(|node| query_network(api, node));
-    let (responses, late) = tokio::join!(join_all(queries), late);
+    let (responses, late) = tokio::join!(join_all(queries), lagging_nodes(api, state));
     let reports: Vec<NodeNetworkReport> = nodes
         .iter()
         .zip(&responses)

@@ -152,6 +152,8 @@ mod tests {
         NodeId::new(Timestamp::from_ms(n), 0)
     }
 
+    /// Builds the probe results for node `to`. The other arguments are consecutive losses of direct probes,
+    /// small overlay probes and full-size overlay probes.
     fn reach(to: u64, host: u32, overlay: u32, overlay_full: u32) -> Reachability {
         let lost = |lost_in_a_row| ProbeStats {
             sent: 20,
@@ -230,11 +232,11 @@ mod tests {
         first.problems = vec!["port 80/tcp is taken by process nginx (pid 7)".to_owned()];
         first.late_at = Some(12);
         let lines = findings(&[first, unresponsive]);
-        let begins: Vec<&str> = lines
+        let first_words: Vec<&str> = lines
             .iter()
             .map(|line| line.split(' ').next().unwrap_or(""))
             .collect();
-        assert_eq!(begins, ["h1:", "h1:", "h2:", "h1"], "{lines:?}");
+        assert_eq!(first_words, ["h1:", "h1:", "h2:", "h1"], "{lines:?}");
         assert!(
             lines[1].contains("index 12") && lines[3].contains("UDP ports 4603"),
             "{lines:?}"

@@ -59,7 +59,11 @@ fn check_promotion(api: &Api, node: &Node) -> Result<(), Status> {
 }
 
 /// Creates the one-use join token for a promotion, and adds its registration to `group`.
-pub(super) fn token(group: &mut Group, plan: &PlanContext<'_>, node: &Node) -> Result<String, Status> {
+pub(super) fn create_promotion_token(
+    group: &mut Group,
+    plan: &PlanContext<'_>,
+    node: &Node,
+) -> Result<String, Status> {
     let cluster = require_cluster(plan.state)?;
     let expires_at = plan.now + TOKEN_LIFETIME_MS;
     let (token, stored) = one_use_token(

@@ -25,20 +25,22 @@ pub(crate) async fn warnings(api: &Api, state: &State, services: &[ServiceSpec])
         .flat_map(|service| &service.settings.ingress_ports);
     // Skip ports that a service already publishes, since the agents hold those, and ports that the leader has
     // yet to assign.
-    let new = ports.filter(|port| port.published_port != 0 && !published.contains(&port_key(port)));
-    let new: Vec<wire::IngressPort> = new.map(Into::into).collect();
-    if new.is_empty() {
+    let new_ports = ports.filter(|port| port.published_port != 0 && !published.contains(&port_key(port)));
+    let new_ports: Vec<wire::IngressPort> = new_ports.map(Into::into).collect();
+    if new_ports.is_empty() {
         return Vec::new();
     }
     let nodes = state.nodes().filter(|node| api.sessions.is_open(node.id));
     let nodes: Vec<(NodeId, String)> = nodes.map(|node| (node.id, node.name().into_owned())).collect();
     let queries = nodes.into_iter().map(async |(node, name)| {
-        let query = AgentRequest::LookForPorts(wire::LookForPorts { ports: new.clone() });
-        let taken = match query_agent(api, node, query).await {
+        let query = AgentRequest::LookForPorts(wire::LookForPorts {
+            ports: new_ports.clone(),
+        });
+        let conflicts = match query_agent(api, node, query).await {
             Ok(AgentResponse::Ports(report)) => report.taken,
             _ => Vec::new(),
         };
-        let warnings = taken.iter().map(|conflict| format_warning(&name, conflict));
+        let warnings = conflicts.iter().map(|conflict| format_warning(&name, conflict));
         warnings.collect::<Vec<_>>()
     });
     join_all(queries).await.into_iter().flatten().collect()

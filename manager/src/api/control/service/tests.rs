@@ -31,24 +31,25 @@ fn node(id: NodeId, availability: Availability) -> Group {
 
 #[test]
 fn new_global_service_desires_one_task_per_active_node() {
-    let (mut state, mut ids, now) = (
-        State::default(),
-        IdSource::from_seed(1),
-        Timestamp::from_ms(1_000),
-    );
-    let all = [Availability::Active, Availability::Active, Availability::Drain];
-    let mut groups = all.map(|availability| node(ids.node(now), availability)).to_vec();
+    let mut state = State::default();
+    let mut ids = IdSource::from_seed(1);
+    let now = Timestamp::from_ms(1_000);
+    let availabilities = [Availability::Active, Availability::Active, Availability::Drain];
+    let mut groups = availabilities
+        .map(|availability| node(ids.node(now), availability))
+        .to_vec();
     let mut spec = ServiceSpec {
         name: "agent".to_owned(),
         settings: Default::default(),
         template: Default::default(),
     };
-    (spec.settings.mode, spec.template.container.image) = (SchedulingMode::Global, "agent:1".to_owned());
+    spec.settings.mode = SchedulingMode::Global;
+    spec.template.container.image = "agent:1".to_owned();
     let mut request = ReviseRequest {
         state: &state,
         ids: &mut ids,
         now,
-        writer: "me",
+        writer: "ann",
     };
     groups.push(create(&mut request, spec, None).unwrap().group);
     state.apply(1, &Proposal::new(now, Cause::default(), groups));

@@ -28,9 +28,45 @@ pub(super) fn eligible_nodes(api: &Api, state: &State, template: &TaskTemplate) 
     nodes.map(|node| node.id).collect()
 }
 
+/// One bind mount source that must exist on the nodes of a service.
+struct PathCheck<'a> {
+    service: &'a str,
+    path: &'a str,
+    /// The nodes that are eligible for the service.
+    nodes: Vec<NodeId>,
+}
+
 /// Returns a warning for each bind mount source that is missing on a node eligible for its service.
 pub(super) async fn missing_path_warnings(api: &Api, state: &State, services: &[ServiceSpec]) -> Vec<String> {
-    let mut paths_by_node: BTreeMap<NodeId, BTreeSet<&str>> = BTreeMap::new();
+    let checks = path_checks(api, state, services);
+    let missing_by_node = query_missing_paths(api, &checks).await;
+
+    let mut warnings = Vec::new();
+    for check in &checks {
+        let lacks_path = |node: &&NodeId| {
+            let missing = missing_by_node.get(*node);
+            missing.is_some_and(|missing| missing.iter().any(|path| path == check.path))
+        };
+        let lacking_nodes: Vec<_> = check
+            .nodes
+            .iter()
+            .filter(lacks_path)
+            .filter_map(|id| Some(state.node(*id)?.name()))
+            .collect();
+        if !lacking_nodes.is_empty() {
+            warnings.push(format_warning(
+                check.service,
+                check.path,
+                &lacking_nodes,
+                check.nodes.len(),
+            ));
+        }
+    }
+    warnings
+}
+
+/// Returns one check for each distinct bind mount source of each service.
+fn path_checks<'a>(api: &Api, state: &State, services: &'a [ServiceSpec]) -> Vec<PathCheck<'a>> {
     let mut checks = Vec::new();
     for service in services {
         let paths: BTreeSet<&str> = bind_sources(&service.template).collect();
@@ -38,14 +74,24 @@ pub(super) async fn missing_path_warnings(api: &Api, state: &State, services: &[
             continue;
         }
         let nodes = eligible_nodes(api, state, &service.template);
-        for node in &nodes {
-            paths_by_node.entry(*node).or_default().extend(&paths);
+        for path in paths {
+            checks.push(PathCheck {
+                service: &service.name,
+                path,
+                nodes: nodes.clone(),
+            });
         }
-        checks.extend(
-            paths
-                .into_iter()
-                .map(|path| (service.name.as_str(), path, nodes.clone())),
-        );
+    }
+    checks
+}
+
+/// Sends one query to each node of `checks`, and returns the paths that each node reports as missing.
+async fn query_missing_paths(api: &Api, checks: &[PathCheck<'_>]) -> BTreeMap<NodeId, Vec<String>> {
+    let mut paths_by_node: BTreeMap<NodeId, BTreeSet<&str>> = BTreeMap::new();
+    for check in checks {
+        for node in &check.nodes {
+            paths_by_node.entry(*node).or_default().insert(check.path);
+        }
     }
     let queries = paths_by_node.into_iter().map(async |(node, paths)| {
         let paths = paths.into_iter().map(str::to_owned).collect();
@@ -55,22 +101,7 @@ pub(super) async fn missing_path_warnings(api: &Api, state: &State, services: &[
             _ => (node, Vec::new()),
         }
     });
-    let missing_paths: BTreeMap<NodeId, Vec<String>> = join_all(queries).await.into_iter().collect();
-    let mut warnings = Vec::new();
-    for (service, path, nodes) in checks {
-        let lacking_nodes = nodes.iter().filter(|node| {
-            let missing_paths = missing_paths.get(node);
-            missing_paths
-                .is_some_and(|missing_paths| missing_paths.iter().any(|missing_path| missing_path == path))
-        });
-        let lacking_nodes: Vec<_> = lacking_nodes
-            .filter_map(|id| Some(state.node(*id)?.name()))
-            .collect();
-        if !lacking_nodes.is_empty() {
-            warnings.push(format_warning(service, path, &lacking_nodes, nodes.len()));
-        }
-    }
-    warnings
+    join_all(queries).await.into_iter().collect()
 }
 
 /// Returns the bind mount sources to check. Skips those that are created on demand, and templated ones, which

@@ -17,7 +17,8 @@ use crate::names::node_name;
 /// pending. Adds only a warning if the manager is at its simulation limit.
 pub(super) async fn add_predictions(
     api: &Api,
-    (state, group): (State, Group),
+    state: State,
+    group: Group,
     response: &mut wire::StackDeployed,
 ) -> Result<(), Status> {
     let changes = response.changes.iter();
@@ -26,7 +27,8 @@ pub(super) async fn add_predictions(
     if services.is_empty() {
         return Ok(());
     }
-    let (state, now) = (Arc::new(state), api.leader.now());
+    let state = Arc::new(state);
+    let now = api.leader.now();
     let preview = move |state: &State| preview_placement(state, group, &services, now);
     let placements = match run_blocking(api, &state, preview).await {
         Err(busy) if busy.code() == Code::ResourceExhausted => {

@@ -32,6 +32,7 @@ pub(crate) async fn pull(
 ) -> RpcResult<ResponseStream<wire::ImagePulled>> {
     let permit = api.log_readers.try_acquire()?;
     let (caller, mut request) = split_request(request)?;
+    // With a spec, pull the images that its deploy would need. Otherwise pull those of the stored stack.
     let (state, stack) = match request.spec.take() {
         Some(spec) => {
             let spec = StackSpec::try_from(spec).map_err(|error| error.within("spec"))?;
@@ -58,6 +59,7 @@ pub(crate) async fn pull(
     api.auditor
         .record_access(&caller, &action, &format!("stack {name}"))
         .await;
+    // Start one task per node. The tasks share the permit, which is released when the last one ends.
     let total = images_by_node.values().map(|images| images.len() as u64).sum();
     let (results_tx, results) = mpsc::channel(RESULT_BUFFER);
     let permit = std::sync::Arc::new(permit);

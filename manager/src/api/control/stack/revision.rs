@@ -21,15 +21,15 @@ pub(crate) async fn get(
     let view = api.view(request.stale).await?;
     let stack = refs::stack_or_removed(&view.state, &request.r#ref)?;
     let revision = history::find(&stack, request.revision).map_err(from_rejection)?;
-    let (mut services, mut lost) = (Vec::new(), Vec::new());
+    let (mut services, mut missing_services) = (Vec::new(), Vec::new());
     for id in revision.services.keys() {
         match service(&view.state, revision, *id) {
             Some(spec) => services.push(spec),
-            None => lost.push(service_name(&view.state, revision, *id)),
+            None => missing_services.push(service_name(&view.state, revision, *id)),
         }
     }
     services.sort_by(|a, b| a.name.cmp(&b.name));
-    lost.sort();
+    missing_services.sort();
     let names = names(&view.state, services.iter().map(|spec| &spec.template));
     let newest = stack.revisions.last().map_or(0, |newest| newest.number);
     let to_wire = |spec: &ServiceSpec| wire::ServiceSpec {
@@ -41,7 +41,7 @@ pub(crate) async fn get(
         id: stack.id.to_string(),
         revision: Some(revision.into()),
         services: services.iter().map(to_wire).collect(),
-        lost,
+        lost: missing_services,
         names: Some(response::names(names)),
         newest,
     };

@@ -50,13 +50,17 @@ pub(crate) async fn discover(
     external: &[String],
 ) -> Result<DiscoveredVolumes, Status> {
     let state = api.state();
+    // Collect the volumes that require a query to the nodes.
     // Templated names differ by task, so they cannot be looked up.
     let is_unrecorded = |name: &str| !name.contains("{{") && !is_recorded(&state, name);
-    let with_slots = services
+    let replicated = services
         .iter()
-        .filter_map(|service| Some((service, slots(&service.settings.mode)?)));
-    let mounts: Vec<(&ServiceSpec, u64, &str)> = with_slots
-        .flat_map(|(service, slots)| node_bound(&service.template).map(move |name| (service, slots, name)))
+        .filter_map(|service| Some((service, copy_limit(&service.settings.mode)?)));
+    // Each entry is a service, its limit of copies, and the name of a volume that it mounts.
+    let unrecorded_mounts: Vec<(&ServiceSpec, u64, &str)> = replicated
+        .flat_map(|(service, max_copies)| {
+            node_bound(&service.template).map(move |name| (service, max_copies, name))
+        })
         .filter(|(.., name)| is_unrecorded(name))
         .collect();
     let external: Vec<&str> = external
@@ -64,29 +68,35 @@ pub(crate) async fn discover(
         .map(String::as_str)
         .filter(|name| is_unrecorded(name))
         .collect();
-    let changed = changed_options(&state, services);
-    let added: Vec<_> = services
+    let changed_volumes = changed_options(&state, services);
+    let added_patterns: Vec<_> = services
         .iter()
         .filter(|_| limits_host_access(&state, intent))
         .map(|spec| (spec, added_mounts(&state, spec)))
         .filter(|(_, patterns)| !patterns.is_empty())
         .collect();
-    if mounts.is_empty() && external.is_empty() && changed.is_empty() && added.is_empty() {
+    if unrecorded_mounts.is_empty()
+        && external.is_empty()
+        && changed_volumes.is_empty()
+        && added_patterns.is_empty()
+    {
         return Ok(DiscoveredVolumes::default());
     }
+    // Validate them against the volumes that the nodes report.
     let inventory = query_with_retries(api).await;
     let state = api.state();
-    for (spec, patterns) in added {
+    for (spec, patterns) in added_patterns {
         api.authorize_host_access(intent, &spec.name, inventory.host_access(&patterns))?;
     }
-    for mount in changed {
+    for mount in changed_volumes {
         inventory.check_options(&state, mount)?;
     }
-    for name in mounts.iter().map(|(.., name)| name).chain(&external) {
-        inventory.check(&state, name, external.contains(name))?;
+    for name in unrecorded_mounts.iter().map(|(.., name)| name).chain(&external) {
+        inventory.check_absence(&state, name, external.contains(name))?;
     }
+    // Keep the copies on nodes that are suitable for their service.
     let mut discovered = DiscoveredVolumes::default();
-    for (service, slots, name) in mounts {
+    for (service, max_copies, name) in unrecorded_mounts {
         let placement = PlacementRequest::for_template(&service.template);
         let is_suitable = |node: &NodeId| {
             state
@@ -94,7 +104,7 @@ pub(crate) async fn discover(
                 .is_some_and(|node| placement.suitability_obstacle(node).is_none())
         };
         let nodes: Vec<NodeId> = inventory.nodes(name).filter(is_suitable).collect();
-        if nodes.len() as u64 > slots {
+        if nodes.len() as u64 > max_copies {
             return Err(ambiguous_volume_error(
                 &service.name,
                 name,
@@ -192,7 +202,7 @@ impl VolumeInventory {
     /// Returns the host access of the existing volumes that match one of the patterns.
     fn host_access(&self, patterns: &[String]) -> Vec<RequiredGrant> {
         let volumes = self.0.values().flatten().flatten();
-        let mut needs: Vec<RequiredGrant> = volumes
+        let mut grants: Vec<RequiredGrant> = volumes
             .filter(|volume| {
                 volume.driver == "local"
                     && patterns
@@ -201,8 +211,8 @@ impl VolumeInventory {
             })
             .filter_map(|volume| existing_volume_access(&volume.name, &volume.options))
             .collect();
-        needs.dedup();
-        needs
+        grants.dedup();
+        grants
     }
 
     /// Fails if the volume exists with other driver options. The Docker Engine keeps an existing volume's
@@ -226,7 +236,7 @@ impl VolumeInventory {
 
     /// Checks a volume that no node reported. It counts as absent only if every node that is not down has
     /// responded, and absence is an error only for an external volume.
-    fn check(&self, state: &State, name: &str, is_external: bool) -> Result<(), Status> {
+    fn check_absence(&self, state: &State, name: &str, is_external: bool) -> Result<(), Status> {
         if self.nodes(name).next().is_some() {
             return Ok(());
         }
@@ -252,7 +262,7 @@ impl VolumeInventory {
 
 /// Returns the number of tasks that can each have a separate copy of a volume. `None` for global modes, where
 /// each task uses the volume on its own node.
-const fn slots(mode: &SchedulingMode) -> Option<u64> {
+const fn copy_limit(mode: &SchedulingMode) -> Option<u64> {
     match mode {
         SchedulingMode::Replicated { replicas } => Some(if *replicas == 0 { 1 } else { *replicas }),
         SchedulingMode::ReplicatedJob { .. } => Some(1),

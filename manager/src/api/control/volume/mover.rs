@@ -40,6 +40,7 @@ pub(in crate::api) async fn run(api: Api) {
         let state = api.state();
         let term = *leader_term.borrow_and_update();
         let mut previous = std::mem::take(&mut jobs);
+        // `term` is `None` on a follower, which therefore runs no jobs.
         for (term, volume) in term
             .into_iter()
             .flat_map(|term| state.volumes().map(move |volume| (term, volume)))
@@ -79,6 +80,7 @@ async fn run_step(api: Api, volume: Arc<Volume>, relocation: Relocation) {
         let mut group = Group::new();
         match (&result, &relocation.state) {
             (Ok(()), RelocationState::Copying) => return relocation::complete(state, &volume, &relocation),
+            // The source was deleted, which is the last step.
             (Ok(()), _) => group.put(Volume {
                 relocation: None,
                 ..Volume::clone(&volume)
@@ -142,6 +144,7 @@ async fn node_lost(api: &Api, relocation: &Relocation) -> String {
 /// Waits until no task uses the volume, then pipes it from the source agent to the destination agent. The
 /// destination verifies the checksum, and creates the volume only after all data has arrived.
 async fn copy(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(), Status> {
+    // Collecting into an `Option` yields `None` until all users have ended.
     let ended_tasks: BTreeSet<TaskId> = api
         .wait_for(|state| {
             let users = relocation::users(state, volume);

@@ -80,10 +80,11 @@ pub(crate) fn matches_filters(filters: &Filters, row: &wire::VolumeRow) -> bool 
 pub(crate) fn select_one(
     rows: Vec<wire::VolumeRow>,
     unresponsive: &[wire::SilentNode],
-    (name, node): (&str, &str),
+    name: &str,
+    node: &str,
 ) -> Result<wire::VolumeRow, Status> {
-    let filter = |key: &str, value: &str| (!value.is_empty()).then(|| format!("{key}={value}"));
-    let filters: Vec<String> = filter("node", node).into_iter().collect();
+    let node_filter = (!node.is_empty()).then(|| format!("node={node}"));
+    let filters: Vec<String> = node_filter.into_iter().collect();
     let filters = Filters::parse(&filters, &["node"])?;
     let names: BTreeSet<String> = rows.iter().map(|row| row.name.clone()).collect();
     let mut matching: Vec<wire::VolumeRow> = rows

@@ -21,7 +21,7 @@ pub(crate) async fn backup(
     request: Request<wire::BackupVolumeRequest>,
 ) -> RpcResult<ResponseStream<wire::VolumePiece>> {
     let (caller, request) = split_request(request)?;
-    let row = resolve(api, (&request.name, &request.node)).await?;
+    let row = resolve(api, &request.name, &request.node).await?;
     // The hooks run in a task, like an exec. Their text may contain passwords.
     let hooks = [(" --before", &request.before), (" --after", &request.after)];
     let hooks: String = hooks
@@ -29,10 +29,8 @@ pub(crate) async fn backup(
         .filter(|(_, hook)| !hook.is_empty())
         .map(|(flag, _)| *flag)
         .collect();
-    let (action, object) = (
-        format!("volume backup{hooks} --node {} {}", row.hostname, row.name),
-        format!("volume {}", row.name),
-    );
+    let action = format!("volume backup{hooks} --node {} {}", row.hostname, row.name);
+    let object = format!("volume {}", row.name);
     api.auditor.record_access(&caller, &action, &object).await;
     let save = wire::SaveVolumeOnNode {
         name: request.name,
@@ -121,7 +119,7 @@ fn mounting_service(state: &State, name: &str) -> Option<ServiceId> {
 /// Returns the node to restore to: the node that has the volume, else the requested node, else the only node
 /// with an agent.
 async fn target_node(api: &Api, start: &wire::RestoreVolumeStart) -> Result<NodeId, Status> {
-    let not_found = match resolve(api, (&start.name, &start.node)).await {
+    let not_found = match resolve(api, &start.name, &start.node).await {
         Ok(row) => return node_of(&row),
         Err(status) if status.code() == tonic::Code::NotFound => status,
         Err(status) => return Err(status),
