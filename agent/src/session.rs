@@ -186,22 +186,30 @@ async fn reconnect_loop(
     heartbeats: &heartbeat::HeartbeatHandle,
     description: &describe::DescriptionReceiver,
 ) -> String {
-    let (mut backoff, mut log_limiter) = (Backoff::RECONNECT, FailureLogLimiter::default());
+    let mut backoff = Backoff::RECONNECT;
+    let mut log_limiter = FailureLogLimiter::default();
     let mut leader_hint: Option<String> = None;
-    let mut previous: Option<String> = None;
+    let mut previous_manager: Option<String> = None;
     let mut redirects = 0;
     loop {
+        // One round dials each address at most once. A redirect starts the next round without a delay.
         let mut tried = Vec::new();
-        for address in dial_order(leader_hint.take(), context.candidates(), previous.as_ref()) {
+        for address in dial_order(
+            leader_hint.take(),
+            context.candidates(),
+            previous_manager.as_ref(),
+        ) {
             if tried.contains(&address) {
                 continue;
             }
             let (reason, accepted) = run_session(context, heartbeats, description, &address).await;
             if accepted {
-                (backoff, redirects) = (Backoff::RECONNECT, 0);
+                // A session was open, so the earlier failures no longer count.
+                backoff = Backoff::RECONNECT;
+                redirects = 0;
                 log_limiter.reset();
                 tried.clear();
-                previous = Some(address.clone());
+                previous_manager = Some(address.clone());
             }
             tried.push(address.clone());
             match handle_disconnect(context, &mut log_limiter, &address, reason).await {
@@ -230,8 +238,11 @@ fn dial_order(leader: Option<String>, mut managers: Vec<String>, previous: Optio
 
 /// The next step after a session has ended.
 enum NextStep {
+    /// Stop, because the node was removed from the cluster. Holds the manager's message.
     Removed(String),
+    /// Dial the leader at this address.
     FollowRedirect(String),
+    /// Dial the next manager of this round.
     TryNextManager,
 }
 

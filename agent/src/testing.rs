@@ -15,6 +15,7 @@ use crate::task::assignments::{AssignedTask, AssignmentUpdate};
 use crate::task::generic_resources::ResourceSources;
 use crate::task::reconcile::{LocalState, ReconcilePlan, apply_outcome, reconcile};
 
+/// The only image that the simulated node's Engine can provide.
 pub(crate) const IMAGE: &str = "web:1";
 
 pub(crate) fn at(ms: u64) -> Timestamp {
@@ -88,7 +89,9 @@ pub(crate) fn update(index: u64, tasks: Vec<AssignedTask>) -> AssignmentUpdate {
 pub(crate) struct SimulatedNode {
     pub(crate) local: LocalState,
     pub(crate) engine: FakeCore,
+    /// The host's boot id. A test changes it to simulate a reboot.
     pub(crate) boot: String,
+    /// The current time in milliseconds.
     pub(crate) now: u64,
 }
 
@@ -105,6 +108,7 @@ impl SimulatedNode {
         }
     }
 
+    /// Replaces all assignments with `tasks`, as a complete set at the next Raft index.
     pub(crate) fn assign(&mut self, tasks: Vec<AssignedTask>) {
         let index = self.local.assignments.index.index + 1;
         self.local.assignments.apply(update(index, tasks));
@@ -123,10 +127,10 @@ impl SimulatedNode {
         let plan = reconcile(&mut self.local, &env);
         for action in &plan.actions {
             let assigned = self.local.assignments.tasks.get(&action.task());
-            let mut facts = facts();
-            facts.boot.clone_from(&self.boot);
+            let mut node_info = facts();
+            node_info.boot.clone_from(&self.boot);
             let container = assigned.map(|assigned| {
-                crate::engine::plan(assigned, &self.local.assignments.networks, &facts).expect("plan")
+                crate::engine::plan(assigned, &self.local.assignments.networks, &node_info).expect("plan")
             });
             let result = self.engine.perform(action, container);
             apply_outcome(&mut self.local, action.task(), result, at(self.now));
@@ -146,10 +150,12 @@ impl SimulatedNode {
         panic!("does not settle: {:?}", self.engine.calls);
     }
 
+    /// Returns the status of task `n`.
     pub(crate) fn status(&self, n: u64) -> &TaskStatus {
         &self.local.records[&task_id(n)].status
     }
 
+    /// Returns the container id of task `n`.
     pub(crate) fn container_of(&self, n: u64) -> String {
         let containers = self.engine.containers();
         containers

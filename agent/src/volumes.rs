@@ -209,27 +209,27 @@ pub async fn backup(
 pub async fn backup_with_hooks(
     engine: &Arc<dyn Engine>,
     cluster: ClusterId,
-    target: (&str, LiveBackup),
+    (name, live): (&str, LiveBackup),
     hooks: &BackupHooks,
     out: mpsc::Sender<Bytes>,
 ) -> Result<(), VolumeError> {
     if *hooks == BackupHooks::default() {
-        return backup(&**engine, cluster, target, out).await;
+        return backup(&**engine, cluster, (name, live), out).await;
     }
-    let task = hook::find_container(&**engine, cluster, target.0).await?;
-    let saving = async {
-        hook::run(engine, &task, &hooks.before).await?;
-        backup(&**engine, cluster, target, out.clone()).await
+    let container = hook::find_container(&**engine, cluster, name).await?;
+    let backing_up = async {
+        hook::run(engine, &container, &hooks.before).await?;
+        backup(&**engine, cluster, (name, live), out.clone()).await
     };
-    let saved = tokio::select! {
-        saved = saving => saved,
+    let backup_result = tokio::select! {
+        backup_result = backing_up => backup_result,
         () = out.closed() => Err(VolumeError::Interrupted),
     };
-    let after = hook::run(engine, &task, &hooks.after).await;
-    if let (Err(_), Err(error)) = (&saved, &after) {
-        tracing::warn!(volume = target.0, %error, "--after command failed after a failed backup");
+    let after_result = hook::run(engine, &container, &hooks.after).await;
+    if let (Err(_), Err(error)) = (&backup_result, &after_result) {
+        tracing::warn!(volume = name, %error, "--after command failed after a failed backup");
     }
-    saved.and(after)
+    backup_result.and(after_result)
 }
 
 /// Returns the volume. Fails if it is missing, or if a container can write to it and `live` forbids that.

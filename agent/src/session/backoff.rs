@@ -114,11 +114,12 @@ mod tests {
     fn logs_a_repeated_failure_once_a_minute() {
         let mut limiter = FailureLogLimiter::default();
         let (mut lines, mut tries) = (0, 0);
-        for s in (0..12 * 3_600).step_by(6) {
+        // The same failure occurs every 6 seconds for 12 hours.
+        for second in (0..12 * 3_600).step_by(6) {
             tries += 1;
             lines += u64::from(
                 limiter
-                    .should_log("h1:4600", "connection refused", at(s * 1_000))
+                    .should_log("h1:4600", "connection refused", at(second * 1_000))
                     .is_some(),
             );
         }

@@ -3,6 +3,8 @@
 //!
 //! It is separate from the session, so it never delays reports or heartbeats. Requests are multiplexed by id,
 //! and all queues are bounded. A request that transfers a lot of data gets a connection of its own.
+//!
+//! Wire messages are named by direction: `Down` comes from the manager, and `Up` goes to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -89,10 +91,10 @@ pub(super) async fn run(context: SessionContext, address: String, bulk_id: u64) 
 
 async fn serve(context: &SessionContext, address: &str, bulk_id: u64) -> Result<()> {
     let channel = context.dial(address).await?;
-    let (out, up) = mpsc::channel(OUTGOING_QUEUE_MAX);
+    let (out, outgoing) = mpsc::channel(OUTGOING_QUEUE_MAX);
     send(&out, Up::Attach(bulk_id)).await?;
     let mut down = DispatcherClient::new(channel)
-        .bulk(ReceiverStream::new(up))
+        .bulk(ReceiverStream::new(outgoing))
         .await
         .map_err(status_error)?
         .into_inner();
@@ -120,19 +122,20 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     let permits = Arc::new(Semaphore::new(CONCURRENT_REQUESTS_MAX));
-    let mut jobs: BTreeMap<u64, BulkRequest> = BTreeMap::new();
-    while let Some(params) = down.next().await.transpose().map_err(status_error)? {
-        jobs.retain(|_, job| !job.running.is_finished());
-        let request = params.request;
-        let input = match params.message {
+    let mut requests: BTreeMap<u64, BulkRequest> = BTreeMap::new();
+    while let Some(incoming) = down.next().await.transpose().map_err(status_error)? {
+        requests.retain(|_, entry| !entry.running.is_finished());
+        let request = incoming.request;
+        // Input for a running request is forwarded below. Every other message is handled in its arm.
+        let input = match incoming.message {
             Some(Down::Input(bytes)) => BulkInput::Chunk(bytes),
             Some(Down::InputEnd(_)) => BulkInput::End,
             Some(Down::Resize(size)) => BulkInput::Resize(size),
             Some(Down::Cancel(_)) | None => {
-                jobs.remove(&request);
+                requests.remove(&request);
                 continue;
             }
-            Some(_) if jobs.len() >= REQUESTS_MAX => {
+            Some(_) if requests.len() >= REQUESTS_MAX => {
                 let error = format!("this node has reached its limit of {REQUESTS_MAX} pending requests");
                 send(out, Up::End(wire::BulkEnd { request, error })).await?;
                 continue;
@@ -142,13 +145,13 @@ where
                 let handler =
                     run_with_permit(Arc::clone(&permits), handle_request(request, message, input_rx));
                 let running = AbortOnDropHandle::new(tokio::spawn(handler));
-                jobs.insert(request, BulkRequest { running, input });
+                requests.insert(request, BulkRequest { running, input });
                 continue;
             }
         };
-        if let Some(job) = jobs.get(&request) {
+        if let Some(entry) = requests.get(&request) {
             // The send fails only if the request has finished or is about to.
-            job.input.send(input).await.ok();
+            entry.input.send(input).await.ok();
         }
     }
     Ok(())
@@ -206,6 +209,7 @@ async fn route(
         Down::LookForPorts(params) => check_ports(out, params).await,
         Down::InspectImage(reference) => image::inspect(&**engine, out, &reference).await,
         Down::PruneImages(params) => Ok(engine.prune_images(&params.keep).await?),
+        // These start no request. `dispatch` handles them.
         Down::Cancel(_) | Down::Input(_) | Down::InputEnd(_) | Down::Resize(_) => Ok(()),
     }
 }
@@ -213,7 +217,8 @@ async fn route(
 /// Reports which of the requested host paths do not exist. A path that cannot be checked is not reported as
 /// missing.
 async fn check_paths(out: &Responder, params: wire::LookForPaths) -> Result<()> {
-    let (request, mut missing) = (out.request, Vec::new());
+    let request = out.request;
+    let mut missing = Vec::new();
     for path in params.paths {
         if tokio::fs::try_exists(&path).await.is_ok_and(|exists| !exists) {
             missing.push(path);
@@ -228,11 +233,13 @@ async fn check_ports(out: &Responder, params: wire::LookForPorts) -> Result<()> 
     let ports = params.ports.into_iter().map(IngressPort::try_from);
     let ports = ports.collect::<Result<Vec<_>, _>>()?;
     let scan = tokio::task::spawn_blocking(move || ports.iter().filter_map(port_taken).collect());
-    let (request, taken) = (out.request, scan.await?);
+    let request = out.request;
+    let taken = scan.await?;
     out.send(Up::Ports(wire::PortsSeen { request, taken })).await
 }
 
-/// Reports this node's network diagnostics: probe results, problems, repairs and MTUs.
+/// Reports this node's network diagnostics: probe results, problems, repairs and MTUs. The wire field
+/// names date from an earlier release: `sealed` means encrypted with WireGuard.
 async fn report_network(context: &SessionContext, out: &Responder) -> Result<()> {
     let progress = context.agent.progress.borrow().clone();
     let probes = &context.agent.probes;

@@ -41,7 +41,7 @@ fn required<T>(value: Option<T>, field: &str) -> Result<T, InvalidField> {
 }
 
 /// Decodes an assignment update. A task that cannot be decoded is rejected without failing the whole update.
-pub(super) fn update(set: wire::Assignments) -> Result<AssignmentUpdate, InvalidField> {
+pub(super) fn decode_update(set: wire::Assignments) -> Result<AssignmentUpdate, InvalidField> {
     let mut update = AssignmentUpdate {
         kind: if set.complete {
             UpdateKind::Complete
@@ -57,12 +57,15 @@ pub(super) fn update(set: wire::Assignments) -> Result<AssignmentUpdate, Invalid
     };
     for assignment in set.tasks {
         let id = assignment.task.as_ref().map_or("", |task| &task.id).to_owned();
-        match assigned(assignment) {
+        match decode_task(assignment) {
             Ok(assigned) => update.tasks.push(assigned),
             Err(error) => {
                 tracing::error!(task = id, %error, "cannot decode a task; rejecting it");
-                let placeholder = |task| AssignedTask::undecodable(task, &error.to_string());
-                update.tasks.extend(id.parse().map(placeholder));
+                if let Ok(task) = id.parse() {
+                    update
+                        .tasks
+                        .push(AssignedTask::undecodable(task, &error.to_string()));
+                }
             }
         }
     }
@@ -82,7 +85,7 @@ pub(super) fn update(set: wire::Assignments) -> Result<AssignmentUpdate, Invalid
 }
 
 /// Decodes one task's assignment.
-fn assigned(assignment: wire::TaskAssignment) -> Result<AssignedTask, InvalidField> {
+fn decode_task(assignment: wire::TaskAssignment) -> Result<AssignedTask, InvalidField> {
     let task = Task::try_from(required(assignment.task, "task")?).map_err(|error| error.within("task"))?;
     let template = required(assignment.template, "template")?;
     let template = TaskTemplate::try_from(template).map_err(|error| error.within("template"))?;
@@ -101,7 +104,7 @@ fn assigned(assignment: wire::TaskAssignment) -> Result<AssignedTask, InvalidFie
         template: Arc::new(template),
         revision_number: assignment.revision_number,
         contents: Default::default(),
-        credential: assignment.credential.map(credentials),
+        credential: assignment.credential.map(decode_credentials),
         default_log: log
             .map_err(|error| error.within("default_log_driver"))?
             .map(Arc::new),
@@ -123,7 +126,7 @@ fn assigned(assignment: wire::TaskAssignment) -> Result<AssignedTask, InvalidFie
     Ok(decoded)
 }
 
-pub(super) fn credentials(credential: wire::RegistryCredential) -> RegistryCredentials {
+pub(super) fn decode_credentials(credential: wire::RegistryCredential) -> RegistryCredentials {
     RegistryCredentials {
         host: credential.host,
         username: credential.username,
@@ -282,8 +285,9 @@ mod tests {
             }
         };
         let mut newer = assignment(1);
+        // A pull policy that this version does not know.
         newer.template.as_mut().unwrap().container.as_mut().unwrap().pull = 99;
-        let update = super::update(wire::Assignments {
+        let update = super::decode_update(wire::Assignments {
             cluster_id: facts().cluster.to_string(),
             tasks: vec![newer, assignment(2)],
             ..Default::default()

@@ -42,45 +42,47 @@ pub(super) async fn run(context: SessionContext, sender: watch::Sender<Option<No
     let mut wireguard = context.agent.wireguard.clone();
     while !sender.is_closed() {
         match timeout(Duration::from_millis(ENGINE_TIMEOUT_MS), context.engine.info()).await {
-            Ok(Ok(current)) => info = current,
+            Ok(Ok(latest_info)) => info = latest_info,
             Ok(Err(error)) => tracing::warn!(%error, "failed to get Docker Engine info"),
             Err(_) => tracing::warn!("Docker Engine info request timed out after {ENGINE_TIMEOUT_MS} ms"),
         }
-        let mut current = convert::description(&context.node_info, context.machine, info.clone());
+        let mut description = convert::description(&context.node_info, context.machine, info.clone());
         let standby_check = is_manager_waiting(&context.manager_socket);
-        current.has_standby_manager = timeout(Duration::from_millis(MANAGER_TIMEOUT_MS), standby_check)
+        description.has_standby_manager = timeout(Duration::from_millis(MANAGER_TIMEOUT_MS), standby_check)
             .await
             .unwrap_or(false);
         let key = wireguard.borrow_and_update().key;
-        current.wireguard_key = key;
+        description.wireguard_key = key;
         // Report only problems that were also present at the previous poll, because most are repaired
         // immediately.
-        let previous = std::mem::replace(
+        let previous_outages = std::mem::replace(
             &mut outages,
             context.agent.progress.borrow().network.outages.clone(),
         );
         let lasting = outages
             .iter()
-            .filter(|outage| previous.contains(outage))
+            .filter(|outage| previous_outages.contains(outage))
             .take(PROBLEMS_MAX);
-        current.network_problems = lasting.map(|outage| first_line(outage)).collect();
+        description.network_problems = lasting.map(|outage| first_line(outage)).collect();
+        // Check the disks of the Engine's and the agent's data directories.
         let directories = [
             Path::new(&info.root_dir),
             &context.identity_dir.path().with_file_name("agent"),
         ];
-        current.full_disk = directories
+        description.full_disk = directories
             .into_iter()
             .find(|path| is_full(path))
             .map(|path| path.display().to_string());
         sender.send_if_modified(|published| {
-            let changed = published.as_ref() != Some(&current);
-            *published = Some(current);
+            let changed = published.as_ref() != Some(&description);
+            *published = Some(description);
             changed
         });
         // Poll early if the WireGuard key changes, so that the managers receive it without delay.
-        let pause = Duration::from_millis(PERIOD_MS);
+        let period = Duration::from_millis(PERIOD_MS);
         let key_changed = wireguard.wait_for(|status| status.key != key);
-        if let Ok(Err(_)) = timeout(pause, key_changed).await {
+        // `Ok(Err(_))` means that the agent has stopped and dropped the sender.
+        if let Ok(Err(_)) = timeout(period, key_changed).await {
             return;
         }
     }

@@ -30,8 +30,8 @@ pub(super) async fn run(
     let command = CommandSpec::try_from(params.command.unwrap_or_default())?;
     let name = context.agent.task_name(task);
     let containers = context.engine.list(context.node_info.cluster).await?;
-    let container = match containers.iter().find(|listed| listed.task == task) {
-        Some(listed) if listed.state == ContainerState::Running => listed,
+    let container = match containers.iter().find(|container| container.task == task) {
+        Some(container) if container.state == ContainerState::Running => container,
         Some(_) => bail!("the container of task {name} is not running"),
         None => bail!("task {name} has no container on this node any more"),
     };

@@ -1,5 +1,8 @@
 //! Sends heartbeats from a dedicated thread with its own runtime and connection, so that a busy agent cannot
 //! delay them. A heartbeat also carries the node's applied index, and is sent early when that index changes.
+//!
+//! The applied index is the Raft index of the newest assignment set for which the node's network is
+//! configured.
 
 use std::time::Duration;
 
@@ -38,11 +41,10 @@ pub(super) struct HeartbeatHandle {
 pub(super) fn start(context: &SessionContext) -> HeartbeatHandle {
     let (target, targets) = watch::channel(None);
     let failures = watch::Sender::new(String::new());
-    let (credentials, peer) = (
-        context.credentials.clone(),
-        ExpectedPeer::manager(context.node_info.cluster),
-    );
-    let (progress, failures_tx) = (context.agent.progress.clone(), failures.clone());
+    let credentials = context.credentials.clone();
+    let peer = ExpectedPeer::manager(context.node_info.cluster);
+    let progress = context.agent.progress.clone();
+    let failures_tx = failures.clone();
     let thread = std::thread::Builder::new().name("heartbeat".to_owned());
     let started = thread.spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -101,6 +103,7 @@ async fn send_heartbeats(
         // `evaluate_without_session`.
         let timeout = period * 3 / 2;
         let sent = tokio::time::timeout(timeout, async {
+            // The client is put back only after a success, so the attempt after an error dials again.
             let mut connected = match client.take() {
                 Some(connected) => connected,
                 None => DispatcherClient::new(dial(&target.address, expected_peer, credentials).await?),

@@ -40,7 +40,8 @@ pub(super) async fn load(
         loaded = &mut loading => loaded,
         () = forward_chunks(input, sender) => loading.await,
     }?;
-    let (image, is_loaded) = (&params.image, engine.image_present(&params.image).await?);
+    let image = &params.image;
+    let is_loaded = engine.image_present(image).await?;
     ensure!(is_loaded, "the uploaded archive does not contain image {image}");
     Ok(())
 }
@@ -74,7 +75,7 @@ pub(super) async fn resolve(
     out: &Responder,
     params: wire::ResolveImageOnNode,
 ) -> Result<()> {
-    let credentials = params.credential.map(convert::credentials);
+    let credentials = params.credential.map(convert::decode_credentials);
     let resolved = engine.resolve(&params.image, credentials.as_ref()).await?;
     let image = wire::ImageResolved {
         request: out.request,
@@ -87,8 +88,11 @@ pub(super) async fn resolve(
 /// Pulls an image before a task needs it. Skips an image that is already present, as a task would.
 pub(super) async fn pull(engine: &dyn Engine, params: wire::ResolveImageOnNode) -> Result<()> {
     if !engine.image_present(&params.image).await? {
-        let credentials = params.credential.map(convert::credentials);
-        engine.pull(&params.image, credentials.as_ref(), &drop).await?;
+        let credentials = params.credential.map(convert::decode_credentials);
+        let ignore_progress = drop::<String>;
+        engine
+            .pull(&params.image, credentials.as_ref(), &ignore_progress)
+            .await?;
     }
     Ok(())
 }
@@ -117,7 +121,8 @@ mod tests {
     /// Uploads `chunks` as an archive, which for the fake Engine is just the image name. Omitting
     /// `BulkInput::End` simulates a dropped connection.
     async fn upload(engine: &FakeEngine, image: &str, chunks: Vec<BulkInput>) -> Result<(), String> {
-        let ((input, input_rx), (out, _responses)) = (mpsc::channel(8), mpsc::channel(8));
+        let (input, input_rx) = mpsc::channel(8);
+        let (out, _responses) = mpsc::channel(8);
         for chunk in chunks {
             input.send(chunk).await.unwrap();
         }

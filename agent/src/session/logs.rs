@@ -43,7 +43,7 @@ pub(super) async fn read(
         merge.add(match container {
             Some(listed) => container_log(Arc::clone(engine), listed.id.clone(), task, options),
             None => {
-                let notice = missing(&task, "it has no container on this node any more");
+                let notice = missing_notice(&task, "it has no container on this node any more");
                 stream::once(ready((0, Ok(notice)))).boxed()
             }
         });
@@ -61,7 +61,7 @@ struct LoggedTask {
 }
 
 /// Returns the notice that replaces a task's log if that cannot be read.
-fn missing(task: &LoggedTask, reason: &str) -> LogLine {
+fn missing_notice(task: &LoggedTask, reason: &str) -> LogLine {
     LogLine {
         task_id: task.id.clone(),
         missing: format!("the output of task {} is missing: {reason}", task.name),
@@ -70,7 +70,8 @@ fn missing(task: &LoggedTask, reason: &str) -> LogLine {
 }
 
 /// Returns one container's log as timestamped messages. Yields an error only if the Engine is unresponsive,
-/// which a retry may fix. Other failures become a missing-output notice.
+/// which a retry may fix. Other failures become a missing-output notice. Both get the timestamp 0, so that
+/// the merge emits them first.
 fn container_log(
     engine: Arc<dyn Engine>,
     container: String,
@@ -87,7 +88,7 @@ fn container_log(
             (line.time_ns, Ok(LogLine { task_id, ..line }))
         }
         Err(error) if error.is_unreachable() => (0, Err(error)),
-        Err(error) => (0, Ok(missing(&task, &error.to_string()))),
+        Err(error) => (0, Ok(missing_notice(&task, &error.to_string()))),
     };
     lines.flatten_stream().map(to_message).boxed()
 }
@@ -111,8 +112,8 @@ async fn read_tail(
         follow: false,
         ..without_tail
     };
-    let lines = read_range(engine, container, until_now).await?.count().await;
-    let older = lines.saturating_sub(usize::try_from(tail).unwrap_or(usize::MAX));
+    let line_count = read_range(engine, container, until_now).await?.count().await;
+    let older = line_count.saturating_sub(usize::try_from(tail).unwrap_or(usize::MAX));
     Ok(read_range(engine, container, without_tail)
         .await?
         .skip(older)
@@ -131,7 +132,7 @@ async fn read_range(
         tail: options.tail,
         since_s: options.since_ns / 1_000_000_000,
     };
-    let lines = lines(engine.logs(container, query).await?);
+    let lines = split_lines(engine.logs(container, query).await?);
     let (since_ns, until_ns) = (options.since_ns, options.until_ns);
     let lines = lines.take_while(move |line| {
         ready(until_ns == 0 || time_of(line).is_none_or(|time_ns| time_ns <= until_ns))
@@ -145,14 +146,14 @@ fn time_of(line: &EngineResult<LogLine>) -> Option<u64> {
 }
 
 /// Splits a stream of output chunks into lines.
-fn lines(chunks: EngineStream<LogChunk>) -> impl Stream<Item = EngineResult<LogLine>> + Send + 'static {
+fn split_lines(chunks: EngineStream<LogChunk>) -> impl Stream<Item = EngineResult<LogLine>> + Send + 'static {
     // The final `None` flushes output that has no trailing newline.
     let chunks = chunks.map(Some).chain(stream::once(ready(None)));
-    let lines = chunks.scan(LineAssembler::default(), |lines, chunk| {
+    let lines = chunks.scan(LineAssembler::default(), |assembler, chunk| {
         let complete: Vec<EngineResult<LogLine>> = match chunk {
-            Some(Ok(chunk)) => lines.push(chunk).into_iter().map(Ok).collect(),
+            Some(Ok(chunk)) => assembler.push(chunk).into_iter().map(Ok).collect(),
             Some(Err(error)) => vec![Err(error)],
-            None => std::mem::take(lines).finish().into_iter().map(Ok).collect(),
+            None => std::mem::take(assembler).finish().into_iter().map(Ok).collect(),
         };
         ready(Some(complete))
     });
@@ -196,7 +197,8 @@ impl LineAssembler {
     }
 }
 
-/// `continues` is whether the line was split at `LINE_MAX` and continues in the next line of the same stream.
+/// Builds a wire log line. `continues` is whether the line was split at `LINE_MAX` and continues in the next
+/// line of the same stream.
 fn log_line(stderr: bool, time_ns: u64, line: Vec<u8>, continues: bool) -> LogLine {
     LogLine {
         stderr,

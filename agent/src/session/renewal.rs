@@ -33,8 +33,12 @@ pub(super) async fn run(context: SessionContext) {
 
 async fn wait_until_due(context: &SessionContext) {
     let renew_at = || context.credentials.load().certificate().renew_at();
-    while let left_ms @ 1.. = renew_at().ms_since(clock::wall()) {
-        tokio::time::sleep(Duration::from_millis(left_ms.min(CLOCK_CHECK_INTERVAL_MS))).await;
+    loop {
+        let remaining_ms = renew_at().ms_since(clock::wall());
+        if remaining_ms == 0 {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(remaining_ms.min(CLOCK_CHECK_INTERVAL_MS))).await;
     }
 }
 

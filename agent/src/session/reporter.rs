@@ -89,7 +89,9 @@ impl Reporter {
     /// Takes the next unsent report. The Engine's status goes first, then task statuses, then unknown
     /// containers.
     pub fn take_next(&mut self) -> Option<Report> {
-        if let Some(status) = self.engine.clone().filter(|_| self.engine_changed) {
+        if self.engine_changed
+            && let Some(status) = self.engine.clone()
+        {
             self.engine_changed = false;
             return Some(Report::Engine(status));
         }
@@ -102,10 +104,11 @@ impl Reporter {
                 .filter_map(|task| Some((task, self.latest.get(&task)?.clone())));
             return Some(Report::Tasks(statuses.collect()));
         }
-        self.unknown_changed.then(|| {
+        if self.unknown_changed {
             self.unknown_changed = false;
-            Report::Unknown(self.unknown.clone())
-        })
+            return Some(Report::Unknown(self.unknown.clone()));
+        }
+        None
     }
 }
 

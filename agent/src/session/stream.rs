@@ -1,6 +1,8 @@
 //! The stream of one session with one manager. Sends the hello, then receives commands and sends reports
 //! until the session ends. The two directions progress independently, so full buffers cannot deadlock the
 //! agent and the manager.
+//!
+//! Wire messages are named by direction: `Down` comes from the manager, and `Up` goes to it.
 
 use std::time::Duration;
 
@@ -25,6 +27,8 @@ use crate::clock;
 const OUTGOING_QUEUE_MAX: usize = 8;
 /// Timeout for the manager's first message.
 const WELCOME_TIMEOUT_MS: u64 = 10_000;
+/// Lower bound of the heartbeat period that the welcome message sets.
+const HEARTBEAT_PERIOD_MIN_MS: u64 = 100;
 
 /// Creates a dispatcher client with a raised message size limit, because a complete assignment set can exceed
 /// the usual one.
@@ -51,8 +55,8 @@ pub(super) struct SessionStream<'a> {
 
 impl SessionStream<'_> {
     /// Opens the session and serves it. Returns why it ended.
-    pub(super) async fn run(&mut self, mut described: DescriptionReceiver) -> DisconnectReason {
-        let description = describe::latest(self.context, &mut described).await;
+    pub(super) async fn run(&mut self, mut descriptions: DescriptionReceiver) -> DisconnectReason {
+        let description = describe::latest(self.context, &mut descriptions).await;
         let hello = envelope(Up::Hello(self.hello((&description).into())));
         let (up, queued) = mpsc::channel(OUTGOING_QUEUE_MAX);
         let requests = tokio_stream::once(hello).chain(ReceiverStream::new(queued));
@@ -69,7 +73,7 @@ impl SessionStream<'_> {
             Ok(Ok((None, _))) => lost("session closed without a response"),
             Ok(Ok((Some(first), down))) => match self.handle_message(first) {
                 Some(reason) => reason,
-                None => self.serve(up, down, described).await,
+                None => self.serve(up, down, descriptions).await,
             },
         }
     }
@@ -94,7 +98,7 @@ impl SessionStream<'_> {
         &mut self,
         up: mpsc::Sender<wire::SessionUp>,
         mut down: Streaming<wire::SessionDown>,
-        mut described: DescriptionReceiver,
+        mut descriptions: DescriptionReceiver,
     ) -> DisconnectReason {
         let outbox = self.context.agent.outbox.clone();
         let mut failures = self.heartbeats.failures.subscribe();
@@ -130,11 +134,11 @@ impl SessionStream<'_> {
                 },
                 () = outbox.notify.notified() => has_pending = true,
                 Ok(()) = failures.changed() => return DisconnectReason::Lost(failures.borrow().clone()),
-                changed = described.changed() => {
+                changed = descriptions.changed() => {
                     if changed.is_err() {
                         return DisconnectReason::Lost("this agent is stopping".to_owned());
                     }
-                    pending_description = described.borrow_and_update().as_ref().map(Into::into);
+                    pending_description = descriptions.borrow_and_update().as_ref().map(Into::into);
                     has_pending = true;
                 }
             }
@@ -148,7 +152,7 @@ impl SessionStream<'_> {
             Down::Removed(removed) => return Some(DisconnectReason::Removed(removed.message)),
             Down::Welcome(welcome) => self.welcome(welcome),
             Down::Managers(list) => self.context.save_managers(list.managers),
-            Down::Assignments(set) => match convert::update(set) {
+            Down::Assignments(set) => match convert::decode_update(set) {
                 Ok(update) => self.context.agent.send(ManagerCommand::Update(Box::new(update))),
                 Err(error) => {
                     let error_message =
@@ -156,6 +160,7 @@ impl SessionStream<'_> {
                     return Some(DisconnectReason::Lost(error_message));
                 }
             },
+            // The manager's keep-or-remove decisions on the containers that this node reported as unknown.
             Down::Verdicts(verdicts) => {
                 for verdict in verdicts.verdicts {
                     let Ok(task) = verdict.task_id.parse() else {
@@ -197,7 +202,7 @@ impl SessionStream<'_> {
             address: self.address.to_owned(),
             session: welcome.session_id,
             epoch: welcome.epoch,
-            period: Duration::from_millis(welcome.heartbeat_period_ms.max(100)),
+            period: Duration::from_millis(welcome.heartbeat_period_ms.max(HEARTBEAT_PERIOD_MIN_MS)),
         }));
         self.context.session_status.send_modify(|status| {
             self.address.clone_into(&mut status.manager);

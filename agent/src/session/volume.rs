@@ -14,6 +14,7 @@ use crate::volumes::{self, BackupHooks, LiveBackup, ReplacePolicy, SizeMode};
 /// Number of backup chunks buffered between the Engine and the connection.
 const CHUNKS_MAX: usize = 4;
 
+/// Reports this node's volumes, with their sizes if requested.
 pub(super) async fn list(
     context: &SessionContext,
     out: &Responder,
@@ -34,6 +35,7 @@ pub(super) async fn list(
         .await
 }
 
+/// Streams a backup of a volume to the client.
 pub(super) async fn backup(
     context: &SessionContext,
     out: &Responder,
@@ -58,15 +60,16 @@ pub(super) async fn backup(
     let (engine, cluster) = (Arc::clone(&context.engine), context.node_info.cluster);
     // Spawned so that the `after` hook runs even if the client disconnects. The backup itself stops soon
     // after the receiver is dropped.
-    let saving = tokio::spawn(async move {
+    let backup_task = tokio::spawn(async move {
         volumes::backup_with_hooks(&engine, cluster, (&params.name, live), &hooks, sender).await
     });
     while let Some(chunk) = chunks.recv().await {
         out.chunk(chunk.into(), false).await?;
     }
-    Ok(saving.await??)
+    Ok(backup_task.await??)
 }
 
+/// Restores a volume from the backup that the client uploads.
 pub(super) async fn restore(
     context: &SessionContext,
     out: &Responder,

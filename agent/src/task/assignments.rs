@@ -41,7 +41,7 @@ pub struct AssignedTask {
     pub service_labels: BTreeMap<String, String>,
     /// The name of the service's stack, if it has one.
     pub stack: Option<String>,
-    /// The slot that the task fills.
+    /// The slot that the task fills: its replica number, or its node in a global service.
     pub slot: SlotKey,
     /// The service revision that the task runs.
     pub revision: RevisionId,
@@ -150,7 +150,7 @@ pub struct Assignments {
     #[serde(default)]
     #[serde(rename = "carried")]
     pub networks: BTreeMap<NetworkId, Network>,
-    /// This node's view of the cluster's networks.
+    /// This node's network view: the peers, networks, services and endpoints that it routes traffic to.
     #[serde(default)]
     pub view: Option<Arc<View>>,
 }

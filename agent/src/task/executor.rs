@@ -123,7 +123,8 @@ impl Executor {
 
     /// Starts a job for the action and returns without waiting for it.
     pub fn execute(&self, action: TaskAction, local: &LocalState, node_info: &NodeInfo) {
-        let (this, task) = (self.clone(), action.task());
+        let this = self.clone();
+        let task = action.task();
         let record = local.records.get(&task);
         let template = record
             .and_then(|record| record.template.clone())
@@ -132,7 +133,8 @@ impl Executor {
             TaskAction::Prepare(_) => match local.assignments.tasks.get(&task) {
                 Some(assigned) => {
                     let plan = container_plan(assigned, local, node_info);
-                    let (assigned, cluster) = (assigned.clone(), node_info.cluster);
+                    let assigned = assigned.clone();
+                    let cluster = node_info.cluster;
                     self.spawn(task, async move { this.prepare(&assigned, plan?, cluster).await });
                 }
                 None => self.send(ExecutorEvent::Outcome(task, JobOutcome::Done)),
@@ -148,9 +150,10 @@ impl Executor {
             }),
             TaskAction::Stop(_, container) => self.spawn(task, async move {
                 this.network_reconciler.drain(task).await;
-                let (hooks, grace_ms) = (&template.container.hooks.pre_stop, stop_grace_ms(&template));
-                let grace_ms = hook::pre_stop(&this.engine, &container, hooks, grace_ms).await;
-                let stopped = this.engine.stop(&container, grace_ms).await;
+                let hooks = &template.container.hooks.pre_stop;
+                let grace_ms = stop_grace_ms(&template);
+                let remaining_ms = hook::pre_stop(&this.engine, &container, hooks, grace_ms).await;
+                let stopped = this.engine.stop(&container, remaining_ms).await;
                 this.finish_job(task, container, stopped).await
             }),
             TaskAction::Remove(_, container) => self.spawn(task, async move {
@@ -218,6 +221,7 @@ impl Executor {
         running.insert(task, handle);
     }
 
+    /// Aborts the task's job if it is still running, and then reports it as cancelled.
     fn cancel(&self, task: TaskId) {
         let job = self
             .running
@@ -244,6 +248,7 @@ impl Executor {
     ) -> JobResult {
         self.check_required_volumes(cluster, &assigned.required_volumes)
             .await?;
+        // Reject the task if another process holds one of its service's published ports.
         if let Some(message) = self.network_reconciler.port_problem(assigned.service).await
             && !self.task_holds_port(cluster, &message).await
         {
@@ -270,8 +275,9 @@ impl Executor {
         Ok(JobOutcome::Prepared(container))
     }
 
-    /// Returns whether a task publishes, in host mode, the port that `problem` names. The managers accept no
-    /// such conflict in the end state of a deploy, so that task is about to be replaced.
+    /// Returns whether a task on this node publishes, in host mode, the port that the message `problem`
+    /// names. Such a conflict is temporary: the managers reject a deploy that would leave one, so that task
+    /// is about to be replaced.
     async fn task_holds_port(&self, cluster: ClusterId, problem: &str) -> bool {
         for listed in self.engine.list(cluster).await.unwrap_or_default() {
             let container = self.engine.inspect(&listed.id).await.ok().flatten();

@@ -140,14 +140,14 @@ impl ResourceSources {
         }
         let inventory = self.read()?;
         for (kind, amount) in &task.generic_resources {
-            let wanted = task.template.generic.get(kind);
+            let request = task.template.generic.get(kind);
             for name in names_of(amount) {
                 let Some(attachments) = inventory.attachments.get(&(kind.clone(), name.clone())) else {
                     let (kind, path) = (kind.clone(), self.file.clone());
                     return Err(ResourceSourceError::Missing { kind, name, path });
                 };
                 for attachment in attachments {
-                    attachment.add_to(&mut plan, (kind, &name), wanted);
+                    attachment.add_to(&mut plan, (kind, &name), request);
                 }
             }
         }
@@ -163,6 +163,7 @@ pub fn env_vars(allocated: &GenericResources) -> impl Iterator<Item = String> {
         .map(|(kind, amount)| format!("DOCKER_RESOURCE_{}={amount}", kind.to_ascii_uppercase()))
 }
 
+/// Returns the names under which the resources of `amount` appear in `ResourceInventory::attachments`.
 fn names_of(amount: &ResourceAmount) -> Vec<String> {
     match amount {
         ResourceAmount::Named(names) => names.clone(),
@@ -265,7 +266,12 @@ impl ResourceAttachment {
 
     /// Adds the device, or a device request for the resource `name`, to `plan`. A driver that the service
     /// requests overrides the host's. Resources with the same driver share one request.
-    fn add_to(&self, plan: &mut ContainerPlan, (kind, name): (&str, &str), wanted: Option<&ResourceRequest>) {
+    fn add_to(
+        &self,
+        plan: &mut ContainerPlan,
+        (kind, name): (&str, &str),
+        service_request: Option<&ResourceRequest>,
+    ) {
         let driver = match self {
             Self::Device(device) => {
                 // Two GPUs can share a control device.
@@ -276,25 +282,30 @@ impl ResourceAttachment {
             }
             Self::Driver(driver) => driver,
         };
-        let requested = wanted
-            .map(|wanted| &wanted.driver)
+        let requested_driver = service_request
+            .map(|request| &request.driver)
             .filter(|driver| !driver.is_empty());
-        let driver = requested.unwrap_or(driver);
-        let known = plan
+        let driver = requested_driver.unwrap_or(driver);
+        let existing = plan
             .device_requests
             .iter_mut()
             .find(|request| request.driver == *driver);
-        if let Some(request) = known {
+        if let Some(request) = existing {
             request.ids.push(name.to_owned());
             return;
         }
-        let extra = wanted.iter().flat_map(|wanted| &wanted.capabilities).cloned();
+        let extra = service_request
+            .iter()
+            .flat_map(|request| &request.capabilities)
+            .cloned();
         let capabilities: BTreeSet<String> = extra.chain([kind.to_owned()]).collect();
         plan.device_requests.push(DeviceRequest {
             driver: driver.clone(),
             ids: vec![name.to_owned()],
             capabilities: capabilities.into_iter().collect(),
-            options: wanted.map(|wanted| wanted.options.clone()).unwrap_or_default(),
+            options: service_request
+                .map(|request| request.options.clone())
+                .unwrap_or_default(),
         });
     }
 }
@@ -304,16 +315,16 @@ fn nvidia_gpus(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut gpus: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     gpus.sort();
-    let name = |gpu: &PathBuf| {
+    let read_uuid = |gpu: &PathBuf| {
         let text = fs::read_to_string(gpu.join("information")).ok()?;
-        let name = text
+        let uuid = text
             .lines()
             .find_map(|line| line.strip_prefix("GPU UUID:"))?
             .trim();
         // The driver shows question marks until it has initialised the GPU.
-        (!name.is_empty() && !name.contains('?')).then(|| name.to_owned())
+        (!uuid.is_empty() && !uuid.contains('?')).then(|| uuid.to_owned())
     };
-    gpus.iter().filter_map(name).collect()
+    gpus.iter().filter_map(read_uuid).collect()
 }
 
 #[cfg(test)]

@@ -105,9 +105,9 @@ pub fn tasks_needing_files(local: &LocalState) -> BTreeSet<TaskId> {
     let unknown = local
         .containers
         .values()
-        .filter(|seen| seen.state != ContainerState::Exited);
+        .filter(|observed| observed.state != ContainerState::Exited);
     let unknown = unknown
-        .map(|seen| seen.task)
+        .map(|observed| observed.task)
         .filter(|task| !local.records.contains_key(task));
     live.map(|record| record.task).chain(unknown).collect()
 }
@@ -122,7 +122,7 @@ fn create_missing_records(local: &mut LocalState, env: &NodeEnv) {
             .template
             .get_or_insert_with(|| Arc::clone(&assigned.template));
     }
-    let container_tasks = local.containers.values().map(|seen| seen.task);
+    let container_tasks = local.containers.values().map(|observed| observed.task);
     for task in
         container_tasks.filter(|task| local.shutdown.is_some() || local.assignments.removed.contains(task))
     {
@@ -140,19 +140,21 @@ struct ContainersByTask<'c>(Vec<&'c ObservedContainer>);
 impl<'c> ContainersByTask<'c> {
     fn new(containers: &'c BTreeMap<String, ObservedContainer>) -> Self {
         let mut sorted: Vec<&ObservedContainer> = containers.values().collect();
-        sorted.sort_by_key(|seen| (seen.task, seen.state != ContainerState::Running));
+        sorted.sort_by_key(|observed| (observed.task, observed.state != ContainerState::Running));
         Self(sorted)
     }
 
     /// Returns the containers of `task`.
     fn get(&self, task: TaskId) -> &[&'c ObservedContainer] {
-        let first = self.0.partition_point(|seen| seen.task < task);
-        let end = self.0.partition_point(|seen| seen.task <= task);
+        let first = self.0.partition_point(|observed| observed.task < task);
+        let end = self.0.partition_point(|observed| observed.task <= task);
         &self.0[first..end]
     }
 
     fn contains(&self, task: TaskId) -> bool {
-        self.0.binary_search_by_key(&task, |seen| seen.task).is_ok()
+        self.0
+            .binary_search_by_key(&task, |observed| observed.task)
+            .is_ok()
     }
 }
 
@@ -165,19 +167,24 @@ fn step_task(
     plan: &mut ReconcilePlan,
 ) {
     let assigned = local.assignments.tasks.get(&task);
-    let blocked = assigned.and_then(|assigned| {
-        wait_for_volume(local, by_task, assigned)
-            .or_else(|| wait_for_predecessor(local, by_task, assigned.inherits?))
+    let wait_message = assigned.and_then(|assigned| {
+        volume_wait_message(local, by_task, assigned)
+            .or_else(|| predecessor_wait_message(local, by_task, assigned.inherits?))
     });
     let desired = match assigned {
-        Some(assigned) => Some(DesiredTask::Assigned(assigned, blocked.as_deref())),
+        Some(assigned) => Some(DesiredTask::Assigned(assigned, wait_message.as_deref())),
         None => local
             .assignments
             .removed
             .contains(&task)
             .then_some(DesiredTask::Removed),
     };
-    let is_stopped = assigned.map_or(desired.is_some(), |assigned| !assigned.desired.wants_to_run());
+    // Whether the managers have stopped or removed the task. Such a task takes its usual steps even during a
+    // host shutdown.
+    let stop_requested = match assigned {
+        Some(assigned) => !assigned.desired.wants_to_run(),
+        None => local.assignments.removed.contains(&task),
+    };
     if local.unreadable.contains(&task) {
         return;
     }
@@ -186,7 +193,7 @@ fn step_task(
         return;
     };
     let action = match (local.shutdown, desired) {
-        (Some(phase), _) if !is_stopped => record.step_shutdown(phase, container, env),
+        (Some(phase), _) if !stop_requested => record.step_shutdown(phase, container, env),
         (_, Some(desired)) => record.step(desired, container, env),
         // Leave an unassigned task unchanged until the managers decide to keep or remove it.
         (_, None) => return,
@@ -201,31 +208,31 @@ fn step_task(
 /// running container mounts the volume and is either unassigned, as after a cluster restore, or a stopping task
 /// of another service. This keeps a renamed service from writing to its volume while a task under the old name
 /// still does.
-fn wait_for_volume(
+fn volume_wait_message(
     local: &LocalState,
     by_task: &ContainersByTask<'_>,
     assigned: &AssignedTask,
 ) -> Option<String> {
-    local
-        .records
-        .get(&assigned.task)
-        .filter(|record| record.status.state == TaskState::Ready)?;
+    if local.records.get(&assigned.task)?.status.state != TaskState::Ready {
+        return None;
+    }
     let mounts = &assigned.template.container.mounts;
     let running = by_task
         .0
         .iter()
-        .filter(|seen| seen.state == ContainerState::Running);
+        .filter(|observed| observed.state == ContainerState::Running);
     let is_leaving =
         |other: &AssignedTask| other.service != assigned.service && !other.desired.wants_to_run();
-    let mut holders = running.filter(|seen| local.assignments.tasks.get(&seen.task).is_none_or(is_leaving));
-    holders.find_map(|seen| {
-        let volume = seen
+    let mut holders =
+        running.filter(|observed| local.assignments.tasks.get(&observed.task).is_none_or(is_leaving));
+    holders.find_map(|observed| {
+        let volume = observed
             .volumes
             .iter()
             .find(|name| mounts.iter().any(|mount| mount.volume() == Some(name)))?;
-        let is_known = local.assignments.tasks.contains_key(&seen.task)
-            || local.assignments.removed.contains(&seen.task);
-        let name = &seen.name;
+        let is_known = local.assignments.tasks.contains_key(&observed.task)
+            || local.assignments.removed.contains(&observed.task);
+        let name = &observed.name;
         Some(if is_known {
             removal_message(name)
         } else {
@@ -242,12 +249,16 @@ fn removal_message(task_name: &str) -> String {
 }
 
 /// Returns a status message while the container of the predecessor `task` is running or may yet run.
-fn wait_for_predecessor(local: &LocalState, by_task: &ContainersByTask<'_>, task: TaskId) -> Option<String> {
+fn predecessor_wait_message(
+    local: &LocalState,
+    by_task: &ContainersByTask<'_>,
+    task: TaskId,
+) -> Option<String> {
     let mut containers = by_task.get(task).iter();
-    if let Some(seen) =
-        containers.find(|seen| matches!(seen.state, ContainerState::Running | ContainerState::Removing))
+    if let Some(observed) = containers
+        .find(|observed| matches!(observed.state, ContainerState::Running | ContainerState::Removing))
     {
-        return Some(removal_message(&seen.name));
+        return Some(removal_message(&observed.name));
     }
     let record = local.records.get(&task);
     let busy = record.is_some_and(|record| {
@@ -274,21 +285,21 @@ fn find_unknown_containers(
     plan: &mut ReconcilePlan,
 ) {
     let mut leftovers = BTreeMap::new();
-    for list in by_task.0.chunk_by(|previous, next| previous.task == next.task) {
-        let task = list[0].task;
+    for task_containers in by_task.0.chunk_by(|previous, next| previous.task == next.task) {
+        let task = task_containers[0].task;
         let Assignments {
             tasks, removed, kept, ..
         } = &local.assignments;
         if tasks.contains_key(&task) || removed.contains(&task) || kept.contains(&task) {
             continue;
         }
-        for seen in list {
-            let running = matches!(seen.state, ContainerState::Running | ContainerState::Removing);
-            let name = seen.name.clone();
+        for observed in task_containers {
+            let running = matches!(observed.state, ContainerState::Running | ContainerState::Removing);
+            let name = observed.name.clone();
             plan.unknown.push(UnknownContainer { task, name });
             if !running && local.has_complete_set {
-                let since = local.leftover_since.get(&seen.id).copied().unwrap_or(env.now);
-                leftovers.insert(seen.id.clone(), since);
+                let since = local.leftover_since.get(&observed.id).copied().unwrap_or(env.now);
+                leftovers.insert(observed.id.clone(), since);
             }
         }
     }
@@ -308,17 +319,17 @@ fn remove_leftovers(
             plan.wake_at = Some(plan.wake_at.map_or(due, |other| other.min(due)));
             continue;
         }
-        let Some(seen) = containers.get(container) else {
+        let Some(observed) = containers.get(container) else {
             continue;
         };
         let record = local
             .records
-            .entry(seen.task)
-            .or_insert_with(|| TaskRecord::new(seen.task, env.now));
+            .entry(observed.task)
+            .or_insert_with(|| TaskRecord::new(observed.task, env.now));
         if record.job.is_none() && record.not_before.is_none_or(|retry_at| retry_at <= env.now) {
             record.job = Some(TaskJob::Remove);
             plan.actions
-                .push(TaskAction::Remove(seen.task, container.clone()));
+                .push(TaskAction::Remove(observed.task, container.clone()));
         }
     }
 }

@@ -26,15 +26,16 @@ impl TaskRecord {
         container: Option<&ObservedContainer>,
         env: &NodeEnv,
     ) -> Option<TaskAction> {
+        // Do nothing while the Engine is unresponsive.
         env.instance.as_ref()?;
         if let Some(job) = self.job {
             return matches!(job, TaskJob::Prepare | TaskJob::PostStart)
                 .then_some(TaskAction::Cancel(self.task));
         }
-        let seen = container?;
-        if seen.state != ContainerState::Running {
+        let container = container?;
+        if container.state != ContainerState::Running {
             // This includes a container that never started: its secret files do not survive the reboot.
-            let termination = Termination::external(seen.exit_code, Reason::HostRebooted);
+            let termination = Termination::external(container.exit_code, Reason::HostRebooted);
             self.end(TaskState::Failed, termination, env.now);
             return None;
         }
@@ -44,7 +45,7 @@ impl TaskRecord {
         let message = format!("stopping: {HOST_SHUTDOWN}");
         self.advance(self.status.state, &message, env.now);
         self.job = Some(TaskJob::Stop);
-        Some(TaskAction::Stop(self.task, seen.id.clone()))
+        Some(TaskAction::Stop(self.task, container.id.clone()))
     }
 }
 
@@ -57,50 +58,52 @@ mod tests {
     use crate::engine::ContainerState;
     use crate::testing::{SimulatedNode, assigned};
 
-    fn bench_with_running_task() -> SimulatedNode {
-        let mut bench = SimulatedNode::new();
-        bench.assign(vec![assigned(1, DesiredState::Running)]);
-        bench.settle();
-        bench
+    fn node_with_running_task() -> SimulatedNode {
+        let mut node = SimulatedNode::new();
+        node.assign(vec![assigned(1, DesiredState::Running)]);
+        node.settle();
+        node
     }
 
-    fn enter(bench: &mut SimulatedNode, phase: ShutdownPhase) {
-        bench.local.shutdown = Some(phase);
-        bench.settle();
+    fn enter_phase(node: &mut SimulatedNode, phase: ShutdownPhase) {
+        node.local.shutdown = Some(phase);
+        node.settle();
     }
 
-    fn assert_not_counted(bench: &SimulatedNode) {
-        let status = bench.status(1);
+    /// Asserts that task 1 failed because of the reboot, which does not count against its restart policy.
+    fn assert_not_counted(node: &SimulatedNode) {
+        let status = node.status(1);
         assert_eq!((status.state, status.fault), (TaskState::Failed, Fault::None));
         assert_eq!(status.reason.as_deref(), Some(&Reason::HostRebooted));
     }
 
     #[test]
     fn a_task_keeps_running_while_draining_and_its_stop_is_not_counted() {
-        let mut bench = bench_with_running_task();
-        enter(&mut bench, ShutdownPhase::Draining);
-        assert_eq!(bench.status(1).state, TaskState::Running);
-        enter(&mut bench, ShutdownPhase::Stopping);
-        assert_eq!(bench.status(1).exit_code, Some(143));
-        assert_not_counted(&bench);
+        let mut node = node_with_running_task();
+        enter_phase(&mut node, ShutdownPhase::Draining);
+        assert_eq!(node.status(1).state, TaskState::Running);
+        enter_phase(&mut node, ShutdownPhase::Stopping);
+        // 143 is the exit code after SIGTERM.
+        assert_eq!(node.status(1).exit_code, Some(143));
+        assert_not_counted(&node);
     }
 
     #[test]
     fn a_clean_exit_during_shutdown_does_not_complete_the_task() {
-        let mut bench = bench_with_running_task();
-        let container = bench.container_of(1);
-        bench.engine.exit(&container, 0);
-        enter(&mut bench, ShutdownPhase::Draining);
-        assert_not_counted(&bench);
+        let mut node = node_with_running_task();
+        let container = node.container_of(1);
+        node.engine.exit(&container, 0);
+        enter_phase(&mut node, ShutdownPhase::Draining);
+        assert_not_counted(&node);
     }
 
     #[test]
     fn new_tasks_do_not_start_and_unassigned_containers_are_stopped() {
-        let mut bench = bench_with_running_task();
-        bench.local.records.clear();
-        bench.assign(vec![assigned(2, DesiredState::Running)]);
-        enter(&mut bench, ShutdownPhase::Stopping);
-        let states: Vec<_> = bench.engine.all().map(|seen| seen.state).collect();
+        let mut node = node_with_running_task();
+        node.local.records.clear();
+        node.assign(vec![assigned(2, DesiredState::Running)]);
+        enter_phase(&mut node, ShutdownPhase::Stopping);
+        let states: Vec<_> = node.engine.all().map(|seen| seen.state).collect();
         assert_eq!(states, [ContainerState::Exited]);
     }
 }

@@ -14,8 +14,9 @@ use crate::atomic_file;
 use crate::task::TaskRecord;
 use crate::task::assignments::Assignments;
 
-/// The newest format that this version reads. A file is written with the lowest level that can represent its
-/// content, so an older agent accepts the file exactly when it understands all of it.
+/// The newest format that this version reads. Formats are numbered like the cluster's compatibility levels. A
+/// file is written in the lowest format that can represent its content, so an older agent accepts the file
+/// exactly when it understands all of it.
 pub const FORMAT: u32 = level::CURRENT;
 const FILE: &str = "agent.state";
 
@@ -192,8 +193,8 @@ mod tests {
     use crate::engine::RegistryCredentials;
     use crate::testing::{SimulatedNode, assigned, task_id};
 
-    fn saved() -> PersistedState {
-        let mut bench = SimulatedNode::new();
+    fn sample_state() -> PersistedState {
+        let mut node = SimulatedNode::new();
         let mut task = assigned(1, DesiredState::Running);
         let (host, username, password) = ("r".to_owned(), "u".to_owned(), "pa55word".to_owned());
         task.credential = Some(RegistryCredentials {
@@ -201,11 +202,11 @@ mod tests {
             username,
             password,
         });
-        bench.assign(vec![task]);
-        bench.settle();
+        node.assign(vec![task]);
+        node.settle();
         PersistedState {
-            assignments: bench.local.assignments,
-            records: bench.local.records,
+            assignments: node.local.assignments,
+            records: node.local.records,
             epoch: 4,
         }
     }
@@ -215,7 +216,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = StateStore::new(dir.path());
         assert_eq!(store.load().unwrap(), PersistedState::default());
-        let mut saved = saved();
+        let mut saved = sample_state();
         store.save(&saved).unwrap();
         let path = dir.path().join(FILE);
         assert_eq!(
@@ -225,6 +226,7 @@ mod tests {
         let bytes = std::fs::read(&path).unwrap();
         assert!(!bytes.windows(8).any(|part| part == b"pa55word"));
         saved.assignments.tasks.get_mut(&task_id(1)).unwrap().credential = None;
+        // A record's template is not stored either. The reconciler copies it from the assignment.
         for record in saved.records.values_mut() {
             record.template = None;
         }
@@ -257,9 +259,10 @@ mod tests {
                 .unwrap()
                 .format
         };
-        let mut saved = saved();
+        let mut saved = sample_state();
         assert_eq!(format_of(&saved), 1);
         let task = saved.assignments.tasks.get_mut(&task_id(1)).unwrap();
+        // `domain_name` was added in format 2.
         std::sync::Arc::make_mut(&mut task.template)
             .container
             .engine

@@ -23,7 +23,7 @@ pub struct Sweeper {
     files: SecretFiles,
     cluster: ClusterId,
     /// The tasks whose files the last successful sweep kept. `None` before the first one.
-    wanted: Option<BTreeSet<TaskId>>,
+    tasks_with_files: Option<BTreeSet<TaskId>>,
     last_network_scan: Timestamp,
     /// When each network was first seen unused, by name.
     unused_since: Arc<Mutex<BTreeMap<String, Timestamp>>>,
@@ -41,7 +41,7 @@ impl Sweeper {
             engine,
             files,
             cluster,
-            wanted: None,
+            tasks_with_files: None,
             last_network_scan: Timestamp::ZERO,
             unused_since,
             grace_ms: NETWORK_GRACE_MS,
@@ -58,7 +58,8 @@ impl Sweeper {
     /// Returns whether all files and networks have been removed.
     #[must_use]
     pub fn is_done(&self) -> bool {
-        self.wanted.as_ref().is_some_and(BTreeSet::is_empty) && self.no_networks.load(Ordering::Relaxed)
+        self.tasks_with_files.as_ref().is_some_and(BTreeSet::is_empty)
+            && self.no_networks.load(Ordering::Relaxed)
     }
 
     /// Removes the files of tasks that are not in `tasks`. If a scan is due, also removes expired networks
@@ -69,9 +70,9 @@ impl Sweeper {
         networks: &BTreeMap<NetworkId, Network>,
         now: Timestamp,
     ) {
-        if self.wanted.as_ref() != Some(tasks) {
+        if self.tasks_with_files.as_ref() != Some(tasks) {
             match self.files.sweep(tasks) {
-                Ok(_) => self.wanted = Some(tasks.clone()),
+                Ok(_) => self.tasks_with_files = Some(tasks.clone()),
                 Err(error) => tracing::error!(%error, "failed to remove files of terminated tasks"),
             }
         }
@@ -83,9 +84,12 @@ impl Sweeper {
         }
     }
 
-    fn sweep_networks(&self, wanted: BTreeSet<String>, now: Timestamp) {
-        let (engine, cluster, grace_ms) = (Arc::clone(&self.engine), self.cluster, self.grace_ms);
-        let (unused_since, no_networks) = (Arc::clone(&self.unused_since), Arc::clone(&self.no_networks));
+    fn sweep_networks(&self, needed_ids: BTreeSet<String>, now: Timestamp) {
+        let engine = Arc::clone(&self.engine);
+        let cluster = self.cluster;
+        let grace_ms = self.grace_ms;
+        let unused_since = Arc::clone(&self.unused_since);
+        let no_networks = Arc::clone(&self.no_networks);
         tokio::spawn(async move {
             let Ok(existing) = engine.networks(cluster).await else {
                 return;
@@ -93,8 +97,8 @@ impl Sweeper {
             no_networks.store(existing.is_empty(), Ordering::Relaxed);
             let unused = existing
                 .into_iter()
-                .filter(|seen| !wanted.contains(&seen.network));
-            let unused: BTreeSet<String> = unused.map(|seen| seen.name).collect();
+                .filter(|network| !needed_ids.contains(&network.network));
+            let unused: BTreeSet<String> = unused.map(|network| network.name).collect();
             for name in expired(&unused_since, &unused, now, grace_ms) {
                 match engine.remove_network(&name).await {
                     // Not worth a warning: a manually attached container still uses the network, or the

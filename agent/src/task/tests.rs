@@ -1,3 +1,5 @@
+//! Tests of the task state machine on a simulated node. `settle` reconciles until no action is left.
+
 use std::sync::Arc;
 
 use shoal_proto::object::reason::Reason;
@@ -10,53 +12,59 @@ use crate::engine::{EngineError, Health};
 use crate::task::assignments::AssignedTask;
 use crate::testing::{IMAGE, SimulatedNode, assigned, task_id};
 
-fn run_task(bench: &mut SimulatedNode, n: u64) {
-    bench.assign(vec![assigned(n, DesiredState::Running)]);
-    bench.settle();
-    assert_eq!(bench.status(n).state, TaskState::Running);
+/// The exit codes of a container that a signal has terminated.
+const SIGKILL_EXIT_CODE: i64 = 137;
+const SIGTERM_EXIT_CODE: i64 = 143;
+/// Longer than the delay before any retry of an Engine call.
+const RETRY_WAIT_MS: u64 = 60_000;
+
+fn run_task(node: &mut SimulatedNode, n: u64) {
+    node.assign(vec![assigned(n, DesiredState::Running)]);
+    node.settle();
+    assert_eq!(node.status(n).state, TaskState::Running);
 }
 
 #[test]
 fn a_task_goes_from_accepted_to_running_and_is_not_touched_again() {
-    let mut bench = SimulatedNode::new();
-    run_task(&mut bench, 1);
-    let calls = bench.engine.calls.clone();
+    let mut node = SimulatedNode::new();
+    run_task(&mut node, 1);
+    let calls = node.engine.calls.clone();
+    // One call creates the container, and one starts it.
     assert_eq!(calls.len(), 2, "{calls:?}");
-    bench.settle();
-    assert_eq!(bench.engine.calls, calls);
+    node.settle();
+    assert_eq!(node.engine.calls, calls);
 }
 
 #[test]
 fn desired_ready_prepares_but_does_not_start() {
-    let mut bench = SimulatedNode::new();
-    bench.assign(vec![assigned(1, DesiredState::Ready)]);
-    bench.settle();
-    assert_eq!(bench.status(1).state, TaskState::Ready);
-    assert!(!bench.engine.calls.iter().any(|call| call.starts_with("start")));
-    run_task(&mut bench, 1);
+    let mut node = SimulatedNode::new();
+    node.assign(vec![assigned(1, DesiredState::Ready)]);
+    node.settle();
+    assert_eq!(node.status(1).state, TaskState::Ready);
+    assert!(!node.engine.calls.iter().any(|call| call.starts_with("start")));
+    run_task(&mut node, 1);
 }
 
 #[test]
 fn a_health_check_decides_when_a_task_runs_and_ends_it_when_it_fails() {
-    let mut bench = SimulatedNode::new();
+    let mut node = SimulatedNode::new();
     let mut task = assigned(1, DesiredState::Running);
     let template = Arc::make_mut(&mut task.template);
     template.container.health = Some(HealthCheck {
         test: vec!["CMD".into(), "true".into()],
         ..HealthCheck::default()
     });
-    bench.assign(vec![task]);
-    bench.settle();
-    assert_eq!(bench.status(1).state, TaskState::Starting);
-    let container = bench.container_of(1);
-    bench.engine.set_health(&container, Health::Healthy);
-    bench.settle();
-    assert_eq!(bench.status(1).state, TaskState::Running);
-    bench
-        .engine
+    node.assign(vec![task]);
+    node.settle();
+    assert_eq!(node.status(1).state, TaskState::Starting);
+    let container = node.container_of(1);
+    node.engine.set_health(&container, Health::Healthy);
+    node.settle();
+    assert_eq!(node.status(1).state, TaskState::Running);
+    node.engine
         .set_health(&container, Health::Unhealthy("no answer".into()));
-    bench.settle();
-    let status = bench.status(1);
+    node.settle();
+    let status = node.status(1);
     assert_eq!((status.state, status.fault), (TaskState::Failed, Fault::Own));
     assert!(status.message.contains("no answer"), "{}", status.message);
 }
@@ -73,16 +81,16 @@ fn with_hook(n: u64) -> AssignedTask {
 
 #[test]
 fn task_is_running_only_after_its_post_start_hooks() {
-    let mut bench = SimulatedNode::new();
-    bench.assign(vec![with_hook(1)]);
-    while !bench.engine.calls.iter().any(|call| call.starts_with("start")) {
-        bench.reconcile_once();
+    let mut node = SimulatedNode::new();
+    node.assign(vec![with_hook(1)]);
+    while !node.engine.calls.iter().any(|call| call.starts_with("start")) {
+        node.reconcile_once();
     }
-    bench.reconcile_once();
-    assert_eq!(bench.status(1).state, TaskState::Starting);
-    bench.settle();
-    assert_eq!(bench.status(1).state, TaskState::Running);
-    let hooks = bench
+    node.reconcile_once();
+    assert_eq!(node.status(1).state, TaskState::Starting);
+    node.settle();
+    assert_eq!(node.status(1).state, TaskState::Running);
+    let hooks = node
         .engine
         .calls
         .iter()
@@ -92,25 +100,24 @@ fn task_is_running_only_after_its_post_start_hooks() {
 
 #[test]
 fn failed_hook_fails_the_task_but_an_unresponsive_engine_does_not() {
-    let mut bench = SimulatedNode::new();
-    bench
-        .engine
+    let mut node = SimulatedNode::new();
+    node.engine
         .fail(FakeCall::Hook, EngineError::Unreachable("busy".to_owned()));
-    bench.engine.fail(
+    node.engine.fail(
         FakeCall::Hook,
-        EngineError::Rejected("\"warm\" ended with 3: no".to_owned()),
+        EngineError::Rejected("\"warm\" ended with 3: error".to_owned()),
     );
-    bench.assign(vec![with_hook(1)]);
-    bench.settle();
-    assert_eq!(bench.status(1).state, TaskState::Starting);
-    bench.now += 60_000;
-    bench.settle();
-    let status = bench.status(1);
+    node.assign(vec![with_hook(1)]);
+    node.settle();
+    assert_eq!(node.status(1).state, TaskState::Starting);
+    node.now += RETRY_WAIT_MS;
+    node.settle();
+    let status = node.status(1);
     assert_eq!((status.state, status.fault), (TaskState::Failed, Fault::Own));
     assert!(
         status
             .message
-            .contains("post_start hook: \"warm\" ended with 3: no"),
+            .contains("post_start hook: \"warm\" ended with 3: error"),
         "{}",
         status.message
     );
@@ -118,12 +125,12 @@ fn failed_hook_fails_the_task_but_an_unresponsive_engine_does_not() {
 
 #[test]
 fn missing_image_rejects_the_task_with_the_registry_error() {
-    let mut bench = SimulatedNode::new();
+    let mut node = SimulatedNode::new();
     let mut task = assigned(1, DesiredState::Running);
     Arc::make_mut(&mut task.template).container.image = "absent:1".to_owned();
-    bench.assign(vec![task]);
-    bench.settle();
-    let status = bench.status(1);
+    node.assign(vec![task]);
+    node.settle();
+    let status = node.status(1);
     assert_eq!((status.state, status.fault), (TaskState::Rejected, Fault::Own));
     assert!(status.message.contains("manifest unknown"), "{}", status.message);
 }
@@ -131,12 +138,12 @@ fn missing_image_rejects_the_task_with_the_registry_error() {
 #[test]
 fn an_exit_ends_the_task_with_its_code() {
     for (code, state) in [(0, TaskState::Complete), (3, TaskState::Failed)] {
-        let mut bench = SimulatedNode::new();
-        run_task(&mut bench, 1);
-        let container = bench.container_of(1);
-        bench.engine.exit(&container, code);
-        bench.settle();
-        let status = bench.status(1);
+        let mut node = SimulatedNode::new();
+        run_task(&mut node, 1);
+        let container = node.container_of(1);
+        node.engine.exit(&container, code);
+        node.settle();
+        let status = node.status(1);
         assert_eq!(
             (status.state, status.exit_code, status.fault),
             (state, Some(code), Fault::Own)
@@ -146,17 +153,20 @@ fn an_exit_ends_the_task_with_its_code() {
 
 #[test]
 fn requested_stop_is_a_shutdown_for_any_exit_code() {
-    let mut bench = SimulatedNode::new();
-    run_task(&mut bench, 1);
+    let mut node = SimulatedNode::new();
+    run_task(&mut node, 1);
     let mut task = assigned(1, DesiredState::Shutdown);
     task.stop_reason = Some(Reason::ScaledDown);
-    bench.assign(vec![task]);
-    bench.settle();
-    let status = bench.status(1);
-    assert_eq!((status.state, status.exit_code), (TaskState::Shutdown, Some(143)));
+    node.assign(vec![task]);
+    node.settle();
+    let status = node.status(1);
+    assert_eq!(
+        (status.state, status.exit_code),
+        (TaskState::Shutdown, Some(SIGTERM_EXIT_CODE))
+    );
     assert_eq!(status.reason.as_deref(), Some(&Reason::ScaledDown));
     assert_eq!(
-        bench.engine.containers().len(),
+        node.engine.containers().len(),
         1,
         "the container stays for its logs"
     );
@@ -164,26 +174,27 @@ fn requested_stop_is_a_shutdown_for_any_exit_code() {
 
 #[test]
 fn external_failures_are_not_the_tasks_fault() {
-    let removed_manually: fn(&mut SimulatedNode) = |bench| {
-        let container = bench.container_of(1);
-        bench.engine.remove(&container).expect("removed");
+    let removed_manually: fn(&mut SimulatedNode) = |node| {
+        let container = node.container_of(1);
+        node.engine.remove(&container).expect("removed");
     };
-    let reboot: fn(&mut SimulatedNode) = |bench| {
-        bench.engine.reboot();
-        bench.boot = "boot-2".to_owned();
+    let reboot: fn(&mut SimulatedNode) = |node| {
+        node.engine.reboot();
+        node.boot = "boot-2".to_owned();
     };
-    let restart: fn(&mut SimulatedNode) = |bench| bench.engine.restart(false);
+    // `false` disables live-restore, so the restart stops all containers.
+    let restart: fn(&mut SimulatedNode) = |node| node.engine.restart(false);
     let table = [
         (removed_manually, Reason::ContainerGone),
         (reboot, Reason::HostRebooted),
         (restart, Reason::EngineRestarted),
     ];
     for (inject, reason) in table {
-        let mut bench = SimulatedNode::new();
-        run_task(&mut bench, 1);
-        inject(&mut bench);
-        bench.settle();
-        let status = bench.status(1);
+        let mut node = SimulatedNode::new();
+        run_task(&mut node, 1);
+        inject(&mut node);
+        node.settle();
+        let status = node.status(1);
         assert_eq!(
             (status.state, status.fault),
             (TaskState::Failed, Fault::None),
@@ -191,8 +202,7 @@ fn external_failures_are_not_the_tasks_fault() {
         );
         assert_eq!(status.reason.as_deref(), Some(&reason));
         assert_eq!(
-            bench
-                .engine
+            node.engine
                 .calls
                 .iter()
                 .filter(|call| call.starts_with("start"))
@@ -204,81 +214,80 @@ fn external_failures_are_not_the_tasks_fault() {
 
 #[test]
 fn task_survives_an_engine_restart_with_live_restore() {
-    let mut bench = SimulatedNode::new();
-    run_task(&mut bench, 1);
-    bench.engine.restart(true);
-    bench.settle();
-    assert_eq!(bench.status(1).state, TaskState::Running);
+    let mut node = SimulatedNode::new();
+    run_task(&mut node, 1);
+    node.engine.restart(true);
+    node.settle();
+    assert_eq!(node.status(1).state, TaskState::Running);
 }
 
 #[test]
 fn unresponsive_engine_fails_no_task_and_calls_are_retried() {
-    let mut bench = SimulatedNode::new();
-    run_task(&mut bench, 1);
-    bench.engine.set_unreachable(true);
-    bench.assign(vec![
+    let mut node = SimulatedNode::new();
+    run_task(&mut node, 1);
+    node.engine.set_unreachable(true);
+    node.assign(vec![
         assigned(1, DesiredState::Running),
         assigned(2, DesiredState::Running),
     ]);
-    bench.settle();
-    assert_eq!(bench.status(1).state, TaskState::Running);
-    assert_eq!(bench.status(2).state, TaskState::Accepted);
-    bench.engine.set_unreachable(false);
-    bench
-        .engine
+    node.settle();
+    assert_eq!(node.status(1).state, TaskState::Running);
+    assert_eq!(node.status(2).state, TaskState::Accepted);
+    node.engine.set_unreachable(false);
+    node.engine
         .fail(FakeCall::Create, EngineError::Unreachable("busy".into()));
-    bench.settle();
-    assert_eq!(bench.status(2).state, TaskState::Preparing);
-    bench.now += 60_000;
-    bench.settle();
-    assert_eq!(bench.status(2).state, TaskState::Running);
+    node.settle();
+    assert_eq!(node.status(2).state, TaskState::Preparing);
+    node.now += RETRY_WAIT_MS;
+    node.settle();
+    assert_eq!(node.status(2).state, TaskState::Running);
 }
 
 #[test]
 fn a_lost_create_reply_makes_no_second_container() {
-    let mut bench = SimulatedNode::new();
-    bench.engine.fail(
+    let mut node = SimulatedNode::new();
+    node.engine.fail(
         FakeCall::CreateResponse,
         EngineError::Unreachable("reply lost".into()),
     );
-    bench.assign(vec![assigned(1, DesiredState::Running)]);
-    bench.settle();
-    bench.now += 60_000;
-    bench.settle();
-    assert_eq!(bench.engine.containers().len(), 1);
-    assert_eq!(bench.status(1).state, TaskState::Running);
+    node.assign(vec![assigned(1, DesiredState::Running)]);
+    node.settle();
+    node.now += RETRY_WAIT_MS;
+    node.settle();
+    assert_eq!(node.engine.containers().len(), 1);
+    assert_eq!(node.status(1).state, TaskState::Running);
 }
 
 #[test]
 fn adopts_a_running_container_after_losing_its_records() {
-    let mut bench = SimulatedNode::new();
-    run_task(&mut bench, 1);
-    bench.local.records.clear();
-    bench.settle();
-    assert_eq!(bench.status(1).state, TaskState::Running);
-    assert_eq!(bench.engine.calls.len(), 2, "{:?}", bench.engine.calls);
+    let mut node = SimulatedNode::new();
+    run_task(&mut node, 1);
+    node.local.records.clear();
+    node.settle();
+    assert_eq!(node.status(1).state, TaskState::Running);
+    assert_eq!(node.engine.calls.len(), 2, "{:?}", node.engine.calls);
 }
 
 #[test]
 fn successor_starts_only_after_its_predecessor_is_gone() {
-    let mut bench = SimulatedNode::new();
-    run_task(&mut bench, 1);
+    let mut node = SimulatedNode::new();
+    run_task(&mut node, 1);
     let mut successor = assigned(2, DesiredState::Running);
     successor.inherits = Some(task_id(1));
-    bench.assign(vec![assigned(1, DesiredState::Running), successor.clone()]);
-    bench.settle();
-    assert_eq!(bench.status(2).state, TaskState::Ready);
+    node.assign(vec![assigned(1, DesiredState::Running), successor.clone()]);
+    node.settle();
+    assert_eq!(node.status(2).state, TaskState::Ready);
     let name = assigned(1, DesiredState::Running).task_name();
-    assert!(bench.status(2).message.contains(&name), "{:?}", bench.status(2));
+    assert!(node.status(2).message.contains(&name), "{:?}", node.status(2));
     assert!(
-        bench.status(2).message.contains(&*task_id(1).text()),
+        node.status(2).message.contains(&*task_id(1).text()),
         "{}",
-        bench.status(2).message
+        node.status(2).message
     );
-    bench.assign(vec![assigned(1, DesiredState::Shutdown), successor]);
-    bench.settle();
-    assert_eq!(bench.status(2).state, TaskState::Running);
-    let calls = &bench.engine.calls;
+    node.assign(vec![assigned(1, DesiredState::Shutdown), successor]);
+    node.settle();
+    assert_eq!(node.status(2).state, TaskState::Running);
+    let calls = &node.engine.calls;
     let position_of = |prefix: &str| {
         calls
             .iter()
@@ -295,29 +304,29 @@ fn successor_starts_only_after_its_predecessor_is_gone() {
 
 #[test]
 fn rejected_start_fails_the_task_with_the_engine_error() {
-    let mut bench = SimulatedNode::new();
-    bench.engine.fail(
+    let mut node = SimulatedNode::new();
+    node.engine.fail(
         FakeCall::Start,
         EngineError::Rejected("port is already allocated".into()),
     );
-    bench.assign(vec![assigned(1, DesiredState::Running)]);
-    bench.settle();
-    let status = bench.status(1);
+    node.assign(vec![assigned(1, DesiredState::Running)]);
+    node.settle();
+    let status = node.status(1);
     assert_eq!(status.state, TaskState::Failed);
     assert_eq!(status.message, "port is already allocated");
 }
 
 #[test]
 fn recreates_a_container_removed_before_its_start() {
-    let mut bench = SimulatedNode::new();
-    bench.assign(vec![assigned(1, DesiredState::Ready)]);
-    bench.settle();
-    let container = bench.container_of(1);
-    bench.engine.remove(&container).expect("removed");
-    bench.settle();
-    run_task(&mut bench, 1);
+    let mut node = SimulatedNode::new();
+    node.assign(vec![assigned(1, DesiredState::Ready)]);
+    node.settle();
+    let container = node.container_of(1);
+    node.engine.remove(&container).expect("removed");
+    node.settle();
+    run_task(&mut node, 1);
     assert_eq!(
-        bench.engine.plan_of(&bench.container_of(1)).expect("plan").image,
+        node.engine.plan_of(&node.container_of(1)).expect("plan").image,
         IMAGE
     );
 }
@@ -328,31 +337,32 @@ fn does_not_rerun_a_task_that_the_managers_saw_start() {
         (TaskState::Failed, TaskState::Failed),
         (TaskState::Running, TaskState::Failed),
     ] {
-        let mut bench = SimulatedNode::new();
+        let mut node = SimulatedNode::new();
         let mut task = assigned(1, DesiredState::Running);
         task.status.state = reported;
-        bench.assign(vec![task]);
-        bench.settle();
-        assert_eq!(bench.status(1).state, expected);
-        assert!(bench.engine.calls.is_empty(), "{:?}", bench.engine.calls);
+        node.assign(vec![task]);
+        node.settle();
+        assert_eq!(node.status(1).state, expected);
+        assert!(node.engine.calls.is_empty(), "{:?}", node.engine.calls);
     }
 }
 
 #[test]
 fn sigkill_is_the_tasks_fault_unless_a_removal_follows() {
     for removed in [false, true] {
-        let mut bench = SimulatedNode::new();
-        run_task(&mut bench, 1);
-        let container = bench.container_of(1);
-        bench.engine.exit(&container, 137);
-        assert!(bench.settle().wake_at.is_some());
-        assert_eq!(bench.status(1).state, TaskState::Running);
+        let mut node = SimulatedNode::new();
+        run_task(&mut node, 1);
+        let container = node.container_of(1);
+        node.engine.exit(&container, SIGKILL_EXIT_CODE);
+        // `docker rm -f` also kills the container, so the agent waits briefly to see whether it disappears.
+        assert!(node.settle().wake_at.is_some());
+        assert_eq!(node.status(1).state, TaskState::Running);
         if removed {
-            bench.engine.remove(&container).expect("removed");
+            node.engine.remove(&container).expect("removed");
         }
-        bench.now += 1_000;
-        bench.settle();
-        let status = bench.status(1);
+        node.now += 1_000;
+        node.settle();
+        let status = node.status(1);
         assert_eq!(status.fault, if removed { Fault::None } else { Fault::Own });
         let removed_manually = status.reason.as_deref() == Some(&Reason::ContainerGone);
         assert_eq!(removed_manually, removed);

@@ -13,6 +13,7 @@ use shoal_proto::backup::Checksum;
 const CHUNK_BYTES_MAX: usize = 64 * 1_024;
 /// Compressed bytes to buffer before emitting a chunk.
 const CHUNK_BYTES_MIN: usize = 32 * 1_024;
+const TAR_BLOCK_BYTES: usize = 512;
 
 /// Compresses and checksums a backup as it is streamed.
 pub(super) struct BackupEncoder {
@@ -21,8 +22,8 @@ pub(super) struct BackupEncoder {
 }
 
 /// Reads the volume's labels from the first bytes of a backup. Returns an empty map if they cannot be parsed.
-pub(super) fn labels(first: &[u8]) -> BTreeMap<String, String> {
-    let decoder = flate2::bufread::GzDecoder::new(first);
+pub(super) fn labels(first_chunk: &[u8]) -> BTreeMap<String, String> {
+    let decoder = flate2::bufread::GzDecoder::new(first_chunk);
     let comment = decoder.header().and_then(flate2::GzHeader::comment);
     comment
         .and_then(|text| serde_json::from_slice(text).ok())
@@ -31,15 +32,15 @@ pub(super) fn labels(first: &[u8]) -> BTreeMap<String, String> {
 
 /// Returns whether the archive's first entry is the `data` directory, as it is in the backup of an empty
 /// volume.
-pub(super) fn starts_with_data_dir(first: &[u8]) -> bool {
+pub(super) fn starts_with_data_dir(first_chunk: &[u8]) -> bool {
     // Read three tar blocks, because an extended header may precede the first entry.
     let mut start = Vec::new();
-    flate2::bufread::GzDecoder::new(first)
-        .take(1_536)
+    flate2::bufread::GzDecoder::new(first_chunk)
+        .take(3 * TAR_BLOCK_BYTES as u64)
         .read_to_end(&mut start)
         .ok();
     start
-        .chunks(512)
+        .chunks(TAR_BLOCK_BYTES)
         .any(|block| block.starts_with(b"data/\0") || block.starts_with(b"./data/\0"))
 }
 

@@ -45,15 +45,17 @@ pub async fn restore(
     ensure_restorable(engine, cluster, (name, replace)).await?;
     let staged = staged_plan(cluster, name);
     engine.ensure_volume(&staged).await?;
-    let first = incoming.recv().await.unwrap_or_default();
+    // The first chunk holds the volume's labels and the archive's first entry.
+    let first_chunk = incoming.recv().await.unwrap_or_default();
     let plan = VolumePlan {
         name: name.to_owned(),
-        labels: archive::labels(&first),
+        labels: archive::labels(&first_chunk),
         ..VolumePlan::default()
     };
-    let has_data_dir = archive::starts_with_data_dir(&first);
+    let has_data_dir = archive::starts_with_data_dir(&first_chunk);
     let result = async {
-        unpack(engine, cluster, &staged.name, (first, incoming)).await?;
+        unpack(engine, cluster, &staged.name, (first_chunk, incoming)).await?;
+        // An empty result is valid only for the backup of an empty volume, which has just the `data` entry.
         if !has_data_dir && engine.volume_is_empty(&staged.name).await? {
             let message = format!(
                 "the archive has no files under data/, so it is not a volume backup; {name} is unchanged"
@@ -121,7 +123,7 @@ async fn unpack(
     // The Engine stops reading at the end of the tar archive, before the trailer, so the checksum is verified
     // in a separate task.
     let (engine_tx, engine_rx) = mpsc::channel(1);
-    let mut checking = tokio::spawn(forward_and_verify(incoming, engine_tx));
+    let mut verification = tokio::spawn(forward_and_verify(incoming, engine_tx));
     let archive = ReceiverStream::new(engine_rx).map(Ok).boxed();
     let unpacked = engine.write_volume(cluster, staged, archive).await;
     // If the Engine failed, wait only briefly. A truncated backup is the better error to report, but after an
@@ -131,8 +133,8 @@ async fn unpack(
     } else {
         TRAILER_TIMEOUT_AFTER_ERROR
     };
-    let checked = tokio::time::timeout(timeout, &mut checking).await;
-    checking.abort();
+    let checked = tokio::time::timeout(timeout, &mut verification).await;
+    verification.abort();
     match checked {
         Ok(checksum_result) => checksum_result.unwrap_or(Err(VolumeError::Interrupted))?,
         Err(_elapsed) if unpacked.is_ok() => return Err(VolumeError::Interrupted),
@@ -148,11 +150,11 @@ async fn unpack(
 
 /// Forwards the chunks to the Engine, and verifies the checksum after the last one.
 async fn forward_and_verify(
-    (first, mut incoming): (Bytes, BackupChunks),
+    (first_chunk, mut incoming): (Bytes, BackupChunks),
     engine_tx: mpsc::Sender<Bytes>,
 ) -> Result<(), VolumeError> {
     let mut verifier = BackupVerifier::default();
-    let mut next = Some(first);
+    let mut next = Some(first_chunk);
     while let Some(chunk) = next {
         verifier.update(&chunk);
         // The Engine may have finished reading or failed. It reports a failure itself.

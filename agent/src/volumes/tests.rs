@@ -1,3 +1,6 @@
+//! Tests of volume backup, restore, removal and cleanup against the fake Engine. It stores a volume as opaque
+//! bytes, and keeps a restored backup compressed.
+
 use std::io::Read as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,13 +40,15 @@ fn plan_with_volume(n: u64) -> ContainerPlan {
     plan(&task, &Networks::new(), &facts()).unwrap()
 }
 
-fn engine(files: &[u8]) -> FakeEngine {
+/// Returns an Engine whose volume `db` holds `files`.
+fn engine_with_volume(files: &[u8]) -> FakeEngine {
     let engine = FakeEngine::new(FakeCore::new(&[IMAGE]));
     engine.with(|core| core.put_files("db", files));
     engine
 }
 
-async fn run(engine: &FakeEngine, n: u64) -> String {
+/// Starts a container of task `n` that mounts the volume `db`, and returns its id.
+async fn start_task(engine: &FakeEngine, n: u64) -> String {
     let container = engine.create(&plan_with_volume(n)).await.unwrap();
     engine.start(&container).await.unwrap();
     container
@@ -80,12 +85,12 @@ async fn restore_from(
     tokio::join!(restoring, sending).0
 }
 
-async fn names(engine: &FakeEngine) -> Vec<String> {
+async fn volume_names(engine: &FakeEngine) -> Vec<String> {
     let all = engine.volumes(cluster()).await.unwrap().into_iter();
     all.map(|volume| volume.plan.name).collect()
 }
 
-fn unpacked(file: &[u8]) -> Vec<u8> {
+fn decompress(file: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     flate2::read::MultiGzDecoder::new(file)
         .read_to_end(&mut out)
@@ -115,7 +120,7 @@ async fn restores_a_backup_under_another_name() {
     engine.with(|core| core.put_files("db", &files()));
     let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
     assert_eq!(
-        unpacked(&file),
+        decompress(&file),
         files(),
         "the backup is a standard tar archive, even with its trailer"
     );
@@ -123,7 +128,7 @@ async fn restores_a_backup_under_another_name() {
         .await
         .unwrap();
     assert_eq!(
-        unpacked(&engine.with(|core| core.files("copy").unwrap().to_vec())),
+        decompress(&engine.with(|core| core.files("copy").unwrap().to_vec())),
         files()
     );
     let names: Vec<String> = list(&engine, cluster(), SizeMode::Skip)
@@ -139,7 +144,7 @@ async fn restores_a_backup_under_another_name() {
 
 #[tokio::test]
 async fn hooks_run_in_the_task_and_the_after_hook_always_runs() {
-    let engine = engine(b"files");
+    let engine = engine_with_volume(b"files");
     let shared_engine: Arc<dyn Engine> = Arc::new(engine.clone());
     let hooks = |before: &str| BackupHooks {
         before: before.to_owned(),
@@ -163,19 +168,21 @@ async fn hooks_run_in_the_task_and_the_after_hook_always_runs() {
     };
     let no_task = backup_with(hooks("exit 0")).await.unwrap_err();
     assert_eq!(no_task, VolumeError::NoTask("db".to_owned()));
-    run(&engine, 1).await;
+    start_task(&engine, 1).await;
+    // The two chunks are the archive and its trailer.
     assert_eq!(backup_with(hooks("exit 0")).await, Ok(2));
     let error = backup_with(hooks("exit 3")).await.unwrap_err();
     assert_eq!(error.to_string(), "`exit 3` exited with code 3: out\nerr");
     let calls = engine.with(|core| core.calls.clone());
+    // The successful backup ran `exit 0` as both hooks, and the failed one as its `after` hook.
     let ran = calls.iter().filter(|call| *call == "exec sh -c exit 0").count();
     assert_eq!(ran, 3, "{calls:?}");
 }
 
 #[tokio::test]
 async fn disconnect_terminates_the_before_hook_and_runs_the_after_hook() {
-    let engine = engine(b"files");
-    run(&engine, 1).await;
+    let engine = engine_with_volume(b"files");
+    start_task(&engine, 1).await;
     let shared_engine: Arc<dyn Engine> = Arc::new(engine.clone());
     let hooks = BackupHooks {
         before: "sleep 1000".to_owned(),
@@ -219,9 +226,9 @@ async fn backup_of_a_missing_volume_fails_without_creating_it() {
 
 #[tokio::test]
 async fn volume_in_use_allows_only_a_live_backup() {
-    let engine = engine(b"old");
+    let engine = engine_with_volume(b"old");
     let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
-    let container = run(&engine, 1).await;
+    let container = start_task(&engine, 1).await;
     let error = take_backup(&engine, LiveBackup::Forbidden)
         .await
         .unwrap_err()
@@ -231,7 +238,7 @@ async fn volume_in_use_allows_only_a_live_backup() {
         "{error}"
     );
     assert_eq!(
-        unpacked(&take_backup(&engine, LiveBackup::Allowed).await.unwrap()),
+        decompress(&take_backup(&engine, LiveBackup::Allowed).await.unwrap()),
         b"old"
     );
     for refused in [
@@ -256,7 +263,7 @@ async fn volume_in_use_allows_only_a_live_backup() {
 
 #[tokio::test]
 async fn replacing_data_requires_the_flag_and_a_valid_backup() {
-    let engine = engine(b"new");
+    let engine = engine_with_volume(b"new");
     let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
     engine.with(|core| core.put_files("db", b"precious"));
     let not_empty = VolumeError::NotEmpty("db".to_owned());
@@ -264,6 +271,7 @@ async fn replacing_data_requires_the_flag_and_a_valid_backup() {
         restore_from(&engine, "db", ReplacePolicy::Forbidden, &file).await,
         Err(not_empty)
     );
+    // A truncated backup, a corrupt backup and an Engine error all leave the data unchanged.
     let mut damaged = file.clone();
     damaged[12] ^= 1;
     for (file, expected) in [
@@ -290,19 +298,19 @@ async fn replacing_data_requires_the_flag_and_a_valid_backup() {
         engine.with(|core| core.files("db").unwrap().to_vec()),
         b"precious"
     );
-    assert_eq!(names(&engine).await, ["db"], "no staging volume remains");
+    assert_eq!(volume_names(&engine).await, ["db"], "no staging volume remains");
     restore_from(&engine, "db", ReplacePolicy::Allowed, &file)
         .await
         .unwrap();
     assert_eq!(
-        unpacked(&engine.with(|core| core.files("db").unwrap().to_vec())),
+        decompress(&engine.with(|core| core.files("db").unwrap().to_vec())),
         b"new"
     );
 }
 
 #[tokio::test]
 async fn sweep_removes_a_leftover_staging_volume() {
-    let engine = engine(b"old");
+    let engine = engine_with_volume(b"old");
     let labels = [
         (LABEL_CLUSTER.to_owned(), cluster().to_string()),
         (LABEL_STAGED.to_owned(), "db".to_owned()),
@@ -314,12 +322,12 @@ async fn sweep_removes_a_leftover_staging_volume() {
     };
     engine.ensure_volume(&staged).await.unwrap();
     sweep(&engine, cluster()).await;
-    assert_eq!(names(&engine).await, ["db"]);
+    assert_eq!(volume_names(&engine).await, ["db"]);
 }
 
 #[tokio::test]
 async fn restore_ignores_a_volume_named_like_a_staging_volume() {
-    let engine = engine(b"new");
+    let engine = engine_with_volume(b"new");
     let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
     engine.with(|core| core.put_files("db.restore", b"somebody's"));
     restore_from(&engine, "db", ReplacePolicy::Allowed, &file)
@@ -327,12 +335,12 @@ async fn restore_ignores_a_volume_named_like_a_staging_volume() {
         .unwrap();
     let kept = engine.with(|core| core.files("db.restore").map(<[u8]>::to_vec));
     assert_eq!(kept.as_deref(), Some(b"somebody's".as_slice()));
-    assert_eq!(names(&engine).await, ["db", "db.restore"]);
+    assert_eq!(volume_names(&engine).await, ["db", "db.restore"]);
 }
 
 #[tokio::test]
 async fn restore_succeeds_even_if_the_cleanup_fails() {
-    let engine = engine(b"new");
+    let engine = engine_with_volume(b"new");
     let file = take_backup(&engine, LiveBackup::Forbidden).await.unwrap();
     engine.with(|core| {
         core.put_files("db", b"old");
@@ -342,8 +350,8 @@ async fn restore_succeeds_even_if_the_cleanup_fails() {
         .await
         .unwrap();
     let restored = engine.with(|core| core.files("db").unwrap().to_vec());
-    assert_eq!(unpacked(&restored), b"new");
-    assert_eq!(names(&engine).await.len(), 2);
+    assert_eq!(decompress(&restored), b"new");
+    assert_eq!(volume_names(&engine).await.len(), 2);
     sweep(&engine, cluster()).await;
-    assert_eq!(names(&engine).await, ["db"]);
+    assert_eq!(volume_names(&engine).await, ["db"]);
 }

@@ -20,10 +20,12 @@ use shoal_proto::object::service::{SlotKey, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
+/// A busybox image that every test Engine has. See `Bed::import_image` for its content.
 pub(crate) const IMAGE: &str = "shoal-test/busybox:1";
 /// Timeout of every wait in these tests.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A private `dockerd` in its own namespaces. The launcher script `bed.sh` runs it until its stdin closes.
 pub(crate) struct Bed {
     pub(crate) dir: PathBuf,
     pub(crate) engine: Arc<DockerEngine>,
@@ -43,6 +45,7 @@ fn next_id() -> u64 {
 }
 
 impl Bed {
+    /// Starts an Engine with these extra `dockerd` flags, and imports `IMAGE`.
     pub(crate) fn new(flags: &[&str]) -> Self {
         let dir = PathBuf::from(format!(
             "/var/tmp/shoal-engine-{}-{}",
@@ -69,21 +72,25 @@ impl Bed {
             _launcher: Mutex::new(launcher),
         };
         bed.wait_ready();
-        bed.import();
+        bed.import_image();
         bed
     }
 
+    /// Sends a command to the launcher: `stop` or `start` the Engine, `hang` it (SIGSTOP), let it `go` on
+    /// (SIGCONT), or start a `registry`.
     pub(crate) fn send_command(&self, command: &str) {
         let mut stdin = self.launcher_stdin.lock().expect("lock");
         writeln!(stdin, "{command}").expect("the launcher is running");
         stdin.flush().expect("the launcher is running");
     }
 
+    /// Runs the Docker CLI against this Engine and returns its trimmed output. Panics if it fails.
     pub(crate) fn docker(&self, args: &[&str]) -> String {
         let result = self.try_docker(args);
         result.unwrap_or_else(|stderr| panic!("docker {args:?}: {stderr}"))
     }
 
+    /// Like `docker`, but returns the stderr of a failed command.
     pub(crate) fn try_docker(&self, args: &[&str]) -> Result<String, String> {
         let host = format!("unix://{}/docker.sock", self.dir.display());
         let out = Command::new("docker")
@@ -114,7 +121,9 @@ impl Bed {
         }
     }
 
-    fn import(&self) {
+    /// Builds `IMAGE` from the host's busybox. It has the user `user1` (1001:1002), the file
+    /// `/data/from-image`, the variable `FROM_IMAGE=yes` and the command `echo "image command"`.
+    fn import_image(&self) {
         let root = self.dir.join("rootfs");
         for part in ["bin", "etc", "tmp", "proc", "sys", "dev", "data"] {
             std::fs::create_dir_all(root.join(part)).expect("rootfs");
@@ -171,6 +180,7 @@ impl Bed {
         self.run_plan(&container_plan)
     }
 
+    /// Like `run`, for a container plan. Creates the plan's networks and volumes first.
     pub(crate) fn run_plan(
         &self,
         container_plan: &shoal_agent::engine::ContainerPlan,
@@ -217,6 +227,7 @@ impl Bed {
         }
     }
 
+    /// Returns a container's log, with stdout and stderr combined.
     pub(crate) async fn output(&self, id: &str) -> String {
         let query = LogQuery::default();
         let mut chunks = self.engine.logs(id, query).await.expect("logs");
@@ -236,6 +247,7 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     runtime.block_on(future)
 }
 
+/// Returns the ids and host properties of the test node `h1`.
 pub(crate) fn facts() -> NodeInfo {
     NodeInfo {
         cluster: ClusterId::new(Timestamp::from_ms(1), 1),
@@ -250,7 +262,7 @@ pub(crate) fn facts() -> NodeInfo {
     }
 }
 
-/// Returns a task with a unique id that runs `script` in a shell.
+/// Returns a task with a unique id, in slot 3 of the service `web`, that runs `script` in a shell.
 pub(crate) fn shell(script: &str) -> AssignedTask {
     let mut template = TaskTemplate::default();
     IMAGE.clone_into(&mut template.container.image);

@@ -37,7 +37,8 @@ impl RunningContainer {
         let reading = async {
             while let Some(frame) = execution.output.next().await {
                 let frame = frame.expect("output");
-                if frame.stderr { &mut err } else { &mut out }.extend_from_slice(&frame.bytes);
+                let buffer = if frame.stderr { &mut err } else { &mut out };
+                buffer.extend_from_slice(&frame.bytes);
             }
             loop {
                 if let Some(code) = self.bed.engine.exit_code(&execution.id).await.expect("exit code") {
@@ -78,6 +79,7 @@ fn applies_user_directory_and_env_and_returns_output_and_exit_code() {
             (out.as_str(), err.as_str(), code),
             ("1001:1002 /data some value yes\n", "wrong\n", 42)
         );
+        // A missing program exits with code 126 or 127, depending on the Engine version.
         let absent = container
             .exec("", |command| command.argv = vec!["nosuch".to_owned()])
             .await;
@@ -119,7 +121,9 @@ fn streams_a_megabyte_of_binary_data_and_forwards_eof() {
 #[test]
 fn terminal_is_resized_and_passes_raw_bytes() {
     with_container(async |container| {
-        // Without a terminal, the first byte (0x01) would be parsed as the header of a multiplexed frame.
+        // The script prints the byte 0x01, waits for its initial size, and prints its new size after it has
+        // read a line. Without a terminal, that first byte would be parsed as the header of a multiplexed
+        // frame.
         let script = "stty -opost; printf '\\001\\n'; until [ \"$(stty size)\" = '33 99' ]; do sleep 0.1; done; \
                       echo ready; read -r line; stty size; echo \"$line\"";
         let mut execution = container

@@ -22,6 +22,7 @@ fn rejects_options_that_an_older_engine_lacks() {
         &facts(),
     );
     let created = block_on(shared().engine.create(&container_plan.expect("plan")));
+    // `start_interval` needs API 1.44.
     if minor < 44 {
         let error = created.expect_err("this Engine does not support start_interval");
         assert!(
@@ -50,8 +51,8 @@ fn reports_health_and_the_last_check_output() {
         block_on(async {
             let id = bed.engine.create(&container_plan).await.expect("create");
             bed.engine.start(&id).await.expect("start");
-            let settled_health = |health: &Option<Health>| !matches!(health, None | Some(Health::Starting));
-            let seen = bed.wait_for(&id, |seen| settled_health(&seen.health)).await;
+            let is_settled = |health: &Option<Health>| !matches!(health, None | Some(Health::Starting));
+            let seen = bed.wait_for(&id, |seen| is_settled(&seen.health)).await;
             match seen.health {
                 Some(Health::Healthy) => assert!(healthy),
                 Some(Health::Unhealthy(output)) => {
@@ -99,35 +100,36 @@ fn settled_health(image: &str, script: &str, check: Option<HealthCheck>) -> Opti
 fn image_check_applies_unless_overridden_or_disabled() {
     let bed = shared();
     let check = "HEALTHCHECK --interval=200ms --retries=1 CMD echo from the image; false";
-    let image = "shoal-test/ill:1";
+    let image = "shoal-test/unhealthy:1";
     let tar = bed.dir.join("rootfs.tar").to_string_lossy().into_owned();
     bed.docker(&["import", "-c", "ENV PATH=/bin", "-c", check, &tar, image]);
-    let own = settled_health(image, "exec sleep 60", None);
+    let inherited = settled_health(image, "exec sleep 60", None);
     assert_eq!(
-        own,
+        inherited,
         Some(Health::Unhealthy(
             "check exited with code 1: from the image".to_owned()
         ))
     );
-    let none = HealthCheck {
+    let disabled = HealthCheck {
         test: strings(&["NONE"]),
         ..HealthCheck::default()
     };
-    assert_eq!(settled_health(image, "exec sleep 60", Some(none)), None);
+    assert_eq!(settled_health(image, "exec sleep 60", Some(disabled)), None);
     // Unset fields are inherited from the image.
-    let other = HealthCheck {
+    let overriding = HealthCheck {
         test: strings(&["CMD", "true"]),
         ..HealthCheck::default()
     };
     assert_eq!(
-        settled_health(image, "exec sleep 60", Some(other)),
+        settled_health(image, "exec sleep 60", Some(overriding)),
         Some(Health::Healthy)
     );
 }
 
 #[test]
 fn failures_count_after_the_start_period_up_to_the_retry_limit() {
-    let slow = "sleep 2; touch /tmp/up; exec sleep 60";
+    // The check fails for the first two seconds. A start period or enough retries bridge that time.
+    let slow_start = "sleep 2; touch /tmp/up; exec sleep 60";
     let check = |start_period_ms, retries| HealthCheck {
         test: strings(&["CMD-SHELL", "[ -e /tmp/up ]"]),
         interval_ms: 200,
@@ -138,13 +140,13 @@ fn failures_count_after_the_start_period_up_to_the_retry_limit() {
     };
     let image = crate::bed::IMAGE;
     assert_eq!(
-        settled_health(image, slow, Some(check(60_000, 1))),
+        settled_health(image, slow_start, Some(check(60_000, 1))),
         Some(Health::Healthy)
     );
     assert_eq!(
-        settled_health(image, slow, Some(check(0, 100))),
+        settled_health(image, slow_start, Some(check(0, 100))),
         Some(Health::Healthy)
     );
-    let early = settled_health(image, slow, Some(check(0, 1)));
+    let early = settled_health(image, slow_start, Some(check(0, 1)));
     assert!(matches!(early, Some(Health::Unhealthy(_))), "{early:?}");
 }

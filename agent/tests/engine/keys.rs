@@ -1,4 +1,7 @@
 //! Tests each field of the container spec by its effect inside the container.
+//!
+//! The script of each test runs in `bed::IMAGE`, as slot 3 of the service `web` on the node `h1`. A closure
+//! changes the task template `t` first.
 
 use shoal_proto::object::service::{HostPort, NetworkTarget, Protocol, TaskNetwork, TaskTemplate};
 use shoal_proto::spec::container::{Device, DnsConfig, LogDriver, Ulimit};
@@ -80,7 +83,7 @@ fn terminal_and_open_input() {
         "/dev/pts/0\r\nterminal",
     );
     assert_output("[ -t 1 ] || echo plain", |_| {}, "plain");
-    // Without `open_stdin`, stdin is at EOF immediately.
+    // With `open_stdin`, `cat` blocks until `timeout` terminates it (143). Without, stdin is at EOF at once.
     assert_output(
         "exec 2>/dev/null; timeout 1 cat; echo $?",
         |t| t.container.open_stdin = true,
@@ -102,13 +105,14 @@ fn an_init_reaps_and_is_process_one() {
 #[test]
 fn stop_signal_and_grace() {
     let script = "trap 'echo got usr1; exit 7' USR1; echo up; while :; do sleep 0.1; done";
-    let spec = shell_with(script, |t| {
+    let graceful = shell_with(script, |t| {
         t.container.stop_signal = Some("SIGUSR1".to_owned());
         t.container.stop_grace_ms = Some(20_000);
     });
+    // This task ignores SIGTERM, so it is killed after the grace period and exits with code 137.
     let ignoring = shell_with("trap '' TERM; echo up; while :; do sleep 0.1; done", |_| {});
     for (assigned, grace_ms, code, expected_output) in
-        [(spec, 20_000, 7, "got usr1"), (ignoring, 1_000, 137, "up")]
+        [(graceful, 20_000, 7, "got usr1"), (ignoring, 1_000, 137, "up")]
     {
         let bed = shared();
         block_on(async {
@@ -140,6 +144,7 @@ fn limits_of_memory_processor_and_processes() {
         t.resources.limits.pids = 77;
         t.resources.reservations.memory_bytes = 32 << 20;
     };
+    // Print the memory, CPU and PID limits, each from its cgroup v1 or v2 file.
     let script = "cat /sys/fs/cgroup/memory/memory.limit_in_bytes /sys/fs/cgroup/memory.max 2>/dev/null; \
                   cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us 2>/dev/null; cut -d' ' -f1 /sys/fs/cgroup/cpu.max 2>/dev/null; \
                   cat /sys/fs/cgroup/pids/pids.max /sys/fs/cgroup/pids.max 2>/dev/null";
@@ -158,17 +163,18 @@ fn limits_of_memory_processor_and_processes() {
 
 #[test]
 fn capabilities_privileges_and_security() {
-    let effective = "grep CapEff /proc/self/status | cut -f2";
+    let effective_capabilities = "grep CapEff /proc/self/status | cut -f2";
     assert_output(
-        effective,
+        effective_capabilities,
         |t| t.container.cap_drop = strings(&["ALL"]),
         "0000000000000000",
     );
-    let one = |t: &mut TaskTemplate| {
+    let only_net_admin = |t: &mut TaskTemplate| {
         t.container.cap_drop = strings(&["ALL"]);
         t.container.cap_add = strings(&["NET_ADMIN"]);
     };
-    assert_output(effective, one, "0000000000001000");
+    // `NET_ADMIN` is bit 12.
+    assert_output(effective_capabilities, only_net_admin, "0000000000001000");
     assert_output(
         "grep NoNewPrivs /proc/self/status | cut -f2",
         |t| {
@@ -176,13 +182,15 @@ fn capabilities_privileges_and_security() {
         },
         "1",
     );
+    // Mode 2 means that a seccomp filter is active, and 0 that none is.
     let seccomp = "grep ^Seccomp: /proc/self/status | cut -f2";
     assert_output(seccomp, |_| {}, "2");
     let unconfined = |t: &mut TaskTemplate| t.container.security_opt = strings(&["seccomp=unconfined"]);
     assert_output(seccomp, unconfined, "0");
-    let closed = "grep -c ' /proc/' /proc/self/mountinfo";
-    let open = |t: &mut TaskTemplate| t.container.security_opt = strings(&["systempaths=unconfined"]);
-    assert_output(closed, open, "0");
+    // The Engine masks paths under `/proc` by mounting over them.
+    let count_masked_paths = "grep -c ' /proc/' /proc/self/mountinfo";
+    let unmask_paths = |t: &mut TaskTemplate| t.container.security_opt = strings(&["systempaths=unconfined"]);
+    assert_output(count_masked_paths, unmask_paths, "0");
     assert_output(
         "mount -t tmpfs x /tmp 2>/dev/null || echo may not",
         |_| {},
@@ -191,25 +199,25 @@ fn capabilities_privileges_and_security() {
 }
 
 #[test]
-fn a_privileged_container_has_all_the_host_has() {
+fn a_privileged_container_gets_the_hosts_capabilities() {
     let bed = shared();
     let assigned = shell_with("mount -t tmpfs x /tmp && echo may mount", |t| {
         t.container.privileged = true
     });
     let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
     let id = block_on(bed.engine.create(&container_plan)).expect("create");
-    let last = std::fs::read_to_string("/proc/sys/kernel/cap_last_cap")
+    let last_capability = std::fs::read_to_string("/proc/sys/kernel/cap_last_cap")
         .expect("capabilities")
         .trim()
         .parse::<u32>();
-    let all = format!("{:016x}", (1_u64 << (last.expect("a number") + 1)) - 1);
-    let own = std::fs::read_to_string("/proc/self/status").expect("status");
+    let full_mask = format!("{:016x}", (1_u64 << (last_capability.expect("a number") + 1)) - 1);
+    let host_status = std::fs::read_to_string("/proc/self/status").expect("status");
     let started = block_on(bed.engine.start(&id));
-    let has_all = own
+    let host_has_all = host_status
         .lines()
-        .any(|line| line.starts_with("CapBnd") && line.ends_with(&all));
+        .any(|line| line.starts_with("CapBnd") && line.ends_with(&full_mask));
     // Newer Engines grant only the capabilities that the host has.
-    if has_all || started.is_ok() {
+    if host_has_all || started.is_ok() {
         started.expect("start");
         block_on(bed.wait_for(&id, |seen| seen.state == ContainerState::Exited));
         assert_eq!(block_on(bed.output(&id)).trim(), "may mount");
@@ -254,11 +262,11 @@ fn ulimits_sysctls_devices_shm_and_oom_score() {
     for (permissions, expected) in [("rw", "may write"), ("r", "may not")] {
         let device = Device {
             host: "/dev/kmsg".to_owned(),
-            container: "/dev/words".to_owned(),
+            container: "/dev/log-device".to_owned(),
             permissions: permissions.to_owned(),
         };
         assert_output(
-            "( : >> /dev/words ) 2>/dev/null && echo may write || echo may not",
+            "( : >> /dev/log-device ) 2>/dev/null && echo may write || echo may not",
             |t| t.container.devices = vec![device],
             expected,
         );
@@ -293,7 +301,7 @@ fn hosts_and_resolver() {
 }
 
 #[test]
-fn labels_are_ours_plus_swarm_and_user_labels() {
+fn container_has_shoal_swarm_and_user_labels() {
     let assigned = shell_with("true", |t| {
         drop(t.container.labels.insert("mine".to_owned(), "1".to_owned()))
     });
@@ -379,7 +387,7 @@ fn log_size_is_limited_by_default() {
 
 #[test]
 fn networks_of_the_host_and_none() {
-    let on = |network| {
+    let attach_to = |network| {
         move |t: &mut TaskTemplate| {
             t.networks = vec![TaskNetwork {
                 network,
@@ -390,10 +398,10 @@ fn networks_of_the_host_and_none() {
     };
     assert_output(
         "ls /sys/class/net | grep -c docker0",
-        on(NetworkTarget::Host),
+        attach_to(NetworkTarget::Host),
         "1",
     );
-    assert_output("ls /sys/class/net", on(NetworkTarget::None), "lo");
+    assert_output("ls /sys/class/net", attach_to(NetworkTarget::None), "lo");
 }
 
 #[test]
@@ -435,10 +443,10 @@ fn ports_in_host_mode_are_published_by_the_engine() {
     });
 }
 
-/// Checks the options that the Engine has stored for a container. The Engine drops options that its kernel
-/// does not support, and `create` warns about them.
+/// Checks the options in `EngineOptions` by what the Engine has stored for the container. The Engine drops
+/// options that its kernel does not support, and `create` warns about them.
 #[test]
-fn the_engine_has_what_is_for_it_alone() {
+fn engine_options_reach_the_engine() {
     let bed = shared();
     let host_config = |change: &dyn Fn(&mut EngineOptions)| {
         let assigned = shell_with("true", |t| {
@@ -499,7 +507,7 @@ fn applies_pid_and_ipc_namespace_modes() {
 
 /// Annotations need API 1.43. An older Engine would silently ignore them.
 #[test]
-fn annotations_are_there_or_the_engine_is_too_old() {
+fn annotations_require_api_1_43() {
     let bed = shared();
     let assigned = shell_with("true", |t| {
         let annotations = [("com.example.a".to_owned(), "1".to_owned())];
@@ -532,45 +540,6 @@ fn a_runtime_that_the_engine_lacks_is_named() {
         .to_string();
     assert!(error.contains("runsc"), "{error}");
 }
-
-/// Maps each field of the container spec to its test, as `file: test name prefix`. A field without a row
-/// fails `every_container_spec_field_has_a_test`.
-const FIELD_TESTS: &[(&str, &str)] = &[
-    ("hooks", "life: hooks_run_after_the_start"),
-    ("image", "pull: a_registry_with_passwords_gives"),
-    ("image_digest", "pull: an_image_is_had_by_its_digest"),
-    ("pull", "pull: a_policy_of_never_asks"),
-    ("entrypoint", "keys: command_entrypoint_and_arguments"),
-    ("command", "keys: command_entrypoint_and_arguments"),
-    ("env", "keys: environment_with_placeholders"),
-    ("labels", "keys: labels_are_ours"),
-    ("hostname", "keys: hostname_directory_user"),
-    ("dir", "keys: hostname_directory_user"),
-    ("user", "keys: hostname_directory_user"),
-    ("groups", "keys: hostname_directory_user"),
-    ("tty", "keys: terminal_and_open_input"),
-    ("open_stdin", "keys: terminal_and_open_input"),
-    ("read_only", "mounts: a_read_only_root"),
-    ("init", "keys: an_init_reaps"),
-    ("stop_signal", "keys: stop_signal_and_grace"),
-    ("stop_grace_ms", "keys: stop_signal_and_grace"),
-    ("health", "health: failures_count_after"),
-    ("mounts", "mounts: a_bind_mounts_propagation"),
-    ("secrets", "life: secrets_and_configs_are_seen"),
-    ("configs", "life: secrets_and_configs_are_seen"),
-    ("hosts", "keys: hosts_and_resolver"),
-    ("dns", "keys: hosts_and_resolver"),
-    ("cap_add", "keys: capabilities_privileges"),
-    ("cap_drop", "keys: capabilities_privileges"),
-    ("privileged", "keys: a_privileged_container"),
-    ("security_opt", "keys: capabilities_privileges"),
-    ("sysctls", "keys: ulimits_sysctls_devices"),
-    ("ulimits", "keys: ulimits_sysctls_devices"),
-    ("devices", "keys: ulimits_sysctls_devices"),
-    ("shm_bytes", "keys: ulimits_sysctls_devices"),
-    ("oom_score_adj", "keys: ulimits_sysctls_devices"),
-    ("engine", "keys: the_engine_has_what_is_for_it_alone"),
-];
 
 /// A container sees the devices that the resources file lists for its GPU, and none of the other GPUs'
 /// devices.
@@ -611,6 +580,45 @@ fn a_driver_that_the_engine_lacks_is_named() {
     let error = error.expect_err("no such driver").to_string();
     assert!(error.contains("device driver \"shoal-test\""), "{error}");
 }
+
+/// Maps each field of the container spec to its test, as `file: test name prefix`. A field without a row
+/// fails `every_container_spec_field_has_a_test`.
+const FIELD_TESTS: &[(&str, &str)] = &[
+    ("hooks", "life: hooks_run_after_the_start"),
+    ("image", "pull: a_registry_with_passwords_gives"),
+    ("image_digest", "pull: pulls_an_image_by_its_digest"),
+    ("pull", "pull: does_not_pull_if_the_policy_is_never"),
+    ("entrypoint", "keys: command_entrypoint_and_arguments"),
+    ("command", "keys: command_entrypoint_and_arguments"),
+    ("env", "keys: environment_with_placeholders"),
+    ("labels", "keys: container_has_shoal_swarm_and_user_labels"),
+    ("hostname", "keys: hostname_directory_user"),
+    ("dir", "keys: hostname_directory_user"),
+    ("user", "keys: hostname_directory_user"),
+    ("groups", "keys: hostname_directory_user"),
+    ("tty", "keys: terminal_and_open_input"),
+    ("open_stdin", "keys: terminal_and_open_input"),
+    ("read_only", "mounts: a_read_only_root"),
+    ("init", "keys: an_init_reaps"),
+    ("stop_signal", "keys: stop_signal_and_grace"),
+    ("stop_grace_ms", "keys: stop_signal_and_grace"),
+    ("health", "health: failures_count_after"),
+    ("mounts", "mounts: a_bind_mounts_propagation"),
+    ("secrets", "life: secrets_and_configs_are_seen"),
+    ("configs", "life: secrets_and_configs_are_seen"),
+    ("hosts", "keys: hosts_and_resolver"),
+    ("dns", "keys: hosts_and_resolver"),
+    ("cap_add", "keys: capabilities_privileges"),
+    ("cap_drop", "keys: capabilities_privileges"),
+    ("privileged", "keys: a_privileged_container"),
+    ("security_opt", "keys: capabilities_privileges"),
+    ("sysctls", "keys: ulimits_sysctls_devices"),
+    ("ulimits", "keys: ulimits_sysctls_devices"),
+    ("devices", "keys: ulimits_sysctls_devices"),
+    ("shm_bytes", "keys: ulimits_sysctls_devices"),
+    ("oom_score_adj", "keys: ulimits_sysctls_devices"),
+    ("engine", "keys: engine_options_reach_the_engine"),
+];
 
 #[test]
 fn every_container_spec_field_has_a_test() {

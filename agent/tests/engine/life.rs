@@ -1,5 +1,7 @@
 //! Task lifecycle tests that run the full agent loop against a real Engine, including agent crashes and
 //! Engine restarts.
+//!
+//! The number passed to `TestNode::new` only gives each test its own cluster id.
 
 use shoal_agent::agent::ManagerCommand;
 use shoal_proto::digest::Digest;
@@ -14,6 +16,9 @@ use shoal_proto::time::Timestamp;
 
 use crate::bed::{Bed, IMAGE, shared, shell, shell_with};
 use crate::node::{TestNode, version, with_desired};
+
+/// The exit code of a container that SIGKILL has terminated.
+const SIGKILL_EXIT_CODE: i64 = 137;
 
 #[test]
 fn adopts_a_task_after_an_agent_crash_and_stops_it_on_request() {
@@ -55,13 +60,14 @@ fn hooks_run_after_the_start_and_before_the_stop() {
     node.assign(&[&with_desired(&task, DesiredState::Shutdown)]);
     node.wait_for_state(task.task, TaskState::Shutdown);
     assert!(file(&node, "last").contains("bye\n"));
+    // A failed `post_start` hook fails the task.
     let failing = shell_with("sleep 600", |t| {
-        t.container.hooks.post_start = vec![hook("", "echo no; exit 3")]
+        t.container.hooks.post_start = vec![hook("", "echo broken; exit 3")]
     });
     node.assign(&[&failing]);
     let ended = node.wait_for_state(failing.task, TaskState::Failed);
     assert!(
-        ended.message.ends_with("exited with code 3: no"),
+        ended.message.ends_with("exited with code 3: broken"),
         "{}",
         ended.message
     );
@@ -88,7 +94,7 @@ fn manual_removal_is_not_the_tasks_fault() {
     node.bed.docker(&["rm", "-f", &container]);
     let ended = node.wait_for_state(task.task, TaskState::Failed);
     assert!(
-        ended.fault == Fault::None || ended.exit_code == Some(137),
+        ended.fault == Fault::None || ended.exit_code == Some(SIGKILL_EXIT_CODE),
         "{ended:?}"
     );
 }
@@ -115,6 +121,7 @@ fn secrets_and_configs_are_seen_and_removed_with_the_task() {
         gid: gid.to_owned(),
         mode,
     };
+    // Print the secret, the owner and mode of both its files, the config, and whether the secret is writable.
     let script = "cat /run/secrets/key; stat -c ' %u:%g %a' /run/secrets/key; stat -c '%u:%g %a' /etc/named; cat /conf; \
                   echo x 2>/dev/null > /run/secrets/key || echo read-only; while :; do sleep 1; done";
     let mut task = shell_with(script, |t| {
@@ -148,13 +155,14 @@ fn secrets_and_configs_are_seen_and_removed_with_the_task() {
         node.bed.docker(&["logs", &container]).contains("read-only")
     });
     assert_eq!(node.bed.docker(&["logs", &container]), expected);
+    // The files on the host survive an agent crash and are removed when the task stops.
     let dir = node.dir.path().join("secrets").join(task.task.to_string());
     assert!(dir.exists());
     node.crash();
     node.wait_for_state(task.task, TaskState::Running);
     assert!(dir.exists(), "an adopted task keeps its secrets");
-    let again = ["exec", &container, "cat", "/run/secrets/key"];
-    assert_eq!(node.bed.docker(&again), "s3cret");
+    let read_secret = ["exec", &container, "cat", "/run/secrets/key"];
+    assert_eq!(node.bed.docker(&read_secret), "s3cret");
     node.assign(&[&with_desired(&task, DesiredState::Shutdown)]);
     node.wait_for_state(task.task, TaskState::Shutdown);
     node.wait("secrets gone", || !dir.exists());
@@ -165,10 +173,10 @@ fn engine_restart_is_not_the_tasks_fault() {
     let bed = Bed::new(&[]);
     let mut node = TestNode::new(&bed, 6);
     let task = shell("trap 'exit 0' TERM; while :; do sleep 0.1; done");
-    let other = shell("exit 4");
-    node.assign(&[&task, &other]);
+    let already_failed = shell("exit 4");
+    node.assign(&[&task, &already_failed]);
     node.wait_for_state(task.task, TaskState::Running);
-    node.wait_for_state(other.task, TaskState::Failed);
+    node.wait_for_state(already_failed.task, TaskState::Failed);
     bed.send_command("stop");
     bed.send_command("start");
     let ended = node.wait_for_state(task.task, TaskState::Failed);
@@ -177,9 +185,12 @@ fn engine_restart_is_not_the_tasks_fault() {
         (Some(&Reason::EngineRestarted), Fault::None)
     );
     let next = shell("sleep 600");
-    node.assign(&[&task, &other, &next]);
+    node.assign(&[&task, &already_failed, &next]);
     node.wait_for_state(next.task, TaskState::Running);
-    assert_eq!(node.status(other.task).expect("known").exit_code, Some(4));
+    assert_eq!(
+        node.status(already_failed.task).expect("known").exit_code,
+        Some(4)
+    );
 }
 
 #[test]
@@ -207,7 +218,7 @@ fn an_engine_with_live_restore_restarts_unnoticed() {
     let ended = node.wait_for_state(task.task, TaskState::Failed);
     assert_eq!(
         (ended.exit_code, ended.fault),
-        (Some(137), Fault::Own),
+        (Some(SIGKILL_EXIT_CODE), Fault::Own),
         "{:?}",
         ended.reason
     );

@@ -136,6 +136,8 @@ fn a_bind_mounts_propagation_is_applied() {
         ("", ""),
     ] {
         let change = |t: &mut TaskTemplate| t.container.mounts = vec![bind(&source, "/p", propagation)];
+        // Print the mount's propagation tag from mountinfo. A slave mount is tagged `master`, a private one
+        // not at all.
         let script = "grep ' / /p ' /proc/self/mountinfo | grep -oE ' (shared|master):' | tr -d ' :'";
         assert_output(script, change, expected);
     }
@@ -197,7 +199,7 @@ fn driver_options_apply_to_named_and_anonymous_volumes() {
 fn a_volume_may_be_read_only() {
     let mut mount = volume(|kind| {
         if let MountKind::Volume { name, .. } = kind {
-            "looked-at".clone_into(name);
+            "read-only-data".clone_into(name);
         }
     });
     mount.read_only = true;
@@ -207,21 +209,26 @@ fn a_volume_may_be_read_only() {
 
 #[test]
 fn volume_subpath_requires_api_1_45() {
-    let part = |inside: &str| {
+    let with_subpath = |path: &str| {
         volume(|kind| {
             if let MountKind::Volume { name, subpath, .. } = kind {
                 "parted".clone_into(name);
-                inside.clone_into(subpath);
+                path.clone_into(subpath);
             }
         })
     };
-    let whole = part("");
+    let whole = with_subpath("");
     assert_output(
         "mkdir /v/deep; echo part > /v/deep/f",
         |t| t.container.mounts = vec![whole],
         "",
     );
-    assert_mount_requires_api(45, part("deep"), ("cat /v/f", "part"), "subpath of a volume");
+    assert_mount_requires_api(
+        45,
+        with_subpath("deep"),
+        ("cat /v/f", "part"),
+        "subpath of a volume",
+    );
 }
 
 #[test]
@@ -238,14 +245,14 @@ fn image_mount_requires_api_1_48() {
     assert_mount_requires_api(48, mount, (script, "/v/busybox"), "an image mount");
 }
 
-/// Asserts that the script prints `expected` on Engine API 1.`since` or newer, and that an older Engine rejects
-/// the mount with an error that contains `name`.
-fn assert_mount_requires_api(since: u32, mount: Mount, (script, expected): (&str, &str), name: &str) {
+/// Asserts that the script prints `expected` on Engine API 1.`minor_min` or newer, and that an older Engine
+/// rejects the mount with an error that contains `name`.
+fn assert_mount_requires_api(minor_min: u32, mount: Mount, (script, expected): (&str, &str), name: &str) {
     let task = shell_with(script, |t| t.container.mounts = vec![mount]);
     let bed = shared();
     let api = block_on(bed.engine.info()).expect("info").api;
     let minor: u32 = api.split_once('.').expect("version").1.parse().expect("number");
-    if minor >= since {
+    if minor >= minor_min {
         assert_eq!(bed.run(&task).1.trim(), expected);
         return;
     }
@@ -284,6 +291,7 @@ fn tmpfs_with_an_owner_and_exec() {
             options: "uid=1009,gid=1010,exec".to_owned(),
         },
     };
+    // Print the mode and owner, the size in KiB, and 1 if the mount is `noexec`.
     let script = "stat -c '%a %u %g' /data; df -k /data | tail -1 | awk '{print $2}'; \
                   grep ' /data ' /proc/mounts | grep -c noexec";
     assert_output(

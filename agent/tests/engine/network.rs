@@ -13,7 +13,8 @@ use shoal_proto::time::Timestamp;
 
 use crate::bed::{block_on, facts, shared, shell};
 
-/// Returns the network 10.N.0.0/20, in which this node has the block 10.N.8.16/28.
+/// Returns the network 10.N.0.0/20, in which this node has the address block 10.N.8.16/28. The block's first
+/// address is the node's gateway.
 fn network(n: u8, name: &str) -> (NetworkId, Network) {
     let spec = NetworkSpec {
         name: name.to_owned(),
@@ -30,18 +31,18 @@ fn network(n: u8, name: &str) -> (NetworkId, Network) {
     (network.id, network)
 }
 
-/// Returns a task that is attached to these networks, with the address 10.N.0.LAST on each.
-fn task_on(script: &str, used: &[(NetworkId, Network)], last: u8) -> AssignedTask {
+/// Returns a task that is attached to these networks, with the address 10.N.0.`last_octet` on each.
+fn task_on(script: &str, attached: &[(NetworkId, Network)], last_octet: u8) -> AssignedTask {
     let mut assigned = shell(script);
-    let uses = used.iter().map(|(id, _)| TaskNetwork {
+    let uses = attached.iter().map(|(id, _)| TaskNetwork {
         network: NetworkTarget::Cluster(*id),
         aliases: Vec::new(),
         driver_options: Default::default(),
     });
     Arc::make_mut(&mut assigned.template).networks = uses.collect();
-    for (id, network) in used {
+    for (id, network) in attached {
         let [a, b, c, _] = network.subnet.expect("given").first().octets();
-        assigned.addresses.insert(*id, [a, b, c, last].into());
+        assigned.addresses.insert(*id, [a, b, c, last_octet].into());
     }
     assigned
 }
@@ -66,9 +67,9 @@ fn a_task_has_the_address_it_was_given_on_each_of_its_networks() {
         bed.engine.start(&id).await.expect("start");
         id
     });
-    for (octet, used) in [(91, &front), (92, &back)] {
+    for (octet, attached) in [(91, &front), (92, &back)] {
         let script = format!("until wget -q -O - http://10.{octet}.0.7/; do sleep 0.1; done; ip route");
-        let client_task = task_on(&script, std::slice::from_ref(used), 9);
+        let client_task = task_on(&script, std::slice::from_ref(attached), 9);
         let (seen, output) = bed.run_plan(&plan(&client_task, &networks, &facts()).expect("plan"));
         assert!(output.contains("hello"), "{output} {seen:?}");
         assert!(
@@ -102,10 +103,10 @@ fn a_task_has_the_address_it_was_given_on_each_of_its_networks() {
 #[test]
 fn options_of_an_interface_reach_the_engine() {
     let bed = shared();
-    let used = network(97, "named");
-    let networks: Networks = [used.clone()].into();
+    let attached = network(97, "named");
+    let networks: Networks = [attached.clone()].into();
     let plan_for = |option: &str| {
-        let mut client_task = task_on("ls /sys/class/net", std::slice::from_ref(&used), 7);
+        let mut client_task = task_on("ls /sys/class/net", std::slice::from_ref(&attached), 7);
         let options = [(option.to_owned(), "back0".to_owned())];
         Arc::make_mut(&mut client_task.template).networks[0].driver_options = options.into();
         plan(&client_task, &networks, &facts()).expect("plan")
@@ -140,12 +141,12 @@ const SHOW_IPV6: &str = "ip -6 address show dev eth0 scope global; ip -6 route s
 fn a_task_has_ipv6_on_networks_that_have_it_and_nowhere_else() {
     let bed = shared();
     let prefix = Ipv6Prefix::of_cluster(facts().cluster);
-    let mut dual_stack = network(95, "six");
+    let mut dual_stack = network(95, "dual-stack");
     dual_stack.1.spec.ipv6 = true;
-    let ipv4_only = network(96, "four");
-    let plan_for = |used: &(NetworkId, Network), last| {
-        let networks: Networks = [used.clone()].into();
-        let client_task = task_on(SHOW_IPV6, std::slice::from_ref(used), last);
+    let ipv4_only = network(96, "ipv4-only");
+    let plan_for = |attached: &(NetworkId, Network), last_octet| {
+        let networks: Networks = [attached.clone()].into();
+        let client_task = task_on(SHOW_IPV6, std::slice::from_ref(attached), last_octet);
         plan(&client_task, &networks, &facts()).expect("plan")
     };
     let (_, output) = bed.run_plan(&plan_for(&dual_stack, 7));
@@ -161,33 +162,33 @@ fn a_task_has_ipv6_on_networks_that_have_it_and_nowhere_else() {
     assert!(!output.contains("inet6"), "{output}");
     block_on(bed.engine.ensure_network(&plan_for(&dual_stack, 8).networks[0]))
         .expect("a second time is fine");
-    block_on(bed.engine.remove_network("four")).expect("removed");
+    block_on(bed.engine.remove_network("ipv4-only")).expect("removed");
 
     // Simulate a network that was created manually or before the node had IPv6.
-    let mut without = plan_for(&dual_stack, 7).networks.remove(0);
-    without.prefix = None;
+    let mut without_ipv6 = plan_for(&dual_stack, 7).networks.remove(0);
+    without_ipv6.prefix = None;
     let families = || {
         bed.docker(&[
             "network",
             "inspect",
-            "six",
+            "dual-stack",
             "--format",
             "{{.EnableIPv6}} {{len .IPAM.Config}}",
         ])
     };
-    block_on(bed.engine.ensure_network(&without)).expect("the network is recreated");
+    block_on(bed.engine.ensure_network(&without_ipv6)).expect("the network is recreated");
     assert_eq!(families().trim(), "false 1");
     block_on(bed.engine.ensure_network(&plan_for(&dual_stack, 8).networks[0]))
         .expect("the network is recreated");
     assert_eq!(families().trim(), "true 2");
-    block_on(bed.engine.remove_network("six")).expect("removed");
+    block_on(bed.engine.remove_network("dual-stack")).expect("removed");
 }
 
 #[test]
 fn recreates_a_network_with_a_changed_block_unless_it_is_in_use() {
     let bed = shared();
     let (id, mut moved) = network(93, "moved");
-    let wanted = |network: &Network| {
+    let plan_for = |network: &Network| {
         let container_plan = plan(
             &task_on("exec sleep 600", &[(id, network.clone())], 7),
             &[(id, network.clone())].into(),
@@ -195,18 +196,19 @@ fn recreates_a_network_with_a_changed_block_unless_it_is_in_use() {
         );
         container_plan.expect("plan")
     };
-    let bridge = || bed.docker(&["network", "inspect", "moved", "--format", "{{json .IPAM.Config}}"]);
-    let first = wanted(&moved);
-    block_on(bed.engine.ensure_network(&first.networks[0])).expect("made");
-    assert!(bridge().contains("10.93.8.16/28"), "{}", bridge());
-    let part = moved.blocks.get_mut(&facts().node).expect("given");
-    part.subnet = "10.93.8.32/28".parse().expect("a block");
-    let second = wanted(&moved);
-    block_on(bed.engine.ensure_network(&second.networks[0])).expect("the network is recreated");
-    assert!(bridge().contains("10.93.8.32/28"), "{}", bridge());
-    let container = block_on(bed.engine.create(&second)).expect("create");
+    let ipam_config = || bed.docker(&["network", "inspect", "moved", "--format", "{{json .IPAM.Config}}"]);
+    let old_plan = plan_for(&moved);
+    block_on(bed.engine.ensure_network(&old_plan.networks[0])).expect("made");
+    assert!(ipam_config().contains("10.93.8.16/28"), "{}", ipam_config());
+    let block = moved.blocks.get_mut(&facts().node).expect("given");
+    block.subnet = "10.93.8.32/28".parse().expect("a block");
+    let new_plan = plan_for(&moved);
+    block_on(bed.engine.ensure_network(&new_plan.networks[0])).expect("the network is recreated");
+    assert!(ipam_config().contains("10.93.8.32/28"), "{}", ipam_config());
+    let container = block_on(bed.engine.create(&new_plan)).expect("create");
     block_on(bed.engine.start(&container)).expect("start");
-    let error = block_on(bed.engine.ensure_network(&first.networks[0])).expect_err("the network is in use");
+    let error =
+        block_on(bed.engine.ensure_network(&old_plan.networks[0])).expect_err("the network is in use");
     assert!(
         error
             .to_string()
@@ -220,14 +222,15 @@ fn recreates_a_network_with_a_changed_block_unless_it_is_in_use() {
 #[test]
 fn reuses_the_subnet_of_a_deleted_network_before_the_sweep() {
     let bed = shared();
-    let part = |name: &str| {
+    let network_plan = |name: &str| {
         let network = network(98, name);
         let client_task = task_on("true", std::slice::from_ref(&network), 7);
         let container_plan = plan(&client_task, &[network].into(), &facts()).expect("plan");
         container_plan.networks[0].clone()
     };
-    block_on(bed.engine.ensure_network(&part("before"))).expect("made");
-    block_on(bed.engine.ensure_network(&part("after"))).expect("the new network replaces the old one");
+    block_on(bed.engine.ensure_network(&network_plan("before"))).expect("made");
+    block_on(bed.engine.ensure_network(&network_plan("after")))
+        .expect("the new network replaces the old one");
     let names = bed.docker(&["network", "ls", "--format", "{{.Name}}"]);
     let exists = |name: &str| names.lines().any(|line| line == name);
     assert!(exists("after") && !exists("before"), "{names}");
@@ -237,14 +240,14 @@ fn reuses_the_subnet_of_a_deleted_network_before_the_sweep() {
 #[test]
 fn does_not_adopt_a_foreign_network() {
     let bed = shared();
-    bed.docker(&["network", "create", "theirs"]);
-    let wanted = network(94, "theirs");
-    let assigned = task_on("true", std::slice::from_ref(&wanted), 7);
-    let container_plan = plan(&assigned, &[wanted].into(), &facts()).expect("plan");
+    bed.docker(&["network", "create", "foreign"]);
+    let cluster_network = network(94, "foreign");
+    let assigned = task_on("true", std::slice::from_ref(&cluster_network), 7);
+    let container_plan = plan(&assigned, &[cluster_network].into(), &facts()).expect("plan");
     let error = block_on(bed.engine.ensure_network(&container_plan.networks[0]))
         .expect_err("the network does not belong to the cluster");
     assert!(matches!(error, EngineError::Conflict(_)), "{error}");
-    bed.docker(&["network", "rm", "theirs"]);
+    bed.docker(&["network", "rm", "foreign"]);
 }
 
 #[test]
@@ -253,9 +256,9 @@ fn does_not_treat_a_name_as_an_id_prefix() {
     let id = bed.docker(&["network", "create", "bystander"]);
     let name = &id[..4];
     block_on(bed.engine.remove_network(name)).expect("removing a missing network succeeds");
-    let wanted = network(89, name);
-    let assigned = task_on("true", std::slice::from_ref(&wanted), 7);
-    let container_plan = plan(&assigned, &[wanted].into(), &facts()).expect("plan");
+    let cluster_network = network(89, name);
+    let assigned = task_on("true", std::slice::from_ref(&cluster_network), 7);
+    let container_plan = plan(&assigned, &[cluster_network].into(), &facts()).expect("plan");
     block_on(bed.engine.ensure_network(&container_plan.networks[0])).expect("made");
     let names = bed.docker(&["network", "ls", "--format", "{{.Name}}"]);
     let exists = |name: &str| names.lines().any(|line| line == name);

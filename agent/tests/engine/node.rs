@@ -44,18 +44,20 @@ pub(crate) struct TestNode<'a> {
     pub(crate) bed: &'a Bed,
     pub(crate) runtime: Option<Runtime>,
     pub(crate) dir: tempfile::TempDir,
-    facts: shoal_agent::engine::NodeInfo,
+    node_info: shoal_agent::engine::NodeInfo,
     handle: Option<AgentHandle>,
     stop: watch::Sender<bool>,
+    /// The Raft index of the last assignment set.
     index: u64,
     /// The cluster networks that are sent with every assignment set.
     pub(crate) networks: Vec<Network>,
 }
 
 impl<'a> TestNode<'a> {
-    pub(crate) fn new(bed: &'a Bed, n: u128) -> Self {
-        let mut facts = facts();
-        facts.cluster = shoal_proto::id::ClusterId::new(Timestamp::from_ms(9), n);
+    /// Starts an agent. `cluster_number` must be unique among the tests that share the Engine.
+    pub(crate) fn new(bed: &'a Bed, cluster_number: u128) -> Self {
+        let mut node_info = facts();
+        node_info.cluster = shoal_proto::id::ClusterId::new(Timestamp::from_ms(9), cluster_number);
         let dir = tempfile::Builder::new()
             .prefix("agent")
             .tempdir_in(&bed.dir)
@@ -64,7 +66,7 @@ impl<'a> TestNode<'a> {
             bed,
             runtime: None,
             dir,
-            facts,
+            node_info,
             handle: None,
             stop: watch::Sender::new(false),
             index: 0,
@@ -84,18 +86,18 @@ impl<'a> TestNode<'a> {
             (version(1), b"s3cret".to_vec()),
             (version(2), b"conf=1\n".to_vec()),
         ];
-        let parts = AgentDeps {
+        let deps = AgentDeps {
             kernel: Arc::new(FakeKernel::default()),
             engine: self.bed.engine.clone(),
             content: Arc::new(FakeContents(contents.into())),
             files: SecretFiles::new(self.dir.path().join("secrets"), self.dir.path().join("configs")),
             store: StateStore::new(self.dir.path()),
-            node_info: self.facts.clone(),
+            node_info: self.node_info.clone(),
         };
-        let saved = parts.store.load().expect("state");
+        let saved = deps.store.load().expect("state");
         let (stop, stopped) = watch::channel(false);
         let guard = runtime.enter();
-        let (agent, handle) = Agent::new(parts, saved);
+        let (agent, handle) = Agent::new(deps, saved);
         runtime.spawn(agent.run(stopped));
         drop(guard);
         (self.runtime, self.handle, self.stop) = (Some(runtime), Some(handle), stop);
@@ -125,10 +127,11 @@ impl<'a> TestNode<'a> {
         self.handle.as_ref().expect("running")
     }
 
+    /// Sends a complete assignment set with these tasks.
     pub(crate) fn assign(&mut self, tasks: &[&AssignedTask]) {
         self.index += 1;
         let mut update = AssignmentUpdate {
-            cluster: Some(self.facts.cluster),
+            cluster: Some(self.node_info.cluster),
             ..AssignmentUpdate::default()
         };
         update.index = AssignmentVersion {
@@ -141,6 +144,7 @@ impl<'a> TestNode<'a> {
     }
 
     pub(crate) fn status(&self, task: TaskId) -> Option<TaskStatus> {
+        // No session runs here, so starting one only takes a snapshot of all statuses.
         let all = self.handle().outbox.reporter().start_session();
         all.into_iter()
             .find(|(id, _)| *id == task)
@@ -185,6 +189,7 @@ impl<'a> TestNode<'a> {
         }
     }
 
+    /// Returns the container's PID and start time, which change if it restarts.
     pub(crate) fn pid(&self, container: &str) -> String {
         self.bed
             .docker(&["inspect", "-f", "{{.State.Pid}} {{.State.StartedAt}}", container])

@@ -125,7 +125,7 @@ fn a_registry_with_passwords_gives_access_only_with_valid_credentials() {
 }
 
 #[test]
-fn an_image_is_had_by_its_digest_with_credentials() {
+fn pulls_an_image_by_its_digest_with_credentials() {
     let mut node = TestNode::new(registry(), 111);
     let authorized = task("1", Some(PASSWORD));
     let digest = block_on(
@@ -147,7 +147,7 @@ fn an_image_is_had_by_its_digest_with_credentials() {
 }
 
 #[test]
-fn a_policy_of_never_asks_no_registry() {
+fn does_not_pull_if_the_policy_is_never() {
     let mut node = TestNode::new(shared(), 112);
     let mut absent = task("never", Some(PASSWORD));
     std::sync::Arc::make_mut(&mut absent.template).container.pull = PullPolicy::Never;
@@ -164,6 +164,7 @@ fn a_policy_of_never_asks_no_registry() {
 
 /// Waits until a container on the Engine's host network listens on a TCP port.
 fn wait_for_listener(bed: &Bed, container: &str, port: u16) {
+    // `/proc/net/tcp` has the port in hexadecimal, and `0A` is the listening state.
     let script = format!("cat /proc/net/tcp /proc/net/tcp6 | grep -q ':{port:04X} .* 0A '");
     let deadline = Instant::now() + TIMEOUT;
     while let Err(message) = bed.try_docker(&["exec", container, "sh", "-c", &script]) {

@@ -51,7 +51,7 @@ async fn restore_from(volume: &str, replace: ReplacePolicy, chunks: &[Bytes]) ->
     restore(&*shared().engine, facts().cluster, (volume, replace), receiver).await
 }
 
-fn names() -> String {
+fn volume_names() -> String {
     shared().docker(&["volume", "ls", "-q", "-f", "name=vol-"])
 }
 
@@ -62,6 +62,7 @@ const DESCRIBE_FILES: &str = "cd /v && find . | sort | while read f; do stat -c 
 
 #[test]
 fn restore_is_exact_and_atomic() {
+    // Create a hard link, a symlink, a large file, unusual owners and modes, and a name with a space.
     let fill = "cd /v && mkdir -p a && echo text > a/file && ln a/file a/hard && ln -s a/file link && \
                 dd if=/dev/urandom of=large bs=1M count=3 2>/dev/null && chown -R 999:998 . && chmod 700 . && \
                 chmod 4755 a/file && touch 'with space'";
@@ -80,6 +81,7 @@ fn restore_is_exact_and_atomic() {
             .expect("restore");
         assert_eq!(run_in_volume("vol-copy", DESCRIBE_FILES), before);
 
+        // A volume with data is replaced only with permission and from a complete backup.
         run_in_volume("vol-db", "rm -rf /v/a && echo newer > /v/newer");
         let newer = run_in_volume("vol-db", "ls /v");
         let not_empty = restore_from("vol-db", ReplacePolicy::Forbidden, &saved)
@@ -100,14 +102,15 @@ fn restore_is_exact_and_atomic() {
             .await
             .expect("restore");
         assert_eq!(run_in_volume("vol-db", DESCRIBE_FILES), before);
-        assert_eq!(names(), "vol-copy\nvol-db");
-        let left = shared().docker(&["ps", "-aq", "-f", "label=io.shoal.carrier"]);
-        assert_eq!(left, "", "no helper container remains");
+        assert_eq!(volume_names(), "vol-copy\nvol-db");
+        // `io.shoal.carrier` is the label of helper containers.
+        let helpers = shared().docker(&["ps", "-aq", "-f", "label=io.shoal.carrier"]);
+        assert_eq!(helpers, "", "no helper container remains");
 
         let missing = take_backup("vol-none", LiveBackup::Allowed).await.unwrap_err();
         assert_eq!(missing, VolumeError::Missing("vol-none".to_owned()));
         assert_eq!(
-            names(),
+            volume_names(),
             "vol-copy\nvol-db",
             "the backup did not create the missing volume"
         );
@@ -117,20 +120,20 @@ fn restore_is_exact_and_atomic() {
 #[test]
 fn volume_in_use_blocks_removal_and_non_live_backup() {
     let bed = shared();
-    let user = bed.docker(&[
+    let container = bed.docker(&[
         "run",
         "-d",
         "--network",
         "none",
         "-v",
-        "used:/v",
+        "in-use:/v",
         IMAGE,
         "sleep",
         "1000",
     ]);
     let cluster = facts().cluster;
     block_on(async {
-        let error = take_backup("used", LiveBackup::Forbidden)
+        let error = take_backup("in-use", LiveBackup::Forbidden)
             .await
             .unwrap_err()
             .to_string();
@@ -138,35 +141,40 @@ fn volume_in_use_blocks_removal_and_non_live_backup() {
             error.contains("which the cluster does not manage") && error.contains("--live"),
             "{error}"
         );
-        take_backup("used", LiveBackup::Allowed)
+        take_backup("in-use", LiveBackup::Allowed)
             .await
             .expect("a live backup is allowed");
-        let error = remove(&*bed.engine, cluster, "used").await.unwrap_err();
+        let error = remove(&*bed.engine, cluster, "in-use").await.unwrap_err();
         assert!(matches!(error, VolumeError::InUse { .. }), "{error}");
-        run_in_volume("beside", "echo 1 > /v/file");
-        let error = bed.engine.exchange_volumes(cluster, "used", "beside").await;
+        run_in_volume("swap-source", "echo 1 > /v/file");
+        let error = bed
+            .engine
+            .exchange_volumes(cluster, "in-use", "swap-source")
+            .await;
         assert!(matches!(error, Err(EngineError::Conflict(_))), "{error:?}");
         assert_eq!(
-            run_in_volume("beside", "cat /v/file"),
+            run_in_volume("swap-source", "cat /v/file"),
             "1",
             "the volume swap was reverted"
         );
         let all = list(&*bed.engine, cluster, SizeMode::Measure)
             .await
             .expect("list volumes");
-        let (used, size) = all
+        let (volume_in_use, size) = all
             .iter()
-            .find(|(volume, _)| volume.plan.name == "used")
+            .find(|(volume, _)| volume.plan.name == "in-use")
             .expect("the volume is listed");
         assert_eq!(
-            (used.users.len(), used.users[0].owner, *size),
+            (volume_in_use.users.len(), volume_in_use.users[0].owner, *size),
             (1, ContainerOwner::Foreign, Some(0))
         );
-        assert!(used.created_at.as_ms() > 1_700_000_000_000 && used.is_host_dir());
-        bed.docker(&["rm", "-f", &user]);
-        remove(&*bed.engine, cluster, "used").await.expect("removed");
-        remove(&*bed.engine, cluster, "beside").await.expect("removed");
-        assert_eq!(bed.docker(&["volume", "ls", "-q", "-f", "name=used"]), "");
+        assert!(volume_in_use.created_at.as_ms() > 1_700_000_000_000 && volume_in_use.is_host_dir());
+        bed.docker(&["rm", "-f", &container]);
+        remove(&*bed.engine, cluster, "in-use").await.expect("removed");
+        remove(&*bed.engine, cluster, "swap-source")
+            .await
+            .expect("removed");
+        assert_eq!(bed.docker(&["volume", "ls", "-q", "-f", "name=in-use"]), "");
     });
 }
 

@@ -34,8 +34,8 @@ pub(crate) fn cluster() -> View {
     web.aliases.insert(network(), vec!["www".to_owned()]);
     view.services.insert(service(1), web);
     let task = TaskId::new(Timestamp::from_ms(1), 1);
-    let end = endpoint(service(1), network(), TASK, node(1));
-    view.endpoints.insert(task, end);
+    let task_endpoint = endpoint(service(1), network(), TASK, node(1));
+    view.endpoints.insert(task, task_endpoint);
     view
 }
 
@@ -54,11 +54,13 @@ pub(crate) fn container(port: &str, address: Ipv4Addr) -> NetNamespace {
 
 /// Sends an A query for `name` over TCP and returns the raw response.
 fn query_over_tcp(name: &str) -> Vec<u8> {
+    // The header: id 7, recursion desired, one question.
     let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         query.push(u8::try_from(label.len()).expect("the label length fits in a byte"));
         query.extend(label.bytes());
     }
+    // The end of the name, type A, class IN.
     query.extend([0, 0, 1, 0, 1]);
     let length = u16::try_from(query.len()).expect("short").to_be_bytes();
     let mut stream = TcpStream::connect((GATEWAY, 53)).expect("a connection");
@@ -105,11 +107,11 @@ fn redirects_gateway_port_53_only_for_containers() {
         assert_eq!(*dns.problems().borrow(), [].into());
         // The host's own connections to port 53 are not redirected. This one is the first that the host
         // resolver accepts, so no container query reached it.
-        let own = TcpStream::connect((GATEWAY, 53)).expect("the host's resolver");
+        let host_connection = TcpStream::connect((GATEWAY, 53)).expect("the host's resolver");
         let (_, caller) = host_resolver
             .accept()
             .expect("the host's resolver receives the connection");
-        assert_eq!(caller, own.local_addr().expect("bound"));
+        assert_eq!(caller, host_connection.local_addr().expect("bound"));
         assert!(TcpStream::connect((GATEWAY, DNS_PORT)).is_ok());
     });
 }
@@ -124,8 +126,8 @@ fn standalone_container_resolves_services_via_the_host_resolver_address() {
             .get_mut(&network())
             .expect("the fixture's network exists");
         network.external_access = ExternalAccess::Allowed;
-        let (manual, task) = (
-            container("hand", [10, 128, 128, 20].into()),
+        let (standalone, task) = (
+            container("standalone", [10, 128, 128, 20].into()),
             container("task1", TASK),
         );
         let kernel = LinuxKernel::open().expect("netlink");
@@ -140,12 +142,12 @@ fn standalone_container_resolves_services_via_the_host_resolver_address() {
             let lookup = |container: &NetNamespace, server: &str| {
                 container.try_run(&format!("timeout 3 busybox nslookup -type=a web {server}"))
             };
-            wait_until("a DNS response", || lookup(&manual, "198.51.100.53").is_ok());
-            let output = lookup(&manual, "198.51.100.53").expect("a DNS response");
+            wait_until("a DNS response", || lookup(&standalone, "198.51.100.53").is_ok());
+            let output = lookup(&standalone, "198.51.100.53").expect("a DNS response");
             assert!(output.contains(&format!("Address: {VIRTUAL_IP}")), "{output}");
             // Queries are not redirected if they go to another resolver, or if they are a task's fallback to
             // the host's resolver. Neither server exists here, so both lookups fail.
-            assert!(lookup(&manual, "198.51.100.54").is_err());
+            assert!(lookup(&standalone, "198.51.100.54").is_err());
             assert!(lookup(&task, "198.51.100.53").is_err());
         });
         queries.await.expect("the DNS queries succeed");

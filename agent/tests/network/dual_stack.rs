@@ -1,4 +1,6 @@
 //! Tests that IPv6 traffic behaves like IPv4 traffic on two nodes with dual-stack networks.
+//!
+//! They run on the test bed `packets::Bed`, which describes the hosts, containers and addresses.
 
 mod firewall;
 mod wireguard;
@@ -27,7 +29,7 @@ const MEMBERS: [(&str, u8, u8); 5] = [
     ("task2", 1, 102),
     ("caller1", 1, 51),
     ("caller2", 1, 52),
-    ("stranger", 2, 61),
+    ("outsider", 2, 61),
 ];
 
 fn prefix() -> Ipv6Prefix {
@@ -39,10 +41,11 @@ pub(crate) fn to_ipv6(ipv4: Ipv4Addr) -> Ipv6Addr {
 }
 
 /// Returns the IPv6 counterpart of an address in brackets, as written before a port.
-pub(crate) fn at(ipv4: Ipv4Addr) -> String {
+pub(crate) fn ipv6_host(ipv4: Ipv4Addr) -> String {
     format!("[{}]", to_ipv6(ipv4))
 }
 
+/// Returns the view with IPv6 enabled on the overlay, all networks and all peers.
 pub(crate) fn with_ipv6(mut view: View) -> View {
     view.overlay.prefix = Some(prefix());
     for network in view.networks.values_mut() {
@@ -51,22 +54,23 @@ pub(crate) fn with_ipv6(mut view: View) -> View {
     for id in view.peers.clone().keys() {
         let peer = &mut view.peers[id];
         let [.., last] = peer.host.octets();
-        let own = format!("fd99::{last}").parse().expect("an address");
-        peer.ipv6 = Some([own].into());
+        let peer_address = format!("fd99::{last}").parse().expect("an address");
+        peer.ipv6 = Some([peer_address].into());
     }
     view
 }
 
-pub(crate) fn dual_stack_view(at: usize, ready: &[&str]) -> View {
-    with_ipv6(cluster(at, ready))
+pub(crate) fn dual_stack_view(node_index: usize, ready: &[&str]) -> View {
+    with_ipv6(cluster(node_index, ready))
 }
 
 /// Adds IPv6 addresses to all hosts, bridges and containers of a test bed, as the operator and the Engine
 /// would.
 pub(crate) fn enable_ipv6(bed: &mut Bed) {
-    let filtered = |namespace: &NetNamespace| namespace.run("sysctl -n net.bridge.bridge-nf-call-iptables");
+    let bridge_filtering =
+        |namespace: &NetNamespace| namespace.run("sysctl -n net.bridge.bridge-nf-call-iptables");
     for (index, node) in bed.nodes.iter().enumerate() {
-        let setting = filtered(node);
+        let setting = bridge_filtering(node);
         node.run(&format!(
             "sysctl -qw net.bridge.bridge-nf-call-ip6tables={}; ip addr add fd99::{}/64 dev eth0 nodad",
             setting.trim(),
@@ -80,8 +84,8 @@ pub(crate) fn enable_ipv6(bed: &mut Bed) {
     }
     bed.client.run("ip addr add fd99::99/64 dev eth0 nodad");
     for (name, n, last) in MEMBERS {
-        let on = usize::from(name.ends_with('2'));
-        let gateway = to_ipv6(block(n, on).first());
+        let node_index = usize::from(name.ends_with('2'));
+        let gateway = to_ipv6(block(n, node_index).first());
         bed.containers[name].run(&format!(
             "ip addr add {}/116 dev eth0 nodad && ip -6 route add default via {gateway}",
             to_ipv6(address(n, last))
@@ -113,11 +117,11 @@ pub(crate) fn bracketed_set(addresses: &[&str]) -> BTreeSet<String> {
 fn virtual_ip_balances_over_ipv6() {
     with_dual_stack("vip6", |bed| {
         bed.settle_as(&["task1", "task2"], dual_stack_view);
-        let virtual_ip = at(address(1, 2));
+        let virtual_ip = ipv6_host(address(1, 2));
         for (from, host) in [("caller1", 51), ("caller2", 52)] {
-            let own = to_ipv6(address(1, host)).to_string();
+            let caller_address = to_ipv6(address(1, host)).to_string();
             let seen = sample_backends(&bed.containers[from], &virtual_ip);
-            assert_eq!(seen, (both_tasks(), bracketed_set(&[&own])), "{from}");
+            assert_eq!(seen, (both_tasks(), bracketed_set(&[&caller_address])), "{from}");
         }
         for from in ["task1", "task2"] {
             let responders = sample_backends(&bed.containers[from], &virtual_ip).0;
@@ -132,7 +136,7 @@ fn virtual_ip_balances_over_ipv6() {
             ("caller2", 101),
             ("caller2", 102),
         ] {
-            let response = http_get(&bed.containers[from], &at(address(1, to)));
+            let response = http_get(&bed.containers[from], &ipv6_host(address(1, to)));
             assert!(response.is_ok(), "{from} to {to}: {response:?}");
         }
         // IPv4 is unaffected.
@@ -147,13 +151,17 @@ fn virtual_ip_balances_over_ipv6() {
 fn published_port_works_over_ipv6_and_preserves_the_client_address() {
     with_dual_stack("mesh6", |bed| {
         bed.settle_as(&["task1", "task2"], dual_stack_view);
-        for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
-            let seen = sample_backends(&bed.client, at);
-            assert_eq!(seen, (both_tasks(), bracketed_set(&["fd99::99"])), "{at}");
+        for target in ["[fd99::11]:8001", "[fd99::12]:8001"] {
+            let seen = sample_backends(&bed.client, target);
+            assert_eq!(seen, (both_tasks(), bracketed_set(&["fd99::99"])), "{target}");
         }
         for node in &bed.nodes {
-            for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
-                assert_eq!(sample_backends(node, at).0, both_tasks(), "from a node: {at}");
+            for target in ["[fd99::11]:8001", "[fd99::12]:8001"] {
+                assert_eq!(
+                    sample_backends(node, target).0,
+                    both_tasks(),
+                    "from a node: {target}"
+                );
             }
             let stderr = http_get(node, "[::1]:8001").expect_err("published ports are not reachable on ::1");
             assert!(
@@ -161,18 +169,18 @@ fn published_port_works_over_ipv6_and_preserves_the_client_address() {
                 "the connection must be refused, so that clients fall back to 127.0.0.1: {stderr}"
             );
         }
-        let outsider = &bed.containers["stranger"];
+        let outsider = &bed.containers["outsider"];
         assert_eq!(
             sample_backends(outsider, "[fd99::11]:8001").0,
             both_tasks(),
             "from another network"
         );
         bed.settle_as(&["task2"], dual_stack_view);
-        for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
+        for target in ["[fd99::11]:8001", "[fd99::12]:8001"] {
             assert_eq!(
-                sample_backends(&bed.client, at).0,
+                sample_backends(&bed.client, target).0,
                 ["task2".to_owned()].into(),
-                "{at}"
+                "{target}"
             );
         }
     });
@@ -180,13 +188,13 @@ fn published_port_works_over_ipv6_and_preserves_the_client_address() {
 
 /// Returns a view with the same tasks on the cluster's built-in network, where they are isolated from each
 /// other, have no virtual IPs and are reachable only through published ports.
-fn isolated_view(at: usize, ready: &[&str]) -> View {
-    let mut view = dual_stack_view(at, ready);
-    let here = view.node;
+fn isolated_view(node_index: usize, ready: &[&str]) -> View {
+    let mut view = dual_stack_view(node_index, ready);
+    let local_node = view.node;
     view.networks.remove(&network(2));
-    let own = view.networks.get_mut(&network(1)).expect("the network exists");
-    (own.isolation, own.attachable) = (Isolation::Isolated, false);
-    own.blocks.retain(|node, _| *node == here);
+    let builtin = view.networks.get_mut(&network(1)).expect("the network exists");
+    (builtin.isolation, builtin.attachable) = (Isolation::Isolated, false);
+    builtin.blocks.retain(|node, _| *node == local_node);
     for service in view.services.values_mut() {
         service.addresses.clear();
     }
@@ -195,15 +203,15 @@ fn isolated_view(at: usize, ready: &[&str]) -> View {
 
 #[test]
 fn published_port_of_isolated_tasks_works_over_ipv6() {
-    with_dual_stack("lone6", |bed| {
+    with_dual_stack("isolated6", |bed| {
         bed.settle_as(&["task1", "task2"], isolated_view);
-        for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
-            let seen = sample_backends(&bed.client, at);
-            assert_eq!(seen, (both_tasks(), bracketed_set(&["fd99::99"])), "{at}");
+        for target in ["[fd99::11]:8001", "[fd99::12]:8001"] {
+            let seen = sample_backends(&bed.client, target);
+            assert_eq!(seen, (both_tasks(), bracketed_set(&["fd99::99"])), "{target}");
         }
         for (from, to) in [("caller1", 101), ("caller1", 102), ("task1", 102)] {
-            let stderr =
-                http_get(&bed.containers[from], &at(address(1, to))).expect_err("the tasks are isolated");
+            let stderr = http_get(&bed.containers[from], &ipv6_host(address(1, to)))
+                .expect_err("the tasks are isolated");
             assert!(!stderr.contains("refused"), "{from} to {to}: {stderr}");
         }
         let from = &bed.containers["caller1"];
@@ -213,11 +221,11 @@ fn published_port_of_isolated_tasks_works_over_ipv6() {
             "through the published port"
         );
         bed.settle_as(&["task2"], isolated_view);
-        for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
+        for target in ["[fd99::11]:8001", "[fd99::12]:8001"] {
             assert_eq!(
-                sample_backends(&bed.client, at).0,
+                sample_backends(&bed.client, target).0,
                 ["task2".to_owned()].into(),
-                "{at}"
+                "{target}"
             );
         }
     });
@@ -228,38 +236,39 @@ fn service_without_ready_tasks_refuses_ipv6_connections() {
     with_dual_stack("refuse6", |bed| {
         bed.settle_as(&[], dual_stack_view);
         let calls = [
-            (&bed.containers["caller1"], at(address(1, 2))),
-            (&bed.containers["caller2"], at(address(1, 3))),
-            (&bed.nodes[0], at(address(1, 2))),
+            (&bed.containers["caller1"], ipv6_host(address(1, 2))),
+            (&bed.containers["caller2"], ipv6_host(address(1, 3))),
+            (&bed.nodes[0], ipv6_host(address(1, 2))),
             (&bed.nodes[0], "[::1]:8001".to_owned()),
             (&bed.client, "[fd99::11]:8001".to_owned()),
             (&bed.client, "[fd99::12]:8003".to_owned()),
         ];
-        for (from, at) in calls {
-            let stderr = http_get(from, &at).expect_err("the service has no ready task");
-            assert!(stderr.contains("refused"), "{at}: {stderr}");
+        for (from, target) in calls {
+            let stderr = http_get(from, &target).expect_err("the service has no ready task");
+            assert!(stderr.contains("refused"), "{target}: {stderr}");
         }
     });
 }
 
 #[test]
 fn task_ipv6_addresses_are_unreachable_from_outside_their_network() {
-    with_dual_stack("apart6", |bed| {
+    with_dual_stack("isolation6", |bed| {
         bed.settle_as(&["task1", "task2"], dual_stack_view);
         bed.client.run("ip -6 route add fd12:3456:789a::/48 via fd99::11");
-        for from in [&bed.containers["stranger"], &bed.client] {
+        for from in [&bed.containers["outsider"], &bed.client] {
             for host in [101, 102, 2] {
-                let stderr = http_get(from, &at(address(1, host))).expect_err("the network is isolated");
+                let stderr =
+                    http_get(from, &ipv6_host(address(1, host))).expect_err("the network is isolated");
                 assert!(!stderr.contains("refused"), "{host}: {stderr}");
             }
         }
-        assert!(http_get(&bed.containers["caller1"], &at(address(1, 101))).is_ok());
+        assert!(http_get(&bed.containers["caller1"], &ipv6_host(address(1, 101))).is_ok());
     });
 }
 
 #[test]
 fn egress_is_masqueraded_and_blocked_on_internal_networks() {
-    with_dual_stack("out6", |bed| {
+    with_dual_stack("egress6", |bed| {
         let scripts = bed.dir.join("task1");
         bed.client.run("sysctl -qw net.ipv6.bindv6only=1");
         let _serving = bed
@@ -267,22 +276,22 @@ fn egress_is_masqueraded_and_blocked_on_internal_networks() {
             .start(&format!("busybox httpd -f -p [::]:80 -h {}", scripts.display()));
         wait_until("the client listens", || http_get(&bed.client, "[::1]").is_ok());
         bed.settle_as(&["task1", "task2"], dual_stack_view);
-        let seen = sample_backends(&bed.containers["stranger"], "[fd99::99]").1;
+        let seen = sample_backends(&bed.containers["outsider"], "[fd99::99]").1;
         assert_eq!(seen, bracketed_set(&["fd99::11"]));
-        bed.settle_as(&["task1", "task2"], |at, ready| {
-            let mut view = dual_stack_view(at, ready);
+        bed.settle_as(&["task1", "task2"], |node_index, ready| {
+            let mut view = dual_stack_view(node_index, ready);
             let internal = view.networks.get_mut(&network(2)).expect("the network exists");
             internal.external_access = ExternalAccess::Blocked;
             view
         });
-        let outsider = &bed.containers["stranger"];
+        let outsider = &bed.containers["outsider"];
         outsider.run("ip -6 neigh flush dev eth0");
         assert!(
             http_get(outsider, "[fd99::99]").is_err(),
             "an internal network has no egress"
         );
         // Neighbour discovery still works: the connection is refused by the node instead of timing out.
-        let gateway = at(block(2, 0).first());
+        let gateway = ipv6_host(block(2, 0).first());
         let stderr = http_get(outsider, &gateway).expect_err("the gateway has no listener");
         assert!(stderr.contains("refused"), "{stderr}");
     });
@@ -302,6 +311,8 @@ fn repairs_ipv6_drift_in_one_pass() {
         add_service(&mut service_view, 1, 6);
         let service_view = with_ipv6(service_view);
         assert!(!reconcile(&kernel, &service_view).await.is_empty());
+        // `shlvx` is the tunnel device. Shoal's routes have protocol 171, and its rules have priorities from
+        // 17900.
         for fault in [
             "ip -6 route flush proto 171".to_owned(),
             format!(
@@ -335,19 +346,17 @@ fn repairs_ipv6_drift_in_one_pass() {
             assert_foreign_objects_exist();
         }
         // Switching a network back to IPv4 only removes all its IPv6 state.
-        reconcile(&kernel, &{
-            let mut ipv4_only = service_view.clone();
-            ipv4_only
-                .networks
-                .values_mut()
-                .for_each(|network| network.prefix = None);
-            ipv4_only
-        })
-        .await;
-        let left = run("ip -6 route show proto 171; ip -6 rule; nft list tables; ip -6 neigh show proxy");
+        let mut ipv4_only = service_view.clone();
+        ipv4_only
+            .networks
+            .values_mut()
+            .for_each(|network| network.prefix = None);
+        reconcile(&kernel, &ipv4_only).await;
+        let remaining =
+            run("ip -6 route show proto 171; ip -6 rule; nft list tables; ip -6 neigh show proxy");
         assert!(
-            !left.contains("179") && !left.contains("ip6 shoal") && !left.contains("fd12"),
-            "{left}"
+            !remaining.contains("179") && !remaining.contains("ip6 shoal") && !remaining.contains("fd12"),
+            "{remaining}"
         );
     });
 }
@@ -391,30 +400,30 @@ fn the_first_container_of_a_bridge_is_reached_at_once() {
 
 #[test]
 fn recreated_container_is_reachable() {
-    let mut bed = Bed::new("again6", Bridging::Plain);
+    let mut bed = Bed::new("recreate6", Bridging::Plain);
     enable_ipv6(&mut bed);
     bed.settle_as(&["task1", "task2"], dual_stack_view);
-    let to = at(address(1, 102));
-    assert!(http_get(&bed.containers["caller1"], &to).is_ok());
-    assert!(http_get(&bed.containers["caller2"], &to).is_ok());
+    let target = ipv6_host(address(1, 102));
+    assert!(http_get(&bed.containers["caller1"], &target).is_ok());
+    assert!(http_get(&bed.containers["caller2"], &target).is_ok());
     // The Engine derives the MAC address from the IP address, so a recreated container gets the same one.
     let task = &bed.containers["task2"];
-    let link = task.run("ip -o link show eth0 | sed 's/.*ether //; s/ .*//'");
-    let (bridge, own) = (naming::bridge(network(1)), to_ipv6(address(1, 102)));
+    let mac = task.run("ip -o link show eth0 | sed 's/.*ether //; s/ .*//'");
+    let (bridge, task_address) = (naming::bridge(network(1)), to_ipv6(address(1, 102)));
     bed.nodes[1].run(&format!(
         "ip link del v102 && ip link add v102 mtu 1450 type veth peer name eth0 mtu 1450 address {} netns {}
          ip link set v102 master {bridge} up",
-        link.trim(),
+        mac.trim(),
         task.pid()
     ));
     task.run(&format!(
-        "ip addr add {own}/116 dev eth0 nodad && ip link set eth0 up && ip -6 route add default via {}",
+        "ip addr add {task_address}/116 dev eth0 nodad && ip link set eth0 up && ip -6 route add default via {}",
         to_ipv6(block(1, 1).first())
     ));
     bed.settle_as(&["task1", "task2"], dual_stack_view);
     for from in ["caller1", "caller2"] {
         wait_until("the recreated container is reachable", || {
-            http_get(&bed.containers[from], &to).is_ok()
+            http_get(&bed.containers[from], &target).is_ok()
         });
     }
 }

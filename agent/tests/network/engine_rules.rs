@@ -22,7 +22,7 @@ fn bed(name: &str) -> Bed {
 }
 
 /// Runs one firewall pass on a node. `None` removes Shoal's rules.
-fn update(node: &NetNamespace, allow_rules: Option<&AllowRules>) -> FirewallStatus {
+fn sync_firewall(node: &NetNamespace, allow_rules: Option<&AllowRules>) -> FirewallStatus {
     node.within(async || {
         LinuxKernel::open()
             .expect("netlink")
@@ -32,14 +32,14 @@ fn update(node: &NetNamespace, allow_rules: Option<&AllowRules>) -> FirewallStat
 }
 
 /// Runs the firewall pass on both nodes, checks that it has settled, and returns the reported problems.
-fn update_all(bed: &Bed) -> Vec<String> {
+fn sync_all_firewalls(bed: &Bed) -> Vec<String> {
     let mut problems = Vec::new();
     for (index, node) in bed.nodes.iter().enumerate() {
         let allow_rules = AllowRules::from_view(&cluster(index, &READY));
-        problems.extend(update(node, Some(&allow_rules)).problems);
+        problems.extend(sync_firewall(node, Some(&allow_rules)).problems);
         let rules = || node.run("nft --handle --stateless list ruleset");
         let settled = rules();
-        update(node, Some(&allow_rules));
+        sync_firewall(node, Some(&allow_rules));
         assert_eq!(rules(), settled, "a second pass changes nothing");
     }
     problems
@@ -50,7 +50,7 @@ fn overlay_works(bed: &Bed) -> bool {
 }
 
 fn assert_rules_are_removed(node: &NetNamespace) {
-    assert!(update(node, None).cleared);
+    assert!(sync_firewall(node, None).cleared);
     let rules = node.run("nft delete table ip shoal; nft list ruleset");
     assert!(!rules.to_lowercase().contains("shoal"), "{rules}");
 }
@@ -59,8 +59,9 @@ fn assert_rules_are_removed(node: &NetNamespace) {
 fn a_network_from_an_older_engine_works_under_engine_28() {
     let bed = bed("engine28");
     bed.nodes.iter().for_each(install_firewall);
-    assert_eq!(update_all(&bed), Vec::<String>::new());
+    assert_eq!(sync_all_firewalls(&bed), Vec::<String>::new());
     let bridge = naming::bridge(network(1));
+    // Engine 28 adds a rule for each container that drops packets to it from any other interface.
     for (node, host) in [(0, 51), (1, 102)] {
         let container = address(1, host);
         bed.nodes[node].run(&format!(
@@ -68,9 +69,10 @@ fn a_network_from_an_older_engine_works_under_engine_28() {
         ));
     }
     assert!(overlay_works(&bed), "traffic continues before the next pass");
+    // Delete the jump to Shoal's chain, which is the first rule.
     bed.nodes[1].run("iptables-nft -t raw -D PREROUTING 1");
     assert!(!overlay_works(&bed), "the Engine's rule drops tunnel traffic");
-    assert_eq!(update_all(&bed), Vec::<String>::new());
+    assert_eq!(sync_all_firewalls(&bed), Vec::<String>::new());
     assert!(overlay_works(&bed) && http_get(&bed.client, PUBLISHED).is_ok());
     assert_rules_are_removed(&bed.nodes[1]);
 }
@@ -95,7 +97,7 @@ fn internal_and_older_networks_work_under_the_nftables_backend() {
     );
     bed.nodes[1].run(&format!("nft -f - <<'X'\n{table}\nX"));
     assert!(!overlay_works(&bed), "the Engine's rules drop tunnel traffic");
-    assert_eq!(update_all(&bed), Vec::<String>::new());
+    assert_eq!(sync_all_firewalls(&bed), Vec::<String>::new());
     assert!(overlay_works(&bed));
     assert!(http_get(&bed.containers["caller2"], "10.128.16.101").is_ok());
     assert_rules_are_removed(&bed.nodes[1]);
@@ -110,7 +112,7 @@ fn docker_user_rules_restrict_published_ports_on_both_nodes() {
         (1, "-s 10.99.0.99 -j DROP"),
     ] {
         bed.nodes[node].run(&format!("iptables-nft -I DOCKER-USER {rule}"));
-        assert_eq!(update_all(&bed), Vec::<String>::new());
+        assert_eq!(sync_all_firewalls(&bed), Vec::<String>::new());
         assert!(http_get(&bed.client, PUBLISHED).is_err(), "{rule}");
         assert!(overlay_works(&bed), "{rule}");
         // An allow rule returns from DOCKER-USER before it reaches Shoal's jump.
@@ -124,7 +126,7 @@ fn a_docker_user_rule_that_breaks_the_overlay_is_reported() {
     let bed = bed("docker-user-overlay");
     bed.nodes.iter().for_each(install_firewall);
     bed.nodes[1].run("iptables-nft -I DOCKER-USER ! -s 192.0.2.2 -j DROP");
-    let problems = update_all(&bed);
+    let problems = sync_all_firewalls(&bed);
     assert!(!overlay_works(&bed));
     let rule = "`-A DOCKER-USER ! -s 192.0.2.2/32 -j DROP` drops traffic between tasks on network net1";
     assert!(problems.len() == 1 && problems[0].contains(rule), "{problems:?}");
@@ -140,7 +142,7 @@ fn a_table_that_another_program_owns_is_reported_in_one_line() {
     wait_until("the table exists", || {
         node.run("nft list tables").contains("wall")
     });
-    let state = update(&node, Some(&AllowRules::from_view(&cluster(0, &READY))));
+    let state = sync_firewall(&node, Some(&AllowRules::from_view(&cluster(0, &READY))));
     assert_eq!((state.problems.len(), state.installed.len()), (1, 0), "{state:?}");
     let problem = &state.problems[0];
     assert!(

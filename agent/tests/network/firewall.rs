@@ -121,20 +121,20 @@ pub(crate) const FIREWALLD: &str = "table inet firewalld {
 /// The commands that reload a firewall from scratch and list its rules.
 struct Firewall {
     load: String,
-    read: &'static str,
+    list: &'static str,
 }
 
-fn ufw(kind: &str, read: &'static str) -> Firewall {
+fn ufw(program: &str, list: &'static str) -> Firewall {
     Firewall {
-        load: format!("{kind}-restore <<'X'\n{UFW}X"),
-        read,
+        load: format!("{program}-restore <<'X'\n{UFW}X"),
+        list,
     }
 }
 
 fn firewalld() -> Firewall {
     Firewall {
         load: format!("nft delete table inet firewalld 2>/dev/null; nft -f - <<'X'\n{FIREWALLD}X"),
-        read: "nft list table inet firewalld",
+        list: "nft list table inet firewalld",
     }
 }
 
@@ -167,7 +167,7 @@ impl Clients {
             .expect("set the read timeout");
         Self {
             peer: neighbour("peer0", PEER),
-            outsider: neighbour("strange0", OUTSIDER),
+            outsider: neighbour("outsider0", OUTSIDER),
             task: container("task1", TASK),
             probes,
         }
@@ -177,7 +177,7 @@ impl Clients {
     fn probe(&self, from: &NetNamespace) -> bool {
         from.within(async || {
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("a port");
-            socket.send_to(b"well?", (HOST, PROBE_PORT)).expect("sent");
+            socket.send_to(b"probe", (HOST, PROBE_PORT)).expect("sent");
         });
         self.probes.recv_from(&mut [0; 16]).is_ok()
     }
@@ -190,7 +190,7 @@ impl Clients {
 
 /// Lists the firewall's rules without comments and counters.
 fn rules(firewall: &Firewall) -> Vec<String> {
-    let text = run(firewall.read);
+    let text = run(firewall.list);
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     let lines = lines.map(|line| line.split(" [").next().unwrap_or_default().to_owned());
     lines.collect()
@@ -206,12 +206,11 @@ fn run_scenario(firewall: Firewall) {
         reconcile(&kernel, &view).await;
         run(&firewall.load);
         let before = rules(&firewall);
-        let (view, dns, reconciler) = (
-            Arc::new(view),
-            DnsServer::start(DnsServerConfig::default()),
-            FirewallReconciler::start(Arc::new(kernel), Probes::default()),
-        );
+        let view = Arc::new(view);
+        let dns = DnsServer::start(DnsServerConfig::default());
+        let reconciler = FirewallReconciler::start(Arc::new(kernel), Probes::default());
         dns.set_view(Arc::clone(&view));
+        // Without the allow rules, the firewall blocks cluster traffic.
         let blocked = spawn_blocking(move || {
             assert!(
                 !clients.probe(&clients.peer) && !clients.resolves(),
@@ -220,6 +219,7 @@ fn run_scenario(firewall: Firewall) {
             clients
         });
         let clients = blocked.await.expect("the client checks pass");
+        // The allow rules let only cluster traffic pass.
         reconciler.set_view(&view);
         let mut state = reconciler.status();
         let status = tokio::time::timeout(
@@ -245,17 +245,19 @@ fn run_scenario(firewall: Firewall) {
                 !clients.probe(&clients.outsider),
                 "the probe port is open to hosts outside the cluster"
             );
-            let ssh = format!("timeout 2 busybox nc {HOST} 4604 </dev/null");
+            let connect_to_other_port = format!("timeout 2 busybox nc {HOST} 4604 </dev/null");
             assert!(
-                clients.peer.try_run(&ssh).is_err(),
+                clients.peer.try_run(&connect_to_other_port).is_err(),
                 "an unrelated port was opened"
             );
+            // A reload deletes the allow rules, and the reconciler restores them.
             run(&load);
             wait_until("probes and DNS queries pass the firewall after a reload", || {
                 clients.probe(&clients.peer) && clients.resolves()
             });
         });
         calls.await.expect("the client checks pass");
+        // Leaving the cluster removes the allow rules.
         reconciler.clear();
         let cleared = tokio::time::timeout(Duration::from_secs(20), state.wait_for(|state| state.cleared));
         cleared
@@ -285,11 +287,11 @@ fn works_with_firewalld() {
 fn a_host_without_a_firewall_stays_as_it_is() {
     in_new_namespace(async || {
         host();
-        let (old, nft) = (
+        let (list_legacy_tables, list_nft_rules) = (
             "cat /proc/thread-self/net/ip_tables_names 2>/dev/null; true",
             "nft list ruleset",
         );
-        let before = (run(old), run(nft));
+        let before = (run(list_legacy_tables), run(list_nft_rules));
         let reconciler =
             FirewallReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), Probes::default());
         reconciler.set_view(&Arc::new(cluster()));
@@ -300,7 +302,7 @@ fn a_host_without_a_firewall_stays_as_it_is() {
             .await
             .expect("the cleanup finishes before the timeout")
             .expect("the reconciler is running");
-        assert_eq!((run(old), run(nft)), before);
+        assert_eq!((run(list_legacy_tables), run(list_nft_rules)), before);
     });
 }
 

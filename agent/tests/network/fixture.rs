@@ -1,4 +1,7 @@
 //! Fixtures: the first node's view of a three-node cluster, and that node's host.
+//!
+//! A view is the network state that the managers send to one node: its peers, networks, services and
+//! endpoints.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -75,9 +78,9 @@ pub(crate) fn view() -> View {
     }
 }
 
-/// Returns a service on network `on`, with the virtual IP `address` and the given published TCP ports.
+/// Returns a service on `network`, with the virtual IP `address` and the given published TCP ports.
 pub(crate) fn published_service(
-    on: NetworkId,
+    network: NetworkId,
     address: Ipv4Addr,
     ports: &[(u16, Option<Ipv4Addr>)],
 ) -> ViewService {
@@ -93,21 +96,21 @@ pub(crate) fn published_service(
         name: address.to_string(),
         mode: EndpointMode::Vip,
         aliases: BTreeMap::new(),
-        addresses: BTreeMap::from([(on, address)]),
+        addresses: BTreeMap::from([(network, address)]),
         ports: ports.collect(),
     }
 }
 
 /// Returns a ready endpoint with one address.
-pub(crate) fn endpoint(of: ServiceId, on: NetworkId, address: Ipv4Addr, node: NodeId) -> Endpoint {
+pub(crate) fn endpoint(service: ServiceId, network: NetworkId, address: Ipv4Addr, node: NodeId) -> Endpoint {
     Endpoint {
         names: Vec::new(),
-        service: of,
+        service,
         slot: None,
         node,
-        addresses: BTreeMap::from([(on, address)]),
+        addresses: BTreeMap::from([(network, address)]),
         aliases: BTreeMap::new(),
-        mesh: Some(on),
+        mesh: Some(network),
         state: EndpointState::Ready,
     }
 }
@@ -118,17 +121,17 @@ pub(crate) fn add_service(view: &mut View, number: u16, tasks: u16) {
     let [high, low] = number.to_be_bytes();
     for task in 0..tasks {
         let address = u32::from(Ipv4Addr::new(10, 128, 8, 0)) + u32::from(number * 16 + task);
-        let on = node(u8::try_from(task % 3).expect("small") + 1);
+        let task_node = node(u8::try_from(task % 3).expect("small") + 1);
         let id = TaskId::new(Timestamp::from_ms(number.into()), task.into());
-        let endpoint = endpoint(service(number), network(), address.into(), on);
+        let endpoint = endpoint(service(number), network(), address.into(), task_node);
         view.endpoints.insert(id, endpoint);
     }
     let ports = [
         (10_000 + number, None),
         (20_000 + number, Some(Ipv4Addr::LOCALHOST)),
     ];
-    let of = published_service(network(), [10, 128, high, low].into(), &ports);
-    view.services.insert(service(number), of);
+    let view_service = published_service(network(), [10, 128, high, low].into(), &ports);
+    view.services.insert(service(number), view_service);
 }
 
 /// Sets up the host in the current namespace: an underlay device with the host's address, the network's

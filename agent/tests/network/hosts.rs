@@ -1,5 +1,7 @@
 //! Tests of unusual hosts: behind NAT, with a VPN's routing rules, upgraded in place, or with leftover
 //! bridges.
+//!
+//! Most run on the test bed `packets::Bed`, which describes the hosts, containers and addresses.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -24,6 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[test]
 fn a_node_behind_one_to_one_nat_joins_the_overlay() {
     let bed = Bed::new("nat", Bridging::Plain);
+    // The switch translates between the second node's address and this public address.
     let public = [10, 99, 0, 112].into();
     bed.switch.run(
         "sysctl -qw net.ipv4.ip_forward=1 net.bridge.bridge-nf-call-iptables=0
@@ -46,9 +49,11 @@ fn a_node_behind_one_to_one_nat_joins_the_overlay() {
     http_get(&bed.containers["caller1"], "10.128.16.102").expect("to the node behind NAT");
     http_get(&bed.containers["caller2"], "10.128.16.101").expect("from the node behind NAT");
     let tunnel = bed.nodes[1].run("ip link show shlvx");
+    // The link's MTU of 1460, minus 50 bytes for VXLAN.
     assert!(tunnel.contains("mtu 1410"), "{tunnel}");
 }
 
+/// Release 0.1.0 marked the replies to node number 8 with 0x80000, which is also Tailscale's firewall mark.
 #[test]
 fn replies_to_node_8_bypass_the_routing_rules_of_tailscale() {
     let bed = Bed::new("tailscale", Bridging::Plain);

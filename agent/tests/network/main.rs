@@ -1,5 +1,8 @@
 //! Network integration tests against the real kernel. Each test runs in its own network namespaces. They
 //! require root, `ip`, `nft`, `unshare`, `curl`, `tcpdump` and `busybox`.
+//!
+//! A view is the network state that the managers send to one node: its peers, networks, services and
+//! endpoints. `fixture` builds a single host, and `packets::Bed` is a test bed of two nodes.
 
 mod dns;
 mod dual_stack;

@@ -38,10 +38,10 @@ pub(crate) async fn apply_view(reconciler: &NetworkReconciler, view: &View, inde
     });
     let mut status = reconciler.status();
     let applied = status.wait_for(|status| status.applied == index);
-    let waited = tokio::time::timeout(Duration::from_secs(60), applied)
+    let in_time = tokio::time::timeout(Duration::from_secs(60), applied)
         .await
         .is_ok();
-    assert!(waited, "{:?}", reconciler.status().borrow());
+    assert!(in_time, "{:?}", reconciler.status().borrow());
 }
 
 /// Waits until the kernel matches `view`, and returns the elapsed time.
@@ -69,6 +69,7 @@ fn repairs_drift_automatically() {
         let mut service_view = view();
         add_service(&mut service_view, 1, 6);
         let _reconciler = start_reconciler(&kernel, &service_view).await;
+        // `shlvx` is the tunnel device, and Shoal's routing rules have priorities from 17900.
         for fault in [
             "ip route del 10.128.8.17",
             "ip rule del pref 17905",
@@ -117,6 +118,7 @@ fn isolates_a_new_bridge_port_promptly() {
 fn deletes_conntrack_entries_of_a_removed_task() {
     in_new_namespace(async || {
         let kernel = LinuxKernel::open().expect("netlink");
+        // Add two task addresses. A rule that uses `ct` turns on connection tracking in this namespace.
         run(
             "ip addr add 10.128.8.17/32 dev lo; ip addr add 10.128.8.18/32 dev lo
              nft 'add table ip track; add chain ip track out { type filter hook output priority 0; }'
@@ -131,32 +133,32 @@ fn deletes_conntrack_entries_of_a_removed_task() {
                 .send_to(b"x", task.local_addr().expect("bound"))
                 .expect("send a datagram");
         }
-        let gone = StaleFlows {
+        let removed_flows = StaleFlows {
             removed: [std::net::Ipv4Addr::from(addresses[0]).into()].into(),
             ..StaleFlows::default()
         };
         assert_eq!(
             kernel
-                .delete_connections(&gone)
+                .delete_connections(&removed_flows)
                 .await
                 .expect("delete conntrack entries"),
             1
         );
         assert_eq!(
             kernel
-                .delete_connections(&gone)
+                .delete_connections(&removed_flows)
                 .await
                 .expect("delete conntrack entries"),
             0,
             "the entry is already deleted"
         );
-        let aside = StaleFlows {
+        let draining_flows = StaleFlows {
             draining: [std::net::Ipv4Addr::from(addresses[1]).into()].into(),
             ..StaleFlows::default()
         };
         assert_eq!(
             kernel
-                .delete_connections(&aside)
+                .delete_connections(&draining_flows)
                 .await
                 .expect("delete conntrack entries"),
             1
@@ -168,6 +170,7 @@ fn deletes_conntrack_entries_of_a_removed_task() {
 fn skips_conntrack_entries_of_closed_connections() {
     in_new_namespace(async || {
         let kernel = LinuxKernel::open().expect("netlink");
+        // Add two task addresses. A rule that uses `ct` turns on connection tracking in this namespace.
         run(
             "ip link set lo up; ip addr add 10.128.8.17/32 dev lo; ip addr add 10.128.8.18/32 dev lo
              nft 'add table ip track; add chain ip track out { type filter hook output priority 0; }'
@@ -175,16 +178,16 @@ fn skips_conntrack_entries_of_closed_connections() {
         );
         let task = std::net::Ipv4Addr::from([10, 128, 8, 17]);
         let listener = std::net::TcpListener::bind((task, 9_000)).expect("a socket");
-        let to = listener.local_addr().expect("bound");
+        let address = listener.local_addr().expect("bound");
         let flows = DnatFlows {
             tasks: [task, std::net::Ipv4Addr::from([10, 128, 8, 18])]
                 .map(Into::into)
                 .into(),
             ..DnatFlows::default()
         };
-        let closed = std::net::TcpStream::connect(to).expect("connect to the listener");
+        let closed = std::net::TcpStream::connect(address).expect("connect to the listener");
         let (server, _) = listener.accept().expect("accept the connection");
-        let open = std::net::TcpStream::connect(to).expect("connect to the listener");
+        let open = std::net::TcpStream::connect(address).expect("connect to the listener");
         assert_eq!(
             kernel
                 .count_connections(&flows)
@@ -206,11 +209,11 @@ fn skips_conntrack_entries_of_closed_connections() {
         };
         let in_time = tokio::time::timeout(Duration::from_secs(20), one_closed).await;
         in_time.expect("conntrack records the closed connection");
-        let mut gone = StaleFlows::default();
-        gone.removed.extend(&flows.tasks);
+        let mut removed_flows = StaleFlows::default();
+        removed_flows.removed.extend(&flows.tasks);
         assert_eq!(
             kernel
-                .delete_connections(&gone)
+                .delete_connections(&removed_flows)
                 .await
                 .expect("delete conntrack entries"),
             1,
@@ -219,15 +222,15 @@ fn skips_conntrack_entries_of_closed_connections() {
         );
         // Repeat with many addresses in one request.
         let more = (1..=8).map(|host| std::net::Ipv4Addr::new(10, 128, 9, host));
-        gone.removed.extend(more.map(std::net::IpAddr::from));
-        let again = std::net::TcpStream::connect(to).expect("connect to the listener");
+        removed_flows.removed.extend(more.map(std::net::IpAddr::from));
+        let new_connection = std::net::TcpStream::connect(address).expect("connect to the listener");
         assert_eq!(
             kernel
-                .delete_connections(&gone)
+                .delete_connections(&removed_flows)
                 .await
                 .expect("delete conntrack entries"),
             1
         );
-        drop((open, again));
+        drop((open, new_connection));
     });
 }

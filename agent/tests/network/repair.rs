@@ -18,6 +18,8 @@ fn repairs_drift_in_one_pass() {
         add_service(&mut service_view, 1, 6);
         add_service(&mut service_view, 2, 0);
         assert!(!reconcile(&kernel, &service_view).await.is_empty());
+        // `shlvx` is the tunnel device, Shoal's routing rules have priorities from 17900, and table
+        // 1397227522 routes replies to node 2.
         for fault in [
             "ip route del 10.128.8.17",
             "ip route del local 10.128.0.1 table local",
@@ -85,6 +87,7 @@ fn adds_and_removes_services() {
             add_service(&mut service_view, 1, tasks);
             add_service(&mut service_view, 2, 6 - tasks);
             reconcile(&kernel, &service_view).await;
+            // `numgen` is the nftables expression that balances connections.
             assert!(run("nft list table ip shoal").contains("numgen"), "{tasks}");
         }
         reconcile(&kernel, &view()).await;

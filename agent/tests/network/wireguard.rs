@@ -1,5 +1,7 @@
 //! Tests of encrypted networks on two nodes with userspace WireGuard. They check connectivity and inspect
 //! packet captures for plaintext.
+//!
+//! They run on the test bed `packets::Bed`, which describes the hosts, containers and addresses.
 
 mod recovery;
 
@@ -24,87 +26,89 @@ use crate::packets::{Bed, both_tasks, cluster, http_get, network, sample_backend
 pub(crate) const AGENT_BINARY: &str = env!("CARGO_BIN_EXE_shoal-agent");
 pub(crate) const READY: [&str; 2] = ["task1", "task2"];
 
-pub(crate) fn key(at: usize) -> PrivateKey {
-    PrivateKey::from_bytes([u8::try_from(at).expect("small") + 1; 32])
+/// Returns a fixed private key, which differs for each index.
+pub(crate) fn key(node_index: usize) -> PrivateKey {
+    PrivateKey::from_bytes([u8::try_from(node_index).expect("small") + 1; 32])
 }
 
 /// Returns the test bed's view with its first network encrypted.
-pub(crate) fn encrypted_view(at: usize) -> View {
-    let mut view = cluster(at, &READY);
+pub(crate) fn encrypted_view(node_index: usize) -> View {
+    let mut view = cluster(node_index, &READY);
     view.networks
         .get_mut(&network(1))
         .expect("the network exists")
         .encryption = TrafficEncryption::Encrypted;
-    for (at, id) in view.peers.clone().keys().enumerate() {
-        view.peers[id].key = Some(key(at).public());
+    for (node_index, id) in view.peers.clone().keys().enumerate() {
+        view.peers[id].key = Some(key(node_index).public());
     }
     view
 }
 
-pub(crate) fn wireguard_config(at: usize) -> WireguardConfig {
-    let view = encrypted_view(at);
-    let this = view.local_peer().expect("the local node is in the view").clone();
+/// Returns the WireGuard configuration of node 0 or 1, with the other node as its only peer.
+pub(crate) fn wireguard_config(node_index: usize) -> WireguardConfig {
+    let view = encrypted_view(node_index);
+    let local = view.local_peer().expect("the local node is in the view").clone();
     let tunnel_address = |peer: &shoal_agent::network::model::view::Peer| {
         let address = peer.number.wireguard_address_in(view.overlay.subnet);
         address.expect("the block is large enough")
     };
-    let other = &view.peers[&node(u8::try_from(2 - at).expect("small"))];
+    let remote = &view.peers[&node(u8::try_from(2 - node_index).expect("small"))];
     let peer = PeerConfig {
-        endpoint: SocketAddrV4::new(other.host, WIREGUARD_PORT),
-        address: tunnel_address(other),
+        endpoint: SocketAddrV4::new(remote.host, WIREGUARD_PORT),
+        address: tunnel_address(remote),
     };
     WireguardConfig {
-        key: key(at),
-        host: this.host,
-        address: IpNet::new_assert(tunnel_address(&this).into(), 17),
+        key: key(node_index),
+        host: local.host,
+        address: IpNet::new_assert(tunnel_address(&local).into(), 17),
         port: WIREGUARD_PORT,
-        peers: BTreeMap::from([(key(1 - at).public(), peer)]),
+        peers: BTreeMap::from([(key(1 - node_index).public(), peer)]),
     }
 }
 
-pub(crate) fn socket(bed: &Bed, at: usize) -> PathBuf {
-    bed.dir.join(format!("node{at}.sock"))
+pub(crate) fn socket(bed: &Bed, node_index: usize) -> PathBuf {
+    bed.dir.join(format!("node{node_index}.sock"))
 }
 
 /// Returns the executable and socket paths of a node's userspace WireGuard.
-pub(crate) fn wireguard_paths(bed: &Bed, at: usize) -> UserspaceProcess {
+pub(crate) fn wireguard_paths(bed: &Bed, node_index: usize) -> UserspaceProcess {
     let file = PathBuf::from(AGENT_BINARY);
     UserspaceProcess {
         executable: file,
-        socket: socket(bed, at),
+        socket: socket(bed, node_index),
     }
 }
 
 /// Starts userspace WireGuard on a node, with the same command as the agent.
-pub(crate) fn start_wireguard(bed: &Bed, at: usize) -> ChildGuard {
-    let socket = socket(bed, at);
-    let running = bed.nodes[at].start(&format!("{AGENT_BINARY} tunnel shlwg {}", socket.display()));
+pub(crate) fn start_wireguard(bed: &Bed, node_index: usize) -> ChildGuard {
+    let socket = socket(bed, node_index);
+    let running = bed.nodes[node_index].start(&format!("{AGENT_BINARY} tunnel shlwg {}", socket.display()));
     wait_until("userspace WireGuard is listening", || socket.exists());
     running
 }
 
 /// Configures WireGuard and the kernel on a node. Returns the WireGuard implementation in use.
-pub(crate) fn settle(bed: &Bed, at: usize) -> Option<WireguardBackend> {
-    settle_with(bed, at, &wireguard_config(at))
+pub(crate) fn settle(bed: &Bed, node_index: usize) -> Option<WireguardBackend> {
+    settle_with(bed, node_index, &wireguard_config(node_index))
 }
 
 /// Like `settle`, with the given WireGuard configuration.
 pub(crate) fn settle_with(
     bed: &Bed,
-    at: usize,
+    node_index: usize,
     wireguard_config: &WireguardConfig,
 ) -> Option<WireguardBackend> {
-    settle_as(bed, (at, &encrypted_view(at)), wireguard_config)
+    settle_as(bed, (node_index, &encrypted_view(node_index)), wireguard_config)
 }
 
 /// Like `settle_with`, with the given view.
 pub(crate) fn settle_as(
     bed: &Bed,
-    (at, view): (usize, &View),
+    (node_index, view): (usize, &View),
     wireguard_config: &WireguardConfig,
 ) -> Option<WireguardBackend> {
-    let wireguard_paths = wireguard_paths(bed, at);
-    bed.nodes[at].within(async || {
+    let wireguard_paths = wireguard_paths(bed, node_index);
+    bed.nodes[node_index].within(async || {
         let kernel = LinuxKernel::open_with(wireguard_paths).expect("netlink");
         let state = kernel.sync_wireguard(Some(wireguard_config), None).await;
         assert_eq!(state.problem, None);
@@ -177,10 +181,10 @@ pub(crate) fn assert_connectivity(bed: &Bed) {
 
 #[test]
 fn traffic_is_encrypted_on_the_wire() {
-    let bed = Bed::new("sealed", Bridging::Plain);
+    let bed = Bed::new("encrypted", Bridging::Plain);
     // Control: without encryption, the capture contains the plaintext.
     bed.settle(&READY);
-    let wire = Capture::start(&bed, "clear");
+    let wire = Capture::start(&bed, "plaintext");
     assert_connectivity(&bed);
     assert!(
         contains_text(&wire.finish(), "cgi-bin/who"),
@@ -188,10 +192,10 @@ fn traffic_is_encrypted_on_the_wire() {
     );
 
     let _processes = [start_wireguard(&bed, 0), start_wireguard(&bed, 1)];
-    for at in [0, 1] {
-        assert_eq!(settle(&bed, at), Some(WireguardBackend::Userspace));
+    for node_index in [0, 1] {
+        assert_eq!(settle(&bed, node_index), Some(WireguardBackend::Userspace));
     }
-    let wire = Capture::start(&bed, "sealed");
+    let wire = Capture::start(&bed, "encrypted");
     assert_connectivity(&bed);
     let wire = wire.finish();
     assert!(
@@ -201,11 +205,11 @@ fn traffic_is_encrypted_on_the_wire() {
     assert!(wire.len() > 20_000, "too little traffic was captured");
 
     // Tasks on both nodes see an external client's address, regardless of the node that it connects to.
-    for at in ["10.99.0.11:8001", "10.99.0.12:8001"] {
-        let seen = sample_backends(&bed.client, at);
-        assert_eq!(seen, (both_tasks(), ["10.99.0.99".to_owned()].into()), "{at}");
+    for target in ["10.99.0.11:8001", "10.99.0.12:8001"] {
+        let seen = sample_backends(&bed.client, target);
+        assert_eq!(seen, (both_tasks(), ["10.99.0.99".to_owned()].into()), "{target}");
     }
-    let outsider = &bed.containers["stranger"];
+    let outsider = &bed.containers["outsider"];
     assert_eq!(
         sample_backends(outsider, "10.99.0.11:8001").0,
         both_tasks(),
@@ -215,36 +219,38 @@ fn traffic_is_encrypted_on_the_wire() {
 
 #[test]
 fn no_plaintext_is_sent_while_wireguard_is_down_and_a_restart_recovers() {
-    let bed = Bed::new("unsealed", Bridging::Plain);
+    let bed = Bed::new("wg-down", Bridging::Plain);
     let mut processes = vec![start_wireguard(&bed, 0), start_wireguard(&bed, 1)];
     settle(&bed, 0);
     settle(&bed, 1);
     assert_connectivity(&bed);
+    // Kill WireGuard on the first node. The encrypted tunnel device `shlvxe` disappears with it.
     processes.remove(0);
     let node = &bed.nodes[0];
     wait_until("the devices are gone", || {
         node.run("ip -br link").find("shlvxe").is_none()
     });
-    let wire = Capture::start(&bed, "gone");
+    let wire = Capture::start(&bed, "wg-down");
     let caller = &bed.containers["caller1"];
-    for at in ["10.128.16.102", "10.128.16.2"] {
+    for target in ["10.128.16.102", "10.128.16.2"] {
         for _ in 0..4 {
-            http_get(caller, at).ok();
+            http_get(caller, target).ok();
         }
     }
     assert!(
         http_get(caller, "10.128.16.102").is_err(),
         "the task is reachable without encryption"
     );
-    for at in ["127.0.0.1:8001", "10.128.16.2"] {
+    for target in ["127.0.0.1:8001", "10.128.16.2"] {
         for _ in 0..4 {
-            http_get(node, at).ok();
+            http_get(node, target).ok();
         }
     }
     assert!(
         !contains_text(&wire.finish(), "cgi-bin/who"),
         "traffic was sent in plaintext"
     );
+    // Restarting WireGuard restores connectivity.
     std::fs::remove_file(socket(&bed, 0)).ok();
     processes.push(start_wireguard(&bed, 0));
     settle(&bed, 0);
@@ -284,7 +290,7 @@ fn drops_plaintext_for_an_encrypted_network() {
 
 #[test]
 fn removed_peer_is_cut_off() {
-    let bed = Bed::new("lost", Bridging::Plain);
+    let bed = Bed::new("removed-peer", Bridging::Plain);
     let _processes = [start_wireguard(&bed, 0), start_wireguard(&bed, 1)];
     settle(&bed, 0);
     settle(&bed, 1);
@@ -307,14 +313,12 @@ fn removed_peer_is_cut_off() {
 
 #[test]
 fn disabling_encryption_removes_the_device_and_the_process() {
-    let bed = Bed::new("left", Bridging::Plain);
+    let bed = Bed::new("disabled", Bridging::Plain);
     let _process = start_wireguard(&bed, 0);
     settle(&bed, 0);
-    let (wireguard_paths, view, host) = (
-        wireguard_paths(&bed, 0),
-        cluster(0, &READY),
-        wireguard_config(0).host,
-    );
+    let wireguard_paths = wireguard_paths(&bed, 0);
+    let view = cluster(0, &READY);
+    let host = wireguard_config(0).host;
     let path = wireguard_paths.socket.clone();
     bed.nodes[0].within(async || {
         let kernel = LinuxKernel::open_with(wireguard_paths).expect("netlink");

@@ -1,4 +1,7 @@
 //! Tests of exec against the fake Engine, from the client's side of the connection.
+//!
+//! The fake Engine simulates three commands: `cat` echoes its input, `sleep` never exits, and `exit N` prints
+//! `out` to stdout and `err` to stderr and exits with code N. The first exec has the id `x0`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +25,15 @@ struct ExecFixture {
     running: JoinHandle<anyhow::Result<()>>,
 }
 
+/// Starts the command `args` in the container of a running task.
 fn start_exec(args: &[&str], attach: AttachMode) -> ExecFixture {
-    let mut bench = SimulatedNode::new();
-    bench.assign(vec![assigned(1, DesiredState::Running)]);
-    bench.settle();
-    let container = bench.container_of(1);
-    let engine = FakeEngine::new(bench.engine);
-    let ((input, input_rx), (out, responses)) = (mpsc::channel(1), mpsc::channel(1));
+    let mut node = SimulatedNode::new();
+    node.assign(vec![assigned(1, DesiredState::Running)]);
+    node.settle();
+    let container = node.container_of(1);
+    let engine = FakeEngine::new(node.engine);
+    let (input, input_rx) = mpsc::channel(1);
+    let (out, responses) = mpsc::channel(1);
     let command = CommandSpec {
         argv: args.iter().map(|arg| (*arg).to_owned()).collect(),
         attach,

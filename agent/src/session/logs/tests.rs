@@ -56,17 +56,17 @@ fn chunk_at(second: u64, text: &str) -> LogChunk {
 /// Requests the logs of two tasks with the given output and of a third task that has no container. Reads
 /// through a channel of capacity one, like a slow manager, and returns the lines.
 async fn read_logs(written: [Vec<LogChunk>; 2], options: wire::LogOptions) -> Vec<String> {
-    let mut bench = SimulatedNode::new();
-    bench.assign(vec![
+    let mut node = SimulatedNode::new();
+    node.assign(vec![
         assigned(1, DesiredState::Running),
         assigned(2, DesiredState::Running),
     ]);
-    bench.settle();
+    node.settle();
     for (task, lines) in (1..).zip(written) {
-        let container = bench.container_of(task);
-        bench.engine.write_log(&container, lines);
+        let container = node.container_of(task);
+        node.engine.write_log(&container, lines);
     }
-    let engine: Arc<dyn Engine> = Arc::new(FakeEngine::new(bench.engine));
+    let engine: Arc<dyn Engine> = Arc::new(FakeEngine::new(node.engine));
     let params = wire::ReadLogs {
         task_ids: [1, 2, 3].map(|n| task_id(n).to_string()).to_vec(),
         options: Some(options),
@@ -97,6 +97,8 @@ async fn read_logs(written: [Vec<LogChunk>; 2], options: wire::LogOptions) -> Ve
     lines
 }
 
+/// Reads logs in which the lines `a` to `d` were written at seconds 1 to 4: `a` and `d` by the first task,
+/// `b` and `c` by the second.
 async fn read_sample_logs(options: wire::LogOptions) -> Vec<String> {
     let written = [
         vec![chunk_at(1, "a"), chunk_at(4, "d")],
@@ -166,9 +168,9 @@ async fn skips_lines_before_since() {
 
 #[tokio::test]
 async fn unresponsive_engine_fails_the_request() {
-    let mut bench = SimulatedNode::new();
-    bench.engine.set_unreachable(true);
-    let engine: Arc<dyn Engine> = Arc::new(FakeEngine::new(bench.engine));
+    let mut node = SimulatedNode::new();
+    node.engine.set_unreachable(true);
+    let engine: Arc<dyn Engine> = Arc::new(FakeEngine::new(node.engine));
     let (out, _responses) = mpsc::channel(64);
     let result = read(
         &engine,

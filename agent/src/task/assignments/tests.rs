@@ -1,3 +1,5 @@
+//! Tests of applying complete and incremental assignment updates.
+
 use shoal_proto::id::{ClusterId, NodeId};
 use shoal_proto::net::overlay::{OVERLAY_PORT, OVERLAY_VNI, OverlayNumber};
 use shoal_proto::net::view::{Overlay, Peer, View, ViewChange};
@@ -99,14 +101,14 @@ fn the_network_view_accepts_complete_and_incremental_updates() {
     next.view = Some(ViewChange::full(&view));
     assert_eq!(set.apply(next), ApplyResult::Applied);
     assert_eq!(set.view.as_deref(), Some(&view));
-    let mut later = view.clone();
-    later.peers.remove(&node(2));
-    later.peers.insert(node(3), peer(3));
-    for (index, change) in [(12, None), (13, Some(view.diff(&later)))] {
+    let mut changed_view = view.clone();
+    changed_view.peers.remove(&node(2));
+    changed_view.peers.insert(node(3), peer(3));
+    for (index, change) in [(12, None), (13, Some(view.diff(&changed_view)))] {
         let mut next = update(index, vec![]);
         next.kind = UpdateKind::Incremental;
         next.view = change;
         assert_eq!(set.apply(next), ApplyResult::Applied);
     }
-    assert_eq!(set.view, Some(later.into()));
+    assert_eq!(set.view, Some(changed_view.into()));
 }

@@ -22,29 +22,35 @@ impl Executor {
         plan: &mut ContainerPlan,
     ) -> Result<(), JobOutcome> {
         // Fetch all files before rendering any, because a template can include the others.
-        let mut raw = Vec::new();
-        for ((version, name, kind, target), bound) in files_of(assigned).zip(&plan.files) {
-            raw.push(SourceFile {
-                kind,
-                name: name.to_owned(),
-                paths: [target.path.clone(), bound.destination.clone()],
-                bytes: self.fetch_content(assigned, version, name).await?,
+        let mut sources = Vec::new();
+        for (file, mount) in files_of(assigned).zip(&plan.files) {
+            sources.push(SourceFile {
+                kind: file.kind,
+                name: file.name.to_owned(),
+                paths: [file.target.path.clone(), mount.destination.clone()],
+                bytes: self.fetch_content(assigned, file.version, file.name).await?,
             });
         }
-        let raw = Arc::new(raw);
+        let sources = Arc::new(sources);
+        // Render the templates. The entry of any other file is `None`.
         let mut rendered = Vec::new();
-        for ((version, ..), file) in files_of(assigned).zip(raw.iter()) {
-            let is_template = version.is_some_and(|version| assigned.templates.contains(&version));
-            let result = is_template.then(|| render(file, &raw, &plan.values, &plan.spec.env));
+        for (file, source) in files_of(assigned).zip(sources.iter()) {
+            let is_template = file
+                .version
+                .is_some_and(|version| assigned.templates.contains(&version));
+            let result = is_template.then(|| render(source, &sources, &plan.values, &plan.spec.env));
             rendered.push(result.transpose().map_err(EngineError::Rejected)?);
         }
-        let new = files_of(assigned).zip(raw.iter().zip(&rendered));
-        let new = new.map(|((.., target), (raw, rendered))| NewFile {
-            kind: rendered.as_ref().map_or(raw.kind, |rendered| rendered.kind),
-            target,
-            bytes: rendered.as_ref().map_or(&raw.bytes, |rendered| &rendered.bytes),
+        // Write the files. A rendered file replaces its source.
+        let contents = files_of(assigned).zip(sources.iter().zip(&rendered));
+        let new_files = contents.map(|(file, (source, rendered))| NewFile {
+            kind: rendered.as_ref().map_or(source.kind, |rendered| rendered.kind),
+            target: file.target,
+            bytes: rendered
+                .as_ref()
+                .map_or(&source.bytes, |rendered| &rendered.bytes),
         });
-        let paths = self.files.write(assigned.task, &new.collect::<Vec<_>>());
+        let paths = self.files.write(assigned.task, &new_files.collect::<Vec<_>>());
         let paths = paths.map_err(|error| EngineError::Rejected(error.to_string()))?;
         for (file, path) in plan.files.iter_mut().zip(paths) {
             file.source = path.to_string_lossy().into_owned();
@@ -82,7 +88,7 @@ impl Executor {
         plan: &ContainerPlan,
         container: &str,
     ) -> Result<(), EngineError> {
-        for ((_, name, _, target), file) in files_of(assigned).zip(&plan.files) {
+        for (TaskFile { name, target, .. }, file) in files_of(assigned).zip(&plan.files) {
             if is_number(&target.uid) && is_number(&target.gid) {
                 continue;
             }
@@ -127,18 +133,28 @@ fn is_number(text: &str) -> bool {
     text.is_empty() || text.parse::<u32>().is_ok()
 }
 
+/// A secret or config that a task uses.
+struct TaskFile<'a> {
+    version: Option<VersionId>,
+    name: &'a str,
+    kind: FileKind,
+    target: &'a FileTarget,
+}
+
 /// Iterates over the secrets, then the configs, which is the order of `ContainerPlan::files`.
-fn files_of(
-    assigned: &AssignedTask,
-) -> impl Iterator<Item = (Option<VersionId>, &str, FileKind, &FileTarget)> {
+fn files_of(assigned: &AssignedTask) -> impl Iterator<Item = TaskFile<'_>> {
     let container = &assigned.template.container;
-    let secrets = container
-        .secrets
-        .iter()
-        .map(|used| (used.version, used.name.as_str(), FileKind::Secret, &used.file));
-    let configs = container
-        .configs
-        .iter()
-        .map(|used| (used.version, used.name.as_str(), FileKind::Config, &used.file));
+    let secrets = container.secrets.iter().map(|secret| TaskFile {
+        version: secret.version,
+        name: secret.name.as_str(),
+        kind: FileKind::Secret,
+        target: &secret.file,
+    });
+    let configs = container.configs.iter().map(|config| TaskFile {
+        version: config.version,
+        name: config.name.as_str(),
+        kind: FileKind::Config,
+        target: &config.file,
+    });
     secrets.chain(configs)
 }

@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn mounted_images_get_credentials_only_for_the_same_registry() {
-        let mounts = ["ours.example/data", "theirs.example/data"].map(|image| Mount {
+        let mounts = ["private.example/data", "other.example/data"].map(|image| Mount {
             destination: "/data".to_owned(),
             read_only: true,
             kind: MountKind::Image {
@@ -71,12 +71,12 @@ mod tests {
             },
         });
         let expected = [
-            ("ours.example/web", Some("password")),
-            ("ours.example/data", Some("password")),
-            ("theirs.example/data", None),
+            ("private.example/web", Some("password")),
+            ("private.example/data", Some("password")),
+            ("other.example/data", None),
         ];
         assert_eq!(
-            required_images("ours.example/web", &mounts, Some("password")),
+            required_images("private.example/web", &mounts, Some("password")),
             expected
         );
     }

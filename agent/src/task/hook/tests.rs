@@ -1,4 +1,6 @@
 //! Tests of the hooks against the fake Engine.
+//!
+//! In the fake Engine, `exit N` prints `out` and `err` and exits with code N, and `sleep` never exits.
 
 use std::sync::Arc;
 
@@ -16,12 +18,12 @@ struct RunningTask {
     container: String,
 }
 
-fn running() -> RunningTask {
-    let mut bench = SimulatedNode::new();
-    bench.assign(vec![assigned(1, DesiredState::Running)]);
-    bench.settle();
-    let container = bench.container_of(1);
-    let engine = FakeEngine::new(bench.engine);
+fn start_task() -> RunningTask {
+    let mut node = SimulatedNode::new();
+    node.assign(vec![assigned(1, DesiredState::Running)]);
+    node.settle();
+    let container = node.container_of(1);
+    let engine = FakeEngine::new(node.engine);
     let dyn_engine = Arc::new(engine.clone());
     RunningTask {
         engine,
@@ -41,7 +43,7 @@ fn hooks(commands: &[&str]) -> Vec<Hook> {
 
 #[tokio::test]
 async fn post_start_hooks_run_in_order_until_one_fails() {
-    let task = running();
+    let task = start_task();
     let result = post_start(
         &task.dyn_engine,
         &task.container,
@@ -57,7 +59,7 @@ async fn post_start_hooks_run_in_order_until_one_fails() {
 
 #[tokio::test]
 async fn a_hook_failure_is_ignored_if_the_container_exited() {
-    let task = running();
+    let task = start_task();
     task.engine.with(|core| core.exit(&task.container, 1));
     let result = post_start(&task.dyn_engine, &task.container, &hooks(&["exit 137"])).await;
     assert_eq!(result, Ok(()));
@@ -65,7 +67,7 @@ async fn a_hook_failure_is_ignored_if_the_container_exited() {
 
 #[tokio::test]
 async fn all_pre_stop_hooks_run_within_the_grace_period() {
-    let task = running();
+    let task = start_task();
     let remaining_ms = pre_stop(
         &task.dyn_engine,
         &task.container,

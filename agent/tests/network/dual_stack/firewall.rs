@@ -9,7 +9,7 @@ use shoal_agent::network::model::naming;
 use shoal_agent::network::probe::Probes;
 use shoal_agent::network::reconciler::FirewallReconciler;
 
-use crate::dual_stack::{at, bracketed_set, dual_stack_view, with_dual_stack};
+use crate::dual_stack::{bracketed_set, dual_stack_view, ipv6_host, with_dual_stack};
 use crate::firewall::{DOCKER, FIREWALLD, allow_cluster_traffic};
 use crate::netns::NetNamespace;
 use crate::packets::{Bed, address, both_tasks, http_get, network, sample_backends};
@@ -81,11 +81,12 @@ fn assert_cluster_traffic_passes(name: &str, firewall: &Ipv6Firewall) {
             node.run(&firewall.load);
         }
         let before = rules(&bed.nodes[0], firewall);
-        let [virtual_ip, task1, task2] = [2, 101, 102].map(|host| at(address(1, host)));
+        let [virtual_ip, task1, task2] = [2, 101, 102].map(|host| ipv6_host(address(1, host)));
         assert!(
             http_get(&bed.containers["caller1"], &task2).is_err(),
             "the firewall blocks traffic without the allow rules"
         );
+        // The allow rules let cluster traffic pass.
         for (index, node) in bed.nodes.iter().enumerate() {
             allow_cluster_traffic(node, &dual_stack_view(index, &READY), firewall.expected_chain);
         }
@@ -111,12 +112,13 @@ fn assert_cluster_traffic_passes(name: &str, firewall: &Ipv6Firewall) {
                 "the client's own address is preserved"
             );
         }
-        let outsider = &bed.containers["stranger"];
+        let outsider = &bed.containers["outsider"];
         assert_eq!(
             sample_backends(outsider, "[fd99::11]:8001").0,
             both_tasks(),
             "through the published port"
         );
+        // Networks stay isolated.
         bed.client.run("ip -6 route add fd12:3456:789a::/48 via fd99::11");
         for from in [outsider, &bed.client] {
             assert!(
@@ -124,6 +126,7 @@ fn assert_cluster_traffic_passes(name: &str, firewall: &Ipv6Firewall) {
                 "a task address is unreachable from outside its network"
             );
         }
+        // Clearing the rules restores the firewall.
         bed.nodes[0].within(async || {
             let reconciler =
                 FirewallReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), Probes::default());

@@ -1,12 +1,14 @@
 //! Tests of IPv6 on encrypted networks. IPv6 packets are encrypted like IPv4 packets, and are never sent in
 //! plaintext when WireGuard is unavailable.
+//!
+//! They run on the test bed `packets::Bed`, which describes the hosts, containers and addresses.
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::model::Bridging;
 use shoal_agent::network::model::view::{TrafficEncryption, View};
 use shoal_agent::network::wireguard::WireguardBackend;
 
-use crate::dual_stack::{at, bracketed_set, dual_stack_view, enable_ipv6, with_ipv6};
+use crate::dual_stack::{bracketed_set, dual_stack_view, enable_ipv6, ipv6_host, with_ipv6};
 use crate::fixture::reconcile_host;
 use crate::netns::{ChildGuard, wait_until};
 use crate::packets::{Bed, address, both_tasks, http_get, network, sample_backends};
@@ -26,14 +28,18 @@ fn dual_stack_bed(name: &str) -> Bed {
 /// Starts WireGuard on both nodes and configures the encrypted dual-stack network.
 fn start_encryption(bed: &Bed) -> [ChildGuard; 2] {
     let processes = [start_wireguard(bed, 0), start_wireguard(bed, 1)];
-    for at in [0, 1] {
-        settle(bed, at);
+    for node_index in [0, 1] {
+        settle(bed, node_index);
     }
     processes
 }
 
-fn settle(bed: &Bed, at: usize) {
-    let backend = settle_as(bed, (at, &with_ipv6(encrypted_view(at))), &wireguard_config(at));
+fn settle(bed: &Bed, node_index: usize) {
+    let backend = settle_as(
+        bed,
+        (node_index, &with_ipv6(encrypted_view(node_index))),
+        &wireguard_config(node_index),
+    );
     assert_eq!(backend, Some(WireguardBackend::Userspace));
 }
 
@@ -48,20 +54,20 @@ fn unencrypted(mut view: View) -> View {
 
 fn assert_connectivity(bed: &Bed) {
     for (from, to) in [("caller1", 102), ("caller2", 101), ("task1", 102)] {
-        let response = http_get(&bed.containers[from], &at(address(1, to)));
+        let response = http_get(&bed.containers[from], &ipv6_host(address(1, to)));
         assert!(response.is_ok(), "{from} to {to}: {response:?}");
     }
     for from in ["caller1", "caller2", "task1", "task2"] {
-        let responders = sample_backends(&bed.containers[from], &at(address(1, 2))).0;
+        let responders = sample_backends(&bed.containers[from], &ipv6_host(address(1, 2))).0;
         assert_eq!(responders, both_tasks(), "{from}");
     }
 }
 
 #[test]
 fn ipv6_traffic_is_encrypted_on_the_wire() {
-    let bed = dual_stack_bed("sealed6");
+    let bed = dual_stack_bed("encrypted6");
     bed.settle_as(&READY, dual_stack_view);
-    let wire = Capture::start(&bed, "open");
+    let wire = Capture::start(&bed, "plaintext");
     assert_connectivity(&bed);
     assert!(
         contains_text(&wire.finish(), PLAINTEXT),
@@ -69,7 +75,7 @@ fn ipv6_traffic_is_encrypted_on_the_wire() {
     );
 
     let _processes = start_encryption(&bed);
-    let wire = Capture::start(&bed, "sealed");
+    let wire = Capture::start(&bed, "encrypted");
     assert_connectivity(&bed);
     let wire = wire.finish();
     assert!(
@@ -79,40 +85,41 @@ fn ipv6_traffic_is_encrypted_on_the_wire() {
     assert!(wire.len() > 20_000, "too little traffic was captured");
 
     // Tasks on both nodes see an external client's address, regardless of the node that it connects to.
-    for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
+    for target in ["[fd99::11]:8001", "[fd99::12]:8001"] {
         assert_eq!(
-            sample_backends(&bed.client, at),
+            sample_backends(&bed.client, target),
             (both_tasks(), bracketed_set(&["fd99::99"])),
-            "{at}"
+            "{target}"
         );
     }
-    let outsider = &bed.containers["stranger"];
+    let outsider = &bed.containers["outsider"];
     let seen = sample_backends(outsider, "[fd99::11]:8001").0;
     assert_eq!(seen, both_tasks(), "from an unencrypted network");
 }
 
 #[test]
 fn no_ipv6_plaintext_is_sent_while_wireguard_is_down() {
-    let bed = dual_stack_bed("unsealed6");
-    let [first, _second] = start_encryption(&bed);
+    let bed = dual_stack_bed("wg-down6");
+    let [first_process, _second_process] = start_encryption(&bed);
     assert_connectivity(&bed);
-    drop(first);
+    // Kill WireGuard on the first node. The encrypted tunnel device `shlvxe` disappears with it.
+    drop(first_process);
     let node = &bed.nodes[0];
     wait_until("the devices are gone", || {
         node.run("ip -br link").find("shlvxe").is_none()
     });
     // Add a default route, which packets could leak through.
     node.run("ip -6 route add default via fd99::12");
-    let wire = Capture::start(&bed, "gone");
+    let wire = Capture::start(&bed, "wg-down");
     let caller = &bed.containers["caller1"];
     for to in [address(1, 102), address(1, 2)] {
         for from in [caller, node] {
             for _ in 0..4 {
-                http_get(from, &at(to)).ok();
+                http_get(from, &ipv6_host(to)).ok();
             }
         }
     }
-    let reached = http_get(caller, &at(address(1, 102)));
+    let reached = http_get(caller, &ipv6_host(address(1, 102)));
     assert!(reached.is_err(), "the task is reachable without encryption");
     for _ in 0..4 {
         // The request enters at the second node, so a reply from the first node's task would have to cross
@@ -126,6 +133,7 @@ fn no_ipv6_plaintext_is_sent_while_wireguard_is_down() {
         !contains_bytes(&wire, &task_address),
         "traffic was sent in plaintext"
     );
+    // Restarting WireGuard restores connectivity.
     std::fs::remove_file(socket(&bed, 0)).ok();
     let _process = start_wireguard(&bed, 0);
     settle(&bed, 0);
@@ -147,16 +155,14 @@ fn drops_plaintext_ipv6_for_an_encrypted_network() {
     let _processes = start_encryption(&bed);
     assert_connectivity(&bed);
     // Make the second node send as if the network were unencrypted.
-    let (view, host) = (
-        unencrypted(with_ipv6(encrypted_view(1))),
-        wireguard_config(1).host,
-    );
+    let view = unencrypted(with_ipv6(encrypted_view(1)));
+    let host = wireguard_config(1).host;
     bed.nodes[1].within(async || {
         let kernel = LinuxKernel::open().expect("netlink");
         reconcile_host(&kernel, &view, host).await;
     });
     let wire = Capture::start(&bed, "forged");
-    let result = http_get(&bed.containers["caller2"], &at(address(1, 101)));
+    let result = http_get(&bed.containers["caller2"], &ipv6_host(address(1, 101)));
     assert!(result.is_err(), "plaintext traffic was accepted");
     assert!(
         contains_bytes(&wire.finish(), &ipv6_bytes(101)),
@@ -177,7 +183,7 @@ fn no_ipv6_plaintext_is_sent_if_the_tunnel_mtu_is_too_small() {
     node.run("ip -6 route add default via fd99::12");
     let wire = Capture::start(&bed, "small");
     for from in [&bed.containers["caller1"], node] {
-        let reached = http_get(from, &at(address(1, 102)));
+        let reached = http_get(from, &ipv6_host(address(1, 102)));
         assert!(reached.is_err(), "the task is reachable without encryption");
     }
     assert!(

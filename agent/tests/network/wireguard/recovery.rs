@@ -1,5 +1,7 @@
 //! Tests that userspace WireGuard recovers from key rotation, a deleted device, a hung process, a port
 //! conflict and a closed log pipe.
+//!
+//! `settle` configures a node, and starts its WireGuard process if none is running.
 
 use std::net::UdpSocket;
 use std::process::{Command, Stdio};
@@ -41,7 +43,7 @@ fn rotated_config(index: usize, rotations: usize) -> WireguardConfig {
 
 #[test]
 fn enables_gro_for_decrypted_packets() {
-    let bed = Bed::new("gathered", Bridging::Plain);
+    let bed = Bed::new("gro", Bridging::Plain);
     // Mount a new sysfs, so that `/sys/class/net` shows this namespace's devices as it would on a real host.
     let with_sysfs =
         |command: &str| format!("unshare --mount sh -c 'mount -t sysfs sysfs /sys && {command}'");
@@ -62,7 +64,7 @@ fn enables_gro_for_decrypted_packets() {
 
 #[test]
 fn traffic_survives_key_rotation() {
-    let bed = Bed::new("turned", Bridging::Plain);
+    let bed = Bed::new("rotation", Bridging::Plain);
     let _guard = WireguardGuard(&bed);
     for rotations in 0..12 {
         for index in [0, 1] {
@@ -130,7 +132,7 @@ fn replaces_a_hung_process() {
 
 #[test]
 fn reports_a_port_conflict_and_recovers() {
-    let bed = Bed::new("taken", Bridging::Plain);
+    let bed = Bed::new("port-conflict", Bridging::Plain);
     let _guard = WireguardGuard(&bed);
     settle(&bed, 1);
     let conflicting_socket = bed.nodes[0]
@@ -154,7 +156,7 @@ fn reports_a_port_conflict_and_recovers() {
 
 #[test]
 fn survives_a_closed_log_pipe() {
-    let bed = Bed::new("unread", Bridging::Plain);
+    let bed = Bed::new("log-pipe", Bridging::Plain);
     let _guard = WireguardGuard(&bed);
     let netns_flag = format!("--net=/proc/{}/ns/net", bed.nodes[0].pid());
     let mut program = Command::new("nsenter")
