@@ -39,7 +39,7 @@ pub struct Cli {
     pub stale: bool,
     #[command(subcommand)]
     /// The subcommand to run.
-    pub noun: TopLevelCommand,
+    pub command: TopLevelCommand,
 }
 
 /// The top-level subcommands.
@@ -135,7 +135,7 @@ impl Cli {
     /// Returns whether the command handles interrupts itself, because it must clean up before it exits.
     #[must_use]
     pub const fn handles_interrupts(&self) -> bool {
-        matches!(self.noun, TopLevelCommand::Run(_))
+        matches!(self.command, TopLevelCommand::Run(_))
     }
 
     /// Runs the command.
@@ -143,7 +143,7 @@ impl Cli {
     /// # Errors
     /// Returns the command's error. [`crate::exit::from_error`] maps it to an exit code.
     pub async fn run(self) -> anyhow::Result<Exit> {
-        if self.stale && !self.noun.is_read_only() {
+        if self.stale && !self.command.is_read_only() {
             let message = "--stale only applies to read-only commands: status, ls, ps, inspect, services, history, \
                  why, audit, version";
             return Err(usage_error(message));
@@ -158,7 +158,7 @@ impl Cli {
             context: self.context,
             freshness,
         };
-        match self.noun {
+        match self.command {
             TopLevelCommand::Cluster(command) => command.run(&session).await,
             TopLevelCommand::Node(command) => command.run(&session).await,
             TopLevelCommand::Service(command) => command.run(&session).await,

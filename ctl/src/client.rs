@@ -3,8 +3,9 @@
 //!
 //! A call passes through these steps:
 //!
-//! 1. Compatibility check. A request that sets a field above the cluster's compatibility level is rejected
-//!    locally, because an older manager would ignore the field.
+//! 1. Compatibility check. The cluster's compatibility level determines which features all its managers
+//!    support. A request that sets a field above that level is rejected locally, because an older manager
+//!    would ignore the field.
 //! 2. Retry. If there is no leader or the connection breaks, the client reconnects, preferably to another
 //!    manager, and retries for longer than an election takes. Writes carry a request ID, so a retry never
 //!    applies a change twice.
@@ -45,7 +46,7 @@ pub use image::LocalImage;
 pub use keys::CaStatus;
 pub use names::{NameQuery, ObjectName};
 pub use node::TokenKind;
-pub use service::{LogLine, RollbackOptions};
+pub use service::{ImageLookup, LogLine, RollbackOptions};
 use shoal_proto::id::NodeId;
 use shoal_proto::level;
 use shoal_proto::wire::{self, control_client::ControlClient};
@@ -158,7 +159,7 @@ impl ClusterClient {
             target,
             address: connection.address,
             managers: String::new(),
-            control: client(connection.channel.clone()),
+            control: control_client(connection.channel.clone()),
             channel: connection.channel,
             freshness,
             paused: false,
@@ -179,13 +180,14 @@ impl ClusterClient {
         self.is_quiet = true;
     }
 
-    /// Calls an RPC with retries. Fails first if the request sets a field that the cluster's managers might
-    /// ignore.
+    /// Calls an RPC with retries. `method` receives the gRPC client and the request, which callers name `c`
+    /// and `r`. Fails first if the request sets a field that the cluster's managers might ignore.
     async fn call<Q, A, F>(&mut self, request: Q, method: F) -> anyhow::Result<A>
     where
         Q: Clone + prost::Name,
         F: AsyncFn(&mut Control, Q) -> Result<tonic::Response<A>, Status>,
     {
+        // Fetch the cluster's level only if the request sets a field that the first level lacks.
         if wire::schema::newer_field(&request, level::FIRST).is_some() {
             let cluster_level = u32::try_from(self.brief_status().await?.level).unwrap_or(u32::MAX);
             if let Some(field) = wire::schema::newer_field(&request, cluster_level) {
@@ -251,7 +253,8 @@ fn remove_request(name_or_id: &str) -> wire::RemoveRequest {
     }
 }
 
-fn client(channel: Channel) -> Control {
+/// Creates the gRPC client for a channel.
+fn control_client(channel: Channel) -> Control {
     /// Maximum response size, enough for a list of 100,000 tasks.
     const RESPONSE_BYTES_MAX: usize = 64 << 20;
     let add_level: LevelInterceptor = |mut request| {

@@ -97,8 +97,8 @@ pub(crate) async fn for_each<F>(names: &[String], mut action: F) -> anyhow::Resu
 where
     F: AsyncFnMut(&str) -> anyhow::Result<()>,
 {
-    if let [only] = names {
-        return action(only).await.map(|()| Exit::Success);
+    if let [name] = names {
+        return action(name).await.map(|()| Exit::Success);
     }
     let mut failed = Vec::new();
     for name in names {

@@ -36,7 +36,7 @@ pub enum ConnectTarget {
         /// The directory with the certificate, root CA and manager addresses.
         folder: IdentityDir,
         /// The `--host` address. If set, no other manager is tried.
-        only: Option<String>,
+        host_address: Option<String>,
     },
     /// The managers of the credential in [`CREDENTIAL_VARIABLE`], over mTLS. Nothing is written to disk.
     Credential(PortableCredential),
@@ -69,13 +69,14 @@ impl ConnectTarget {
         let credential = std::env::var_os(CREDENTIAL_VARIABLE).filter(|_| context.is_none());
         match (Self::socket(host), credential) {
             (Some(socket), _) => Ok(socket),
-            (None, Some(text)) => Self::credential(&text.to_string_lossy(), host),
+            (None, Some(text)) => Self::from_credential(&text.to_string_lossy(), host),
             (None, None) => Self::find_with_fallback(ContextStore::for_current_user(), host, context),
         }
     }
 
-    /// An empty credential is an error. A pipeline whose secret is missing must not fall back to another identity.
-    fn credential(text: &str, host: Option<&str>) -> anyhow::Result<Self> {
+    /// Parses the value of [`CREDENTIAL_VARIABLE`]. An empty value is an error, because a pipeline whose
+    /// secret is missing must not fall back to another identity.
+    fn from_credential(text: &str, host: Option<&str>) -> anyhow::Result<Self> {
         let parsed = text.parse::<PortableCredential>();
         let mut credential = parsed.map_err(|error| match text.trim() {
             "" => usage_error(format!(
@@ -89,6 +90,8 @@ impl ConnectTarget {
         Ok(Self::Credential(credential))
     }
 
+    /// Like [`ConnectTarget::find_in`], but uses the local socket if the contexts are unavailable and none is
+    /// needed.
     fn find_with_fallback(
         contexts: anyhow::Result<ContextStore>,
         host: Option<&str>,
@@ -120,12 +123,16 @@ impl ConnectTarget {
         if let Some(socket) = Self::socket(host) {
             return Ok(socket);
         }
-        let only = host.map(tcp_address);
+        let host_address = host.map(tcp_address);
         if let Some(name) = context.map(str::to_owned).or_else(|| contexts.current()) {
             let folder = contexts.existing(&name)?;
-            return Ok(Self::Context { name, folder, only });
+            return Ok(Self::Context {
+                name,
+                folder,
+                host_address,
+            });
         }
-        if let Some(address) = only {
+        if let Some(address) = host_address {
             return Err(anyhow!(
                 "a certificate is required to connect to {address}: get one with `shoal context create \
                  NAME --manager {address} --token TOKEN`"
@@ -151,7 +158,7 @@ impl ConnectTarget {
     /// half its lifetime.
     ///
     /// # Errors
-    /// Fails with exit code 6 if no manager responds. The message has the error for each address.
+    /// Fails with [`Exit::NoManager`] if no manager responds. The message has the error for each address.
     pub(super) async fn connect(
         &self,
         failed_address: Option<&str>,
@@ -166,9 +173,13 @@ impl ConnectTarget {
                 let address = Some(address);
                 Ok(ManagerConnection { channel, address })
             }
-            Self::Context { name, folder, only } => {
+            Self::Context {
+                name,
+                folder,
+                host_address,
+            } => {
                 let stored = StoredContext::load(name, folder)?;
-                let addresses = match only {
+                let addresses = match host_address {
                     Some(address) => vec![address.clone()],
                     None => dial_order(stored.membership.managers.clone(), failed_address),
                 };
@@ -222,17 +233,17 @@ fn tcp_address(host: &str) -> String {
 async fn dial_any(
     origin: &str,
     addresses: Vec<String>,
-    live: &LiveCredentials,
+    credentials: &LiveCredentials,
     mode: ConnectMode,
 ) -> anyhow::Result<(String, Channel)> {
-    let expect = ExpectedPeer::manager(live.load().cluster());
+    let expected_peer = ExpectedPeer::manager(credentials.load().cluster());
     let delay = match mode {
         ConnectMode::Full => race::ATTEMPT_DELAY,
         ConnectMode::Fast => race::FAST_ATTEMPT_DELAY,
     };
     let dialing = race::dial_first(addresses, delay, |address| {
-        let live = live.clone();
-        async move { dial(&address, expect, &live).await }
+        let credentials = credentials.clone();
+        async move { dial(&address, expected_peer, &credentials).await }
     });
     dialing.await.map_err(|AllAttemptsFailed(reasons)| {
         let text = format!(
@@ -245,7 +256,8 @@ async fn dial_any(
 
 async fn connect_socket(path: &std::path::Path) -> anyhow::Result<ManagerConnection> {
     let channel = shoal_identity::dial_local(path).await.map_err(|error| {
-        let (path, hint) = (path.display(), "is the manager running, and are you root?");
+        let path = path.display();
+        let hint = "is the manager running, and are you root?";
         let text = format!("cannot connect to the manager at {path}: {error}; {hint}");
         ExitError::with(Exit::NoManager, text)
     })?;
@@ -279,8 +291,8 @@ pub(super) fn merge_managers(advertised: &str, connected_address: Option<&str>) 
     managers
 }
 
-fn same_addresses(one: &[String], other: &[String]) -> bool {
-    one.len() == other.len() && one.iter().all(|address| other.contains(address))
+fn same_addresses(left: &[String], right: &[String]) -> bool {
+    left.len() == right.len() && left.iter().all(|address| right.contains(address))
 }
 
 /// The membership and credentials stored in a context.
@@ -358,9 +370,9 @@ async fn try_to_renew(
     connected_address: &str,
 ) {
     match tokio::time::timeout(RENEW_TIMEOUT, renew(channel.clone(), current)).await {
-        Ok(Ok(joined)) => {
-            let managers = merge_managers(&joined.managers.join(","), Some(connected_address));
-            if let Err(error) = folder.write_identity(&joined.credentials, None, &managers) {
+        Ok(Ok(renewed)) => {
+            let managers = merge_managers(&renewed.managers.join(","), Some(connected_address));
+            if let Err(error) = folder.write_identity(&renewed.credentials, None, &managers) {
                 anstream::eprintln!("warning: failed to save the renewed certificate: {error}");
             }
         }

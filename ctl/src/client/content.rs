@@ -72,8 +72,8 @@ impl ClusterClient {
     /// Fails if `name_or_id` matches no object or is ambiguous.
     pub async fn content(&mut self, kind: ContentKind, name_or_id: &str) -> anyhow::Result<ContentRow> {
         let content = self.content_without_users(kind, name_or_id).await?;
-        let listed = self.contents(kind, vec![format!("id={}", content.id)]).await?;
-        let users = listed.into_iter().flat_map(|row| row.users).collect();
+        let rows_with_users = self.contents(kind, vec![format!("id={}", content.id)]).await?;
+        let users = rows_with_users.into_iter().flat_map(|row| row.users).collect();
         Ok(ContentRow { users, ..content })
     }
 

@@ -100,8 +100,8 @@ impl ClusterClient {
 }
 
 impl EventStream {
-    /// Returns the next item with its Raft index and time. Returns `None` if the connection was lost; the
-    /// caller should then reopen the watch after the last index.
+    /// Returns the next event as its Raft index, its time if known, and its item. Returns `None` if the
+    /// connection was lost; the caller should then reopen the watch after the last index.
     ///
     /// # Errors
     /// Fails if the event cannot be decoded.

@@ -71,7 +71,8 @@ impl ClusterClient {
             NameQuery::Stacks => {
                 let response = self.call(request, async |c, r| c.list_stacks(r).await).await?;
                 let name = |row: wire::StackRow| {
-                    let (stack, summary) = (row.stack?, format!("{} services", row.services));
+                    let stack = row.stack?;
+                    let summary = format!("{} services", row.services);
                     Some(ObjectName::new(stack.name, &stack.id, summary))
                 };
                 Ok(response.stacks.into_iter().filter_map(name).collect())

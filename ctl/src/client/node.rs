@@ -133,6 +133,7 @@ impl ClusterClient {
             let name = |row: &NodeRow| (row.node.id, escape::line(&row.node.name()));
             self.node_names = Some(rows.iter().map(name).collect());
         }
+        // `Reason::describe` does the replacement.
         let reason = Reason::Other(std::mem::take(message));
         *message = reason.describe(|id| self.node_names.as_ref()?.get(&id).cloned());
     }

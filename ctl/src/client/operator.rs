@@ -95,10 +95,12 @@ impl ClusterClient {
     pub async fn redeem(&self, token: &str) -> anyhow::Result<PortableCredential> {
         let token: JoinToken = token.parse()?;
         let applicant = Applicant {
+            // A credential belongs to no host, so the flag's name stands in for the hostname.
             hostname: "--credential".to_owned(),
             ..Applicant::default()
         };
-        // The open connection is of no use if the token has just replaced the caller's own certificate.
+        // Over TCP, join on a new connection: the token may just have replaced the certificate of the open
+        // one.
         let joined = match &self.address {
             Some(address) => join(address, &token, Role::Operator, applicant, None).await,
             None => join_over_channel(self.channel.clone(), &token, Role::Operator, applicant).await,

@@ -62,16 +62,17 @@ mod tests {
         all.iter().map(|address| (*address).to_owned()).collect()
     }
 
-    /// A fake dialler. The address selects its behaviour.
+    /// A fake dialler. `good` connects at once and `slow` after a second. `unresponsive` fails after three
+    /// seconds, and any other address at once.
     async fn fake_dial(address: String) -> Result<u32, String> {
         match address.as_str() {
-            "silent" => sleep(Duration::from_secs(3)).await,
+            "unresponsive" => sleep(Duration::from_secs(3)).await,
             "slow" => sleep(Duration::from_secs(1)).await,
             _ => {}
         }
         match address.as_str() {
             "good" | "slow" => Ok(7),
-            _ => Err(format!("{address} is not reached")),
+            _ => Err(format!("{address} is unreachable")),
         }
     }
 
@@ -79,7 +80,7 @@ mod tests {
     async fn unresponsive_managers_add_little_delay() {
         let start = Instant::now();
         let outcome = dial_first(
-            addresses(&["silent", "refusing", "silent", "good"]),
+            addresses(&["unresponsive", "refusing", "unresponsive", "good"]),
             ATTEMPT_DELAY,
             fake_dial,
         )
@@ -100,8 +101,8 @@ mod tests {
 
     #[tokio::test]
     async fn reports_every_error_when_all_attempts_fail() {
-        let outcome = dial_first(addresses(&["refusing", "silent"]), ATTEMPT_DELAY, fake_dial).await;
-        let reasons = ["refusing is not reached", "silent is not reached"];
+        let outcome = dial_first(addresses(&["refusing", "unresponsive"]), ATTEMPT_DELAY, fake_dial).await;
+        let reasons = ["refusing is unreachable", "unresponsive is unreachable"];
         assert_eq!(outcome, Err(AllAttemptsFailed(addresses(&reasons))));
         assert_eq!(
             dial_first(Vec::new(), ATTEMPT_DELAY, fake_dial).await,

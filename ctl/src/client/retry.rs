@@ -9,7 +9,8 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use super::{
-    AGE_METADATA, ClusterClient, ConnectMode, Control, Freshness, client, is_retryable, status_to_error,
+    AGE_METADATA, ClusterClient, ConnectMode, Control, Freshness, control_client, is_retryable,
+    status_to_error,
 };
 use crate::render::split_words;
 
@@ -76,7 +77,7 @@ impl ClusterClient {
                 .connect(self.address.as_deref(), ConnectMode::Full)
                 .await
             {
-                self.control = client(connection.channel.clone());
+                self.control = control_client(connection.channel.clone());
                 self.channel = connection.channel;
                 self.address = connection.address;
             }
@@ -84,7 +85,8 @@ impl ClusterClient {
     }
 }
 
-/// Describes a request by its type name: `RemoveVolumeRequest` becomes `remove volume`.
+/// Describes a request by its type name: `RemoveVolumeRequest` becomes `remove volume`. A name that has no
+/// object, such as `ListRequest`, becomes `respond`.
 fn describe_request(request: &str) -> String {
     let name = request.rsplit("::").next().unwrap_or_default();
     let description = split_words(name.strip_suffix("Request").unwrap_or_default()).to_lowercase();

@@ -38,6 +38,17 @@ pub struct LogLine {
     pub is_partial: bool,
 }
 
+/// The result of looking up an image tag in its registry.
+#[derive(Debug, Clone)]
+pub struct ImageLookup {
+    /// The tag's digest, or `None` if it could not be resolved.
+    pub digest: Option<String>,
+    /// The platforms that the image was built for.
+    pub platforms: Vec<Platform>,
+    /// Why the lookup failed. Empty if it succeeded.
+    pub failure: String,
+}
+
 impl ClusterClient {
     /// Lists services.
     ///
@@ -63,8 +74,7 @@ impl ClusterClient {
         })
     }
 
-    /// Resolves an image tag in its registry. Returns the digest, the image's platforms, and a warning if the
-    /// lookup failed.
+    /// Resolves an image tag in its registry. A failed lookup is reported in the result, not as an error.
     ///
     /// # Errors
     /// Fails if no manager responds.
@@ -72,14 +82,18 @@ impl ClusterClient {
         &mut self,
         image: &str,
         credential: Option<RegistryCredential>,
-    ) -> anyhow::Result<(Option<String>, Vec<Platform>, String)> {
+    ) -> anyhow::Result<ImageLookup> {
         let request = wire::ResolveImageRequest {
             image: image.to_owned(),
             credential: credential.map(Into::into),
         };
         let response = self.call(request, async |c, r| c.resolve_image(r).await).await?;
         let digest = Some(response.digest).filter(|digest| !digest.is_empty());
-        Ok((digest, decode_all(response.platforms)?, response.warning))
+        Ok(ImageLookup {
+            digest,
+            platforms: decode_all(response.platforms)?,
+            failure: response.warning,
+        })
     }
 
     /// Validates a spec with a dry run: of an update if `existing` holds the service's ID and version,
@@ -92,7 +106,9 @@ impl ClusterClient {
         spec: &ServiceSpec,
         existing: Option<(&str, u64)>,
     ) -> anyhow::Result<()> {
-        let (request_id, spec, dry_run) = (request_id(), Some(spec.into()), true);
+        let request_id = request_id();
+        let spec = Some(spec.into());
+        let dry_run = true;
         let Some((id, version)) = existing else {
             let request = wire::CreateServiceRequest {
                 request_id,
@@ -178,14 +194,14 @@ impl ClusterClient {
     pub async fn rollback_service(
         &mut self,
         service: &str,
-        to: RollbackOptions,
+        options: RollbackOptions,
     ) -> anyhow::Result<wire::ServiceWritten> {
         let request = wire::RollbackServiceRequest {
             request_id: request_id(),
             r#ref: service.to_owned(),
             version: 0,
-            to_revision: to.to_revision,
-            settings: to.settings,
+            to_revision: options.to_revision,
+            settings: options.settings,
         };
         self.call(request, async |c, r| c.rollback_service(r).await).await
     }

@@ -1,3 +1,3 @@
-//! Tests that span several modules.
+//! Shared support for the client's tests.
 
 pub(crate) mod fixture;

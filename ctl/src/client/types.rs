@@ -113,7 +113,6 @@ pub struct ServiceRow {
     pub completed: u64,
     /// The image of the desired revision.
     pub image: String,
-
     /// The stack's name, or empty if the service is not in a stack.
     pub stack: String,
     /// The service's virtual IPv6 addresses, by network ID.

@@ -75,6 +75,7 @@ pub enum VolumeSizes {
 pub struct StartedMove {
     /// The Raft log index at which the move was recorded.
     index: u64,
+    /// The ids of the volumes that are moving.
     volume_ids: Vec<String>,
     /// The ids of the services that mount the volumes.
     pub services: Vec<String>,

@@ -73,7 +73,7 @@ pub struct Fix {
 /// One deviation from the desired state.
 #[derive(Debug, Clone, Default)]
 pub struct Issue {
-    /// The affected slot, such as `web.2`.
+    /// The affected slot (one replica of a service), such as `web.2`.
     pub name: String,
     /// The task ID, or empty if there is no task.
     pub task: String,

@@ -56,6 +56,7 @@ fn goal(service: &Service) -> Goal {
         .as_ref()
         .filter(|rollout| rollout.direction == RolloutDirection::Rollback);
     match rollback.map(|rollback| &rollback.reason) {
+        // A rollback that an operator requested has no reason, or one that names the operator.
         Some(None | Some(Reason::Operator(_))) => Goal::Settled,
         _ => Goal::Converged,
     }

@@ -64,7 +64,7 @@ pub(crate) async fn run(session: &Session, args: AuditArgs) -> anyhow::Result<Ex
         .iter()
         .flat_map(|(key, values)| values.iter().map(move |value| format!("{key}={value}")));
     let now_ms = crate::clock::now().as_ms();
-    // Zero would mean no bound.
+    // In the query, zero means no bound, so a given time is at least 1.
     let to_ms = |time: Option<TimeArg>| time.map_or(0, |time| (time.to_unix_ns(now_ms) / 1_000_000).max(1));
     let query = AuditQuery {
         filters: filters.collect(),

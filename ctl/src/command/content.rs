@@ -96,14 +96,14 @@ impl ContentCommand {
             Self::Create(args) => create(session, kind, &args).await,
             Self::Ls(args) => list(session, kind, args).await,
             Self::Inspect(InspectArgs { format, names }) => {
-                inspect_each(session, &names, &format, async |c, name| {
-                    Ok(inspect::content(&c.content(kind, name).await?))
+                inspect_each(session, &names, &format, async |cluster, name| {
+                    Ok(inspect::content(&cluster.content(kind, name).await?))
                 })
                 .await
             }
             Self::Rm(NamesArgs { names }) => {
-                write_each(session, &names, async |c, name| {
-                    c.remove_content(kind, name).await
+                write_each(session, &names, async |cluster, name| {
+                    cluster.remove_content(kind, name).await
                 })
                 .await
             }
@@ -119,7 +119,8 @@ const fn bytes_max(kind: ContentKind) -> usize {
 }
 
 async fn create(session: &Session, kind: ContentKind, args: &ContentCreateArgs) -> anyhow::Result<Exit> {
-    let (bytes, labels) = (args.read(bytes_max(kind))?, args.labels()?);
+    let bytes = args.read(bytes_max(kind))?;
+    let labels = args.labels()?;
     let form = content_template::validate(args.template_driver.as_deref(), &bytes)?;
     let mut cluster = session.cluster().await?;
     let digest = cluster.upload(&bytes).await?;

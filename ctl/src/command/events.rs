@@ -188,10 +188,10 @@ impl EventPrinter {
         for object in objects {
             match object {
                 WatchedObject::Service(service) => {
-                    drop(self.services.insert(service.id.to_string(), service.name.clone()))
+                    self.services.insert(service.id.to_string(), service.name.clone());
                 }
                 WatchedObject::Node(node) => {
-                    drop(self.nodes.insert(node.id.to_string(), node.name().into_owned()))
+                    self.nodes.insert(node.id.to_string(), node.name().into_owned());
                 }
                 _ => {}
             }
@@ -357,31 +357,32 @@ mod tests {
     #[test]
     fn emits_a_batch_only_when_its_transaction_is_complete() {
         let mut pending = EventBatch::default();
-        let mut row = Vec::new();
+        let mut batches = Vec::new();
         let changed = || WatchItem::Changed {
             before: None,
             after: None,
         };
-        let item = [
+        let items = [
             (7, changed()),
             (7, changed()),
             (8, changed()),
             (8, WatchItem::CaughtUp),
             (8, WatchItem::CaughtUp),
         ];
-        for (index, item) in item {
+        for (index, item) in items {
             let complete = pending.take_if_complete(index, &item);
-            row.push(complete.map(|complete| (complete.index, complete.changes.len())));
+            batches.push(complete.map(|complete| (complete.index, complete.changes.len())));
             if matches!(item, WatchItem::Changed { .. }) {
                 pending.index = index;
                 pending.changes.push((None, None));
             }
         }
-        assert_eq!(row, [None, None, Some((7, 2)), Some((8, 1)), None]);
+        assert_eq!(batches, [None, None, Some((7, 2)), Some((8, 1)), None]);
     }
 
     #[test]
-    fn filters_or_within_a_key_and_across_keys() {
+    fn filters_match_any_value_of_a_key_and_all_keys() {
+        // `waits` is the spelling of `pending` in earlier releases.
         let filters = [
             "event=failed",
             "event=waits",

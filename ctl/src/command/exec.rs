@@ -138,6 +138,7 @@ async fn attach_terminal(
     };
     tokio::select! {
         result = print_output(responses) => result,
+        // The resize loop ends on SIGHUP or SIGTERM.
         () = resize => Ok(Exit::Interrupted),
     }
 }

@@ -11,7 +11,7 @@ use shoal_proto::spec::constraint;
 use shoal_proto::spec::container::PullPolicy;
 
 use super::warn;
-use crate::client::{ClusterClient, RegistryCredential};
+use crate::client::{ClusterClient, ImageLookup, RegistryCredential};
 use crate::compose::ConvertedStack;
 use crate::exit::{self, Exit, usage_error};
 
@@ -33,15 +33,18 @@ pub(super) enum ResolvePolicy {
 }
 
 /// An image's digest, if known, and the platforms it was built for.
-pub(super) type ResolvedImage = (Option<String>, Vec<Platform>);
+pub(super) struct ResolvedImage {
+    digest: Option<String>,
+    platforms: Vec<Platform>,
+}
 
 /// Resolves image tags to digests, with one registry lookup per image.
 pub(super) struct ImageResolver<'a> {
     cluster: &'a mut ClusterClient,
     /// Credentials by registry host.
     credentials: &'a BTreeMap<String, RegistryCredential>,
-    /// Lookup results by image, each with an error message that is empty on success.
-    cache: BTreeMap<String, (ResolvedImage, String)>,
+    /// Lookup results by image.
+    cache: BTreeMap<String, ImageLookup>,
 }
 
 impl<'a> ImageResolver<'a> {
@@ -66,6 +69,7 @@ impl<'a> ImageResolver<'a> {
     ) -> anyhow::Result<()> {
         let cluster_always_resolves =
             flag.is_none() && !running.is_empty() && self.cluster.spec().await?.always_resolve_images;
+        // An image reference with `@` already has a digest.
         for service in services.filter(|service| !service.template.container.image.contains('@')) {
             let container = &service.template.container;
             let current = running.get(&service.name).map(|spec| &spec.template);
@@ -101,8 +105,13 @@ impl<'a> ImageResolver<'a> {
     ) -> anyhow::Result<()> {
         let image = service.template.container.image.clone();
         let is_first_lookup = !self.cache.contains_key(&image);
-        let (mut resolved, failure) = self.look_up(&image).await?;
-        if resolved.0.is_none() {
+        let ImageLookup {
+            digest,
+            platforms,
+            failure,
+        } = self.look_up(&image).await?;
+        let mut resolved = ResolvedImage { digest, platforms };
+        if resolved.digest.is_none() {
             let warning =
                 if let Some(current) = current.filter(|current| current.container.image_digest.is_some()) {
                     resolved = resolved_image_of(current);
@@ -133,10 +142,13 @@ impl<'a> ImageResolver<'a> {
         warn_if_outdated: bool,
     ) -> anyhow::Result<()> {
         let image = &current.container.image;
-        let (digest, mut platforms) = resolved_image_of(current);
+        let ResolvedImage {
+            digest,
+            mut platforms,
+        } = resolved_image_of(current);
         if let Some(digest) = &digest {
             if warn_if_outdated
-                && let ((Some(newest), _), _) = self.look_up(image).await?
+                && let Some(newest) = self.look_up(image).await?.digest
                 && newest != *digest
             {
                 warn(&[format!(
@@ -146,27 +158,26 @@ impl<'a> ImageResolver<'a> {
                 )]);
             }
             if platforms.is_empty() && !service.template.placement.platforms_explicit {
-                let ((_, built_for), failure) = self.look_up(&format!("{image}@{digest}")).await?;
+                let lookup = self.look_up(&format!("{image}@{digest}")).await?;
+                let failure = &lookup.failure;
                 if !failure.is_empty() {
                     warn(&[format!(
                         "cannot determine the platforms of {image}, so it may be scheduled on any node: \
                  {failure}"
                     )]);
                 }
-                platforms = built_for;
+                platforms = lookup.platforms;
             }
         }
-        set_resolved_image(service, (digest, platforms));
+        set_resolved_image(service, ResolvedImage { digest, platforms });
         Ok(())
     }
 
-    /// Queries the registry, or the cache. Returns the result and an error message that is empty on success.
-    async fn look_up(&mut self, image: &str) -> anyhow::Result<(ResolvedImage, String)> {
+    /// Queries the registry, unless the result is cached.
+    async fn look_up(&mut self, image: &str) -> anyhow::Result<ImageLookup> {
         if !self.cache.contains_key(image) {
-            let (digest, platforms, failure) =
-                self.cluster.resolve_image(image, self.credential(image)).await?;
-            self.cache
-                .insert(image.to_owned(), ((digest, platforms), failure));
+            let lookup = self.cluster.resolve_image(image, self.credential(image)).await?;
+            self.cache.insert(image.to_owned(), lookup);
         }
         Ok(self.cache[image].clone())
     }
@@ -220,11 +231,13 @@ impl<'a> ImageResolver<'a> {
     }
 }
 
-fn is_same_path(one: &str, other: &str) -> bool {
-    std::path::Path::new(one) == std::path::Path::new(other)
+fn is_same_path(left: &str, right: &str) -> bool {
+    std::path::Path::new(left) == std::path::Path::new(right)
 }
 
-pub(super) fn set_resolved_image(service: &mut ServiceSpec, (digest, platforms): ResolvedImage) {
+/// Stores the digest in the service's spec, and the platforms unless the Compose file sets its own.
+pub(super) fn set_resolved_image(service: &mut ServiceSpec, resolved: ResolvedImage) {
+    let ResolvedImage { digest, platforms } = resolved;
     service.template.container.image_digest = digest;
     let placement = &mut service.template.placement;
     if !placement.platforms_explicit && !platforms.is_empty() {
@@ -241,7 +254,10 @@ pub(super) fn resolved_image_of(template: &TaskTemplate) -> ResolvedImage {
     } else {
         placement.platforms.clone()
     };
-    (template.container.image_digest.clone(), platforms)
+    ResolvedImage {
+        digest: template.container.image_digest.clone(),
+        platforms,
+    }
 }
 
 /// Warns about each `VOLUME` of an image on which its service mounts no volume. Only inspects images that a

@@ -56,16 +56,16 @@ pub(super) fn parse_time(text: &str) -> Result<TimeArg, String> {
     if let Ok(ago_ms) = values::parse_days_or_duration_ms(text) {
         return Ok(TimeArg::Ago(Duration::from_millis(ago_ms)));
     }
-    let seconds = text.parse::<f64>().ok().and_then(|seconds| {
-        let whole = Duration::try_from_secs_f64(seconds).ok()?;
-        i128::try_from(whole.as_nanos()).ok()
+    let unix_ns = text.parse::<f64>().ok().and_then(|seconds| {
+        let since_epoch = Duration::try_from_secs_f64(seconds).ok()?;
+        i128::try_from(since_epoch.as_nanos()).ok()
     });
     let with_zone = || text.parse::<Timestamp>().ok();
     let without_zone = || {
         let local = text.parse::<DateTime>().ok()?;
         Some(local.to_zoned(TimeZone::system()).ok()?.timestamp())
     };
-    let time_ns = seconds.or_else(|| with_zone().or_else(without_zone).map(Timestamp::as_nanosecond));
+    let time_ns = unix_ns.or_else(|| with_zone().or_else(without_zone).map(Timestamp::as_nanosecond));
     let time_ns = time_ns.and_then(|ns| u64::try_from(ns).ok());
     time_ns.map(TimeArg::At).ok_or_else(|| {
         format!(
@@ -94,13 +94,13 @@ mod tests {
     use crate::client::LogLine;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
-        choice: LogFilter,
+        filter: LogFilter,
     }
 
-    fn choice(args: &str) -> LogFilter {
-        Line::parse_from(format!("logs {args}").split_whitespace()).choice
+    fn parse_filter(args: &str) -> LogFilter {
+        TestCli::parse_from(format!("logs {args}").split_whitespace()).filter
     }
 
     fn line(time_ns: u64, text: &str) -> LogLine {
@@ -139,30 +139,30 @@ mod tests {
 
     #[test]
     fn filters_lines_by_pattern_and_time() {
-        let all = choice("");
-        assert!(all.matches(&line(9, "anything"), None));
-        assert!(all.matches(&line(9, "anything"), Some(9)));
-        assert!(!all.matches(&line(10, "anything"), Some(9)));
-        let some = choice("--grep ^GET --grep (?i)error");
-        assert!(some.matches(&line(1, "GET /"), None));
-        assert!(some.matches(&line(1, "an ERROR"), None));
-        assert!(!some.matches(&line(1, "POST / not GET"), None));
-        assert!(!some.matches(&line(2, "GET /"), Some(1)));
+        let unfiltered = parse_filter("");
+        assert!(unfiltered.matches(&line(9, "anything"), None));
+        assert!(unfiltered.matches(&line(9, "anything"), Some(9)));
+        assert!(!unfiltered.matches(&line(10, "anything"), Some(9)));
+        let with_patterns = parse_filter("--grep ^GET --grep (?i)error");
+        assert!(with_patterns.matches(&line(1, "GET /"), None));
+        assert!(with_patterns.matches(&line(1, "an ERROR"), None));
+        assert!(!with_patterns.matches(&line(1, "POST / not GET"), None));
+        assert!(!with_patterns.matches(&line(2, "GET /"), Some(1)));
         let bytes = LogLine {
             line: vec![0xff, b'G', b'E', b'T'],
             is_partial: false,
             ..line(1, "")
         };
         assert!(
-            choice("--grep GET").matches(&bytes, None),
+            parse_filter("--grep GET").matches(&bytes, None),
             "lines with invalid UTF-8 are searched too"
         );
     }
 
     #[test]
     fn rejects_an_invalid_pattern() {
-        let refused = Line::try_parse_from(["logs", "--grep", "(open"]);
-        let message = refused.err().expect("the pattern is invalid").to_string();
+        let result = TestCli::try_parse_from(["logs", "--grep", "(open"]);
+        let message = result.err().expect("the pattern is invalid").to_string();
         assert!(
             message.contains("--grep") && message.contains("unclosed group"),
             "{message}"

@@ -81,14 +81,17 @@ impl NetworkCommand {
             Self::Create(args) => create(session, args).await,
             Self::Ls(args) => list(session, args).await,
             Self::Inspect(InspectArgs { format, names }) => {
-                inspect_each(session, &names, &format, async |c, name| {
-                    Ok(inspect::network(&c.network(name).await?))
+                inspect_each(session, &names, &format, async |cluster, name| {
+                    Ok(inspect::network(&cluster.network(name).await?))
                 })
                 .await
             }
             Self::Doctor(args) => doctor::run(session, args).await,
             Self::Rm(NamesArgs { names }) => {
-                write_each(session, &names, async |c, name| c.remove_network(name).await).await
+                write_each(session, &names, async |cluster, name| {
+                    cluster.remove_network(name).await
+                })
+                .await
             }
         }
     }

@@ -109,9 +109,9 @@ impl NodeCommand {
         match self {
             Self::Ls(args) => list::list(session, args).await,
             Self::Inspect { nodes, format } => {
-                inspect_each(session, &nodes, &format, async |c, node| {
-                    let id = c.node(node).await?.id;
-                    let rows = c.nodes(vec![format!("id={id}")]).await?;
+                inspect_each(session, &nodes, &format, async |cluster, node| {
+                    let id = cluster.node(node).await?.id;
+                    let rows = cluster.nodes(vec![format!("id={id}")]).await?;
                     rows.first()
                         .map(inspect::node)
                         .with_context(|| format!("node {node} was just removed"))
@@ -230,7 +230,8 @@ async fn wait_for_role_change(
     if warnings.is_empty() || poll_for_role(cluster, node, role).await? {
         return Ok(());
     }
-    let (change, reasons) = (describe_role_change(role), warnings.join("; "));
+    let change = describe_role_change(role);
+    let reasons = warnings.join("; ");
     let message = format!("node {node} is not {change} yet: {reasons}");
     Err(ExitError::with(Exit::TimedOut, message))
 }

@@ -167,7 +167,10 @@ impl OperatorCommand {
                 Ok(Exit::Success)
             }
             Self::Revoke { operators, .. } => {
-                write_each(session, &operators, async |c, name| c.revoke_operator(name).await).await
+                write_each(session, &operators, async |cluster, name| {
+                    cluster.revoke_operator(name).await
+                })
+                .await
             }
             Self::Whoami(args) => list::who_am_i(session, args).await,
         }
@@ -195,6 +198,7 @@ async fn update(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
     let update = OperatorUpdate {
         name: args.name.unwrap_or_default(),
         role: args.role.unwrap_or_default(),
+        // `None` keeps the patterns, and an empty list allows all stacks.
         stacks: (args.all_stacks || !args.stack.is_empty()).then_some(StringList { values: args.stack }),
         grants_add: to_strings(&args.allow),
         grants_rm: to_strings(&args.disallow),
@@ -217,6 +221,7 @@ fn to_strings(grants: &[Grant]) -> Vec<String> {
     grants.iter().map(Grant::to_string).collect()
 }
 
+/// Prints an operator's new token, or with `--credential` exchanges it for a credential and prints that.
 async fn print_token(
     cluster: &ClusterClient,
     name: &str,
@@ -236,10 +241,8 @@ async fn print_token(
     } else if output.quiet {
         print_line(&token.token);
     } else {
-        let (manager, lifetime) = (
-            token.managers.first().map_or("ADDR", String::as_str),
-            format_age(TOKEN_LIFETIME_MS),
-        );
+        let manager = token.managers.first().map_or("ADDR", String::as_str);
+        let lifetime = format_age(TOKEN_LIFETIME_MS);
         write_stdout(&format!(
             "Run this on the workstation of {name} (single use, valid for {lifetime}):\n\n    shoal context create NAME --manager \
              {manager} --token {}\n",

@@ -74,7 +74,6 @@ async fn run_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
         Some(service) => job_from_service(&mut cluster, service, args.words).await?,
         None => job_from_image(args.words)?,
     };
-    // The default name ends with the random suffix of a request ID.
     spec.name = match args.name {
         Some(name) => name,
         None => default_name(&mut cluster, args.service.as_deref()).await?,
@@ -110,9 +109,10 @@ async fn run_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
     result
 }
 
-/// Returns a random name. A deployer's job for a stack's service gets the stack's prefix, which lets it use that stack's
-/// networks and secrets.
+/// Returns a random name. If the caller has the deployer role and `service` is in a stack, the name gets the
+/// stack's prefix, which lets the job use that stack's networks and secrets.
 async fn default_name(cluster: &mut ClusterClient, service: Option<&str>) -> anyhow::Result<String> {
+    // The name ends with the random suffix of a request ID.
     let name = format!("run-{}", &request_id()[15..]);
     // Managers of release 0.1.0 have no roles, and reject the call.
     if let Some(service) = service
@@ -229,12 +229,14 @@ struct LogCursor {
 impl LogCursor {
     /// Prints the task's unread log lines. Follows the log if the task is still running.
     async fn print_new_lines(&mut self, cluster: &mut ClusterClient, row: &TaskRow) -> anyhow::Result<()> {
-        let (id, state) = (row.task.id.to_string(), row.task.status.state);
+        let id = row.task.id.to_string();
+        let state = row.task.status.state;
         if state < TaskState::Starting || row.task.status.container.is_none() {
             return Ok(());
         }
         if self.task != id {
-            (self.task, self.next_ns) = (id, 0);
+            self.task = id;
+            self.next_ns = 0;
         }
         let options = LogOptions {
             follow: !state.is_terminal(),

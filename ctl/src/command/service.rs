@@ -96,8 +96,8 @@ impl ServiceCommand {
             Self::Ls(args) => list::list(session, args).await,
             Self::Ps(args) => task::service_ps(session, args).await,
             Self::Inspect { services, format } => {
-                inspect_each(session, &services, &format, async |c, s| {
-                    Ok(inspect::service(&c.service(s).await?))
+                inspect_each(session, &services, &format, async |cluster, name| {
+                    Ok(inspect::service(&cluster.service(name).await?))
                 })
                 .await
             }
@@ -117,7 +117,7 @@ async fn scale(session: &Session, args: ScaleArgs) -> anyhow::Result<Exit> {
     for text in &args.scales {
         let parsed = text
             .split_once('=')
-            .and_then(|(s, n)| Some((s.to_owned(), n.parse::<u64>().ok()?)));
+            .and_then(|(service, replicas)| Some((service.to_owned(), replicas.parse::<u64>().ok()?)));
         let invalid = || format!("invalid scale {text:?}: expected SERVICE=REPLICAS, such as web=5");
         scales.push(parsed.ok_or_else(|| usage_error(invalid()))?);
     }

@@ -126,11 +126,11 @@ mod tests {
     use super::{render_text, to_json};
     use crate::client::simulate::{Simulation, TaskOutcome};
 
-    fn outcome(name: &str, end: &str, to: &str, reason: &str) -> TaskOutcome {
+    fn outcome(name: &str, result: &str, to: &str, reason: &str) -> TaskOutcome {
         TaskOutcome {
             name: name.to_owned(),
             from: "h1".to_owned(),
-            result: end.to_owned(),
+            result: result.to_owned(),
             to: to.to_owned(),
             reason: reason.to_owned(),
             ..TaskOutcome::default()
@@ -156,6 +156,7 @@ mod tests {
              UNSCHEDULABLE.\n";
         assert_eq!(render_text(&simulation), expected);
         let task = &to_json(&simulation)["Tasks"][1];
+        // `End` is the key of earlier releases, with their spelling.
         assert_eq!([&task["Result"], &task["End"]], ["pending", "waits"]);
         simulation.tasks.pop();
         (simulation.unschedulable, simulation.duration_ms) = (0, 0);

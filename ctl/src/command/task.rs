@@ -1,4 +1,6 @@
 //! The task listing commands: `service ps`, `node ps` and `stack ps`.
+//!
+//! Tasks are grouped by slot. A slot is one replica of a service, which successive tasks fill.
 
 use std::cmp::Ordering;
 
@@ -77,6 +79,14 @@ pub struct StackPsArgs {
     stack: String,
 }
 
+/// A row of a task listing with its sort keys.
+struct SortableRow {
+    service: String,
+    /// Identifies and orders the task's slot: by replica number, or by node name in a global service.
+    slot: (u64, String, SlotKey),
+    item: ListItem,
+}
+
 pub(crate) async fn service_ps(session: &Session, args: ServicePsArgs) -> anyhow::Result<Exit> {
     print_tasks(session, args.flags, "service", &args.services).await
 }
@@ -111,26 +121,33 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
             SlotKey::Number(number) => (number, String::new()),
             SlotKey::Node(_) => (0, row.node),
         };
-        (row.service, (number, node, row.task.plan.slot), item)
+        SortableRow {
+            service: row.service,
+            slot: (number, node, row.task.plan.slot),
+            item,
+        }
     };
     let mut cluster = session.cluster().await?;
     let mut rows = cluster.map_tasks(list.filters, to_sortable_row).await?;
     // Sort by service and slot, with the newest task of a slot first. Task ids are ordered by creation time.
-    rows.sort_unstable_by(|(service, slot, item), (other_service, other_slot, other)| {
-        let by_service = if service == other_service {
+    rows.sort_unstable_by(|a, b| {
+        let by_service = if a.service == b.service {
             Ordering::Equal
         } else {
-            natural_cmp(service, other_service)
+            natural_cmp(&a.service, &b.service)
         };
-        by_service.then_with(|| (slot, &other.id).cmp(&(other_slot, &item.id)))
+        by_service
+            .then_with(|| a.slot.cmp(&b.slot))
+            .then_with(|| b.item.id.cmp(&a.item.id))
     });
     // Indent the older tasks of each slot under the newest, as `docker service ps` does.
-    for slot in rows.chunk_by_mut(|row, next| (&row.0, &row.1) == (&next.0, &next.1)) {
-        for (_, _, older) in &mut slot[1..] {
-            older.cells[NAME_COLUMN].insert_str(0, " \\_ ");
+    for slot_rows in rows.chunk_by_mut(|a, b| a.service == b.service && a.slot == b.slot) {
+        for older in &mut slot_rows[1..] {
+            older.item.cells[NAME_COLUMN].insert_str(0, " \\_ ");
         }
     }
-    let mut items: Vec<ListItem> = rows.into_iter().map(|(_, _, item)| item).collect();
+    let mut items: Vec<ListItem> = rows.into_iter().map(|row| row.item).collect();
+    // Replace the node ids in errors with names before the errors are truncated.
     for ListItem { cells, data, .. } in &mut items {
         let error = &mut cells[ERROR_COLUMN];
         cluster.name_nodes(error).await;
@@ -203,7 +220,10 @@ fn error_text(row: &TaskRow) -> String {
     let is_startup_message = status.state != TaskState::Running && error == status.message;
     let is_progress = is_startup_message || error == row.progress;
     let is_shown = !is_progress || status.state.is_terminal();
-    let mut messages = Vec::from_iter((is_shown && !error.is_empty()).then_some(error));
+    let mut messages = Vec::new();
+    if is_shown && !error.is_empty() {
+        messages.push(error);
+    }
     messages.extend(unacked_message(&row.unacked_nodes));
     messages.join("; ")
 }
@@ -211,6 +231,7 @@ fn error_text(row: &TaskRow) -> String {
 /// Lists the nodes that did not acknowledge the task's removal from load balancing in time. They may have
 /// routed connections to the task until it stopped.
 fn unacked_message(nodes: &[String]) -> Option<String> {
-    let (noun, names) = (if nodes.len() == 1 { "node" } else { "nodes" }, nodes.join(", "));
+    let noun = if nodes.len() == 1 { "node" } else { "nodes" };
+    let names = nodes.join(", ");
     (!nodes.is_empty()).then(|| format!("timed out waiting for {noun} {names} to stop routing to the task"))
 }

@@ -132,7 +132,8 @@ fn screen_lines(before: &UsageSnapshot, now: &UsageSnapshot, height: usize, widt
         shown = max_rows.saturating_sub(1).max(1);
         footer.insert(0, format!("and {} more", rows.len() - shown));
     }
-    let (table, width) = (table(&rows[..shown]), width.saturating_sub(1).max(20));
+    let table = table(&rows[..shown]);
+    let width = width.saturating_sub(1).max(20);
     let lines = table.lines().map(str::to_owned).chain(footer);
     lines.map(|line| truncate(&line, width)).collect()
 }
@@ -155,15 +156,16 @@ fn rows(before: &UsageSnapshot, now: &UsageSnapshot) -> Vec<UsageRow> {
 }
 
 fn usage_row(before: Option<&TaskUsage>, now: &TaskUsage) -> UsageRow {
-    let (before, used) = (&before.unwrap_or(now).usage, &now.usage);
-    let elapsed_ns = used.at_ns.saturating_sub(before.at_ns).max(1) as f64;
+    let before = &before.unwrap_or(now).usage;
+    let current = &now.usage;
+    let elapsed_ns = current.at_ns.saturating_sub(before.at_ns).max(1) as f64;
     // Saturate, so that a counter reset gives a rate of zero.
     let rate_per_ns = |before: u64, now: u64| now.saturating_sub(before) as f64 / elapsed_ns;
     UsageRow {
         latest: now.clone(),
-        cpu_percent: rate_per_ns(before.cpu_ns, used.cpu_ns) * 100.0,
-        received_bytes_per_s: rate_per_ns(before.received_bytes, used.received_bytes) * 1e9,
-        sent_bytes_per_s: rate_per_ns(before.sent_bytes, used.sent_bytes) * 1e9,
+        cpu_percent: rate_per_ns(before.cpu_ns, current.cpu_ns) * 100.0,
+        received_bytes_per_s: rate_per_ns(before.received_bytes, current.received_bytes) * 1e9,
+        sent_bytes_per_s: rate_per_ns(before.sent_bytes, current.sent_bytes) * 1e9,
     }
 }
 
@@ -274,12 +276,12 @@ mod tests {
     #[test]
     fn truncates_the_table_to_fit_the_terminal() {
         let mut now = sample((1..=20).map(|number| task(number, 12, number)).collect());
-        now.missing = vec!["node h3 is out of touch".to_owned()];
+        now.missing = vec!["node h3 did not respond".to_owned()];
         let before = sample((1..=20).map(|number| task(number, 10, 0)).collect());
         let lines = screen_lines(&before, &now, 8, 80);
         assert_eq!(lines.len(), 7, "{lines:?}");
         assert!(lines[1].starts_with("web.20 "), "{lines:?}");
-        assert_eq!(lines[5..], ["and 16 more", "warning: node h3 is out of touch"]);
+        assert_eq!(lines[5..], ["and 16 more", "warning: node h3 did not respond"]);
         assert!(
             screen_lines(&before, &now, 40, 30)
                 .iter()

@@ -20,6 +20,9 @@ use crate::render::{inspect, table};
 use crate::session::Session;
 use crate::values::format_bytes;
 
+/// Position of the optional `SIZE` column of `volume ls`.
+const SIZE_COLUMN: usize = 3;
+
 /// Subcommands of `shoal volume`.
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
@@ -113,7 +116,7 @@ async fn list(session: &Session, args: VolumeLsArgs) -> anyhow::Result<Exit> {
     warn_unresponsive_nodes(&listing);
     let mut headers = vec!["VOLUME NAME", "NODE", "DRIVER", "SERVICE", "USED BY", "STATUS"];
     if args.size {
-        headers.insert(3, "SIZE");
+        headers.insert(SIZE_COLUMN, "SIZE");
     }
     let items = listing.rows.iter().map(|row| list_item(row, sizes)).collect();
     print_list(&args.list.print, &headers, items)
@@ -139,7 +142,7 @@ fn list_item(row: &VolumeRow, sizes: VolumeSizes) -> ListItem {
     ];
     if sizes == VolumeSizes::Compute {
         cells.insert(
-            3,
+            SIZE_COLUMN,
             observed.size_bytes.map_or_else(|| "-".to_owned(), format_bytes),
         );
     }
@@ -287,6 +290,7 @@ mod tests {
             ..VolumeRow::default()
         };
         assert_eq!(status(&unmanaged), "not managed by the cluster");
+        // `Note` is the key of earlier releases, with their wording.
         assert_eq!(to_json(&unmanaged)["Note"], "not placed by the cluster");
         let mut remote = unmanaged.clone();
         remote.observed.as_mut().unwrap().driver = "nfs".to_owned();

@@ -55,7 +55,8 @@ fn render_text(explanation: &Explanation) -> String {
     if !explanation.filter_results.is_empty() {
         out.push_str(&format!("\n{}", node_results_table(&explanation.filter_results)));
     }
-    if let count @ 1.. = explanation.omitted_nodes {
+    let count = explanation.omitted_nodes;
+    if count > 0 {
         out.push_str(&format!("and {count} more nodes that fit no better\n"));
     }
     out.push_str(&render_fixes(&explanation.fixes));
@@ -197,6 +198,7 @@ mod tests {
         assert_eq!(shown, expected);
         let json = to_json(&explanation());
         assert_eq!(json["Nodes"][0]["Obstacles"][0], "paused");
+        // `Verdicts` and `What` are keys of earlier releases, which the output keeps.
         assert_eq!(json["Verdicts"], json["Nodes"]);
         assert_eq!(json["Fixes"][0]["What"], "make node h1 active");
         assert_eq!(to_json(&explanation())["Causes"][0]["At"], "1970-01-01T00:00:01Z");
@@ -208,14 +210,14 @@ mod tests {
             issues: vec![Issue {
                 name: "web.1".to_owned(),
                 status: "pending".to_owned(),
-                reason: "waits\nlong".to_owned(),
+                reason: "two\nlines".to_owned(),
                 ..Issue::default()
             }],
             omitted_nodes: 7,
             ..explanation()
         };
         let shown = render_text(&explanation);
-        assert!(shown.contains("web.1   -      pending   waits long\n"), "{shown}");
+        assert!(shown.contains("web.1   -      pending   two lines\n"), "{shown}");
         assert!(shown.contains("and 7 more nodes"), "{shown}");
     }
 }

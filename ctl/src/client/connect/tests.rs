@@ -15,13 +15,13 @@ use super::{ConnectTarget, dial_order, merge_managers, same_addresses};
 use crate::client::tests::fixture::{DAY_MS, TestCa, manager, operator};
 use crate::clock;
 
-fn owned(all: &[&str]) -> Vec<String> {
+fn strings(all: &[&str]) -> Vec<String> {
     all.iter().map(|address| (*address).to_owned()).collect()
 }
 
 #[test]
 fn tries_the_failed_manager_last() {
-    let all = owned(&["a:1", "b:1", "c:1"]);
+    let all = strings(&["a:1", "b:1", "c:1"]);
     for _ in 0..20 {
         let order = dial_order(all.clone(), Some("b:1"));
         assert_eq!(order.last().map(String::as_str), Some("b:1"));
@@ -89,7 +89,7 @@ impl Ca for FakeCaServer {
                 roots: fresh.roots().to_pem(),
                 ..wire::Issued::default()
             }),
-            managers: owned(&["10.0.0.1:4600", "10.0.0.2:4600"]),
+            managers: strings(&["10.0.0.1:4600", "10.0.0.2:4600"]),
             warnings: Vec::new(),
         }))
     }
@@ -173,7 +173,7 @@ impl Workstation {
         let target = ConnectTarget::Context {
             name: "prod".to_owned(),
             folder: folder.clone(),
-            only: None,
+            host_address: None,
         };
         Self {
             _dir: dir,

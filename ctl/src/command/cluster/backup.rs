@@ -85,7 +85,9 @@ pub(super) async fn backup(session: &Session, args: ClusterBackupArgs) -> anyhow
     if is_file {
         print_line(path.display());
     }
-    if let Some((directory, keep)) = args.directory.zip(args.keep) {
+    if let Some(directory) = args.directory
+        && let Some(keep) = args.keep
+    {
         prune(&directory, &path, keep)
             .context("the backup is complete, but older ones could not be deleted")?;
     }
@@ -105,12 +107,12 @@ fn encryption(args: &ClusterBackupArgs) -> anyhow::Result<Encryption> {
         Some(path) => Passphrase::from_file(path)?,
         None => {
             let no_terminal = "no terminal to prompt for a passphrase; pass --passphrase-file or --recipient";
-            let typed = prompt("Passphrase").context(no_terminal)?;
+            let entered = prompt("Passphrase").context(no_terminal)?;
             ensure!(
-                prompt("Repeat the passphrase")? == typed,
+                prompt("Repeat the passphrase")? == entered,
                 "the passphrases differ"
             );
-            Passphrase::new(typed)?
+            Passphrase::new(entered)?
         }
     };
     Ok(Encryption::with_passphrase(passphrase))
@@ -245,22 +247,24 @@ mod tests {
             contents: Vec::new(),
             stacks: Vec::new(),
         };
+        // A complete backup is the manifest and three more bytes.
         let total = manifest.to_line().len() as u64 + 3;
-        let attempt = async |rest: Option<anyhow::Result<(Vec<u8>, u64)>>, path: &Path| {
-            let chunks = futures::stream::iter(std::iter::once(Ok((manifest.to_line(), total))).chain(rest));
+        let save_with = async |last_chunk: Option<anyhow::Result<(Vec<u8>, u64)>>, path: &Path| {
+            let chunks =
+                futures::stream::iter(std::iter::once(Ok((manifest.to_line(), total))).chain(last_chunk));
             let encryption = Encryption::to_recipients(&[RECIPIENT.to_owned()]).unwrap();
             save(chunks, encryption, OutputFile::create(path).unwrap()).await
         };
-        for rest in [None, Some(Err(anyhow::anyhow!("the manager went away")))] {
-            attempt(rest, &path).await.unwrap_err();
+        for last_chunk in [None, Some(Err(anyhow::anyhow!("the manager went away")))] {
+            save_with(last_chunk, &path).await.unwrap_err();
             assert_eq!(names(directory.path()), ["cluster.age"]);
             assert_eq!(std::fs::read(&path).unwrap(), b"previous");
         }
-        let full = attempt(Some(Ok((vec![0; 3], total))), Path::new("/dev/full"))
+        let disk_full = save_with(Some(Ok((vec![0; 3], total))), Path::new("/dev/full"))
             .await
             .unwrap_err();
-        assert!(full.to_string().contains("No space left"), "{full}");
-        attempt(Some(Ok((vec![0; 3], total))), &path).await.unwrap();
+        assert!(disk_full.to_string().contains("No space left"), "{disk_full}");
+        save_with(Some(Ok((vec![0; 3], total))), &path).await.unwrap();
         assert!(
             std::fs::read(&path)
                 .unwrap()

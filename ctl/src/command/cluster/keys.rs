@@ -62,13 +62,16 @@ pub(super) async fn ca(session: &Session, args: CaArgs) -> anyhow::Result<Exit> 
     Ok(Exit::Success)
 }
 
+/// Prints the progress of the CA rotation until it ends. Fails after `timeout` without progress.
 async fn wait_for_rotation(cluster: &mut ClusterClient, timeout: Duration) -> anyhow::Result<()> {
-    let (mut last_progress, mut since) = (String::new(), Instant::now());
+    let mut last_progress = String::new();
+    let mut last_progress_at = Instant::now();
     while let Some(progress) = cluster.ca().await?.rotation {
         if progress != last_progress {
             anstream::eprintln!("{progress}");
-            (last_progress, since) = (progress, Instant::now());
-        } else if since.elapsed() > timeout {
+            last_progress = progress;
+            last_progress_at = Instant::now();
+        } else if last_progress_at.elapsed() > timeout {
             let remedy = "it continues when the remaining nodes reconnect or are removed with `shoal node rm \
                  --force`";
             return Err(ExitError::with(

@@ -53,17 +53,17 @@ mod tests {
             "all tasks can be rescheduled if any one node fails"
         );
         spare.checked = 2;
-        let some = "all tasks can be rescheduled if any one node among the 2 fullest (of 3) fails";
-        assert_eq!(format_line(&spare), some);
+        let partly_checked = "all tasks can be rescheduled if any one node among the 2 fullest (of 3) fails";
+        assert_eq!(format_line(&spare), partly_checked);
         spare.loss = Some(NodeLoss {
             node_name: "h3".to_owned(),
             task: "web.2".to_owned(),
             reason: "no suitable node".to_owned(),
             ..NodeLoss::default()
         });
-        let lost = "NOT ENOUGH: if node h3 fails, web.2 cannot be rescheduled: no suitable node (see `shoal \
+        let not_enough = "NOT ENOUGH: if node h3 fails, web.2 cannot be rescheduled: no suitable node (see `shoal \
              simulate --kill h3`)";
-        assert_eq!(format_line(&spare), lost);
+        assert_eq!(format_line(&spare), not_enough);
         assert_eq!(to_json(&spare)["Loss"]["Task"], "web.2");
         assert_eq!(
             format_line(&SpareCapacity::default()),

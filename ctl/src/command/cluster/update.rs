@@ -108,7 +108,7 @@ pub(super) async fn run(session: &Session, args: ClusterUpdateArgs) -> anyhow::R
     let mut cluster = session.cluster().await?;
     let status = cluster.status().await?;
     let mut spec = status.spec.clone();
-    let autolock = args.autolock.map(|on| match on {
+    let autolock = args.autolock.map(|enabled| match enabled {
         true => AutolockChange::On,
         false => AutolockChange::Off,
     });
@@ -126,10 +126,15 @@ pub(super) async fn run(session: &Session, args: ClusterUpdateArgs) -> anyhow::R
 
 /// Applies the given flags to `spec`. Returns whether any setting was given.
 fn apply(spec: &mut ClusterSpec, args: ClusterUpdateArgs) -> anyhow::Result<bool> {
+    /// Assigns the value of a flag if it was given, and returns whether it was.
     fn set<T>(setting: &mut T, given: Option<T>) -> bool {
-        given.map(|given| *setting = given).is_some()
+        let Some(value) = given else {
+            return false;
+        };
+        *setting = value;
+        true
     }
-    let mut driver = None;
+    let mut log_driver = None;
     if let Some(name) = args.log_driver {
         ensure!(
             !name.is_empty(),
@@ -142,7 +147,7 @@ fn apply(spec: &mut ClusterSpec, args: ClusterUpdateArgs) -> anyhow::Result<bool
         } else {
             name
         };
-        driver = Some(shoal_proto::spec::container::LogDriver { name, options });
+        log_driver = Some(shoal_proto::spec::container::LogDriver { name, options });
     }
     let pools = Some(args.address_pool).filter(|pools| !pools.is_empty());
     let privileged = args.privileged.map(|policy| match policy {
@@ -172,7 +177,7 @@ fn apply(spec: &mut ClusterSpec, args: ClusterUpdateArgs) -> anyhow::Result<bool
         set(&mut spec.address_pools, pools),
         set(&mut spec.address_pool_prefix, args.address_pool_prefix),
         set(&mut spec.overlay_subnet, args.overlay_subnet),
-        set(&mut spec.log_driver, driver),
+        set(&mut spec.log_driver, log_driver),
         set(&mut spec.always_resolve_images, always_resolve),
         set(&mut spec.prune_images, args.prune_images),
     ];
@@ -208,7 +213,8 @@ pub(super) fn format_settings(spec: &ClusterSpec) -> String {
     let pools: Vec<String> = spec.address_pools.iter().map(ToString::to_string).collect();
     let mut out = String::new();
     let mut line = |label: &str, text: &str| out.push_str(&format!("{label:<17}{text}\n"));
-    let (period, misses) = (format_duration(spec.heartbeat_period_ms), spec.heartbeat_misses);
+    let period = format_duration(spec.heartbeat_period_ms);
+    let misses = spec.heartbeat_misses;
     let heartbeat = format!("every {period}; a node is down after {misses} missed");
     line("Heartbeat:", &heartbeat);
     line("Engine grace:", &format_duration(spec.engine_grace_ms));
@@ -229,7 +235,8 @@ pub(super) fn format_settings(spec: &ClusterSpec) -> String {
     }
     let lifetime = format_duration(spec.certificate_lifetime_ms);
     line("Certificates:", &format!("valid for {lifetime}"));
-    let (prefix, pools) = (spec.address_pool_prefix, pools.join(", "));
+    let prefix = spec.address_pool_prefix;
+    let pools = pools.join(", ");
     line("Addresses:", &format!("one /{prefix} from {pools} per network"));
     line("Overlay:", &spec.overlay_subnet.to_string());
     line("Logs:", &log);
@@ -278,13 +285,13 @@ mod tests {
     use super::{ClusterSpec, ClusterUpdateArgs, apply, format_settings};
 
     #[derive(Debug, Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         args: ClusterUpdateArgs,
     }
 
-    fn applied(line: &str) -> anyhow::Result<(ClusterSpec, bool)> {
-        let args = Line::try_parse_from(line.split_whitespace())?.args;
+    fn apply_flags(line: &str) -> anyhow::Result<(ClusterSpec, bool)> {
+        let args = TestCli::try_parse_from(line.split_whitespace())?.args;
         let mut spec = ClusterSpec::default();
         let given = apply(&mut spec, args)?;
         Ok((spec, given))
@@ -293,7 +300,7 @@ mod tests {
     #[test]
     fn each_flag_changes_only_its_setting() {
         let before = ClusterSpec::default();
-        assert_eq!(applied("update").unwrap(), (before.clone(), false));
+        assert_eq!(apply_flags("update").unwrap(), (before.clone(), false));
         type Change = fn(&mut ClusterSpec);
         let cases: [(&str, Change); 16] = [
             ("--resolve-images always", |s| s.always_resolve_images = true),
@@ -330,7 +337,7 @@ mod tests {
             let mut expected = before.clone();
             change(&mut expected);
             assert_eq!(
-                applied(&format!("update {flags}")).unwrap(),
+                apply_flags(&format!("update {flags}")).unwrap(),
                 (expected.clone(), true),
                 "{flags}"
             );
@@ -348,7 +355,7 @@ mod tests {
             log_driver: shoal_proto::spec::container::LogDriver::bounded_default(),
             ..ClusterSpec::default()
         };
-        let line = Line::parse_from(["update", "--log-driver", "engine-default"]);
+        let line = TestCli::parse_from(["update", "--log-driver", "engine-default"]);
         apply(&mut spec, line.args).unwrap();
         assert_eq!(spec, ClusterSpec::default());
         assert!(format_settings(&spec).contains("engine-default"));
@@ -356,6 +363,6 @@ mod tests {
 
     #[test]
     fn log_opt_requires_log_driver() {
-        assert!(applied("update --log-opt max-size=5m").is_err());
+        assert!(apply_flags("update --log-opt max-size=5m").is_err());
     }
 }

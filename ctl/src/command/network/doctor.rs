@@ -39,7 +39,7 @@ fn render_text(diagnosis: &NetworkDiagnosis) -> String {
     let names: Vec<&str> = diagnosis.nodes.iter().map(|node| node.name.as_str()).collect();
     let headers: Vec<&str> = ["FROM \\ TO"].into_iter().chain(names.iter().copied()).collect();
     let matrix = diagnosis.nodes.iter().map(|from| {
-        let cells = diagnosis.nodes.iter().map(|to| cell(from, to.id));
+        let cells = diagnosis.nodes.iter().map(|to| matrix_cell(from, to.id));
         Vec::from_iter(std::iter::once(from.name.clone()).chain(cells))
     });
     let matrix = table::render(&headers, matrix);
@@ -49,7 +49,12 @@ fn render_text(diagnosis: &NetworkDiagnosis) -> String {
             bytes => bytes.to_string(),
         };
         let encryption = or_dash(&node.encryption).to_owned();
-        [node.name.clone(), mtu, encryption, applied(node, diagnosis.index)]
+        [
+            node.name.clone(),
+            mtu,
+            encryption,
+            applied_cell(node, diagnosis.index),
+        ]
     });
     let nodes = table::render(&["NODE", "TUNNEL MTU", "ENCRYPTION", "APPLIED"], nodes);
     let notes: String = diagnosis.nodes.iter().flat_map(node_notes).collect();
@@ -63,7 +68,8 @@ fn render_text(diagnosis: &NetworkDiagnosis) -> String {
 
 /// Returns informational lines for a node: its firewall rules, missing features and recent repairs.
 fn node_notes(node: &NodeNetworkStatus) -> Vec<String> {
-    let (name, mut notes) = (&node.name, Vec::new());
+    let name = &node.name;
+    let mut notes = Vec::new();
     for rule in &node.firewall_rules {
         notes.push(format!("{name} maintains firewall rule: {rule}\n"));
     }
@@ -83,7 +89,7 @@ fn node_notes(node: &NodeNetworkStatus) -> Vec<String> {
 
 /// Formats the APPLIED column. Indexes are shown only for a lagging node: most log entries do not concern a
 /// given node, so its index is normally below the cluster's.
-fn applied(node: &NodeNetworkStatus, latest_index: u64) -> String {
+fn applied_cell(node: &NodeNetworkStatus, latest_index: u64) -> String {
     if !node.unresponsive_reason.is_empty() {
         "-".to_owned()
     } else if node.is_lagging {
@@ -94,7 +100,7 @@ fn applied(node: &NodeNetworkStatus, latest_index: u64) -> String {
 }
 
 /// Formats the latency and packet loss from `from` to `to` over the overlay.
-fn cell(from: &NodeNetworkStatus, to: NodeId) -> String {
+fn matrix_cell(from: &NodeNetworkStatus, to: NodeId) -> String {
     if from.id == to {
         return "-".to_owned();
     }
@@ -162,6 +168,7 @@ mod tests {
     use super::{render_text, to_json};
     use crate::client::diagnosis::{NetworkDiagnosis, NodeNetworkStatus, Repair};
 
+    /// Returns the status of node 1 or 2, which has lost `lost` of 20 probes to the other node.
     fn node(n: u64, lost: u32) -> NodeNetworkStatus {
         let id = |n| NodeId::new(Timestamp::from_ms(n), 0);
         let overlay = ProbeStats {
@@ -209,12 +216,13 @@ mod tests {
             !output.contains("of 9") && output.ends_with("No problems found.\n"),
             "{output}"
         );
-        let row = |name: &str, by: &str| output.contains(&format!("{name}     1450         {by}"));
-        assert!(row("h1", "userspace ") && row("h2", "-  "), "{output}");
+        let has_row =
+            |name: &str, encryption: &str| output.contains(&format!("{name}     1450         {encryption}"));
+        assert!(has_row("h1", "userspace ") && has_row("h2", "-  "), "{output}");
         diagnosis.nodes[1].is_lagging = true;
         let output = render_text(&diagnosis);
         assert!(output.contains("7 of 9\n"), "{output}");
-        diagnosis.findings = vec!["h1 <-> h2: why".to_owned()];
+        diagnosis.findings = vec!["h1 <-> h2: packet loss".to_owned()];
         diagnosis.nodes[0].firewall_rules = vec!["DOCKER-USER: accept".to_owned()];
         diagnosis.nodes[0].missing_features = vec!["no IPv6".to_owned()];
         let repair = |times, ago_ms| Repair {
@@ -231,10 +239,14 @@ mod tests {
         assert!(output.contains(notes), "{output}");
         let nodes = &to_json(&diagnosis)["Nodes"];
         assert_eq!(nodes[1]["Repairs"][1]["Count"], 4);
+        // `PutBack`, `SealedBy` and `Reaches` are keys of earlier releases, which the output keeps.
         assert_eq!(nodes[1]["PutBack"][1]["Times"], 4);
         assert_eq!(nodes[0]["Encryption"], "userspace");
         assert_eq!(nodes[0]["SealedBy"], "program");
-        assert!(output.ends_with("\nPROBLEM: h1 <-> h2: why\n"), "{output}");
+        assert!(
+            output.ends_with("\nPROBLEM: h1 <-> h2: packet loss\n"),
+            "{output}"
+        );
         assert_eq!(to_json(&diagnosis)["Nodes"][1]["Reaches"][0]["Hostname"], "h1");
     }
 }

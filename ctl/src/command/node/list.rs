@@ -66,9 +66,10 @@ fn list_item(row: &NodeRow) -> ListItem {
         NodeState::Unknown if node.plan.keys.agent.is_none() => "no agent".to_owned(),
         state => state.to_string(),
     };
-    let ready = description.filter(|_| node.status.state == NodeState::Ready);
-    let problems = ready.map_or(&[][..], |description| &description.network_problems);
-    let note = match ready {
+    // Only a ready node shows its problems, because the description of any other may be outdated.
+    let ready_description = description.filter(|_| node.status.state == NodeState::Ready);
+    let problems = ready_description.map_or(&[][..], |description| &description.network_problems);
+    let note = match ready_description {
         Some(description) if description.full_disk.is_some() => " (disk full)",
         _ if !problems.is_empty() => " (network problem)",
         _ => "",
@@ -130,7 +131,7 @@ const fn manager_status(manager: &ManagerRow) -> &'static str {
 fn capacity(row: &NodeRow) -> (String, String) {
     let description = row.node.status.description.as_ref();
     let total = description.map(|description| &description.resources);
-    let Some((free, total)) = row.unreserved.as_ref().zip(total) else {
+    let (Some(free), Some(total)) = (row.unreserved.as_ref(), total) else {
         return Default::default();
     };
     // Round to two decimal places.

@@ -74,8 +74,8 @@ async fn cancel(cluster: &mut ClusterClient, node: &str) -> anyhow::Result<()> {
 /// Removes a node. The response to the request determines the result, because a manager that removes itself
 /// cannot be queried afterwards.
 async fn remove(cluster: &mut ClusterClient, node: &str, args: &NodeRmArgs) -> anyhow::Result<()> {
-    let found = cluster.node(node).await?;
-    let id = found.id.to_string();
+    let target = cluster.node(node).await?;
+    let id = target.id.to_string();
     let mut observer = cluster.clone();
     // The client's own notice about a slow call would not name the node.
     cluster.set_quiet();
@@ -83,7 +83,7 @@ async fn remove(cluster: &mut ClusterClient, node: &str, args: &NodeRmArgs) -> a
         sleep(NOTICE_DELAY).await;
         anstream::eprintln!(
             "waiting for the cluster to remove node {}",
-            escape::line(&found.name())
+            escape::line(&target.name())
         );
         std::future::pending().await
     };
@@ -123,7 +123,8 @@ async fn show_drain_progress(cluster: &mut ClusterClient, id: &str, args: &NodeR
     timeout::with_timeout(Some(args.wait.timeout_ms()), std::future::pending()).await
 }
 
-/// Waits until the node is gone. A leader that is being removed responds early, with a warning.
+/// Prints the warnings of a removal, and if there are any, waits until the node is gone. A leader that is
+/// being removed responds early, with a warning.
 async fn wait_until_removed(
     cluster: &mut ClusterClient,
     id: &str,

@@ -23,6 +23,7 @@ const HEADER: [&str; 8] = [
 
 pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
     let mut rows = session.cluster().await?.operators(args.filters).await?;
+    // Sort by name, with the unnamed operators last.
     rows.sort_by(|a, b| {
         a.name
             .is_empty()
@@ -52,6 +53,7 @@ pub(super) async fn who_am_i(session: &Session, args: FormatArgs) -> anyhow::Res
         ("Grants:", grants),
         ("Expires:", expires),
     ];
+    // Omit the empty cells, which hold a dash.
     for (label, text) in lines.iter().filter(|(_, text)| text != or_dash("")) {
         print_line(format!("{label:<9}{}", escape::line(text)));
     }

@@ -13,6 +13,9 @@ use crate::render::ports;
 use crate::render::table::{natural_cmp, time_ago};
 use crate::session::Session;
 
+/// Offset of the short ID within a full ID.
+const SHORT_ID_OFFSET: usize = 13;
+
 /// Arguments of `service history`.
 #[derive(Debug, Args)]
 pub struct ServiceHistoryArgs {
@@ -53,7 +56,7 @@ fn list_item(row: &ServiceRow) -> ListItem {
         id: service.id.to_string(),
         cells: vec![
             // Show only the end of the ID, as for tasks.
-            service.id.text()[13..].to_owned(),
+            service.id.text()[SHORT_ID_OFFSET..].to_owned(),
             service.name.clone(),
             mode.to_owned(),
             replicas.clone(),
@@ -101,14 +104,14 @@ pub(super) async fn history(session: &Session, args: ServiceHistoryArgs) -> anyh
     let current = cluster.service(&args.service).await?.row.service.revision;
     let item = |revision: &Revision| {
         let is_current = revision.id == current;
-        let by = inspect::actor(&revision.meta.cause.actor);
+        let author = inspect::actor(&revision.meta.cause.actor);
         let image = revision.template.container.image.clone();
         ListItem {
             id: revision.id.to_string(),
             cells: vec![
                 revision.number.to_string(),
                 time_ago(revision.meta.created_at),
-                by.clone(),
+                author.clone(),
                 image.clone(),
                 if is_current { "current" } else { "" }.to_owned(),
             ],
@@ -116,7 +119,7 @@ pub(super) async fn history(session: &Session, args: ServiceHistoryArgs) -> anyh
                 "ID": revision.id.to_string(),
                 "Revision": revision.number,
                 "CreatedAt": inspect::time(revision.meta.created_at),
-                "By": by,
+                "By": author,
                 "Image": image,
                 "Digest": revision.template.container.image_digest,
                 "Current": is_current,

@@ -40,7 +40,7 @@ pub struct LogFlags {
     #[arg(short = 'n', long, default_value = "all")]
     tail: String,
     #[command(flatten)]
-    choice: LogFilter,
+    filter: LogFilter,
     /// Show timestamps
     #[arg(short, long)]
     timestamps: bool,
@@ -120,7 +120,7 @@ async fn print_logs(
 ) -> anyhow::Result<Exit> {
     let now_ms = clock::now().as_ms();
     let mut options = log_options(&flags, now_ms).map_err(usage_error)?;
-    let until_ns = flags.choice.until.map(|until| until.to_unix_ns(now_ms));
+    let until_ns = flags.filter.until.map(|until| until.to_unix_ns(now_ms));
     let reading = async {
         let mut printer = LogPrinter::new(&flags, until_ns);
         while let Some(resume) = printer.print(&mut cluster, &requested, options).await? {
@@ -128,9 +128,11 @@ async fn print_logs(
         }
         Ok(Exit::Success)
     };
+    // Only a followed log needs a timer to end at `--until`.
+    let stop_at_ns = if flags.follow { until_ns } else { None };
     tokio::select! {
         result = reading => result,
-        () = sleep_until(flags.follow.then_some(until_ns).flatten(), now_ms) => Ok(Exit::Success),
+        () = sleep_until(stop_at_ns, now_ms) => Ok(Exit::Success),
         // Ctrl-C is the normal way to stop following and leaves no operation running, so no message is
         // printed.
         _ = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
@@ -148,8 +150,8 @@ async fn sleep_until(until_ns: Option<u64>, now_ms: u64) {
     }
 }
 
-fn log_options(args: &LogFlags, now_ms: u64) -> anyhow::Result<LogOptions> {
-    let tail = match args.tail.as_str() {
+fn log_options(flags: &LogFlags, now_ms: u64) -> anyhow::Result<LogOptions> {
+    let tail = match flags.tail.as_str() {
         "all" => None,
         number => Some(
             number
@@ -160,10 +162,10 @@ fn log_options(args: &LogFlags, now_ms: u64) -> anyhow::Result<LogOptions> {
     // Zero means no bound.
     let to_ns = |time: Option<TimeArg>| time.map_or(0, |time| time.to_unix_ns(now_ms));
     Ok(LogOptions {
-        follow: args.follow,
+        follow: flags.follow,
         tail,
-        since_ns: to_ns(args.choice.since),
-        until_ns: to_ns(args.choice.until),
+        since_ns: to_ns(flags.filter.since),
+        until_ns: to_ns(flags.filter.until),
     })
 }
 
@@ -221,6 +223,7 @@ impl<'a> LogPrinter<'a> {
             if !self.flags.raw && !self.names.contains_key(&line.task) {
                 self.names
                     .extend(fetch_task_names(cluster, requested, &line.task).await);
+                // If the name is unknown, use the ID, so that the lookup is not repeated for every line.
                 let task = line.task.clone();
                 self.names.entry(task.clone()).or_insert(task);
             }
@@ -236,7 +239,7 @@ impl<'a> LogPrinter<'a> {
     fn passes_filter(&mut self, line: &LogLine) -> bool {
         let key = (line.task.clone(), line.stderr);
         let matches = self.split_line_matches.remove(&key);
-        let matches = matches.unwrap_or_else(|| self.flags.choice.matches(line, self.until_ns));
+        let matches = matches.unwrap_or_else(|| self.flags.filter.matches(line, self.until_ns));
         if line.is_partial {
             self.split_line_matches.insert(key, matches);
         }
@@ -301,8 +304,8 @@ async fn fetch_task_names(
     services: &[String],
     task: &str,
 ) -> BTreeMap<String, String> {
-    let of_services = services.iter().map(|service| format!("service={service}"));
-    let tasks = match cluster.tasks(of_services.collect()).await {
+    let filters = services.iter().map(|service| format!("service={service}"));
+    let tasks = match cluster.tasks(filters.collect()).await {
         Ok(tasks) => Ok(tasks),
         Err(_no_service) => cluster.tasks(vec![format!("id={task}")]).await,
     };
@@ -324,13 +327,15 @@ mod tests {
     use crate::client::LogLine;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         flags: LogFlags,
     }
 
+    /// Returns the output for these flags and lines. Each line is its task, its text, and whether it
+    /// continues in the next part.
     fn printed(args: &str, lines: &[(&str, &str, bool)]) -> String {
-        let flags = Line::parse_from(format!("logs {args}").split_whitespace()).flags;
+        let flags = TestCli::parse_from(format!("logs {args}").split_whitespace()).flags;
         let mut printer = LogPrinter::new(&flags, None);
         let mut all = Vec::new();
         for (task, text, is_partial) in lines {
@@ -389,9 +394,9 @@ mod tests {
     fn selects_services_by_short_or_full_name() {
         let all = || ["shop_api", "shop_db", "shop_web"].map(str::to_owned).to_vec();
         assert_eq!(select_services("shop", all(), &[]).unwrap(), all());
-        let some = ["web", "shop_api"].map(str::to_owned);
+        let requested = ["web", "shop_api"].map(str::to_owned);
         assert_eq!(
-            select_services("shop", all(), &some).unwrap(),
+            select_services("shop", all(), &requested).unwrap(),
             ["shop_web", "shop_api"]
         );
         let error = select_services("shop", all(), &["cache".to_owned()]).unwrap_err();

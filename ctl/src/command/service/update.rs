@@ -180,9 +180,12 @@ pub(crate) async fn prepare_image(
         None
     };
     if !args.no_resolve_image && spec.template.container.image_digest.is_none() && !image.contains('@') {
-        let id = existing.map(|detail| (detail.row.service.id.to_string(), detail.row.service.meta.version));
-        let id = id.as_ref().map(|(id, version)| (id.as_str(), *version));
-        cluster.validate_service(spec, id).await?;
+        let id_and_version =
+            existing.map(|detail| (detail.row.service.id.to_string(), detail.row.service.meta.version));
+        let id_and_version = id_and_version
+            .as_ref()
+            .map(|(id, version)| (id.as_str(), *version));
+        cluster.validate_service(spec, id_and_version).await?;
         let credentials = credential
             .clone()
             .map(|credential| (registry_of(&image).to_owned(), credential));

@@ -80,7 +80,8 @@ impl DockerCli {
         if mode == BuildMode::Push {
             validate_push_targets(builds, services)?;
         }
-        let (mut built_services, mut visited) = (Vec::new(), BTreeSet::new());
+        let mut built_services = Vec::new();
+        let mut visited = BTreeSet::new();
         for service in services {
             let Some((name, build)) = builds.get_key_value(&service.name) else {
                 continue;
@@ -168,7 +169,9 @@ impl DockerCli {
             command.stdin(Stdio::piped());
         }
         let mut child = self.spawn(command)?;
-        if let Some((mut input, text)) = child.stdin.take().zip(build.inline_dockerfile.as_ref()) {
+        if let Some(text) = &build.inline_dockerfile
+            && let Some(mut input) = child.stdin.take()
+        {
             // If `docker` exits early it prints its own error, so a failed write can be ignored.
             let _ = input.write_all(text.as_bytes()).await;
         }

@@ -57,9 +57,9 @@ async fn pinned_images(session: &Session, loaded: &LoadedStack) -> anyhow::Resul
         };
         if !image.contains('@') && !cache.contains_key(image) {
             let credential = registry_auth::for_image(image).ok();
-            let (digest, _, reason) = cluster.resolve_image(image, credential).await?;
-            let Some(digest) = digest else {
-                anyhow::bail!("services.{name}.image: {image} has no digest: {reason}");
+            let lookup = cluster.resolve_image(image, credential).await?;
+            let Some(digest) = lookup.digest else {
+                anyhow::bail!("services.{name}.image: {image} has no digest: {}", lookup.failure);
             };
             cache.insert(image, format!("{image}@{digest}"));
         }

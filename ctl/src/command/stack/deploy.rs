@@ -136,10 +136,11 @@ pub(super) async fn prepare(
     let mut cluster = session.cluster().await?;
     let credentials = if options.with_registry_auth {
         let images = converted.spec.services.iter();
-        credentials(images.map(|service| service.template.container.image.as_str()))
+        load_credentials(images.map(|service| service.template.container.image.as_str()))
     } else {
         BTreeMap::new()
     };
+    // Check the files against the running stack.
     let before = stack_services(&mut cluster, &loaded.stack).await?;
     if options.stack.is_none() && before.is_empty() {
         warn_about_duplicate_stack(&mut cluster, &loaded).await?;
@@ -149,6 +150,7 @@ pub(super) async fn prepare(
         unset::check(&loaded, &converted.spec.services, &running)?;
         unset::check_configs(&loaded, &mut cluster).await?;
     }
+    // Build the images that have `build:`, and pin the others to digests.
     let services = &mut converted.spec.services;
     let docker = DockerCli::default();
     let built = docker
@@ -230,7 +232,12 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
     if args.dry_run {
         return dry_run(prepared, deploy_options, args.wait.format).await;
     }
-    let (mut cluster, stack, converted) = (prepared.cluster, prepared.stack, prepared.converted);
+    let PreparedStack {
+        mut cluster,
+        stack,
+        converted,
+        ..
+    } = prepared;
     for blob in &converted.blobs {
         cluster.upload(&blob.bytes).await?;
     }
@@ -243,6 +250,7 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
         let goals = goals(&deployed, &prepared.before, &after);
         exit = outcome::wait_and_report(&mut cluster, &deployed, goals, args.wait).await?;
     }
+    // Warn about anonymous volumes last, because only images that a node already has can be inspected.
     let changes = deployed
         .changes
         .iter()
@@ -263,7 +271,12 @@ async fn dry_run(
     deploy_options: DeployOptions,
     format: Format,
 ) -> anyhow::Result<Exit> {
-    let (mut cluster, stack, converted) = (prepared.cluster, prepared.stack, prepared.converted);
+    let PreparedStack {
+        mut cluster,
+        stack,
+        converted,
+        ..
+    } = prepared;
     // Read the revision before planning. If another deploy lands in between, `--if-revision` then rejects the
     // plan instead of accepting an outdated one.
     let rows = cluster.stacks(vec![format!("name={stack}")]).await?;
@@ -338,19 +351,20 @@ async fn running_specs(
 /// deploy.
 fn goals(deployed: &DeployResult, before: &[ServiceRow], after: &[ServiceRow]) -> BTreeMap<String, Goal> {
     let services = deployed.changes.iter().filter(|change| change.kind == "service");
-    let waited_for = services.filter_map(|change| {
-        let (old, new) = (find_service(before, &change.id), find_service(after, &change.id));
-        if let Some(paused) = still_paused_rollout(old, new) {
-            let (name, flag) = (&change.name, unpause_flag(paused));
+    let goals = services.filter_map(|change| {
+        let (old_service, new_service) = (find_service(before, &change.id), find_service(after, &change.id));
+        if let Some(paused) = still_paused_rollout(old_service, new_service) {
+            let name = &change.name;
+            let flag = unpause_flag(paused);
             warn(&[format!(
                 "the update of {name} is still paused: continue it with `shoal service update {flag} \
                  {name}`"
             )]);
             return None;
         }
-        Some((change.id.clone(), goal(change, old, new)))
+        Some((change.id.clone(), goal(change, old_service, new_service)))
     });
-    waited_for.collect()
+    goals.collect()
 }
 
 fn find_service<'r>(rows: &'r [ServiceRow], id: &str) -> Option<&'r Service> {
@@ -366,10 +380,10 @@ fn goal(change: &StackChange, before: Option<&Service>, after: Option<&Service>)
     let is_unfinished_update = |rollout: &Rollout| {
         rollout.direction == RolloutDirection::Update && rollout.state != RolloutState::Completed
     };
-    match before.zip(after) {
+    match (before, after) {
         // A deploy that creates no new service revision starts no rollout, so an earlier rollback is not its
         // outcome. An unfinished update does count, because this deploy requests the same revision.
-        Some((before, after))
+        (Some(before), Some(after))
             if before.revision == after.revision
                 && !before.rollout.as_ref().is_some_and(is_unfinished_update) =>
         {
@@ -422,7 +436,9 @@ pub(super) fn print_result(stack: &str, deployed: &DeployResult, format: Format)
 
 /// Loads this workstation's credentials for the images, by registry. Missing credentials are only a warning,
 /// because the image may be public.
-pub(super) fn credentials<'i>(images: impl Iterator<Item = &'i str>) -> BTreeMap<String, RegistryCredential> {
+pub(super) fn load_credentials<'i>(
+    images: impl Iterator<Item = &'i str>,
+) -> BTreeMap<String, RegistryCredential> {
     let mut by_registry = BTreeMap::new();
     let mut seen_registries = BTreeSet::new();
     for image in images {

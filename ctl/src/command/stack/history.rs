@@ -109,10 +109,10 @@ pub(super) async fn inspect(session: &Session, args: StackInspectArgs) -> anyhow
 
 pub(super) async fn rollback(session: &Session, args: StackRollbackArgs) -> anyhow::Result<Exit> {
     let wait = args.wait.with_dry_run(args.dry_run);
-    wait.run(roll_back(session, args)).await
+    wait.run(rollback_and_wait(session, args)).await
 }
 
-async fn roll_back(session: &Session, args: StackRollbackArgs) -> anyhow::Result<Exit> {
+async fn rollback_and_wait(session: &Session, args: StackRollbackArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let options = RollbackOptions {
         to_revision: args.to,

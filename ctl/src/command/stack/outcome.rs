@@ -83,7 +83,7 @@ async fn resolve_outcome(
             Err(error) => return Err(error),
         };
         let equivalent = equivalent_revisions(&stack, deployed);
-        let superseded_error = superseded(&stack, deployed.revision, &equivalent);
+        let superseded_error = error_if_superseded(&stack, deployed.revision, &equivalent);
         let Some(outcome) = equivalent.first().and_then(|newest| newest.outcome.as_ref()) else {
             return superseded_error.map_or(observed, Err);
         };
@@ -117,7 +117,7 @@ async fn resolve_outcome(
 /// rollbacks to before it. If the deploy changed no service, all of its services are compared.
 fn equivalent_revisions<'s>(stack: &'s Stack, deployed: &DeployResult) -> Vec<&'s StackRevision> {
     let mut revisions = stack.revisions.iter();
-    let Some(own) = revisions.find(|revision| revision.number == deployed.revision) else {
+    let Some(deploy_revision) = revisions.find(|revision| revision.number == deployed.revision) else {
         return Vec::new();
     };
     let services = deployed.changes.iter().filter(|change| change.kind == "service");
@@ -129,13 +129,14 @@ fn equivalent_revisions<'s>(stack: &'s Stack, deployed: &DeployResult) -> Vec<&'
         .filter_map(|change| change.id.parse().ok())
         .collect();
     let is_equivalent = |later: &&StackRevision| {
-        let reverts_deploy = later.restores.is_some_and(|to| to < own.number);
+        let reverts_deploy = later.restores.is_some_and(|to| to < deploy_revision.number);
         let mut ids = ids.iter();
-        !reverts_deploy && ids.all(|id| later.services.get(id) == own.services.get(id))
+        !reverts_deploy && ids.all(|id| later.services.get(id) == deploy_revision.services.get(id))
     };
+    // After `find`, the iterator holds only the later revisions.
     let mut equivalent_revisions: Vec<&StackRevision> = revisions.filter(is_equivalent).collect();
     equivalent_revisions.reverse();
-    equivalent_revisions.push(own);
+    equivalent_revisions.push(deploy_revision);
     equivalent_revisions
 }
 
@@ -160,7 +161,7 @@ fn downgrade_failure(observed: anyhow::Result<Exit>) -> anyhow::Result<Exit> {
 
 /// Returns an error if a later deploy changed the same services. Their state is then the outcome of that
 /// deploy, not of this one.
-fn superseded(stack: &Stack, number: u64, equivalent: &[&StackRevision]) -> Option<anyhow::Error> {
+fn error_if_superseded(stack: &Stack, number: u64, equivalent: &[&StackRevision]) -> Option<anyhow::Error> {
     let last = equivalent.first().map_or(number, |newest| newest.number);
     let newest = stack.revisions.last().filter(|newest| newest.number > last)?;
     let message = format!(
@@ -242,12 +243,15 @@ mod tests {
     /// Builds a stack with services 1 and 2. Each entry is a stack revision: its author and the revision of
     /// each service.
     fn stack(revisions: &[(&str, [u128; 2])]) -> Stack {
-        let runs = |number: u128| RevisionId::new(Timestamp::ZERO, number);
-        let revision = |(number, (by, services)): (u64, &(&str, [u128; 2]))| StackRevision {
+        let revision_id = |number: u128| RevisionId::new(Timestamp::ZERO, number);
+        let revision = |(number, (author, services)): (u64, &(&str, [u128; 2]))| StackRevision {
             number,
             created_at: Timestamp::ZERO,
-            deployed_by: (*by).to_owned(),
-            services: BTreeMap::from([(service(1), runs(services[0])), (service(2), runs(services[1]))]),
+            deployed_by: (*author).to_owned(),
+            services: BTreeMap::from([
+                (service(1), revision_id(services[0])),
+                (service(2), revision_id(services[1])),
+            ]),
             settings: Default::default(),
             names: Default::default(),
             restores: None,
@@ -287,7 +291,8 @@ mod tests {
         let error_at = |deployed: &DeployResult, newest: usize| {
             let mut stack = stack.clone();
             stack.revisions.truncate(newest);
-            let error = superseded(&stack, deployed.revision, &equivalent_revisions(&stack, deployed))?;
+            let error =
+                error_if_superseded(&stack, deployed.revision, &equivalent_revisions(&stack, deployed))?;
             assert_eq!(exit::from_error(&error), Exit::StalePlan);
             Some(error.to_string())
         };
@@ -306,7 +311,7 @@ mod tests {
         let mut rollback = stack.clone();
         rollback.revisions.truncate(3);
         rollback.revisions[2].restores = Some(1);
-        assert!(superseded(&rollback, 2, &equivalent_revisions(&rollback, &first)).is_some());
+        assert!(error_if_superseded(&rollback, 2, &equivalent_revisions(&rollback, &first)).is_some());
         // The deploy's revision may have been pruned from the history.
         assert!(error_at(&deployed(0, ["updated"; 2]), 3).is_some());
     }

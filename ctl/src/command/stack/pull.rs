@@ -6,7 +6,7 @@ use clap::Args;
 use futures::StreamExt as _;
 
 use super::build::BuildMode;
-use super::deploy::{PrepareOptions, credentials, prepare};
+use super::deploy::{PrepareOptions, load_credentials, prepare};
 use super::files::ComposeFileArgs;
 use super::select::SelectArgs;
 use crate::client::{ClusterClient, RegistryCredential};
@@ -65,7 +65,8 @@ pub(super) async fn run(session: &Session, args: StackPullArgs) -> anyhow::Resul
     let (mut done, mut failed, mut total) = (0, 0, 0);
     while let Some(result) = pulled.next().await {
         let result = result?;
-        (done, total) = (done + 1, result.total);
+        done += 1;
+        total = result.total;
         let label = format!("[{done}/{total}] {} {}", result.node_name, result.image);
         if result.error.is_empty() {
             print_line(label);
@@ -94,6 +95,6 @@ async fn credentials_for_deployed_stack(
 ) -> anyhow::Result<Vec<RegistryCredential>> {
     let name = cluster.stack(stack).await?.name;
     let rows = cluster.services(vec![format!("stack={name}")]).await?;
-    let by_registry = credentials(rows.iter().map(|row| row.image.as_str()));
+    let by_registry = load_credentials(rows.iter().map(|row| row.image.as_str()));
     Ok(by_registry.into_values().collect())
 }

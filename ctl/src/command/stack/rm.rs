@@ -47,41 +47,49 @@ pub(crate) async fn run(session: &Session, args: StackRmArgs) -> anyhow::Result<
 
 async fn remove(session: &Session, args: StackRmArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let (mut ids, mut names) = (Vec::new(), Vec::new());
-    // Managers without roles do not know the request. With them, the volumes would be denied only after the removal.
+    let (mut service_ids, mut stack_names) = (Vec::new(), Vec::new());
+    // Check the role first, because the volumes would be denied only after the stack is gone. Managers of
+    // release 0.1.0 have no roles, and reject the call.
     if args.volumes
-        && cluster
-            .who_am_i()
-            .await
-            .is_ok_and(|me| matches!(me.role.parse(), Ok(OperatorRole::Viewer | OperatorRole::Deployer)))
+        && cluster.who_am_i().await.is_ok_and(|operator| {
+            matches!(
+                operator.role.parse(),
+                Ok(OperatorRole::Viewer | OperatorRole::Deployer)
+            )
+        })
     {
         let message = "--volumes needs the admin role: omit it to remove the stack and keep its volumes";
         return Err(ExitError::with(Exit::Denied, message));
     }
     let mut volumes = find_volumes(&mut cluster, &args.stacks).await?;
-    if let Some(consequence) = volumes.deletion_prompt().filter(|_| args.volumes) {
+    if args.volumes
+        && let Some(consequence) = volumes.deletion_prompt()
+    {
         args.confirm.confirm(&consequence).await?;
     }
+    // Remove the stacks.
     let result = for_each(&args.stacks, async |stack| {
-        let found = find(&mut cluster, stack).await?;
-        match &found.id {
+        let target = find(&mut cluster, stack).await?;
+        match &target.id {
             Some(id) => warn(&cluster.remove_stack(id).await?.warnings),
-            None => anstream::eprintln!("stack {} is already being removed", found.name),
+            None => anstream::eprintln!("stack {} is already being removed", target.name),
         }
-        args.wait.print_accepted(&format!("{}\n", found.name));
-        ids.extend(found.services);
-        names.push(found.name);
+        args.wait.print_accepted(&format!("{}\n", target.name));
+        service_ids.extend(target.services);
+        stack_names.push(target.name);
         Ok(())
     })
     .await;
-    volumes.keep_only(&names, &ids);
+    volumes.keep_only(&stack_names, &service_ids);
     if args.wait.detach {
+        // `--volumes` conflicts with `--detach`, so all volumes are kept.
         volumes.print_kept(false);
         return result;
     }
-    wait::services(&mut cluster, ids, Goal::Removed, args.wait).await?;
+    // Wait for their containers, then for their other objects. Volumes can be deleted only after that.
+    wait::services(&mut cluster, service_ids, Goal::Removed, args.wait).await?;
     tokio::select! {
-        gone = wait_until_gone(&mut cluster, &names) => gone?,
+        waited = wait_until_gone(&mut cluster, &stack_names) => waited?,
         _ = tokio::signal::ctrl_c() => {
             return Err(ExitError::with(Exit::Interrupted, "interrupted; the removal continues in the background"));
         }

@@ -135,9 +135,10 @@ fn keep_only(converted: &mut ConvertedStack, only: &[String]) -> anyhow::Result<
         .iter()
         .map(|requested| service_index(spec, requested))
         .collect::<anyhow::Result<BTreeSet<usize>>>()?;
-    let mut index = 0..;
-    spec.services
-        .retain(|_| index.next().is_some_and(|index| kept.contains(&index)));
+    let services = std::mem::take(&mut spec.services).into_iter().enumerate();
+    let selected = services.filter(|(index, _)| kept.contains(index));
+    spec.services = selected.map(|(_, service)| service).collect();
+    // Collect the names of the objects that the remaining services use, and drop all others.
     let [mut networks, mut secrets, mut configs, mut volumes]: [BTreeSet<&String>; 4] = Default::default();
     for template in spec.services.iter().map(|service| &service.template) {
         for attachment in &template.networks {

@@ -28,7 +28,8 @@ pub(super) async fn ship(
 ) -> anyhow::Result<()> {
     let rows = cluster.nodes(Vec::new()).await?;
     let nodes: Vec<&Node> = rows.iter().map(|row| &row.node).collect();
-    let mut sent = BTreeSet::new();
+    // Services can share an image, so each pair of node and image is handled only once.
+    let mut handled = BTreeSet::new();
     for service in services.iter().filter(|service| built.contains(&service.name)) {
         let image = &service.template.container.image;
         let (ready, not_ready): (Vec<&Node>, Vec<&Node>) = nodes
@@ -38,7 +39,7 @@ pub(super) async fn ship(
         if ready.is_empty() {
             anyhow::bail!(no_eligible_node_message(image, &service.template.placement));
         }
-        for node in not_ready.iter().filter(|node| sent.insert((node.id, image))) {
+        for node in not_ready.iter().filter(|node| handled.insert((node.id, image))) {
             warn(&[format!(
                 "node {} is not ready, so image {image} was not sent to it; deploy again when the node is \
                  ready, or tasks will fail on it",
@@ -46,7 +47,7 @@ pub(super) async fn ship(
             )]);
         }
         for node in ready {
-            if sent.insert((node.id, image)) {
+            if handled.insert((node.id, image)) {
                 send(cluster, docker, image, node).await?;
             }
         }

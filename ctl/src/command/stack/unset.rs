@@ -39,13 +39,12 @@ pub(super) fn check(
     desired: &[ServiceSpec],
     running: &BTreeMap<String, ServiceSpec>,
 ) -> anyhow::Result<()> {
-    let blanks = |usage: &&UnsetUse| {
+    let blanks_running_value = |usage: &&UnsetUse| {
         let name = format!("{}_{}", loaded.stack, usage.service);
-        let specs = desired
-            .iter()
-            .find(|spec| spec.name == name)
-            .zip(running.get(&name));
-        specs.is_some_and(|(desired, running)| is_blanked(usage, desired, running))
+        match (desired.iter().find(|spec| spec.name == name), running.get(&name)) {
+            (Some(desired), Some(running)) => is_blanked(usage, desired, running),
+            _ => false,
+        }
     };
     let describe = |usage: &UnsetUse| {
         format!(
@@ -53,7 +52,7 @@ pub(super) fn check(
             usage.variable, usage.key, usage.service
         )
     };
-    reject_if_any(loaded.unset.iter().filter(blanks).map(describe))
+    reject_if_any(loaded.unset.iter().filter(blanks_running_value).map(describe))
 }
 
 fn reject_if_any(blanked: impl Iterator<Item = String>) -> anyhow::Result<()> {
@@ -131,6 +130,7 @@ mod tests {
     use super::check;
     use crate::compose::{ComposeInput, LoadOptions, LoadedStack, convert, load};
 
+    /// Loads a file whose only service, `db`, has the keys in `body`.
     fn loaded(body: &str, env: &[(&str, &str)]) -> LoadedStack {
         let options = LoadOptions {
             files: vec![ComposeInput::Text(
@@ -166,14 +166,24 @@ mod tests {
             let running = services(&loaded(body, &[("PW", "8080")]))
                 .into_iter()
                 .map(|spec| (spec.name.clone(), spec));
-            let again = loaded(body, &[]);
+            let without_variable = loaded(body, &[]);
             assert_eq!(
-                check(&again, &services(&again), &running.collect()).is_err(),
+                check(
+                    &without_variable,
+                    &services(&without_variable),
+                    &running.collect()
+                )
+                .is_err(),
                 is_refused,
                 "{body}"
             );
             assert!(
-                check(&again, &services(&again), &Default::default()).is_ok(),
+                check(
+                    &without_variable,
+                    &services(&without_variable),
+                    &Default::default()
+                )
+                .is_ok(),
                 "a first deploy: {body}"
             );
         }

@@ -43,7 +43,7 @@ impl StackVolumes {
         volumes
     }
 
-    /// Forgets the volumes of the stacks that could not be removed.
+    /// Keeps only the volumes of these stacks and services, which are the ones that were removed.
     pub(super) fn keep_only(&mut self, stacks: &[String], services: &[String]) {
         let rows = self.owned.drain(..).chain(self.external.drain(..)).collect();
         *self = Self::classify(rows, stacks, services);

@@ -91,7 +91,8 @@ async fn write_verified<S>(chunks: S, mut output: OutputFile) -> anyhow::Result<
 where
     S: Stream<Item = anyhow::Result<Vec<u8>>>,
 {
-    let (mut verifier, progress) = (BackupVerifier::default(), progress());
+    let mut verifier = BackupVerifier::default();
+    let progress = new_spinner();
     let mut chunks = std::pin::pin!(chunks);
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk?;
@@ -109,7 +110,7 @@ where
 }
 
 /// Creates a spinner with a byte count. It is drawn only on a terminal.
-fn progress() -> ProgressBar {
+fn new_spinner() -> ProgressBar {
     let style = ProgressStyle::with_template("{binary_bytes} {binary_bytes_per_sec}");
     ProgressBar::new_spinner().with_style(style.expect("progress template is valid"))
 }
@@ -131,8 +132,8 @@ pub(super) async fn restore(session: &Session, args: RestoreArgs) -> anyhow::Res
         replace: args.replace,
         ..RestoreVolumeStart::default()
     };
-    let progress = progress();
-    let upload = cluster.restore_volume(request, chunks(file, progress.clone()));
+    let progress = new_spinner();
+    let upload = cluster.restore_volume(request, read_chunks(file, progress.clone()));
     let done = tokio::select! {
         done = upload => done?,
         _ = tokio::signal::ctrl_c() => {
@@ -171,7 +172,7 @@ fn verify_checksum(file: &mut File) -> std::io::Result<Result<(), TrailerError>>
 
 /// Streams the file in chunks. A read error ends the stream early, and the receiver then rejects the
 /// truncated backup.
-fn chunks(file: File, progress: ProgressBar) -> impl Stream<Item = Vec<u8>> + Send + 'static {
+fn read_chunks(file: File, progress: ProgressBar) -> impl Stream<Item = Vec<u8>> + Send + 'static {
     futures::stream::unfold((file, progress), async |(mut file, progress)| {
         let mut chunk = vec![0; CHUNK_BYTES_MAX];
         let bytes = file.read(&mut chunk).unwrap_or_else(|error| {
@@ -189,7 +190,7 @@ mod tests {
     use futures::stream::iter;
     use shoal_proto::backup::Checksum;
 
-    use super::{OutputFile, chunks as sent, interrupted_message, progress, verify_checksum, write_verified};
+    use super::{OutputFile, interrupted_message, new_spinner, read_chunks, verify_checksum, write_verified};
 
     fn chunks(bytes: &[u8]) -> Vec<anyhow::Result<Vec<u8>>> {
         bytes.chunks(10).map(|chunk| Ok(chunk.to_vec())).collect()
@@ -198,32 +199,32 @@ mod tests {
     #[tokio::test]
     async fn failed_backup_keeps_the_existing_file() {
         let dir = tempfile::tempdir().unwrap();
-        let name = dir.path().join("db.tar.gz");
-        std::fs::write(&name, "older").unwrap();
+        let path = dir.path().join("db.tar.gz");
+        std::fs::write(&path, "older").unwrap();
         let mut sum = Checksum::default();
         sum.update(b"the files of a volume");
         let complete = [b"the files of a volume".as_slice(), &sum.finish()].concat();
-        let mut lost = chunks(&complete);
-        lost.truncate(3);
-        lost.push(Err(anyhow::anyhow!("the node went away")));
-        for broken in [chunks(&complete[..30]), lost] {
-            write_verified(iter(broken), OutputFile::create(&name).unwrap())
+        let mut disconnected = chunks(&complete);
+        disconnected.truncate(3);
+        disconnected.push(Err(anyhow::anyhow!("the node went away")));
+        for broken in [chunks(&complete[..30]), disconnected] {
+            write_verified(iter(broken), OutputFile::create(&path).unwrap())
                 .await
                 .unwrap_err();
-            assert_eq!(std::fs::read(&name).unwrap(), b"older");
+            assert_eq!(std::fs::read(&path).unwrap(), b"older");
             assert_eq!(
                 std::fs::read_dir(dir.path()).unwrap().count(),
                 1,
                 "no partial file remains"
             );
         }
-        let bytes = write_verified(iter(chunks(&complete)), OutputFile::create(&name).unwrap())
+        let bytes = write_verified(iter(chunks(&complete)), OutputFile::create(&path).unwrap())
             .await
             .unwrap();
         assert_eq!(bytes, complete.len() as u64);
-        assert_eq!(std::fs::read(&name).unwrap(), complete);
+        assert_eq!(std::fs::read(&path).unwrap(), complete);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
-        let mut file = std::fs::File::open(&name).unwrap();
+        let mut file = std::fs::File::open(&path).unwrap();
         assert_eq!(verify_checksum(&mut file).unwrap(), Ok(()));
     }
 
@@ -242,13 +243,13 @@ mod tests {
         );
 
         let dir = tempfile::tempdir().unwrap();
-        let (name, link) = (dir.path().join("db.tar.gz"), dir.path().join("newest"));
-        std::fs::write(&name, "older").unwrap();
-        std::os::unix::fs::symlink(&name, &link).unwrap();
+        let (path, link) = (dir.path().join("db.tar.gz"), dir.path().join("newest"));
+        std::fs::write(&path, "older").unwrap();
+        std::os::unix::fs::symlink(&path, &link).unwrap();
         write_verified(iter(chunks(&complete)), OutputFile::create(&link).unwrap())
             .await
             .unwrap();
-        assert_eq!(std::fs::read(&name).unwrap(), complete);
+        assert_eq!(std::fs::read(&path).unwrap(), complete);
         assert!(std::fs::symlink_metadata(&link).unwrap().is_symlink());
 
         let error = OutputFile::create(dir.path())
@@ -263,8 +264,8 @@ mod tests {
         let mut file = tempfile::tempfile().unwrap();
         std::io::Write::write_all(&mut file, &[1; 100_000]).unwrap();
         std::io::Seek::rewind(&mut file).unwrap();
-        let progress = progress();
-        let mut chunks = std::pin::pin!(sent(file, progress.clone()));
+        let progress = new_spinner();
+        let mut chunks = std::pin::pin!(read_chunks(file, progress.clone()));
         let mut messages = Vec::new();
         while chunks.next().await.is_some() {
             messages.push(interrupted_message("db", progress.position() < 100_000));

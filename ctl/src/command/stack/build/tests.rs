@@ -38,10 +38,12 @@ secrets:
 
 const DIGEST: &str = "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-/// Installs a fake `docker` that records its arguments and prints canned output.
-fn docker(folder: &Path, build_exit_code: i32) -> DockerCli {
+/// Installs a fake `docker` in `folder` that prints canned output and appends its arguments to the file
+/// `calls`. A build also writes its stdin to `dockerfile`, three of its variables to `token`, and the
+/// attestation setting to `no-attestations`.
+fn fake_docker(folder: &Path, build_exit_code: i32) -> DockerCli {
     let script = format!(
-        "#!/bin/sh\necho \"$@\" >> {0}/words\ncase \"$1\" in\n  build) cat >> {0}/dockerfile; echo \"$TOKEN$VERSION$PASSED\" >> {0}/token; \
+        "#!/bin/sh\necho \"$@\" >> {0}/calls\ncase \"$1\" in\n  build) cat >> {0}/dockerfile; echo \"$TOKEN$VERSION$PASSED\" >> {0}/token; \
          echo \"$BUILDX_NO_DEFAULT_ATTESTATIONS\" > {0}/no-attestations; \
          exit {build_exit_code};;\n  push) echo 'latest: digest: {DIGEST} size: 528';;\n  image) echo sha256:abc linux \
          amd64;;\nesac\n",
@@ -56,12 +58,12 @@ fn docker(folder: &Path, build_exit_code: i32) -> DockerCli {
 }
 
 /// Loads `FILE` and returns its builds and service specs.
-fn read(folder: &Path) -> (BTreeMap<String, compose::build::ImageBuild>, Vec<ServiceSpec>) {
+fn load_sample(folder: &Path) -> (BTreeMap<String, compose::build::ImageBuild>, Vec<ServiceSpec>) {
     fs::write(folder.join("key.pem"), "k").unwrap();
-    read_text(folder, FILE)
+    load_text(folder, FILE)
 }
 
-fn read_text(folder: &Path, text: &str) -> (BTreeMap<String, compose::build::ImageBuild>, Vec<ServiceSpec>) {
+fn load_text(folder: &Path, text: &str) -> (BTreeMap<String, compose::build::ImageBuild>, Vec<ServiceSpec>) {
     let options = LoadOptions {
         files: vec![ComposeInput::Text("compose.yaml".to_owned(), text.to_owned())],
         project_dir: Some(folder.to_path_buf()),
@@ -78,14 +80,14 @@ fn read_text(folder: &Path, text: &str) -> (BTreeMap<String, compose::build::Ima
 #[tokio::test]
 async fn passes_build_options_and_pins_the_pushed_digest() {
     let folder = tempfile::tempdir().unwrap();
-    let docker = docker(folder.path(), 0);
-    let (builds, mut services) = read(folder.path());
+    let docker = fake_docker(folder.path(), 0);
+    let (builds, mut services) = load_sample(folder.path());
     let built = docker
         .build_all(&builds, &mut services, BuildMode::Push)
         .await
         .unwrap();
     assert_eq!(built, ["st_inline", "st_web"]);
-    let calls = fs::read_to_string(folder.path().join("words")).unwrap();
+    let calls = fs::read_to_string(folder.path().join("calls")).unwrap();
     let dir = folder.path().display();
     let expected = format!(
         "build --tag registry.example/inline --file - {dir}\npush registry.example/inline\n\
@@ -101,6 +103,7 @@ async fn passes_build_options_and_pins_the_pushed_digest() {
         fs::read_to_string(folder.path().join("dockerfile")).unwrap(),
         "FROM scratch\n"
     );
+    // The inline build has none of the variables. The build of `web` has TOKEN=t, VERSION=3 and PASSED=on.
     assert_eq!(
         fs::read_to_string(folder.path().join("token")).unwrap(),
         "\nt3on\n"
@@ -115,8 +118,8 @@ async fn passes_build_options_and_pins_the_pushed_digest() {
 #[tokio::test]
 async fn labels_an_unpushed_image_with_its_id() {
     let folder = tempfile::tempdir().unwrap();
-    let (builds, mut services) = read(folder.path());
-    let docker = docker(folder.path(), 0);
+    let (builds, mut services) = load_sample(folder.path());
+    let docker = fake_docker(folder.path(), 0);
     docker
         .build_all(&builds, &mut services, BuildMode::Local)
         .await
@@ -125,7 +128,7 @@ async fn labels_an_unpushed_image_with_its_id() {
     assert_eq!(web.template.container.image_digest, None);
     assert_eq!(web.template.container.labels[BUILT_LABEL], "sha256:abc");
     assert!(
-        !fs::read_to_string(folder.path().join("words"))
+        !fs::read_to_string(folder.path().join("calls"))
             .unwrap()
             .contains("push")
     );
@@ -134,8 +137,8 @@ async fn labels_an_unpushed_image_with_its_id() {
 #[tokio::test]
 async fn disables_default_attestations() {
     let folder = tempfile::tempdir().unwrap();
-    let (builds, mut services) = read(folder.path());
-    let docker = docker(folder.path(), 0);
+    let (builds, mut services) = load_sample(folder.path());
+    let docker = fake_docker(folder.path(), 0);
     docker
         .build_all(&builds, &mut services, BuildMode::Ship)
         .await
@@ -149,34 +152,35 @@ async fn rejects_a_push_without_a_registry_before_building() {
     let folder = tempfile::tempdir().unwrap();
     let text =
         "services: {web: {build: .}, api: {image: api:2, build: .}, good: {image: r.example/x, build: .}}";
-    let (builds, mut services) = read_text(folder.path(), text);
-    let docker = docker(folder.path(), 0);
+    let (builds, mut services) = load_text(folder.path(), text);
+    let docker = fake_docker(folder.path(), 0);
     let result = docker.build_all(&builds, &mut services, BuildMode::Push).await;
     let message = result.unwrap_err().to_string();
     assert!(
         message.contains("no registry to push to for st_api, st_web:"),
         "{message}"
     );
-    assert!(!folder.path().join("words").exists());
+    assert!(!folder.path().join("calls").exists());
 }
 
 #[tokio::test]
 async fn builds_base_images_first() {
     let folder = tempfile::tempdir().unwrap();
+    // `zero` is in an inactive profile, so it is built only as the base image of `app`.
     let text = "
 services:
   app: {build: {additional_contexts: {base: 'service:zero', tools: 'service:tools'}}}
   tools: {image: r.example/tools}
   zero: {build: ./zero, profiles: [never]}
 ";
-    let (builds, mut services) = read_text(folder.path(), text);
-    let docker = docker(folder.path(), 0);
+    let (builds, mut services) = load_text(folder.path(), text);
+    let docker = fake_docker(folder.path(), 0);
     let built = docker
         .build_all(&builds, &mut services, BuildMode::Local)
         .await
         .unwrap();
     assert_eq!(built, ["st_app"]);
-    let calls = fs::read_to_string(folder.path().join("words")).unwrap();
+    let calls = fs::read_to_string(folder.path().join("calls")).unwrap();
     let lines: Vec<&str> = calls.lines().collect();
     assert!(lines[0].starts_with("build --tag st-zero "), "{calls}");
     let expected = "build --tag st-app --build-context=tools=docker-image://r.example/tools \
@@ -187,8 +191,8 @@ services:
 #[tokio::test]
 async fn dry_run_skips_builds_and_errors_name_the_service() {
     let folder = tempfile::tempdir().unwrap();
-    let (builds, mut services) = read(folder.path());
-    let docker = docker(folder.path(), 3);
+    let (builds, mut services) = load_sample(folder.path());
+    let docker = fake_docker(folder.path(), 3);
     let before = services.clone();
     docker
         .build_all(&builds, &mut services, BuildMode::Skip)
@@ -205,10 +209,10 @@ async fn dry_run_skips_builds_and_errors_name_the_service() {
         "{text}"
     );
     assert!(text.contains("exit status: 3"), "{text}");
-    let none = DockerCli {
+    let missing_docker = DockerCli {
         program: folder.path().join("none").into(),
     };
-    let error = none
+    let error = missing_docker
         .build_all(&builds, &mut services, BuildMode::Local)
         .await
         .unwrap_err();

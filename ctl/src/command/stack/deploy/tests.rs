@@ -15,8 +15,9 @@ use crate::client::StackChange;
 use crate::command::images::{resolved_image_of, set_resolved_image};
 use crate::wait::Goal;
 
+/// Returns the service `shop_web` at this revision, optionally with a rollout to it from revision 1.
 fn service(revision: u128, rollout: Option<(RolloutDirection, RolloutState)>) -> Service {
-    let id = |which| RevisionId::new(Timestamp::ZERO, which).to_string();
+    let id = |number| RevisionId::new(Timestamp::ZERO, number).to_string();
     let rollout = rollout.map(|(direction, state)| {
         json!({
             "direction": direction,
@@ -48,38 +49,44 @@ fn service(revision: u128, rollout: Option<(RolloutDirection, RolloutState)>) ->
     serde_json::from_value(value).unwrap()
 }
 
-fn goal_of(action: &str, before: Option<&Service>, now: Option<&Service>) -> Goal {
+fn goal_of(action: &str, before: Option<&Service>, after: Option<&Service>) -> Goal {
     let change = StackChange {
         kind: "service".to_owned(),
         action: action.to_owned(),
         ..StackChange::default()
     };
-    goal(&change, before, now)
+    goal(&change, before, after)
 }
 
 #[test]
 fn a_repeated_deploy_waits_for_an_unfinished_update() {
-    let with = |direction, state| service(2, Some((direction, state)));
-    let again = |before: &Service| goal_of("unchanged", Some(before), Some(before));
+    let with_rollout = |direction, state| service(2, Some((direction, state)));
+    let redeploy_goal = |before: &Service| goal_of("unchanged", Some(before), Some(before));
     for state in [RolloutState::Running, RolloutState::Paused] {
-        assert_eq!(again(&with(RolloutDirection::Update, state)), Goal::Converged);
+        assert_eq!(
+            redeploy_goal(&with_rollout(RolloutDirection::Update, state)),
+            Goal::Converged
+        );
         // The rollback already targets the revision that this deploy requests.
-        assert_eq!(again(&with(RolloutDirection::Rollback, state)), Goal::Unchanged);
+        assert_eq!(
+            redeploy_goal(&with_rollout(RolloutDirection::Rollback, state)),
+            Goal::Unchanged
+        );
     }
     assert_eq!(
-        again(&with(RolloutDirection::Update, RolloutState::Completed)),
+        redeploy_goal(&with_rollout(RolloutDirection::Update, RolloutState::Completed)),
         Goal::Unchanged
     );
-    assert_eq!(again(&service(1, None)), Goal::Unchanged);
+    assert_eq!(redeploy_goal(&service(1, None)), Goal::Unchanged);
 }
 
 #[test]
 fn waits_for_a_settings_change_only_if_it_affects_tasks() {
     let before = service(1, None);
     let goal_with = |change: fn(&mut ServiceSettings)| {
-        let mut now = before.clone();
-        change(&mut now.settings);
-        goal_of("updated", Some(&before), Some(&now))
+        let mut after = before.clone();
+        change(&mut after.settings);
+        goal_of("updated", Some(&before), Some(&after))
     };
     let labelled = goal_with(|settings| settings.labels = [("team".to_owned(), "a".to_owned())].into());
     let scaled = goal_with(|settings| settings.mode = SchedulingMode::Replicated { replicas: 5 });
@@ -97,24 +104,24 @@ fn waits_for_created_updated_and_removed_services() {
 #[test]
 fn does_not_wait_for_an_update_that_stays_paused() {
     let paused = service(2, Some((RolloutDirection::Update, RolloutState::Paused)));
-    let mut now = paused.clone();
-    now.settings.labels = [("team".to_owned(), "a".to_owned())].into();
-    let flag = |now: &Service| still_paused_rollout(Some(&paused), Some(now)).map(unpause_flag);
-    assert_eq!(flag(&now), Some("--resume"));
-    let rollout = now.rollout.as_mut().unwrap();
+    let mut after = paused.clone();
+    after.settings.labels = [("team".to_owned(), "a".to_owned())].into();
+    let flag = |after: &Service| still_paused_rollout(Some(&paused), Some(after)).map(unpause_flag);
+    assert_eq!(flag(&after), Some("--resume"));
+    let rollout = after.rollout.as_mut().unwrap();
     rollout.reason = Some(Reason::TooManyFailures {
         failed: 1,
         total: 1,
         last: String::new(),
     });
-    assert_eq!(flag(&now), Some("--continue"));
+    assert_eq!(flag(&after), Some("--continue"));
     // The rollout was restarted and paused again.
-    now.rollout.as_mut().unwrap().started_at = Timestamp::from_ms(1);
-    assert_eq!(flag(&now), None);
-    let runs = service(2, Some((RolloutDirection::Update, RolloutState::Running)));
-    assert_eq!(flag(&runs), None);
+    after.rollout.as_mut().unwrap().started_at = Timestamp::from_ms(1);
+    assert_eq!(flag(&after), None);
+    let running_update = service(2, Some((RolloutDirection::Update, RolloutState::Running)));
+    assert_eq!(flag(&running_update), None);
     assert!(
-        still_paused_rollout(Some(&runs), Some(&paused)).is_none()
+        still_paused_rollout(Some(&running_update), Some(&paused)).is_none()
             && still_paused_rollout(None, Some(&paused)).is_none()
     );
 }
