@@ -99,8 +99,8 @@ impl Source {
     /// Returns the numbered lines before any inline test module, with comments removed. String literals are
     /// kept.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
-        let test_module = |line: &&str| !line.starts_with("#[cfg(test)]");
-        let lines = self.text.lines().take_while(test_module).enumerate();
+        let is_before_tests = |line: &&str| !line.starts_with("#[cfg(test)]");
+        let lines = self.text.lines().take_while(is_before_tests).enumerate();
         lines.map(|(index, line)| (index + 1, line.split("//").next().unwrap_or_default()))
     }
 }
@@ -144,11 +144,11 @@ fn assert_no_violations(rule: &str, violations: &[String]) {
 
 #[test]
 fn files_stay_short() {
-    let long = |source: &Source| {
+    let violation = |source: &Source| {
         let lines = source.code().count();
         (!source.is_test() && lines > MAX_LINES).then(|| format!("{}: {lines} lines", source.path))
     };
-    let violations: Vec<_> = sources(&[".rs", ".proto"]).iter().filter_map(long).collect();
+    let violations: Vec<_> = sources(&[".rs", ".proto"]).iter().filter_map(violation).collect();
     assert_no_violations(
         &format!("a file has at most {MAX_LINES} lines: split it by concern"),
         &violations,
@@ -213,6 +213,7 @@ fn core_has_no_io_dependencies() {
         .output()
         .expect("cargo runs");
     let tree = String::from_utf8_lossy(&out.stdout).into_owned();
+    // `imbl` is a known dependency. Without it, the command has failed.
     assert!(
         tree.contains("imbl"),
         "cargo tree: {}",
@@ -238,12 +239,14 @@ fn restricted_names_stay_in_their_modules() {
                     Some(suffix) => source.path.ends_with(suffix),
                     None => source.path.starts_with(pattern),
                 });
+            if is_allowed {
+                continue;
+            }
             let mentions = |(_, line): &(usize, &str)| contains_name(line, name);
             violations.extend(
                 source
                     .code()
                     .filter(mentions)
-                    .filter(|_| !is_allowed)
                     .map(|(index, _)| format!("{}:{index}: {name}", source.path)),
             );
         }
@@ -275,7 +278,8 @@ fn top_level_has_only_the_expected_entries() {
 
 #[test]
 fn no_unfinished_work_markers() {
-    let marks = [
+    // Each marker is split, so that this file does not contain it.
+    let markers = [
         concat!("TO", "DO"),
         concat!("FIX", "ME"),
         concat!("#[ign", "ore"),
@@ -284,7 +288,7 @@ fn no_unfinished_work_markers() {
     let mut violations = Vec::new();
     for source in sources(&[".rs", ".proto", ".sh", ".toml", ".service"]) {
         for (index, line) in source.text.lines().enumerate() {
-            if marks.iter().any(|mark| contains_name(line, mark)) {
+            if markers.iter().any(|marker| contains_name(line, marker)) {
                 violations.push(format!("{}:{}: {}", source.path, index + 1, line.trim()));
             }
         }
@@ -375,8 +379,11 @@ fn readme_paths_exist() {
     );
 }
 
+/// Checks the table of invariants in the core's README. Each row has an invariant's number, the file that
+/// checks it, and a test that violates it.
 #[test]
 fn every_invariant_has_a_violation_test() {
+    // The expected first column. An invariant with several checks has several rows.
     const NUMBERS: [&str; 32] = [
         "5", "9", "10", "11", "12", "13", "16", "16", "17", "17", "17", "18", "19", "20", "20", "20", "21",
         "22", "23", "25", "25", "26", "26", "27", "28", "29", "30", "30", "31", "33", "34", "34",
@@ -389,18 +396,16 @@ fn every_invariant_has_a_violation_test() {
     let mut violations = Vec::new();
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
-        let test_file = cells[2].replace(".rs", "/tests.rs");
-        let text: String = [cells[2], &test_file]
+        let (number, file, test) = (cells[1], cells[2], cells[3]);
+        let test_file = file.replace(".rs", "/tests.rs");
+        let text: String = [file, &test_file]
             .iter()
             .filter_map(|file| fs::read_to_string(core.join(file)).ok())
             .collect();
-        if !text.contains(&format!("fn {}()", cells[3])) {
-            violations.push(format!(
-                "property {}: {} has no test {}",
-                cells[1], cells[2], cells[3]
-            ));
+        if !text.contains(&format!("fn {test}()")) {
+            violations.push(format!("property {number}: {file} has no test {test}"));
         }
-        numbers.push(cells[1]);
+        numbers.push(number);
     }
     assert_eq!(numbers, NUMBERS, "properties in the README of manager/core");
     assert_no_violations("each property has a test that breaks it", &violations);

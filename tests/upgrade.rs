@@ -2,6 +2,9 @@
 //!
 //! h1 to h3 are managers. h4 keeps the agent and the CLI of 0.1.0 to the end. All hosts run Engine 20.10, because 0.1.0 does
 //! not work with the nftables of newer hosts.
+//!
+//! The cluster's level decides which features it may use. Release 0.1.0 has level 1, and
+//! `shoal cluster upgrade --finish` raises the cluster to level 2.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,8 +13,9 @@ use shoal_tests::bed::{Bed, Engine, Host, Options, Result, image, package, run_c
 use shoal_tests::cluster::{Cluster, RunningContainer};
 use shoal_tests::guide::run_section;
 
-const RELEASE: &str = "8c84eed";
-const SOON: Duration = Duration::from_secs(180);
+/// The commit of release 0.1.0.
+const RELEASE_COMMIT: &str = "8c84eed";
+const TIMEOUT: Duration = Duration::from_secs(180);
 const DEPLOY: &str = "shoal stack deploy --resolve-image never -c shop.yaml shop";
 const DEPLOY_NEWER: &str = "shoal stack deploy --detach --resolve-image never -c newer.yaml newer";
 
@@ -50,6 +54,8 @@ fn a_cluster_of_the_first_release_upgrades_without_downtime() -> Result<()> {
     let cluster = old_cluster()?;
     let before = containers(&cluster);
     let stop = AtomicBool::new(false);
+    // Send requests and writes throughout the upgrade. A panic is caught so that both loops are stopped
+    // first.
     let (upgraded, requests, writes) = std::thread::scope(|scope| {
         let requests = scope.spawn(|| repeat(&stop, |_| send_requests(&cluster)));
         let writes = scope.spawn(|| repeat(&stop, |number| write(&cluster, number)));
@@ -63,6 +69,7 @@ fn a_cluster_of_the_first_release_upgrades_without_downtime() -> Result<()> {
     assert!(requests > 10 && writes > 10);
     assert_eq!(cluster.list("config ls")?.len(), writes);
 
+    // Redeploying with the new and the old CLI replaces no container.
     for host in [1, 4] {
         cluster.bed.host(host).sh(DEPLOY)?;
     }
@@ -74,7 +81,7 @@ fn a_cluster_of_the_first_release_upgrades_without_downtime() -> Result<()> {
 fn old_cluster() -> Result<Cluster> {
     let old = run_checked(
         concat!(env!("CARGO_MANIFEST_DIR"), "/compat/build-release"),
-        &[RELEASE],
+        &[RELEASE_COMMIT],
     )?;
     let read = |path: &std::path::Path| std::fs::read(path).expect("the package was built");
     let (old, new) = (read(old.trim().as_ref()), read(&package::tarball()?));
@@ -98,18 +105,19 @@ fn old_cluster() -> Result<Cluster> {
         "shoal context create prod --manager {} --token {token}",
         cluster.bed.host(1).address()
     ))?;
-    workstation.exec_with_timeout(SOON, DEPLOY)?.ok()?;
-    wait_for("every node to serve requests", SOON, || {
+    workstation.exec_with_timeout(TIMEOUT, DEPLOY)?.ok()?;
+    wait_for("every node to serve requests", TIMEOUT, || {
         send_requests(&cluster).map_err(|error| error.to_string())
     })?;
     Ok(cluster)
 }
 
+/// Installs `/root/PACKAGE.tar.gz`: `old` is release 0.1.0, and `shoal` is this build.
 fn install(host: &Host, package: &str) -> Result<()> {
     let command = format!(
         "mkdir -p {package} && tar -C {package} --strip-components=1 -xzf {package}.tar.gz && {package}/install.sh"
     );
-    host.exec_with_timeout(SOON, &command)?.ok().map(drop)
+    host.exec_with_timeout(TIMEOUT, &command)?.ok().map(drop)
 }
 
 fn containers(cluster: &Cluster) -> Vec<RunningContainer> {
@@ -153,7 +161,7 @@ fn wait_healthy(cluster: &Cluster) -> Result<()> {
     cluster
         .bed
         .host(4)
-        .wait_sh("three reachable managers", SOON, reachable)?;
+        .wait_sh("three reachable managers", TIMEOUT, reachable)?;
     cluster.wait_ready(4)
 }
 
@@ -165,6 +173,7 @@ fn make_leader(cluster: &Cluster, wanted: usize) -> Result<()> {
         if leader == wanted {
             return Ok(());
         }
+        // The three host numbers add up to 6.
         let third = cluster.bed.host(6 - leader - wanted);
         third.sh("systemctl stop shoal-manager")?;
         cluster.bed.host(leader).sh("systemctl restart shoal-manager")?;
@@ -186,6 +195,7 @@ fn upgrade(cluster: &Cluster) -> Result<()> {
     install(second, "shoal")?;
     wait_healthy(cluster)?;
 
+    // While h3 is old, level 2 is rejected under a new leader and under an old one.
     make_leader(cluster, 1)?;
     assert_refused(first, "shoal cluster upgrade --finish", "manager h3 runs 0.1.0")?;
     assert_refused(first, DEPLOY_NEWER, "shoal cluster upgrade --finish")?;
@@ -217,10 +227,11 @@ fn upgrade(cluster: &Cluster) -> Result<()> {
     wait_healthy(cluster)?;
     run_section(&cluster.bed, "upgrade.md", "Upgrade the other hosts")?;
 
+    // Finishing the upgrade needs every manager to be reachable.
     third.sh("systemctl stop shoal-manager")?;
     first.wait_sh(
         "h3 to be unreachable",
-        SOON,
+        TIMEOUT,
         "shoal version | grep 'h3 .*unreachable'",
     )?;
     assert_refused(
@@ -231,7 +242,7 @@ fn upgrade(cluster: &Cluster) -> Result<()> {
     third.sh("systemctl start shoal-manager")?;
     first.wait_sh(
         "cluster status to suggest finishing the upgrade",
-        SOON,
+        TIMEOUT,
         "shoal cluster status 2>&1 | grep 'run `shoal cluster upgrade --finish`'",
     )?;
     run_section(&cluster.bed, "upgrade.md", "Finish the upgrade")?;
@@ -244,12 +255,12 @@ fn old_programs_work_at_the_new_level(cluster: &Cluster) -> Result<()> {
     let (new, old) = (cluster.bed.host(1), cluster.bed.host(4));
     assert_eq!(old.sh("shoal --version")?, "shoal 0.1.0");
     new.sh(DEPLOY_NEWER)?;
-    let placed = cluster.wait_running("newer_anywhere", 4, SOON)?;
+    let placed = cluster.wait_running("newer_anywhere", 4, TIMEOUT)?;
     assert!(placed.iter().all(|running| running.host != 4), "{placed:?}");
     for host in [new, old] {
         host.wait_sh(
             "`shoal why` to report the required feature level",
-            SOON,
+            TIMEOUT,
             "shoal why newer_pinned.1 | grep 'requires feature level 2, which agent 0.1.0'",
         )?;
         host.sh("shoal service ps --no-trunc newer_pinned | grep 'agent older than level 2'")?;
@@ -272,7 +283,7 @@ fn old_programs_work_at_the_new_level(cluster: &Cluster) -> Result<()> {
     )?;
 
     install(old, "shoal")?;
-    assert_eq!(cluster.wait_running("newer_pinned", 1, SOON)?[0].host, 4);
+    assert_eq!(cluster.wait_running("newer_pinned", 1, TIMEOUT)?[0].host, 4);
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use shoal_tests::bed::vm::{ADDRESS, Vm};
 use shoal_tests::bed::{Output, Result, image, package, wait_for};
 use shoal_tests::cluster::{Cluster, PORT, wait_for_responses};
 
-const SOON: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 const ON_VM: &str = "--detach --constraint node.hostname==vm --no-resolve-image";
 const MIB: u64 = 1024 * 1024;
 
@@ -80,14 +80,14 @@ fn wait_for_traffic(Fixture { vm, cluster }: &Fixture) -> Result<()> {
         ("the published port on the VM", &|| outside(ADDRESS)),
     ];
     for (path, request) in paths {
-        wait_for_responses(path, 2, SOON, request)?;
+        wait_for_responses(path, 2, TIMEOUT, request)?;
     }
     Ok(())
 }
 
 /// Waits until the output of `shoal ARGUMENTS` contains `text`.
 fn wait_for_output(cluster: &Cluster, arguments: &str, text: &str) -> Result<()> {
-    wait_for(&format!("`shoal {arguments}` to print {text:?}"), SOON, || {
+    wait_for(&format!("`shoal {arguments}` to print {text:?}"), TIMEOUT, || {
         let output = cluster
             .shoal(arguments)
             .map_err(|error| error.to_string())?

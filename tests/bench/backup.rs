@@ -31,7 +31,7 @@ const PASSPHRASE_FLAG: &str = "--passphrase-file passphrase";
 pub(crate) fn measure() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let host = with_empty_backup(directory.path())?;
-    let tasks = enlarge(&host.directory, NODES, REPLICAS)?;
+    let tasks = write_large_backup(&host.directory, NODES, REPLICAS)?;
     println!(
         "{NODES} nodes, {SERVICES} services, {tasks} tasks; {} MiB",
         fs::metadata(host.directory.join("large.age"))?.len() >> 20
@@ -49,12 +49,12 @@ pub(crate) fn measure() -> Result<()> {
         let idle_mib = manager.resident_mib();
         manager.reset_peak()?;
         let backup = host.run(&format!("shoal cluster backup {PASSPHRASE_FLAG} -o again.age"))?;
-        for (name, (seconds, command), peak) in [
+        for (name, (seconds, command_peak), peak) in [
             ("restore", restore, restore_peak),
             ("backup", backup, manager.peak_mib()),
         ] {
             println!(
-                "{name:<9}  {seconds:>7.1}  {idle_mib:>17.0}  {peak:>18.0}  {:>5.2}  {command:>18.0}",
+                "{name:<9}  {seconds:>7.1}  {idle_mib:>17.0}  {peak:>18.0}  {:>5.2}  {command_peak:>18.0}",
                 peak / idle_mib
             );
         }
@@ -67,7 +67,7 @@ pub(crate) fn measure() -> Result<()> {
 pub(crate) fn measure_scrape() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let host = with_empty_backup(directory.path())?;
-    let tasks = enlarge(&host.directory, 100, 5)?;
+    let tasks = write_large_backup(&host.directory, 100, 5)?;
     fs::remove_dir_all(host.directory.join("data"))?;
     let _manager = host.start_manager()?;
     host.run(&format!("shoal-manager restore {PASSPHRASE_FLAG} large.age"))?;
@@ -105,7 +105,7 @@ fn with_empty_backup(directory: &Path) -> Result<Loopback> {
 
 /// Writes `large.age`, a copy of `empty.age` filled with nodes, services and tasks. Returns the number of
 /// tasks.
-fn enlarge(directory: &Path, nodes: usize, replicas: u64) -> Result<usize> {
+fn write_large_backup(directory: &Path, nodes: usize, replicas: u64) -> Result<usize> {
     let passphrase = directory.join("passphrase");
     let keys = KeyFiles {
         passphrase: Some(&passphrase),
@@ -135,6 +135,7 @@ fn apply(state: &mut State, groups: Vec<Group>) {
     );
 }
 
+/// Returns a transaction with one change and no guards.
 fn group(change: Change) -> Group {
     Group {
         changes: vec![change],
@@ -142,6 +143,7 @@ fn group(change: Change) -> Group {
     }
 }
 
+/// Adds `nodes` ready nodes, and [`SERVICES`] services with `replicas` running tasks each.
 fn fill(state: &mut State, nodes: usize, replicas: u64) -> Result<()> {
     let (mut ids, now) = (IdSource::from_seed(1), state.newest_time());
     let nodes = (0..nodes).map(|number| {
@@ -175,12 +177,18 @@ fn fill(state: &mut State, nodes: usize, replicas: u64) -> Result<()> {
         let created = revise::create(&mut plan.revise_as("benchmark"), service(number, replicas), None)?;
         apply(state, vec![created.group]);
     }
+
+    // Run the leader until it has created and scheduled all tasks.
     let mut leader = Leader::new(ids);
-    while let groups = leader.step(state, &Seen::new(now), now).groups
-        && !groups.is_empty()
-    {
+    loop {
+        let groups = leader.step(state, &Seen::new(now), now).groups;
+        if groups.is_empty() {
+            break;
+        }
         apply(state, groups);
     }
+
+    // Report every task as running.
     let reports = state.tasks().filter_map(|task| {
         let status = Box::new(TaskStatus {
             state: TaskState::Running,

@@ -16,10 +16,10 @@ use shoal_tests::bed::{Bed, Host};
 
 use crate::containers::{Selector, now_s, wait_for_count, wait_started};
 
-const SELECTOR: Selector = Selector::Service("floor");
+const SELECTOR: Selector = Selector::Service("baseline");
 /// Containers that each host starts concurrently.
 const CONCURRENCY: usize = 4;
-const BRIDGE: &str = "com.docker.network.bridge.";
+const BRIDGE_OPTION_PREFIX: &str = "com.docker.network.bridge.";
 /// Minor API version of Engine 28, which adds firewall rules for every container unless the network is
 /// `nat-unprotected`.
 const API_UNPROTECTED: u32 = 48;
@@ -28,28 +28,28 @@ const API_UNPROTECTED: u32 = 48;
 pub(crate) fn create(bed: &Bed, count: usize) -> Result<f64> {
     create_network(bed)?;
     let since = now_s();
-    on_all_hosts(bed, (count, 0), |host, share| start_all(host, 0..share))?;
-    let elapsed_s = wait_started(bed, SELECTOR, (since, count))?;
+    on_all_hosts(bed, count, 0, |host, share| start_all(host, 0..share))?;
+    let elapsed_s = wait_started(bed, SELECTOR, since, count)?;
     clean(bed)?;
     Ok(elapsed_s)
 }
 
 /// Returns the seconds needed to replace 20 containers in batches of five, stop-first.
 pub(crate) fn update(bed: &Bed) -> Result<f64> {
-    const ALL: usize = 20;
+    const CONTAINERS: usize = 20;
     const BATCH: usize = 5;
     create_network(bed)?;
-    on_all_hosts(bed, (ALL, 0), |host, share| start_all(host, 0..share))?;
+    on_all_hosts(bed, CONTAINERS, 0, |host, share| start_all(host, 0..share))?;
     let replaced: Vec<AtomicUsize> = bed.hosts().iter().map(|_| AtomicUsize::new(0)).collect();
     let since = now_s();
-    for batch in 0..ALL / BATCH {
-        on_all_hosts(bed, (BATCH, batch), |host, share| {
+    for batch in 0..CONTAINERS / BATCH {
+        on_all_hosts(bed, BATCH, batch, |host, share| {
             let first = replaced[host.number() - 1].fetch_add(share, Ordering::Relaxed);
-            let replace = |old| [&remove_requests(old)[..], &start_requests(old + ALL)].concat();
+            let replace = |old| [&remove_requests(old)[..], &start_requests(old + CONTAINERS)].concat();
             send(host, (first..first + share).map(replace))
         })?;
     }
-    let elapsed_s = wait_started(bed, SELECTOR, (since, ALL))?;
+    let elapsed_s = wait_started(bed, SELECTOR, since, CONTAINERS)?;
     clean(bed)?;
     Ok(elapsed_s)
 }
@@ -64,13 +64,14 @@ fn create_network(bed: &Bed) -> Result<()> {
             ]);
         }
         host.sh(&format!(
-            "docker network create --ipv6 --subnet 172.30.0.0/24 --subnet fd00:f1::/64 -o {BRIDGE}{} floor",
-            options.join(&format!(" -o {BRIDGE}"))
+            "docker network create --ipv6 --subnet 172.30.0.0/24 --subnet fd00:f1::/64 -o {BRIDGE_OPTION_PREFIX}{} baseline",
+            options.join(&format!(" -o {BRIDGE_OPTION_PREFIX}"))
         ))?;
     }
     Ok(())
 }
 
+/// Creates and starts the containers with these numbers, [`CONCURRENCY`] at a time.
 fn start_all(host: &Host, numbers: Range<usize>) -> shoal_tests::bed::Result<String> {
     let queue = |queue| {
         numbers
@@ -88,17 +89,17 @@ fn start_requests(number: usize) -> [String; 2] {
     let label = SELECTOR.label();
     let (key, value) = label.split_once('=').expect("a label has a value");
     let body =
-        json!({"Image": "shoal/idle:1", "HostConfig": {"NetworkMode": "floor"}, "Labels": {key: value}});
+        json!({"Image": "shoal/idle:1", "HostConfig": {"NetworkMode": "baseline"}, "Labels": {key: value}});
     [
-        format!("--json '{body}' 'http://d/containers/create?name=floor-{number}'"),
-        format!("-X POST http://d/containers/floor-{number}/start"),
+        format!("--json '{body}' 'http://d/containers/create?name=baseline-{number}'"),
+        format!("-X POST http://d/containers/baseline-{number}/start"),
     ]
 }
 
 fn remove_requests(number: usize) -> [String; 2] {
     [
-        format!("-X POST http://d/containers/floor-{number}/stop"),
-        format!("-X DELETE http://d/containers/floor-{number}"),
+        format!("-X POST http://d/containers/baseline-{number}/stop"),
+        format!("-X DELETE http://d/containers/baseline-{number}"),
     ]
 }
 
@@ -118,7 +119,7 @@ fn send(host: &Host, queues: impl Iterator<Item = Vec<String>>) -> shoal_tests::
 fn clean(bed: &Bed) -> Result<()> {
     for host in bed.hosts() {
         host.sh(&format!(
-            "c=$(docker ps -aq --filter label={}); [ -z \"$c\" ] || docker rm -f $c; docker network rm floor",
+            "c=$(docker ps -aq --filter label={}); [ -z \"$c\" ] || docker rm -f $c; docker network rm baseline",
             SELECTOR.label()
         ))?;
     }
@@ -129,7 +130,8 @@ fn clean(bed: &Bed) -> Result<()> {
 /// the remainder.
 fn on_all_hosts<T: Send>(
     bed: &Bed,
-    (count, rotation): (usize, usize),
+    count: usize,
+    rotation: usize,
     run: impl Fn(&Host, usize) -> shoal_tests::bed::Result<T> + Sync,
 ) -> Result<()> {
     let hosts = bed.hosts();

@@ -63,7 +63,7 @@ fn start_events(host: &Host, selector: Selector, since_s: f64) -> Result<Vec<(St
 
 /// Waits until `wanted` containers have started after `since_s`. Returns the seconds from `since_s` to the
 /// last start.
-pub(crate) fn wait_started(bed: &Bed, selector: Selector, (since_s, wanted): (f64, usize)) -> Result<f64> {
+pub(crate) fn wait_started(bed: &Bed, selector: Selector, since_s: f64, wanted: usize) -> Result<f64> {
     // An Engine keeps only its newest 256 events, so accumulate them across polls.
     let mut starts = BTreeMap::new();
     let last = wait_for(

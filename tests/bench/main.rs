@@ -33,7 +33,7 @@ use crate::workloads::{BenchTarget, Workload};
 #[command(args_conflicts_with_subcommands = true)]
 struct Arguments {
     #[command(subcommand)]
-    what: Option<Benchmark>,
+    benchmark: Option<Benchmark>,
     /// Number of hosts; the first three are managers
     #[arg(long, default_value_t = 4)]
     hosts: usize,
@@ -59,7 +59,7 @@ enum Benchmark {
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
     package::pack_release()?;
-    match &arguments.what {
+    match &arguments.benchmark {
         Some(Benchmark::Paths(paths)) => paths::measure(paths),
         Some(Benchmark::Backup) => backup::measure(),
         Some(Benchmark::Scrape) => backup::measure_scrape(),
@@ -84,6 +84,8 @@ fn measure_workloads(arguments: &Arguments) -> Result<()> {
     ];
     let mut results = Results::default();
     let all = workloads::all();
+    // An `--only` value that is a workload's exact name selects only that one. Any other matches as a
+    // substring.
     let is_name = |only: &String| all.iter().any(|workload| workload.name == only);
     let is_selected = |workload: &&Workload| {
         let mut only = arguments.only.iter();
@@ -124,8 +126,9 @@ fn round(workload: &Workload, targets: &[BenchTarget<'_>], results: &mut Results
         for measurement in measurements {
             results.add(target.orchestrator.name(), measurement);
         }
-        if let (Some(baseline), Some(metric), "shoal") =
-            (workload.baseline, metric, target.orchestrator.name())
+        if target.orchestrator.name() == "shoal"
+            && let Some(baseline) = workload.baseline
+            && let Some(metric) = metric
         {
             let value = baseline(target.bed)?;
             results.add("engine", Measurement { metric, value });

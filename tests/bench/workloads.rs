@@ -57,31 +57,37 @@ pub(crate) fn all() -> Vec<Workload> {
     let mut all = vec![
         workload("idle-mib", |target| resident_memory(target, "idle")),
         with_baseline(
-            workload("create-1", |a| create(a, "create-1", 1, Attachment::Default)),
-            |b| baseline::create(b, 1),
-        ),
-        with_baseline(
-            workload("create-10", |a| create(a, "create-10", 10, Attachment::Default)),
-            |b| baseline::create(b, 10),
-        ),
-        with_baseline(
-            workload("create-50", |a| create(a, "create-50", 50, Attachment::Default)),
-            |b| baseline::create(b, 50),
-        ),
-        with_baseline(
-            workload("create-100", |a| {
-                create(a, "create-100", 100, Attachment::Default)
+            workload("create-1", |target| {
+                create(target, "create-1", 1, Attachment::Default)
             }),
-            |b| baseline::create(b, 100),
+            |bed| baseline::create(bed, 1),
         ),
-        workload("networked-10", |a| {
-            create(a, "networked-10", 10, Attachment::Network)
+        with_baseline(
+            workload("create-10", |target| {
+                create(target, "create-10", 10, Attachment::Default)
+            }),
+            |bed| baseline::create(bed, 10),
+        ),
+        with_baseline(
+            workload("create-50", |target| {
+                create(target, "create-50", 50, Attachment::Default)
+            }),
+            |bed| baseline::create(bed, 50),
+        ),
+        with_baseline(
+            workload("create-100", |target| {
+                create(target, "create-100", 100, Attachment::Default)
+            }),
+            |bed| baseline::create(bed, 100),
+        ),
+        workload("networked-10", |target| {
+            create(target, "networked-10", 10, Attachment::Network)
         }),
-        workload("networked-50", |a| {
-            create(a, "networked-50", 50, Attachment::Network)
+        workload("networked-50", |target| {
+            create(target, "networked-50", 50, Attachment::Network)
         }),
-        workload("networked-100", |a| {
-            create(a, "networked-100", 100, Attachment::Network)
+        workload("networked-100", |target| {
+            create(target, "networked-100", 100, Attachment::Network)
         }),
         workload("scale", scale),
         with_baseline(workload("update", update), baseline::update),
@@ -102,27 +108,31 @@ fn disruptive() -> Vec<Workload> {
     vec![
         with_min_hosts(
             3,
-            workload("leader-kill", |a| leader_failover(a, "leader-kill", Fault::Kill)),
-        ),
-        with_min_hosts(
-            3,
-            workload("leader-power", |a| {
-                leader_failover(a, "leader-power", Fault::PowerCut)
+            workload("leader-kill", |target| {
+                leader_failover(target, "leader-kill", Fault::Kill)
             }),
         ),
         with_min_hosts(
             3,
-            workload("leader-unplug", |a| {
-                leader_failover(a, "leader-unplug", Fault::Unplug)
+            workload("leader-power", |target| {
+                leader_failover(target, "leader-power", Fault::PowerCut)
+            }),
+        ),
+        with_min_hosts(
+            3,
+            workload("leader-unplug", |target| {
+                leader_failover(target, "leader-unplug", Fault::Unplug)
             }),
         ),
         with_min_hosts(
             4,
-            workload("node-loss", |a| node_loss(a, FailoverTiming::Default)),
+            workload("node-loss", |target| node_loss(target, FailoverTiming::Default)),
         ),
         with_min_hosts(
             4,
-            workload("node-loss-tuned", |a| node_loss(a, FailoverTiming::Tuned)),
+            workload("node-loss-tuned", |target| {
+                node_loss(target, FailoverTiming::Tuned)
+            }),
         ),
         Workload {
             rounds_max: 1,
@@ -144,6 +154,7 @@ impl BenchTarget<'_> {
         leader(self.orchestrator, self.bed)
     }
 
+    /// Like [`Self::start`], for the benchmark's service with the default failover timing.
     fn create(&self, replicas: usize, attachment: Attachment) -> Result<f64> {
         self.start(NewService {
             name: BENCH,
@@ -153,6 +164,7 @@ impl BenchTarget<'_> {
         })
     }
 
+    /// Creates a service without waiting. Returns the Unix time in seconds just before the command.
     fn start(&self, service: NewService) -> Result<f64> {
         let host = self.leader()?;
         let command = self.orchestrator.create(service);
@@ -174,6 +186,7 @@ impl BenchTarget<'_> {
     }
 }
 
+/// Times the creation of a service until its last container starts. Large services also report CPU time.
 fn create(
     target: &BenchTarget<'_>,
     name: &str,
@@ -183,7 +196,7 @@ fn create(
     let daemons = target.orchestrator.daemon_units();
     let (daemons_before, engine_before) = (target.cpu_s(daemons), target.cpu_s(&["docker", "containerd"]));
     let since = target.create(replicas, attachment)?;
-    let elapsed_s = wait_started(target.bed, SELECTOR, (since, replicas))?;
+    let elapsed_s = wait_started(target.bed, SELECTOR, since, replicas)?;
     let daemons_s = target.cpu_s(daemons) - daemons_before;
     let total_s = daemons_s + target.cpu_s(&["docker", "containerd"]) - engine_before;
     target.clean()?;
@@ -206,7 +219,7 @@ fn scale(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     let host = target.leader()?;
     let since = now_s();
     host.sh(&target.orchestrator.scale(BENCH, 50))?;
-    let up = wait_started(target.bed, SELECTOR, (since, 40))?;
+    let up = wait_started(target.bed, SELECTOR, since, 40)?;
     let since = now_s();
     host.sh(&target.orchestrator.scale(BENCH, 10))?;
     wait_for_count(target.bed, SELECTOR, 10)?;
@@ -224,7 +237,7 @@ fn update(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     let host = target.leader()?;
     let since = now_s();
     host.sh(&target.orchestrator.update(BENCH))?;
-    let elapsed_s = wait_started(target.bed, SELECTOR, (since, 20))?;
+    let elapsed_s = wait_started(target.bed, SELECTOR, since, 20)?;
     target.clean()?;
     Ok(vec![measurement("update (s)", elapsed_s)])
 }
@@ -243,7 +256,7 @@ fn stack(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     )?;
     let since = now_s();
     host.sh(&target.orchestrator.deploy("/root/bench.yaml", BENCH))?;
-    let elapsed_s = wait_started(target.bed, STACK, (since, SERVICES))?;
+    let elapsed_s = wait_started(target.bed, STACK, since, SERVICES)?;
     host.sh(&target.orchestrator.remove_stack(BENCH))?;
     wait_for_count(target.bed, STACK, 0)?;
     Ok(vec![measurement("stack of 20 services (s)", elapsed_s)])
@@ -275,11 +288,11 @@ fn leader_failover(target: &BenchTarget<'_>, name: &str, fault: Fault) -> Result
         Fault::Unplug => old_leader.unplug()?,
     }
     let since = now_s();
-    let mut first = f64::INFINITY;
+    let mut first_write_s = f64::INFINITY;
     for writer in others.iter().map(|host| host.spawn(&attempt)).collect::<Vec<_>>() {
         let out = writer?.wait_with_output()?;
         let finished_s: f64 = String::from_utf8_lossy(&out.stdout).trim().parse()?;
-        first = first.min(finished_s);
+        first_write_s = first_write_s.min(finished_s);
     }
     match fault {
         // systemd restarts Shoal's manager automatically. Swarm's Engine has to be started here.
@@ -292,7 +305,7 @@ fn leader_failover(target: &BenchTarget<'_>, name: &str, fault: Fault) -> Result
     target.clean()?;
     Ok(vec![measurement(
         format!("{name} to first write (s)"),
-        first - since,
+        first_write_s - since,
     )])
 }
 
@@ -321,7 +334,7 @@ fn node_loss(target: &BenchTarget<'_>, timing: FailoverTiming) -> Result<Vec<Mea
     let since = now_s();
     lost.power_off()?;
     wait_for_count(bed, SELECTOR, REPLICAS)?;
-    let elapsed_s = wait_started(bed, SELECTOR, (since, 1))?;
+    let elapsed_s = wait_started(bed, SELECTOR, since, 1)?;
     lost.boot()?;
     wait_all_ready(target.orchestrator, bed)?;
     target.clean()?;
@@ -349,7 +362,7 @@ fn resident_memory(target: &BenchTarget<'_>, phase: &str) -> Result<Vec<Measurem
 fn thousand_tasks(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     const TASKS: usize = 1_000;
     let since = target.create(TASKS, Attachment::Default)?;
-    let elapsed_s = wait_started(target.bed, SELECTOR, (since, TASKS))?;
+    let elapsed_s = wait_started(target.bed, SELECTOR, since, TASKS)?;
     std::thread::sleep(Duration::from_secs(10));
     let mut results = resident_memory(target, "1,000 tasks")?;
     results.push(measurement("create-1000 (s)", elapsed_s));

@@ -30,13 +30,13 @@ fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     // The host's route to the other hosts of the bed.
-    let routed = host.sh("ip -4 route show proto kernel dev eth0 | cut -d' ' -f1 | head -n 1")?;
-    let routed = routed.trim();
-    let subnet = format!("network create --subnet {routed} mine");
+    let host_subnet = host.sh("ip -4 route show proto kernel dev eth0 | cut -d' ' -f1 | head -n 1")?;
+    let host_subnet = host_subnet.trim();
+    let create_overlapping = format!("network create --subnet {host_subnet} mine");
     assert_rejected(
         &cluster,
-        &subnet,
-        &["overlaps the route to", routed, "on node h1"],
+        &create_overlapping,
+        &["overlaps the route to", host_subnet, "on node h1"],
     )?;
     cluster.ok("network create --subnet 172.31.0.0/24 front")?;
     assert_rejected(
@@ -44,6 +44,8 @@ fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
         "network create --subnet 172.31.0.128/25 back",
         &["overlaps 172.31.0.0/24 of network front"],
     )?;
+
+    // Reserved names, and options that the cluster cannot provide.
     assert_rejected(&cluster, "network create ingress", &["is reserved"])?;
     assert_rejected(&cluster, "network create shoal_ingress", &["is reserved"])?;
     assert_rejected(
@@ -68,6 +70,8 @@ fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
         "service create --name web --network host -p 8000:8000 --no-resolve-image shoal/web:1",
         &["publish with mode=host"],
     )?;
+
+    // A network that is in use cannot be removed, and lists its address usage.
     cluster.ok("service create --name web --replicas 2 --network front --no-resolve-image shoal/web:1")?;
     assert_rejected(&cluster, "network rm front", &["service"])?;
     let networks = cluster.list("network ls")?;
@@ -81,6 +85,8 @@ fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
         "expected addresses for two tasks and a virtual IP: {networks:?}"
     );
     assert!(subnet_and_usage("ingress").is_some(), "{networks:?}");
+
+    // A conflicting route appears after the network was created.
     host.sh(
         "ip link add other type bridge && ip link set other up && ip route add 172.31.0.64/26 dev other",
     )?;

@@ -1,11 +1,12 @@
 //! Runs a real application (nginx, Flask and PostgreSQL from Debian's packages) on a cluster installed by
-//! following the guide. The stack is in `stacks/notes/`. PostgreSQL runs on h1.
+//! following the guide. The stack is in `stacks/notes/`. PostgreSQL runs on h1. Each test writes
+//! one database row and checks that it survives a disruption.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use shoal_tests::bed::{Bed, Engine, Host, Result, rootfs, wait_for};
+use shoal_tests::bed::{Bed, ENGINE_28_API_MINOR, Engine, Host, Result, rootfs, wait_for};
 use shoal_tests::cluster::Cluster;
 use shoal_tests::guide;
 
@@ -24,9 +25,10 @@ shoal_tests::scenarios!(
     ]
 );
 
+/// Deploys version 1 of the stack, and stores [`NOTE`] in its database.
 fn cluster_with_a_row() -> Result<Cluster> {
     let apps = rootfs::build("apps")?.join("apps");
-    let cluster = Cluster::from_guide(Bed::of(&[Engine::V26, Engine::V28, Engine::V20])?)?;
+    let cluster = Cluster::from_guide(Bed::with_engines(&[Engine::V26, Engine::V28, Engine::V20])?)?;
     cluster.bed.on_all(|host| build_images(host, &apps))?;
     deploy(&cluster, 1)?;
     wait_served_by_all_nodes(&cluster, 1, "")?;
@@ -52,7 +54,10 @@ fn the_row_survives_a_rolling_update(cluster: &Cluster) -> Result<()> {
 fn the_row_survives_an_engine_upgrade(cluster: &Cluster) -> Result<()> {
     let (host, version) = (cluster.bed.host(1), deployed_version(cluster)?);
     host.upgrade_engine()?;
-    assert!(host.engine_api_minor()? >= 48, "the Engine was not upgraded");
+    assert!(
+        host.engine_api_minor()? >= ENGINE_28_API_MINOR,
+        "the Engine was not upgraded"
+    );
     wait_served_by_all_nodes(cluster, version, NOTE)
 }
 
@@ -77,7 +82,7 @@ fn the_row_survives_a_reboot(cluster: &Cluster) -> Result<()> {
 fn the_row_survives_the_loss_of_all_managers() -> Result<()> {
     let apps = rootfs::build("apps")?.join("apps");
     let cluster = Cluster::form_with(Bed::new(5)?, 3, 1)?;
-    let [first, survivor, new] = [1, 4, 5].map(|number| cluster.bed.host(number));
+    let [first, survivor, replacement] = [1, 4, 5].map(|number| cluster.bed.host(number));
     cluster.bed.on_all(|host| match host.number() {
         2 | 3 => Ok(()),
         _ => build_images(host, &apps),
@@ -91,32 +96,34 @@ fn the_row_survives_the_loss_of_all_managers() -> Result<()> {
         &format!("--data body={NOTE} http://{}/notes", survivor.address()),
     )?;
 
-    let section = |heading| guide::run_section(&cluster.bed, "backup.md", heading);
-    section("Back up the cluster")?;
-    section("Schedule backups")?;
+    // Take the backups, copy them to the replacement host, and lose all managers.
+    let run_section = |heading| guide::run_section(&cluster.bed, "backup.md", heading);
+    run_section("Back up the cluster")?;
+    run_section("Schedule backups")?;
     assert!(first.sh("ls /var/backups/shoal")?.ends_with(".age"));
-    section("Back up volumes")?;
+    run_section("Back up volumes")?;
     for file in ["backup-passphrase", "cluster.age", "notes_data.tar.gz"] {
-        first.copy_to(new, file)?;
+        first.copy_to(replacement, file)?;
     }
-    let mut survivors = ["notes_proxy", "notes_app"]
+    let mut survivor_containers = ["notes_proxy", "notes_app"]
         .map(|service| cluster.running(service))
         .concat();
-    survivors.retain(|container| container.host == 4);
+    survivor_containers.retain(|container| container.host == 4);
     cluster.managers().iter().try_for_each(Host::power_off)?;
 
-    section("Restore the cluster")?;
-    new.copy_to(survivor, "worker.token")?;
-    section("Reconnect the nodes")?;
-    section("Resume scheduling")?;
-    let why = new.wait_sh(
+    // Follow the guide's recovery. The survivor's containers must keep running.
+    run_section("Restore the cluster")?;
+    replacement.copy_to(survivor, "worker.token")?;
+    run_section("Reconnect the nodes")?;
+    run_section("Resume scheduling")?;
+    let why = replacement.wait_sh(
         "`shoal why` to suggest a volume restore",
         TIMEOUT,
         "shoal why notes_db | grep 'shoal volume restore'",
     )?;
     assert!(why.contains("notes_data"), "{why}");
-    section("Restore lost volumes")?;
-    for host in [survivor, new] {
+    run_section("Restore lost volumes")?;
+    for host in [survivor, replacement] {
         let read = format!("curl -sf --max-time 10 http://{}/notes", host.address());
         assert_eq!(host.wait_sh("the restored database row", TIMEOUT, &read)?, NOTE);
     }
@@ -124,11 +131,14 @@ fn the_row_survives_the_loss_of_all_managers() -> Result<()> {
         .map(|service| cluster.running(service))
         .concat();
     assert!(
-        survivors.len() >= 2 && survivors.iter().all(|kept| running.contains(kept)),
-        "{survivors:?}\n{running:?}"
+        survivor_containers.len() >= 2
+            && survivor_containers
+                .iter()
+                .all(|container| running.contains(container)),
+        "{survivor_containers:?}\n{running:?}"
     );
-    new.sh("shoal volume backup --live -o again.tar.gz notes_data")?;
-    section("Rotate the credentials")
+    replacement.sh("shoal volume backup --live -o again.tar.gz notes_data")?;
+    run_section("Rotate the credentials")
 }
 
 fn build_images(host: &Host, apps: &Path) -> Result<()> {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use shoal_tests::bed::registry::{Access, PASSWORD, Registry, USER};
-use shoal_tests::bed::{Bed, Engine, Result, image};
+use shoal_tests::bed::{Bed, ENGINE_28_API_MINOR, Engine, Result, image};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -103,7 +103,7 @@ fn the_third_web_image_fails_its_health_check() -> Result<()> {
 
 #[test]
 fn hosts_run_systemd_with_the_chosen_engine_and_reboot_cleanly() -> Result<()> {
-    let bed = Bed::of(&[Engine::V20, Engine::V26, Engine::V28])?;
+    let bed = Bed::with_engines(&[Engine::V20, Engine::V26, Engine::V28])?;
     let versions = "echo $(cat /proc/1/comm) $(nft --version | cut -d ' ' -f 2) \
                     $(docker info --format '{{.ServerVersion}} {{.Driver}}')";
     let reported: Vec<String> = bed
@@ -120,10 +120,14 @@ fn hosts_run_systemd_with_the_chosen_engine_and_reboot_cleanly() -> Result<()> {
         reported[2].ends_with(" overlayfs"),
         "no containerd image store: {reported:?}"
     );
-    assert!(bed.host(3).engine_api_minor()? >= 48, "{reported:?}");
+    assert!(
+        bed.host(3).engine_api_minor()? >= ENGINE_28_API_MINOR,
+        "{reported:?}"
+    );
 
     let host = bed.host(1);
     assert!(host.unit_cpu("docker")? > Duration::ZERO);
+    // A clean reboot runs the stop commands of units.
     host.sh("systemd-run --remain-after-exit -p 'ExecStop=touch /root/stopped' true")?;
     host.reboot_cleanly()?;
     host.sh("test -e /root/stopped && docker version")?;
@@ -133,16 +137,16 @@ fn hosts_run_systemd_with_the_chosen_engine_and_reboot_cleanly() -> Result<()> {
 
 #[test]
 fn beds_run_side_by_side_and_leave_nothing_behind() -> Result<()> {
-    let (one, two) = (Bed::new(1)?, Bed::new(1)?);
-    assert_ne!(one.name(), two.name());
-    assert_eq!(one.host(1).address(), two.host(1).address());
-    one.host(1).sh("touch /var/lib/shoal/mine")?;
-    assert!(!two.host(1).exec("ls /var/lib/shoal/mine")?.success());
-    let (name, dir) = (one.name().to_owned(), one.dir().clone());
-    drop(one);
+    let (first, second) = (Bed::new(1)?, Bed::new(1)?);
+    assert_ne!(first.name(), second.name());
+    assert_eq!(first.host(1).address(), second.host(1).address());
+    first.host(1).sh("touch /var/lib/shoal/mine")?;
+    assert!(!second.host(1).exec("ls /var/lib/shoal/mine")?.success());
+    let (name, dir) = (first.name().to_owned(), first.dir().clone());
+    drop(first);
     assert!(!dir.exists());
     assert!(!shoal_tests::bed::run_checked("ip", &["netns", "list"])?.contains(&name));
-    two.host(1).sh("true")?;
+    second.host(1).sh("true")?;
     Ok(())
 }
 

@@ -13,8 +13,10 @@ use shoal_tests::cluster::Cluster;
 /// Maps each JSON path or metric name to its type. The type is empty for a JSON null.
 type Types = BTreeMap<String, String>;
 
+/// Length of an object id. Keys that are ids differ between runs, so paths have `ID` in their place.
 const ID_LENGTH: usize = 25;
 
+/// Records the type of `value` at `path`, and the types of everything nested in it.
 fn add_json(path: &str, value: &Value, types: &mut Types) {
     let kind = match value {
         Value::Null => "",
@@ -67,7 +69,7 @@ fn types_of(file: &str, text: &str) -> Types {
 #[test]
 fn the_json_keys_and_metrics_of_releases_remain() -> Result<()> {
     let compat = Path::new(env!("CARGO_MANIFEST_DIR")).join("compat");
-    let bed = Bed::of(&[Engine::V20])?;
+    let bed = Bed::with_engines(&[Engine::V20])?;
     image::load(bed.hosts())?;
     let cluster = Cluster::form(bed, 1)?;
     // Log options appear as JSON keys, so set the ones that were defaults in 0.1.0.
@@ -82,6 +84,7 @@ fn the_json_keys_and_metrics_of_releases_remain() -> Result<()> {
     host.exec_with_timeout(Duration::from_secs(400), "sh sample/run")?
         .ok()?;
 
+    // Compare each output file of each release with this build's file of the same name.
     let mut broken = Vec::new();
     for release in fs::read_dir(compat.join("releases")).unwrap() {
         for entry in fs::read_dir(release.unwrap().path().join("output")).unwrap() {

@@ -6,9 +6,9 @@ use std::time::Duration;
 use shoal_tests::bed::{Bed, Host, Output, Result, image, package, wait_for};
 use shoal_tests::cluster::Cluster;
 
+use crate::exit_code::{FAILURE, NO_MANAGER};
+
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Exit code when no manager responds or there is no leader.
-const NO_MANAGER: Option<i32> = Some(6);
 /// Deadline for a command while one manager's host is down. It is far below the connect timeout.
 const RESPONSE_DEADLINE_S: u32 = 4;
 
@@ -31,13 +31,13 @@ fn operator_token(cluster: &Cluster) -> Result<String> {
 }
 
 fn known_manager_count(host: &Host) -> Result<usize> {
-    let listed = host.sh("shoal context ls --format json")?;
-    let row: serde_json::Value = serde_json::from_str(&listed).expect("one context, as JSON");
+    let json = host.sh("shoal context ls --format json")?;
+    let row: serde_json::Value = serde_json::from_str(&json).expect("one context, as JSON");
     Ok(row["Managers"].as_str().expect("addresses").split(',').count())
 }
 
-fn assert_rejected(out: &Output, code: Option<i32>, message: &str) {
-    assert_eq!(out.code, code, "{message}: {}", out.text());
+fn assert_rejected(out: &Output, code: i32, message: &str) {
+    assert_eq!(out.code, Some(code), "{message}: {}", out.text());
     assert!(out.stderr.contains(message), "{message}: {}", out.text());
 }
 
@@ -68,6 +68,8 @@ fn a_context_survives_the_loss_of_its_first_manager() -> Result<()> {
             }
         },
     )?;
+
+    // Lose the manager that the context was created with.
     first.power_off()?;
     client.wait_sh(
         "the remaining managers to elect a leader",
@@ -84,6 +86,8 @@ fn a_context_survives_the_loss_of_its_first_manager() -> Result<()> {
         &format!("cannot connect to {}:4600", first.address()),
     );
     client.sh(&format!("shoal --host {} node ls", cluster.bed.host(2).address()))?;
+
+    // Lose all managers.
     cluster.bed.host(2).power_off()?;
     cluster.bed.host(3).power_off()?;
     let out = client.exec("shoal node ls")?;
@@ -108,58 +112,59 @@ fn context_errors_name_their_cause() -> Result<()> {
         NO_MANAGER,
         "`shoal context create NAME --manager ADDR --token TOKEN`",
     );
-    let worker = cluster.ok("cluster join-token worker --quiet")?;
+    let worker_token = cluster.ok("cluster join-token worker --quiet")?;
     assert_rejected(
-        &create(&manager, &worker)?,
-        Some(1),
+        &create(&manager, &worker_token)?,
+        FAILURE,
         "this is the worker token, but the operator token is required",
     );
     assert_rejected(
         &create(&manager, "SHOAL-1-nonsense")?,
-        Some(1),
+        FAILURE,
         "not a join token",
     );
-    let old = operator_token(&cluster)?;
+    let old_token = operator_token(&cluster)?;
     assert_rejected(
-        &create("10.99.0.99", &old)?,
+        &create("10.99.0.99", &old_token)?,
         NO_MANAGER,
         "cannot connect to 10.99.0.99:4600",
     );
     assert_rejected(
-        &create(&format!("{manager}:22"), &old)?,
+        &create(&format!("{manager}:22"), &old_token)?,
         NO_MANAGER,
         "Connection refused",
     );
-    let new = cluster.ok("cluster join-token operator --rotate --quiet")?;
+    let new_token = cluster.ok("cluster join-token operator --rotate --quiet")?;
     assert_rejected(
-        &create(&manager, &old)?,
-        Some(1),
+        &create(&manager, &old_token)?,
+        FAILURE,
         "invalid join token: it was rotated",
     );
     client.sh("! shoal context show && test -z \"$(shoal context ls -q)\"")?;
-    create(&manager, &new)?.ok()?;
-    assert_rejected(&create(&manager, &new)?, Some(1), "context prod already exists");
+    create(&manager, &new_token)?.ok()?;
+    let duplicate = create(&manager, &new_token)?;
+    assert_rejected(&duplicate, FAILURE, "context prod already exists");
     // Create a second context and switch between the two.
     client.sh(&format!(
-        "shoal context create test --manager {manager} --token {new}"
+        "shoal context create test --manager {manager} --token {new_token}"
     ))?;
     assert_eq!(client.sh("shoal context show")?, "prod");
     assert_eq!(client.sh("shoal context use test && shoal context show")?, "test");
     client.sh("shoal --context prod node ls")?;
     assert_rejected(
         &client.exec("shoal --context nope node ls")?,
-        Some(1),
+        FAILURE,
         "context nope not found",
     );
     client.sh("shoal context rm test && ! shoal context show")?;
     // A one-use token creates only one context.
-    let once = cluster.ok("cluster join-token operator --one-use --valid 10m --quiet")?;
-    let create_test = format!("shoal context create test --manager {manager} --token {once}");
+    let one_use_token = cluster.ok("cluster join-token operator --one-use --valid 10m --quiet")?;
+    let create_test = format!("shoal context create test --manager {manager} --token {one_use_token}");
     client.sh(&format!(
         "{create_test} && shoal --context test node ls && shoal context rm test"
     ))?;
     let message = "create another with `shoal cluster join-token operator --one-use`";
-    assert_rejected(&client.exec(&create_test)?, Some(1), message);
+    assert_rejected(&client.exec(&create_test)?, FAILURE, message);
     // A certificate stays valid after the token that obtained it is rotated.
     client.sh("shoal context use prod && shoal node ls")?;
     // Only the owner may read the private key.

@@ -6,6 +6,8 @@ use std::time::Duration;
 use shoal_tests::bed::{Output, Result};
 use shoal_tests::cluster::Cluster;
 
+use crate::exit_code::{FAILURE, SUCCESS, assert_exit};
+
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 shoal_tests::scenarios!(
@@ -52,17 +54,6 @@ pub(crate) fn run(cluster: &Cluster, stack: &str, line: &str) -> Result<Output> 
     cluster.bed.host(1).exec_with_timeout(TIMEOUT, &script)
 }
 
-/// Asserts a command's exit code and that it printed all of `parts`.
-#[track_caller]
-pub(crate) fn assert_exit(output: &Output, code: i32, parts: &[&str]) {
-    let text = output.text();
-    assert!(
-        output.code == Some(code) && parts.iter().all(|part| text.contains(part)),
-        "expected {code} and {parts:?}, got {:?}:\n{text}",
-        output.code
-    );
-}
-
 fn an_unset_variable_does_not_blank_a_running_password(cluster: &Cluster) -> Result<()> {
     write(
         cluster,
@@ -76,7 +67,7 @@ configs: {login: {content: 'password=${LOGIN}'}}",
     run(cluster, "unset", &format!("{files}; deploy && rm .env"))?.ok()?;
     assert_exit(
         &run(cluster, "unset", "deploy")?,
-        1,
+        FAILURE,
         &[
             "PW (for environment.PASSWORD of service db)",
             "KEY (for environment.URL",
@@ -85,7 +76,7 @@ configs: {login: {content: 'password=${LOGIN}'}}",
     );
     assert_exit(
         &run(cluster, "unset", "export PW=hunter2 KEY=k; deploy")?,
-        1,
+        FAILURE,
         &["LOGIN (for config login)"],
     );
     assert!(
@@ -130,7 +121,7 @@ volumes: {data: {driver_opts: {type: none, o: bind, device: '/var/lib/${DIR}'}}}
     run(cluster, "options", "export DIR=one; deploy")?.ok()?;
     assert_exit(
         &run(cluster, "options", "export DIR=two; deploy")?,
-        1,
+        FAILURE,
         &["options_data", "shoal volume rm"],
     );
     Ok(())
@@ -184,6 +175,7 @@ fn one_of_three_concurrent_first_deploys_wins(cluster: &Cluster) -> Result<()> {
     )?;
     let line = "for who in a b c; do (export WHO=$who; deploy >$who.log 2>&1; echo $?) & done; wait";
     let codes = run(cluster, "race", line)?.ok()?;
+    // At least one deploy succeeds. Any other fails with a stale plan (exit code 7).
     let logs = cluster.bed.host(1).sh("cat /root/race/*.log")?;
     assert!(
         codes.contains('0') && codes.lines().all(|code| ["0", "7"].contains(&code)),
@@ -205,12 +197,16 @@ services: {job: {image: 'shoal/idle:1', command: [sleep, '2'], deploy: {QUICK, O
         TIMEOUT,
         &format!("test $({states} | grep -c '^complete') -ge 2"),
     )?;
-    let all = manager.sh(states)?;
-    assert!(!all.contains("failed") && !all.contains("rejected"), "{all}");
+    let final_states = manager.sh(states)?;
+    assert!(
+        !final_states.contains("failed") && !final_states.contains("rejected"),
+        "{final_states}"
+    );
     cluster.ok("stack rm cron").map(drop)
 }
 
 fn dependents_stop_first(cluster: &Cluster) -> Result<()> {
+    // When `app` is stopped, it waits 3 s and then records the response of `db`, which must still be running.
     write(cluster, "order", "
 services:
   app:
@@ -265,11 +261,14 @@ fn a_directory_is_shipped_and_its_change_rolls_the_service(cluster: &Cluster) ->
         "dir",
         "services: {app: {image: 'shoal/idle:1', volumes: ['./conf:/www:ro'], deploy: {QUICK, ON_H2}}}",
     )?;
+    // Prints each shipped file with its content, and checks that `run` is executable and the mount is
+    // read-only.
     let list =
         "exec dir_app sh -c 'cd /www; find . -type f | sort | xargs grep .; ./run; ! touch new 2>/dev/null'";
     let files = "mkdir -p conf/sub; echo 1 >conf/sub/a; echo key >conf/key; chmod 600 conf/key; printf '#!/bin/true' >conf/run; chmod +x conf/run";
     run(cluster, "dir", &format!("umask 022; {files}; deploy"))?.ok()?;
     assert_eq!(cluster.ok(list)?, "./key:key\n./run:#!/bin/true\n./sub/a:1");
+    // A file that only its owner may read is shipped as a secret.
     assert!(cluster.ok("secret ls")?.contains("_key"));
     let first = cluster.running("dir_app");
     run(cluster, "dir", "deploy")?.ok()?;
@@ -314,13 +313,15 @@ networks: {default: {internal: true}}",
     }
     assert_exit(
         &cluster.shoal("exec names_mq.1 nslookup -type=a nowhere.example")?,
-        1,
+        FAILURE,
         &["NXDOMAIN"],
     );
     cluster.ok("stack rm names").map(drop)
 }
 
 fn container_output_is_escaped_and_not_truncated(cluster: &Cluster) -> Result<()> {
+    // `long` prints one line of 40,000 characters. The health check of `forger` prints an escape sequence and
+    // a newline, to forge a line of the CLI's output.
     write(
         cluster,
         "text",
@@ -382,7 +383,7 @@ fn compose_accepts_the_output_of_stack_config(cluster: &Cluster) -> Result<()> {
         echo "$case"
     done"#;
     let output = host.exec_with_timeout(TIMEOUT, script)?;
-    assert_exit(&output, 0, &[]);
+    assert_exit(&output, SUCCESS, &[]);
     assert!(output.stdout.lines().count() >= 30, "{}", output.text());
     Ok(())
 }

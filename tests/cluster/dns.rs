@@ -11,9 +11,10 @@ use shoal_tests::cluster::Cluster;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The address that the hosts' upstream resolver returns for every name.
 const UPSTREAM_ANSWER: &str = "192.0.2.77";
-/// The resolver for services with `--dns`: the address that it returns for every name, and its listen address
-/// on each host.
-const CUSTOM_RESOLVER: (&str, &str) = ("192.0.2.78", "10.98.0.1");
+/// The address that the resolver of a service with `--dns` returns for every name.
+const CUSTOM_ANSWER: &str = "192.0.2.78";
+/// The listen address of that resolver on each host.
+const CUSTOM_RESOLVER: &str = "10.98.0.1";
 
 /// Parses the IPv4 addresses from the output of busybox's `nslookup`.
 fn addresses(text: &str) -> BTreeSet<Ipv4Addr> {
@@ -33,7 +34,8 @@ fn nslookup(host: &Host, service: &str, name: &str) -> Result<String> {
     ))
 }
 
-/// Retries a lookup until its addresses satisfy `accept`.
+/// Looks up `name` from the container of `service` until the addresses satisfy `accept`. The helpers below
+/// take the same pair as `query`.
 fn wait_for_addresses(
     host: &Host,
     (service, name): (&str, &str),
@@ -71,34 +73,39 @@ fn upstream() -> BTreeSet<Ipv4Addr> {
     BTreeSet::from([UPSTREAM_ANSWER.parse().expect("an address")])
 }
 
-/// Creates three nodes that use the test `resolver` binary as their upstream DNS server.
+/// Creates three nodes that use the test `resolver` binary as their upstream DNS server. `client`,
+/// `custom-dns` and `isolated` run on every node and send the queries. `web` and `round-robin` are the
+/// services that they look up. Only `isolated` is on another network.
 fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(3, 1)?;
     let resolver = std::fs::read(env!("CARGO_BIN_EXE_resolver")).expect("cargo builds the resolver");
-    let (custom_answer, custom_address) = CUSTOM_RESOLVER;
     for host in cluster.bed.hosts() {
         let address = host.address();
         host.put("/root/resolver", &resolver)?;
         host.sh(&format!(
-            "chmod 755 resolver; ip address add {custom_address}/32 dev lo; \
+            "chmod 755 resolver; ip address add {CUSTOM_RESOLVER}/32 dev lo; \
              ./resolver {address}:53 {UPSTREAM_ANSWER} >/tmp/resolver.log 2>&1 & \
-             ./resolver {custom_address}:53 {custom_answer} >/tmp/own.log 2>&1 &"
+             ./resolver {CUSTOM_RESOLVER}:53 {CUSTOM_ANSWER} >/tmp/own.log 2>&1 &"
         ))?;
         host.put("/etc/resolv.conf", format!("nameserver {address}\n"))?;
     }
     cluster.ok("network create --attachable front")?;
     cluster.ok("network create back")?;
     let service = "service create --no-resolve-image --network";
-    cluster.ok(&format!("{service} front --name ask --mode global shoal/idle:1"))?;
     cluster.ok(&format!(
-        "{service} front --name picky --dns {custom_address} --mode global shoal/idle:1"
+        "{service} front --name client --mode global shoal/idle:1"
     ))?;
-    cluster.ok(&format!("{service} back --name apart --mode global shoal/idle:1"))?;
+    cluster.ok(&format!(
+        "{service} front --name custom-dns --dns {CUSTOM_RESOLVER} --mode global shoal/idle:1"
+    ))?;
+    cluster.ok(&format!(
+        "{service} back --name isolated --mode global shoal/idle:1"
+    ))?;
     cluster.ok(&format!(
         "{service} front --name web --replicas 3 --replicas-max-per-node 1 shoal/idle:1"
     ))?;
     cluster.ok(&format!(
-        "{service} front --name turns --replicas 2 --endpoint-mode dnsrr shoal/idle:1"
+        "{service} front --name round-robin --replicas 2 --endpoint-mode dnsrr shoal/idle:1"
     ))?;
     Ok(cluster)
 }
@@ -120,12 +127,14 @@ fn containers_find_services_by_name(cluster: &Cluster) -> Result<()> {
     for host in cluster.bed.hosts() {
         check_service_names(host)?;
         check_external_names(host)?;
-        let virtual_ip = resolve(host, ("ask", "web"), 1)?;
-        wait_for_addresses(host, ("picky", "web"), |resolved| *resolved == virtual_ip)?;
-        let own = wait_for_addresses(host, ("picky", "example.org"), |resolved| !resolved.is_empty())?;
+        let virtual_ip = resolve(host, ("client", "web"), 1)?;
+        wait_for_addresses(host, ("custom-dns", "web"), |resolved| *resolved == virtual_ip)?;
+        let external = wait_for_addresses(host, ("custom-dns", "example.org"), |resolved| {
+            !resolved.is_empty()
+        })?;
         assert_eq!(
-            own,
-            addresses(&format!("Name: {}", CUSTOM_RESOLVER.0)),
+            external,
+            addresses(&format!("Name: {CUSTOM_ANSWER}")),
             "the service uses its custom resolver"
         );
     }
@@ -133,30 +142,30 @@ fn containers_find_services_by_name(cluster: &Cluster) -> Result<()> {
 }
 
 fn check_service_names(host: &Host) -> Result<()> {
-    let virtual_ip = resolve(host, ("ask", "web"), 1)?;
-    let tasks = resolve(host, ("ask", "tasks.web"), 3)?;
+    let virtual_ip = resolve(host, ("client", "web"), 1)?;
+    let tasks = resolve(host, ("client", "tasks.web"), 3)?;
     assert!(virtual_ip.is_disjoint(&tasks), "{virtual_ip:?} {tasks:?}");
-    let slots = ["web.1", "WEB.2", "web.3."].map(|name| resolve(host, ("ask", name), 1));
+    let slots = ["web.1", "WEB.2", "web.3."].map(|name| resolve(host, ("client", name), 1));
     let slots: Vec<_> = slots.into_iter().collect::<Result<_>>()?;
     assert_eq!(slots.into_iter().flatten().collect::<BTreeSet<_>>(), tasks);
     assert_eq!(
-        resolve(host, ("ask", "turns"), 2)?,
-        resolve(host, ("ask", "tasks.turns"), 2)?
+        resolve(host, ("client", "round-robin"), 2)?,
+        resolve(host, ("client", "tasks.round-robin"), 2)?
     );
-    let own = resolve(host, ("web", "web"), 1)?;
+    let from_own_task = resolve(host, ("web", "web"), 1)?;
     assert_eq!(
-        own, virtual_ip,
+        from_own_task, virtual_ip,
         "a task must resolve its own service to the virtual IP"
     );
     // From another network these names are unknown, so the queries are forwarded upstream.
-    for name in ["web", "tasks.web", "web.1", "turns"] {
-        assert_forwarded(host, ("apart", name))?;
+    for name in ["web", "tasks.web", "web.1", "round-robin"] {
+        assert_forwarded(host, ("isolated", name))?;
     }
     Ok(())
 }
 
 fn check_external_names(host: &Host) -> Result<()> {
-    for service in ["ask", "apart"] {
+    for service in ["client", "isolated"] {
         assert_forwarded(host, (service, "example.org"))?;
     }
     Ok(())
@@ -164,13 +173,13 @@ fn check_external_names(host: &Host) -> Result<()> {
 
 fn scaling_updates_dns_on_every_node(cluster: &Cluster) -> Result<()> {
     cluster.ok("service scale --detach web=2")?;
-    let written = Instant::now();
+    let scaled_at = Instant::now();
     let wait_for_change = |host: &Host| -> Result<()> {
-        resolve(host, ("ask", "tasks.web"), 2)?;
+        resolve(host, ("client", "tasks.web"), 2)?;
         println!(
             "{}: DNS response changed after {:?}",
             host.name(),
-            written.elapsed()
+            scaled_at.elapsed()
         );
         Ok(())
     };
@@ -180,15 +189,13 @@ fn scaling_updates_dns_on_every_node(cluster: &Cluster) -> Result<()> {
             .map(|host| scope.spawn(move || wait_for_change(host)))
             .collect();
         let mut handles = handles.into_iter();
-        handles.try_for_each(|wait_for_change| {
-            wait_for_change.join().expect("the polling thread does not panic")
-        })
+        handles.try_for_each(|handle| handle.join().expect("the polling thread does not panic"))
     })?;
-    cluster.ok("service scale turns=0 web=0")?;
+    cluster.ok("service scale round-robin=0 web=0")?;
     for host in cluster.bed.hosts() {
-        resolve(host, ("ask", "web"), 1)?;
-        let empty_response = wait_for("an empty DNS response for service turns", TIMEOUT, || {
-            let text = nslookup(host, "ask", "turns").map_err(|e| e.to_string())?;
+        resolve(host, ("client", "web"), 1)?;
+        let empty_response = wait_for("an empty DNS response for service round-robin", TIMEOUT, || {
+            let text = nslookup(host, "client", "round-robin").map_err(|e| e.to_string())?;
             if addresses(&text).is_empty() {
                 Ok(text)
             } else {
@@ -222,7 +229,7 @@ fn a_stack_has_short_names(cluster: &Cluster) -> Result<()> {
 
 fn a_standalone_container_resolves_names(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
-    let virtual_ip = resolve(host, ("ask", "web"), 1)?;
+    let virtual_ip = resolve(host, ("client", "web"), 1)?;
     let run = host.docker_run_prefix("front")? + " shoal/idle:1 nslookup -type=a";
     assert_eq!(addresses(&host.sh(&format!("{run} web 2>&1; true"))?), virtual_ip);
     let upstream = host.sh(&format!("{run} example.org 2>&1; true"))?;
@@ -243,15 +250,15 @@ fn names_resolve_behind_a_firewall(cluster: &Cluster) -> Result<()> {
         TIMEOUT,
         "iptables-nft-save -t filter | grep -e '-j SHOAL-INPUT'",
     )?;
-    resolve(host, ("ask", "web"), 1)?;
-    assert_forwarded(host, ("ask", "example.org"))
+    resolve(host, ("client", "web"), 1)?;
+    assert_forwarded(host, ("client", "example.org"))
 }
 
 fn external_names_resolve_while_the_agent_is_stopped(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
     host.sh("systemctl stop shoal-agent")?;
-    assert_forwarded(host, ("ask", "example.org"))?;
+    assert_forwarded(host, ("client", "example.org"))?;
     host.sh("systemctl start shoal-agent")?;
-    resolve(host, ("ask", "web"), 1)?;
+    resolve(host, ("client", "web"), 1)?;
     Ok(())
 }

@@ -32,7 +32,7 @@ fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(3, 1)?;
     cluster.ok("network create front")?;
     cluster.ok(
-        "service create --name each --mode global --network front -p 9000:9000 --no-resolve-image \
+        "service create --name web --mode global --network front -p 9000:9000 --no-resolve-image \
          shoal/traffic:1",
     )?;
     wait_healthy(&cluster)?;
@@ -44,10 +44,10 @@ fn wait_doctor(cluster: &Cluster, description: &str, accept: impl Fn(&str) -> bo
     wait_for(description, TIMEOUT, || {
         let out = cluster.shoal("network doctor").map_err(|e| e.to_string())?;
         let text = out.text();
-        let wrong = text.contains("PROBLEM");
+        let has_problem = text.contains("PROBLEM");
         assert_eq!(
             out.success(),
-            !wrong,
+            !has_problem,
             "the exit code must be nonzero exactly when a problem is reported: {text}"
         );
         if accept(&text) { Ok(()) } else { Err(text) }
@@ -56,8 +56,8 @@ fn wait_doctor(cluster: &Cluster, description: &str, accept: impl Fn(&str) -> bo
 
 /// Returns the reported problems, except for sporadic packet loss, which a busy machine can cause.
 fn problems(text: &str) -> impl Iterator<Item = &str> {
-    let wrong = text.lines().filter(|line| line.starts_with("PROBLEM: "));
-    wrong.filter(|line| !line.ends_with("% packet loss"))
+    let problems = text.lines().filter(|line| line.starts_with("PROBLEM: "));
+    problems.filter(|line| !line.ends_with("% packet loss"))
 }
 
 /// Waits until the doctor reports no problem and every task reaches every other.
@@ -65,7 +65,7 @@ fn wait_healthy(cluster: &Cluster) -> Result<()> {
     wait_doctor(cluster, "a healthy network", |text| {
         text.contains("No problems found.")
     })?;
-    wait_full_connectivity(cluster, "each")
+    wait_full_connectivity(cluster, "web")
 }
 
 fn wait_full_connectivity(cluster: &Cluster, service: &str) -> Result<()> {
@@ -83,7 +83,7 @@ fn wait_full_connectivity(cluster: &Cluster, service: &str) -> Result<()> {
 /// the client's address.
 fn wait_healthy_on_all_paths(cluster: &Cluster, third_address: &str) -> Result<()> {
     wait_healthy(cluster)?;
-    wait_full_connectivity(cluster, "sealed")?;
+    wait_full_connectivity(cluster, "encrypted")?;
     let (traffic, bed) = (image::traffic()?, &cluster.bed);
     let from = format!(" from {} ", bed.switch_address());
     for entry in [bed.host(1).address(), bed.host(2).address(), third_address] {
@@ -98,28 +98,31 @@ fn wait_healthy_on_all_paths(cluster: &Cluster, third_address: &str) -> Result<(
 }
 
 fn a_blocked_tunnel_port_is_reported(cluster: &Cluster) -> Result<()> {
-    let (one, other) = (cluster.bed.host(1).address(), cluster.bed.host(2).address());
-    let close = format!(
+    let (h1_address, h2_address) = (cluster.bed.host(1).address(), cluster.bed.host(2).address());
+    // At the switch, drop the VXLAN packets between h1 and h2.
+    let block_tunnel_port = format!(
         "nft 'add table bridge closed; add chain bridge closed pass {{ type filter hook forward priority 0; }}; \
-         add rule bridge closed pass ip saddr {{ {one}, {other} }} ip daddr {{ {one}, {other} }} udp dport 4788 drop'"
+         add rule bridge closed pass ip saddr {{ {h1_address}, {h2_address} }} ip daddr {{ {h1_address}, {h2_address} }} udp dport 4788 drop'"
     );
-    cluster.bed.at_switch(&close)?.ok()?;
+    cluster.bed.at_switch(&block_tunnel_port)?.ok()?;
     // Also add a drop rule on host 1 that its agent can neither precede nor remove.
     cluster.bed.host(1).sh(&format!(
         "nft 'add table ip strict; add chain ip strict early {{ type filter hook prerouting priority -300; }}; \
-         add rule ip strict early ip saddr {other} udp dport 4788 drop'"
+         add rule ip strict early ip saddr {h2_address} udp dport 4788 drop'"
     ))?;
-    let closed =
+    let blocked_message =
         "h1 <-> h2: the host is reachable, but the overlay is not: UDP port 4788 (tunnel) is blocked";
-    let rule = format!(
-        "h1: a firewall rule on this host drops packets from {other} to UDP port 4788 of {one}; remove it \
+    let rule_message = format!(
+        "h1: a firewall rule on this host drops packets from {h2_address} to UDP port 4788 of {h1_address}; remove it \
          with `nft delete rule ip strict early handle"
     );
     wait_doctor(
         cluster,
         "a report of the blocked port and the rule, with no problem on h3",
         |text| {
-            text.contains(closed) && text.contains(&rule) && problems(text).all(|line| !line.contains("h3"))
+            text.contains(blocked_message)
+                && text.contains(&rule_message)
+                && problems(text).all(|line| !line.contains("h3"))
         },
     )?;
     cluster.bed.at_switch("nft delete table bridge closed")?.ok()?;
@@ -131,12 +134,12 @@ fn a_low_path_mtu_is_reported(cluster: &Cluster) -> Result<()> {
     // Lower the MTU of host 3's switch port. The host's own interface is unchanged.
     cluster.bed.at_switch("ip link set h3 mtu 1300")?.ok()?;
     wait_doctor(cluster, "a report of dropped large packets", |text| {
-        let pair = |one: &str| {
+        let is_reported_for = |peer: &str| {
             text.contains(&format!(
-                "{one} <-> h3: small packets pass, but packets of 1450 bytes are dropped"
+                "{peer} <-> h3: small packets pass, but packets of 1450 bytes are dropped"
             ))
         };
-        pair("h1") && pair("h2") && problems(text).all(|line| line.contains("h3"))
+        is_reported_for("h1") && is_reported_for("h2") && problems(text).all(|line| line.contains("h3"))
     })?;
     cluster.bed.at_switch("ip link set h3 mtu 1500")?.ok()?;
     wait_healthy(cluster)
@@ -144,6 +147,7 @@ fn a_low_path_mtu_is_reported(cluster: &Cluster) -> Result<()> {
 
 fn agent_repairs_are_reported(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(3);
+    // Block the VXLAN port and delete Shoal's routes, which have protocol number 171.
     host.sh("iptables -I INPUT -p udp --dport 4788 -j DROP && ip route flush proto 171")?;
     wait_doctor(
         cluster,
@@ -176,7 +180,7 @@ fn a_hung_agent_is_reported(cluster: &Cluster) -> Result<()> {
 fn traffic_recovers_after_reboot_upgrade_and_address_change(cluster: &Cluster) -> Result<()> {
     cluster.ok("network create --opt encrypted vault")?;
     cluster.ok(
-        "service create --name sealed --mode global --network vault -p 9100:9000 --no-resolve-image shoal/traffic:1",
+        "service create --name encrypted --mode global --network vault -p 9100:9000 --no-resolve-image shoal/traffic:1",
     )?;
     // Host 1 is the manager.
     for host in [1, 2] {
@@ -185,9 +189,13 @@ fn traffic_recovers_after_reboot_upgrade_and_address_change(cluster: &Cluster) -
     let third = cluster.bed.host(3);
     cluster.wait_ready(3)?;
     wait_healthy_on_all_paths(cluster, third.address())?;
+
+    // Reinstalling the package is an upgrade to the same version.
     package::install(cluster.bed.host(2), "")?.ok()?;
     cluster.wait_ready(3)?;
     wait_healthy_on_all_paths(cluster, third.address())?;
+
+    // Change the address of host 3.
     let gateway = cluster.bed.switch_address();
     third.sh(&format!(
         "ip addr del {}/24 dev eth0 && ip addr add {NEW_ADDRESS}/24 dev eth0 && ip route add default via {gateway}",

@@ -16,6 +16,7 @@ const EXTERNAL_HOST: usize = 4;
 /// Requests per client, each on a new connection.
 const REQUESTS: usize = 30;
 
+/// Deployed as `dual`. `web` is the main target of requests. All other services run on every node.
 const STACK: &str = r#"
 x-traffic: &traffic
   image: shoal/traffic:1
@@ -29,11 +30,11 @@ services:
     networks: [front]
     ports: ["9000:9000", "9000:9000/udp"]
     deploy: {replicas: 3, placement: {max_replicas_per_node: 1}, update_config: {parallelism: 1, monitor: 0s}}
-  each: {<<: *everywhere, networks: {front: {aliases: [all]}}}
-  robin: {<<: *everywhere, networks: [front], deploy: {mode: global, endpoint_mode: dnsrr}}
-  apart: {<<: *everywhere, networks: [back]}
-  four: {<<: *everywhere, networks: [plain]}
-  inner: {<<: *everywhere, networks: [inside]}
+  client: {<<: *everywhere, networks: {front: {aliases: [client-alias]}}}
+  round-robin: {<<: *everywhere, networks: [front], deploy: {mode: global, endpoint_mode: dnsrr}}
+  isolated: {<<: *everywhere, networks: [back]}
+  ipv4-only: {<<: *everywhere, networks: [plain]}
+  internal: {<<: *everywhere, networks: [inside]}
 networks:
   front: {enable_ipv6: true}
   back: {enable_ipv6: true}
@@ -146,7 +147,7 @@ fn cluster() -> Result<Cluster> {
 }
 
 fn the_guides_table_restricts_a_port_in_both_families(cluster: &Cluster) -> Result<()> {
-    let (entry, allowed, other) = (
+    let (entry, allowed, blocked) = (
         cluster.bed.host(1),
         cluster.bed.host(EXTERNAL_HOST),
         cluster.bed.host(2),
@@ -175,13 +176,14 @@ fn the_guides_table_restricts_a_port_in_both_families(cluster: &Cluster) -> Resu
         );
         allowed.wait_sh("a response to the allowed client", TIMEOUT, &request)?;
         assert!(
-            !other.exec(&request)?.success(),
+            !blocked.exec(&request)?.success(),
             "{target} is reachable from a client that is not allowed"
         );
     }
     entry.sh("nft delete table inet restrict").map(drop)
 }
 
+/// Repeats an AAAA query from the container of `service` on `host` until it returns `count` addresses.
 fn lookup(
     cluster: &Cluster,
     (host, service): (usize, &str),
@@ -202,28 +204,32 @@ fn lookup(
 
 fn names_have_ipv6_addresses(cluster: &Cluster) -> Result<()> {
     for host in HOSTS {
-        let resolve = |name: &str, count| lookup(cluster, (host, "each"), name, count);
+        let resolve = |name: &str, count| lookup(cluster, (host, "client"), name, count);
         let virtual_ip = resolve("web", 1)?;
         assert_eq!(resolve("dual_web", 1)?, virtual_ip);
         let tasks = resolve("tasks.web", 3)?;
         assert!(tasks.is_disjoint(&virtual_ip), "{tasks:?} {virtual_ip:?}");
         assert!(resolve("web.1", 1)?.is_subset(&tasks));
-        assert_eq!(resolve("robin", 3)?, resolve("tasks.robin", 3)?);
-        assert_eq!(resolve("all", 1)?, resolve("each", 1)?);
+        assert_eq!(resolve("round-robin", 3)?, resolve("tasks.round-robin", 3)?);
+        assert_eq!(resolve("client-alias", 1)?, resolve("client", 1)?);
         let [address] = virtual_ip.into_iter().collect::<Vec<_>>()[..] else {
-            panic!("one");
+            panic!("expected one virtual IP");
         };
-        let text = exec_in(cluster, host, "each", &format!("nslookup {address}"))?;
+        let text = exec_in(cluster, host, "client", &format!("nslookup {address}"))?;
         assert!(text.contains("name = dual_web"), "{text}");
         // On an IPv4-only network, an AAAA query gets an empty response instead of NXDOMAIN.
-        lookup(cluster, (host, "four"), "four", 0)?;
-        let own = exec_in(
+        lookup(cluster, (host, "ipv4-only"), "ipv4-only", 0)?;
+        let ipv6_addresses = exec_in(
             cluster,
             host,
-            "four",
+            "ipv4-only",
             "cat /proc/net/if_inet6 2>/dev/null || true",
         )?;
-        assert!(!own.contains("fd"), "IPv6 address on an IPv4-only network: {own}");
+        // The cluster's IPv6 addresses start with `fd`.
+        assert!(
+            !ipv6_addresses.contains("fd"),
+            "IPv6 address on an IPv4-only network: {ipv6_addresses}"
+        );
     }
     Ok(())
 }
@@ -231,26 +237,31 @@ fn names_have_ipv6_addresses(cluster: &Cluster) -> Result<()> {
 fn every_task_is_reachable(cluster: &Cluster) -> Result<()> {
     for (host, protocol) in HOSTS.into_iter().flat_map(|host| [(host, "tcp"), (host, "udp")]) {
         // Send from another service, and from a task to its own service.
-        for from in ["each", "web"] {
+        for from in ["client", "web"] {
             wait_all_respond(cluster, Origin::Task(host, from), (protocol, "web:9000"), 3)?;
         }
-        wait_all_respond(cluster, Origin::Task(host, "inner"), (protocol, "inner:9000"), 3)?;
+        wait_all_respond(
+            cluster,
+            Origin::Task(host, "internal"),
+            (protocol, "internal:9000"),
+            3,
+        )?;
     }
-    for address in lookup(cluster, (1, "each"), "tasks.web", 3)? {
+    for address in lookup(cluster, (1, "client"), "tasks.web", 3)? {
         for host in HOSTS {
             let target = format!("[{address}]:9000");
-            wait_all_respond(cluster, Origin::Task(host, "each"), ("tcp", &target), 1)?;
+            wait_all_respond(cluster, Origin::Task(host, "client"), ("tcp", &target), 1)?;
         }
     }
     Ok(())
 }
 
 fn networks_are_isolated(cluster: &Cluster) -> Result<()> {
-    let mut all = lookup(cluster, (1, "each"), "tasks.web", 3)?;
-    all.extend(lookup(cluster, (1, "each"), "web", 1)?);
-    for (address, from) in all
+    let mut web_addresses = lookup(cluster, (1, "client"), "tasks.web", 3)?;
+    web_addresses.extend(lookup(cluster, (1, "client"), "web", 1)?);
+    for (address, from) in web_addresses
         .iter()
-        .flat_map(|address| ["apart", "inner", "four"].map(|from| (address, from)))
+        .flat_map(|address| ["isolated", "internal", "ipv4-only"].map(|from| (address, from)))
     {
         for host in [1, 2] {
             let target = format!("[{address}]:9000");
@@ -260,7 +271,7 @@ fn networks_are_isolated(cluster: &Cluster) -> Result<()> {
             );
         }
     }
-    let text = exec_in(cluster, 1, "apart", "nslookup -type=aaaa web || echo unknown")?;
+    let text = exec_in(cluster, 1, "isolated", "nslookup -type=aaaa web || echo unknown")?;
     assert!(text.contains("unknown"), "{text}");
     Ok(())
 }
@@ -287,7 +298,9 @@ fn the_routing_mesh_works_over_ipv6(cluster: &Cluster) -> Result<()> {
 /// Tasks with no user-defined network are reachable from an external client and from the nodes, and see the
 /// external client's address.
 fn tasks_without_a_network_respond_over_ipv6(cluster: &Cluster) -> Result<()> {
-    cluster.ok("service create --name lone --mode global --no-resolve-image -p 8000:9000 shoal/traffic:1")?;
+    cluster.ok(
+        "service create --name no-network --mode global --no-resolve-image -p 8000:9000 shoal/traffic:1",
+    )?;
     let from = format!(" from {} ", cluster.bed.host(EXTERNAL_HOST).ipv6_address());
     for host in HOSTS {
         let target = format!("[{}]:8000", cluster.bed.host(host).ipv6_address());
@@ -307,7 +320,7 @@ fn tasks_without_a_network_respond_over_ipv6(cluster: &Cluster) -> Result<()> {
 fn a_port_can_be_published_in_one_address_family(cluster: &Cluster) -> Result<()> {
     let ports = "-p 0.0.0.0:8001:9000 -p [::]:8002:9000";
     cluster.ok(&format!(
-        "service create --name kinds --mode global --no-resolve-image {ports} shoal/traffic:1"
+        "service create --name one-family --mode global --no-resolve-image {ports} shoal/traffic:1"
     ))?;
     let (ipv4, ipv6) = (cluster.bed.host(1).address(), cluster.bed.host(1).ipv6_address());
     wait_all_respond(
@@ -352,14 +365,14 @@ fn a_port_can_be_published_in_one_address_family(cluster: &Cluster) -> Result<()
 fn a_host_without_ipv6_uses_ipv4_and_reports_it() -> Result<()> {
     let bed = Bed::new(2)?;
     image::load(bed.hosts())?;
-    let off = "sysctl -q -w net.ipv6.conf.all.disable_ipv6=1";
-    bed.host(2).sh(off)?;
+    let disable_ipv6 = "sysctl -q -w net.ipv6.conf.all.disable_ipv6=1";
+    bed.host(2).sh(disable_ipv6)?;
     let cluster = Cluster::form(bed, 1)?;
     cluster.ok("network create --ipv6 six")?;
     cluster
-        .ok("service create --name each --mode global --network six --no-resolve-image shoal/traffic:1")?;
-    let docker = "docker exec $(docker ps --quiet --filter label=com.docker.swarm.service.name=each)";
-    for (host, name) in [(1, "each:9000"), (2, "each:9000")] {
+        .ok("service create --name client --mode global --network six --no-resolve-image shoal/traffic:1")?;
+    let docker = "docker exec $(docker ps --quiet --filter label=com.docker.swarm.service.name=client)";
+    for (host, name) in [(1, "client:9000"), (2, "client:9000")] {
         let request = format!("{docker} traffic ask --tcp {name} --count 20 --fresh yes --wait 700");
         wait_for("both tasks over IPv4", TIMEOUT, || {
             let text = cluster.bed.host(host).sh(&request).map_err(|e| e.to_string())?;
@@ -370,10 +383,10 @@ fn a_host_without_ipv6_uses_ipv4_and_reports_it() -> Result<()> {
             }
         })?;
     }
-    let request = format!("{docker} nslookup -type=aaaa each || true");
+    let request = format!("{docker} nslookup -type=aaaa client || true");
     assert_eq!(addresses(&cluster.bed.host(1).sh(&request)?).len(), 1);
     assert_eq!(addresses(&cluster.bed.host(2).sh(&request)?).len(), 0);
-    for command in ["service ps --no-trunc each", "network doctor || true"] {
+    for command in ["service ps --no-trunc client", "network doctor || true"] {
         wait_for(
             &format!("`{command}` to report that IPv6 is off"),
             TIMEOUT,

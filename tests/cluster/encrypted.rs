@@ -14,6 +14,10 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Deadline for traffic to recover from any injected fault, with a wide margin for a busy machine.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 const HOSTS: [usize; 3] = [1, 2, 3];
+/// The UDP port of unencrypted overlay traffic.
+const VXLAN_PORT: u16 = 4788;
+/// The UDP port of the WireGuard device, `shlwg`.
+const WIREGUARD_PORT: u16 = 4787;
 /// Text that every response contains.
 const PLAINTEXT: &str = " version 1 from ";
 /// Stops WireGuard: kills the userspace process if there is one, and otherwise deletes the kernel device. The
@@ -109,6 +113,8 @@ shoal_tests::scenarios!(
     ]
 );
 
+/// Creates two global services: `web` on the encrypted network `sealed`, and `clear` on the unencrypted
+/// `open`.
 fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(3, 1)?;
     cluster.ok("network create --ipv6 open")?;
@@ -134,7 +140,7 @@ fn the_routing_mesh_preserves_the_client_address(cluster: &Cluster) -> Result<()
         traffic.display()
     );
     // Retry, because a node may learn of a remote task slightly later than the other nodes.
-    let all = |text: Result<String>| {
+    let require_all_tasks = |text: Result<String>| {
         let text = text.map_err(|e| e.to_string())?;
         if responders(&text).len() == 3 {
             Ok(text)
@@ -143,10 +149,10 @@ fn the_routing_mesh_preserves_the_client_address(cluster: &Cluster) -> Result<()
         }
     };
     wait_for("all tasks to respond to a node", TIMEOUT, || {
-        all(cluster.bed.host(3).sh(&command))
+        require_all_tasks(cluster.bed.host(3).sh(&command))
     })?;
     let text = wait_for("all tasks to respond to an external client", TIMEOUT, || {
-        all(cluster.bed.at_switch(&command).and_then(Output::ok))
+        require_all_tasks(cluster.bed.at_switch(&command).and_then(Output::ok))
     })?;
     let from = format!(" from {} ", cluster.bed.switch_address());
     let matching = text.lines().filter(|line| line.contains(&from)).count();
@@ -156,12 +162,13 @@ fn the_routing_mesh_preserves_the_client_address(cluster: &Cluster) -> Result<()
 
 fn the_wireguard_implementation_is_reported(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
-    let kernel = host.sh("ip -d link show shlwg | grep -q wireguard && echo kernel || echo userspace")?;
-    wait_for_output(cluster, "network doctor", &format!(" {kernel} "))?;
+    let implementation =
+        host.sh("ip -d link show shlwg | grep -q wireguard && echo kernel || echo userspace")?;
+    wait_for_output(cluster, "network doctor", &format!(" {implementation} "))?;
     let status = host.sh("shoal-agent status")?;
     assert_eq!(
         status.contains("use userspace WireGuard"),
-        kernel == "userspace",
+        implementation == "userspace",
         "{status}"
     );
     Ok(())
@@ -170,9 +177,10 @@ fn the_wireguard_implementation_is_reported(cluster: &Cluster) -> Result<()> {
 /// A packet capture shows the payload of an unencrypted network, but not of an encrypted one.
 fn captured_traffic_is_encrypted(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
-    for (service, network, port, is_readable) in
-        [("clear", "open", 4788, true), ("web", "sealed", 4787, false)]
-    {
+    for (service, network, port, is_readable) in [
+        ("clear", "open", VXLAN_PORT, true),
+        ("web", "sealed", WIREGUARD_PORT, false),
+    ] {
         for address_of in [address, ipv6_address] {
             let to = address_of(cluster, 2, service, network)?;
             let (plaintext_lines, sent) = capture(host, port, || {
@@ -201,7 +209,7 @@ fn plaintext_is_neither_sent_nor_accepted(cluster: &Cluster) -> Result<()> {
     host.sh("systemctl stop shoal-agent")?;
     host.sh(KILL_WIREGUARD)?;
     for to in [&to, &to6] {
-        let (plaintext_lines, _) = capture(host, 4788, || {
+        let (plaintext_lines, _) = capture(host, VXLAN_PORT, || {
             let text = send_requests(cluster, (2, "web"), &flags(to))?;
             assert!(
                 responders(&text).is_empty(),
@@ -215,7 +223,7 @@ fn plaintext_is_neither_sent_nor_accepted(cluster: &Cluster) -> Result<()> {
     host.sh(&format!(
         "nft flush chain ip shoal seal; ip route replace {to} via 10.255.0.1 dev shlvx onlink proto 171"
     ))?;
-    let (_, sent) = capture(cluster.bed.host(1), 4788, || {
+    let (_, sent) = capture(cluster.bed.host(1), VXLAN_PORT, || {
         let text = send_requests(cluster, (2, "web"), &flags(&to))?;
         assert!(
             responders(&text).is_empty(),
@@ -244,6 +252,7 @@ fn traffic_survives_agent_and_tunnel_faults(cluster: &Cluster) -> Result<()> {
     ];
     let rounds = std::env::var("SHOAL_SEAL_ROUNDS").map_or(1, |n| n.parse().expect("a number"));
     for round in 0..rounds {
+        // The host that gets the faults, and the host of the client.
         let (number, from) = [(2, 1), (3, 2), (1, 3)][round % 3];
         let host = cluster.bed.host(number);
         let to = address(cluster, number, "web", "sealed")?;
@@ -296,10 +305,10 @@ fn a_port_conflict_is_reported(cluster: &Cluster) -> Result<()> {
     );
     // The killed process holds the port until it exits, and the other listener must bind it before the agent
     // starts.
-    let held = "ss -Hlun sport = :4787 | grep -q .";
-    host.wait_sh("the port to be free", TIMEOUT, &format!("! {held}"))?;
+    let port_is_in_use = "ss -Hlun sport = :4787 | grep -q .";
+    host.wait_sh("the port to be free", TIMEOUT, &format!("! {port_is_in_use}"))?;
     host.sh(&serve)?;
-    host.wait_sh("the port to be in use", TIMEOUT, held)?;
+    host.wait_sh("the port to be in use", TIMEOUT, port_is_in_use)?;
     host.sh("systemctl start shoal-agent")?;
     let reason = "encrypted networks: WireGuard's UDP port 4787 is in use by";
     wait_for_output(cluster, "service ps --no-trunc web", reason)?;
@@ -322,7 +331,7 @@ fn a_port_conflict_is_reported(cluster: &Cluster) -> Result<()> {
 /// When a node generates a new key, its peers accept the new key and drop the old one.
 fn a_new_key_reaches_the_peers(cluster: &Cluster) -> Result<()> {
     let key = |host: usize| cluster.bed.host(host).sh("wg show shlwg public-key");
-    let before = key(2)?;
+    let old_key = key(2)?;
     cluster.bed.host(2).sh("rm /var/lib/shoal/agent/tunnel.keys")?;
     wait_for("the new key to reach the peer", TIMEOUT, || {
         let peers = cluster
@@ -330,8 +339,8 @@ fn a_new_key_reaches_the_peers(cluster: &Cluster) -> Result<()> {
             .host(1)
             .sh("wg show shlwg peers")
             .map_err(|e| e.to_string())?;
-        let now = key(2).map_err(|e| e.to_string())?;
-        if now != before && peers.contains(&now) && !peers.contains(&before) {
+        let new_key = key(2).map_err(|e| e.to_string())?;
+        if new_key != old_key && peers.contains(&new_key) && !peers.contains(&old_key) {
             Ok(())
         } else {
             Err(peers)

@@ -8,10 +8,13 @@ use std::time::Duration;
 use shoal_tests::bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
+use crate::exit_code::{FAILURE, ROLLED_BACK, SUCCESS};
+
 /// Several times the duration on an idle machine, because six hosts share the machine and updates replace one
 /// task at a time.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
+/// Deployed as `job`. h1 to h3 are the managers, and h4 to h6 are the workers.
 const STACK: &str = r#"
 services:
   web:
@@ -59,7 +62,7 @@ fn deploy(image: u32) -> String {
 fn wait_for_image(cluster: &Cluster, image: &str, count: usize) -> Result<()> {
     wait_for(&format!("{count} running tasks of {image}"), TIMEOUT, || {
         let running = cluster.running("job_web");
-        let is_done = running.len() == count && running.iter().all(|one| one.image.starts_with(image));
+        let is_done = running.len() == count && running.iter().all(|task| task.image.starts_with(image));
         if is_done {
             return Ok(());
         }
@@ -114,7 +117,7 @@ fn scale_to_six(cluster: &Cluster) -> Result<String> {
 fn the_stack_is_deployed_as_specified(cluster: &Cluster) -> Result<()> {
     let web = cluster.wait_running("job_web", 3, TIMEOUT)?;
     assert_eq!(
-        web.iter().map(|one| one.host).collect::<Vec<_>>(),
+        web.iter().map(|task| task.host).collect::<Vec<_>>(),
         [4, 5, 6],
         "expected one task on each worker"
     );
@@ -143,11 +146,11 @@ fn the_stack_is_deployed_as_specified(cluster: &Cluster) -> Result<()> {
 fn why_and_simulate_explain_placement(cluster: &Cluster) -> Result<()> {
     let unschedulable = "service create --detach --no-resolve-image --name gpu --constraint node.labels.gpu==yes shoal/idle:1";
     for (command, code, expected) in [
-        ("why job_web.1", 0, "deploy 1 of stack job"),
-        ("simulate --drain h5", 0, "job_web."),
-        ("simulate --kill h4 --kill h5 --kill h6", 1, "job_web."),
-        ("cluster status", 0, "job_db.1"),
-        (unschedulable, 0, "tasks will stay pending"),
+        ("why job_web.1", SUCCESS, "deploy 1 of stack job"),
+        ("simulate --drain h5", SUCCESS, "job_web."),
+        ("simulate --kill h4 --kill h5 --kill h6", FAILURE, "job_web."),
+        ("cluster status", SUCCESS, "job_db.1"),
+        (unschedulable, SUCCESS, "tasks will stay pending"),
     ] {
         let out = cluster.shoal(command)?;
         assert!(
@@ -193,12 +196,11 @@ fn an_update_survives_a_leader_failover(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The third image fails its health check, so the deploy rolls back to the previous image and exits with
-/// code 3.
+/// `shoal/web:3` fails its health check, so the deploy rolls back to the previous image.
 fn a_bad_image_is_rolled_back_automatically(cluster: &Cluster) -> Result<()> {
     let previous = cluster.wait_running("job_web", 3, TIMEOUT)?.remove(0).image;
     let out = cluster.bed.host(1).exec_with_timeout(TIMEOUT, &deploy(3))?;
-    assert_eq!(out.code, Some(3), "{}", out.text());
+    assert_eq!(out.code, Some(ROLLED_BACK), "{}", out.text());
     wait_for_image(cluster, &previous, 3)
 }
 
@@ -208,15 +210,15 @@ fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
     cluster.bed.host(4).unplug()?;
     wait_for("web to be replaced on two workers", TIMEOUT, || {
         let running = cluster.running("job_web");
-        let elsewhere = running.iter().filter(|one| one.host != 4).count();
-        if elsewhere == 6 {
+        let on_other_workers = running.iter().filter(|task| task.host != 4).count();
+        if on_other_workers == 6 {
             Ok(())
         } else {
             Err(format!("{running:#?}"))
         }
     })?;
     assert!(
-        cluster.running("job_db").iter().all(|one| one.host == 4),
+        cluster.running("job_db").iter().all(|task| task.host == 4),
         "db was moved away from its volume"
     );
     cluster.bed.host(4).plug()?;
@@ -224,9 +226,9 @@ fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
     wait_for_image(cluster, &image, 6)?;
     // Retry, because the returning node stops its old containers and a listed one may disappear.
     wait_for("db to restart with its volume", TIMEOUT, || {
-        let back = cluster.running("job_db");
-        let [db] = &back[..] else {
-            return Err(format!("{back:#?}"));
+        let running_db = cluster.running("job_db");
+        let [db] = &running_db[..] else {
+            return Err(format!("{running_db:#?}"));
         };
         let check = format!("docker exec {} test -e /data/kept", db.container);
         let result = cluster.bed.host(4).sh(&check);
@@ -237,16 +239,16 @@ fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
 fn drain_h5(cluster: &Cluster) -> Result<()> {
     cluster.ok("node update --wait --availability drain h5")?;
     // The command returns only after the host has no tasks left.
-    let left = "docker ps -q --filter label=io.shoal.cluster | wc -l";
+    let count_tasks = "docker ps -q --filter label=io.shoal.cluster | wc -l";
     assert_eq!(
-        cluster.bed.host(5).sh(left)?,
+        cluster.bed.host(5).sh(count_tasks)?,
         "0",
         "tasks are left on a drained host"
     );
     wait_for("h5 to be empty", TIMEOUT, || {
         let running = cluster.running("job_web");
-        let left = running.len() == 6 && running.iter().all(|one| one.host != 5);
-        if left {
+        let is_drained = running.len() == 6 && running.iter().all(|task| task.host != 5);
+        if is_drained {
             Ok(())
         } else {
             Err(format!("{running:#?}"))
@@ -262,7 +264,7 @@ fn rebalance_refills_a_drained_worker(cluster: &Cluster) -> Result<()> {
         cluster
             .running("job_web")
             .iter()
-            .filter(|one| one.host == 5)
+            .filter(|task| task.host == 5)
             .count()
     };
     let plan = cluster.ok("rebalance --dry-run")?;
@@ -283,8 +285,14 @@ fn a_job_runs_once_on_every_worker(cluster: &Cluster) -> Result<()> {
     let create = "shoal service create --name sweep --mode global-job --constraint node.role==worker --no-resolve-image \
                   --entrypoint true shoal/idle:1";
     cluster.bed.host(1).exec_with_timeout(TIMEOUT, create)?.ok()?;
-    let done = "docker ps -aq --filter exited=0 --filter label=com.docker.swarm.service.name=sweep | wc -l";
-    let counts: Result<Vec<_>> = cluster.bed.hosts().iter().map(|host| host.sh(done)).collect();
+    let count_completed =
+        "docker ps -aq --filter exited=0 --filter label=com.docker.swarm.service.name=sweep | wc -l";
+    let counts: Result<Vec<_>> = cluster
+        .bed
+        .hosts()
+        .iter()
+        .map(|host| host.sh(count_completed))
+        .collect();
     assert_eq!(counts?, ["0", "0", "0", "1", "1", "1"]);
     Ok(())
 }

@@ -48,7 +48,7 @@ fn without_live_restore_tasks_are_replaced_and_not_counted_as_failed() -> Result
         cluster.bed.host(2).wait_engine()?;
         let after = cluster.wait_running("web", 2, TIMEOUT)?;
         assert_eq!(
-            after.iter().map(|one| one.host).collect::<Vec<_>>(),
+            after.iter().map(|task| task.host).collect::<Vec<_>>(),
             [1, 2],
             "the task was not replaced on the same node"
         );
@@ -134,6 +134,7 @@ fn a_private_image_is_pulled_with_stored_credentials() -> Result<()> {
             Err(format!("{running:?}"))
         }
     })?;
+    // The stored password is encrypted on every disk.
     for host in cluster.bed.hosts() {
         for folder in ["/var/lib/shoal", "/run/shoal", "/var/lib/docker", "/etc/shoal"] {
             let matches = host.exec(&format!("grep -rlF {PASSWORD} {folder}"))?;

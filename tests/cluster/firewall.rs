@@ -6,7 +6,7 @@ use std::time::Duration;
 use shoal_tests::bed::{Bed, Engine, Host, Result, image};
 use shoal_tests::cluster::{Cluster, wait_for_responses};
 
-const DEADLINE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 const PURGE: &str = "/usr/local/lib/shoal/uninstall.sh --purge";
 /// Each request picks one of two tasks at random, so 30 requests reach both.
 const REQUESTS: &str = "--count 30 --fresh yes --wait 2000";
@@ -18,7 +18,7 @@ fn wait_for_traffic(cluster: &Cluster) -> Result<()> {
     let client = image::traffic()?;
     for host in cluster.bed.hosts() {
         let inside = format!("docker exec {task} traffic ask --tcp web:9000 {REQUESTS}");
-        wait_for_responses(&format!("the overlay from {}", host.name()), 2, DEADLINE, || {
+        wait_for_responses(&format!("the overlay from {}", host.name()), 2, TIMEOUT, || {
             host.sh(&inside)
         })?;
         let outside = format!(
@@ -29,7 +29,7 @@ fn wait_for_traffic(cluster: &Cluster) -> Result<()> {
         wait_for_responses(
             &format!("the published port on {}", host.name()),
             2,
-            DEADLINE,
+            TIMEOUT,
             || cluster.bed.at_switch(&outside)?.ok(),
         )?;
     }
@@ -39,17 +39,18 @@ fn wait_for_traffic(cluster: &Cluster) -> Result<()> {
 fn wait_for_clean_firewalld(host: &Host) -> Result<()> {
     let is_clean =
         "firewall-cmd --state && ! nft list ruleset | grep -i shoal && ! grep -ri shoal /etc/firewalld";
-    host.wait_sh("firewalld without Shoal's objects", DEADLINE, is_clean)
+    host.wait_sh("firewalld without Shoal's objects", TIMEOUT, is_clean)
         .map(drop)
 }
 
 #[test]
 fn firewalld_passes_cluster_traffic_and_is_left_clean() -> Result<()> {
-    let bed = Bed::of(&[Engine::V26, Engine::V28])?;
+    let bed = Bed::with_engines(&[Engine::V26, Engine::V28])?;
     image::load(bed.hosts())?;
     for host in bed.hosts() {
         host.apt_install("firewalld")?;
         host.sh("systemctl start firewalld && firewall-cmd --permanent --add-port=4600/tcp && firewall-cmd --reload")?;
+        // `flags owner` means that only firewalld may change its table.
         host.sh("nft list table inet firewalld | grep 'flags owner'")?;
     }
     let cluster = Cluster::form(bed, 1)?;
@@ -61,7 +62,7 @@ fn firewalld_passes_cluster_traffic_and_is_left_clean() -> Result<()> {
         host.sh("firewall-cmd --reload && firewall-cmd --get-active-zones | grep -x shoal")?;
     }
     wait_for_traffic(&cluster)?;
-    let report = manager.wait_sh("a clean report from the doctor", DEADLINE, "shoal network doctor")?;
+    let report = manager.wait_sh("a clean report from the doctor", TIMEOUT, "shoal network doctor")?;
     assert!(
         report.contains("h2 maintains firewall rule: firewalld: zone shoal"),
         "{report}"
@@ -76,14 +77,16 @@ fn firewalld_passes_cluster_traffic_and_is_left_clean() -> Result<()> {
 fn a_flushed_ruleset_names_the_remedy_and_purge_leaves_no_bridge() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
+    // This flushes the whole ruleset, including the Engine's chains.
     host.sh("systemctl restart nftables")?;
     cluster.ok("network create front")?;
     cluster.ok("service create --detach --name web --network front --no-resolve-image shoal/traffic:1")?;
     let hint = "shoal service ps --no-trunc web | grep 'run `systemctl restart docker`'";
-    host.wait_sh("the remedy in the task's status", DEADLINE, hint)?;
+    host.wait_sh("the remedy in the task's status", TIMEOUT, hint)?;
     host.sh("systemctl restart docker")?;
-    cluster.wait_running("web", 1, DEADLINE)?;
+    cluster.wait_running("web", 1, TIMEOUT)?;
     host.sh(PURGE)?;
+    // The names of Shoal's interfaces start with `shl`.
     let links = host.sh("ip -brief link")?;
     assert!(!links.contains("shl"), "{links}");
     Ok(())
@@ -96,9 +99,9 @@ fn a_node_is_flagged_while_nft_fails() -> Result<()> {
     let marked = "shoal node ls | grep 'ready (network problem)'";
     host.sh("mv /usr/sbin/nft /root/nft && ln -s /bin/false /usr/sbin/nft")?;
     cluster.ok("service create --detach --name web --publish 80:8000 --no-resolve-image shoal/web:1")?;
-    host.wait_sh("the node to be marked", DEADLINE, marked)?;
+    host.wait_sh("the node to be marked", TIMEOUT, marked)?;
     host.sh("shoal cluster status 2>&1 | grep 'tasks on node h1 may be unreachable'")?;
     host.sh("mv /root/nft /usr/sbin/nft")?;
-    host.wait_sh("the mark to be removed", DEADLINE, &format!("! {marked}"))
+    host.wait_sh("the mark to be removed", TIMEOUT, &format!("! {marked}"))
         .map(drop)
 }

@@ -31,6 +31,8 @@ fn calls() -> usize {
 /// Starts `calls` containers per address, each of which sends one request immediately. Returns the output of
 /// those that got no response.
 fn failed_requests(host: &Host, addresses: &[(&str, String)], calls: usize) -> Result<Vec<String>> {
+    // `/tmp/calls` gets one `NAME=ADDRESS` line per container, and `xargs` runs the script `/tmp/call` for
+    // each.
     let targets: Vec<String> = addresses
         .iter()
         .map(|(name, address)| format!("{name}={address}:9000"))
@@ -41,7 +43,7 @@ fn failed_requests(host: &Host, addresses: &[(&str, String)], calls: usize) -> R
     let run = format!("{docker_run} shoal/traffic:1 traffic ask --tcp ${{1#*=}} --wait {WAIT_MS} 2>&1");
     host.put(
         "/tmp/call",
-        format!("#!/bin/sh\nsaid=$({run}) || echo \"${{1%%=*}}: $said\" >>/tmp/failed\n"),
+        format!("#!/bin/sh\noutput=$({run}) || echo \"${{1%%=*}}: $output\" >>/tmp/failed\n"),
     )?;
     host.exec_with_timeout(
         Duration::from_secs(580),
@@ -131,11 +133,13 @@ fn the_first_request_succeeds(cluster: &Cluster, bridge_netfilter: &str, port_fl
     let targets = targets(cluster, host)?;
     let failed_calls = failed_requests(host, &targets, calls())?;
     assert!(failed_calls.is_empty(), "{failed_calls:#?}");
+
+    // Repeat while the agent restarts every two seconds.
     let mut restarts = host.spawn(
-        "rm -f /tmp/enough; while [ ! -e /tmp/enough ]; do systemctl restart shoal-agent; sleep 2; done",
+        "rm -f /tmp/stop-restarts; while [ ! -e /tmp/stop-restarts ]; do systemctl restart shoal-agent; sleep 2; done",
     )?;
     let failed_calls = failed_requests(host, &targets, calls());
-    host.sh("touch /tmp/enough")?;
+    host.sh("touch /tmp/stop-restarts")?;
     restarts.wait().expect("the restart loop exits");
     let failed_calls = failed_calls?;
     assert!(
@@ -150,8 +154,9 @@ fn names_resolve_while_the_agent_restarts(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
     let running = "docker ps --quiet --filter label=com.docker.swarm.service.name=web | grep .";
     host.wait_sh("a task on this host", TIMEOUT, running)?;
-    let script = "i=0; while [ ! -e /tmp/asked ]; do nslookup -type=a web >/tmp/said 2>&1 || cat /tmp/said >>/tmp/unknown; \
-               i=$((i+1)); echo $i >/tmp/counting; mv /tmp/counting /tmp/count; sleep 0.05; done";
+    // Resolves `web` until `/tmp/stop` exists. Counts the queries in `/tmp/count`, and logs the failed ones.
+    let script = "i=0; while [ ! -e /tmp/stop ]; do nslookup -type=a web >/tmp/output 2>&1 || cat /tmp/output >>/tmp/failures; \
+               i=$((i+1)); echo $i >/tmp/count.new; mv /tmp/count.new /tmp/count; sleep 0.05; done";
     let task = "docker exec $(docker ps --quiet --filter label=com.docker.swarm.service.name=web)";
     let mut resolver_loop = host.spawn(&format!("exec {task} sh -c '{script}'"))?;
     let count = || {
@@ -160,6 +165,7 @@ fn names_resolve_while_the_agent_restarts(cluster: &Cluster) -> Result<()> {
             .parse::<usize>()
             .map_err(|error| error.to_string())
     };
+    // After each fault, wait for 60 more queries. `true` is a last round without a fault.
     for fault in [
         "systemctl restart shoal-agent",
         "systemctl kill --kill-whom=main --signal=KILL shoal-agent",
@@ -176,9 +182,9 @@ fn names_resolve_while_the_agent_restarts(cluster: &Cluster) -> Result<()> {
             }
         })?;
     }
-    host.sh(&format!("{task} touch /tmp/asked"))?;
+    host.sh(&format!("{task} touch /tmp/stop"))?;
     resolver_loop.wait().expect("the query loop exits");
-    let failures = host.sh(&format!("{task} cat /tmp/unknown 2>/dev/null || true"))?;
+    let failures = host.sh(&format!("{task} cat /tmp/failures 2>/dev/null || true"))?;
     assert_eq!(failures, "", "a DNS query failed");
     Ok(())
 }

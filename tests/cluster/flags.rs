@@ -25,9 +25,10 @@ enum Expectation {
 
 use Expectation::{Engine, InContainer, Responds, Stored};
 
+/// A flag, its value, and its expected effect.
 type Row = (&'static str, &'static str, Expectation);
 
-/// All flags that can be combined in one service, as (flag, value, check).
+/// All flags that can be combined in one service.
 const CREATE_FLAGS: &[Row] = &[
     ("env", "COLOR=blue", InContainer("echo $COLOR", "blue")),
     ("env-file", "/root/vars", InContainer("echo $SIZE", "big")),
@@ -66,6 +67,7 @@ const CREATE_FLAGS: &[Row] = &[
         "cap-add",
         "NET_ADMIN",
         InContainer(
+            // CAP_NET_ADMIN is bit 12 of the bounding set.
             "c=$(awk '/CapBnd/{print $2}' /proc/1/status); echo bit $(((0x$c >> 12) & 1))",
             "bit 1",
         ),
@@ -74,6 +76,7 @@ const CREATE_FLAGS: &[Row] = &[
         "cap-drop",
         "CHOWN",
         InContainer(
+            // CAP_CHOWN is bit 0.
             "c=$(awk '/CapBnd/{print $2}' /proc/1/status); echo bit $((0x$c & 1))",
             "bit 0",
         ),
@@ -508,7 +511,7 @@ fn every_flag_has_a_row() {
         "flags missing from the test table: {missing:?}"
     );
     let updates = flags::supported()
-        .filter(|(_, on)| *on == FlagScope::Update)
+        .filter(|(_, scope)| *scope == FlagScope::Update)
         .count();
     assert!(
         updates >= REMOVE_FLAGS.len() * 2,
@@ -566,6 +569,8 @@ fn update_flags_take_effect(cluster: &Cluster) -> Result<()> {
         quote_flags(UPDATE_FLAGS)
     ))?;
     check(cluster, "plain", UPDATE_FLAGS)?;
+
+    // Each `-rm` flag undoes its `-add` flag.
     let before = inspect(cluster, "plain")?;
     let removals: Vec<String> = REMOVE_FLAGS
         .iter()
@@ -598,11 +603,11 @@ fn health_start_interval_needs_api_1_44(cluster: &Cluster) -> Result<()> {
     let out = cluster.shoal(create)?;
     if minor >= 44 {
         let running = cluster.wait_running("slow", 1, TIMEOUT)?;
-        let set = format!(
+        let print_interval = format!(
             "docker inspect --format '{{{{.Config.Healthcheck.StartInterval}}}}' {}",
             running[0].container
         );
-        assert_eq!(host.sh(&set)?.trim(), "2s");
+        assert_eq!(host.sh(&print_interval)?.trim(), "2s");
     } else {
         let text = out.text();
         assert!(
@@ -628,6 +633,7 @@ fn quote_flags(rows: &[Row]) -> String {
         .join(" ")
 }
 
+/// Asserts that the service's only task meets the expectation of every row.
 fn check(cluster: &Cluster, service: &str, rows: &[Row]) -> Result<()> {
     let host = cluster.bed.host(1);
     let running = cluster.wait_running(service, 1, TIMEOUT)?;

@@ -91,7 +91,7 @@ fn acknowledged_writes_survive_and_reads_are_monotonic() -> Result<()> {
         tasks,
         "a task was restarted"
     );
-    check(&cluster)
+    check_history(&cluster)
 }
 
 /// Kills, suspends or unplugs the leader, depending on the round, and then restores it. A suspended or
@@ -118,6 +118,7 @@ fn inject_leader_fault(cluster: &Cluster, round: usize) -> Result<()> {
     }
 }
 
+/// Waits until the logs of all hosts together have `wanted` successful writes and as many reads.
 fn wait_for_calls(cluster: &Cluster, wanted: usize) -> Result<()> {
     wait_for("successful writes and reads", TIMEOUT, || {
         let count = |script: &str| -> usize {
@@ -138,11 +139,11 @@ fn wait_for_calls(cluster: &Cluster, wanted: usize) -> Result<()> {
     })
 }
 
-fn check(cluster: &Cluster) -> Result<()> {
+fn check_history(cluster: &Cluster) -> Result<()> {
     let (mut writes, mut reads) = (Vec::new(), Vec::new());
     for host in cluster.bed.hosts() {
-        writes.extend(host.get("/root/writes.log")?.lines().map(write));
-        reads.extend(host.get("/root/reads.log")?.lines().map(read));
+        writes.extend(host.get("/root/writes.log")?.lines().map(parse_write));
+        reads.extend(host.get("/root/reads.log")?.lines().map(parse_read));
     }
     let acknowledged = writes.iter().filter(|write| write.acknowledged).count();
     assert!(
@@ -152,15 +153,19 @@ fn check(cluster: &Cluster) -> Result<()> {
     );
     assert_no_duplicate_write(&writes);
     assert_reads_match_writes(&writes, &reads);
-    let seen = assert_monotonic_reads(&mut reads);
+    let names_read = assert_monotonic_reads(&mut reads);
     let committed = writes.iter().filter(|w| w.acknowledged).map(|w| w.name.as_str());
-    let committed: BTreeSet<&str> = committed.chain(seen.iter().map(String::as_str)).collect();
+    let committed: BTreeSet<&str> = committed.chain(names_read.iter().map(String::as_str)).collect();
     for host in cluster.bed.hosts() {
         wait_each_name_once(host, &committed)?;
     }
-    let unknown = seen.len() - seen.iter().filter(|name| is_acknowledged(&writes, name)).count();
+    let applied_without_ack = names_read.len()
+        - names_read
+            .iter()
+            .filter(|name| is_acknowledged(&writes, name))
+            .count();
     println!(
-        "{acknowledged} of {} writes acknowledged, none lost; {unknown} unacknowledged writes were \
+        "{acknowledged} of {} writes acknowledged, none lost; {applied_without_ack} unacknowledged writes were \
          applied; {} reads",
         writes.len(),
         reads.len()
@@ -183,8 +188,9 @@ fn assert_no_duplicate_write(writes: &[Write]) {
     assert!(repeated.is_none(), "a write was applied twice: {repeated:?}");
 }
 
+/// Asserts that each read has every write that was acknowledged before it, and none that started after it.
 fn assert_reads_match_writes(writes: &[Write], reads: &[Read]) {
-    let begun: BTreeMap<&str, u128> = writes.iter().map(|w| (w.name.as_str(), w.start)).collect();
+    let write_starts: BTreeMap<&str, u128> = writes.iter().map(|w| (w.name.as_str(), w.start)).collect();
     for read in reads {
         let before = writes
             .iter()
@@ -195,10 +201,14 @@ fn assert_reads_match_writes(writes: &[Write], reads: &[Read]) {
             "the read that started at {} is missing {missing:?}",
             read.start
         );
-        let was_begun = |name: &&String| begun.get(name.as_str()).is_some_and(|start| *start < read.end);
-        let invented = read.names.iter().find(|name| !was_begun(name));
+        let was_started = |name: &&String| {
+            write_starts
+                .get(name.as_str())
+                .is_some_and(|start| *start < read.end)
+        };
+        let unwritten = read.names.iter().find(|name| !was_started(name));
         assert_eq!(
-            invented, None,
+            unwritten, None,
             "the read that ended at {} returned a name that was not written yet",
             read.end
         );
@@ -252,7 +262,7 @@ fn wait_each_name_once(host: &Host, names: &BTreeSet<&str>) -> Result<()> {
     )
 }
 
-fn write(line: &str) -> Write {
+fn parse_write(line: &str) -> Write {
     let fields: Vec<&str> = line.splitn(6, ' ').collect();
     let [_, start, end, code, name, ref error @ ..] = fields[..] else {
         panic!("malformed line in the write log: {line}")
@@ -266,7 +276,7 @@ fn write(line: &str) -> Write {
     }
 }
 
-fn read(line: &str) -> Read {
+fn parse_read(line: &str) -> Read {
     let mut fields = line.split(' ').skip(1);
     let mut time = || {
         fields

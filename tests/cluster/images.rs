@@ -8,8 +8,8 @@ use shoal_tests::cluster::{Cluster, RunningContainer};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-fn cluster_of(engines: &[Engine]) -> Result<Cluster> {
-    let bed = Bed::of(engines)?;
+fn cluster_with_engines(engines: &[Engine]) -> Result<Cluster> {
+    let bed = Bed::with_engines(engines)?;
     image::load(bed.hosts())?;
     Cluster::form(bed, 1)
 }
@@ -36,7 +36,7 @@ fn deploy_build(
 
 #[test]
 fn a_build_shipped_from_the_containerd_store_replaces_tasks_only_if_it_changed() -> Result<()> {
-    let cluster = cluster_of(&[Engine::V28, Engine::V20])?;
+    let cluster = cluster_with_engines(&[Engine::V28, Engine::V20])?;
     let deploy = |version| deploy_build(&cluster, "web", version, "shoal stack deploy --build --ship");
     let first = deploy(1)?;
     assert_eq!(deploy(1)?, first);
@@ -47,9 +47,10 @@ fn a_build_shipped_from_the_containerd_store_replaces_tasks_only_if_it_changed()
 
 #[test]
 fn an_unchanged_build_pushed_with_a_credential_store_keeps_its_tasks() -> Result<()> {
-    let cluster = cluster_of(&[Engine::V28])?;
+    let cluster = cluster_with_engines(&[Engine::V28])?;
     let registry = Registry::start(&cluster.bed, 5000, Access::Password)?;
     let host = cluster.bed.host(1);
+    // A Docker credential helper that returns the same credentials for every registry.
     let helper = format!(
         "#!/bin/sh\n[ \"$1\" = list ] && exec echo {{}}\necho '{{\"Username\":\"{USER}\",\"Secret\":\"{PASSWORD}\"}}'\n"
     );
@@ -97,6 +98,7 @@ fn new_tasks_follow_a_change_of_the_engines_log_driver() -> Result<()> {
         log_config_of_new_service("a")?,
         "{json-file map[max-file:3 max-size:10m]}"
     );
+    // Insert the setting after the first brace of `daemon.json`.
     host.sh(
         r#"sed -i '0,/{/s//{"log-driver": "local",/' /etc/docker/daemon.json && systemctl restart docker"#,
     )?;

@@ -9,16 +9,16 @@ use shoal_tests::cluster::{Cluster, ids};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum datagrams, sent every 5 ms, that a client may lose after the Engine has reported its task's exit.
-const LOST_MAX: usize = 60;
+const MAX_LOST_AFTER_KILL: usize = 60;
 /// Maximum datagrams lost during an update of two tasks. A client is moved at most twice. Each move deletes
 /// its conntrack entry, which drops the response in flight.
-const MOVED_MAX: usize = 2;
+const MAX_LOST_IN_UPDATE: usize = 2;
 /// Number of concurrent HTTP clients.
 const CLIENTS: usize = 3;
 
 /// Returns a script that sends ten requests per second, each on a new connection, until `/tmp/stop` exists.
 /// It appends each request's curl exit code to `/tmp/codes`.
-fn client(address: &str) -> String {
+fn client_script(address: &str) -> String {
     format!(
         "while [ ! -e /tmp/stop ]; do curl -sf --max-time 10 --rate 10/s --header 'Connection: close' --output /dev/null \
          --write-out '%{{exitcode}}\\n' 'http://{address}:8000/?[1-10]' >>/tmp/codes; done"
@@ -43,9 +43,10 @@ fn no_connection_fails_during_an_update(cluster: &Cluster) -> Result<()> {
     cluster.ok("service create --name web --replicas 2 --no-resolve-image -p 8000:8000 shoal/web:1")?;
     cluster.wait_http_response(1, 8000, TIMEOUT)?;
     let clients: Vec<_> = (0..CLIENTS)
-        .map(|_| host.spawn(&client(host.address())))
+        .map(|_| host.spawn(&client_script(host.address())))
         .collect::<Result<_>>()?;
     let successes = || host.sh("grep -sx 0 /tmp/codes | wc -l");
+    // Waits for more than 20 further successful requests.
     let wait_for_traffic = |phase: &str| {
         let before: u64 = successes()?.trim().parse().expect("a number");
         wait_for(&format!("responses {phase}"), TIMEOUT, || {
@@ -101,7 +102,7 @@ fn udp_keeps_flowing_during_an_update(cluster: &Cluster) -> Result<()> {
     let traffic = traffic.display();
     wait_both_tasks_respond(host, &format!("{traffic} ask --tcp {address}:9001"))?;
     let mut client = host.spawn(&format!(
-        "exec {traffic} ask --udp {address}:9000 --pause 5 --wait 6000 --until /tmp/enough >/tmp/datagrams"
+        "exec {traffic} ask --udp {address}:9000 --pause 5 --wait 6000 --until /tmp/stop-udp >/tmp/datagrams"
     ))?;
     // Waits for 20 matching responses after line `since` of the client's output, and returns all lines after
     // it.
@@ -122,8 +123,8 @@ fn udp_keeps_flowing_during_an_update(cluster: &Cluster) -> Result<()> {
         )
     };
     let initial = wait_for_responses(0, " version 1 ")?;
-    let task = |line: &String| line.split(' ').next().map(str::to_owned);
-    let responder: BTreeSet<_> = initial.iter().map(task).collect();
+    let task_name = |line: &String| line.split(' ').next().map(str::to_owned);
+    let responder: BTreeSet<_> = initial.iter().map(task_name).collect();
     assert_eq!(responder.len(), 1, "the client switched tasks: {initial:?}");
     cluster.ok(
         "service update --image shoal/traffic:2 --update-order stop-first --update-parallelism 1 --update-delay 0s \
@@ -132,14 +133,14 @@ fn udp_keeps_flowing_during_an_update(cluster: &Cluster) -> Result<()> {
     let updated = wait_for_responses(0, " version 2 ")?;
     let lost: Vec<_> = updated.iter().filter(|line| line.starts_with("lost")).collect();
     assert!(
-        lost.len() <= MOVED_MAX,
+        lost.len() <= MAX_LOST_IN_UPDATE,
         "datagrams were lost in an update: {lost:?}"
     );
     // Kill the task that serves the client; the other task must take over. `docker kill` returns once the
     // Engine has seen the exit, which can take a while on a busy Engine.
     let victim = updated
         .last()
-        .and_then(task)
+        .and_then(task_name)
         .expect("the response contains a task name");
     let lines_at_kill = host.sh(&format!(
         "docker kill $(docker ps -q --filter label=com.docker.swarm.service.name=echo | xargs docker inspect \
@@ -151,16 +152,16 @@ fn udp_keeps_flowing_during_an_update(cluster: &Cluster) -> Result<()> {
         let new = wait_for_responses(lines_at_kill, " version 2 ").map_err(|e| e.to_string())?;
         let other = new
             .last()
-            .and_then(task)
+            .and_then(task_name)
             .filter(|responder| *responder != victim && responder != "lost");
         other.map(|_| new.clone()).ok_or_else(|| new.join("\n"))
     })?;
     let lost = after.iter().filter(|line| line.starts_with("lost")).count();
     assert!(
-        lost <= LOST_MAX,
+        lost <= MAX_LOST_AFTER_KILL,
         "the client of a killed task lost too many datagrams: {after:?}"
     );
-    host.sh("touch /tmp/enough")?;
+    host.sh("touch /tmp/stop-udp")?;
     client.wait().expect("the client exits");
     Ok(())
 }
@@ -191,8 +192,8 @@ fn a_port_conflict_names_the_process_and_resolves() -> Result<()> {
             .expect("nc starts")
     });
     for port in [8000, 8001] {
-        let taken = format!("ss -Hltn | grep -q ':{port} '");
-        host.wait_sh("the port to be in use", TIMEOUT, &taken)?;
+        let is_listening = format!("ss -Hltn | grep -q ':{port} '");
+        host.wait_sh("the port to be in use", TIMEOUT, &is_listening)?;
     }
     let created = cluster.shoal(
         "service create --detach --name ingress --restart-delay 500ms --no-resolve-image -p 8000:8000 shoal/web:1",
@@ -219,6 +220,8 @@ fn a_port_conflict_names_the_process_and_resolves() -> Result<()> {
             }
         })?;
     }
+
+    // Free the ports.
     for holder in &mut holders {
         holder.kill().expect("nc is running");
         holder.wait().expect("nc exits");

@@ -30,9 +30,10 @@ fn install_and_uninstall_are_repeatable_and_leave_containers_alone() -> Result<(
     let bed = Bed::with(1, &options)?;
     let host = bed.host(1);
     image::load(bed.hosts())?;
+    // `mine` is a container of the operator, which Shoal must not touch.
     host.sh("docker run --detach --name mine shoal/idle:1")?;
-    let started = "docker inspect --format '{{.State.StartedAt}} {{.State.Running}}' mine";
-    let before = host.sh(started)?;
+    let inspect_container = "docker inspect --format '{{.State.StartedAt}} {{.State.Running}}' mine";
+    let before = host.sh(inspect_container)?;
     // The installer must work offline, and accept Ubuntu like Debian.
     host.unplug()?;
     host.put("/etc/os-release", "ID=ubuntu\nID_LIKE=debian\n")?;
@@ -60,14 +61,17 @@ fn install_and_uninstall_are_repeatable_and_leave_containers_alone() -> Result<(
         host.sh("stat --file-system --format %T /run/shoal/secrets")?,
         "tmpfs"
     );
-    let again = package::install(host, "")?.ok()?;
-    assert!(again.contains("live-restore is already enabled"), "{again}");
+
+    // Install a second time.
+    let second = package::install(host, "")?.ok()?;
+    assert!(second.contains("live-restore is already enabled"), "{second}");
     assert_eq!(
-        host.sh(started)?,
+        host.sh(inspect_container)?,
         before,
         "an existing container was restarted or stopped"
     );
 
+    // Uninstall twice.
     host.sh("/usr/local/lib/shoal/uninstall.sh")?;
     host.sh("test ! -e /usr/local/bin/shoal && test -d /var/lib/shoal")?;
     for script in COMPLETIONS {
@@ -75,7 +79,7 @@ fn install_and_uninstall_are_repeatable_and_leave_containers_alone() -> Result<(
     }
     host.sh("! systemctl is-active shoal-agent && ! systemctl is-active shoal-manager")?;
     host.sh("shoal-package/uninstall.sh")?;
-    assert_eq!(host.sh(started)?, before);
+    assert_eq!(host.sh(inspect_container)?, before);
     Ok(())
 }
 
@@ -87,9 +91,9 @@ fn an_upgrade_prints_both_versions_and_no_first_steps() -> Result<()> {
     host.sh("chmod 755 /usr/local/bin/shoal")?;
     let printed = package::install(host, "")?.ok()?;
     let version = host.sh("shoal --version | cut -d ' ' -f 2")?;
-    let both = format!("version {version} installed in /usr/local/bin, replacing version 0.0.9");
+    let both_versions = format!("version {version} installed in /usr/local/bin, replacing version 0.0.9");
     assert!(
-        printed.contains(&both) && !printed.contains("shoal-manager init"),
+        printed.contains(&both_versions) && !printed.contains("shoal-manager init"),
         "{printed}"
     );
     Ok(())
@@ -107,7 +111,7 @@ fn a_data_directory_under_usr_stays_writable_in_the_sandbox() -> Result<()> {
 
 #[test]
 fn with_engine_installs_everything_on_a_minimal_debian() -> Result<()> {
-    let bed = Bed::of(&[Engine::Absent])?;
+    let bed = Bed::with_engines(&[Engine::Absent])?;
     let host = bed.host(1);
     package::unpack(host)?;
     host.sh("! command -v dockerd && ! command -v docker && ! command -v nft")?;
@@ -115,6 +119,7 @@ fn with_engine_installs_everything_on_a_minimal_debian() -> Result<()> {
         .ok()?;
     host.sh("docker version && nft --version && systemctl is-active shoal-agent shoal-manager")?;
 
+    // With only the CLI missing, the installer names or installs just that package.
     host.sh("dpkg --remove --force-depends docker-cli")?;
     let refused = host.exec("shoal-package/install.sh")?;
     assert!(
@@ -148,7 +153,7 @@ fn with_engine_starts_an_engine_that_is_stopped() -> Result<()> {
 /// Everything else is real.
 #[test]
 fn the_quickstart_serves_its_stack_on_a_minimal_debian() -> Result<()> {
-    let bed = Bed::of(&[Engine::Absent])?;
+    let bed = Bed::with_engines(&[Engine::Absent])?;
     let host = bed.host(1);
     package::unpack(host)?;
     host.sh("dpkg --purge procps")?;
@@ -178,12 +183,13 @@ fn the_quickstart_serves_its_stack_on_a_minimal_debian() -> Result<()> {
 fn uninstall_stops_daemons_that_were_started_without_systemd() -> Result<()> {
     let bed = Bed::new(1)?;
     let host = bed.host(1);
+    // Without this directory, the installer assumes that the host has no systemd.
     host.sh("rm -rf /run/systemd/system")?;
     let printed = package::install(host, "--no-start")?.ok()?;
     assert!(!printed.contains("the daemons are running"), "{printed}");
     let printed = host.sh("shoal-package/install.sh")?;
     assert!(printed.contains("start the daemons manually: "), "{printed}");
-    host.sh("mkdir -p /root/own && cp /usr/local/bin/shoal-agent /root/own/")?;
+    host.sh("mkdir -p /root/other && cp /usr/local/bin/shoal-agent /root/other/")?;
     host.sh("/usr/local/lib/shoal/mount-secrets")?;
     for daemon in ["manager", "agent"] {
         host.sh(&format!(
@@ -195,18 +201,18 @@ fn uninstall_stops_daemons_that_were_started_without_systemd() -> Result<()> {
             &format!("test -S /run/shoal/{daemon}.sock"),
         )?;
     }
-    let other =
-        "/root/own/shoal-agent run --data-dir /root/own/data --socket /root/own/sock --health 127.0.0.1:4799";
-    host.sh(&format!("setsid {other} --secrets-dir /run/shoal/secrets >/root/own/log 2>&1 </dev/null & echo $! >/root/own/pid"))?;
-    host.wait_sh("another agent", TIMEOUT, "test -S /root/own/sock")?;
+    let unrelated_agent = "/root/other/shoal-agent run --data-dir /root/other/data --socket /root/other/sock --health 127.0.0.1:4799";
+    host.sh(&format!("setsid {unrelated_agent} --secrets-dir /run/shoal/secrets >/root/other/log 2>&1 </dev/null & echo $! >/root/other/pid"))?;
+    host.wait_sh("another agent", TIMEOUT, "test -S /root/other/sock")?;
     // An upgrade replaces the binary of the running process.
     host.sh("shoal-package/install.sh --no-start")?;
     let printed = host.sh("/usr/local/lib/shoal/uninstall.sh")?;
     for daemon in ["shoal-manager", "shoal-agent"] {
         assert!(printed.contains(&format!("{daemon} (process ")), "{printed}");
     }
+    // The daemons' ports are closed, and the unrelated agent is still there to be killed.
     host.sh("! ss -Hltn | grep -qE ':460[012] '")?;
-    host.sh("kill $(cat /root/own/pid)").map(drop)
+    host.sh("kill $(cat /root/other/pid)").map(drop)
 }
 
 #[test]
@@ -242,11 +248,12 @@ fn purge_removes_only_shoals_tasks_and_state() -> Result<()> {
     let networks = host.sh("docker network ls --filter driver=bridge --format '{{.Name}}' | sort | xargs")?;
     assert_eq!(networks, "bridge mine");
     host.sh("! iptables-nft-save | grep -e SHOAL && ! nft list ruleset | grep -i shoal")?;
+    // Shoal's routes and rules have protocol number 171.
     for family in ["-4", "-6"] {
-        let left = host.sh(&format!(
+        let remaining = host.sh(&format!(
             "ip {family} rule | grep 'proto 171'; ip {family} route show table all proto 171"
         ))?;
-        assert_eq!(left, "", "rules or routes remain in ip {family}");
+        assert_eq!(remaining, "", "rules or routes remain in ip {family}");
     }
     Ok(())
 }

@@ -5,8 +5,11 @@ use std::time::Duration;
 use shoal_tests::bed::{Bed, Host, Result, image};
 use shoal_tests::cluster::{Cluster, ids};
 
+use crate::exit_code::{DENIED, FAILURE, NO_MANAGER, TIMED_OUT, USAGE};
+
 const TIMEOUT: Duration = Duration::from_secs(90);
 const CREATE: &str = "service create --no-resolve-image --stop-grace-period 1s";
+const KEY_FILE: &str = "/var/lib/shoal/identity/manager.key";
 
 /// Forms a cluster of three managers. The first `agents` hosts also run an agent.
 fn cluster(agents: usize) -> Result<Cluster> {
@@ -32,28 +35,32 @@ fn wait_state(host: &Host, state: &str) -> Result<()> {
         .map(drop)
 }
 
-fn restart(host: &Host, state: &str) -> Result<()> {
+/// Restarts the manager, and waits until `shoal-manager status` reports `state`.
+fn restart_manager(host: &Host, state: &str) -> Result<()> {
     host.sh("systemctl restart shoal-manager")?;
     wait_state(host, state)
 }
 
-fn unlock(key: &str) -> String {
+fn unlock_command(key: &str) -> String {
     format!("echo {key} | shoal-manager unlock")
 }
 
-/// Waits until the manager's plaintext private key file is gone (`negation` is `"!"`) or exists (`negation` is empty).
-fn wait_key_file(host: &Host, negation: &str) -> Result<()> {
-    let check = format!("test {negation} -e /var/lib/shoal/identity/manager.key");
-    host.wait_sh(
-        "the manager's key file to be removed or restored",
-        TIMEOUT,
-        &check,
-    )
-    .map(drop)
+/// Waits until the manager's plaintext private key file is gone.
+fn wait_key_file_removed(host: &Host) -> Result<()> {
+    let check = format!("test ! -e {KEY_FILE}");
+    host.wait_sh("the manager's key file to be removed", TIMEOUT, &check)
+        .map(drop)
+}
+
+fn wait_key_file_restored(host: &Host) -> Result<()> {
+    let check = format!("test -e {KEY_FILE}");
+    host.wait_sh("the manager's key file to be restored", TIMEOUT, &check)
+        .map(drop)
 }
 
 fn wait_for_single_root(cluster: &Cluster) -> Result<()> {
     for host in cluster.bed.hosts() {
+        // Each of the two daemons has its own certificate and one root, which makes four.
         let count = "test $(cat /var/lib/shoal/identity/*.crt | grep -c BEGIN) = 4";
         host.wait_sh("both daemons to have a single root certificate", TIMEOUT, count)?;
     }
@@ -69,6 +76,7 @@ fn ca_rotation_waits_for_an_offline_host_and_restarts_no_task() -> Result<()> {
     ))?;
     let tasks = ids(&cluster.running("idle"));
     let token = cluster.ok("cluster join-token operator --quiet")?;
+    // Two operators, each with its own home directory. `mine` rotates the CA, and `stolen` must lose access.
     let as_operator = |home: &str, arguments: &str| format!("HOME=/tmp/{home} shoal {arguments}");
     for home in ["mine", "stolen"] {
         first.sh(&as_operator(
@@ -83,28 +91,32 @@ fn ca_rotation_waits_for_an_offline_host_and_restarts_no_task() -> Result<()> {
     assert_rejected(
         first,
         "shoal cluster ca --rotate",
-        2,
+        USAGE,
         "invalidates all join tokens",
     )?;
+
+    // The rotation cannot finish while h3 is offline, and survives a restart of the manager.
     third.sh("systemctl stop shoal-agent && systemctl stop shoal-manager")?;
     assert_rejected(
         first,
         &as_operator("mine", "cluster ca --rotate --force --timeout 2s"),
-        4,
+        TIMED_OUT,
         "h3); it continues when the remaining nodes reconnect",
     )?;
     assert_rejected(
         first,
         &as_operator("stolen", "cluster ca"),
-        9,
+        DENIED,
         "its access was revoked",
     )?;
-    restart(first, "running")?;
+    restart_manager(first, "running")?;
     first.wait_sh(
         "the rotation to wait only for h3",
         TIMEOUT,
         "shoal cluster status | grep 'step 1 of 2.*waiting for h3$'",
     )?;
+
+    // h3 returns, and the rotation finishes. Then rotate once more.
     third.sh("systemctl start shoal-manager && systemctl start shoal-agent")?;
     first.wait_sh(
         "the rotation to finish",
@@ -121,12 +133,14 @@ fn ca_rotation_waits_for_an_offline_host_and_restarts_no_task() -> Result<()> {
     assert_rejected(
         first,
         &as_operator("stolen", "node ls"),
-        6,
+        NO_MANAGER,
         "missed a root rotation",
     )?;
+
+    // The daemons restart with the new root, and no task was replaced.
     wait_for_single_root(&cluster)?;
     third.sh("systemctl restart shoal-agent")?;
-    restart(third, "running")?;
+    restart_manager(third, "running")?;
     cluster.ok(&format!("{CREATE} --name everywhere --mode global shoal/idle:1"))?;
     cluster.wait_running("everywhere", 3, TIMEOUT)?;
     assert_eq!(ids(&cluster.running("idle")), tasks);
@@ -137,52 +151,66 @@ fn ca_rotation_waits_for_an_offline_host_and_restarts_no_task() -> Result<()> {
 fn autolock_blocks_the_manager_but_not_its_agent() -> Result<()> {
     let cluster = cluster(0)?;
     let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
-    assert_rejected(first, "shoal cluster unlock-key --rotate", 1, "--autolock")?;
+    assert_rejected(first, "shoal cluster unlock-key --rotate", FAILURE, "--autolock")?;
     let output = cluster.ok("cluster update --autolock")?;
-    let old = cluster.ok("cluster unlock-key --quiet")?;
-    assert!(output.contains(&old), "{output}");
-    wait_key_file(second, "!")?;
-    restart(second, "locked")?;
+    let old_key = cluster.ok("cluster unlock-key --quiet")?;
+    assert!(output.contains(&old_key), "{output}");
+    wait_key_file_removed(second)?;
+    restart_manager(second, "locked")?;
     let token = cluster.ok("cluster join-token worker --quiet")?;
     let join = format!("shoal-agent join {} --token {token}", first.address());
     for (command, code) in [
-        ("shoal node ls", 6),
-        ("shoal-manager init --reset", 1),
-        (&join, 1),
+        ("shoal node ls", NO_MANAGER),
+        ("shoal-manager init --reset", FAILURE),
+        (&join, FAILURE),
     ] {
         assert_rejected(second, command, code, "shoal-manager unlock")?;
     }
-    let new = cluster.ok("cluster unlock-key --rotate --quiet")?;
-    assert_rejected(second, &unlock("SWMKEY-1-abc"), 1, "not an unlock key")?;
-    assert_rejected(second, &unlock(&new), 1, "use the previous key")?;
-    let sum = "sha256sum </var/lib/shoal/manager/key";
-    let changed = || {
+
+    // The unlock key is rotated while h2 is locked, so h2 needs the old key once more.
+    let new_key = cluster.ok("cluster unlock-key --rotate --quiet")?;
+    assert_rejected(
+        second,
+        &unlock_command("SWMKEY-1-abc"),
+        FAILURE,
+        "not an unlock key",
+    )?;
+    assert_rejected(second, &unlock_command(&new_key), FAILURE, "use the previous key")?;
+    let checksum = "sha256sum </var/lib/shoal/manager/key";
+    // Returns a command that succeeds once the manager's data key file differs from its present content.
+    let key_file_change_check = || {
         second
-            .sh(sum)
-            .map(|before| format!("test \"$({sum})\" != '{before}'"))
+            .sh(checksum)
+            .map(|before| format!("test \"$({checksum})\" != '{before}'"))
     };
-    let rotated = changed()?;
-    second.sh(&unlock(&old))?;
-    second.wait_sh("the manager to switch to the new unlock key", TIMEOUT, &rotated)?;
+    let has_new_key = key_file_change_check()?;
+    second.sh(&unlock_command(&old_key))?;
+    second.wait_sh(
+        "the manager to switch to the new unlock key",
+        TIMEOUT,
+        &has_new_key,
+    )?;
     second.sh(&join)?;
     assert_eq!(cluster.list("node ls")?.len(), 3, "expected one node per host");
     // Renewing the certificate must not write the key in plaintext.
     cluster.ok("cluster ca --rotate --force")?;
-    restart(second, "locked")?;
-    wait_key_file(second, "!")?;
+    restart_manager(second, "locked")?;
+    wait_key_file_removed(second)?;
     second.sh("systemctl restart shoal-agent")?;
     second.wait_sh(
         "the agent's session",
         TIMEOUT,
         "shoal-agent status | grep '^agent running'",
     )?;
-    assert_rejected(second, &unlock(&old), 1, "wrong unlock key")?;
-    let unlocked = changed()?;
-    second.sh(&unlock(&new))?;
+    assert_rejected(second, &unlock_command(&old_key), FAILURE, "wrong unlock key")?;
+
+    // Disable autolock.
+    let has_no_lock = key_file_change_check()?;
+    second.sh(&unlock_command(&new_key))?;
     cluster.ok("cluster update --autolock=false")?;
-    second.wait_sh("autolock to be disabled", TIMEOUT, &unlocked)?;
-    wait_key_file(second, "")?;
-    restart(second, "running")
+    second.wait_sh("autolock to be disabled", TIMEOUT, &has_no_lock)?;
+    wait_key_file_restored(second)?;
+    restart_manager(second, "running")
 }
 
 #[test]
@@ -195,20 +223,30 @@ fn recovery_keeps_unknown_tasks_running_until_purged() -> Result<()> {
     let tasks = ids(&cluster.running("known"));
     cluster.ok("cluster update --autolock")?;
     let key = cluster.ok("cluster unlock-key --quiet")?;
-    wait_key_file(first, "!")?;
-    assert_rejected(first, "shoal-manager recover --force", 1, "which is a quorum")?;
-    restart(first, "locked")?;
-    second.sh(&create("unheard"))?;
+    wait_key_file_removed(first)?;
+    assert_rejected(
+        first,
+        "shoal-manager recover --force",
+        FAILURE,
+        "which is a quorum",
+    )?;
+
+    // h1 is locked and misses the service `unknown`, although its agent starts the task. Then the other two
+    // managers are lost, and h1 recovers alone.
+    restart_manager(first, "locked")?;
+    second.sh(&create("unknown"))?;
     third.power_off()?;
     second.sh("systemctl stop shoal-manager")?;
-    first.sh(&unlock(&key))?;
-    assert_rejected(first, "shoal-manager recover", 1, "which is unreachable")?;
+    first.sh(&unlock_command(&key))?;
+    assert_rejected(first, "shoal-manager recover", FAILURE, "which is unreachable")?;
     first.sh("shoal-manager recover --force")?;
     assert_eq!(cluster.list("service ls")?.len(), 1);
     first.sh("shoal cluster status | grep -E '^node +h3 +(unknown|down)'")?;
+
+    // The unknown task is reported, and keeps running until the purge.
     let is_reported =
         "shoal cluster status 2>&1 | grep 'h1 has tasks that were known only to the lost managers'";
-    let stray = "docker ps --quiet --filter label=com.docker.swarm.service.name=unheard | grep .";
+    let stray = "docker ps --quiet --filter label=com.docker.swarm.service.name=unknown | grep .";
     first.wait_sh("the unknown task to be reported", TIMEOUT, is_reported)?;
     first.sh("systemctl restart shoal-agent")?;
     first.sh(&create("later"))?;
@@ -223,12 +261,12 @@ fn recovery_keeps_unknown_tasks_running_until_purged() -> Result<()> {
     // A manager that the recovery removed restarts, learns of its removal, and can be promoted again.
     second.sh("systemctl start shoal-manager")?;
     wait_state(second, "locked")?;
-    second.sh(&unlock(&key))?;
+    second.sh(&unlock_command(&key))?;
     wait_state(second, "waiting")?;
     cluster.ok("node rm --force h3")?;
     first.wait_sh("a second manager", TIMEOUT, "shoal node promote h2")?;
     wait_state(second, "running")?;
-    wait_key_file(second, "!")?;
+    wait_key_file_removed(second)?;
     assert_eq!(ids(&cluster.running("known")), tasks);
     Ok(())
 }

@@ -18,6 +18,7 @@ mod dual_stack;
 mod encrypted;
 mod end_to_end;
 mod engine;
+mod exit_code;
 mod firewall;
 mod first_request;
 mod flags;

@@ -29,8 +29,8 @@ fn membership_changes_work_when_every_data_directory_is_a_mount_point() -> Resul
 
     first.wait_sh("the demotion", TIMEOUT, "shoal node demote h2")?;
     wait_for_state(second, "waiting")?;
-    let left = second.sh("cd /var/lib/shoal/manager && find . -mindepth 1 | sort")?;
-    assert_eq!(left, "./lost+found\n./snapshots\n./snapshots/lost+found");
+    let remaining = second.sh("cd /var/lib/shoal/manager && find . -mindepth 1 | sort")?;
+    assert_eq!(remaining, "./lost+found\n./snapshots\n./snapshots/lost+found");
     assert_eq!(second.sh("stat -c %a /var/lib/shoal/manager")?, "700");
 
     first.wait_sh("the promotion", TIMEOUT, "shoal node promote h2")?;
@@ -68,6 +68,7 @@ fn the_sandboxed_manager_uses_the_data_directory_from_its_environment_file() -> 
     ))?;
     host.sh("test -s /home/operator/shoal/manager/log.redb && test ! -e /var/lib/shoal/manager")?;
 
+    // Autolock works in that directory too.
     host.sh("shoal cluster update --autolock")?;
     let key = host.sh("shoal cluster unlock-key --quiet")?;
     let locked = "test ! -e /home/operator/shoal/identity/manager.key";
@@ -103,6 +104,7 @@ fn the_journal_filters_the_logs_of_both_daemons_by_priority() -> Result<()> {
         let warnings = host.sh(&format!("{journal} -p warning"))?;
         assert!(!warnings.contains("INFO"), "{warnings}");
 
+        // `JOURNAL_STREAM` does not match this pipe, so the log lines start with a timestamp.
         let piped = host.exec(&format!(
             "JOURNAL_STREAM=1:1 shoal-{daemon} run --data-dir /dev/null/shoal"
         ))?;

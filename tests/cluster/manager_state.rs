@@ -6,6 +6,8 @@ use std::time::Duration;
 use shoal_tests::bed::{Bed, Host, Output, Result, image, wait_for};
 use shoal_tests::cluster::Cluster;
 
+use crate::exit_code::FAILURE;
+
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Content of a secret. It must not appear on any disk.
 const SECRET: &str = "correct-horse-battery-staple-4711";
@@ -32,6 +34,7 @@ fn followers_serve_requests_catch_up_and_encrypt_secrets() -> Result<()> {
     ))?;
     check_requests_through_each_manager(&cluster)?;
 
+    // A follower that misses five entries catches up from the log.
     let leader = cluster.leader()?;
     let lagging = cluster.bed.host(leader % 3 + 1);
     let leader_host = cluster.bed.host(leader);
@@ -45,6 +48,7 @@ fn followers_serve_requests_catch_up_and_encrypt_secrets() -> Result<()> {
         "a snapshot was sent for only five entries"
     );
 
+    // A follower that misses compacted entries catches up from a snapshot.
     let last_index = raft_metric(lagging, "last_index")?;
     lagging.sh("systemctl stop shoal-manager")?;
     let write = format!(
@@ -69,6 +73,7 @@ fn followers_serve_requests_catch_up_and_encrypt_secrets() -> Result<()> {
         "the follower caught up without a snapshot"
     );
     let names = lagging.sh("shoal --stale config ls --format json")?;
+    // One config through each manager, the five small ones and the large ones.
     assert_eq!(names.lines().count(), 3 + 5 + LARGE_CONFIGS, "{names}");
 
     assert_no_secret_on_disk(&cluster)
@@ -89,11 +94,11 @@ fn check_requests_through_each_manager(cluster: &Cluster) -> Result<()> {
         );
         // `service create` uses a watch to wait for the task. The container prints the line that `service
         // logs` must return.
-        let create = format!("shoal service create --name say-{name} --no-resolve-image shoal/web:1");
-        host.sh(&format!("{create} sh -c 'echo said-by-{name}; exec web'"))?;
-        let grep_logs = format!("shoal service logs say-{name} 2>&1 | grep said-by-{name}");
+        let create = format!("shoal service create --name echo-{name} --no-resolve-image shoal/web:1");
+        host.sh(&format!("{create} sh -c 'echo printed-by-{name}; exec web'"))?;
+        let grep_logs = format!("shoal service logs echo-{name} 2>&1 | grep printed-by-{name}");
         host.wait_sh("the line in the logs", TIMEOUT, &grep_logs)?;
-        host.sh(&format!("shoal service rm say-{name}"))?;
+        host.sh(&format!("shoal service rm echo-{name}"))?;
     }
     Ok(())
 }
@@ -178,8 +183,8 @@ fn a_full_disk_blocks_only_writes(cluster: &Cluster) -> Result<()> {
 
     let full = cluster.leader()?;
     fill_disk(cluster.bed.host(full))?;
-    let next = cluster.leader_excluding(full)?;
-    check_full_leader(cluster, full, next)?;
+    let new_leader = cluster.leader_excluding(full)?;
+    check_full_leader(cluster, full, new_leader)?;
     check_all_disks_full(cluster, full)?;
     assert_eq!(
         cluster.wait_running("web", 3, TIMEOUT)?,
@@ -199,7 +204,7 @@ fn fill_disk(host: &Host) -> Result<String> {
 
 /// The full manager frees its reserve and another becomes the leader. Writes still succeed through any
 /// manager, and the full one still serves stale reads.
-fn check_full_leader(cluster: &Cluster, full: usize, next: usize) -> Result<()> {
+fn check_full_leader(cluster: &Cluster, full: usize, new_leader: usize) -> Result<()> {
     let host = cluster.bed.host(full);
     host.wait_sh(
         "the disk reserve to be released",
@@ -207,7 +212,7 @@ fn check_full_leader(cluster: &Cluster, full: usize, next: usize) -> Result<()> 
         "! [ -e /var/lib/shoal/manager/reserve ]",
     )?;
     host.sh("shoal config create while-full /etc/hostname")?;
-    cluster.bed.host(next).wait_sh(
+    cluster.bed.host(new_leader).wait_sh(
         "the full disk to reduce the fault tolerance",
         TIMEOUT,
         "shoal cluster status | grep 'tolerates 0 failures'",
@@ -226,15 +231,20 @@ fn check_full_leader(cluster: &Cluster, full: usize, next: usize) -> Result<()> 
     let is_reported = format!("shoal cluster status 2>&1 | grep 'the disk of manager h{full} '");
     cluster
         .bed
-        .host(next)
+        .host(new_leader)
         .wait_sh("the status to report the full disk", TIMEOUT, &is_reported)
         .map(drop)
 }
 
 /// Writes are rejected with the path and the missing bytes, and stale reads still work. The cluster recovers
 /// automatically once space is freed.
-fn check_all_disks_full(cluster: &Cluster, first: usize) -> Result<()> {
-    for host in cluster.bed.hosts().iter().filter(|host| host.number() != first) {
+fn check_all_disks_full(cluster: &Cluster, already_full: usize) -> Result<()> {
+    for host in cluster
+        .bed
+        .hosts()
+        .iter()
+        .filter(|host| host.number() != already_full)
+    {
         fill_disk(host)?;
     }
     for host in cluster.bed.hosts() {
@@ -278,7 +288,7 @@ fn check_all_disks_full(cluster: &Cluster, first: usize) -> Result<()> {
 }
 
 fn assert_rejected(out: &Output, expected: &[&str]) {
-    assert_eq!(out.code, Some(1), "{}", out.text());
+    assert_eq!(out.code, Some(FAILURE), "{}", out.text());
     for fragment in expected {
         assert!(
             out.text().contains(fragment),
@@ -296,6 +306,7 @@ fn a_corrupt_log_is_rejected_with_remedies(cluster: &Cluster) -> Result<()> {
     let leader = cluster.bed.host(cluster.leader()?);
     let damaged = cluster.bed.host(leader.number() % 3 + 1);
     let (log, name) = ("/var/lib/shoal/manager/log.redb", damaged.name());
+    // Overwrite parts of six pages of the log with random bytes, and record the checksum of the result.
     damaged.sh(&format!(
         "systemctl stop shoal-manager; for at in 5 9 13 17 21 25; do \
          head -c 500 /dev/urandom | dd of={log} bs=1 seek=$((at * 4096)) conv=notrunc; done; sha256sum {log} > sum"

@@ -30,12 +30,15 @@ fn init_and_join_are_idempotent() -> Result<()> {
 
 #[test]
 fn a_token_of_another_cluster_is_rejected() -> Result<()> {
-    let one = Cluster::new(1, 1)?;
-    let (here, other) = (Cluster::new(1, 1)?, one.ok("cluster join-token worker --quiet")?);
-    let host = here.bed.host(1);
-    let out = host.exec(&format!("shoal-agent join 10.99.0.1:{PORT} --token {other}"))?;
+    let other_cluster = Cluster::new(1, 1)?;
+    let cluster = Cluster::new(1, 1)?;
+    let other_token = other_cluster.ok("cluster join-token worker --quiet")?;
+    let host = cluster.bed.host(1);
+    let out = host.exec(&format!(
+        "shoal-agent join 10.99.0.1:{PORT} --token {other_token}"
+    ))?;
     assert!(!out.success(), "{}", out.text());
-    let id = here.ok("cluster status --format json")?;
+    let id = cluster.ok("cluster status --format json")?;
     let id: serde_json::Value = serde_json::from_str(&id).expect("status is JSON");
     assert!(
         out.text().contains(id["ID"].as_str().expect("an id")),
@@ -52,44 +55,52 @@ fn invalid_tokens_are_rejected_with_the_reason() -> Result<()> {
     let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
     let token = |role: &str| cluster.ok(&format!("cluster join-token {role} --quiet"));
     let expiring = token("manager --one-use --valid 1s")?;
-    let begun = Instant::now();
-    let (old, manager) = (token("worker")?, token("manager")?);
-    let new = token("worker --rotate")?;
-    assert_ne!(old, new);
+    let issued_at = Instant::now();
+    let (rotated, manager_token) = (token("worker")?, token("manager")?);
+    let current = token("worker --rotate")?;
+    assert_ne!(rotated, current);
     let join = |host: &Host, daemon: &str, token: &str| join_with(&cluster, host, daemon, token);
-    let once = token("worker --one-use")?;
-    join(first, "shoal-agent", &once)?.ok()?;
+    let one_use = token("worker --one-use")?;
+    join(first, "shoal-agent", &one_use)?.ok()?;
     wait_for("the short-lived token to expire", TIMEOUT, || {
-        let age = begun.elapsed();
+        let age = issued_at.elapsed();
         if age > Duration::from_millis(1_200) {
             Ok(())
         } else {
             Err(format!("{age:?}"))
         }
     })?;
-    let damaged = &new[..new.len() - 3];
+    let truncated = &current[..current.len() - 3];
     let (agent, manager_daemon) = ("shoal-agent", "shoal-manager");
-    for (daemon, wrong, expected) in [
+    for (daemon, bad_token, expected) in [
         (
             agent,
-            old.as_str(),
+            rotated.as_str(),
             "was rotated, or was not issued by this cluster",
         ),
         (agent, "SHOAL-1-nonsense", "not a join token: expected SHOAL-1-"),
         (agent, "SWMTKN-1-2-3", "this is a docker swarm token"),
         (
             agent,
-            damaged,
+            truncated,
             "the join token's secret is malformed: check that the whole token was copied",
         ),
-        (agent, &manager, "print it with `shoal cluster join-token worker`"),
+        (
+            agent,
+            &manager_token,
+            "print it with `shoal cluster join-token worker`",
+        ),
         (
             manager_daemon,
-            &new,
+            &current,
             "this is the worker token, but the manager token is required",
         ),
-        (agent, &once, "the one-use join token was already used "),
-        (agent, &once, "with `shoal cluster join-token worker --one-use`"),
+        (agent, &one_use, "the one-use join token was already used "),
+        (
+            agent,
+            &one_use,
+            "with `shoal cluster join-token worker --one-use`",
+        ),
         (manager_daemon, &expiring, "the one-use join token expired "),
         (
             manager_daemon,
@@ -97,16 +108,16 @@ fn invalid_tokens_are_rejected_with_the_reason() -> Result<()> {
             "with `shoal cluster join-token manager --one-use`",
         ),
     ] {
-        let out = join(second, daemon, wrong)?;
+        let out = join(second, daemon, bad_token)?;
         assert_eq!(out.code, Some(1), "{expected}: {}", out.text());
         assert!(out.stderr.contains(expected), "{expected}: {}", out.text());
         assert!(
-            !out.text().contains(wrong),
+            !out.text().contains(bad_token),
             "the output contains the token: {}",
             out.text()
         );
     }
-    join(second, "shoal-agent", &new)?.ok()?;
+    join(second, "shoal-agent", &current)?.ok()?;
     cluster.wait_ready(2)
 }
 
@@ -141,8 +152,10 @@ fn a_forcibly_removed_node_cleans_up_and_cannot_return() -> Result<()> {
     )?;
     assert_eq!(cluster.list("node ls")?.len(), 2);
     // systemd must not restart a removed agent in a loop.
-    let state = "systemctl show -p NRestarts --value shoal-agent";
-    let restarts = third.sh(state)?;
+    let count_restarts = "systemctl show -p NRestarts --value shoal-agent";
+    let restarts = third.sh(count_restarts)?;
+
+    // A node that is removed while unplugged cleans up when it reconnects.
     cluster.bed.host(2).unplug()?;
     cluster.ok("node rm --force h2")?;
     cluster.bed.host(2).plug()?;
@@ -154,7 +167,7 @@ fn a_forcibly_removed_node_cleans_up_and_cannot_return() -> Result<()> {
     let reconnected = "the reconnected node's containers and secrets to be deleted";
     cluster.bed.host(2).wait_sh(reconnected, TIMEOUT, IS_CLEAN)?;
     assert_eq!(
-        third.sh(state)?,
+        third.sh(count_restarts)?,
         restarts,
         "the removed node's agent is in a restart loop"
     );
@@ -180,7 +193,7 @@ fn a_removal_drains_first_and_revokes_at_once() -> Result<()> {
         cluster
             .wait_running("web", 2, TIMEOUT)?
             .iter()
-            .all(|one| one.host == 1)
+            .all(|task| task.host == 1)
     );
     second.wait_sh(
         "containers, networks and secrets to be removed",
@@ -189,8 +202,9 @@ fn a_removal_drains_first_and_revokes_at_once() -> Result<()> {
     )?;
     second.wait_sh("the agent to exit", TIMEOUT, "! systemctl is-active shoal-agent")?;
     // Restoring a backup of the disk does not restore the membership.
-    second
-        .sh("rm -rf /var/lib/shoal/* && cp -a /root/kept/. /var/lib/shoal/ && systemctl start shoal-agent")?;
+    second.sh(
+        "rm -rf /var/lib/shoal/* && cp -a /root/data-copy/. /var/lib/shoal/ && systemctl start shoal-agent",
+    )?;
     let log = wait_rejected(second)?;
     assert!(
         log.contains("the certificate's holder is no longer a cluster member") || log.contains("was removed"),
@@ -204,7 +218,7 @@ fn a_removal_drains_first_and_revokes_at_once() -> Result<()> {
         TIMEOUT,
         "shoal-agent status | grep -q waiting",
     )?;
-    second.sh(&join(&cluster, "worker")?)?;
+    second.sh(&join_command(&cluster, "worker")?)?;
     cluster.wait_ready(2)
 }
 
@@ -231,7 +245,7 @@ fn a_node_that_leaves_cleans_up_and_can_rejoin() -> Result<()> {
         "{}",
         out.text()
     );
-    second.sh(&join(&cluster, "worker")?)?;
+    second.sh(&join_command(&cluster, "worker")?)?;
     cluster.wait_running("web", 2, TIMEOUT)?;
     check_forced_leave(&cluster)
 }
@@ -290,7 +304,8 @@ fn check_forced_leave(cluster: &Cluster) -> Result<()> {
         ))?;
     }
     second.plug()?;
-    second.sh("systemctl stop shoal-agent; rm -rf /var/lib/shoal/*; cp -a /root/kept/. /var/lib/shoal/")?;
+    second
+        .sh("systemctl stop shoal-agent; rm -rf /var/lib/shoal/*; cp -a /root/data-copy/. /var/lib/shoal/")?;
     second.sh("systemctl start shoal-agent || true")?;
     let log = wait_rejected(second)?;
     assert!(
@@ -301,7 +316,7 @@ fn check_forced_leave(cluster: &Cluster) -> Result<()> {
 }
 
 /// Copies the data directory. Callers retry it, because the running agent may replace a file during the copy.
-const COPY_DATA_DIR: &str = "rm -rf /root/kept && cp -a /var/lib/shoal /root/kept";
+const COPY_DATA_DIR: &str = "rm -rf /root/data-copy && cp -a /var/lib/shoal /root/data-copy";
 
 /// Succeeds if the host has none of the cluster's containers, networks, secrets, routing rules or nftables
 /// objects.
@@ -310,7 +325,7 @@ const IS_CLEAN: &str = "[ -z \"$(docker ps -aq -f label=io.shoal.cluster)$(docke
                             ip -6 rule; } | grep 'proto 171' && ! nft list ruleset | grep -i shoal";
 
 /// Returns the command that joins a host's agent or manager to the cluster.
-fn join(cluster: &Cluster, role: &str) -> Result<String> {
+fn join_command(cluster: &Cluster, role: &str) -> Result<String> {
     let token = cluster.ok(&format!("cluster join-token {role} --quiet"))?;
     let daemon = if role == "worker" {
         "shoal-agent"
@@ -376,10 +391,11 @@ fn a_cloned_host_joins_after_the_printed_remedy() -> Result<()> {
         TIMEOUT,
         "shoal-agent status | grep -q waiting",
     )?;
-    let error = second.expect_failure(&join(&cluster, "worker")?)?;
+    let error = second.expect_failure(&join_command(&cluster, "worker")?)?;
     assert!(error.contains("so it is a clone"), "{error}");
+    // Run the command that the error quotes in backticks.
     second.sh(error.split('`').nth(1).expect("the error contains a command"))?;
-    let out = second.exec(&join(&cluster, "worker")?)?;
+    let out = second.exec(&join_command(&cluster, "worker")?)?;
     assert!(
         out.success() && out.stderr.contains("has the hostname h1 too"),
         "{}",
@@ -418,8 +434,12 @@ fn a_copied_identity_is_rejected_with_both_addresses() -> Result<()> {
     }
     second.sh("systemctl start shoal-agent")?;
     let log = "journalctl --merge -u shoal-agent -o cat";
-    let both = format!("{log} | grep {} | grep -q {}", first.address(), second.address());
-    second.wait_sh("the error to contain both addresses", TIMEOUT, &both)?;
+    let has_both_addresses = format!("{log} | grep {} | grep -q {}", first.address(), second.address());
+    second.wait_sh(
+        "the error to contain both addresses",
+        TIMEOUT,
+        &has_both_addresses,
+    )?;
     // The original node is unaffected.
     cluster.wait_ready(1)?;
     // With a different machine id, the agent rejects the copied identity before it contacts a manager.
@@ -452,8 +472,8 @@ fn promotion_needs_a_waiting_manager_daemon() -> Result<()> {
         if voters == 3 { Ok(()) } else { Err(text) }
     })?;
     // The first agent must learn of the new managers, although its session began when there was only one.
-    let newest = cluster.bed.host(3).address();
-    let is_stored = format!("grep -qF {newest}: /var/lib/shoal/identity/cluster.json");
+    let h3_address = cluster.bed.host(3).address();
+    let is_stored = format!("grep -qF {h3_address}: /var/lib/shoal/identity/cluster.json");
     first.wait_sh(
         "the first host to store the other managers' addresses",
         TIMEOUT,
@@ -470,8 +490,8 @@ fn promotion_needs_a_waiting_manager_daemon() -> Result<()> {
     let third = cluster.bed.host(3);
     third.sh("systemctl stop shoal-manager shoal-agent")?;
     third.sh("systemctl start shoal-agent")?;
-    let begun = "journalctl -u shoal-agent --invocation 0 | grep -q 'session started'";
-    third.wait_sh("an agent session without a standby manager", TIMEOUT, begun)?;
+    let has_session = "journalctl -u shoal-agent --invocation 0 | grep -q 'session started'";
+    third.wait_sh("an agent session without a standby manager", TIMEOUT, has_session)?;
     let out = cluster.shoal("node promote h3")?;
     assert!(
         out.text().contains("no standby shoal-manager is running"),

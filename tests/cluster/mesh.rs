@@ -12,6 +12,8 @@ use std::time::Duration;
 use shoal_tests::bed::{Bed, Host, Result, image, wait_for};
 use shoal_tests::cluster::Cluster;
 
+use crate::exit_code::FAILURE;
+
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A host outside the cluster, used as an external client and server.
 const EXTERNAL_HOST: usize = 4;
@@ -21,13 +23,12 @@ const EXTERNAL_HOST: usize = 4;
 const REQUESTS: usize = 24;
 /// Request timeout in milliseconds. It is generous because all hosts and clients share one machine.
 const WAIT_MS: u32 = 6_000;
-/// Each service's name, networks in command-line order, and published port. `aa` and `bb` are internal
-/// networks.
+/// Each service's name, networks in command-line order, and published port.
 const SERVICES: [(&str, [&str; 2], u16); 4] = [
-    ("forth", ["alpha", "omega"], 9001),
-    ("back", ["omega", "alpha"], 9002),
-    ("mixed", ["aa", "omega"], 9003),
-    ("hidden", ["bb", "aa"], 9004),
+    ("alpha-omega", ["alpha", "omega"], 9001),
+    ("omega-alpha", ["omega", "alpha"], 9002),
+    ("mixed", ["internal-a", "omega"], 9003),
+    ("internal-only", ["internal-b", "internal-a"], 9004),
 ];
 
 /// Returns the names of the containers that sent these `shoal/traffic` responses.
@@ -111,7 +112,12 @@ fn cluster() -> Result<Cluster> {
     let bed = Bed::new(EXTERNAL_HOST)?;
     image::load(bed.hosts())?;
     let cluster = Cluster::form_with(bed, 1, EXTERNAL_HOST - 1)?;
-    for network in ["--attachable alpha", "omega", "--internal aa", "--internal bb"] {
+    for network in [
+        "--attachable alpha",
+        "omega",
+        "--internal internal-a",
+        "--internal internal-b",
+    ] {
         cluster.ok(&format!("network create {network}"))?;
     }
     for (name, networks, port) in SERVICES {
@@ -125,13 +131,14 @@ fn cluster() -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn create(cluster: &Cluster, name: &str, networks: &[&str], rest: &str) -> Result<()> {
+/// Creates a `shoal/traffic` service with two tasks on different nodes.
+fn create(cluster: &Cluster, name: &str, networks: &[&str], flags: &str) -> Result<()> {
     let networks = networks.iter().fold(String::new(), |mut text, network| {
         write!(text, "--network {network} ").expect("writing to a String cannot fail");
         text
     });
     cluster.ok(&format!(
-        "service create --name {name} --replicas 2 --replicas-max-per-node 1 {networks} --no-resolve-image {rest} \
+        "service create --name {name} --replicas 2 --replicas-max-per-node 1 {networks} --no-resolve-image {flags} \
          shoal/traffic:1"
     ))?;
     Ok(())
@@ -156,9 +163,9 @@ fn published_ports_reach_tasks_on_any_network(cluster: &Cluster) -> Result<()> {
     // Throughout the test, a standalone container sends requests to a service on its network.
     let run = cluster.bed.host(2).docker_run_prefix("alpha")?;
     let mut standalone = cluster.bed.host(2).spawn(&format!(
-        "exec {run} --name lone --volume /tmp/enough:/enough shoal/traffic:1 \
-         traffic ask --tcp forth:9000 --pause 20 --fresh yes --wait {WAIT_MS} --until /enough/now \
-         >/tmp/by_hand"
+        "exec {run} --name standalone --volume /tmp/stop:/stop shoal/traffic:1 \
+         traffic ask --tcp alpha-omega:9000 --pause 20 --fresh yes --wait {WAIT_MS} --until /stop/now \
+         >/tmp/responses"
     ))?;
     for (name, _, port) in SERVICES {
         wait_all_nodes_route(cluster, port, 2)?;
@@ -167,9 +174,9 @@ fn published_ports_reach_tasks_on_any_network(cluster: &Cluster) -> Result<()> {
     cluster
         .bed
         .host(2)
-        .sh("mkdir -p /tmp/enough; touch /tmp/enough/now")?;
+        .sh("mkdir -p /tmp/stop; touch /tmp/stop/now")?;
     standalone.wait().expect("the container exits");
-    let output = cluster.bed.host(2).sh("cat /tmp/by_hand")?;
+    let output = cluster.bed.host(2).sh("cat /tmp/responses")?;
     assert!(
         responders(&output).len() == 2 && !output.contains("lost"),
         "{output}"
@@ -215,7 +222,7 @@ fn internal_networks_have_no_outbound_access(cluster: &Cluster) -> Result<()> {
     let mut server = external.spawn(&format!("exec {} serve --tcp 9999", traffic.display()))?;
     let target = format!("{}:9999", external.address());
     wait_until("the external server to respond", || responds(external, &target))?;
-    for (service, reaches) in [("forth", true), ("mixed", true), ("hidden", false)] {
+    for (service, reaches) in [("alpha-omega", true), ("mixed", true), ("internal-only", false)] {
         let host = host_running(cluster, service)?;
         let inside = format!(
             "docker exec {} traffic ask --tcp {target} --count 1 --wait {WAIT_MS} || true",
@@ -234,11 +241,11 @@ fn internal_networks_have_no_outbound_access(cluster: &Cluster) -> Result<()> {
 }
 
 fn a_changed_default_route_is_reported(cluster: &Cluster) -> Result<()> {
-    let host = host_running(cluster, "forth")?;
-    let id = container(host, "forth")?;
+    let host = host_running(cluster, "alpha-omega")?;
+    let id = container(host, "alpha-omega")?;
     let wait_reported = |message: &'static str| {
         wait_until(&format!("`{message}` to be reported"), || {
-            Ok(cluster.ok("service ps --no-trunc forth")?.contains(message))
+            Ok(cluster.ok("service ps --no-trunc alpha-omega")?.contains(message))
         })
     };
     let pid = host.sh(&format!("docker inspect --format '{{{{.State.Pid}}}}' {id}"))?;
@@ -250,7 +257,7 @@ fn a_changed_default_route_is_reported(cluster: &Cluster) -> Result<()> {
     host.sh(&format!("{inside} ip route replace {before}"))?;
     wait_until("the problem to be cleared", || {
         Ok(!cluster
-            .ok("service ps --no-trunc forth")?
+            .ok("service ps --no-trunc alpha-omega")?
             .contains("published ports cannot"))
     })
 }
@@ -295,39 +302,39 @@ fn an_update_may_change_the_networks(cluster: &Cluster) -> Result<()> {
 }
 
 fn a_port_bound_to_an_address_listens_only_there(cluster: &Cluster) -> Result<()> {
-    let chosen = cluster.bed.host(2);
+    let bound_host = cluster.bed.host(2);
     let file = format!(
         "services:\n  web:\n    image: shoal/traffic:1\n    networks: [default]\n    \
          ports: [\"127.0.0.1:9010:9000\", \"{}:9011:9000\"]\n    deploy: {{replicas: 2}}\n",
-        chosen.address()
+        bound_host.address()
     );
     cluster.bed.host(1).put("/tmp/bound.yaml", file)?;
     cluster.ok("stack deploy --resolve-image never -c /tmp/bound.yaml bound")?;
     let external = cluster.bed.host(EXTERNAL_HOST);
-    let target = format!("{}:9011", chosen.address());
-    for host in [external, cluster.bed.host(1), chosen] {
+    let target = format!("{}:9011", bound_host.address());
+    for host in [external, cluster.bed.host(1), bound_host] {
         wait_routes_to(host, &target, 2)?;
     }
     for host in &cluster.bed.hosts()[..EXTERNAL_HOST - 1] {
         wait_routes_to(host, "127.0.0.1:9010", 2)?;
-        let own = host.address();
+        let address = host.address();
         assert!(
-            !responds(host, &format!("{own}:9010"))?,
-            "a port bound to 127.0.0.1 is reachable on {own}"
+            !responds(host, &format!("{address}:9010"))?,
+            "a port bound to 127.0.0.1 is reachable on {address}"
         );
         assert!(
-            !responds(external, &format!("{own}:9010"))?,
-            "a port bound to 127.0.0.1 is reachable on {own}"
+            !responds(external, &format!("{address}:9010"))?,
+            "a port bound to 127.0.0.1 is reachable on {address}"
         );
         assert!(
             !responds(host, "127.0.0.1:9011")?,
             "the port bound to {target} is reachable on 127.0.0.1 of {}",
             host.name()
         );
-        let elsewhere = host.number() != chosen.number();
+        let is_other_host = host.number() != bound_host.number();
         assert!(
-            !elsewhere || !responds(external, &format!("{own}:9011"))?,
-            "the port bound to {target} is reachable on {own}"
+            !is_other_host || !responds(external, &format!("{address}:9011"))?,
+            "the port bound to {target} is reachable on {address}"
         );
     }
     // A port bound to an address starts working as soon as a node gets that address.
@@ -335,12 +342,12 @@ fn a_port_bound_to_an_address_listens_only_there(cluster: &Cluster) -> Result<()
     cluster.ok(&format!(
         "{service} published=9012,target=9000,host_ip=10.99.0.77 shoal/traffic:1"
     ))?;
-    let second = cluster.bed.host(3);
-    second.sh("ip addr add 10.99.0.77/24 dev $(ip -o -4 addr show | awk '/10.99.0.13/ {print $2; exit}')")?;
+    let third = cluster.bed.host(3);
+    third.sh("ip addr add 10.99.0.77/24 dev $(ip -o -4 addr show | awk '/10.99.0.13/ {print $2; exit}')")?;
     wait_until("the new address to respond", || {
         responds(external, "10.99.0.77:9012")
     })?;
-    assert!(!responds(external, &format!("{}:9012", second.address()))?);
+    assert!(!responds(external, &format!("{}:9012", third.address()))?);
     Ok(())
 }
 
@@ -394,7 +401,7 @@ fn port_ranges_are_published(cluster: &Cluster) -> Result<()> {
     let refused = cluster.shoal(second)?;
     let message = "port 9100/tcp is already published by service range";
     assert!(
-        refused.code == Some(1) && refused.text().contains(message),
+        refused.code == Some(FAILURE) && refused.text().contains(message),
         "{}",
         refused.text()
     );

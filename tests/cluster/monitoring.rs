@@ -7,7 +7,7 @@ use shoal_tests::bed::{Result, rootfs};
 use shoal_tests::cluster::Cluster;
 use shoal_tests::guide;
 
-const SOON: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Prefixes of metrics released in 0.1.0. They keep their names, although `promtool` warns about some.
 const RELEASED: &str = "shoal_connections_turned_away|shoal_agent_";
@@ -17,6 +17,7 @@ fn the_service_down_alert_fires_and_resolves() -> Result<()> {
     let apps = rootfs::build("apps")?.join("apps");
     let cluster = Cluster::new(2, 1)?;
     let (manager, worker) = (cluster.bed.host(1), cluster.bed.host(2));
+    // Hosts have no internet access, so Debian's programs stand in for the upstream images.
     let import = |program: &str, image: &str| {
         format!(
             "docker import -c 'ENTRYPOINT [\"{program}\"]' {}/prometheus.tar {image}",
@@ -24,11 +25,11 @@ fn the_service_down_alert_fires_and_resolves() -> Result<()> {
         )
     };
     manager
-        .exec_with_timeout(SOON, &import("prometheus", "prom/prometheus:v3.5.0"))?
+        .exec_with_timeout(TIMEOUT, &import("prometheus", "prom/prometheus:v3.5.0"))?
         .ok()?;
     cluster.bed.on_all(|host| {
         host.exec_with_timeout(
-            SOON,
+            TIMEOUT,
             &import("prometheus-node-exporter", "prom/node-exporter:v1.9.1"),
         )?
         .ok()
@@ -55,12 +56,14 @@ fn the_service_down_alert_fires_and_resolves() -> Result<()> {
         )
     };
     for expression in [
+        // The manager, two agents and two node exporters.
         "count(up == 1) == 5",
         r#"shoal_task_memory_bytes{service="db"} > 0"#,
         r#"shoal_service_tasks_healthy{service="db"} == 1"#,
     ] {
-        manager.wait_sh(expression, SOON, &query(expression))?;
+        manager.wait_sh(expression, TIMEOUT, &query(expression))?;
     }
+    // The manager's and the agent's metrics leak no environment variable, and pass `promtool`'s lint.
     for port in [9601, 9602] {
         let page = format!("curl -sf http://{}:{port}/metrics", manager.address());
         assert!(!worker.sh(&page)?.contains("hunter2"));
@@ -71,13 +74,14 @@ fn the_service_down_alert_fires_and_resolves() -> Result<()> {
         );
     }
 
+    // Lose the node that holds the service's volume.
     let firing = query(r#"ALERTS{alertname="ShoalServiceDown", service="db", alertstate="firing"}"#);
     worker.power_off()?;
-    manager.wait_sh("the alert to fire", SOON, &firing)?;
+    manager.wait_sh("the alert to fire", TIMEOUT, &firing)?;
     worker.boot()?;
     manager.wait_sh(
         "the alert to resolve",
-        SOON,
+        TIMEOUT,
         &query(r#"absent(ALERTS{alertname="ShoalServiceDown"})"#),
     )?;
     Ok(())

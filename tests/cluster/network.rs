@@ -52,15 +52,18 @@ fn addresses(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
+/// Creates the server `web`, and the global services `client` on the same network and `isolated` on another.
 fn cluster() -> Result<Cluster> {
     let bed = Bed::new(4)?;
     image::load(bed.hosts())?;
     let cluster = Cluster::form_with(bed, 1, 3)?;
     cluster.ok("network create --attachable front")?;
     cluster.ok("network create --subnet 172.30.0.0/20 --gateway 172.30.0.2 --label colour=red back")?;
+    cluster.ok(
+        "service create --name client --mode global --network front --no-resolve-image shoal/traffic:1",
+    )?;
     cluster
-        .ok("service create --name ask --mode global --network front --no-resolve-image shoal/traffic:1")?;
-    cluster.ok("service create --name apart --mode global --network back --no-resolve-image shoal/idle:1")?;
+        .ok("service create --name isolated --mode global --network back --no-resolve-image shoal/idle:1")?;
     cluster.ok(
         "service create --name web --replicas 3 --replicas-max-per-node 1 --network front --no-resolve-image \
          -p 9000:9000 -p 9000:9000/udp shoal/traffic:1",
@@ -87,7 +90,7 @@ fn names_resolve(cluster: &Cluster) -> Result<()> {
     for host in HOSTS {
         let resolve = |name: &str, count: usize| {
             let command = format!("nslookup -type=a {name}");
-            let text = wait_for_output(cluster, (host, "ask"), &command, |text| {
+            let text = wait_for_output(cluster, (host, "client"), &command, |text| {
                 addresses(text).len() == count
             })?;
             Ok::<_, BedError>(addresses(&text))
@@ -105,10 +108,10 @@ fn names_resolve(cluster: &Cluster) -> Result<()> {
 fn every_task_is_reachable(cluster: &Cluster) -> Result<()> {
     for (host, protocol) in HOSTS.into_iter().flat_map(|host| [(host, "tcp"), (host, "udp")]) {
         // Send from another service, and from a task to its own service.
-        for from in ["ask", "web"] {
+        for from in ["client", "web"] {
             // A node may learn of a task shortly after its service has converged.
-            let all = "traffic ask --tcp web:9000 --count 30 --fresh yes --wait 700 || true";
-            wait_for_output(cluster, (host, from), all, |text| responders(text).len() == 3)?;
+            let warm_up = "traffic ask --tcp web:9000 --count 30 --fresh yes --wait 700 || true";
+            wait_for_output(cluster, (host, from), warm_up, |text| responders(text).len() == 3)?;
             let command =
                 format!("traffic ask --{protocol} web:9000 --count 60 --fresh yes --wait {WAIT_MS}");
             let text = exec_in(cluster, host, from, &command)?;
@@ -120,13 +123,13 @@ fn every_task_is_reachable(cluster: &Cluster) -> Result<()> {
 }
 
 fn networks_are_isolated(cluster: &Cluster) -> Result<()> {
-    let tasks = addresses(&exec_in(cluster, 1, "ask", "nslookup -type=a tasks.web")?);
-    let virtual_ip = addresses(&exec_in(cluster, 1, "ask", "nslookup -type=a web")?);
+    let tasks = addresses(&exec_in(cluster, 1, "client", "nslookup -type=a tasks.web")?);
+    let virtual_ip = addresses(&exec_in(cluster, 1, "client", "nslookup -type=a web")?);
     for address in tasks.iter().chain(&virtual_ip) {
         let text = exec_in(
             cluster,
             1,
-            "apart",
+            "isolated",
             &format!("nc -w 2 {address} 9000 </dev/null 2>/dev/null && echo open || echo shut"),
         )?;
         assert!(
@@ -134,7 +137,7 @@ fn networks_are_isolated(cluster: &Cluster) -> Result<()> {
             "{address} is reachable from another network: {text}"
         );
     }
-    let text = exec_in(cluster, 1, "apart", "nslookup -type=a web || echo unknown")?;
+    let text = exec_in(cluster, 1, "isolated", "nslookup -type=a web || echo unknown")?;
     assert!(text.contains("unknown"), "{text}");
     Ok(())
 }
@@ -237,7 +240,7 @@ fn a_standalone_container_reaches_services(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Commands that break a host's networking.
+/// Commands that break a host's networking. `shlvx` is Shoal's VXLAN device, and 171 marks its routes.
 const FAULTS: [&str; 6] = [
     "nft flush ruleset",
     "nft delete table ip shoal",
@@ -261,7 +264,7 @@ fn broken_networking_is_repaired(cluster: &Cluster) -> Result<()> {
 
 fn check_all_respond(cluster: &Cluster, host: &Host) -> std::result::Result<(), String> {
     let command = "traffic ask --tcp web:9000 --count 30 --fresh yes --wait 500";
-    let text = exec_in(cluster, host.number(), "ask", command).map_err(|e| e.to_string())?;
+    let text = exec_in(cluster, host.number(), "client", command).map_err(|e| e.to_string())?;
     let traffic = image::traffic().map_err(|e| e.to_string())?;
     let request = format!(
         "{} ask --tcp {}:9000 --count 30 --fresh yes --wait 500",
@@ -279,20 +282,20 @@ fn check_all_respond(cluster: &Cluster, host: &Host) -> std::result::Result<(), 
 /// virtual IP and the published port.
 fn connections_to_removed_tasks_do_not_hang(cluster: &Cluster) -> Result<()> {
     // The client's timeout is longer than the test's, so a reported loss cannot be a timeout.
-    let hold = "--pause 50 --wait 600000 --count 4000 >/tmp/held";
-    let filter = "label=com.docker.swarm.service.name=ask";
+    let long_run = "--pause 50 --wait 600000 --count 4000 >/tmp/held";
+    let filter = "label=com.docker.swarm.service.name=client";
     let internal = format!(
-        "exec docker exec $(docker ps --quiet --filter {filter} | head -n 1) traffic ask --tcp web:9000 {hold}"
+        "exec docker exec $(docker ps --quiet --filter {filter} | head -n 1) traffic ask --tcp web:9000 {long_run}"
     );
     let (traffic, entry) = (image::traffic()?, cluster.bed.host(1).address());
-    let external = format!("exec {} ask --tcp {entry}:9000 {hold}", traffic.display());
+    let external = format!("exec {} ask --tcp {entry}:9000 {long_run}", traffic.display());
     let clients = [
         (cluster.bed.host(1), internal),
         (cluster.bed.host(EXTERNAL_HOST), external),
     ];
-    let mut held = Vec::new();
+    let mut processes = Vec::new();
     for (host, run) in &clients {
-        held.push(host.spawn(run)?);
+        processes.push(host.spawn(run)?);
         host.wait_sh("a response", TIMEOUT, "grep -m 1 ' version ' /tmp/held")?;
     }
     cluster.ok("service scale web=0")?;
@@ -303,7 +306,7 @@ fn connections_to_removed_tasks_do_not_hang(cluster: &Cluster) -> Result<()> {
             "grep -m 1 ^lost /tmp/held",
         )?;
     }
-    for client in &mut held {
+    for client in &mut processes {
         client.kill().expect("the client is running or has exited");
         client.wait().expect("the client exits");
     }

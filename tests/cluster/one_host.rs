@@ -50,8 +50,8 @@ fn a_service_survives_daemon_restarts() -> Result<()> {
     );
 
     cluster.ok("service scale web=3")?;
-    let more = ids(&cluster.wait_running("web", 3, TIMEOUT)?);
-    assert!(more.is_superset(&ids(&first)), "scaling up replaced a task");
+    let scaled_up = ids(&cluster.wait_running("web", 3, TIMEOUT)?);
+    assert!(scaled_up.is_superset(&ids(&first)), "scaling up replaced a task");
     cluster.ok("service rm web")?;
     cluster.wait_running("web", 0, TIMEOUT)?;
     Ok(())
@@ -99,11 +99,11 @@ fn secrets_are_not_stored_in_plaintext() -> Result<()> {
     host.sh("printf %s correct-horse-battery | shoal secret create password -")?;
     cluster.ok("service create --name idle --no-resolve-image --secret password shoal/idle:1")?;
     let task = &cluster.wait_running("idle", 1, TIMEOUT)?[0];
-    let seen = host.sh(&format!(
+    let content = host.sh(&format!(
         "docker exec {} cat /run/secrets/password",
         task.container
     ))?;
-    assert_eq!(seen, "correct-horse-battery");
+    assert_eq!(content, "correct-horse-battery");
     for folder in [
         "/var/lib/shoal",
         "/var/lib/docker",

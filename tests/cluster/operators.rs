@@ -6,10 +6,10 @@ use std::time::Duration;
 use shoal_tests::bed::{Bed, Engine, Output, Result, image};
 use shoal_tests::cluster::Cluster;
 
-use crate::deploys::{assert_exit, write};
+use crate::deploys::write;
+use crate::exit_code::{CHECK_FAILED, DENIED, EXEC_FAILED, FAILURE, SUCCESS, USAGE, assert_exit};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
-const DENIED: i32 = 9;
 
 shoal_tests::scenarios!(
     access,
@@ -25,13 +25,13 @@ shoal_tests::scenarios!(
 
 /// Both Engine versions receive shipped images, and their archives differ.
 fn cluster() -> Result<Cluster> {
-    let bed = Bed::of(&[Engine::V20, Engine::V28, Engine::V20])?;
+    let bed = Bed::with_engines(&[Engine::V20, Engine::V28, Engine::V20])?;
     image::load(bed.hosts())?;
     Cluster::form(bed, 3)
 }
 
 /// Adds an operator and creates its context.
-fn add(cluster: &Cluster, name: &str, flags: &str) -> Result<()> {
+fn add_operator(cluster: &Cluster, name: &str, flags: &str) -> Result<()> {
     let token = cluster.ok(&format!("operator add {name} {flags} --quiet"))?;
     let manager = cluster.bed.host(1).address();
     run_as(
@@ -51,19 +51,21 @@ fn run_as(cluster: &Cluster, name: &str, line: &str) -> Result<Output> {
 
 fn a_deployer_needs_one_grant_for_a_shared_network(cluster: &Cluster) -> Result<()> {
     cluster.ok("network create proxy")?;
-    add(cluster, "ann", "--role deployer --stack 'shop*' --expires 90d")?;
+    add_operator(cluster, "ann", "--role deployer --stack 'shop*' --expires 90d")?;
     let file = "
 services:
   web: {image: shoal/idle:1, environment: {PASSWORD: hunter2}, networks: [default, proxy], deploy: {QUICK}}
 networks: {proxy: {external: true}}
 ";
     write(cluster, "shop", file)?;
-    let ann = |line: &str| run_as(cluster, "ann", line);
+    let as_ann = |line: &str| run_as(cluster, "ann", line);
     let deploy = |stack: &str| {
-        ann(&format!(
+        as_ann(&format!(
             "shoal stack deploy --resolve-image never -c shop/compose.yaml {stack}"
         ))
     };
+
+    // Ann may deploy only her stacks, and needs a grant for the shared network.
     assert_exit(
         &deploy("billing")?,
         DENIED,
@@ -75,32 +77,38 @@ networks: {proxy: {external: true}}
         &["`shoal operator update ann --allow network:proxy`"],
     );
     cluster.ok("operator update ann --allow network:proxy")?;
-    assert_exit(&deploy("shop")?, 0, &[]);
+    assert_exit(&deploy("shop")?, SUCCESS, &[]);
     assert_exit(
-        &ann("shoal operator whoami")?,
-        0,
+        &as_ann("shoal operator whoami")?,
+        SUCCESS,
         &["ann", "deployer", "shop*", "network:proxy"],
     );
-    assert_exit(&ann("shoal exec shop_web env")?, 0, &["PASSWORD=hunter2"]);
     assert_exit(
-        &ann("shoal run --no-resolve-image --service shop_web echo migrated")?,
-        0,
+        &as_ann("shoal exec shop_web env")?,
+        SUCCESS,
+        &["PASSWORD=hunter2"],
+    );
+    assert_exit(
+        &as_ann("shoal run --no-resolve-image --service shop_web echo migrated")?,
+        SUCCESS,
         &["migrated"],
     );
     assert_exit(
-        &ann("shoal node update --availability drain h2")?,
+        &as_ann("shoal node update --availability drain h2")?,
         DENIED,
         &["admin role"],
     );
+
+    // Deploy a second revision for the viewer to compare, then remove the stack.
     write(cluster, "shop", &file.replace("hunter2", "hunter3"))?;
-    assert_exit(&deploy("shop")?, 0, &[]);
+    assert_exit(&deploy("shop")?, SUCCESS, &[]);
     check_viewer(cluster)?;
     assert_exit(
-        &ann("shoal stack rm --volumes --force shop")?,
+        &as_ann("shoal stack rm --volumes --force shop")?,
         DENIED,
         &["--volumes needs the admin role"],
     );
-    assert_exit(&ann("shoal stack rm shop")?, 0, &[]);
+    assert_exit(&as_ann("shoal stack rm shop")?, SUCCESS, &[]);
     let removals = cluster.list("audit --object 'network shop_default' --action 'stack rm'")?;
     assert_eq!(removals[0]["Operator"], "ann");
     Ok(())
@@ -108,16 +116,20 @@ networks: {proxy: {external: true}}
 
 /// Checks what a viewer sees of the stack `shop`, whose second revision changed a password.
 fn check_viewer(cluster: &Cluster) -> Result<()> {
-    add(cluster, "vic", "--role viewer")?;
-    let vic = |line: &str| run_as(cluster, "vic", line);
-    assert_exit(&vic("shoal service inspect shop_web")?, 0, &["PASSWORD=<hidden "]);
+    add_operator(cluster, "vic", "--role viewer")?;
+    let as_vic = |line: &str| run_as(cluster, "vic", line);
     assert_exit(
-        &vic("shoal stack diff --exit-code shop 1 2")?,
-        8,
+        &as_vic("shoal service inspect shop_web")?,
+        SUCCESS,
+        &["PASSWORD=<hidden "],
+    );
+    assert_exit(
+        &as_vic("shoal stack diff --exit-code shop 1 2")?,
+        CHECK_FAILED,
         &["PASSWORD: <hidden "],
     );
-    assert_exit(&vic("shoal stack history shop")?, 0, &["ann"]);
-    assert_exit(&vic("shoal events --since 1h --until 0s")?, 0, &["ann"]);
+    assert_exit(&as_vic("shoal stack history shop")?, SUCCESS, &["ann"]);
+    assert_exit(&as_vic("shoal events --since 1h --until 0s")?, SUCCESS, &["ann"]);
     for line in [
         "exec shop_web env",
         "service logs shop_web",
@@ -125,13 +137,13 @@ fn check_viewer(cluster: &Cluster) -> Result<()> {
         "audit",
     ] {
         assert_exit(
-            &vic(&format!("shoal {line}"))?,
+            &as_vic(&format!("shoal {line}"))?,
             DENIED,
             &["operator vic (viewer)"],
         );
     }
-    let listed = cluster.list("operator ls --filter name=vic")?;
-    assert_eq!(listed[0]["LastSource"], cluster.bed.host(1).address());
+    let operators = cluster.list("operator ls --filter name=vic")?;
+    assert_eq!(operators[0]["LastSource"], cluster.bed.host(1).address());
     Ok(())
 }
 
@@ -149,17 +161,19 @@ fn a_pipeline_ships_an_image_with_only_its_credential(cluster: &Cluster) -> Resu
             "SHOAL_CONFIG=/nowhere SHOAL_CREDENTIAL={credential} shoal stack deploy --build --ship -c app/compose.yaml app && \
              test ! -e /nowhere"
         );
-        assert_exit(&host.exec_with_timeout(TIMEOUT, &line)?, 0, &[]);
+        assert_exit(&host.exec_with_timeout(TIMEOUT, &line)?, SUCCESS, &[]);
         cluster.wait_running("app_web", 3, TIMEOUT)?;
     }
     assert_eq!(
         cluster.list("audit --operator ci --action 'stack deploy'")?.len(),
         2
     );
+
+    // Misuse of the credential is explained, and a replaced credential is denied.
     let host = cluster.bed.host(1);
     assert_exit(
         &host.exec("SHOAL_CREDENTIAL= shoal node ls")?,
-        2,
+        USAGE,
         &["SHOAL_CREDENTIAL is empty"],
     );
     let create = format!(
@@ -168,12 +182,12 @@ fn a_pipeline_ships_an_image_with_only_its_credential(cluster: &Cluster) -> Resu
     );
     assert_exit(
         &run_as(cluster, "ci", &create)?,
-        1,
+        FAILURE,
         &["set it as SHOAL_CREDENTIAL"],
     );
     assert_exit(
         &cluster.shoal("operator update ci other --name z")?,
-        2,
+        USAGE,
         &["one operator"],
     );
     cluster.ok("operator token ci --credential")?;
@@ -186,7 +200,7 @@ fn a_pipeline_ships_an_image_with_only_its_credential(cluster: &Cluster) -> Resu
 }
 
 fn the_allow_list_is_the_only_way_to_the_host(cluster: &Cluster) -> Result<()> {
-    add(cluster, "dan", "--role deployer")?;
+    add_operator(cluster, "dan", "--role deployer")?;
     cluster.ok("cluster update --privileged refuse")?;
     let create = |path: &str| {
         cluster.shoal(&format!(
@@ -196,17 +210,19 @@ fn the_allow_list_is_the_only_way_to_the_host(cluster: &Cluster) -> Result<()> {
     for path in ["/run/shoal/manager.sock", "/var/lib/shoal/identity", "/etc"] {
         assert_exit(
             &create(path)?,
-            1,
+            FAILURE,
             &[&format!("`shoal cluster update --allow path-ro:{path}`")],
         );
     }
     cluster.ok("cluster update --allow path-ro:/etc")?;
-    assert_exit(&create("/etc")?, 0, &[]);
+    assert_exit(&create("/etc")?, SUCCESS, &[]);
     assert_exit(
         &cluster.shoal("exec --privileged spy true")?,
-        125,
+        EXEC_FAILED,
         &["--allow option:privileged"],
     );
+
+    // A deployer may not touch a service that mounts a host path.
     for line in [
         "exec spy true",
         "service update --force spy",
@@ -230,7 +246,7 @@ fn the_allow_list_is_the_only_way_to_the_host(cluster: &Cluster) -> Result<()> {
 }
 
 fn a_revocation_ends_open_streams(cluster: &Cluster) -> Result<()> {
-    add(cluster, "eve", "--role admin")?;
+    add_operator(cluster, "eve", "--role admin")?;
     cluster.ok("service create --name vault --no-resolve-image shoal/idle:1")?;
     let host = cluster.bed.host(1);
     let follower = cluster.bed.host(cluster.leader()? % 3 + 1).address();
@@ -254,7 +270,7 @@ fn a_revocation_ends_open_streams(cluster: &Cluster) -> Result<()> {
             &format!("cat streams/{stream}.code streams/{stream}.out"),
         )?;
         assert!(
-            ended.starts_with("9\n") && ended.contains("revoked"),
+            ended.starts_with(&format!("{DENIED}\n")) && ended.contains("revoked"),
             "{stream}: {ended}"
         );
     }
@@ -272,7 +288,7 @@ fn a_revocation_ends_open_streams(cluster: &Cluster) -> Result<()> {
 }
 
 fn the_journal_records_calls_without_quorum(cluster: &Cluster) -> Result<()> {
-    add(cluster, "bob", "--role viewer")?;
+    add_operator(cluster, "bob", "--role viewer")?;
     let first = cluster.bed.host(1);
     first.sh("echo hunter2 | shoal secret create key - && shoal secret rm key")?;
     let as_bob = |line: &str| {
@@ -293,7 +309,7 @@ fn the_journal_records_calls_without_quorum(cluster: &Cluster) -> Result<()> {
     )?;
     assert_exit(
         &first.exec("shoal --stale audit --object 'secret key'")?,
-        0,
+        SUCCESS,
         &["secret rm key", "local:root"],
     );
 

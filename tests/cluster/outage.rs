@@ -5,7 +5,7 @@ use std::time::Duration;
 use shoal_tests::bed::Result;
 use shoal_tests::cluster::Cluster;
 
-use crate::deploys::assert_exit;
+use crate::exit_code::{CHECK_FAILED, FAILURE, NO_MANAGER, SUCCESS, TIMED_OUT, assert_exit};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -15,7 +15,7 @@ services:
     image: shoal/idle:1
     environment: [VERSION=$VERSION]
     deploy: {replicas: 2, update_config: {monitor: 0s}}
-  each:
+  global:
     image: shoal/idle:1
     environment: [VERSION=$VERSION]
     deploy: {mode: global, update_config: {monitor: 0s}}
@@ -35,10 +35,13 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
     manager.sh(&deploy(1))?;
     cluster.ok("service create --name notes --no-resolve-image --update-monitor 0s --constraint node.hostname==h2 --mount source=notes,target=/data shoal/idle:1")?;
     cluster.ok("exec notes sh -c 'echo kept >/data/file'")?;
+    // The printed remedy has the placeholder `FILE`. With a backup of that name, it runs unchanged.
     cluster.ok("volume backup --live -o /root/FILE notes")?;
+
+    // Lose h2. Its tasks no longer count as running.
     cluster.bed.host(2).power_off()?;
     manager.wait_sh("h2 to be down", TIMEOUT, "shoal node ls | grep 'h2 .*down'")?;
-    for replicas in ["shop_db .* 0/1", "shop_each .* 1/1", "shop_web .* 2/2"] {
+    for replicas in ["shop_db .* 0/1", "shop_global .* 1/1", "shop_web .* 2/2"] {
         manager.wait_sh(
             replicas,
             TIMEOUT,
@@ -47,6 +50,7 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
     }
     manager.sh("shoal cluster status | grep '^Tasks: *3 running'")?;
 
+    // A deploy still finishes, and the status commands explain the outage.
     let output = manager.sh(&deploy(2))?;
     assert!(
         output.contains("node h2 is down") && output.contains("shop_db: 0/1"),
@@ -56,11 +60,11 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
     assert_eq!(cluster.running("shop_web").len(), 1);
     assert_exit(
         &cluster.shoal("cluster status --check")?,
-        8,
+        CHECK_FAILED,
         &["service shop_db", "shop_data is on node h2", "node h2"],
     );
     assert!(!cluster.ok("cluster status")?.contains("Spare"));
-    assert_exit(&cluster.shoal("stack ls")?, 0, &["degraded"]);
+    assert_exit(&cluster.shoal("stack ls")?, SUCCESS, &["degraded"]);
     manager.wait_sh(
         "the service-down event",
         TIMEOUT,
@@ -69,9 +73,10 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
 
     assert_exit(
         &cluster.shoal("node rm h2")?,
-        1,
+        FAILURE,
         &["volume shop_data", "shoal node rm --force h2"],
     );
+    // `shoal why` prints numbered remedies. Runs the `shoal` commands under the one that matches `remedy`.
     let apply_remedy = |service: &str, remedy: &str| {
         let commands = manager.sh(&format!(
             "shoal why {service} | awk '/^  [0-9]/ {{ on = /{remedy}/ }} on && /^ +shoal /'"
@@ -121,6 +126,7 @@ fn wait_healthy(cluster: &Cluster) -> Result<()> {
 fn a_full_disk_takes_a_node_out_of_scheduling(cluster: &Cluster) -> Result<()> {
     let (manager, full) = (cluster.bed.host(1), cluster.bed.host(3));
     let directory = "/var/lib/shoal/agent";
+    // Move the agent's data to a small tmpfs, and fill it.
     full.sh(&format!(
         "systemctl stop shoal-agent && cp -a {directory} /root/agent && mount -t tmpfs -o size=32m tmpfs {directory} && \
          cp -a /root/agent/. {directory} && systemctl start shoal-agent; cat /dev/zero >{directory}/ballast || true"
@@ -132,7 +138,7 @@ fn a_full_disk_takes_a_node_out_of_scheduling(cluster: &Cluster) -> Result<()> {
     )?;
     assert_exit(
         &cluster.shoal("cluster status --check")?,
-        8,
+        CHECK_FAILED,
         &["node h3", "is full"],
     );
     cluster.ok(
@@ -157,7 +163,7 @@ fn a_leader_with_a_blocked_port_steps_down_and_is_reported(cluster: &Cluster) ->
     )?;
     assert_exit(
         &other.exec("shoal cluster status --check")?,
-        8,
+        CHECK_FAILED,
         &["tolerates 0 failures"],
     );
     blocked.sh("nft delete table inet block")?;
@@ -176,14 +182,18 @@ fn a_lone_manager_reports_the_loss_of_quorum(cluster: &Cluster) -> Result<()> {
     )?;
     let message = "no quorum: 1 of 3 managers reachable";
     for command in ["cluster status", "service ls", "service scale web=2"] {
-        assert_exit(&cluster.shoal(command)?, 6, &[message, "shoal-manager recover"]);
+        assert_exit(
+            &cluster.shoal(command)?,
+            NO_MANAGER,
+            &[message, "shoal-manager recover"],
+        );
     }
     assert_exit(
         &cluster.shoal("--stale cluster status")?,
-        6,
+        NO_MANAGER,
         &[message, "stale: ", "(last known)"],
     );
-    assert_exit(&cluster.shoal("--stale node ls")?, 0, &["stale: "]);
+    assert_exit(&cluster.shoal("--stale node ls")?, SUCCESS, &["stale: "]);
     survivor.sh("curl -sf http://127.0.0.1:4601/metrics | grep -x 'shoal_quorum 0'")?;
     others
         .iter()
@@ -191,7 +201,7 @@ fn a_lone_manager_reports_the_loss_of_quorum(cluster: &Cluster) -> Result<()> {
     wait_healthy(cluster)?;
     assert_exit(
         &cluster.shoal("events --since 1h --until 0s -f type=cluster")?,
-        0,
+        SUCCESS,
         &["no quorum", "is the leader"],
     );
     Ok(())
@@ -201,17 +211,17 @@ fn a_stack_is_removed_while_its_node_is_dead(cluster: &Cluster) -> Result<()> {
     let (manager, dead) = (cluster.bed.host(1), cluster.bed.host(3));
     manager.put(
         "/root/gone.yaml",
-        "services: {each: {image: 'shoal/idle:1', deploy: {mode: global, update_config: {monitor: 0s}}}}",
+        "services: {global: {image: 'shoal/idle:1', deploy: {mode: global, update_config: {monitor: 0s}}}}",
     )?;
     let deploy = "stack deploy --resolve-image never -c /root/gone.yaml gone";
     cluster.ok(deploy)?;
     dead.power_off()?;
-    assert_exit(&cluster.shoal("stack rm gone")?, 0, &["node h3 is down"]);
+    assert_exit(&cluster.shoal("stack rm gone")?, SUCCESS, &["node h3 is down"]);
     cluster.ok(deploy)?;
     cluster.ok("stack rm gone")?;
     dead.boot()?;
     wait_healthy(cluster)?;
-    cluster.wait_running("gone_each", 0, TIMEOUT).map(drop)
+    cluster.wait_running("gone_global", 0, TIMEOUT).map(drop)
 }
 
 fn a_manager_at_a_new_address_is_repaired_by_the_printed_command(cluster: &Cluster) -> Result<()> {
@@ -223,6 +233,7 @@ fn a_manager_at_a_new_address_is_repaired_by_the_printed_command(cluster: &Clust
         TIMEOUT,
         "shoal cluster status | grep '^manager h2 .*SHOAL_ADVERTISE=10.99.0.52'",
     )?;
+    // Run the command that the message quotes in backticks.
     moved.sh(problem.split('`').nth(1).expect("the problem contains a command"))?;
     wait_healthy(cluster)
 }
@@ -238,6 +249,8 @@ fn a_node_with_a_volume_is_retired_as_advised_and_joins_again(cluster: &Cluster)
     manager.sh(&format!(
         "export HOME=/root/operator; {context} && shoal --context c node demote h3 h2"
     ))?;
+
+    // The removal is rejected because of the volume. The command that the error quotes keeps the data.
     let create = "service create --no-resolve-image --update-monitor 0s --constraint node.hostname==h3";
     cluster.ok(&format!(
         "{create} --name db --mount source=db,target=/data shoal/idle:1"
@@ -249,12 +262,13 @@ fn a_node_with_a_volume_is_retired_as_advised_and_joins_again(cluster: &Cluster)
     cluster.ok("service scale db=1")?;
     assert_eq!(cluster.ok("exec db cat /data/file")?, "kept");
 
+    // A removal that times out on a slow task can be cancelled.
     cluster.ok(&format!(
         "{create} --name slow --stop-grace-period 40s shoal/idle:1 sleep 9999"
     ))?;
     assert_exit(
         &cluster.shoal("node rm --timeout 2s h3")?,
-        4,
+        TIMED_OUT,
         &["slow.1", "shoal node rm --cancel h3"],
     );
     cluster.ok("node rm --cancel h3")?;
@@ -264,6 +278,8 @@ fn a_node_with_a_volume_is_retired_as_advised_and_joins_again(cluster: &Cluster)
     );
     retired.sh("docker ps --quiet --filter name=slow | xargs -r docker kill")?;
     cluster.ok("service rm slow")?;
+
+    // Remove the node, and join it again.
     cluster.ok("node rm h3")?;
     assert_eq!(cluster.list("node ls")?.len(), 2);
     let join = format!(

@@ -78,7 +78,7 @@ fn an_unusable_engine_is_refused() -> Result<()> {
 
 #[test]
 fn an_old_glibc_is_refused_before_the_engine_is_installed() -> Result<()> {
-    let bed = Bed::of(&[Engine::Absent])?;
+    let bed = Bed::with_engines(&[Engine::Absent])?;
     let host = bed.host(1);
     package::unpack(host)?;
     put_program(host, "getconf", "#!/bin/sh\necho glibc 2.9\n")?;
@@ -138,6 +138,7 @@ fn missing_kernel_features_and_a_missing_nft_are_refused() -> Result<()> {
         ("vxlan", "this kernel cannot create a vxlan interface"),
         ("rule add", "this kernel has no policy routing"),
     ] {
+        // An `ip` that fails for one kind of command.
         let ip =
             format!("#!/bin/sh\ncase \"$*\" in *\"{failing}\"*) exit 2 ;; esac\nexec /usr/sbin/ip \"$@\"\n");
         put_program(host, "ip", &ip)?;
@@ -156,6 +157,7 @@ fn missing_kernel_features_and_a_missing_nft_are_refused() -> Result<()> {
 fn a_wrong_clock_architecture_user_or_machine_id_is_refused() -> Result<()> {
     let bed = supported_host()?;
     let host = bed.host(1);
+    // Date the package 25 hours in the future.
     host.sh("expr $(date +%s) + 90000 >shoal-package/BUILT")?;
     assert_rejected(host, "s before this package was built: set the clock")?;
     package::unpack(host)?;

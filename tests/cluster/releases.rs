@@ -6,7 +6,8 @@ use shoal_tests::bed::Result;
 use shoal_tests::bed::registry::{Access, Registry};
 use shoal_tests::cluster::Cluster;
 
-use crate::deploys::{assert_exit, run, write};
+use crate::deploys::{run, write};
+use crate::exit_code::{CHECK_FAILED, FAILURE, ROLLED_BACK, ROLLOUT_FAILED, SUCCESS, USAGE, assert_exit};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -32,7 +33,7 @@ fn a_healthy_cluster_has_no_warnings_or_spurious_events(cluster: &Cluster) -> Re
     let host = cluster.bed.host(1);
     assert_exit(
         &cluster.shoal("cluster status --check")?,
-        0,
+        SUCCESS,
         &["Health:    healthy"],
     );
     let events = cluster.shoal("events --since 2h --until 0s")?.text();
@@ -84,9 +85,10 @@ fn a_tag_that_moved_is_deployed(cluster: &Cluster) -> Result<()> {
     deploy("")?.ok()?;
     assert_eq!(version()?, "2");
 
+    // With this policy a deploy ignores a moved tag, unless the service has `pull_policy: always`.
     cluster.ok("cluster update --resolve-images changed")?;
     push(cluster, &registry, 3)?;
-    assert_exit(&deploy("")?, 0, &["has a new digest", "unchanged service"]);
+    assert_exit(&deploy("")?, SUCCESS, &["has a new digest", "unchanged service"]);
     cluster.ok(&format!("service update --image {image} tag_app"))?;
     assert_eq!(version()?, "3");
     deploy("PULL=always")?.ok()?;
@@ -95,15 +97,16 @@ fn a_tag_that_moved_is_deployed(cluster: &Cluster) -> Result<()> {
     assert_eq!(version()?, "4");
     cluster.ok("cluster update --resolve-images always")?;
 
+    // A missing tag fails the deploy, but an unreachable registry does not.
     assert_exit(
         &deploy(&format!("IMAGE={image}-typo"))?,
-        1,
+        FAILURE,
         &["not found in the registry", "no changes made"],
     );
     drop(registry);
     assert_exit(
         &deploy("PULL=always")?,
-        0,
+        SUCCESS,
         &["keeping the current digest", "unchanged service"],
     );
     cluster.ok("stack rm tag").map(drop)
@@ -129,6 +132,7 @@ fn only_pulled_images_are_pruned(cluster: &Cluster) -> Result<()> {
         TIMEOUT,
         &format!("test -z \"$({pulled})\""),
     )?;
+    // An unused image that the agent did not pull is kept.
     host.sh("docker image inspect shoal/web:2").map(drop)
 }
 
@@ -141,12 +145,12 @@ fn volumes_declared_by_the_image_are_detected(cluster: &Cluster) -> Result<()> {
     run(cluster, "anon", "mkdir files; touch files/x; printf 'FROM shoal/idle:1\\nVOLUME /data' | docker build --quiet --tag db:1 -")?.ok()?;
     assert_exit(
         &run(cluster, "anon", "export TARGET=/data; deploy")?,
-        2,
+        USAGE,
         &["keeps data in /data", "`- files:/data`"],
     );
     assert_exit(
         &run(cluster, "anon", "export TARGET=/conf; deploy")?,
-        0,
+        SUCCESS,
         &["stores /data in an anonymous volume"],
     );
     Ok(())
@@ -161,7 +165,7 @@ fn a_first_deploy_that_keeps_crashing_fails_with_its_log(cluster: &Cluster) -> R
     let output = run(cluster, "crash", "deploy --crash-timeout 3s")?;
     assert_exit(
         &output,
-        5,
+        ROLLOUT_FAILED,
         &[
             "crash_w.1 failed on h1",
             "exit code 3",
@@ -171,7 +175,7 @@ fn a_first_deploy_that_keeps_crashing_fails_with_its_log(cluster: &Cluster) -> R
     );
     assert_exit(
         &cluster.shoal("cluster status --check")?,
-        8,
+        CHECK_FAILED,
         &["service crash_w", "crashed"],
     );
     cluster.ok("stack rm crash").map(drop)
@@ -190,7 +194,7 @@ services:
 
 fn a_bad_release_is_explained_and_wait_has_its_exit_code(cluster: &Cluster) -> Result<()> {
     write(cluster, "bad", RELEASE)?;
-    let with = |variables: &str, line: &str| {
+    let run_with = |variables: &str, line: &str| {
         run(
             cluster,
             "bad",
@@ -198,14 +202,14 @@ fn a_bad_release_is_explained_and_wait_has_its_exit_code(cluster: &Cluster) -> R
         )
     };
     assert_exit(
-        &with("CODE=0 MONITOR=0s", "deploy --detach && shoal stack wait bad")?,
-        0,
+        &run_with("CODE=0 MONITOR=0s", "deploy --detach && shoal stack wait bad")?,
+        SUCCESS,
         &["converged"],
     );
-    let output = with("CODE=7 MONITOR=60s", "deploy")?;
+    let output = run_with("CODE=7 MONITOR=60s", "deploy")?;
     assert_exit(
         &output,
-        3,
+        ROLLED_BACK,
         &[
             "failed on h1",
             "exit code 7",
@@ -218,6 +222,7 @@ fn a_bad_release_is_explained_and_wait_has_its_exit_code(cluster: &Cluster) -> R
         !text.contains("converged") && !text.contains("release 0"),
         "{text}"
     );
+    // Each line of the task's log starts with a time, such as `12:34`.
     assert!(
         text.lines()
             .filter(|line| line.contains(" | "))
@@ -226,11 +231,15 @@ fn a_bad_release_is_explained_and_wait_has_its_exit_code(cluster: &Cluster) -> R
     );
     assert_exit(
         &cluster.shoal("stack wait bad")?,
-        3,
+        ROLLED_BACK,
         &["was rolled back to revision 1"],
     );
     cluster.ok("service update --detach --update-monitor 60s --args false bad_app")?;
-    assert_exit(&cluster.shoal("service wait bad_app")?, 3, &["was rolled back"]);
+    assert_exit(
+        &cluster.shoal("service wait bad_app")?,
+        ROLLED_BACK,
+        &["was rolled back"],
+    );
     cluster.ok("stack rm bad").map(drop)
 }
 
@@ -238,11 +247,15 @@ fn a_paused_update_shows_and_its_rollback_is_attributed(cluster: &Cluster) -> Re
     write(cluster, "held", RELEASE)?;
     run(cluster, "held", "export ACTION=pause CODE=0 MONITOR=0s; deploy")?.ok()?;
     let output = run(cluster, "held", "export ACTION=pause CODE=7 MONITOR=60s; deploy")?;
-    assert_exit(&output, 5, &["`shoal service rollback held_app`"]);
-    assert_exit(&cluster.shoal("service ls -f name=held_app")?, 0, &["paused at"]);
+    assert_exit(&output, ROLLOUT_FAILED, &["`shoal service rollback held_app`"]);
+    assert_exit(
+        &cluster.shoal("service ls -f name=held_app")?,
+        SUCCESS,
+        &["paused at"],
+    );
     assert_exit(
         &cluster.shoal("cluster status --check")?,
-        8,
+        CHECK_FAILED,
         &["service held_app", "paused"],
     );
     cluster.ok("service rollback held_app")?;

@@ -11,10 +11,13 @@ use shoal_tests::cluster::{Cluster, RunningContainer};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const RESTORE: &str = "shoal-manager restore --passphrase-file passphrase";
+/// The services that run when the manager is lost. After the backup, `steady` is unchanged, `db` is updated
+/// and `late` is created.
 const SERVICES: [&str; 3] = ["steady", "db", "late"];
 
 struct LostCluster {
     cluster: Cluster,
+    /// The containers of each of [`SERVICES`] when the manager was lost.
     containers: [Vec<RunningContainer>; 3],
 }
 
@@ -54,6 +57,7 @@ fn lost_cluster() -> Result<LostCluster> {
         "echo 'a passphrase' >passphrase && shoal cluster backup --passphrase-file passphrase -o cluster.age",
     )?;
 
+    // Change the cluster after the backup.
     let token = cluster.ok("cluster join-token worker --quiet")?;
     cluster
         .bed
@@ -69,6 +73,7 @@ fn lost_cluster() -> Result<LostCluster> {
     )?;
     cluster.ok("cluster ca --rotate --force")?;
 
+    // Copy the backups to h4, and lose the manager.
     for file in ["passphrase", "cluster.age", "files.tar.gz"] {
         manager.copy_to(spare, file)?;
     }
@@ -108,6 +113,7 @@ impl LostCluster {
         Ok(reconnect.to_owned())
     }
 
+    /// Repeats `command` on h4 until its output matches the `grep` pattern `text`.
     fn wait_output(&self, command: &str, text: &str) -> Result<String> {
         let check =
             format!("output=$({command} 2>&1); echo \"$output\"; echo \"$output\" | grep -q '{text}'");
@@ -127,9 +133,9 @@ fn bad_input_changes_nothing(lost: &LostCluster) -> Result<()> {
     spare.sh("echo wrong >wrong; head -c -20 cluster.age >truncated.age
          cp cluster.age altered.age; printf xxxx | dd of=altered.age bs=1 seek=900 conv=notrunc")?;
     // The daemon has its own mount namespace, so it needs a restart to see the small disk.
-    let small_disk =
+    let mount_small_disk =
         "mount -t tmpfs -o size=1m tmpfs /var/lib/shoal/manager && systemctl restart shoal-manager";
-    let usual_disk =
+    let unmount_small_disk =
         "systemctl stop shoal-manager && umount /var/lib/shoal/manager && systemctl start shoal-manager";
     for (command, message) in [
         (
@@ -140,7 +146,7 @@ fn bad_input_changes_nothing(lost: &LostCluster) -> Result<()> {
         (format!("{RESTORE} altered.age"), "truncated or was altered"),
         (format!("{RESTORE} files.tar.gz"), "not a cluster backup"),
         (
-            format!("{small_disk} && {RESTORE} cluster.age"),
+            format!("{mount_small_disk} && {RESTORE} cluster.age"),
             "nothing was restored",
         ),
     ] {
@@ -151,7 +157,7 @@ fn bad_input_changes_nothing(lost: &LostCluster) -> Result<()> {
             ""
         );
     }
-    spare.sh(usual_disk)?;
+    spare.sh(unmount_small_disk)?;
     let dry_run = spare.sh(&format!("{RESTORE} --dry-run cluster.age"))?;
     assert!(
         dry_run.contains("services 3") && dry_run.contains("nothing was changed"),
@@ -181,12 +187,21 @@ fn agents_keep_their_containers_and_the_differences_are_listed(lost: &LostCluste
         lost.wait_output(&format!("shoal {command}"), text)?;
     }
     let spare = lost.cluster.bed.host(4);
-    let live = spare.expect_failure(&format!("{RESTORE} cluster.age"))?;
-    assert!(live.contains("this host is a manager of cluster"), "{live}");
-    let early = spare.expect_failure("shoal cluster resume")?;
-    assert!(early.contains("these nodes have not reconnected: h1"), "{early}");
-    let paused = spare.expect_failure("shoal service scale steady=2")?;
-    assert!(paused.contains("scheduling is paused"), "{paused}");
+    let second_restore = spare.expect_failure(&format!("{RESTORE} cluster.age"))?;
+    assert!(
+        second_restore.contains("this host is a manager of cluster"),
+        "{second_restore}"
+    );
+    let early_resume = spare.expect_failure("shoal cluster resume")?;
+    assert!(
+        early_resume.contains("these nodes have not reconnected: h1"),
+        "{early_resume}"
+    );
+    let scale_while_paused = spare.expect_failure("shoal service scale steady=2")?;
+    assert!(
+        scale_while_paused.contains("scheduling is paused"),
+        "{scale_while_paused}"
+    );
     lost.assert_containers_kept();
     Ok(())
 }

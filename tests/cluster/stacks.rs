@@ -19,6 +19,17 @@ const REQUESTS: u32 = 1_000;
 const CANARY_SHARE: std::ops::RangeInclusive<u32> = 181..=319;
 /// Responses that each client must receive before and after a blue-green switch.
 const RESPONSES_PER_SWITCH: usize = 30;
+/// The exit code of curl when it cannot connect.
+const CURL_CANNOT_CONNECT: i32 = 7;
+
+// Positions of the shell blocks in the guide's `releases.md`.
+const DEPLOY_CANARY: usize = 0;
+const PROMOTE_CANARY: usize = 1;
+const DEPLOY_BLUE_GREEN: usize = 2;
+const SWITCH_TO_GREEN: usize = 3;
+const SWITCH_TO_BLUE: usize = 4;
+const REMOVE_EXAMPLES: usize = 5;
+const CANARY_AS_FIRST_BATCH: usize = 6;
 
 /// Copies `stacks/NAME/` to `/root/NAME` on a host.
 pub(crate) fn copy_stack(host: &Host, stack: &str) -> Result<()> {
@@ -110,7 +121,7 @@ fn overrides_and_profiles_are_applied(cluster: &Cluster) -> Result<()> {
         let out = cluster.bed.host(1).exec(&call)?;
         assert_eq!(
             out.code,
-            Some(7),
+            Some(CURL_CANNOT_CONNECT),
             "port {port} should be closed in production: {}",
             out.text()
         );
@@ -138,6 +149,7 @@ fn hardening_options_take_effect(cluster: &Cluster) -> Result<()> {
         ("id -u", "1000"),
         ("touch /mine; touch /etc/mine", "Read-only file system"),
         ("echo kept > /tmp/mine && cat /tmp/mine", "kept"),
+        // Only bit 10, CAP_NET_BIND_SERVICE.
         ("grep CapBnd /proc/1/status", "0000000000000400"),
         ("grep NoNewPrivs /proc/1/status", "1"),
         ("cat $DB_PASSWORD_FILE", "correct horse battery staple"),
@@ -165,10 +177,10 @@ fn lifecycle_hooks_run(cluster: &Cluster) -> Result<()> {
         exec_in(cluster, "hooks_cache", "cat /tmp/warm")?,
         "the cache is warm"
     );
-    let first = cluster.ok("service logs hooks_cache")?;
+    let logs_after_start = cluster.ok("service logs hooks_cache")?;
     assert!(
-        first.contains("the cache is warm") && !first.contains("goes"),
-        "{first}"
+        logs_after_start.contains("the cache is warm") && !logs_after_start.contains("goes"),
+        "{logs_after_start}"
     );
     let command =
         "cd /root/hooks && CODE=7 shoal stack deploy --resolve-image never --on-failure rollback hooks 2>&1";
@@ -182,8 +194,11 @@ fn lifecycle_hooks_run(cluster: &Cluster) -> Result<()> {
         output.contains("post_start hook") && output.contains("exited with code 7"),
         "{output}"
     );
-    let all = cluster.ok("service logs hooks_cache")?;
-    assert!(all.contains("the cache goes"), "{all}");
+    let logs_after_rollback = cluster.ok("service logs hooks_cache")?;
+    assert!(
+        logs_after_rollback.contains("the cache goes"),
+        "{logs_after_rollback}"
+    );
     cluster.ok("stack rm hooks").map(drop)
 }
 
@@ -191,18 +206,18 @@ fn lifecycle_hooks_run(cluster: &Cluster) -> Result<()> {
 /// changed.
 fn built_images_are_shipped_to_every_node(cluster: &Cluster) -> Result<()> {
     copy_stack(cluster.bed.host(1), "homemade")?;
-    let running = |greeting: &str| -> Result<_> {
+    let deploy_and_check = |greeting: &str| -> Result<_> {
         deploy(cluster, "homemade", "--build --ship")?;
         assert_eq!(exec_in(cluster, "homemade_greeter", "echo $GREETING")?, greeting);
         let running = cluster.running("homemade_greeter");
-        let hosts: BTreeSet<usize> = running.iter().map(|one| one.host).collect();
+        let hosts: BTreeSet<usize> = running.iter().map(|task| task.host).collect();
         assert_eq!(hosts.len(), 3, "{running:?}");
         Ok(running)
     };
-    let first = running("hello")?;
-    assert_eq!(running("hello")?, first);
+    let first = deploy_and_check("hello")?;
+    assert_eq!(deploy_and_check("hello")?, first);
     cluster.bed.host(1).put("/root/homemade/.env", "GREETING=bye\n")?;
-    let second = running("bye")?;
+    let second = deploy_and_check("bye")?;
     assert!(first.iter().all(|old| !second.contains(old)), "{second:?}");
     cluster.ok("stack rm homemade").map(drop)
 }
@@ -253,7 +268,7 @@ fn prometheus_discovers_global_exporters(cluster: &Cluster) -> Result<()> {
     copy_stack(cluster.bed.host(1), "monitoring")?;
     deploy(cluster, "monitoring", "")?;
     let exporters = cluster.running("monitoring_node-exporter");
-    let hosts: Vec<usize> = exporters.iter().map(|one| one.host).collect();
+    let hosts: Vec<usize> = exporters.iter().map(|task| task.host).collect();
     assert_eq!(hosts, [1, 2, 3], "expected one exporter per node");
     let arguments = exec_in(
         cluster,
@@ -276,7 +291,7 @@ fn prometheus_discovers_global_exporters(cluster: &Cluster) -> Result<()> {
     }
     let prometheus = cluster.running("monitoring_prometheus");
     assert_eq!(
-        prometheus.iter().map(|one| one.host).collect::<Vec<_>>(),
+        prometheus.iter().map(|task| task.host).collect::<Vec<_>>(),
         [1],
         "Prometheus is not running on the manager"
     );
@@ -305,7 +320,7 @@ fn a_gpu_task_gets_its_device(cluster: &Cluster) -> Result<()> {
     copy_stack(cluster.bed.host(1), "training")?;
     deploy(cluster, "training", "")?;
     let running = cluster.running("training_train");
-    assert_eq!(running.iter().map(|one| one.host).collect::<Vec<_>>(), [3]);
+    assert_eq!(running.iter().map(|task| task.host).collect::<Vec<_>>(), [3]);
     let got = exec_in(
         cluster,
         "training_train",
@@ -316,7 +331,7 @@ fn a_gpu_task_gets_its_device(cluster: &Cluster) -> Result<()> {
 }
 
 /// Runs a command block from the guide verbatim.
-fn run(cluster: &Cluster, block: &Block) -> Result<String> {
+fn run_block(cluster: &Cluster, block: &Block) -> Result<String> {
     let [number] = block.hosts[..] else {
         panic!("expected a block for exactly one host: {block:?}")
     };
@@ -342,8 +357,8 @@ fn count_by_version(cluster: &Cluster, requests: u32) -> Result<BTreeMap<String,
 /// One of four tasks is the canary and gets a quarter of the requests. After its promotion, the new version
 /// gets all of them.
 fn a_canary_gets_its_share_of_requests(cluster: &Cluster) -> Result<()> {
-    let page = blocks(&page("releases.md"));
-    run(cluster, &page[0])?;
+    let blocks = blocks(&page("releases.md"));
+    run_block(cluster, &blocks[DEPLOY_CANARY])?;
     let shares = count_by_version(cluster, REQUESTS)?;
     println!("responses by version: {shares:?}");
     assert_eq!(shares.values().sum::<u32>(), REQUESTS);
@@ -353,19 +368,19 @@ fn a_canary_gets_its_share_of_requests(cluster: &Cluster) -> Result<()> {
         "expected two versions and no failures: {shares:?}"
     );
     assert!(CANARY_SHARE.contains(&shares["2"]), "{shares:?}");
-    run(cluster, &page[1])?;
+    run_block(cluster, &blocks[PROMOTE_CANARY])?;
     assert_eq!(
         count_by_version(cluster, 40)?,
         BTreeMap::from([("2".to_owned(), 40)])
     );
     // A canary as the first batch of an update. The block resumes the update, which succeeds only if it has
     // paused.
-    run(cluster, &page[6]).map(drop)
+    run_block(cluster, &blocks[CANARY_AS_FIRST_BATCH]).map(drop)
 }
 
 /// Starts a client that sends requests, without retries, until `/tmp/stop` exists. It logs each result to
 /// `/tmp/colours`.
-fn client(host: &Host) -> Result<std::process::Child> {
+fn start_client(host: &Host) -> Result<std::process::Child> {
     host.spawn(&format!(
         "rm -f /tmp/colours /tmp/stop; while [ ! -e /tmp/stop ]; do \
          curl -sSf --max-time 10 http://{}:8200/ >>/tmp/colours 2>&1 || echo failed >>/tmp/colours; sleep 0.1; done",
@@ -375,30 +390,30 @@ fn client(host: &Host) -> Result<std::process::Child> {
 
 /// Traffic switches from blue to green and back, and no request fails.
 fn blue_green_switches_without_failed_requests(cluster: &Cluster) -> Result<()> {
-    let page = blocks(&page("releases.md"));
-    run(cluster, &page[2])?;
+    let blocks = blocks(&page("releases.md"));
+    run_block(cluster, &blocks[DEPLOY_BLUE_GREEN])?;
     let hosts = cluster.bed.hosts();
-    let mut clients: Vec<_> = hosts.iter().map(client).collect::<Result<_>>()?;
+    let mut clients: Vec<_> = hosts.iter().map(start_client).collect::<Result<_>>()?;
     let tasks_before = [cluster.running("colours_blue"), cluster.running("colours_green")];
-    let mut seen = vec![0; hosts.len()];
+    let mut lines_read = vec![0; hosts.len()];
     // After each deploy, the selected colour must serve all requests.
     for (block, colour) in [
         (None, "version 1"),
-        (Some(&page[3]), "version 2"),
-        (Some(&page[4]), "version 1"),
+        (Some(&blocks[SWITCH_TO_GREEN]), "version 2"),
+        (Some(&blocks[SWITCH_TO_BLUE]), "version 1"),
     ] {
         if let Some(block) = block {
-            run(cluster, block)?;
+            run_block(cluster, block)?;
         }
-        for (host, seen) in hosts.iter().zip(&mut seen) {
-            *seen = wait_for_colour(host, *seen, colour)?;
+        for (host, lines_read) in hosts.iter().zip(&mut lines_read) {
+            *lines_read = wait_for_colour(host, *lines_read, colour)?;
         }
     }
     for (host, client) in hosts.iter().zip(&mut clients) {
         host.sh("touch /tmp/stop")?;
         client.wait().expect("the client exits");
-        let other = host.sh("grep -v 'version [12]$' /tmp/colours || true")?;
-        assert_eq!(other, "", "requests failed on {}", host.name());
+        let failures = host.sh("grep -v 'version [12]$' /tmp/colours || true")?;
+        assert_eq!(failures, "", "requests failed on {}", host.name());
     }
     for (service, before) in ["colours_blue", "colours_green"].into_iter().zip(tasks_before) {
         assert_eq!(
@@ -407,7 +422,7 @@ fn blue_green_switches_without_failed_requests(cluster: &Cluster) -> Result<()> 
             "the tasks of {service} changed"
         );
     }
-    run(cluster, &page[5]).map(drop)
+    run_block(cluster, &blocks[REMOVE_EXAMPLES]).map(drop)
 }
 
 /// Waits for enough consecutive responses from one colour. Returns the number of lines that the client has

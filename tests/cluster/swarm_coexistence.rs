@@ -19,7 +19,7 @@ fn a_swarm_on_the_same_hosts_keeps_working() -> Result<()> {
     let cluster = Cluster::form(bed, 1)?;
     cluster.ok("network create front")?;
     cluster.ok(
-        "service create --name ours --mode global --network front -p 9100:9000 --no-resolve-image shoal/traffic:1",
+        "service create --name shoal-web --mode global --network front -p 9100:9000 --no-resolve-image shoal/traffic:1",
     )?;
     wait_both_respond(&cluster)?;
     for host in cluster.bed.hosts() {
@@ -38,7 +38,7 @@ fn start_swarm(bed: &Bed) -> Result<()> {
     let first = bed.host(1);
     first.sh("docker network create --driver overlay --attachable swarms")?;
     first.sh(
-        "docker service create --detach --quiet --name theirs --mode global --network swarms --no-resolve-image \
+        "docker service create --detach --quiet --name swarm-web --mode global --network swarms --no-resolve-image \
          shoal/traffic:1",
     )?;
     Ok(())
@@ -46,6 +46,7 @@ fn start_swarm(bed: &Bed) -> Result<()> {
 
 /// Waits until the service's container on `host` reaches both tasks of the service.
 fn wait_tasks_respond(host: &Host, service: &str) -> Result<()> {
+    // From the container, resolve `tasks.SERVICE` and send one request to each address.
     let request = format!(
         "c=$(docker ps --quiet --filter label=com.docker.swarm.service.name={service}) && \
          for a in $(docker exec $c nslookup -type=a tasks.{service} | sed -n 's/^Address: *\\([0-9.]*\\)$/\\1/p'); do \
@@ -67,14 +68,14 @@ fn wait_tasks_respond(host: &Host, service: &str) -> Result<()> {
 fn wait_swarm_responds(bed: &Bed) -> Result<()> {
     bed.hosts()
         .iter()
-        .try_for_each(|host| wait_tasks_respond(host, "theirs"))
+        .try_for_each(|host| wait_tasks_respond(host, "swarm-web"))
 }
 
 fn wait_both_respond(cluster: &Cluster) -> Result<()> {
     let traffic = image::traffic()?;
     wait_swarm_responds(&cluster.bed)?;
     for host in cluster.bed.hosts() {
-        wait_tasks_respond(host, "ours")?;
+        wait_tasks_respond(host, "shoal-web")?;
         let request = format!(
             "{} ask --tcp 127.0.0.1:9100 --wait 500 | grep version",
             traffic.display()

@@ -6,6 +6,8 @@ use std::time::Duration;
 use shoal_tests::bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
+use crate::exit_code::FAILURE;
+
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Default duration of the overload test, in seconds. `SHOAL_BURN_S` overrides it.
 const BURN_S: u64 = 30;
@@ -15,7 +17,7 @@ fn a_leader_failover_restarts_no_task() -> Result<()> {
     let cluster = Cluster::new(3, 3)?;
     cluster.ok("service create --name web --replicas 3 --no-resolve-image -p 8000:8000 shoal/web:1")?;
     let before = cluster.wait_running("web", 3, TIMEOUT)?;
-    let spread: Vec<usize> = before.iter().map(|one| one.host).collect();
+    let spread: Vec<usize> = before.iter().map(|task| task.host).collect();
     assert_eq!(spread, [1, 2, 3], "expected one task per node");
     let leader = cluster.leader()?;
     start_job(&cluster)?;
@@ -111,6 +113,7 @@ fn an_overloaded_node_is_not_declared_down() -> Result<()> {
     cluster.ok("service create --name web --replicas 3 --no-resolve-image shoal/web:1")?;
     let tasks = cluster.wait_running("web", 3, TIMEOUT)?;
     let (states, leader) = (node_states(&cluster)?, cluster.leader()?);
+    // Four busy loops, and two writers that keep syncing the disk.
     let burn = "for i in 1 2 3 4; do while :; do :; done & done; \
                 while :; do dd if=/dev/zero of=/data/a bs=1M count=400 conv=fsync; done & \
                 while :; do dd if=/dev/zero of=/data/b bs=4k count=4000 oflag=sync; done";
@@ -149,7 +152,7 @@ fn a_shorter_heartbeat_applies_without_marking_nodes_down() -> Result<()> {
         "{out}"
     );
     let refused = cluster.shoal("cluster update --dispatcher-heartbeat 1ms")?;
-    assert_eq!(refused.code, Some(1));
+    assert_eq!(refused.code, Some(FAILURE));
     let message = "heartbeat_period_ms: 1 is out of range: 100 to 60000";
     assert!(refused.text().contains(message), "{}", refused.text());
     assert!(
@@ -210,10 +213,10 @@ fn a_lost_host_is_replaced_and_its_return_leaves_no_duplicate() -> Result<()> {
     cluster.wait_running("web", 3, TIMEOUT)?;
     cluster.bed.host(3).unplug()?;
     // Expect four containers: three on the remaining hosts, and one that still runs on the unplugged host.
-    let during = cluster.wait_running("web", 4, TIMEOUT)?;
-    assert_eq!(during.iter().filter(|one| one.host != 3).count(), 3);
-    let listed = cluster.ok("node ps h3")?;
-    assert!(listed.contains("unknown, was running"), "{listed}");
+    let running = cluster.wait_running("web", 4, TIMEOUT)?;
+    assert_eq!(running.iter().filter(|task| task.host != 3).count(), 3);
+    let h3_tasks = cluster.ok("node ps h3")?;
+    assert!(h3_tasks.contains("unknown, was running"), "{h3_tasks}");
     cluster.bed.host(3).plug()?;
     cluster.wait_ready(3)?;
     cluster.wait_running("web", 3, TIMEOUT)?;
@@ -227,16 +230,16 @@ fn a_write_to_an_unplugged_leader_is_retried_at_the_new_one() -> Result<()> {
     const BELOW_CONNECTION_TIMEOUT: Duration = Duration::from_secs(8);
     let cluster = Cluster::new(3, 3)?;
     let leader = cluster.leader()?;
-    let hosts = || cluster.bed.hosts().iter().filter(|host| host.number() != leader);
+    let followers = || cluster.bed.hosts().iter().filter(|host| host.number() != leader);
     // Make sure that each follower has an open connection to the leader.
-    for host in hosts() {
+    for host in followers() {
         host.sh(&format!(
             "shoal config create before-{} /etc/hostname",
             host.number()
         ))?;
     }
     cluster.bed.host(leader).unplug()?;
-    for host in hosts() {
+    for host in followers() {
         let write = format!("shoal config create after-{} /etc/hostname", host.number());
         let out = host.exec_with_timeout(BELOW_CONNECTION_TIMEOUT, &write)?;
         assert!(out.success(), "through {}: {}", host.name(), out.text());
@@ -260,10 +263,10 @@ fn a_demotion_that_would_lose_quorum_is_rejected() -> Result<()> {
     );
     cluster.ok("config create still-written /etc/hostname")?;
     cluster.bed.host(3).sh("systemctl start shoal-manager")?;
-    let demoted = "shoal node demote h2";
+    let demote = "shoal node demote h2";
     cluster
         .bed
         .host(1)
-        .wait_sh("the demotion with all managers reachable", TIMEOUT, demoted)
+        .wait_sh("the demotion with all managers reachable", TIMEOUT, demote)
         .map(drop)
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use shoal_tests::bed::{Bed, Host, Options, Result, image, wait_for};
 use shoal_tests::cluster::Cluster;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Health check that keeps a task out of load balancing until it listens. The long timeout is for the slow
 /// service.
 const HEALTH: &str = "--health-cmd 'traffic ask --tcp 127.0.0.1:9000 --wait 5000' --health-timeout 6s \
@@ -18,7 +18,7 @@ const HEALTH: &str = "--health-cmd 'traffic ask --tcp 127.0.0.1:9000 --wait 5000
 /// Flags that update one task at a time, with no delay or monitor period.
 const UPDATE_FLAGS: &str = "--update-parallelism 1 --update-delay 0s --update-monitor 0s --no-resolve-image";
 /// Number of the host that is not a cluster node.
-const OUTSIDE: usize = 4;
+const EXTERNAL_HOST: usize = 4;
 /// Minimum number of requests for a valid run. An otherwise idle machine sends about 1,000 per second.
 const MIN_REQUESTS: u64 = 20_000;
 
@@ -83,39 +83,43 @@ fn no_request_fails_while_services_are_updated_and_the_entry_node_is_drained() -
     cluster.ok("cluster update --ack-timeout 20s")?;
     cluster.ok("network create front")?;
     cluster.ok(
-        "service create --name inside --mode global --network front --no-resolve-image shoal/traffic:1",
+        "service create --name client --mode global --network front --no-resolve-image shoal/traffic:1",
     )?;
-    for asked in &SERVICES {
+    for service in &SERVICES {
         cluster.ok(&format!(
             "service create --name {} --network front -p {}:9000 {UPDATE_FLAGS} {HEALTH} {}",
-            asked.name, asked.port, asked.create_args
+            service.name, service.port, service.create_args
         ))?;
     }
     let mut clients = Vec::new();
-    for asked in &SERVICES {
-        clients.extend(start_clients(&cluster, asked)?);
+    for service in &SERVICES {
+        clients.extend(start_clients(&cluster, service)?);
     }
     let started = Instant::now();
     let rounds = std::env::var("SHOAL_UPDATE_ROUNDS").map_or(1, |text| text.parse().expect("a number"));
     for round in 0..rounds {
-        let due: Vec<_> = SERVICES.iter().filter(|asked| asked.updates > round).collect();
-        let names = due.iter().map(|asked| asked.name);
-        update(&cluster, names, round % 2)?;
+        let due: Vec<_> = SERVICES
+            .iter()
+            .filter(|service| service.updates > round)
+            .collect();
+        let names = due.iter().map(|service| service.name);
+        // Alternate between the two image versions.
+        update(&cluster, names, 2 - round % 2)?;
         eprintln!("at {:?}: {} services were updated", started.elapsed(), due.len());
     }
     cluster.ok("node update --availability drain h2")?;
     eprintln!("at {:?}: h2 was drained", started.elapsed());
     let result = finish_all(&cluster, clients)?;
-    let (asked, failed) = sum(&result);
-    eprintln!("{asked} requests in {:?}, {failed} failed", started.elapsed());
+    let (requests, failed) = sum(&result);
+    eprintln!("{requests} requests in {:?}, {failed} failed", started.elapsed());
     if failed > 0 {
         let report: String = result.iter().map(|result| result.report.as_str()).collect();
         panic!(
-            "{failed} of {asked} requests failed:\n{report}\n{}",
+            "{failed} of {requests} requests failed:\n{report}\n{}",
             diagnostics(&cluster)
         );
     }
-    assert!(asked > MIN_REQUESTS, "only {asked} requests were made");
+    assert!(requests > MIN_REQUESTS, "only {requests} requests were made");
     Ok(())
 }
 
@@ -130,18 +134,14 @@ fn update_waits_for_a_frozen_node_until_the_ack_timeout() -> Result<()> {
     ))?;
     let h3 = cluster.bed.host(3);
     let quick = || ["quick"].into_iter();
-    let (address, load) = ("127.0.0.1:9000", "--rate 100 --keep 200 --wait");
+    let address = "127.0.0.1:9000";
+    let load = |timeout_ms: u32| format!("--rate 100 --keep 200 --wait {timeout_ms}");
 
-    let clients = Clients::start(
-        h3,
-        ClientLocation::Host,
-        address,
-        &format!("{load} 6000"),
-        "waited-for",
-    )?;
+    // The agent on h3 is frozen for less than the ack timeout. The update waits, and no request fails.
+    let clients = Clients::start(h3, ClientLocation::Host, address, &load(6_000), "waited-for")?;
     h3.kill("shoal-agent", "STOP")?;
     std::thread::scope(|scope| {
-        let updating = scope.spawn(|| update(&cluster, quick(), 0));
+        let updating = scope.spawn(|| update(&cluster, quick(), 2));
         wait_for_replacement(&cluster)?;
         // Keep the agent frozen for longer than the drain and the stop take, but for less than the ack
         // timeout.
@@ -157,6 +157,7 @@ fn update_waits_for_a_frozen_node_until_the_ack_timeout() -> Result<()> {
     );
     assert_eq!(unacked_nodes(&cluster)?, Vec::<String>::new());
 
+    // The agent is frozen for longer than the timeout. The update reports the node.
     cluster.ok("cluster update --ack-timeout 5s")?;
     h3.kill("shoal-agent", "STOP")?;
     let started = Instant::now();
@@ -175,17 +176,12 @@ fn update_waits_for_a_frozen_node_until_the_ack_timeout() -> Result<()> {
     );
     h3.kill("shoal-agent", "CONT")?;
 
+    // Control: without the wait, h3 keeps routing to stopped tasks and requests fail.
     cluster.wait_ready(3)?;
     cluster.ok("cluster update --ack-timeout 0s")?;
-    let clients = Clients::start(
-        h3,
-        ClientLocation::Host,
-        address,
-        &format!("{load} 2000"),
-        "not-waited-for",
-    )?;
+    let clients = Clients::start(h3, ClientLocation::Host, address, &load(2_000), "not-waited-for")?;
     h3.kill("shoal-agent", "STOP")?;
-    update(&cluster, quick(), 0)?;
+    update(&cluster, quick(), 2)?;
     h3.kill("shoal-agent", "CONT")?;
     let result = clients.finish(&cluster)?;
     assert!(
@@ -205,7 +201,7 @@ shoal_tests::scenarios!(
 fn cluster_with_a_client() -> Result<Cluster> {
     let cluster = Cluster::new(1, 1)?;
     cluster.ok("network create front")?;
-    cluster.ok("service create --name inside --network front --no-resolve-image shoal/traffic:1")?;
+    cluster.ok("service create --name client --network front --no-resolve-image shoal/traffic:1")?;
     Ok(cluster)
 }
 
@@ -243,13 +239,12 @@ fn update_slow_service(cluster: &Cluster, name: &str, drain: &str) -> Result<Tra
         load,
         name,
     )?;
-    update(cluster, [name].into_iter(), 0)?;
+    update(cluster, [name].into_iter(), 2)?;
     clients.finish(cluster)
 }
 
-/// Updates the services concurrently: to image version 2 if `round` is 0, and to version 1 if it is 1.
-fn update<'a>(cluster: &Cluster, names: impl Iterator<Item = &'a str>, round: usize) -> Result<()> {
-    let version = 2 - round;
+/// Updates the services concurrently to `shoal/traffic:VERSION`.
+fn update<'a>(cluster: &Cluster, names: impl Iterator<Item = &'a str>, version: usize) -> Result<()> {
     std::thread::scope(|scope| {
         let update = |name: &str| {
             let command = format!("service update --no-resolve-image --image shoal/traffic:{version} {name}");
@@ -264,7 +259,7 @@ fn update<'a>(cluster: &Cluster, names: impl Iterator<Item = &'a str>, round: us
 
 /// Waits until `quick` has a replacement task.
 fn wait_for_replacement(cluster: &Cluster) -> Result<()> {
-    wait_for("a replacement task", SOON, || {
+    wait_for("a replacement task", TIMEOUT, || {
         let tasks = cluster.list("service ps quick").map_err(|e| e.to_string())?;
         let ready =
             |task: &&serde_json::Value| task["DesiredState"] == "ready" || task["Image"] == "shoal/traffic:2";
@@ -294,7 +289,11 @@ fn start_clients(cluster: &Cluster, service: &LoadedService) -> Result<Vec<Clien
     let routes = [
         (1, ClientLocation::Container, format!("{}:9000", service.name)),
         (3, ClientLocation::Host, format!("127.0.0.1:{}", service.port)),
-        (OUTSIDE, ClientLocation::Host, format!("{entry}:{}", service.port)),
+        (
+            EXTERNAL_HOST,
+            ClientLocation::Host,
+            format!("{entry}:{}", service.port),
+        ),
     ];
     let start = |(host, location, address): (usize, ClientLocation, String)| {
         let (rate, wait_ms) = (service.rate, service.timeout_ms);
@@ -308,7 +307,7 @@ fn start_clients(cluster: &Cluster, service: &LoadedService) -> Result<Vec<Clien
 #[derive(Debug, Clone, Copy)]
 enum ClientLocation {
     Host,
-    /// In a container of the service `inside`.
+    /// In a container of the service `client`.
     Container,
 }
 
@@ -317,6 +316,7 @@ struct Clients {
     process: Child,
     host: usize,
     location: ClientLocation,
+    /// The path of the output on the host. Creating `FILE.stop` stops the process.
     file: String,
 }
 
@@ -327,7 +327,8 @@ struct TrafficResult {
     report: String,
 }
 
-const INSIDE: &str = "docker exec $(docker ps --quiet --filter label=com.docker.swarm.service.name=inside)";
+const EXEC_IN_CLIENT: &str =
+    "docker exec $(docker ps --quiet --filter label=com.docker.swarm.service.name=client)";
 
 impl Clients {
     /// Waits for a first response from `address`, then starts the load. A node may learn of a task shortly
@@ -336,11 +337,11 @@ impl Clients {
         let file = format!("/tmp/{name}-{}", host.number());
         let traffic = match location {
             ClientLocation::Host => image::traffic()?.display().to_string(),
-            ClientLocation::Container => format!("{INSIDE} traffic"),
+            ClientLocation::Container => format!("{EXEC_IN_CLIENT} traffic"),
         };
         let first = format!("{traffic} ask --tcp {address} --wait 12000");
-        host.wait_sh("a response", SOON, &first)?;
-        let load = format!("{traffic} load --tcp {address} {load} --until {file}.enough");
+        host.wait_sh("a response", TIMEOUT, &first)?;
+        let load = format!("{traffic} load --tcp {address} {load} --until {file}.stop");
         let clients = Self {
             process: host.spawn(&format!("{load} >{file} 2>&1"))?,
             host: host.number(),
@@ -355,10 +356,10 @@ impl Clients {
     /// Signals the clients to stop, without waiting for them.
     fn stop(&self, cluster: &Cluster) -> Result<()> {
         let host = cluster.bed.host(self.host);
-        let command = format!("touch {}.enough", self.file);
+        let command = format!("touch {}.stop", self.file);
         let command = match self.location {
             ClientLocation::Host => command,
-            ClientLocation::Container => format!("{INSIDE} {command}"),
+            ClientLocation::Container => format!("{EXEC_IN_CLIENT} {command}"),
         };
         host.sh(&command).map(drop)
     }
@@ -395,6 +396,7 @@ fn finish_all(cluster: &Cluster, all: Vec<Clients>) -> Result<Vec<TrafficResult>
         .collect()
 }
 
+/// Returns the total numbers of requests and of failed requests.
 fn sum(result: &[TrafficResult]) -> (u64, u64) {
     let requests = result.iter().map(|result| result.requests).sum();
     (requests, result.iter().map(|result| result.failed).sum())

@@ -5,7 +5,7 @@ use std::time::Duration;
 use shoal_tests::bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
-const SOON: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 shoal_tests::scenarios!(
     moves,
@@ -24,7 +24,7 @@ fn cluster() -> Result<Cluster> {
 }
 
 /// Creates a service on h2 with a volume of the same name, writes a file, and then removes the placement
-/// constraint.
+/// constraint. Also checks that the volume cannot move while the constraint holds.
 fn create(cluster: &Cluster, name: &str, options: &str) -> Result<()> {
     cluster.ok(&format!(
         "service create --name {name} --no-resolve-image --update-monitor 0s --constraint node.hostname==h2 \
@@ -33,11 +33,11 @@ fn create(cluster: &Cluster, name: &str, options: &str) -> Result<()> {
     cluster.ok(&format!(
         "exec {name} sh -c 'echo kept >/data/file; chown 70:70 /data/file'"
     ))?;
-    let pinned = cluster
+    let error = cluster
         .bed
         .host(1)
         .expect_failure(&format!("shoal volume move --to h3 {name}"))?;
-    assert!(pinned.contains("cannot run on h3"), "{pinned}");
+    assert!(error.contains("cannot run on h3"), "{error}");
     cluster
         .ok(&format!(
             "service update --constraint-rm node.hostname==h2 {name}"
@@ -51,10 +51,10 @@ const SLOW_TO_STOP: &str = "--stop-grace-period 12s shoal/idle:1 sleep 100000";
 fn assert_serves_on(cluster: &Cluster, name: &str, host: usize) -> Result<()> {
     let read = format!("shoal exec {name} sh -c 'cat /data/file; stat -c %u /data/file'");
     assert_eq!(
-        cluster.bed.host(1).wait_sh("the task to run", SOON, &read)?,
+        cluster.bed.host(1).wait_sh("the task to run", TIMEOUT, &read)?,
         "kept\n70"
     );
-    assert_eq!(cluster.wait_running(name, 1, SOON)?[0].host, host);
+    assert_eq!(cluster.wait_running(name, 1, TIMEOUT)?[0].host, host);
     Ok(())
 }
 
@@ -77,14 +77,11 @@ fn a_volume_moves_with_its_service_and_the_source_stays(cluster: &Cluster) -> Re
     assert_serves_on(cluster, "plain", 3)?;
     assert!(has_volume(cluster, 2, "plain"));
 
-    let occupied = cluster
+    let error = cluster
         .bed
         .host(1)
         .expect_failure("shoal volume move --to h2 plain")?;
-    assert!(
-        occupied.contains("node h2 already has a volume plain"),
-        "{occupied}"
-    );
+    assert!(error.contains("node h2 already has a volume plain"), "{error}");
     cluster.ok("service update --force plain")?;
     assert_serves_on(cluster, "plain", 3)?;
 
@@ -99,10 +96,12 @@ fn a_move_survives_its_command_and_its_manager(cluster: &Cluster) -> Result<()> 
     create(cluster, "interrupted", SLOW_TO_STOP)?;
     let manager = cluster.bed.host(1);
     let command = "shoal volume move --to h3 --remove-source interrupted";
+    // Kill the command once the move has begun, and then the manager. Repeating the command waits for the
+    // move.
     let interrupt = "until shoal volume ls | grep -q 'being moved'; do sleep 0.2; done; kill -KILL $!";
     manager.sh(&format!("{command} >/dev/null 2>&1 & {interrupt}"))?;
     manager.kill("shoal-manager", "KILL")?;
-    manager.wait_sh("the move to finish", SOON, command)?;
+    manager.wait_sh("the move to finish", TIMEOUT, command)?;
     assert_serves_on(cluster, "interrupted", 3)?;
     assert!(!has_volume(cluster, 2, "interrupted"));
     Ok(())
@@ -134,7 +133,7 @@ fn a_move_to_a_node_that_dies_is_rolled_back(cluster: &Cluster) -> Result<()> {
     create(cluster, "stranded", SLOW_TO_STOP)?;
     cluster.ok("volume move --detach --remove-source --to h3 stranded")?;
     cluster.bed.host(3).power_off()?;
-    wait_for("the move to fail", SOON, || {
+    wait_for("the move to fail", TIMEOUT, || {
         let error = cluster
             .ok("volume inspect --format '{{.MoveError}}' stranded")
             .map_err(|e| e.to_string())?;

@@ -68,13 +68,19 @@ const FRAGMENTS: &[&str] = &[
 /// A mutation of a file. Indexes are taken modulo the number of lines, columns or files.
 #[derive(Debug, Clone)]
 enum Mutation {
+    /// Deletes a line.
     Drop(usize),
+    /// Copies the line at the first index to the second index.
     Repeat(usize, usize),
+    /// Swaps two lines.
     Swap(usize, usize),
+    /// Sets a line's indentation to this many spaces.
     Indent(usize, usize),
+    /// Inserts a fragment at a line and column.
     Insert(usize, usize, &'static str),
+    /// Truncates a line at a column.
     Cut(usize, usize),
-    /// Inserts a line from another file.
+    /// Inserts a line from another file: the file, its line, and the position to insert at.
     Splice(usize, usize, usize),
 }
 

@@ -53,6 +53,7 @@ fn options(case: &Path) -> LoadOptions {
     }
 }
 
+/// Returns the text that `wanted.txt` must hold for a case.
 fn outcome(case: &Path) -> String {
     let folder = format!("{}/", case.display());
     let mut out = String::new();
@@ -132,6 +133,8 @@ fn non_default_fields(value: Value, default: &Value) -> Value {
         .into()
 }
 
+/// Recursively removes empty, false and zero values and the labels that every stack has. Returns `None` if
+/// nothing remains.
 fn trimmed(value: Value) -> Option<Value> {
     match value {
         Value::Null | Value::Bool(false) => None,
@@ -226,10 +229,10 @@ fn config_output_round_trips() {
             continue;
         };
         let printed = compose::yaml::emit::to_yaml(&loaded.tree);
-        let mut again = options(&case);
-        again.files = vec![ComposeInput::Text("printed".to_owned(), printed.clone())];
-        again.project_dir = Some(case.clone());
-        let reloaded = compose::load(&again)
+        let mut reload_options = options(&case);
+        reload_options.files = vec![ComposeInput::Text("printed".to_owned(), printed.clone())];
+        reload_options.project_dir = Some(case.clone());
+        let reloaded = compose::load(&reload_options)
             .unwrap_or_else(|report| panic!("{}: {report:?}\n{printed}", case.display()));
         let spec = |loaded: &compose::LoadedStack| compose::convert(&loaded.model, "st");
         assert_eq!(spec(&loaded), spec(&reloaded), "{}\n{printed}", case.display());
@@ -261,10 +264,10 @@ fn every_supported_key_has_a_valid_case() {
             collect_patterns(&parse_unmerged(text), "", &mut used);
         }
     }
-    let honoured = keys::all()
-        .filter(|(_, verdict)| *verdict == KeySupport::Supported)
+    let supported = keys::all()
+        .filter(|(_, support)| *support == KeySupport::Supported)
         .map(|(pattern, _)| pattern);
-    let missing: Vec<&str> = honoured.filter(|pattern| !used.contains(*pattern)).collect();
+    let missing: Vec<&str> = supported.filter(|pattern| !used.contains(*pattern)).collect();
     assert!(missing.is_empty(), "{missing:#?}");
 }
 
@@ -277,6 +280,7 @@ fn parse_unmerged(text: String) -> Node {
     tree
 }
 
+/// Adds the key pattern of `node` and of all its descendants to `used`. `[]` stands for a list's items.
 fn collect_patterns(node: &Node, pattern: &str, used: &mut BTreeSet<String>) {
     used.insert(pattern.to_owned());
     match &node.value {

@@ -64,6 +64,7 @@ pub(crate) struct Agent {
     pub(crate) description: NodeDescription,
     pub(crate) engine: FakeCore,
     pub(crate) files: SecretFiles,
+    /// Number of the host's current boot.
     pub(crate) boot: u64,
     pub(crate) powered: bool,
     /// Whether the agent process is running.
@@ -77,7 +78,9 @@ pub(crate) struct Agent {
     /// Term of the leader that the agent is connected to.
     pub(crate) term: Option<u64>,
     pub(crate) session: Option<SessionId>,
+    /// Delivery time of the last ordered message to the leader. Later messages must not arrive before it.
     pub(crate) last_upstream_at: u64,
+    /// The same for messages from the leader.
     pub(crate) last_downstream_at: u64,
     /// Time until which the Engine is slow.
     pub(crate) slow_until: u64,
@@ -86,11 +89,12 @@ pub(crate) struct Agent {
     /// The most recently scheduled reconcile time, by the host's clock.
     next_reconcile_at: Option<Timestamp>,
     last_received_at: u64,
-    facts: NodeInfo,
+    node_info: NodeInfo,
     pub(crate) local: LocalState,
     reporter: Reporter,
     /// Serialised state that survives an agent restart.
     persisted: Vec<u8>,
+    /// The number of the job in progress for each task.
     jobs: BTreeMap<TaskId, u64>,
     job_count: u64,
     /// Numbers of the jobs that were in progress when the agent stopped.
@@ -101,7 +105,7 @@ pub(crate) struct Agent {
 
 impl Agent {
     pub(crate) fn new(cluster: ClusterId, node: NodeId, hostname: &str) -> Self {
-        let facts = NodeInfo {
+        let node_info = NodeInfo {
             cluster,
             node,
             epoch: 0,
@@ -132,7 +136,7 @@ impl Agent {
             clock_offset_ms: 0,
             next_reconcile_at: None,
             last_received_at: 0,
-            facts,
+            node_info,
             local: LocalState::default(),
             reporter: Reporter::default(),
             persisted: Vec::new(),
@@ -228,7 +232,7 @@ impl Agent {
     fn node_env(&self, now: u64) -> NodeEnv {
         NodeEnv {
             now: self.clock(now),
-            boot: self.facts.boot.clone(),
+            boot: self.node_info.boot.clone(),
             instance: self.engine.instance(),
         }
     }
@@ -263,7 +267,7 @@ impl World {
             return;
         }
         host.up = true;
-        host.facts.boot = format!("boot-{}", host.boot);
+        host.node_info.boot = format!("boot-{}", host.boot);
         host.load_persisted();
         host.reporter = Reporter::default();
         self.trace_line(|| format!("agent {agent} starts"));
@@ -408,7 +412,7 @@ impl World {
             let Some(report) = self.agents[agent].reporter.take_next() else {
                 return;
             };
-            let up = match report {
+            let message = match report {
                 Report::Tasks(tasks) => AgentMessage::Reports(session, tasks),
                 Report::Unknown(tasks) => AgentMessage::Unknown(session, tasks.into_keys().collect()),
                 Report::Engine(EngineStatus::Responsive) => {
@@ -418,10 +422,11 @@ impl World {
                     AgentMessage::Engine(session, EngineHealth::Unresponsive)
                 }
             };
-            self.send_to_leader(agent, up);
+            self.send_to_leader(agent, message);
         }
     }
 
+    /// Schedules the completion of an action after a random duration. A cancellation takes effect at once.
     fn start_job(&mut self, agent: usize, action: TaskAction) {
         let delay = match action {
             TaskAction::Prepare(_) => self.between(20, 1_500),
@@ -469,11 +474,12 @@ impl World {
         }
     }
 
+    /// Performs an action on the host's fake Engine, and records it for the checks.
     fn perform(&mut self, agent: usize, action: &TaskAction) -> JobOutcome {
         if let TaskAction::Prepare(task) = action
-            && let Err(later) = self.fetch_secrets(agent, *task)
+            && let Err(deferred) = self.fetch_secrets(agent, *task)
         {
-            return later;
+            return deferred;
         }
         self.inject_engine_error(agent, action);
         let host = &mut self.agents[agent];
@@ -481,7 +487,7 @@ impl World {
         // Only `Prepare` needs a container plan. A task that is being removed may outlive its networks.
         let assigned = assigned.filter(|_| matches!(action, TaskAction::Prepare(_)));
         let container_plan =
-            assigned.map(|assigned| plan(assigned, &host.local.assignments.networks, &host.facts));
+            assigned.map(|assigned| plan(assigned, &host.local.assignments.networks, &host.node_info));
         let container_plan =
             container_plan.map(|planned| planned.expect("the simulation's templates are valid"));
         let result = host.engine.perform(action, container_plan);
@@ -523,7 +529,7 @@ impl World {
             HELLO_TIMEOUT_MS,
             Event::Agent(agent, generation, AgentEvent::Connect),
         );
-        let Some(term) = self.lead.as_ref().map(|lead| lead.term) else {
+        let Some(term) = self.leadership.as_ref().map(|leadership| leadership.term) else {
             return;
         };
         let is_member = self.committed_state().node(self.agents[agent].node).is_some();
@@ -545,25 +551,25 @@ impl World {
     }
 
     /// Handles a message from the leader.
-    pub(crate) fn handle_leader_message(&mut self, agent: usize, connection: u64, down: LeaderMessage) {
+    pub(crate) fn handle_leader_message(&mut self, agent: usize, connection: u64, message: LeaderMessage) {
         let now = self.now;
         let host = &mut self.agents[agent];
         if !host.up || !host.linked || host.connection != connection {
             return;
         }
         host.last_received_at = now;
-        match down {
+        match message {
             LeaderMessage::Welcome(session, epoch) => {
                 host.session = Some(session);
-                host.facts.epoch = epoch;
+                host.node_info.epoch = epoch;
             }
             LeaderMessage::Update(update) => {
-                self.oracle.dismissed.extend(&update.removed);
-                let extent = update.kind;
+                self.oracle.removal_commanded.extend(&update.removed);
+                let kind = update.kind;
                 let affects_tasks =
-                    extent == UpdateKind::Complete || !update.tasks.is_empty() || !update.removed.is_empty();
+                    kind == UpdateKind::Complete || !update.tasks.is_empty() || !update.removed.is_empty();
                 match host.local.assignments.apply(*update) {
-                    ApplyResult::Applied => host.local.has_complete_set |= extent == UpdateKind::Complete,
+                    ApplyResult::Applied => host.local.has_complete_set |= kind == UpdateKind::Complete,
                     refused => {
                         self.coverage.count(CoveragePoint::AssignmentsRejected);
                         self.trace_line(|| {
@@ -576,12 +582,12 @@ impl World {
                     return;
                 }
             }
-            LeaderMessage::Verdicts(verdicts) => {
-                for (task, verdict) in verdicts {
+            LeaderMessage::ContainerDecisions(decisions) => {
+                for (task, decision) in decisions {
                     self.oracle
-                        .dismissed
-                        .extend((verdict == ContainerDecision::Remove).then_some(task));
-                    match verdict {
+                        .removal_commanded
+                        .extend((decision == ContainerDecision::Remove).then_some(task));
+                    match decision {
                         ContainerDecision::Keep => host.local.assignments.mark_kept(task),
                         ContainerDecision::Remove => host.local.assignments.mark_removed(task),
                     }

@@ -48,19 +48,23 @@ fn has_simple_requirements(template: &TaskTemplate) -> bool {
 }
 
 fn fits(state: &State, node: &Node, task: &Task, template: &TaskTemplate) -> bool {
-    let holds = |text: &String| parse(text).is_ok_and(|constraint| constraint.matches(node));
+    let is_satisfied = |text: &String| parse(text).is_ok_and(|constraint| constraint.matches(node));
     let slot_matches = match task.plan.slot {
-        SlotKey::Node(only) => only == node.id,
+        SlotKey::Node(slot_node) => slot_node == node.id,
         SlotKey::Number(_) => true,
     };
     let takes_tasks = node.status.state == NodeState::Ready
         && node.plan.availability == Availability::Active
         && node.plan.removing_since.is_none();
-    let capacity = node.status.description.as_ref().map(|known| known.resources);
-    let open = state
+    let capacity = node
+        .status
+        .description
+        .as_ref()
+        .map(|description| description.resources);
+    let live_tasks = state
         .tasks_on_node(node.id)
         .filter(|task| !task.status.state.is_terminal());
-    let reserved = open.filter_map(|task| state.template_of(task));
+    let reserved = live_tasks.filter_map(|task| state.template_of(task));
     let used: u64 = reserved
         .map(|template| template.resources.reservations.memory_bytes)
         .sum();
@@ -68,6 +72,6 @@ fn fits(state: &State, node: &Node, task: &Task, template: &TaskTemplate) -> boo
     let needed = node.plan.reserved.memory_bytes + used + template.resources.reservations.memory_bytes;
     slot_matches
         && takes_tasks
-        && template.placement.constraints.iter().all(holds)
+        && template.placement.constraints.iter().all(is_satisfied)
         && capacity.is_some_and(|capacity| needed <= capacity.memory_bytes)
 }

@@ -15,7 +15,8 @@ use crate::agents::Agent;
 use crate::coverage::Coverage;
 use crate::managers::{Origin, PendingProposal};
 use crate::params::{
-    FAULTS_MS, IDLE_MS, MANAGERS, NODES, OPERATOR_MS, SETTLE_MS, STACK_ACTION_MS, STACK_PERCENT, ZONES,
+    FAULTS_MS, IDLE_MS, MANAGERS, MEMORY_UNIT_BYTES, NODES, OPERATOR_MS, SETTLE_MS, STACK_ACTION_MS,
+    STACK_PERCENT, ZONES,
 };
 use crate::trace::TraceMode;
 use crate::world::{Event, Faults, World};
@@ -41,7 +42,7 @@ pub(crate) fn run(seed: u64, trace_mode: TraceMode) -> RunResult {
     let has_stack = world.chance(STACK_PERCENT);
     if has_stack {
         world.schedule_after(STACK_ACTION_MS.0, Event::StackAction);
-        world.follow_stacks();
+        world.reconcile_stacks();
     }
     world.start_watchers();
     world.create_secret();
@@ -125,7 +126,7 @@ impl World {
             ..NodePlan::default()
         };
         if self.fault_chance(20) {
-            plan.reserved.memory_bytes = 1 << 28;
+            plan.reserved.memory_bytes = MEMORY_UNIT_BYTES;
         }
         Node {
             id,

@@ -129,7 +129,10 @@ impl World {
             .map(|network| network.spec.name.clone())
             .collect();
         let names: Vec<&str> = secrets.iter().map(String::as_str).collect();
-        if let (true, Some(name)) = (self.chance(40), self.pick(&names)) {
+        let is_wanted = self.chance(40);
+        if let Some(name) = self.pick(&names)
+            && is_wanted
+        {
             let path = name.to_owned();
             let file = FileTarget {
                 path,
@@ -146,7 +149,10 @@ impl World {
             template.container.secrets.push(used);
         }
         let names: Vec<&str> = networks.iter().map(String::as_str).collect();
-        if let (true, Some(name)) = (self.chance(40), self.pick(&names)) {
+        let is_wanted = self.chance(40);
+        if let Some(name) = self.pick(&names)
+            && is_wanted
+        {
             template.networks.push(network_attachment(name));
         }
     }

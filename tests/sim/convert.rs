@@ -9,7 +9,7 @@ use shoal_proto::net::view::ViewChange;
 use shoal_proto::object::network::Network;
 
 /// Converts a full assignment set.
-pub(crate) fn complete(set: &AssignmentSet) -> AssignmentUpdate {
+pub(crate) fn complete_update(set: &AssignmentSet) -> AssignmentUpdate {
     AssignmentUpdate {
         kind: UpdateKind::Complete,
         cluster: set.cluster,
@@ -17,7 +17,7 @@ pub(crate) fn complete(set: &AssignmentSet) -> AssignmentUpdate {
             incarnation: set.incarnation,
             index: set.index,
         },
-        tasks: set.tasks.values().map(assigned).collect(),
+        tasks: set.tasks.values().map(assigned_task).collect(),
         networks: set
             .networks
             .values()
@@ -29,7 +29,7 @@ pub(crate) fn complete(set: &AssignmentSet) -> AssignmentUpdate {
 }
 
 /// Converts an incremental update.
-pub(crate) fn increment(difference: AssignmentDiff) -> AssignmentUpdate {
+pub(crate) fn incremental_update(difference: AssignmentDiff) -> AssignmentUpdate {
     AssignmentUpdate {
         kind: UpdateKind::Incremental,
         cluster: difference.cluster,
@@ -37,7 +37,7 @@ pub(crate) fn increment(difference: AssignmentDiff) -> AssignmentUpdate {
             incarnation: difference.incarnation,
             index: difference.index,
         },
-        tasks: difference.tasks.iter().map(assigned).collect(),
+        tasks: difference.tasks.iter().map(assigned_task).collect(),
         removed: difference.removed_tasks,
         networks: difference
             .networks
@@ -49,7 +49,7 @@ pub(crate) fn increment(difference: AssignmentDiff) -> AssignmentUpdate {
     }
 }
 
-fn assigned(assignment: &Assignment) -> AssignedTask {
+fn assigned_task(assignment: &Assignment) -> AssignedTask {
     let plan = &assignment.task.plan;
     AssignedTask {
         task: assignment.task.id,

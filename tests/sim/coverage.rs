@@ -16,9 +16,9 @@ use shoal_proto::object::service::{Service, Slot};
 use shoal_proto::object::task::Task;
 use shoal_proto::object::update::{Approval, FailureAction, Rollout, RolloutDirection, RolloutState};
 
-use crate::described_enum::listed;
+use crate::described_enum::described_enum;
 
-listed! {
+described_enum! {
     /// A fault or decision branch that a full run must hit at least once.
     CoveragePoint {
         LeaderLost = "fault: leader lost",
@@ -170,7 +170,7 @@ impl Coverage {
     pub fn missing(&self) -> Vec<&'static str> {
         let all = CoveragePoint::ALL.iter().zip(&self.counts);
         let never = all.filter(|(_, times)| **times == 0);
-        never.map(|(point, _)| point.words()).collect()
+        never.map(|(point, _)| point.description()).collect()
     }
 
     /// Formats the counts as a table with one line per point.
@@ -181,14 +181,14 @@ impl Coverage {
     }
 
     fn lines(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        let descriptions = CoveragePoint::ALL.iter().map(|point| point.words());
+        let descriptions = CoveragePoint::ALL.iter().map(|point| point.description());
         descriptions.zip(self.counts.iter().copied())
     }
 
     /// Counts the leader's decisions on unknown containers.
-    pub(crate) fn verdicts(&mut self, verdicts: &[(TaskId, ContainerDecision)]) {
-        for (_, verdict) in verdicts {
-            self.count(match verdict {
+    pub(crate) fn count_container_decisions(&mut self, decisions: &[(TaskId, ContainerDecision)]) {
+        for (_, decision) in decisions {
+            self.count(match decision {
                 ContainerDecision::Keep => CoveragePoint::UnknownKept,
                 ContainerDecision::Remove => CoveragePoint::UnknownRemoved,
             });
@@ -196,19 +196,21 @@ impl Coverage {
     }
 
     /// Counts the effects of a log entry.
-    pub(crate) fn entry(&mut self, applied: &Applied) {
+    pub(crate) fn count_entry(&mut self, applied: &Applied) {
         let refused = applied.results.iter().filter(|result| result.is_err()).count();
         self.count_many(CoveragePoint::GroupRefused, refused as u64);
         for event in &applied.events {
-            self.change(event);
+            self.count_change(event);
         }
     }
 
-    fn change(&mut self, event: &StateEvent) {
+    fn count_change(&mut self, event: &StateEvent) {
         match (event.before(), event.after()) {
-            (None, Some(Object::Task(task))) => self.task(None, task),
-            (Some(Object::Task(before)), Some(Object::Task(after))) => self.task(Some(before), after),
-            (Some(Object::Service(before)), Some(Object::Service(after))) => self.service(before, after),
+            (None, Some(Object::Task(task))) => self.count_task(None, task),
+            (Some(Object::Task(before)), Some(Object::Task(after))) => self.count_task(Some(before), after),
+            (Some(Object::Service(before)), Some(Object::Service(after))) => {
+                self.count_service(before, after)
+            }
             (Some(Object::Slot(before)), Some(Object::Slot(after))) => {
                 let loops = |slot: &Slot| crash_loop::detect(slot).is_some();
                 if loops(after) && !loops(before) {
@@ -230,7 +232,7 @@ impl Coverage {
         }
     }
 
-    fn task(&mut self, before: Option<&Task>, task: &Task) {
+    fn count_task(&mut self, before: Option<&Task>, task: &Task) {
         let (old_plan, new_plan) = (before.map(|before| &before.plan), &task.plan);
         let old_pending = old_plan.and_then(|old_plan| old_plan.pending.as_deref());
         if new_plan.pending.as_deref() != old_pending {
@@ -249,12 +251,12 @@ impl Coverage {
         }
     }
 
-    fn service(&mut self, before: &Service, after: &Service) {
+    fn count_service(&mut self, before: &Service, after: &Service) {
         if let (Some(before), Some(after)) = (&before.job, &after.job) {
             self.count_some(classify_job(before, after));
         }
         if let Some(rollout) = &after.rollout {
-            self.rollout(before.rollout.as_ref(), rollout);
+            self.count_rollout(before.rollout.as_ref(), rollout);
             let failed_before = before.rollout.as_ref().map_or(0, |before| before.failed_slots);
             let continues = rollout.state == RolloutState::Running && rollout.failed_slots > failed_before;
             if continues && policy_of(after).failure_action != FailureAction::Continue {
@@ -263,10 +265,10 @@ impl Coverage {
         }
     }
 
-    fn rollout(&mut self, before: Option<&Rollout>, rollout: &Rollout) {
+    fn count_rollout(&mut self, before: Option<&Rollout>, rollout: &Rollout) {
         let is_same = |before: &&Rollout| (before.to, before.started_at) == (rollout.to, rollout.started_at);
-        let same = before.filter(is_same);
-        if same.is_none_or(|before| before.state != rollout.state) {
+        let same_rollout_before = before.filter(is_same);
+        if same_rollout_before.is_none_or(|before| before.state != rollout.state) {
             self.count(classify_rollout(rollout));
             self.count_some(failure_action_taken(rollout).map(classify_failure_action));
         }
@@ -278,7 +280,7 @@ impl Coverage {
             self.count(CoveragePoint::RolloutStopsFirst);
         }
         let lacks_node = |rollout: &Rollout| matches!(rollout.reason, Some(Reason::NoSuitableNode(_)));
-        if lacks_node(rollout) && !same.is_some_and(lacks_node) {
+        if lacks_node(rollout) && !same_rollout_before.is_some_and(lacks_node) {
             self.count(CoveragePoint::RolloutWaits);
         }
     }

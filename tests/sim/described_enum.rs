@@ -1,11 +1,12 @@
 //! A macro for enums that list and describe their own variants. A separately maintained list could miss one.
 
-macro_rules! listed {
-    ($(#[$about:meta])* $name:ident { $($variant:ident = $words:literal,)* }) => {
+/// Declares an enum from `Variant = "description"` pairs, with a constant `ALL` and a method `description`.
+macro_rules! described_enum {
+    ($(#[$about:meta])* $name:ident { $($variant:ident = $description:literal,)* }) => {
         $(#[$about])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub(crate) enum $name {
-            $(#[doc = $words] $variant,)*
+            $(#[doc = $description] $variant,)*
         }
 
         impl $name {
@@ -13,13 +14,13 @@ macro_rules! listed {
             pub(crate) const ALL: &'static [Self] = &[$(Self::$variant,)*];
 
             /// Returns the variant's description.
-            pub(crate) const fn words(self) -> &'static str {
+            pub(crate) const fn description(self) -> &'static str {
                 match self {
-                    $(Self::$variant => $words,)*
+                    $(Self::$variant => $description,)*
                 }
             }
         }
     };
 }
 
-pub(crate) use listed;
+pub(crate) use described_enum;

@@ -7,12 +7,12 @@ use shoal_proto::object::node::NodeState;
 
 use crate::agents::AgentEvent;
 use crate::coverage::CoveragePoint;
-use crate::described_enum::listed;
+use crate::described_enum::described_enum;
 use crate::params::{FAULTS, FAULTS_MS};
 use crate::transient::TransientFailure;
 use crate::world::{Event, Faults, World};
 
-listed! {
+described_enum! {
     /// A scheduled fault. Message loss, delay and duplication are injected continuously, and so are not
     /// listed.
     Fault {
@@ -67,7 +67,7 @@ impl World {
 
     /// Injects one fault.
     pub(crate) fn inject_fault(&mut self, fault: Fault) {
-        self.trace_line(|| format!("fault: {}", fault.words()));
+        self.trace_line(|| format!("fault: {}", fault.description()));
         let agent = self.random_member();
         match fault {
             Fault::LeaderLost => self.lose_leader(),
@@ -79,7 +79,7 @@ impl World {
                 let downtime_ms = self.between(500, 25_000);
                 self.cut_link(agent, downtime_ms);
             }
-            Fault::ClusterSplit => self.split(),
+            Fault::ClusterSplit => self.split_cluster(),
             Fault::EngineUnresponsive => self.freeze_engine(agent),
             Fault::EngineRestarts => self.restart_engine(agent, LiveRestore::On),
             Fault::EngineRestartsWithoutLiveRestore => self.restart_engine(agent, LiveRestore::Off),
@@ -88,7 +88,7 @@ impl World {
             Fault::NodeRemoved => self.remove_node(agent),
             Fault::HostJoins => self.join(),
             Fault::LeaderPartitioned => self.partition_leader(),
-            Fault::ClockJump => self.set_clock(),
+            Fault::ClockJump => self.jump_clock(),
             Fault::ImageMissing => self.deploy_unpublished_image(),
             Fault::ChecksFail => self.start_transient_failure(TransientFailure::Checks),
             Fault::CheckFlaps => self.flap_health_check(agent),
@@ -114,9 +114,10 @@ impl World {
     }
 
     /// Moves a random manager's clock forward or back, and forces an election that this manager may win.
-    fn set_clock(&mut self) {
+    fn jump_clock(&mut self) {
         let all: Vec<usize> = (0..self.managers.len()).collect();
-        let (manager, hours) = (self.pick(&all).expect("managers"), self.between(0, 2));
+        let manager = self.pick(&all).expect("managers");
+        let hours = self.between(0, 2);
         self.coverage.count(CoveragePoint::ClockJump);
         self.managers[manager].clock_offset_ms = hours * HOUR_MS;
         self.lose_leader();
@@ -167,9 +168,11 @@ impl World {
         self.schedule_after(for_ms, Event::RestoreLink(agent));
     }
 
-    fn split(&mut self) {
+    /// Cuts the links of every second host.
+    fn split_cluster(&mut self) {
         self.coverage.count(CoveragePoint::ClusterSplit);
-        let (first, downtime_ms) = (self.random_member() % 2, self.between(5_000, 70_000));
+        let first = self.random_member() % 2;
+        let downtime_ms = self.between(5_000, 70_000);
         for agent in (first..self.agents.len()).step_by(2) {
             self.cut_link(agent, downtime_ms);
         }

@@ -43,18 +43,26 @@ const LATE_REPORT_PERCENT: u64 = 15;
 pub(crate) struct Leadership {
     pub(crate) term: u64,
     pub(crate) manager: usize,
-    /// Cluster time and simulated time at the start of the term.
-    started_at: (u64, u64),
+    /// Cluster time at the start of the term.
+    cluster_start_ms: u64,
+    /// Simulated time at the start of the term.
+    world_start_ms: u64,
     leader: Leader,
+    /// The leader's unreplicated record of sessions, heartbeats and task progress.
     pub(crate) seen: Seen,
+    /// Number of the last step's proposals that have not been applied yet.
     in_flight: usize,
     /// Whether the last step requested another step when an agent acknowledges an update.
     awaits_acks: bool,
     /// Time of the earliest scheduled step.
     next_step_at: Option<u64>,
     sessions: BTreeMap<usize, Session>,
+    /// Commit time of the newest proposal. Later proposals must not commit before it.
     commit_at: u64,
-    steps: (u64, u64),
+    /// The simulated second in which a step last produced changes.
+    step_second: u64,
+    /// Number of steps that produced changes in that second.
+    steps_in_second: u64,
 }
 
 /// The leader's end of an agent session.
@@ -75,20 +83,22 @@ impl Leadership {
 
     /// Returns cluster time, which advances only with the monotonic clock during a term.
     pub(crate) fn now(&self, world_now: u64) -> Timestamp {
-        Timestamp::from_ms(self.started_at.0 + (world_now - self.started_at.1))
+        Timestamp::from_ms(self.cluster_start_ms + (world_now - self.world_start_ms))
     }
 }
 
 impl World {
     /// Returns the leader's state, or `None` if there is no leader.
     pub(crate) fn leader_state(&self) -> Option<&State> {
-        let lead = self.lead.as_ref()?;
-        Some(&self.managers[lead.manager].state)
+        let leadership = self.leadership.as_ref()?;
+        Some(&self.managers[leadership.manager].state)
     }
 
     /// Returns the leader's cluster time, or `None` if there is no leader.
     pub(crate) fn cluster_now(&self) -> Option<Timestamp> {
-        self.lead.as_ref().map(|lead| lead.now(self.now))
+        self.leadership
+            .as_ref()
+            .map(|leadership| leadership.now(self.now))
     }
 
     /// Elects a random available manager, if there is a quorum and no leader.
@@ -96,7 +106,7 @@ impl World {
         let up: Vec<usize> = (0..self.managers.len())
             .filter(|index| self.managers[*index].up && !self.is_partitioned(*index))
             .collect();
-        if self.lead.is_some() || up.len() * 2 <= self.managers.len() {
+        if self.leadership.is_some() || up.len() * 2 <= self.managers.len() {
             return;
         }
         let manager = self.pick(&up).expect("a majority is up");
@@ -108,10 +118,11 @@ impl World {
         let now = newest.max(self.now + skew);
         let (term, seed) = (self.term, self.between(0, u64::MAX));
         self.trace_line(|| format!("manager {manager} leads in term {term}"));
-        self.lead = Some(Leadership {
+        self.leadership = Some(Leadership {
             term,
             manager,
-            started_at: (now, self.now),
+            cluster_start_ms: now,
+            world_start_ms: self.now,
             leader: Leader::new(IdSource::from_seed(seed)),
             seen: Seen::new(Timestamp::from_ms(now)),
             in_flight: 0,
@@ -119,16 +130,17 @@ impl World {
             next_step_at: None,
             sessions: BTreeMap::new(),
             commit_at: self.now,
-            steps: (0, 0),
+            step_second: 0,
+            steps_in_second: 0,
         });
         self.step_now();
     }
 
     /// Removes the current leader and schedules an election.
     pub fn lose_leader(&mut self) {
-        if let Some(lead) = self.lead.take() {
+        if let Some(leadership) = self.leadership.take() {
             self.coverage.count(CoveragePoint::LeaderLost);
-            self.end_term(lead.term);
+            self.end_term(leadership.term);
         }
     }
 
@@ -155,13 +167,13 @@ impl World {
     /// Schedules a proposal of the current term to commit after all earlier ones.
     pub(crate) fn propose(&mut self, proposal: Proposal, origin: Origin) {
         let delay = self.commit_latency();
-        let Some(lead) = &mut self.lead else {
+        let Some(leadership) = &mut self.leadership else {
             return;
         };
-        lead.commit_at = lead.commit_at.max(self.now + delay);
-        let (at, term) = (lead.commit_at, lead.term);
-        let is_last = term == self.term && std::mem::take(&mut self.lose_leader_on_propose);
-        if is_last && self.faults == Faults::On {
+        leadership.commit_at = leadership.commit_at.max(self.now + delay);
+        let (at, term) = (leadership.commit_at, leadership.term);
+        let loses_leader = term == self.term && std::mem::take(&mut self.lose_leader_on_propose);
+        if loses_leader && self.faults == Faults::On {
             self.schedule_at(self.now + delay / 2, Event::LeaderLost(term));
         }
         self.schedule_at(
@@ -183,16 +195,16 @@ impl World {
     /// commit after the agent's next session has started.
     fn propose_report(&mut self, proposal: Proposal) {
         let origin = Origin::Reports;
-        let Some(term) = self.lead.as_ref().map(|lead| lead.term) else {
+        let Some(term) = self.leadership.as_ref().map(|leadership| leadership.term) else {
             return;
         };
         if !self.fault_chance(LATE_REPORT_PERCENT) {
             return self.propose(proposal, origin);
         }
         self.coverage.count(CoveragePoint::ReportLate);
-        let late = self.between(20, 4_000);
+        let delay_ms = self.between(20, 4_000);
         self.schedule_after(
-            late,
+            delay_ms,
             Event::Commit(term, Box::new(PendingProposal { proposal, origin })),
         );
     }
@@ -203,12 +215,12 @@ impl World {
     }
 
     fn schedule_step(&mut self, at: u64) {
-        let Some(lead) = &mut self.lead else {
+        let Some(leadership) = &mut self.leadership else {
             return;
         };
-        if lead.next_step_at.is_none_or(|scheduled| at < scheduled) {
-            lead.next_step_at = Some(at);
-            let term = lead.term;
+        if leadership.next_step_at.is_none_or(|scheduled| at < scheduled) {
+            leadership.next_step_at = Some(at);
+            let term = leadership.term;
             self.schedule_at(at, Event::Step(term));
         }
     }
@@ -217,22 +229,26 @@ impl World {
     /// deferred until they are applied.
     pub(crate) fn step(&mut self, term: u64) {
         let now = self.now;
-        let Some(lead) = self.lead.as_mut().filter(|lead| lead.term == term) else {
+        let Some(leadership) = self
+            .leadership
+            .as_mut()
+            .filter(|leadership| leadership.term == term)
+        else {
             return;
         };
-        if lead.next_step_at.is_none_or(|at| at > now) {
+        if leadership.next_step_at.is_none_or(|at| at > now) {
             return;
         }
-        lead.next_step_at = None;
-        if lead.in_flight > 0 {
+        leadership.next_step_at = None;
+        if leadership.in_flight > 0 {
             return;
         }
-        let state = self.managers[lead.manager].state.clone();
-        let cluster_now = lead.now(now);
-        lead.seen.prune(&state);
-        let step = lead.leader.step(&state, &lead.seen, cluster_now);
+        let state = self.managers[leadership.manager].state.clone();
+        let cluster_now = leadership.now(now);
+        leadership.seen.prune(&state);
+        let step = leadership.leader.step(&state, &leadership.seen, cluster_now);
         let proposals = pack_proposals(cluster_now, step.groups);
-        let led_ms = cluster_now.ms_since(lead.seen.leader_since());
+        let led_ms = cluster_now.ms_since(leadership.seen.leader_since());
         let mut precomputed = None;
         // A stale leader's proposals never commit, so they are not checked.
         if term == self.term {
@@ -240,27 +256,27 @@ impl World {
             precomputed = self.check_step(&state, &proposals, cluster_now);
             self.race_reconnect_with_eviction(&proposals);
         }
-        let Some(lead) = &mut self.lead else {
+        let Some(leadership) = &mut self.leadership else {
             return;
         };
-        lead.in_flight = proposals.len();
-        lead.awaits_acks = step.awaits_acks;
+        leadership.in_flight = proposals.len();
+        leadership.awaits_acks = step.awaits_acks;
         let idle = proposals.is_empty();
         if !idle {
             let second = now / 1_000;
-            lead.steps = if lead.steps.0 == second {
-                (second, lead.steps.1 + 1)
-            } else {
-                (second, 1)
-            };
-            if lead.steps.1 > STEPS_PER_SECOND_MAX {
+            if leadership.step_second != second {
+                leadership.step_second = second;
+                leadership.steps_in_second = 0;
+            }
+            leadership.steps_in_second += 1;
+            if leadership.steps_in_second > STEPS_PER_SECOND_MAX {
                 self.fail("the leader does not settle");
             }
         }
         for proposal in proposals {
             self.propose(proposal, Origin::Step(precomputed.take()));
         }
-        if let (true, Some(wake_at)) = (idle, step.wake_at) {
+        if idle && let Some(wake_at) = step.wake_at {
             // Wait at least 1 ms, or an expired timer that produces no change would loop forever.
             self.schedule_step((now + wake_at.ms_since(cluster_now)).max(now + 1));
         }
@@ -270,8 +286,8 @@ impl World {
     pub(crate) fn leader_applied(&mut self, applied: &Applied, origin: Origin) {
         match origin {
             Origin::Step(_) => {
-                if let Some(lead) = &mut self.lead {
-                    lead.in_flight = lead.in_flight.saturating_sub(1);
+                if let Some(leadership) = &mut self.leadership {
+                    leadership.in_flight = leadership.in_flight.saturating_sub(1);
                 }
             }
             Origin::SessionStart {
@@ -281,7 +297,7 @@ impl World {
                 hello,
             } => {
                 self.begin_session(agent, session, epoch, &hello);
-                self.full_report(agent, session, hello.reports);
+                self.handle_full_report(agent, session, hello.reports);
             }
             Origin::Reports | Origin::Operator => {}
         }
@@ -294,14 +310,14 @@ impl World {
     fn begin_session(&mut self, agent: usize, session: SessionId, epoch: u64, hello: &Hello) {
         let node = self.agents[agent].node;
         let now = self.now;
-        let Some(lead) = &mut self.lead else {
+        let Some(leadership) = &mut self.leadership else {
             return;
         };
-        let cluster_now = lead.now(now);
-        lead.seen.session_opened(node, session, epoch, cluster_now);
-        let set = assignments_for(&self.managers[lead.manager].state, node);
-        let update = convert::complete(&set);
-        lead.sessions.insert(
+        let cluster_now = leadership.now(now);
+        leadership.seen.session_opened(node, session, epoch, cluster_now);
+        let set = assignments_for(&self.managers[leadership.manager].state, node);
+        let update = convert::complete_update(&set);
+        leadership.sessions.insert(
             agent,
             Session {
                 id: session,
@@ -316,17 +332,17 @@ impl World {
     }
 
     fn update_agents(&mut self, applied: &Applied) {
-        let Some(lead) = &mut self.lead else {
+        let Some(leadership) = &mut self.leadership else {
             return;
         };
-        let state = &self.managers[lead.manager].state;
+        let state = &self.managers[leadership.manager].state;
         let batches = [std::sync::Arc::new(applied.events.clone().into())];
         let mut updates = Vec::new();
-        for (agent, session) in &mut lead.sessions {
+        for (agent, session) in &mut leadership.sessions {
             let changes = ChangeSet::from_batches(&batches, &session.set.view);
             let difference = session.set.update(state, changes.as_ref());
             if !difference.is_empty() {
-                updates.push((*agent, convert::increment(difference)));
+                updates.push((*agent, convert::incremental_update(difference)));
             }
         }
         if applied.index.is_multiple_of(ASSIGNMENT_CHECK_ENTRIES) {
@@ -339,10 +355,10 @@ impl World {
 
     /// Checks that each session's incrementally updated assignments match a full recomputation.
     pub(crate) fn check_assignments_sent(&self) {
-        let (Some(lead), Some(state)) = (&self.lead, self.leader_state()) else {
+        let (Some(leadership), Some(state)) = (&self.leadership, self.leader_state()) else {
             return;
         };
-        for (agent, session) in &lead.sessions {
+        for (agent, session) in &leadership.sessions {
             let expected = assignments_for(state, self.agents[*agent].node);
             let missed = AssignmentDiff::between(&session.set, &expected);
             if !missed.is_empty() {
@@ -352,11 +368,16 @@ impl World {
     }
 
     /// Handles a message from an agent to the leader of `term`.
-    pub(crate) fn handle_agent_message(&mut self, term: u64, agent: usize, up: AgentMessage) {
-        if self.lead.as_ref().is_none_or(|lead| lead.term != term) || !self.agents[agent].linked {
+    pub(crate) fn handle_agent_message(&mut self, term: u64, agent: usize, message: AgentMessage) {
+        if self
+            .leadership
+            .as_ref()
+            .is_none_or(|leadership| leadership.term != term)
+            || !self.agents[agent].linked
+        {
             return;
         }
-        match up {
+        match message {
             AgentMessage::Hello(hello) => self.handle_hello(agent, hello),
             AgentMessage::Heartbeat(session, applied) => self.handle_heartbeat(agent, session, applied),
             AgentMessage::Reports(session, reports) => self.handle_reports(agent, session, reports),
@@ -368,19 +389,19 @@ impl World {
 
     fn handle_hello(&mut self, agent: usize, hello: Box<Hello>) {
         let node = self.agents[agent].node;
-        let Some(lead) = &mut self.lead else {
+        let Some(leadership) = &mut self.leadership else {
             return;
         };
-        let cluster_now = lead.now(self.now);
-        let Some(stored) = self.managers[lead.manager].state.node(node) else {
+        let cluster_now = leadership.now(self.now);
+        let Some(stored) = self.managers[leadership.manager].state.node(node) else {
             return;
         };
-        let node_arrival = SessionStart {
+        let session_start = SessionStart {
             description: self.agents[agent].description.clone(),
             boot_id: hello.boot.clone(),
             addr: None,
         };
-        let (epoch, change) = start_session(stored, node_arrival, cluster_now);
+        let (epoch, change) = start_session(stored, session_start, cluster_now);
         let session = self.ids.session(cluster_now);
         let mut group = Group::new();
         group.change(change);
@@ -403,22 +424,25 @@ impl World {
     fn handle_heartbeat(&mut self, agent: usize, session: SessionId, applied: u64) {
         let node = self.agents[agent].node;
         let now = self.now;
-        let Some(lead) = &mut self.lead else {
+        let Some(leadership) = &mut self.leadership else {
             return;
         };
-        let cluster_now = lead.now(now);
-        let before = lead.seen.node(node).map(|known| known.applied_index);
-        let known = lead.seen.heartbeat(node, session, applied, cluster_now).is_ok();
-        let advanced = known && before.is_some_and(|before| before < applied);
-        let state = self.managers[lead.manager]
+        let cluster_now = leadership.now(now);
+        let before = leadership.seen.node(node).map(|seen| seen.applied_index);
+        let is_known_session = leadership
+            .seen
+            .heartbeat(node, session, applied, cluster_now)
+            .is_ok();
+        let advanced = is_known_session && before.is_some_and(|before| before < applied);
+        let state = self.managers[leadership.manager]
             .state
             .node(node)
             .map(|node| node.status.state);
-        let awaited = advanced && lead.awaits_acks;
-        if awaited || (known && state != Some(NodeState::Ready)) {
+        let is_awaited_ack = advanced && leadership.awaits_acks;
+        if is_awaited_ack || (is_known_session && state != Some(NodeState::Ready)) {
             self.step_now();
         }
-        let response = if known {
+        let response = if is_known_session {
             LeaderMessage::HeartbeatAck
         } else {
             LeaderMessage::UnknownSession(session)
@@ -428,9 +452,9 @@ impl World {
 
     fn handle_engine_status(&mut self, agent: usize, session: SessionId, status: EngineHealth) {
         let (node, now) = (self.agents[agent].node, self.now);
-        if let Some(lead) = &mut self.lead {
-            let cluster_now = lead.now(now);
-            if lead
+        if let Some(leadership) = &mut self.leadership {
+            let cluster_now = leadership.now(now);
+            if leadership
                 .seen
                 .set_engine_health(node, session, status, cluster_now)
                 .is_ok()
@@ -442,43 +466,54 @@ impl World {
 
     fn end_session(&mut self, agent: usize, session: SessionId) {
         let node = self.agents[agent].node;
-        let Some(lead) = &mut self.lead else {
+        let Some(leadership) = &mut self.leadership else {
             return;
         };
-        lead.seen.session_closed(node, session);
-        if lead.sessions.get(&agent).is_some_and(|open| open.id == session) {
-            lead.sessions.remove(&agent);
+        leadership.seen.session_closed(node, session);
+        if leadership
+            .sessions
+            .get(&agent)
+            .is_some_and(|open| open.id == session)
+        {
+            leadership.sessions.remove(&agent);
         }
         self.step_now();
     }
 
-    fn full_report(&mut self, agent: usize, session: SessionId, reports: Vec<(TaskId, TaskStatus)>) {
+    /// Handles the statuses that an agent sends when a session starts, and replies with the containers to
+    /// remove.
+    fn handle_full_report(&mut self, agent: usize, session: SessionId, reports: Vec<(TaskId, TaskStatus)>) {
         let ids: Vec<TaskId> = reports.iter().map(|(task, _)| *task).collect();
         self.handle_reports(agent, session, reports);
-        let verdicts = self.verdicts(agent, session, &ids);
-        self.coverage.verdicts(&verdicts);
-        let removed: Vec<_> = verdicts
+        let decisions = self.decide_containers(agent, session, &ids);
+        self.coverage.count_container_decisions(&decisions);
+        let removed: Vec<_> = decisions
             .into_iter()
-            .filter(|(_, verdict)| *verdict == ContainerDecision::Remove)
+            .filter(|(_, decision)| *decision == ContainerDecision::Remove)
             .collect();
         if !removed.is_empty() {
-            self.send_to_agent(agent, LeaderMessage::Verdicts(removed));
+            self.send_to_agent(agent, LeaderMessage::ContainerDecisions(removed));
         }
     }
 
     fn handle_unknown_tasks(&mut self, agent: usize, session: SessionId, tasks: &[TaskId]) {
-        let verdicts = self.verdicts(agent, session, tasks);
-        self.coverage.verdicts(&verdicts);
-        self.send_to_agent(agent, LeaderMessage::Verdicts(verdicts));
+        let decisions = self.decide_containers(agent, session, tasks);
+        self.coverage.count_container_decisions(&decisions);
+        self.send_to_agent(agent, LeaderMessage::ContainerDecisions(decisions));
     }
 
-    fn verdicts(
+    /// Decides whether the agent keeps or removes each task's container. Returns nothing for an outdated
+    /// session.
+    fn decide_containers(
         &self,
         agent: usize,
         session: SessionId,
         tasks: &[TaskId],
     ) -> Vec<(TaskId, ContainerDecision)> {
-        let open = self.lead.as_ref().and_then(|lead| lead.sessions.get(&agent));
+        let open = self
+            .leadership
+            .as_ref()
+            .and_then(|leadership| leadership.sessions.get(&agent));
         let (Some(open), Some(state)) = (open.filter(|open| open.id == session), self.leader_state()) else {
             return Vec::new();
         };
@@ -489,10 +524,10 @@ impl World {
     /// log.
     fn handle_reports(&mut self, agent: usize, session: SessionId, reports: Vec<(TaskId, TaskStatus)>) {
         let (node, now) = (self.agents[agent].node, self.now);
-        let Some(lead) = &mut self.lead else {
+        let Some(leadership) = &mut self.leadership else {
             return;
         };
-        let Some(epoch) = lead
+        let Some(epoch) = leadership
             .sessions
             .get(&agent)
             .filter(|open| open.id == session)
@@ -500,7 +535,7 @@ impl World {
         else {
             return;
         };
-        let cluster_now = lead.now(now);
+        let cluster_now = leadership.now(now);
         let mut groups = Vec::new();
         for (task, status) in reports {
             // The leader keeps the message in memory only for transient states.
@@ -516,7 +551,7 @@ impl World {
                 since: cluster_now,
                 changed_at: cluster_now,
             };
-            let accepted = lead.seen.set_progress(task, session, progress).is_ok();
+            let accepted = leadership.seen.set_progress(task, session, progress).is_ok();
             if !accepted || is_transient(status.state) || status.state < TaskState::Ready {
                 continue;
             }

@@ -48,7 +48,7 @@ pub(crate) enum LeaderMessage {
     /// A full or incremental assignment update.
     Update(Box<AssignmentUpdate>),
     /// Whether to keep or remove each unknown container.
-    Verdicts(Vec<(TaskId, ContainerDecision)>),
+    ContainerDecisions(Vec<(TaskId, ContainerDecision)>),
     /// Acknowledges a heartbeat.
     HeartbeatAck,
     /// The leader does not know the session.
@@ -81,8 +81,11 @@ impl World {
         self.agents[agent].last_upstream_at = at;
         if self.fault_chance(DUPLICATE_PERCENT) && !matches!(message, AgentMessage::Hello(_)) {
             self.coverage.count(CoveragePoint::AgentMessageDuplicated);
-            let late = self.between(10, 8_000);
-            self.schedule_at(at + late, Event::ToLeader(term, agent, message.clone()));
+            let duplicate_delay_ms = self.between(10, 8_000);
+            self.schedule_at(
+                at + duplicate_delay_ms,
+                Event::ToLeader(term, agent, message.clone()),
+            );
         }
         self.schedule_at(at, Event::ToLeader(term, agent, message));
     }
@@ -94,7 +97,7 @@ impl World {
         self.coverage
             .count_many(CoveragePoint::HeartbeatLost, u64::from(dropped));
         let lost = dropped || !self.agents[agent].linked;
-        if let (Some(term), false) = (self.agents[agent].term, lost) {
+        if !lost && let Some(term) = self.agents[agent].term {
             self.schedule_after(delay, Event::ToLeader(term, agent, message));
         }
     }
@@ -113,8 +116,11 @@ impl World {
         let connection = self.connection_of(agent);
         if self.fault_chance(DUPLICATE_PERCENT) {
             self.coverage.count(CoveragePoint::LeaderMessageDuplicated);
-            let late = self.between(10, 8_000);
-            self.schedule_at(at + late, Event::ToAgent(agent, connection, message.clone()));
+            let duplicate_delay_ms = self.between(10, 8_000);
+            self.schedule_at(
+                at + duplicate_delay_ms,
+                Event::ToAgent(agent, connection, message.clone()),
+            );
         }
         self.schedule_at(at, Event::ToAgent(agent, connection, message));
     }
@@ -141,7 +147,10 @@ impl World {
     /// Returns the connection of the leader's session with `agent`, or the agent's current connection if
     /// there is no session.
     fn connection_of(&self, agent: usize) -> u64 {
-        let session = self.lead.as_ref().and_then(|lead| lead.connection(agent));
+        let session = self
+            .leadership
+            .as_ref()
+            .and_then(|leadership| leadership.connection(agent));
         session.unwrap_or(self.agents[agent].connection)
     }
 

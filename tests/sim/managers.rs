@@ -93,6 +93,7 @@ struct CommittedEntry {
 #[derive(Debug)]
 pub(crate) struct Manager {
     pub(crate) state: State,
+    /// The recent events, which watchers read.
     pub(crate) ring: EventRing,
     pub(crate) up: bool,
     /// Offset of the manager's clock from simulated time.
@@ -159,7 +160,11 @@ impl Log {
 impl World {
     /// Commits a proposal if the leader of `term` is still the current leader.
     pub(crate) fn commit(&mut self, term: u64, entry: PendingProposal) {
-        if self.lead.as_ref().is_some_and(|lead| lead.term == term) {
+        if self
+            .leadership
+            .as_ref()
+            .is_some_and(|leadership| leadership.term == term)
+        {
             let (applied, origin) = self.append(entry);
             self.leader_applied(&applied, origin);
         } else if self
@@ -207,7 +212,7 @@ impl World {
         self.check_reported_statuses(&applied);
         self.check_stacks(&proposal, &applied);
         self.maybe_undo_drains(&applied);
-        self.coverage.entry(&applied);
+        self.coverage.count_entry(&applied);
         if matches!(origin, Origin::Reports) && applied.events.is_empty() {
             self.coverage.count(CoveragePoint::ReportIdle);
         }
@@ -215,7 +220,11 @@ impl World {
             self.check_idempotency(request, &applied);
         }
         for manager in 0..self.managers.len() {
-            if self.lead.as_ref().is_some_and(|lead| lead.manager == manager) {
+            if self
+                .leadership
+                .as_ref()
+                .is_some_and(|leadership| leadership.manager == manager)
+            {
                 self.deliver(manager, index);
             } else {
                 let delay = self.between(1, 40);
@@ -277,13 +286,14 @@ impl World {
 
     /// Returns the manager that applies entries independently: the first follower that is up and connected.
     fn replaying_follower(&self) -> Option<usize> {
-        let leader = self.lead.as_ref().map(|lead| lead.manager);
+        let leader = self.leadership.as_ref().map(|leadership| leadership.manager);
         let is_follower = |position: &usize| {
             self.managers[*position].up && !self.is_partitioned(*position) && leader != Some(*position)
         };
         (0..self.managers.len()).find(is_follower)
     }
 
+    /// Applies the entries up to `upto` on a manager, and checks its checksum after each.
     fn replay(&mut self, manager: usize, upto: u64) {
         let follower = &mut self.managers[manager];
         while follower.state.index() < upto {
@@ -313,7 +323,11 @@ impl World {
         if self.is_partitioned(manager) {
             self.stale_leader = None;
         }
-        if self.lead.as_ref().is_some_and(|lead| lead.manager == manager) {
+        if self
+            .leadership
+            .as_ref()
+            .is_some_and(|leadership| leadership.manager == manager)
+        {
             self.lose_leader();
         }
         let delay = self.between(500, 20_000);
@@ -361,13 +375,13 @@ impl World {
                 "the state of manager {manager} differs after restoring its snapshot"
             ));
         }
-        if self.lead.is_none() {
+        if self.leadership.is_none() {
             self.schedule_after(300, Event::Elect);
         }
     }
 }
 
-/// Packs the groups of a leader step into proposals.
+/// Packs the groups (atomic transactions) of a leader step into proposals.
 pub(crate) fn pack_proposals(now: Timestamp, groups: Vec<Group>) -> Vec<Proposal> {
     let cause = Cause::default();
     if (1..=ENTRY_GROUPS).contains(&groups.len()) {

@@ -119,12 +119,13 @@ fn copy_with_mutants(root: &Path, copy: &Path, folder: &Path) -> io::Result<()> 
     Ok(())
 }
 
+/// Replaces each mutant's expression with an `if` that selects the faulty or the correct one at run time.
 fn with_mutants(path: &Path, mut text: String) -> String {
     let numbered = MUTANTS.iter().enumerate();
     for (number, mutant) in numbered.filter(|(_, mutant)| Path::new(mutant.file) == path) {
         let (from, to) = (mutant.from, mutant.to);
-        let both = format!("(if crate::mutant::on({number}) {{ {to} }} else {{ {from} }})");
-        text = text.replacen(from, &both, 1);
+        let switch = format!("(if crate::mutant::on({number}) {{ {to} }} else {{ {from} }})");
+        text = text.replacen(from, &switch, 1);
     }
     if path.ends_with("lib.rs") {
         text.push_str(&format!("\nmod mutant {{\n{MODULE}}}\n"));
@@ -137,8 +138,8 @@ fn with_mutants(path: &Path, mut text: String) -> String {
 fn manifest(root: &Path) -> io::Result<String> {
     let text = fs::read_to_string(root.join("Cargo.toml"))?;
     let members = text.split_once("members = [");
-    let around = members.and_then(|(head, rest)| Some((head, rest.split_once(']')?.1)));
-    let (head, rest) = around.ok_or_else(|| io::Error::other("Cargo.toml has no members list"))?;
+    let head_and_rest = members.and_then(|(head, rest)| Some((head, rest.split_once(']')?.1)));
+    let (head, rest) = head_and_rest.ok_or_else(|| io::Error::other("Cargo.toml has no members list"))?;
     let absolute = format!("path = \"{}/", root.display());
     let mut rest = rest.replace("path = \"", &absolute);
     for folder in COPIED {

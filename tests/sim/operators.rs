@@ -17,7 +17,7 @@ use shoal_proto::object::{Actor, Cause};
 
 use crate::coverage::CoveragePoint;
 use crate::managers::Origin;
-use crate::params::{NODES, OPERATOR_MS, STORM_REQUESTS, ZONES};
+use crate::params::{MEMORY_UNIT_BYTES, NODES, OPERATOR_MS, STORM_REQUESTS, ZONES};
 use crate::services::{BAD_IMAGE, JOB_IMAGE, SERVICE_IMAGES};
 use crate::world::{Event, Faults, World};
 
@@ -82,9 +82,9 @@ impl World {
         self.schedule_agent_startup(self.agents.len() - 1);
     }
 
-    fn with_service(&mut self, act: impl FnOnce(&mut Self, ServiceId)) {
+    fn with_service(&mut self, action: impl FnOnce(&mut Self, ServiceId)) {
         if let Some(id) = self.random_service(|_| true) {
-            act(self, id);
+            action(self, id);
         }
     }
 
@@ -180,17 +180,17 @@ impl World {
         if self.chance(35) {
             // Change the reservation and constraints, so that the new tasks may not fit on the old tasks'
             // nodes.
-            template.resources.reservations.memory_bytes = self.between(0, 4) << 28;
+            template.resources.reservations.memory_bytes = self.between(0, 4) * MEMORY_UNIT_BYTES;
             let zone = self.pick(&ZONES).unwrap_or("a");
-            let elsewhere = self.chance(60).then(|| format!("node.labels.zone!={zone}"));
-            template.placement.constraints = elsewhere.into_iter().collect();
+            let constraint = self.chance(60).then(|| format!("node.labels.zone!={zone}"));
+            template.placement.constraints = constraint.into_iter().collect();
         }
         self.submit(&format!("update to {image}"), |request| {
             revise::update(request, id, spec)
         });
         if self.chance(50) {
-            let soon = self.between(200, 8_000);
-            self.schedule_after(soon, Event::ControlRollout);
+            let delay_ms = self.between(200, 8_000);
+            self.schedule_after(delay_ms, Event::ControlRollout);
         }
     }
 
@@ -223,7 +223,7 @@ impl World {
     /// Sends many scale requests that are all planned on the same state. Of those that conflict, only one
     /// succeeds.
     pub(crate) fn request_storm(&mut self) {
-        let Some(old) = self.leader_state().cloned() else {
+        let Some(stale_state) = self.leader_state().cloned() else {
             return;
         };
         self.coverage.count(CoveragePoint::RequestStorm);
@@ -234,7 +234,9 @@ impl World {
                 return;
             };
             let replicas = self.between(1, 6);
-            self.submit_on(&old, "scale", |request| revise::scale(request, id, replicas));
+            self.submit_on(&stale_state, "scale", |request| {
+                revise::scale(request, id, replicas)
+            });
         }
     }
 
@@ -333,8 +335,8 @@ impl World {
         });
         for node in drained.collect::<BTreeSet<_>>() {
             if self.fault_chance(30) {
-                let soon = self.between(1, 2_000);
-                self.schedule_after(soon, Event::UndoDrain(node));
+                let delay_ms = self.between(1, 2_000);
+                self.schedule_after(delay_ms, Event::UndoDrain(node));
             }
         }
     }

@@ -29,7 +29,7 @@ pub(crate) struct Oracle {
     /// The actual history of the containers.
     pub(crate) ground_truth: GroundTruth,
     /// Tasks that an agent was explicitly instructed to remove.
-    pub(crate) dismissed: BTreeSet<TaskId>,
+    pub(crate) removal_commanded: BTreeSet<TaskId>,
     /// The first result of each request.
     first_results: BTreeMap<RequestId, Vec<GroupResult>>,
 }
@@ -52,7 +52,7 @@ impl World {
     /// Checks invariant 26: a failed update rolls back to the content of the last good revision, unless that
     /// content is the one that failed.
     pub(crate) fn check_rollback_target(&self, before: &State, applied: &Applied) {
-        let content = |state: &State, id| state.revision(id).map(|revision| revision.digest);
+        let content_of = |state: &State, id| state.revision(id).map(|revision| revision.digest);
         for event in &applied.events {
             let (Some(Object::Service(old)), Some(Object::Service(new))) = (event.before(), event.after())
             else {
@@ -66,10 +66,11 @@ impl World {
                 let failed = matches!(candidate.reason, Some(Reason::TooManyFailures { .. }));
                 candidate.direction == RolloutDirection::Rollback && failed && is_new
             });
-            let good = old.good_revision.and_then(|id| content(before, id));
-            let good = good.filter(|good| Some(*good) != content(before, old.revision));
-            if let (Some(candidate), Some(good)) = (rollback, good)
-                && content(self.committed_state(), candidate.to) != Some(good)
+            let good_content = old.good_revision.and_then(|id| content_of(before, id));
+            let good_content =
+                good_content.filter(|digest| Some(*digest) != content_of(before, old.revision));
+            if let (Some(candidate), Some(good_content)) = (rollback, good_content)
+                && content_of(self.committed_state(), candidate.to) != Some(good_content)
             {
                 self.fail(&format!(
                     "service {} rolled back to a revision other than its last good one",
@@ -182,16 +183,16 @@ impl World {
                 let wanted = task
                     .is_some_and(|task| task.plan.desired.wants_to_run() && !task.status.state.is_terminal());
                 let record = self.agents[agent].local.records.get(id);
-                let is_local_failure = |ending: &StopCause| {
+                let is_local_cause = |cause: &StopCause| {
                     matches!(
-                        ending,
+                        cause,
                         StopCause::Unhealthy(_) | StopCause::Hook(_) | StopCause::Interrupted
                     )
                 };
                 let is_local_failure =
-                    record.is_some_and(|record| record.stop_cause.as_ref().is_some_and(is_local_failure));
+                    record.is_some_and(|record| record.stop_cause.as_ref().is_some_and(is_local_cause));
                 let removed = &self.agents[agent].local.assignments.removed;
-                let removed_implicitly = removed.contains(id) && !self.oracle.dismissed.contains(id);
+                let removed_implicitly = removed.contains(id) && !self.oracle.removal_commanded.contains(id);
                 if removed_implicitly || (runs && wanted && !is_local_failure) {
                     self.fail(&format!(
                         "agent {agent} stops task {id} without a command from the leader"
@@ -220,8 +221,13 @@ impl World {
             let all: Vec<_> = violations.iter().map(ToString::to_string).collect();
             self.fail(&format!("{first}\nof {all:?}\n{}", self.dump_state()));
         }
-        let members = |agent: &&Agent| self.committed_state().node(agent.node).is_some();
-        for (index, agent) in self.agents.iter().enumerate().filter(|(_, agent)| members(agent)) {
+        let is_member = |agent: &&Agent| self.committed_state().node(agent.node).is_some();
+        for (index, agent) in self
+            .agents
+            .iter()
+            .enumerate()
+            .filter(|(_, agent)| is_member(agent))
+        {
             let running: BTreeSet<TaskId> = agent.running().into_keys().collect();
             let tasks = self.committed_state().tasks_on_node(agent.node);
             let expected = tasks
@@ -254,9 +260,9 @@ impl World {
         let state = self.committed_state();
         let mut lines = Vec::new();
         for node in state.nodes() {
-            let (s, a) = (node.status.state, node.plan.availability);
+            let (node_state, availability) = (node.status.state, node.plan.availability);
             lines.push(format!(
-                "node {} {} {s} {a} epoch {}",
+                "node {} {} {node_state} {availability} epoch {}",
                 node.id,
                 node.name(),
                 node.status.epoch

@@ -45,7 +45,8 @@ impl World {
                 settings: Default::default(),
                 template: TaskTemplate::default(),
             };
-            (spec.settings.mode, spec.template.container.image) = (mode, image.to_owned());
+            spec.settings.mode = mode;
+            spec.template.container.image = image.to_owned();
             spec
         };
         let services = [

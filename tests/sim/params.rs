@@ -12,6 +12,9 @@ pub(crate) const NODES: usize = 12;
 /// The zones, assigned to hosts round-robin.
 pub(crate) const ZONES: [&str; 3] = ["a", "b", "c"];
 
+/// The unit of random memory reservations: 256 MiB. A host has 16 of them.
+pub(crate) const MEMORY_UNIT_BYTES: u64 = 1 << 28;
+
 /// Duration of the fault phase, during which operators are also active.
 pub(crate) const FAULTS_MS: u64 = 30 * 60_000;
 

@@ -32,12 +32,12 @@ fn create_web(world: &mut World, replicas: u64) {
 #[test]
 fn a_seed_is_deterministic() {
     let seed = 4_711;
-    let (one, other) = (run(seed, TraceMode::Off), run(seed, TraceMode::Buffered));
-    assert!(one.is_ok(), "{one:?}");
-    assert_eq!(one, other, "tracing does not change the run");
+    let (untraced, traced) = (run(seed, TraceMode::Off), run(seed, TraceMode::Buffered));
+    assert!(untraced.is_ok(), "{untraced:?}");
+    assert_eq!(untraced, traced, "tracing does not change the run");
     let next = run(seed + 1, TraceMode::Off);
     assert_ne!(
-        one.map(|result| result.hash),
+        untraced.map(|result| result.hash),
         next.map(|result| result.hash),
         "a different seed gives a different run"
     );

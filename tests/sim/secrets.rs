@@ -107,7 +107,7 @@ impl World {
             self.coverage.count(CoveragePoint::SecretRefused);
         }
         for agent in agents {
-            if let Some(task) = self.lingering(agent) {
+            if let Some(task) = self.find_lingering_secret(agent) {
                 self.fail(&format!(
                     "agent {agent} keeps the secrets of finished task {task}"
                 ));
@@ -116,8 +116,11 @@ impl World {
         self.schedule_after(LINGER_MS / 2, Event::AuditSecrets);
     }
 
-    fn lingering(&mut self, agent: usize) -> Option<TaskId> {
-        let (now, host) = (self.now, &mut self.agents[agent]);
+    /// Returns a task whose secrets have outlived it by [`LINGER_MS`] on a healthy host. Also updates the
+    /// time since which each task has been terminal; the time restarts whenever the host is unhealthy.
+    fn find_lingering_secret(&mut self, agent: usize) -> Option<TaskId> {
+        let now = self.now;
+        let host = &mut self.agents[agent];
         let is_member = self.log.state.node(host.node).is_some();
         let is_healthy = is_member
             && host.linked

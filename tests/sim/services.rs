@@ -14,6 +14,7 @@ use shoal_proto::spec::generic::{Quantity, ResourceRequest, ResourceRequests};
 use shoal_proto::spec::hook::{Hook, Hooks};
 use shoal_proto::spec::resources::{ResourceSpec, Resources};
 
+use crate::params::MEMORY_UNIT_BYTES;
 use crate::world::World;
 
 /// An image that crashes shortly after it starts.
@@ -32,6 +33,8 @@ struct ServicePreset {
     customize: fn(&mut ServiceSpec),
 }
 
+/// The names are arbitrary, and the function in each row gives the service its feature. `transient.rs` relies
+/// on the health check of `entry` and the hook of `steady`.
 static SERVICES: [ServicePreset; 15] = [
     preset("plain", replicated(4), stops_first),
     preset("eager", replicated(4), starts_first),
@@ -90,8 +93,8 @@ fn has_a_volume(spec: &mut ServiceSpec) {
 }
 
 fn has_two_volumes(spec: &mut ServiceSpec) {
-    let both = ["data", "more"].map(volume);
-    spec.template.container.mounts.extend(both);
+    let volumes = ["data", "more"].map(volume);
+    spec.template.container.mounts.extend(volumes);
 }
 
 fn has_a_host_port(spec: &mut ServiceSpec) {
@@ -104,8 +107,8 @@ fn has_a_host_port(spec: &mut ServiceSpec) {
 }
 
 fn needs_a_gpu(spec: &mut ServiceSpec) {
-    let one = ResourceRequest::new(Quantity::Count(1));
-    spec.template.generic.insert("gpu".to_owned(), one);
+    let request = ResourceRequest::new(Quantity::Count(1));
+    spec.template.generic.insert("gpu".to_owned(), request);
 }
 
 fn is_evenly_spread(spec: &mut ServiceSpec) {
@@ -119,8 +122,8 @@ fn has_min_available(spec: &mut ServiceSpec) {
 }
 
 fn depends_on(spec: &mut ServiceSpec, other: &str) {
-    let first = Dependency::on(other, Condition::Healthy);
-    spec.settings.depends_on.push(first);
+    let dependency = Dependency::on(other, Condition::Healthy);
+    spec.settings.depends_on.push(dependency);
 }
 
 fn avoids_a_zone(spec: &mut ServiceSpec) {
@@ -266,7 +269,7 @@ impl World {
             ..ContainerSpec::default()
         };
         let reservations = Resources {
-            memory_bytes: self.between(0, 4) << 28,
+            memory_bytes: self.between(0, 4) * MEMORY_UNIT_BYTES,
             ..Resources::default()
         };
         let resources = ResourceSpec {

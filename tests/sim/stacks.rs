@@ -74,6 +74,7 @@ impl World {
 
     fn random_stack_spec(&mut self) -> StackSpec {
         let mut services = self.stack_services();
+        // The third service is present only in some deploys.
         if let [_, _, service] = &mut services[..] {
             service.template.networks.push(network_attachment(NETWORK));
         }
@@ -89,15 +90,16 @@ impl World {
         }
     }
 
+    /// Plans a stack request on the leader's state, and proposes the resulting transaction.
     pub(crate) fn submit_stack_request(
         &mut self,
         action: &str,
-        make: impl FnOnce(&mut PlanContext<'_>) -> Result<Group, PlanError>,
+        plan_request: impl FnOnce(&mut PlanContext<'_>) -> Result<Group, PlanError>,
     ) {
         let (Some(state), Some(now)) = (self.leader_state().cloned(), self.cluster_now()) else {
             return;
         };
-        match make(&mut PlanContext {
+        match plan_request(&mut PlanContext {
             state: &state,
             ids: &mut self.ids,
             now,
@@ -108,13 +110,13 @@ impl World {
     }
 
     /// Runs the leader's periodic check of stack outcomes, which is independent of its reconcile steps.
-    pub(crate) fn follow_stacks(&mut self) {
+    pub(crate) fn reconcile_stacks(&mut self) {
         let next = self.between(1, 3_000);
-        self.schedule_after(next, Event::FollowStacks);
-        let Some(lead) = &self.lead else {
+        self.schedule_after(next, Event::ReconcileStacks);
+        let Some(leadership) = &self.leadership else {
             return;
         };
-        let (state, now) = (&self.managers[lead.manager].state, lead.now(self.now));
+        let (state, now) = (&self.managers[leadership.manager].state, leadership.now(self.now));
         let due = state
             .stacks()
             .find_map(|stack| reconcile_stack(state, &mut self.ids, now, stack));
@@ -139,6 +141,7 @@ impl World {
     /// Checks invariant 26 for stacks: a failed deploy follows its failure policy, and a rollback reverts all
     /// services to the last good revision at once.
     pub(crate) fn check_stacks(&mut self, proposal: &Proposal, applied: &Applied) {
+        // Only the leader's own changes are checked. An operator's proposal has a request id.
         let is_automatic = proposal.request.is_none();
         for event in applied.events.iter().filter(|_| is_automatic) {
             let point = match (event.before(), event.after()) {
@@ -176,12 +179,12 @@ impl World {
 /// Classifies a change that the leader made to a stack, or returns why it is invalid.
 fn classify_transition(state: &State, old: &Stack, new: &Stack) -> Result<CoveragePoint, &'static str> {
     let (before, after) = (newest(old), newest(new));
-    let good = old
+    let last_good = old
         .revisions
         .iter()
         .rfind(|revision| outcome(revision) == DeployState::Converged);
     let rollback_target =
-        good.filter(|_| before.on_failure == StackFailureAction::Rollback && before.restores.is_none());
+        last_good.filter(|_| before.on_failure == StackFailureAction::Rollback && before.restores.is_none());
     let failure = after
         .outcome
         .as_ref()
@@ -198,8 +201,9 @@ fn classify_transition(state: &State, old: &Stack, new: &Stack) -> Result<Covera
             Ok(CoveragePoint::StackRollbackStarted)
         }
         (DeployState::RollingBack, DeployState::Failed, _) => Ok(CoveragePoint::StackRollbackImpossible),
-        (DeployState::RollingBack, DeployState::InProgress, Some(good)) => {
-            let is_restored = after.restores == Some(good.number) && matches_revision(state, new, good);
+        (DeployState::RollingBack, DeployState::InProgress, Some(last_good)) => {
+            let is_restored =
+                after.restores == Some(last_good.number) && matches_revision(state, new, last_good);
             is_restored
                 .then_some(CoveragePoint::StackRolledBack)
                 .ok_or("was not restored to its last good revision")

@@ -10,12 +10,12 @@ const STEP_DOWN_MS: (u64, u64) = (500, 6_000);
 impl World {
     /// Partitions the leader from the other managers, which then elect a new one.
     pub(crate) fn partition_leader(&mut self) {
-        let Some(lead) = self.lead.take() else {
+        let Some(leadership) = self.leadership.take() else {
             return;
         };
         self.coverage.count(CoveragePoint::LeaderPartitioned);
-        let term = lead.term;
-        self.stale_leader = Some(lead);
+        let term = leadership.term;
+        self.stale_leader = Some(leadership);
         self.end_term(term);
         let delay_ms = self.between(STEP_DOWN_MS.0, STEP_DOWN_MS.1);
         self.schedule_after(delay_ms, Event::StaleLeaderStepsDown(term));
@@ -33,7 +33,7 @@ impl World {
             return;
         }
         self.stale_leader = None;
-        if self.lead.is_none() {
+        if self.leadership.is_none() {
             self.schedule_after(300, Event::Elect);
         }
     }
@@ -42,11 +42,11 @@ impl World {
     pub(crate) fn as_leader_of(&mut self, term: u64, act: impl FnOnce(&mut Self)) {
         let is_stale = self.stale_leader.as_ref().is_some_and(|stale| stale.term == term);
         if is_stale {
-            std::mem::swap(&mut self.lead, &mut self.stale_leader);
+            std::mem::swap(&mut self.leadership, &mut self.stale_leader);
         }
         act(self);
         if is_stale {
-            std::mem::swap(&mut self.lead, &mut self.stale_leader);
+            std::mem::swap(&mut self.leadership, &mut self.stale_leader);
         }
     }
 }

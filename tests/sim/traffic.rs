@@ -15,7 +15,7 @@ use crate::world::World;
 
 impl World {
     /// Checks invariant 35 for one step, using the state that the leader read, the state that it decided on,
-    /// and the agents' current network views.
+    /// and the agents' current network views (the services and endpoints that each agent routes to).
     pub(crate) fn check_traffic(&mut self, base: &State, decided: &State, now: Timestamp) {
         for (before, after) in decided.tasks_since(base) {
             let Some((before, after)) = before.zip(after) else {
@@ -31,13 +31,15 @@ impl World {
         }
     }
 
+    /// Fails the run if an agent that the leader must wait for still routes to `task`, which is being
+    /// stopped.
     fn check_senders(&mut self, base: &State, task: &Task, now: Timestamp) {
         let node = task.plan.node.and_then(|node| base.node(node));
         if node.is_none_or(|node| node.status.state != NodeState::Ready) {
             return;
         }
         let drain = task.plan.connection_drain.as_deref();
-        let sends = |agent: &&Agent| {
+        let routes_to_task = |agent: &&Agent| {
             let view = agent.local.assignments.view.as_ref();
             view.is_some_and(|view| routes_to(view, task.id))
         };
@@ -48,8 +50,8 @@ impl World {
                 drain.is_some_and(|drain| drain.unacked.contains(&agent.node) || has_expired(drain.since));
             ready && !timed_out
         };
-        let mut up = self.agents.iter().filter(|agent| agent.up);
-        if let Some(agent) = up.find(|agent| sends(agent) && is_waited_for(agent)) {
+        let mut running_agents = self.agents.iter().filter(|agent| agent.up);
+        if let Some(agent) = running_agents.find(|agent| routes_to_task(agent) && is_waited_for(agent)) {
             let (id, host) = (task.id, &agent.hostname);
             self.fail(&format!(
                 "task {id} was stopped while {host} still routes to it: {drain:?}\n{}",

@@ -62,8 +62,8 @@ impl World {
         if let Some(id) = self.random_service(|service| !service.settings.mode.is_job()) {
             self.update_to(id, &image);
         }
-        let later = self.between(FAILURE_DURATION_MS.0, FAILURE_DURATION_MS.1);
-        self.schedule_after(later, Event::PublishImages);
+        let delay_ms = self.between(FAILURE_DURATION_MS.0, FAILURE_DURATION_MS.1);
+        self.schedule_after(delay_ms, Event::PublishImages);
     }
 
     /// Makes all late images available to every host.
@@ -124,7 +124,9 @@ impl World {
         let (is_job, is_bad) = (plan.image == JOB_IMAGE, plan.image == BAD_IMAGE);
         let container = || container.to_owned();
         if is_job {
-            let (duration_ms, code) = (self.between(1_000, 9_000), i64::from(self.chance(20)));
+            let duration_ms = self.between(1_000, 9_000);
+            // One run in five exits with code 1.
+            let code = i64::from(self.chance(20));
             let end = AgentEvent::Exit(container(), code);
             self.schedule_after(duration_ms, Event::Agent(agent, generation, end));
         }
@@ -150,9 +152,9 @@ impl World {
             return;
         };
         let generation = self.agents[agent].generation;
-        let soon = self.between(1, 500);
-        let again = AgentEvent::Healthy(container.clone());
-        self.schedule_after(soon, Event::Agent(agent, generation, again));
+        let delay_ms = self.between(1, 500);
+        let recovery = AgentEvent::Healthy(container.clone());
+        self.schedule_after(delay_ms, Event::Agent(agent, generation, recovery));
         self.agent_event(agent, generation, AgentEvent::Unhealthy(container));
     }
 }

@@ -13,14 +13,15 @@ use crate::world::{Event, World};
 /// A watch client and its copy of the watched objects.
 #[derive(Debug)]
 pub(crate) struct Watcher {
-    interest: WatchFilter,
+    filter: WatchFilter,
+    /// The log index up to which `objects` is current.
     upto: u64,
     objects: BTreeMap<ObjectKey, Object>,
 }
 
 impl Watcher {
-    fn from_state(state: &State, interest: WatchFilter) -> Self {
-        let all: Vec<Object> = match interest.node {
+    fn from_state(state: &State, filter: WatchFilter) -> Self {
+        let all: Vec<Object> = match filter.node {
             Some(node) => state.tasks_on_node(node).cloned().map(Object::Task).collect(),
             None => {
                 let nodes = state.nodes().cloned().map(Object::Node);
@@ -30,7 +31,7 @@ impl Watcher {
             }
         };
         Self {
-            interest,
+            filter,
             upto: state.index(),
             objects: all.into_iter().map(|object| (object.key(), object)).collect(),
         }
@@ -39,9 +40,8 @@ impl Watcher {
     /// Applies an event. Fails unless its previous value matches the local copy, which detects lost,
     /// duplicated and reordered events.
     fn apply(&mut self, index: u64, event: &StateEvent) -> Result<(), String> {
-        let (key, is_watched) = (event.key(), |object: &&Object| {
-            self.interest.matches_object(object)
-        });
+        let key = event.key();
+        let is_watched = |object: &&Object| self.filter.matches_object(object);
         if index <= self.upto || self.objects.get(&key) != event.before().filter(is_watched) {
             return Err(format!(
                 "{key} at {index} is inconsistent with the watcher's state at {}",
@@ -68,8 +68,8 @@ impl World {
             node: Some(self.agents[1].node),
             ..WatchFilter::default()
         };
-        for interest in [nodes_and_services, node_tasks] {
-            let watcher = Watcher::from_state(self.committed_state(), interest);
+        for filter in [nodes_and_services, node_tasks] {
+            let watcher = Watcher::from_state(self.committed_state(), filter);
             self.schedule_after(0, Event::Watch(Box::new(watcher)));
         }
     }
@@ -89,13 +89,15 @@ impl World {
         self.schedule_after(delay_ms, Event::Watch(watcher));
     }
 
+    /// Brings the watcher up to a manager's index. Returns the branch that it took, or the inconsistency it
+    /// found.
     fn catch_up(&self, watcher: &mut Watcher, manager: usize) -> Result<CoveragePoint, String> {
         let polled = &self.managers[manager];
         if polled.state.index() < watcher.upto {
             return Ok(CoveragePoint::WatcherAhead);
         }
-        let expected = Watcher::from_state(&polled.state, watcher.interest.clone());
-        let WatchResult::Events { upto, events } = polled.ring.since(watcher.upto, &watcher.interest) else {
+        let expected = Watcher::from_state(&polled.state, watcher.filter.clone());
+        let WatchResult::Events { upto, events } = polled.ring.since(watcher.upto, &watcher.filter) else {
             *watcher = expected;
             return Ok(CoveragePoint::WatcherResynced);
         };

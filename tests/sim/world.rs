@@ -1,5 +1,5 @@
 //! The simulation's state and event loop: simulated time, the seeded random generator and the queue of
-//! pending events.
+//! pending events. Managers and agents are identified by their index in [`World`].
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
@@ -56,7 +56,7 @@ pub(crate) enum Event {
     /// An operator deploys, rolls back or removes the stack.
     StackAction,
     /// The leader checks the outcomes of stack deploys.
-    FollowStacks,
+    ReconcileStacks,
     /// A watch client polls for events.
     Watch(Box<Watcher>),
     /// The periodic check of secret access and cleanup runs.
@@ -79,6 +79,7 @@ pub(crate) enum Event {
 
 /// A simulated cluster with its clock, random generator and event queue.
 pub struct World {
+    /// Simulated Unix time in milliseconds.
     pub(crate) now: u64,
     pub(crate) rng: StdRng,
     pub(crate) ids: IdSource,
@@ -86,7 +87,8 @@ pub struct World {
     pub(crate) trace: Trace,
     pub(crate) log: Log,
     pub(crate) managers: Vec<Manager>,
-    pub(crate) lead: Option<Leadership>,
+    /// The current leader, or `None` during an election.
+    pub(crate) leadership: Option<Leadership>,
     /// A partitioned leader that has not stepped down yet.
     pub(crate) stale_leader: Option<Leadership>,
     pub(crate) term: u64,
@@ -122,7 +124,7 @@ impl World {
             trace: Trace::new(trace_mode),
             log: Log::default(),
             managers: (0..managers).map(|_| Manager::default()).collect(),
-            lead: None,
+            leadership: None,
             stale_leader: None,
             term: 0,
             agents: Vec::new(),
@@ -218,7 +220,11 @@ impl World {
             Event::Deliver(manager, upto) => self.deliver(manager, upto),
             Event::Step(term) => self.as_leader_of(term, |world| world.step(term)),
             Event::LeaderLost(term) => {
-                if self.lead.as_ref().is_some_and(|lead| lead.term == term) {
+                if self
+                    .leadership
+                    .as_ref()
+                    .is_some_and(|leadership| leadership.term == term)
+                {
                     self.lose_leader();
                 }
             }
@@ -228,14 +234,14 @@ impl World {
             Event::ToLeader(term, agent, message) => {
                 self.as_leader_of(term, |world| world.handle_agent_message(term, agent, message))
             }
-            Event::ToAgent(agent, generation, message) => {
-                self.handle_leader_message(agent, generation, message)
+            Event::ToAgent(agent, connection, message) => {
+                self.handle_leader_message(agent, connection, message)
             }
             Event::Agent(agent, generation, event) => self.agent_event(agent, generation, event),
             Event::Fault(fault) => self.inject_fault(fault),
             Event::Operator => self.run_operator(),
             Event::StackAction => self.run_stack_action(),
-            Event::FollowStacks => self.follow_stacks(),
+            Event::ReconcileStacks => self.reconcile_stacks(),
             Event::Watch(watcher) => self.watch(watcher),
             Event::AuditSecrets => self.audit_secrets(),
             Event::Replenish => self.replenish(),

@@ -28,7 +28,7 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use capacity::{Demand, Permit};
-pub use host::{EXEC_TIMEOUT, Host};
+pub use host::{ENGINE_28_API_MINOR, EXEC_TIMEOUT, Host};
 pub use layout::{Layout, MAX_HOSTS};
 pub use rootfs::Engine;
 pub use run::{BedError, Output, Result, run, run_checked, wait_for};
@@ -100,7 +100,7 @@ impl Bed {
     }
 
     /// Creates a bed with one running host for each of `engines`.
-    pub fn of(engines: &[Engine]) -> Result<Self> {
+    pub fn with_engines(engines: &[Engine]) -> Result<Self> {
         let options = Options {
             engines: engines.to_vec(),
             ..Options::default()
@@ -112,6 +112,7 @@ impl Bed {
     pub fn with(count: usize, options: &Options) -> Result<Self> {
         static CREATED: AtomicUsize = AtomicUsize::new(0);
         static CLEAN_UP: Once = Once::new();
+        // The first bed of a process deletes the beds that dead processes left behind.
         let mut cleaned = Ok(());
         CLEAN_UP.call_once(|| cleaned = clean_up_orphans());
         cleaned?;

@@ -125,8 +125,8 @@ impl Cluster {
 
     /// Runs `shoal` with `arguments` on the first manager host that is powered on.
     pub fn shoal(&self, arguments: &str) -> Result<Output> {
-        let on = self.managers().iter().find(|host| host.is_on());
-        let host = on.ok_or_else(|| BedError::Other("all manager hosts are powered off".into()))?;
+        let powered_on = self.managers().iter().find(|host| host.is_on());
+        let host = powered_on.ok_or_else(|| BedError::Other("all manager hosts are powered off".into()))?;
         host.exec_with_timeout(Duration::from_secs(180), &format!("shoal {arguments}"))
     }
 
@@ -157,10 +157,10 @@ impl Cluster {
     /// Runs a list command with `--format json`, and parses one object per line.
     pub fn list(&self, arguments: &str) -> Result<Vec<Value>> {
         let text = self.ok(&format!("{arguments} --format json"))?;
-        let read = |line: &str| {
+        let parse = |line: &str| {
             serde_json::from_str(line).map_err(|e| BedError::Other(format!("`{arguments}`: {e}: {line}")))
         };
-        text.lines().filter(|line| !line.is_empty()).map(read).collect()
+        text.lines().filter(|line| !line.is_empty()).map(parse).collect()
     }
 
     /// Waits until exactly `count` nodes are ready.
@@ -178,6 +178,7 @@ impl Cluster {
 
     /// Waits for a leader and returns its host number.
     pub fn leader(&self) -> Result<usize> {
+        // Host numbers start at 1, so this excludes no host.
         self.leader_excluding(0)
     }
 
@@ -266,6 +267,7 @@ fn leader_reported_by(host: &Host) -> Option<usize> {
 }
 
 /// Repeats `request`, a run of `traffic ask`, until `tasks` different tasks respond and no request is lost.
+/// Returns the responses. `path` describes the network path for the timeout message.
 pub fn wait_for_responses(
     path: &str,
     tasks: usize,

@@ -107,7 +107,9 @@ fn run_blocks(bed: &Bed, name: &str, text: &str) -> Result<()> {
 fn copy_tokens(bed: &Bed, to: usize) -> Result<()> {
     for name in ["manager.token", "worker.token"] {
         let path = format!("/root/{name}");
-        if let (Ok(token), true) = (bed.host(1).get(&path), to != 1) {
+        if to != 1
+            && let Ok(token) = bed.host(1).get(&path)
+        {
             bed.host(to).put(&path, token)?;
         }
     }

@@ -57,6 +57,7 @@ impl Process {
 
     /// Resets the peak to the current resident memory.
     pub fn reset_peak(&self) -> io::Result<()> {
+        // 5 is the command that resets `VmHWM`; see proc(5).
         fs::write(format!("/proc/{}/clear_refs", self.0.id()), "5")
     }
 
@@ -64,6 +65,7 @@ impl Process {
     #[must_use]
     pub fn cpu_s(&self) -> f64 {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.0.id())).unwrap_or_default();
+        // Fields 14 and 15 are utime and stime, in ticks of 10 ms.
         let ticks = stat
             .split(' ')
             .skip(13)
@@ -172,7 +174,9 @@ impl Loopback {
 
     /// Runs a command. Returns its duration in seconds and its peak memory in MiB.
     pub fn run(&self, line: &str) -> Result<(f64, f64)> {
-        let (started, mut process, mut peak) = (Instant::now(), self.spawn(line)?, 0.0);
+        let started = Instant::now();
+        let mut process = self.spawn(line)?;
+        let mut peak = 0.0;
         let status = loop {
             peak = process.peak_mib().max(peak);
             match process.0.try_wait()? {

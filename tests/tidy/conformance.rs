@@ -119,9 +119,11 @@ fn exists(root: &Path, name: &str) -> bool {
     };
     let text = fs::read_to_string(root.join(path)).unwrap_or_default();
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
-    let head = format!("fn {test}(");
-    let is_head = |line: &str| line.starts_with(&head) || line.starts_with(&format!("async {head}"));
-    let position = lines.iter().position(|line| is_head(line));
+    let signature = format!("fn {test}(");
+    let is_signature =
+        |line: &str| line.starts_with(&signature) || line.starts_with(&format!("async {signature}"));
+    let position = lines.iter().position(|line| is_signature(line));
+    // A scenario has no test attribute. It is listed in `scenarios!` instead.
     if text.contains("scenarios!") && lines.contains(&format!("{test},").as_str()) {
         return position.is_some();
     }

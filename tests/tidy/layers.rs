@@ -56,7 +56,7 @@ impl Layering {
         self.layers.iter().position(|layer| layer.contains(&child))
     }
 
-    /// Returns the module path of each file in the directory that is not test code, with its tokens.
+    /// Returns each file in the directory that is not test code, with its module path and its tokens.
     fn modules<'s>(&self, sources: &'s [Source]) -> Vec<(&'s Source, Vec<&'s str>, Vec<Token<'s>>)> {
         let (mut modules, mut test_modules) = (Vec::new(), Vec::new());
         for source in sources {
@@ -78,28 +78,30 @@ impl Layering {
         modules
     }
 
+    /// Returns a message for each forbidden import, each module without a layer, and each layer entry without
+    /// a module.
     fn violations(&self, sources: &[Source]) -> Vec<String> {
         let root: Vec<&str> = self.module.split("::").collect();
         let child_of = |path: &[&str]| Some((*path.strip_prefix(&root[..])?.first()?).to_owned());
         let (mut violations, mut children) = (Vec::new(), Vec::new());
         for (source, path, code) in self.modules(sources) {
-            let Some(own) = child_of(&path) else {
+            let Some(importer) = child_of(&path) else {
                 continue;
             };
-            children.push(own.clone());
-            let Some(own_layer) = self.layer_of(&own) else {
-                violations.push(format!("{}: {own} is in no layer", source.path));
+            children.push(importer.clone());
+            let Some(importer_layer) = self.layer_of(&importer) else {
+                violations.push(format!("{}: {importer} is in no layer", source.path));
                 continue;
             };
             for (line, target) in paths(&path, &code) {
-                let other = child_of(&target).filter(|other| *other != own);
-                if let Some(other) = other.filter(|other| self.layer_of(other) >= Some(own_layer)) {
-                    violations.push(format!("{}:{line}: {own} imports {other}", source.path));
+                let imported = child_of(&target).filter(|name| *name != importer);
+                if let Some(imported) = imported.filter(|name| self.layer_of(name) >= Some(importer_layer)) {
+                    violations.push(format!("{}:{line}: {importer} imports {imported}", source.path));
                 }
             }
         }
-        let listed = self.layers.iter().copied().flatten();
-        let missing = listed.filter(|name| !children.iter().any(|child| child == *name));
+        let layered = self.layers.iter().copied().flatten();
+        let missing = layered.filter(|name| !children.iter().any(|child| child == *name));
         violations.extend(missing.map(|name| format!("{}: {name} does not exist", self.directory)));
         violations
     }

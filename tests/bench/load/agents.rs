@@ -59,7 +59,7 @@ pub(crate) async fn run(arguments: &AgentsArguments) -> Result<()> {
         } else {
             Ipv4Addr::from(FIRST_HOST.to_bits() + number).to_string()
         };
-        let link = start(
+        let session_context = start(
             &arguments.directory,
             format!("node-{number}"),
             &join_request,
@@ -67,14 +67,14 @@ pub(crate) async fn run(arguments: &AgentsArguments) -> Result<()> {
             &stopped,
         )
         .await?;
-        tokio::spawn(session::run(link, stopped.clone()));
+        tokio::spawn(session::run(session_context, stopped.clone()));
         anyhow::Ok(())
     });
     starts.buffer_unordered(JOINS_MAX).try_collect::<()>().await?;
     std::future::pending().await
 }
 
-/// Joins the cluster and starts the agent's main loop. Returns the link for running its session.
+/// Joins the cluster and starts the agent's main loop. Returns the context for running its session.
 async fn start(
     root: &Path,
     hostname: String,
@@ -84,14 +84,14 @@ async fn start(
 ) -> Result<SessionContext> {
     let directory = root.join(&hostname);
     std::fs::create_dir_all(&directory)?;
-    let home = IdentityStore {
+    let identity_store = IdentityStore {
         kind: DaemonKind::Agent,
         dir: IdentityDir::new(directory.join("identity")),
         machine: Some(Digest::of(hostname.as_bytes())),
         hostname: hostname.clone(),
         sibling_socket: None,
     };
-    let (member, _) = home.join(join_request, advertise.clone()).await?;
+    let (member, _) = identity_store.join(join_request, advertise.clone()).await?;
     let node_info = NodeInfo {
         cluster: member.membership.cluster,
         node: member.membership.node.context("the certificate has no node id")?,
@@ -103,10 +103,8 @@ async fn start(
         ipv6: Ipv6State::Enabled,
         resource_sources: ResourceSources::with_file(directory.join("resources")),
     };
-    let (engine, contents) = (
-        Arc::new(FakeEngine::new(FakeCore::new(&[IMAGE]))),
-        ContentFetcher::default(),
-    );
+    let engine = Arc::new(FakeEngine::new(FakeCore::new(&[IMAGE])));
+    let contents = ContentFetcher::default();
     let deps = AgentDeps {
         engine: engine.clone(),
         kernel: Arc::new(FakeKernel::default()),
@@ -119,8 +117,8 @@ async fn start(
     tokio::spawn(agent.run(stopped.clone()));
     Ok(SessionContext {
         credentials: LiveCredentials::new(member.credentials),
-        identity_dir: home.dir,
-        machine: home.machine,
+        identity_dir: identity_store.dir,
+        machine: identity_store.machine,
         node_info,
         engine,
         agent: handle,

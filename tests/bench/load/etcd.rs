@@ -35,6 +35,7 @@ impl Etcd {
     /// Starts the cluster and waits for a leader. `wrapper` is prepended to each member's command line.
     pub(crate) fn form(wrapper: &str) -> Result<Self> {
         let directory = tempdir_on_disk()?;
+        // Each member's peer address and client address.
         let addresses = (0..3).map(|_| Ok((free_address()?, free_address()?)));
         let addresses: Vec<(SocketAddr, SocketAddr)> = addresses.collect::<Result<_>>()?;
         let initial_cluster: Vec<String> = addresses
@@ -90,10 +91,8 @@ impl Etcd {
 impl EtcdClient {
     pub(crate) async fn put(&mut self, key: String, value: String) -> Result<()> {
         self.0.ready().await?;
-        let (request, path) = (
-            tonic::Request::new(PutRequest { key, value }),
-            "/etcdserverpb.KV/Put".parse()?,
-        );
+        let request = tonic::Request::new(PutRequest { key, value });
+        let path = "/etcdserverpb.KV/Put".parse()?;
         self.0
             .unary(request, path, ProstCodec::<_, ()>::default())
             .await?;

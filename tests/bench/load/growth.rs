@@ -30,6 +30,7 @@ pub(crate) async fn measure_pending(replicas: u64) -> Result<()> {
     Ok(())
 }
 
+/// Scales the service, and returns the seconds until it has that many tasks.
 async fn scale(client: &mut ClusterClient, replicas: u64) -> Result<f64> {
     let began = Instant::now();
     client.scale(&[("load".to_owned(), replicas)]).await?;
@@ -39,6 +40,7 @@ async fn scale(client: &mut ClusterClient, replicas: u64) -> Result<f64> {
     Ok((settle(client, is_done).await? - began).as_secs_f64())
 }
 
+/// Prints the leader's memory with [`CONFIG_MIB`] of configs, and its peak while it restarts.
 pub(crate) async fn measure_configs() -> Result<()> {
     let mut managers = Managers::form("").await?;
     let host = &managers.hosts[0];

@@ -90,14 +90,17 @@ pub(crate) async fn settle(
     client: &mut ClusterClient,
     is_done: impl AsyncFn(&mut ClusterClient) -> Result<bool>,
 ) -> Result<Instant> {
-    let (began, mut index, mut changed) = (Instant::now(), 0, Instant::now());
+    let began = Instant::now();
+    let mut index = 0;
+    let mut last_write_at = Instant::now();
     loop {
         let newest = client.latest_index().await?;
-        if std::mem::replace(&mut index, newest) != newest {
-            changed = Instant::now();
-        } else if changed.elapsed() >= IDLE {
+        if newest != index {
+            index = newest;
+            last_write_at = Instant::now();
+        } else if last_write_at.elapsed() >= IDLE {
             if is_done(client).await? && client.latest_index().await? == index {
-                return Ok(changed);
+                return Ok(last_write_at);
             }
             tokio::time::sleep(IDLE).await;
         }

@@ -58,7 +58,8 @@ pub(crate) async fn measure(arguments: &TasksArguments) -> Result<()> {
             agents.iter().map(Process::cpu_s).sum::<f64>(),
         )
     };
-    let (before, began) = (cpu(), Instant::now());
+    let (leader_cpu_before, agents_cpu_before) = cpu();
+    let began = Instant::now();
     client
         .create_service(&service("load", arguments.tasks), None)
         .await?;
@@ -66,13 +67,13 @@ pub(crate) async fn measure(arguments: &TasksArguments) -> Result<()> {
         Ok(client.services(Vec::new()).await?[0].running == arguments.tasks)
     };
     let seconds = (settle(&mut client, all_run).await? - began).as_secs_f64();
-    let after = cpu();
+    let (leader_cpu_after, agents_cpu_after) = cpu();
     println!(
         "{} tasks running after {seconds:.2} s: {:.0} per second; CPU of the leader {:.1} s, of the agents {:.1} s",
         arguments.tasks,
         arguments.tasks as f64 / seconds,
-        after.0 - before.0,
-        after.1 - before.1
+        leader_cpu_after - leader_cpu_before,
+        agents_cpu_after - agents_cpu_before
     );
     tokio::time::sleep(Duration::from_secs(3)).await;
     let leader = &managers.processes[0];
@@ -128,7 +129,7 @@ async fn wait_until_idle(agents: &[Process]) {
     }
 }
 
-/// Returns the session epoch of each ready node.
+/// Returns the session epoch of each ready node. The epoch grows with each new session.
 async fn ready_nodes(client: &mut ClusterClient) -> Result<BTreeMap<NodeId, u64>> {
     let nodes = client.nodes(Vec::new()).await?.into_iter().map(|row| row.node);
     Ok(nodes

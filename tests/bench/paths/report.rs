@@ -28,6 +28,7 @@ pub(crate) struct Report {
     reachable_ms: Vec<f64>,
 }
 
+/// A column's heading, and the function that extracts its value from a sample.
 type Metric = (&'static str, fn(&PathSample) -> f64);
 
 const METRICS: [Metric; 5] = [
@@ -73,13 +74,13 @@ impl Report {
         }
         write!(out, "\n\n{}", head("ratio of medians")).expect("writing to a String cannot fail");
         let measured = |path: &str| self.paths.iter().any(|(name, _)| *name == path);
-        let both = COMPARISONS
+        let comparisons = COMPARISONS
             .iter()
             .filter(|(path, other, _)| measured(path) && measured(other));
-        for (path, other, goal) in both {
+        for (path, other, goal) in comparisons {
             let ratio = |metric| {
-                let both = self.median(path, metric).zip(self.median(other, metric));
-                both.map_or("-".to_owned(), |(path, other)| format!("{:.2}", path / other))
+                let medians = self.median(path, metric).zip(self.median(other, metric));
+                medians.map_or("-".to_owned(), |(path, other)| format!("{:.2}", path / other))
             };
             let goal = if goal.is_empty() {
                 String::new()

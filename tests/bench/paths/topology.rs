@@ -60,6 +60,7 @@ impl NetworkPath<'_> {
     }
 }
 
+/// Runs a shell command at a client's location.
 pub(super) fn run(bed: &Bed, origin: &Origin, line: &str) -> Result<String> {
     Ok(match origin {
         Origin::Host => bed.host(1).sh(line)?,
@@ -122,11 +123,12 @@ impl<'a> Topology<'a> {
         let publish = |(iperf, http): (u16, u16)| {
             format!("--network {NETWORK} -p {iperf}:{IPERF_PORT} -p {http}:{HTTP_PORT}")
         };
+        // `near` is the server on the client's host, and `far` is the server on the other host.
         create("client", 1, &format!("--network {NETWORK}"))?;
         create("far", 2, &publish(REMOTE_PORTS))?;
         create("near", 1, &publish(LOCAL_PORTS))?;
         publish_by_engine(first)?;
-        for (host, service) in [(2, "far"), (1, "near"), (1, "engine"), (1, "engine-alike")] {
+        for (host, service) in [(2, "far"), (1, "near"), (1, "engine"), (1, "engine-same-mtu")] {
             bed.host(host)
                 .sh(&in_netns(&container_pid(bed, host, service)?, &tools::serve()))?;
         }
@@ -213,12 +215,12 @@ impl<'a> Topology<'a> {
 /// Starts two plain containers with Docker's own port publishing: one with the default MTU, and one with the
 /// MTU of tasks. Tasks leave room for the tunnel header even for external clients.
 fn publish_by_engine(host: &Host) -> Result<()> {
-    host.sh("docker network create --opt com.docker.network.driver.mtu=1450 alike")?;
-    let both = [
+    host.sh("docker network create --opt com.docker.network.driver.mtu=1450 same-mtu")?;
+    let containers = [
         ("engine", "bridge", ENGINE_PORTS),
-        ("engine-alike", "alike", ENGINE_SAME_MTU_PORTS),
+        ("engine-same-mtu", "same-mtu", ENGINE_SAME_MTU_PORTS),
     ];
-    for (name, network, (iperf, http)) in both {
+    for (name, network, (iperf, http)) in containers {
         host.sh(&format!(
             "docker run -d --label com.docker.swarm.service.name={name} --network {network} -p {iperf}:{IPERF_PORT} \
              -p {http}:{HTTP_PORT} shoal/idle:1"

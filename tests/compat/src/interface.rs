@@ -46,6 +46,7 @@ fn list_command(command: &Command, path: &str, facts: &mut BTreeSet<String>) {
     }
 }
 
+/// Returns the ways to give an argument: `--long`, `-s`, their aliases, or `#N` for a position.
 fn spellings(argument: &Arg) -> impl Iterator<Item = String> {
     let longs = argument
         .get_long()
@@ -91,8 +92,8 @@ fn exit_codes() -> impl Iterator<Item = String> {
 }
 
 fn compose_keys() -> impl Iterator<Item = String> {
-    keys::all().flat_map(|(key, verdict)| {
-        let properties: &[&str] = match verdict {
+    keys::all().flat_map(|(key, support)| {
+        let properties: &[&str] = match support {
             KeySupport::Supported => &["accepted", "honoured"],
             KeySupport::Rejected(_) => &[],
             _ => &["accepted"],

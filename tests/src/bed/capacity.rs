@@ -25,7 +25,9 @@ static CHANGED: Condvar = Condvar::new();
 static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 thread_local! {
+    /// Number of permits that this thread holds.
     static HELD: Cell<usize> = const { Cell::new(0) };
+    /// Whether the beds of this thread are shared by several scenarios.
     static SHARED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -38,7 +40,9 @@ pub(crate) fn mark_shared() {
 /// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Demand {
+    /// The bed of a test that generates load, whatever its size.
     LoadTest,
+    /// Any other bed. `shared` means that several scenarios use it.
     Hosts { shared: bool, count: usize },
 }
 
@@ -55,6 +59,8 @@ struct Queue {
 }
 
 impl Queue {
+    /// Returns whether a bed may start now. A load test needs only that no other load test runs. Any other
+    /// bed must fit under `limit`, and must have the greatest demand of all waiting beds.
     fn admits(&self, demand: Demand, limit: usize) -> bool {
         let hosts = |demand: &Demand| match demand {
             Demand::Hosts { count, .. } => *count,

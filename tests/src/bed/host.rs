@@ -1,5 +1,5 @@
-//! A test host: Debian with systemd as PID 1 in its own namespaces. Killing that process simulates a power
-//! cut. Methods block until they finish or time out.
+//! One host of a test bed (a group of hosts on one Linux machine): Debian with systemd as PID 1 in its own
+//! namespaces. Killing that process simulates a power cut. Methods block until they finish or time out.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -20,6 +20,8 @@ pub const EXEC_TIMEOUT: Duration = Duration::from_secs(120);
 const BOOT_TIMEOUT: Duration = Duration::from_secs(120);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(400);
 const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(60);
+/// Engine 28.0 has API version 1.48. Compare it with [`Host::engine_api_minor`].
+pub const ENGINE_28_API_MINOR: u32 = 48;
 
 /// A host of a [`super::Bed`].
 #[derive(Debug)]
@@ -109,6 +111,7 @@ impl Host {
         self.pid().is_some()
     }
 
+    /// Returns the PID of the host's systemd as seen on the machine, or `None` if the host is powered off.
     fn pid(&self) -> Option<u32> {
         let pid: u32 = read(&self.layout.pid_file()).ok()?.trim().parse().ok()?;
         // PIDs are reused, so check that the process is PID 1 of its namespace.
@@ -209,7 +212,7 @@ impl Host {
     /// guide, it adds `--dns` for Engine 28 and newer.
     pub fn docker_run_prefix(&self, network: &str) -> Result<String> {
         let run = format!("docker run --rm --network {network}");
-        if self.engine_api_minor()? < 48 {
+        if self.engine_api_minor()? < ENGINE_28_API_MINOR {
             return Ok(run);
         }
         let gateway = "{{(index .IPAM.Config 0).Gateway}}";
@@ -233,7 +236,8 @@ impl Host {
 
     /// Cuts the power: kills all processes of the host at once. The disk is kept.
     pub fn power_off(&self) -> Result<()> {
-        let power = self.layout.dir.join("power");
+        // The boot script holds this lock until the host is off.
+        let lock_file = self.layout.dir.join("power");
         wait_for(
             &format!("{} to lose power", self.name()),
             POWER_OFF_TIMEOUT,
@@ -242,7 +246,7 @@ impl Host {
                 if let Some(pid) = self.pid() {
                     run("kill", &["-9", &pid.to_string()]).map_err(|error| error.to_string())?;
                 }
-                match File::open(&power) {
+                match File::open(&lock_file) {
                     Ok(lock) => lock
                         .try_lock()
                         .map_err(|_| "the boot script is still running".to_owned()),
@@ -279,9 +283,9 @@ impl Host {
     /// is 124.
     pub fn exec_with_timeout(&self, timeout: Duration, command: &str) -> Result<Output> {
         let seconds = format!("{}", timeout.as_secs_f64());
-        let mut enter = Command::new("timeout");
-        enter.args(["-k", "2", &seconds, "nsenter"]);
-        run_command(self.enter(&mut enter, command)?)
+        let mut nsenter = Command::new("timeout");
+        nsenter.args(["-k", "2", &seconds, "nsenter"]);
+        run_command(self.add_nsenter_args(&mut nsenter, command)?)
     }
 
     /// Like [`Host::exec`], but a non-zero exit code is an error. Returns standard output.
@@ -291,8 +295,8 @@ impl Host {
 
     /// Starts a shell command on the host without waiting for it.
     pub fn spawn(&self, command: &str) -> Result<Child> {
-        let mut enter = Command::new("nsenter");
-        let command = self.enter(&mut enter, command)?;
+        let mut nsenter = Command::new("nsenter");
+        let command = self.add_nsenter_args(&mut nsenter, command)?;
         let line = describe(command);
         command
             .stdin(Stdio::null())
@@ -305,10 +309,12 @@ impl Host {
             })
     }
 
-    fn enter<'a>(&self, enter: &'a mut Command, command: &str) -> Result<&'a mut Command> {
+    /// Adds the arguments to `nsenter` that run the shell command in the host's mount, UTS, IPC, network and
+    /// PID namespaces, in `/root` and with a clean environment.
+    fn add_nsenter_args<'a>(&self, nsenter: &'a mut Command, command: &str) -> Result<&'a mut Command> {
         let pid = self.require_pid()?.to_string();
         let path = format!("PATH={SEARCH_PATH}");
-        Ok(enter
+        Ok(nsenter
             .args([
                 "-t",
                 &pid,
@@ -390,6 +396,7 @@ impl Host {
     /// Returns the CPU time of a unit's running processes and their reaped children. Reads `/proc`, because
     /// systemd's accounting does not work where cgroup v1 mounts `cpu` and `cpuacct` separately.
     pub fn unit_cpu(&self, unit: &str) -> Result<Duration> {
+        // Sums utime, stime, cutime and cstime: fields 12 to 15 of `/proc/PID/stat` after the process name.
         let text = self.sh(&format!(
             "for cgroup in $(grep -ls '/{unit}.service$' /proc/[0-9]*/cgroup); do sed 's/.*) //' ${{cgroup%cgroup}}stat; done | \
              awk -v hz=$(getconf CLK_TCK) '{{ ticks += $12 + $13 + $14 + $15 }} END {{ printf \"%d\", ticks * 1000 / hz }}'"

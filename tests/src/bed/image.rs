@@ -24,27 +24,27 @@ const SECOND_NS: u64 = 1_000_000_000;
 const TRAFFIC_SOURCE: &str = include_str!("../bin/traffic.rs");
 
 /// Serves HTTP on `$PORT`. With no index page, httpd falls back to `/cgi-bin/index.cgi`.
-const WEB: &str = "#!/bin/sh\ntrap 'kill $!; exit 0' TERM INT\n\
+const WEB_SCRIPT: &str = "#!/bin/sh\ntrap 'kill $!; exit 0' TERM INT\n\
     httpd -f -h /www -p ${PORT:-8000} & wait\n";
-const WEB_PAGE: &str =
+const WEB_PAGE_SCRIPT: &str =
     "#!/bin/sh\nprintf 'Content-Type: text/plain\\r\\n\\r\\n%s version %s\\n' \"$(hostname)\" \"$VERSION\"\n";
-const HEALTHY: &str =
+const HEALTH_CHECK_SCRIPT: &str =
     "#!/bin/sh\n[ \"$VERSION\" != 3 ] && wget -q -O /dev/null http://127.0.0.1:${PORT:-8000}/\n";
-const IDLE: &str = "#!/bin/sh\ntrap 'exit 0' TERM INT\nsleep 2147483647 & wait\n";
+const IDLE_SCRIPT: &str = "#!/bin/sh\ntrap 'exit 0' TERM INT\nsleep 2147483647 & wait\n";
 
-const TRAFFIC: &str = "#!/bin/sh\ntrap 'kill $!; exit 0' TERM INT\n\
+const TRAFFIC_SCRIPT: &str = "#!/bin/sh\ntrap 'kill $!; exit 0' TERM INT\n\
     traffic serve --udp ${PORT:-9000} --tcp ${PORT:-9000} & wait\n";
 
 /// Locks for building the archive and the static executable. All tests of a process share the same scratch
 /// directories.
-static ARCHIVE: Mutex<()> = Mutex::new(());
-static PROGRAM: Mutex<()> = Mutex::new(());
+static ARCHIVE_LOCK: Mutex<()> = Mutex::new(());
+static PROGRAM_LOCK: Mutex<()> = Mutex::new(());
 
 /// Loads all test images on each of `hosts`.
 pub fn load(hosts: &[Host]) -> Result<()> {
     let archive = archive_path()?;
     {
-        let _only_one_builds = ARCHIVE.lock().unwrap_or_else(PoisonError::into_inner);
+        let _only_one_builds = ARCHIVE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         if !archive.exists() {
             make_archive(&archive)?;
         }
@@ -76,7 +76,7 @@ fn cache_key(inputs: impl Hash) -> u64 {
 /// Returns the path of the static `traffic` executable, which hosts can run directly. Builds it on first use.
 pub fn traffic() -> Result<PathBuf> {
     let program = cache_dir()?.join(format!("traffic-{:x}", cache_key(TRAFFIC_SOURCE)));
-    let _only_one_builds = PROGRAM.lock().unwrap_or_else(PoisonError::into_inner);
+    let _only_one_builds = PROGRAM_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     if program.exists() {
         return Ok(program);
     }
@@ -170,6 +170,7 @@ fn make_archive(archive: &Path) -> Result<()> {
     std::fs::remove_dir_all(&work).map_err(|source| BedError::File { path: work, source })
 }
 
+/// Builds the images' root file system in `root`, and packs it into `tar`.
 fn make_layer(root: &Path, tar: &Path) -> Result<()> {
     let path = |file: &Path| file.to_string_lossy().into_owned();
     for dir in [
@@ -200,11 +201,11 @@ fn make_layer(root: &Path, tar: &Path) -> Result<()> {
     write(&root.join("etc/group"), "root:x:0:\nweb:x:1000:\nstaff:x:50:\n")?;
     run_checked("cp", &[&path(&traffic()?), &path(&root.join("bin/traffic"))])?;
     for (name, script) in [
-        ("bin/web", WEB),
-        ("bin/healthy", HEALTHY),
-        ("www/cgi-bin/index.cgi", WEB_PAGE),
-        ("bin/serve", TRAFFIC),
-        ("bin/idle", IDLE),
+        ("bin/web", WEB_SCRIPT),
+        ("bin/healthy", HEALTH_CHECK_SCRIPT),
+        ("www/cgi-bin/index.cgi", WEB_PAGE_SCRIPT),
+        ("bin/serve", TRAFFIC_SCRIPT),
+        ("bin/idle", IDLE_SCRIPT),
     ] {
         let file = root.join(name);
         write(&file, script)?;

@@ -20,16 +20,17 @@ static PACKED: Mutex<Option<PathBuf>> = Mutex::new(None);
 
 /// Returns the path of this workspace's package. The first call in a process builds it, with debug binaries.
 pub fn tarball() -> Result<PathBuf> {
-    packed("--debug")
+    pack_once("--debug")
 }
 
 /// Builds the package with release binaries, for benchmarks. Call this before any [`install`], because a
 /// process builds only one package.
 pub fn pack_release() -> Result<()> {
-    packed("").map(drop)
+    pack_once("").map(drop)
 }
 
-fn packed(profile: &str) -> Result<PathBuf> {
+/// Returns the path of the package: `$SHOAL_TARBALL` if it is set, or else the result of one [`pack`].
+fn pack_once(profile: &str) -> Result<PathBuf> {
     let mut packed = PACKED.lock().expect("packing does not panic");
     if let Some(path) = &*packed {
         return Ok(path.clone());
@@ -48,6 +49,7 @@ fn packed(profile: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
+/// Runs `deploy/package` with the flag `profile`, which may be empty. Returns the path of the tarball.
 fn pack(profile: &str) -> Result<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/package");
     let arguments: Vec<&str> = [profile]
@@ -62,7 +64,7 @@ fn pack(profile: &str) -> Result<PathBuf> {
 /// Unpacks the package into `/root/shoal-package` on `host`. Tests may modify any file in it except the
 /// binaries, which all hosts share.
 pub fn unpack(host: &Host) -> Result<()> {
-    let from = unpacked()?;
+    let from = extract_once()?;
     host.sh(&format!(
         "rm -rf shoal-package && mkdir shoal-package && tar -C {from} --exclude ./bin -c . | tar -C shoal-package -x \
          && ln -s {from}/bin shoal-package/bin"
@@ -88,7 +90,9 @@ pub fn install_shared(host: &Host) -> Result<()> {
 
 /// Extracts the tarball, once, into a directory that all hosts see, and returns its path. Extracting it on
 /// every host would take about a sixth of the total work.
-fn unpacked() -> Result<String> {
+fn extract_once() -> Result<String> {
+    // Under a lock, extracts into a subdirectory named after the tarball's size and modification time, unless
+    // it exists. Also deletes extractions that are over two hours old.
     const UNPACK: &str = r#"set -e; mkdir -p "$2"; exec 9<"$2"; flock 9
         to="$2/$(stat -c %s-%Y "$1")"
         if ! [ -d "$to" ]; then

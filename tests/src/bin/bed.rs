@@ -27,7 +27,7 @@ enum Link {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum With {
+enum Software {
     /// An Engine and the test images
     Images,
     /// An Engine, the test images, and Shoal from a newly built package
@@ -41,7 +41,7 @@ enum Command {
         count: usize,
         /// Software to install on every host
         #[arg(long, value_enum, default_value = "images")]
-        with: With,
+        with: Software,
     },
     /// Run a command on a host
     Exec {
@@ -112,11 +112,11 @@ fn print_output(output: &Output) -> anyhow::Result<ExitCode> {
     Ok(exit_code(output.code.unwrap_or(1)))
 }
 
-fn up(name: &str, count: usize, with: With) -> anyhow::Result<()> {
+fn up(name: &str, count: usize, with: Software) -> anyhow::Result<()> {
     clean_up_orphans()?;
     let bed = Bed::persistent(name, count)?;
     image::load(bed.hosts())?;
-    if with == With::Shoal {
+    if with == Software::Shoal {
         for host in bed.hosts() {
             let out = package::install(host, "")?;
             if !out.success() {

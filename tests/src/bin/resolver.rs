@@ -45,12 +45,15 @@ fn serve(listen: SocketAddr, address: Ipv4Addr) -> std::io::Result<()> {
 /// for a truncated query.
 fn build_response(query: &[u8], address: Ipv4Addr) -> Option<Vec<u8>> {
     let labels = query.get(HEADER_BYTES..)?;
+    // The question is a name that ends in a zero byte, then two bytes of type and two of class.
     let end = HEADER_BYTES + labels.iter().position(|byte| *byte == 0)? + 5;
     let mut response = query.get(..end)?.to_vec();
-    let is_address = response.get(end - 4..end - 2)? == [0, 1];
+    let is_type_a = response.get(end - 4..end - 2)? == [0, 1];
+    // Flags: a response, with recursion desired and available, and no error.
     response[2..4].copy_from_slice(&[0x81, 0x80]);
-    response[6..HEADER_BYTES].copy_from_slice(&[0, u8::from(is_address), 0, 0, 0, 0]);
-    if is_address {
+    // Record counts: one answer or none, no authority records and no additional records.
+    response[6..HEADER_BYTES].copy_from_slice(&[0, u8::from(is_type_a), 0, 0, 0, 0]);
+    if is_type_a {
         // Pointer to the question's name, type A, class IN, TTL 5 s, data length 4.
         response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]);
         response.extend(address.octets());

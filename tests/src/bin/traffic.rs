@@ -20,7 +20,7 @@ const DATAGRAM_MAX: usize = 65_507;
 const TIMEOUT_MS: u64 = 2_000;
 
 /// Default lifetime of a persistent connection of `load` (`--keep`).
-const KEEP_MS: u64 = 500;
+const CONNECTION_LIFETIME_MS: u64 = 500;
 /// Maximum number of failures that `load` prints in full. The rest are only counted.
 const MAX_PRINTED_FAILURES: usize = 20;
 
@@ -35,14 +35,14 @@ const USAGE: &str = "usage: traffic serve [--udp PORT]... [--tcp PORT]... [--del
      not retried;\n       prints `asked N failed M`";
 
 fn main() -> ExitCode {
-    let text: Vec<String> = std::env::args().skip(1).collect();
-    let done = match text.split_first() {
-        Some((verb, rest)) if verb == "serve" => options(rest).and_then(|flags| serve(&flags)),
-        Some((verb, rest)) if verb == "ask" => options(rest).and_then(|flags| run_client(&flags)),
-        Some((verb, rest)) if verb == "load" => options(rest).and_then(|flags| load(&flags)),
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let result = match args.split_first() {
+        Some((verb, rest)) if verb == "serve" => parse_options(rest).and_then(|flags| serve(&flags)),
+        Some((verb, rest)) if verb == "ask" => parse_options(rest).and_then(|flags| run_client(&flags)),
+        Some((verb, rest)) if verb == "load" => parse_options(rest).and_then(|flags| load(&flags)),
         _ => Err(USAGE.to_owned()),
     };
-    match done {
+    match result {
         Ok(code) => code,
         Err(text) => {
             eprintln!("traffic: {text}");
@@ -54,7 +54,7 @@ fn main() -> ExitCode {
 /// The values of each command-line option, by name.
 type Options = BTreeMap<String, Vec<String>>;
 
-fn options(args: &[String]) -> Result<Options, String> {
+fn parse_options(args: &[String]) -> Result<Options, String> {
     let mut flags = Options::new();
     for pair in args.chunks(2) {
         let [name, value] = pair else {
@@ -71,12 +71,14 @@ fn options(args: &[String]) -> Result<Options, String> {
     Ok(flags)
 }
 
-fn all<'a>(flags: &'a Options, name: &str) -> &'a [String] {
+/// Returns all values given for the option `name`.
+fn values<'a>(flags: &'a Options, name: &str) -> &'a [String] {
     flags.get(name).map_or(&[], Vec::as_slice)
 }
 
+/// Returns the last value of a numeric option, or `default`.
 fn number(flags: &Options, name: &str, default: u64) -> Result<u64, String> {
-    match all(flags, name).last() {
+    match values(flags, name).last() {
         Some(text) => text.parse().map_err(|_| format!("--{name} {text}: not a number")),
         None => Ok(default),
     }
@@ -92,12 +94,12 @@ fn identity() -> String {
 fn serve(flags: &Options) -> Result<ExitCode, String> {
     let delay = Duration::from_millis(number(flags, "delay", 0)?);
     let mut servers = Vec::new();
-    for port in all(flags, "udp") {
+    for port in values(flags, "udp") {
         let socket =
             UdpSocket::bind(&bind_addresses(port)?[..]).map_err(|e| format!("udp port {port}: {e}"))?;
         servers.push(thread::spawn(move || serve_udp(&socket)));
     }
-    for port in all(flags, "tcp") {
+    for port in values(flags, "tcp") {
         let listener =
             TcpListener::bind(&bind_addresses(port)?[..]).map_err(|e| format!("tcp port {port}: {e}"))?;
         servers.push(thread::spawn(move || {
@@ -141,11 +143,9 @@ fn serve_udp(socket: &UdpSocket) {
 
 fn serve_tcp(stream: TcpStream, delay: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let (identity, client, mut out) = (
-        identity(),
-        stream.peer_addr()?.ip().to_canonical(),
-        stream.try_clone()?,
-    );
+    let identity = identity();
+    let client = stream.peer_addr()?.ip().to_canonical();
+    let mut out = stream.try_clone()?;
     for line in BufReader::new(stream).lines() {
         let line = line?;
         thread::sleep(delay);
@@ -155,6 +155,7 @@ fn serve_tcp(stream: TcpStream, delay: Duration) -> io::Result<()> {
     Ok(())
 }
 
+/// Runs `traffic ask`. Exits with a failure code if any request is lost.
 fn run_client(flags: &Options) -> Result<ExitCode, String> {
     let count = number(
         flags,
@@ -163,16 +164,16 @@ fn run_client(flags: &Options) -> Result<ExitCode, String> {
     )?;
     let pause = Duration::from_millis(number(flags, "pause", 0)?);
     let wait = Duration::from_millis(number(flags, "wait", TIMEOUT_MS)?);
-    let until = all(flags, "until").last().map(Path::new);
-    let family = Family::of(flags);
+    let until = values(flags, "until").last().map(Path::new);
+    let family = Family::from_flags(flags);
     let from = number(flags, "from", 0)?;
     let from = u16::try_from(from).map_err(|_| format!("--from {from}: not a port"))?;
-    let open = || match (all(flags, "udp"), all(flags, "tcp")) {
+    let open = || match (values(flags, "udp"), values(flags, "tcp")) {
         ([address], []) => Client::udp(family.resolve(address)?, from, wait),
         ([], [address]) => Client::tcp(family.resolve(address)?, wait),
         _ => Err(io::Error::other(USAGE)),
     };
-    let mut persistent = match all(flags, "fresh") {
+    let mut persistent = match values(flags, "fresh") {
         [] => Some(open().map_err(|e| e.to_string())?),
         _ => None,
     };
@@ -239,8 +240,9 @@ impl Client {
                 stream.get_mut().write_all(format!("{sequence}\n").as_bytes())?;
                 let mut response = String::new();
                 stream.read_line(&mut response)?;
-                let whole = response.strip_suffix(&format!(" {sequence}\n"));
-                whole.ok_or(io::ErrorKind::UnexpectedEof)?;
+                if !response.ends_with(&format!(" {sequence}\n")) {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
                 Ok(response.trim_end().to_owned())
             }
         }
@@ -257,7 +259,7 @@ enum Family {
 }
 
 impl Family {
-    fn of(flags: &Options) -> Self {
+    fn from_flags(flags: &Options) -> Self {
         if flags.contains_key("ipv6") {
             Self::Ipv6
         } else {
@@ -283,7 +285,9 @@ struct Load {
     wait: Duration,
     /// Interval between the requests of one client.
     pause: Duration,
+    /// Lifetime of a reused connection.
     keep: Duration,
+    /// The clients stop once this file exists.
     until: PathBuf,
     requests: AtomicU64,
     failed: Mutex<Vec<String>>,
@@ -303,19 +307,17 @@ struct Connection {
 }
 
 fn load(flags: &Options) -> Result<ExitCode, String> {
-    let ([address], [until]) = (all(flags, "tcp"), all(flags, "until")) else {
+    let ([address], [until]) = (values(flags, "tcp"), values(flags, "until")) else {
         return Err(USAGE.to_owned());
     };
-    let (clients, rate) = (
-        number(flags, "clients", 8)?.max(2),
-        number(flags, "rate", 100)?.max(1),
-    );
+    let clients = number(flags, "clients", 8)?.max(2);
+    let rate = number(flags, "rate", 100)?.max(1);
     let load = Load {
         address: address.clone(),
-        family: Family::of(flags),
+        family: Family::from_flags(flags),
         wait: Duration::from_millis(number(flags, "wait", TIMEOUT_MS)?),
         pause: Duration::from_micros(1_000_000 * clients / rate),
-        keep: Duration::from_millis(number(flags, "keep", KEEP_MS)?),
+        keep: Duration::from_millis(number(flags, "keep", CONNECTION_LIFETIME_MS)?),
         until: until.into(),
         requests: AtomicU64::new(0),
         failed: Mutex::default(),
@@ -357,6 +359,7 @@ impl Load {
         let mut connection: Option<Connection> = None;
         let mut due = Instant::now();
         while !self.until.exists() {
+            // Close the connection if it is too old.
             connection.take_if(|connection| connection.opened_at.elapsed() >= keep);
             let sequence = self.requests.fetch_add(1, Ordering::Relaxed);
             let (started, started_ms) = (Instant::now(), now_ms());

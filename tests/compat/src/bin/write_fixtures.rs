@@ -17,7 +17,8 @@ use shoal_manager::raft::RaftConfig;
 async fn main() -> Result<()> {
     let mut arguments = std::env::args_os().skip(1).map(PathBuf::from);
     let usage = "usage: write-fixtures SAMPLE_HOST_DIRECTORY OUTPUT_DIRECTORY";
-    let (host, output) = arguments.next().zip(arguments.next()).context(usage)?;
+    let host = arguments.next().context(usage)?;
+    let output = arguments.next().context(usage)?;
 
     fixtures::write(&output.join("log.msgpack.gz"), &log()?)?;
     fixtures::write(&output.join("snapshot.msgpack.gz"), &snapshot()?)?;
@@ -48,6 +49,7 @@ fn log() -> Result<Log> {
     let (mut state, mut entries) = (State::default(), Vec::new());
     for (number, mut proposal) in Sampler::new(3).cover::<Proposal>().into_iter().enumerate() {
         (proposal.format, proposal.level) = (FORMAT, LEVEL);
+        // Only every tenth proposal keeps its request id.
         proposal.request = proposal.request.filter(|_| number % 10 == 0);
         if let Change::Put(object) = &mut proposal.groups[0].changes[0] {
             correct_level(object);
@@ -67,17 +69,21 @@ fn log() -> Result<Log> {
     Ok(Log { entries, final_state })
 }
 
+/// Builds the snapshot fixture by merging the objects, blobs and idempotency records of all sampled
+/// snapshots.
 fn snapshot() -> Result<Snapshot> {
     let parts = Sampler::new(u64::MAX).cover::<SnapshotLayout>().into_iter();
     let mut whole = parts
-        .reduce(|mut whole, part| {
-            whole.3.extend(part.3);
-            whole.4.extend(part.4);
-            whole.5.extend(part.5);
+        .reduce(|mut whole, (.., objects, blobs, records)| {
+            let (.., all_objects, all_blobs, all_records) = &mut whole;
+            all_objects.extend(objects);
+            all_blobs.extend(blobs);
+            all_records.extend(records);
             whole
         })
         .context("nothing was sampled")?;
-    whole.3.iter_mut().for_each(correct_level);
+    let (_, _, _, objects, _, _) = &mut whole;
+    objects.iter_mut().for_each(correct_level);
     let mut bytes = [FORMAT.to_be_bytes().as_slice(), &LEVEL.to_be_bytes()].concat();
     rmp_serde::encode::write(&mut bytes, &whole)?;
     let state = State::from_snapshot(&bytes)?;
@@ -92,6 +98,7 @@ fn snapshot() -> Result<Snapshot> {
     })
 }
 
+/// Returns the state file that an agent writes for each sampled state.
 fn agent_stores() -> Result<Vec<Vec<u8>>> {
     let directory = tempfile::tempdir()?;
     let file = |saved: PersistedState| {

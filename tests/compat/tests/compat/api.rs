@@ -1,5 +1,6 @@
 //! Checks gRPC compatibility: released declarations are unchanged, added fields are marked with their level,
-//! and old peers receive only values that they can decode.
+//! and old peers receive only values that they can decode. A level is the number that the cluster must have
+//! reached before a feature may be used; each release has one.
 
 use anyhow::Result;
 use prost::Name;
@@ -11,7 +12,8 @@ use shoal_proto::wire;
 
 use crate::{RELEASES, Release};
 
-fn pools(release: &Release) -> Result<(DescriptorPool, DescriptorPool)> {
+/// Returns the protobuf schemas of the release and of this build, in that order.
+fn schemas(release: &Release) -> Result<(DescriptorPool, DescriptorPool)> {
     let old = DescriptorPool::decode(release.bytes("api.binpb").as_slice())?;
     Ok((old, DescriptorPool::decode(api_descriptor()?.as_slice())?))
 }
@@ -58,7 +60,7 @@ fn declarations(pool: &DescriptorPool) -> Vec<String> {
 #[test]
 fn the_methods_fields_and_values_of_releases_remain() -> Result<()> {
     for release in &RELEASES {
-        let (old, new) = pools(release)?;
+        let (old, new) = schemas(release)?;
         let current = declarations(&new);
         let mut missing = declarations(&old);
         missing.retain(|line| !current.contains(line));
@@ -74,7 +76,7 @@ fn the_methods_fields_and_values_of_releases_remain() -> Result<()> {
 #[test]
 fn a_field_added_to_a_released_message_has_its_level() -> Result<()> {
     for release in &RELEASES {
-        let (old, new) = pools(release)?;
+        let (old, new) = schemas(release)?;
         let option = new
             .get_extension_by_name("shoal.v1.level")
             .expect("level.proto defines it");
@@ -103,7 +105,7 @@ fn a_field_added_to_a_released_message_has_its_level() -> Result<()> {
 
 /// Returns the oneof members and enum values in `message` that a peer with the `old` schema would reject.
 /// Such a peer ignores other new fields.
-fn unreadable(old: &DescriptorPool, message: &DynamicMessage) -> Vec<String> {
+fn unreadable_values(old: &DescriptorPool, message: &DynamicMessage) -> Vec<String> {
     let released = old
         .get_message_by_name(message.descriptor().full_name())
         .expect("a released message");
@@ -122,7 +124,7 @@ fn unreadable(old: &DescriptorPool, message: &DynamicMessage) -> Vec<String> {
         };
         for value in values {
             match (value, known.kind().as_enum()) {
-                (Value::Message(nested), _) => rejected.extend(unreadable(old, nested)),
+                (Value::Message(nested), _) => rejected.extend(unreadable_values(old, nested)),
                 (Value::EnumNumber(number), Some(values)) if values.get_value(*number).is_none() => {
                     rejected.push(format!("value {number} of {}", field.full_name()));
                 }
@@ -139,7 +141,7 @@ fn every_object_is_sent_in_a_form_that_old_peers_can_read() -> Result<()> {
         (M::full_name(), message.encode_to_vec())
     }
     for release in &RELEASES {
-        let (old, new) = pools(release)?;
+        let (old, new) = schemas(release)?;
         for object in Sampler::new(3).cover::<Object>() {
             let (name, bytes) = match &object {
                 Object::Cluster(cluster) => encoded(wire::ClusterSpec::from(&cluster.spec)),
@@ -155,7 +157,7 @@ fn every_object_is_sent_in_a_form_that_old_peers_can_read() -> Result<()> {
                 Object::Slot(_) | Object::Registry(_) | Object::Operator(_) => continue,
             };
             let descriptor = new.get_message_by_name(&name).expect("a current message");
-            let rejected = unreadable(&old, &DynamicMessage::decode(descriptor, bytes.as_slice())?);
+            let rejected = unreadable_values(&old, &DynamicMessage::decode(descriptor, bytes.as_slice())?);
             assert!(
                 rejected.is_empty(),
                 "{} cannot read {rejected:?}",

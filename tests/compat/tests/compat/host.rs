@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 
 use crate::{RELEASES, Release, assert_same_bytes};
 
-fn tar(arguments: &[&str], archive: &Path) -> Result<Vec<u8>> {
+fn untar(arguments: &[&str], archive: &Path) -> Result<Vec<u8>> {
     let output = Command::new("tar")
         .arg("-xzf")
         .arg(archive)
@@ -36,7 +36,7 @@ fn tar(arguments: &[&str], archive: &Path) -> Result<Vec<u8>> {
 
 fn unpack(release: &Release) -> Result<TempDir> {
     let host = tempfile::tempdir()?;
-    tar(
+    untar(
         &["-C", host.path().to_str().context("not UTF-8")?],
         &release.path("host.tar.gz"),
     )?;
@@ -141,7 +141,7 @@ fn a_volume_archive_passes_its_checksum_and_holds_its_file() -> Result<()> {
         check.update(&fs::read(&archive)?);
         check.finish()?;
         assert_eq!(
-            tar(&["--to-stdout", "--wildcards", "*rows"], &archive)?,
+            untar(&["--to-stdout", "--wildcards", "*rows"], &archive)?,
             b"sample-row\n"
         );
     }
@@ -184,6 +184,7 @@ async fn a_newer_feature_is_refused_until_the_upgrade_is_finished() -> Result<()
     let mut client = start_manager(host.path(), stop).await?;
     let request_id = |number| shoal_proto::id::RequestId::new(Default::default(), number).to_string();
 
+    // A domain name without a hostname needs cluster level 2, and the first release has level 1.
     let mut spec = ServiceSpec {
         name: "newer".to_owned(),
         settings: Default::default(),

@@ -18,6 +18,7 @@ fn stored_types(release: &Release) -> StoredTypes {
 
 /// Returns every difference between two sets of types, except for the `declared` additions.
 fn differences(old: &StoredTypes, new: &StoredTypes, declared: &[&Addition]) -> Vec<String> {
+    // Pairs of an old and a new type path that are still to be compared, starting at the roots.
     let mut pending: Vec<(&str, &str)> = old
         .roots
         .iter()
@@ -63,10 +64,12 @@ fn differences(old: &StoredTypes, new: &StoredTypes, declared: &[&Addition]) -> 
     changes
 }
 
+/// Returns the named types that a member's type refers to. The sampler writes each as the token `@PATH`.
 fn paths(type_tokens: &str) -> impl Iterator<Item = &str> {
     type_tokens.split(' ').filter_map(|token| token.strip_prefix('@'))
 }
 
+/// Returns the shape of a type: its tokens, with each `@PATH` reduced to `@`.
 fn without_paths(type_tokens: &str) -> Vec<&str> {
     type_tokens
         .split(' ')

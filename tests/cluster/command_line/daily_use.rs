@@ -1,0 +1,252 @@
+//! Everyday commands on one node: the `stack` commands, `service logs`, `run`, and an interrupted update.
+
+use shoal_tests::bed::{Result, wait_for};
+use shoal_tests::cluster::Cluster;
+
+use super::{TIMEOUT, expect_output, interrupted_after};
+use crate::exit_code::{FAILURE, INTERRUPTED, STALE_PLAN, SUCCESS, USAGE};
+
+shoal_tests::scenarios!(
+    one_node,
+    cluster,
+    [
+        everyday_stack_commands_work,
+        logs_can_be_followed_and_filtered,
+        run_passes_on_output_and_exit_code,
+        an_interrupted_update_continues,
+    ]
+);
+
+fn cluster() -> Result<Cluster> {
+    Cluster::new(1, 1)
+}
+
+/// Runs the everyday commands on a stack with a secret and a templated config.
+fn everyday_stack_commands_work(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    let file = "services:\n  web:\n    image: shoal/idle:1\n    environment: {USER: anna}\n    secrets: [key]\n    \
+                configs: [{source: site, target: /site}]\n    deploy: {replicas: 2}\nsecrets:\n  key: {file: ./key}\nconfigs:\n  \
+                site:\n    template_driver: golang\n    content: '{{env \"USER\"}}:{{secret \"key\"}}:{{.Task.Slot}}'\n";
+    host.put("/root/day.yaml", file)?;
+    host.put("/root/key", "one")?;
+    let dry_run = "shoal stack deploy --dry-run --resolve-image never -c /root/day.yaml day";
+    expect_output(
+        cluster,
+        dry_run,
+        SUCCESS,
+        &["tasks would be placed on h1 (2)", "--if-revision 0"],
+    )?;
+    let deploy = |secret_value: &str, if_revision: u32, code, expected: &[&str]| {
+        host.put("/root/key", secret_value)?;
+        let command =
+            format!("shoal stack deploy --if-revision {if_revision} --pull missing -c /root/day.yaml day");
+        expect_output(cluster, &command, code, expected)
+    };
+    deploy("one", 0, SUCCESS, &["converged"])?;
+    // Prints the rendered config of each task as `USER:SECRET:SLOT`.
+    let print_configs = "for c in $(docker ps -q -f label=com.docker.swarm.service.name=day_web); do docker exec $c cat /site; echo; \
+        done | sort";
+    expect_output(cluster, print_configs, SUCCESS, &["anna:one:1\nanna:one:2"])?;
+
+    // A new secret value creates a second version, and a rollback restores the first.
+    deploy(
+        "two",
+        0,
+        STALE_PLAN,
+        &["the plan is stale", "the current revision is 1"],
+    )?;
+    deploy("two", 1, SUCCESS, &["converged"])?;
+    expect_output(cluster, print_configs, SUCCESS, &["anna:two:1\nanna:two:2"])?;
+    let versions = "shoal secret ls --format '{{.Name}} {{json .Versions}} {{join .UsedBy \",\"}}'";
+    expect_output(cluster, versions, SUCCESS, &["day_key [1,2] day_web"])?;
+    expect_output(cluster, "shoal stack rollback day", SUCCESS, &["converged"])?;
+    expect_output(cluster, print_configs, SUCCESS, &["anna:one:1\nanna:one:2"])?;
+    expect_output(cluster, "shoal secret ls", SUCCESS, &["day_web (version 1)"])?;
+    check_stop_pull_and_start(cluster)
+}
+
+/// Stops and starts the running stack `day`, and checks the events that this causes.
+fn check_stop_pull_and_start(cluster: &Cluster) -> Result<()> {
+    expect_output(
+        cluster,
+        "shoal stack stop day",
+        SUCCESS,
+        &["stopped service day_web"],
+    )?;
+    assert_eq!(
+        cluster.running("day_web").len(),
+        0,
+        "`stack stop` waits for the tasks to stop"
+    );
+    expect_output(
+        cluster,
+        "shoal stack pull day",
+        SUCCESS,
+        &["[1/1] h1 shoal/idle:1"],
+    )?;
+    let json_fields = ["\"Type\":\"progress\"", "\"Done\":2", "\"ExitCode\":0"];
+    expect_output(
+        cluster,
+        "shoal stack start --format json day",
+        SUCCESS,
+        &json_fields,
+    )?;
+    let events = "shoal events --since 1h --until 0s -f service=day_web";
+    expect_output(
+        cluster,
+        events,
+        SUCCESS,
+        &["running on h1", "scaled from 2 to 0 by"],
+    )?;
+    expect_output(
+        cluster,
+        "shoal service ls --format '{{.Nmae}}'",
+        FAILURE,
+        &["did you mean Name?"],
+    )?;
+    Ok(())
+}
+
+fn logs_can_be_followed_and_filtered(cluster: &Cluster) -> Result<()> {
+    let create = "service create --name logger --stop-grace-period 1s --restart-delay 100ms --no-resolve-image shoal/idle:1 \
+                  sh -c 'while :; do echo hello; sleep 0.2; done'";
+    cluster.ok(create)?;
+    let first_task = &cluster.wait_running("logger", 1, TIMEOUT)?[0];
+    let follow = interrupted_after("shoal service logs -f logger", "hello");
+    expect_output(cluster, &follow, INTERRUPTED, &["logger.1@h1 | hello"])?;
+    expect_output(
+        cluster,
+        "shoal service logs -n 1 logger.1",
+        SUCCESS,
+        &["logger.1@h1 | hello"],
+    )?;
+    expect_output(
+        cluster,
+        "shoal service logs -f logger | head -n 1",
+        SUCCESS,
+        &["hello"],
+    )?;
+    // Filters that match print some lines, and filters that do not match print none.
+    let check_filters = "test $(shoal service logs --grep ^hel --since 1970-01-01 logger | grep -c 'logger.1@h1 | hello') -gt 0 && \
+        test -z \"$(shoal service logs --grep Hello logger; shoal service logs --until 1970-01-02 logger)\"";
+    expect_output(cluster, check_filters, SUCCESS, &[])?;
+    // `--until` ends `--follow`.
+    expect_output(
+        cluster,
+        "shoal service logs -f --until 0 logger",
+        SUCCESS,
+        &["hello"],
+    )?;
+    let invalid_time = "shoal service logs --since yesterday logger";
+    expect_output(
+        cluster,
+        invalid_time,
+        USAGE,
+        &["invalid time \"yesterday\": expected a relative time"],
+    )?;
+    // The logs of a removed container are reported as missing, and the other tasks' logs are still printed.
+    cluster
+        .bed
+        .host(1)
+        .sh(&format!("docker rm -f {}", first_task.container))?;
+    let wait_for_new_logs = "until shoal service logs -n 1 logger | grep hello; do sleep 0.2; done";
+    expect_output(
+        cluster,
+        wait_for_new_logs,
+        SUCCESS,
+        &["logger.1@h1 | hello", "has no container on this node any more"],
+    )?;
+    cluster.ok("service rm logger")?;
+    // A log driver that cannot be read is reported.
+    cluster.ok("service create --name no-logs --log-driver none --no-resolve-image shoal/idle:1")?;
+    let unreadable = ["the output of task", "does not support reading"];
+    expect_output(cluster, "shoal service logs no-logs", SUCCESS, &unreadable)?;
+    // The cluster's log driver applies to a service that sets none.
+    cluster.ok("cluster update --log-driver local")?;
+    cluster.ok("service create --name default-logs --no-resolve-image shoal/idle:1")?;
+    let container = "$(docker ps -q -f label=com.docker.swarm.service.name=default-logs)";
+    let driver = format!("docker inspect -f 'driver {{{{.HostConfig.LogConfig.Type}}}}' {container}");
+    expect_output(cluster, &driver, SUCCESS, &["driver local"])?;
+    cluster.ok("service rm no-logs default-logs").map(drop)
+}
+
+/// `shoal run` passes on the task's output and exit code, and removes the service afterwards.
+fn run_passes_on_output_and_exit_code(cluster: &Cluster) -> Result<()> {
+    let before = cluster.ok("service ls -q")?;
+    let run = "shoal run --no-resolve-image";
+    let command =
+        format!("{run} -e WHO=you shoal/idle:1 sh -c 'echo hello $WHO; sleep 1; echo oops >&2; exit 7'");
+    let out = cluster.bed.host(1).exec(&command)?;
+    assert_eq!(
+        (out.code, out.stdout.as_str()),
+        (Some(7), "hello you\n"),
+        "{}",
+        out.text()
+    );
+    assert!(out.stderr.contains("oops\n"), "{}", out.text());
+
+    // `--service` copies the settings of an existing service.
+    cluster.ok("service create --name base --env WHO=me --no-resolve-image shoal/idle:1")?;
+    expect_output(
+        cluster,
+        "shoal run --service base sh -c 'echo as $WHO'",
+        SUCCESS,
+        &["as me"],
+    )?;
+    cluster.ok("service rm base")?;
+
+    // Invalid arguments.
+    expect_output(cluster, run, USAGE, &["an image or --service is required"])?;
+    expect_output(
+        cluster,
+        &format!("{run} --replicas 2 shoal/idle:1"),
+        USAGE,
+        &["`shoal run` runs a single task"],
+    )?;
+
+    // The service is removed after Ctrl-C too, but not with `--keep`.
+    let interrupted = interrupted_after(
+        &format!("{run} shoal/idle:1 sh -c 'echo begun; sleep 600'"),
+        "begun",
+    );
+    expect_output(cluster, &interrupted, INTERRUPTED, &["begun"])?;
+    expect_output(
+        cluster,
+        &format!("{run} --keep --name job1 shoal/idle:1 true"),
+        SUCCESS,
+        &["job job1 is kept"],
+    )?;
+    expect_output(
+        cluster,
+        "shoal service ls",
+        SUCCESS,
+        &["job1", "0/1 (1/1 completed)"],
+    )?;
+    cluster.ok("service rm job1")?;
+    assert_eq!(cluster.ok("service ls -q")?, before, "a job was not removed");
+    Ok(())
+}
+
+fn an_interrupted_update_continues(cluster: &Cluster) -> Result<()> {
+    cluster
+        .ok("service create --name web --replicas 3 --no-resolve-image --update-monitor 1s shoal/web:1")?;
+    let update = "shoal service update --no-resolve-image --image shoal/web:2 web";
+    let expected = [
+        "interrupted; the operation continues in the background; check progress with `shoal service ps web`",
+    ];
+    expect_output(
+        cluster,
+        &interrupted_after(update, "web: 0/3 updated"),
+        INTERRUPTED,
+        &expected,
+    )?;
+    wait_for("the update to finish after the client exited", TIMEOUT, || {
+        let running = cluster.running("web");
+        let updated = running.iter().filter(|task| task.image.contains("web:2")).count();
+        if updated == 3 {
+            Ok(())
+        } else {
+            Err(format!("{running:?}"))
+        }
+    })
+}
