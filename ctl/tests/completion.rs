@@ -13,6 +13,9 @@ use tokio::runtime::Runtime;
 /// How long to retry. On a busy machine, single attempts can exceed the CLI's short completion timeout.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Exit code for invalid arguments (`Exit::Usage`).
+const USAGE: i32 = 2;
+
 /// A configuration directory without contexts, with a mock manager listening on a socket inside it.
 struct Fixture {
     folder: tempfile::TempDir,
@@ -23,7 +26,7 @@ impl Fixture {
     fn new(manager: FakeManager) -> Self {
         let folder = tempfile::tempdir().expect("the temporary directory is created");
         let runtime = Runtime::new().expect("a runtime starts");
-        let _inside = runtime.enter();
+        let _runtime_guard = runtime.enter();
         manager.listen(&folder.path().join("sock"));
         Self {
             folder,
@@ -31,6 +34,7 @@ impl Fixture {
         }
     }
 
+    /// Runs `program` with `shoal` on its `PATH` and the mock manager as the default host.
     fn run(&self, program: &Path, arguments: &[&str]) -> Output {
         let folder = program_path()
             .parent()
@@ -60,6 +64,8 @@ impl Fixture {
     /// brackets, followed by the `compopt` options.
     fn bash(&self, line: &str, words: &[&str]) -> String {
         let words: Vec<String> = words.iter().map(|word| format!("'{word}'")).collect();
+        // Load the script, replace `compopt` with a stub that records its option, and call the completion
+        // function with the variables that bash would set.
         let text = format!(
             "source <(shoal completion bash)
              compopt() {{ options+=\" $2\"; }}
@@ -96,6 +102,7 @@ fn retry_until(expected: &str, complete: impl Fn() -> String) {
 #[test]
 fn bash_completes_cluster_object_names() {
     let fixture = Fixture::new(FakeManager::Populated);
+    // Each case is the command line, its words as bash splits them, and the output of `Fixture::bash`.
     let cases: &[(&str, &[&str], &str)] = &[
         ("shoal serv", &["shoal", "serv"], "[service]"),
         (
@@ -144,18 +151,20 @@ fn bash_completes_cluster_object_names() {
 #[test]
 fn queries_the_host_on_the_command_line() {
     let fixture = Fixture::new(FakeManager::Populated);
-    let other = Fixture::new(FakeManager::OneService("elsewhere"));
+    let other = Fixture::new(FakeManager::OneService("other_web"));
     let socket = other.folder.path().join("sock");
     let socket = socket.display();
     let line = format!("shoal --host unix://{socket} service ps ");
     let path = format!("//{socket}");
     let words = ["shoal", "--host", "unix", ":", &path, "service", "ps", ""];
-    retry_until("[elsewhere]", || fixture.bash(&line, &words));
+    retry_until("[other_web]", || fixture.bash(&line, &words));
 }
 
 #[test]
 fn bash_completes_the_word_up_to_the_cursor() {
     let fixture = Fixture::new(FakeManager::Populated);
+    // The cursor is after `shoal no`. Prints the reply (`node`), directly followed by the registration that
+    // `complete -p` lists.
     let text = "source <(shoal completion bash)
          COMP_LINE='shoal nodes ls' COMP_POINT=8 COMP_WORDS=(shoal nodes ls) COMP_CWORD=1
          _shoal shoal; printf '%s' \"${COMPREPLY[*]}\"; complete -p shoal";
@@ -194,13 +203,17 @@ fn each_shell_has_a_script_and_install_help() {
             .expect("the help is valid UTF-8");
         assert!(help.contains(install_path), "{help}");
     }
+
+    // `bash -n` checks the syntax of the script.
     let file = fixture.folder.path().join("script");
     std::fs::write(&file, fixture.shoal(&["completion", "bash"]).stdout).expect("the script is written");
     let file = file.to_string_lossy().into_owned();
     let out = fixture.run(Path::new("bash"), &["-n", &file]);
     assert!(out.status.success() && out.stderr.is_empty(), "{out:?}");
+
+    // An unsupported shell is rejected with the list of supported ones.
     let out = fixture.shoal(&["completion", "tcsh"]);
-    assert_eq!(out.status.code(), Some(2));
+    assert_eq!(out.status.code(), Some(USAGE));
     let stderr = String::from_utf8_lossy(&out.stderr).into_owned();
     assert!(stderr.contains("bash, zsh, fish"), "{stderr}");
 }

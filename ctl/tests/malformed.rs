@@ -33,15 +33,15 @@ fn run(subcommand: &str, folder: &Path, file: &str) -> Output {
 
 /// Describes the mismatch if the file was not rejected with the expected message.
 fn mismatch(output: &Output, expected: &str) -> Option<String> {
-    let all = String::from_utf8_lossy(&output.stderr);
-    let start: String = all.chars().take(600).collect();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let excerpt: String = stderr.chars().take(600).collect();
     // Search only the title lines. The others quote the file, which often contains the expected text.
     let is_title = |line: &&str| line.starts_with("error: ") || line.starts_with("warning: ");
-    let titles: String = all.lines().filter(is_title).collect();
+    let titles: String = stderr.lines().filter(is_title).collect();
     if output.status.code() != Some(INVALID) {
-        return Some(format!("unexpected {}: {start}", output.status));
+        return Some(format!("unexpected {}: {excerpt}", output.status));
     }
-    (!titles.contains(expected)).then(|| format!("no error or warning contains {expected:?}: {start}"))
+    (!titles.contains(expected)).then(|| format!("no error or warning contains {expected:?}: {excerpt}"))
 }
 
 /// Runs a command on every corpus file and returns the mismatches.

@@ -1,111 +1,42 @@
 //! Runs the `shoal` binary against a mock manager and checks its exit codes and output.
 #![cfg(unix)]
 
-use std::convert::Infallible;
-use std::path::PathBuf;
+#[path = "mock_manager/responses.rs"]
+mod responses;
+#[path = "mock_manager/server.rs"]
+mod server;
+
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
 
-use futures::future::BoxFuture;
 use prost::Message as _;
-use prost::bytes::{Buf as _, BufMut as _};
+use responses::{deployed_network, deployed_service, revision, services, stack, tasks};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use shoal_proto::id::{NodeId, RevisionId, ServiceId, StackId, TaskId};
+use server::MockManager;
+use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::node::{Node, NodeDescription};
 use shoal_proto::object::reason::Reason;
-use shoal_proto::object::service::{Service, ServiceSettings, SlotKey};
-use shoal_proto::object::stack::{DeployOutcome, DeployState, Stack, StackRevision};
+use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::stack::{DeployOutcome, DeployState, StackRevision};
 use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 use shoal_proto::wire::watch_event::What;
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
-use tonic::body::Body;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::server::{Grpc, NamedService};
+use tonic::Status;
 use tonic::transport::Server;
-use tonic::{Request, Response, Status};
 
-/// Maps a gRPC method name to an encoded response. Empty bytes decode as the default message.
-type Responder = dyn Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync;
-
-/// A mock manager. Saves the last request of each method to a file named after the method.
-#[derive(Clone)]
-struct MockManager(Arc<Responder>, PathBuf);
-
-impl NamedService for MockManager {
-    const NAME: &'static str = "shoal.v1.Control";
-}
-
-impl tower::Service<http::Request<Body>> for MockManager {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
-
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let method = request.uri().path().rsplit('/').next().unwrap_or_default();
-        let response = (self.0)(method);
-        let recorded = self.1.join(method);
-        Box::pin(async move {
-            let fixed = tower::service_fn(move |received: Request<Vec<u8>>| {
-                // The directory may already be deleted if the CLI exited without waiting for the response.
-                std::fs::write(&recorded, received.into_inner()).ok();
-                let response = response.clone();
-                async move { response.map(Response::new) }
-            });
-            Ok(Grpc::new(RawCodec).unary(fixed, request).await)
-        })
-    }
-}
-
-/// A gRPC codec that passes messages through as bytes.
-#[derive(Debug, Clone, Copy)]
-struct RawCodec;
-
-impl Codec for RawCodec {
-    type Encode = Vec<u8>;
-    type Decode = Vec<u8>;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        *self
-    }
-
-    fn decoder(&mut self) -> Self {
-        *self
-    }
-}
-
-impl Encoder for RawCodec {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn encode(&mut self, item: Vec<u8>, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        to.put_slice(&item);
-        Ok(())
-    }
-}
-
-impl Decoder for RawCodec {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
-        let mut bytes = vec![0; from.remaining()];
-        from.copy_to_slice(&mut bytes);
-        Ok(Some(bytes))
-    }
-}
+// The exit codes of `shoal`, as defined in `src/exit.rs`.
+const FAILURE: i32 = 1;
+const USAGE: i32 = 2;
+const ROLLED_BACK: i32 = 3;
+const TIMED_OUT: i32 = 4;
+const STALE_PLAN: i32 = 7;
+const INTERRUPTED: i32 = 130;
 
 /// Runs `shoal` to completion against a mock manager, in a directory with small Compose files.
 async fn run<A>(args: &str, responder: A) -> Output
@@ -131,12 +62,16 @@ where
     let folder = tempfile::tempdir().expect("the temporary directory is created");
     let file = folder.path().join("compose.yaml");
     std::fs::write(file, "services: {web: {image: nginx}}").expect("a file is written");
+    // `named.yaml` names its stack `old`, and `new.env` overrides that name with `new`.
     let named = "name: old\nx-shoal: {on_failure: rollback}\nservices: {web: {image: nginx}}";
     std::fs::write(folder.path().join("named.yaml"), named).expect("a file is written");
     std::fs::write(folder.path().join("new.env"), "COMPOSE_PROJECT_NAME=new").expect("a file is written");
     let socket = folder.path().join("sock");
     let incoming = UnixListenerStream::new(UnixListener::bind(&socket).expect("the socket is free"));
-    let manager = MockManager(Arc::new(responder), folder.path().to_owned());
+    let manager = MockManager {
+        responder: Arc::new(responder),
+        requests_dir: folder.path().to_owned(),
+    };
     tokio::spawn(
         Server::builder()
             .add_service(manager)
@@ -161,138 +96,12 @@ fn lines(output: &Output) -> Vec<Value> {
     text.lines().map(read).collect()
 }
 
-fn stack_id() -> StackId {
-    StackId::new(Timestamp::ZERO, 1)
-}
-
-/// Returns a deploy response for revision 2 that creates one network.
-fn deployed() -> Vec<u8> {
-    let network = wire::StackChange {
-        kind: "network".to_owned(),
-        name: "shop_default".to_owned(),
-        what: "created".to_owned(),
-        ..wire::StackChange::default()
-    };
-    let response = wire::StackDeployed {
-        id: stack_id().to_string(),
-        revision: 2,
-        changes: vec![network],
-        ..wire::StackDeployed::default()
-    };
-    response.encode_to_vec()
-}
-
-/// Returns a stack revision in which the service runs the service revision `service_revision`.
-fn revision(number: u64, service_revision: u128) -> StackRevision {
-    StackRevision {
-        number,
-        created_at: Timestamp::ZERO,
-        deployed_by: "bob".to_owned(),
-        services: [(service_id(), RevisionId::new(Timestamp::ZERO, service_revision))].into(),
-        settings: Default::default(),
-        names: Default::default(),
-        restores: None,
-        on_failure: Default::default(),
-        outcome: None,
-    }
-}
-
-/// Returns an encoded stack with the given revisions.
-fn stack(revisions: &[StackRevision]) -> Vec<u8> {
-    let stack = Stack {
-        id: stack_id(),
-        meta: Meta::default(),
-        name: "shop".to_owned(),
-        revisions: revisions.to_vec(),
-        removed_at: None,
-    };
-    wire::Stack::from(&stack).encode_to_vec()
-}
-
-fn service_id() -> ServiceId {
-    ServiceId::new(Timestamp::ZERO, 1)
-}
-
-/// Returns a deploy response for revision 2 that applies the change `change` to the service.
-fn deployed_service(change: &str) -> Vec<u8> {
-    let service = wire::StackChange {
-        kind: "service".to_owned(),
-        name: "shop_api".to_owned(),
-        id: service_id().to_string(),
-        what: change.to_owned(),
-        ..wire::StackChange::default()
-    };
-    let response = wire::StackDeployed {
-        id: stack_id().to_string(),
-        revision: 2,
-        changes: vec![service],
-        ..wire::StackDeployed::default()
-    };
-    response.encode_to_vec()
-}
-
-/// Returns a listing of the stack's only service, which already has a good revision.
-fn services() -> Vec<u8> {
-    let revision = RevisionId::new(Timestamp::ZERO, 2).to_string();
-    let service = json!({
-        "id": service_id().to_string(),
-        "meta": Meta::default(),
-        "name": "shop_api",
-        "stack": stack_id().to_string(),
-        "settings": ServiceSettings::default(),
-        "setting_writers": {},
-        "revision": revision,
-        "previous_revision": null,
-        "good_revision": revision,
-        "last_revision_number": 2,
-        "previous_settings": null,
-        "rollout": null,
-        "removed_at": null,
-    });
-    let service: Service = serde_json::from_value(service).expect("the JSON is a valid service");
-    let row = wire::ServiceRow {
-        service: Some((&service).into()),
-        desired_tasks: 1,
-        ..wire::ServiceRow::default()
-    };
-    let services = wire::ListServicesResponse {
-        services: vec![row],
-        index: 1,
-    };
-    services.encode_to_vec()
-}
-
-/// Returns a listing of the service's only task, in the given state.
-fn tasks(state: TaskState) -> Vec<u8> {
-    let revision = RevisionId::new(Timestamp::ZERO, 2);
-    let task = Task {
-        id: TaskId::new(Timestamp::ZERO, 1),
-        meta: Meta::default(),
-        plan: TaskPlan::new(service_id(), SlotKey::Number(1), revision, DesiredState::Running),
-        status: TaskStatus {
-            state,
-            ..TaskStatus::default()
-        },
-    };
-    let row = wire::TaskRow {
-        task: Some((&task).into()),
-        service_name: "shop_api".to_owned(),
-        up_to_date: true,
-        ..wire::TaskRow::default()
-    };
-    let tasks = wire::ListTasksResponse {
-        tasks: vec![row],
-        index: 1,
-    };
-    tasks.encode_to_vec()
-}
-
 const DEPLOY: &str = "stack deploy --resolve-image never --format json --timeout 20s -c compose.yaml shop";
 
 #[tokio::test]
 async fn json_lists_each_change_and_the_outcome() {
     let output = run(DEPLOY, |method| match method {
-        "DeployStack" => Ok(deployed()),
+        "DeployStack" => Ok(deployed_network()),
         "GetStack" => Ok(stack(&[revision(2, 2)])),
         _ => Ok(Vec::new()),
     });
@@ -318,17 +127,18 @@ async fn json_reports_a_rejected_deploy() {
     assert_eq!(actual.len(), 1);
     assert_eq!(actual[0]["Type"], "outcome");
     assert_eq!(actual[0]["Message"], "port 80 is taken");
-    assert_eq!(output.status.code(), Some(1));
+    assert_eq!(output.status.code(), Some(FAILURE));
 
     let missing = "stack deploy --format json -c missing.yaml shop";
     let output = run(missing, reject).await;
-    assert_eq!(lines(&output)[0]["ExitCode"], 2);
-    assert_eq!(output.status.code(), Some(2));
+    assert_eq!(lines(&output)[0]["ExitCode"], USAGE);
+    assert_eq!(output.status.code(), Some(USAGE));
 }
 
 #[tokio::test]
 async fn superseded_deploy_fails() {
-    let followed_by = |service_revision: u128| {
+    // Deploys stack revision 2. Revision 3 already follows it, and runs the service at `service_revision`.
+    let deploy_followed_by = |service_revision: u128| {
         run(DEPLOY, move |method| match method {
             "DeployStack" => Ok(deployed_service("updated")),
             "GetStack" => Ok(stack(&[revision(2, 2), revision(3, service_revision)])),
@@ -337,15 +147,15 @@ async fn superseded_deploy_fails() {
             _ => Ok(Vec::new()),
         })
     };
-    let output = followed_by(3).await;
+    let output = deploy_followed_by(3).await;
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
         stderr.contains("superseded by revision 3 (deployed by bob)"),
         "{stderr}"
     );
-    assert_eq!(output.status.code(), Some(7));
+    assert_eq!(output.status.code(), Some(STALE_PLAN));
     // A later revision that leaves this service unchanged does not supersede the deployment.
-    let output = followed_by(2).await;
+    let output = deploy_followed_by(2).await;
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{stderr}");
 }
@@ -372,7 +182,7 @@ async fn warns_when_a_variable_renames_an_existing_stack() {
 
 #[tokio::test]
 async fn reports_a_rollback_despite_unhealthy_services() {
-    let output = |number: u64, state: DeployState| StackRevision {
+    let revision_in = |number: u64, state: DeployState| StackRevision {
         outcome: Some(DeployOutcome {
             state,
             since: Timestamp::ZERO,
@@ -381,8 +191,8 @@ async fn reports_a_rollback_despite_unhealthy_services() {
         ..revision(number, u128::from(number))
     };
     let (failed, mut rollback) = (
-        output(2, DeployState::RolledBack),
-        output(3, DeployState::Converged),
+        revision_in(2, DeployState::RolledBack),
+        revision_in(3, DeployState::Converged),
     );
     rollback.restores = Some(1);
     let calls = AtomicUsize::new(0);
@@ -400,7 +210,7 @@ async fn reports_a_rollback_despite_unhealthy_services() {
         stderr.contains("stack shop was rolled back to revision 1"),
         "{stderr}"
     );
-    assert_eq!(output.status.code(), Some(3), "{stderr}");
+    assert_eq!(output.status.code(), Some(ROLLED_BACK), "{stderr}");
 }
 
 #[tokio::test]
@@ -430,7 +240,7 @@ async fn unchanged_unhealthy_service_does_not_fail_a_deploy() {
 #[tokio::test]
 async fn dry_runs_support_json() {
     let responder = |method: &str| match method {
-        "DeployStack" | "RollbackStack" => Ok(deployed()),
+        "DeployStack" | "RollbackStack" => Ok(deployed_network()),
         _ => Ok(Vec::new()),
     };
     let types =
@@ -458,20 +268,20 @@ async fn dry_runs_are_not_reported_as_accepted() {
         assert_eq!(actual, (format!("{first:?} \"outcome\""), Some(json!(""))));
     }
     let rejected = run("rebalance --format json", |_| {
-        Err(Status::failed_precondition("no"))
+        Err(Status::failed_precondition("test error"))
     });
-    assert_eq!(lines(&rejected.await)[0]["Message"], "no");
+    assert_eq!(lines(&rejected.await)[0]["Message"], "test error");
 }
 
 #[tokio::test]
 async fn json_reports_ctrl_c_before_the_wait_starts() {
     let pid = Arc::new(OnceLock::new());
-    let known = Arc::clone(&pid);
+    let child_pid = Arc::clone(&pid);
     let (_folder, child) = start(DEPLOY, move |method| match method {
         "DeployStack" => {
-            let pid = *known.get().expect("the child's pid is set");
+            let pid = *child_pid.get().expect("the child's pid is set");
             kill_process(pid, Signal::INT).expect("the child process is running");
-            Ok(deployed())
+            Ok(deployed_network())
         }
         _ => Ok(Vec::new()),
     });
@@ -481,9 +291,9 @@ async fn json_reports_ctrl_c_before_the_wait_starts() {
     let actual = lines(&output);
     assert_eq!(
         actual.last().expect("the output ends with an outcome")["ExitCode"],
-        130
+        INTERRUPTED
     );
-    assert_eq!(output.status.code(), Some(130));
+    assert_eq!(output.status.code(), Some(INTERRUPTED));
 }
 
 #[tokio::test]
@@ -505,7 +315,8 @@ async fn repeated_stack_rm_waits_for_remaining_tasks() {
         tasks: vec![row],
         index: 1,
     };
-    let (tasks, calls) = (tasks.encode_to_vec(), AtomicUsize::new(0));
+    let tasks = tasks.encode_to_vec();
+    let calls = AtomicUsize::new(0);
     let output = run("stack rm shop", move |method| match method {
         "GetStack" => Err(Status::not_found("no stack \"shop\" is known")),
         // The task is gone from the third request on.
@@ -517,11 +328,12 @@ async fn repeated_stack_rm_waits_for_remaining_tasks() {
     assert!(stderr.contains("stack shop is already being removed"), "{stderr}");
     assert_eq!(output.status.code(), Some(0), "{stderr}");
 
+    // Without remaining tasks, an unknown stack is an error.
     let unknown = |method: &str| match method {
         "GetStack" => Err(Status::not_found("no stack \"shop\" is known")),
         _ => Ok(Vec::new()),
     };
-    assert_eq!(run("stack rm shop", unknown).await.status.code(), Some(1));
+    assert_eq!(run("stack rm shop", unknown).await.status.code(), Some(FAILURE));
 }
 
 #[tokio::test]
@@ -537,12 +349,13 @@ async fn file_options_require_a_compose_file() {
         let output = run(args, |_| Ok(Vec::new())).await;
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(stderr.contains(expected), "{args}: {stderr}");
-        assert_eq!(output.status.code(), Some(2), "{args}");
+        assert_eq!(output.status.code(), Some(USAGE), "{args}");
     }
 }
 
 #[tokio::test]
 async fn a_timeout_names_the_task_and_its_node_with_one_lookup() {
+    // The task is pending because node h3 is down. Its reason holds only the id of the node.
     let mut node = Node {
         id: NodeId::new(Timestamp::ZERO, 7),
         meta: Meta::default(),
@@ -557,12 +370,17 @@ async fn a_timeout_names_the_task_and_its_node_with_one_lookup() {
         node: Some((&node).into()),
         ..wire::NodeRow::default()
     };
-    let (nodes, index) = (vec![row], 1);
-    let nodes = wire::ListNodesResponse { nodes, index }.encode_to_vec();
+    let nodes = wire::ListNodesResponse {
+        nodes: vec![row],
+        index: 1,
+    };
+    let nodes = nodes.encode_to_vec();
     let mut pending = wire::ListTasksResponse::decode(&*tasks(TaskState::Pending)).unwrap();
     let mut task = Task::try_from(pending.tasks[0].task.take().unwrap()).unwrap();
     task.plan.pending = Some(Box::new(Reason::NodeDown(node.id)));
     pending.tasks[0].task = Some((&task).into());
+
+    // Deploy with a short timeout, and count the node listings.
     let lookups = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&lookups);
     let args = DEPLOY.replace("20s", "500ms");
@@ -601,7 +419,7 @@ async fn stalled_deploy_honours_timeout_and_detach() {
         actual.contains("no progress for 100ms; the operation continues in the background"),
         "{actual}"
     );
-    assert_eq!(code, Some(4));
+    assert_eq!(code, Some(TIMED_OUT));
     let (code, actual) = outcome(&DEPLOY.replace("deploy", "deploy --detach")).await;
     assert!(
         actual.contains("accepted; not waiting for completion"),
@@ -664,7 +482,7 @@ async fn volume_inspect_prints_one_entry_per_node() {
     assert_eq!(output.status.code(), Some(0));
     assert_eq!(
         inspect("d").await.status.code(),
-        Some(1),
+        Some(FAILURE),
         "a prefix does not match a volume name"
     );
 }
@@ -677,7 +495,7 @@ async fn on_failure_flag_overrides_the_file() {
     ] {
         let args = format!("stack deploy {flag}--detach --resolve-image never -c named.yaml shop");
         let (folder, child) = start(&args, |method| match method {
-            "DeployStack" => Ok(deployed()),
+            "DeployStack" => Ok(deployed_network()),
             _ => Ok(Vec::new()),
         });
         let output = wait_for_exit(child).await;
@@ -705,7 +523,7 @@ async fn stack_rm_volumes_requires_confirmation() {
     };
     let volumes = volumes.encode_to_vec();
     for (args, code) in [
-        ("stack rm --volumes shop", 2),
+        ("stack rm --volumes shop", USAGE),
         ("stack rm --volumes --force shop", 0),
     ] {
         let volumes = volumes.clone();
@@ -734,7 +552,7 @@ async fn stack_rm_volumes_requires_confirmation() {
 
 #[tokio::test]
 async fn stack_config_resolves_image_digests() {
-    for (option, is_whole) in [("--lock-image-digests", false), ("--resolve-image-digests", true)] {
+    for (option, prints_whole_file) in [("--lock-image-digests", false), ("--resolve-image-digests", true)] {
         let args = format!("stack config {option} -c named.yaml");
         let output = run(&args, |method| match method {
             "ResolveImage" => {
@@ -750,7 +568,7 @@ async fn stack_config_resolves_image_digests() {
         let printed = String::from_utf8_lossy(&output.stdout);
         assert_eq!(output.status.code(), Some(0), "{output:?}");
         assert!(printed.contains("image: \"nginx@sha256:ab\"\n"), "{printed}");
-        assert_eq!(printed.contains("name: old"), is_whole, "{printed}");
+        assert_eq!(printed.contains("name: old"), prints_whole_file, "{printed}");
     }
 }
 

@@ -5,6 +5,9 @@
 use std::fs::File;
 use std::process::{Command, Output, Stdio};
 
+/// Exit code for a general failure (`Exit::Failure`).
+const FAILURE: i32 = 1;
+
 /// Runs `shoal stack config` with standard output redirected to `output`.
 fn run_stack_config(output: impl Into<Stdio>) -> Output {
     let folder = tempfile::tempdir().expect("the temporary directory is created");
@@ -29,7 +32,7 @@ fn full_disk_is_an_error_but_broken_pipe_is_not() {
         .expect("/dev/full exists on Linux");
     let result = run_stack_config(full);
     let stderr = String::from_utf8_lossy(&result.stderr);
-    assert_eq!(result.status.code(), Some(1), "{stderr}");
+    assert_eq!(result.status.code(), Some(FAILURE), "{stderr}");
     assert!(
         stderr.contains("cannot write to standard output: No space left on device"),
         "{stderr}"

@@ -14,12 +14,12 @@ This page is generated from `shoal --help`. The options of `shoal` itself also a
 
 /// Returns the sections of a command and of its visible subcommands.
 fn sections(command: &Command, name: &str) -> String {
-    let mut own = command
+    let mut configured = command
         .clone()
         .bin_name(name)
         .term_width(110)
         .mut_args(|arg| arg.hide_env_values(true));
-    let help = own.render_long_help().to_string();
+    let help = configured.render_long_help().to_string();
     let lines: Vec<&str> = help.trim_end().lines().map(str::trim_end).collect();
     let mut text = format!("\n## {name}\n\n```text\n{}\n```\n", lines.join("\n"));
     for subcommand in command.get_subcommands().filter(|command| !command.is_hide_set()) {

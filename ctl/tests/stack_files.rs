@@ -8,9 +8,13 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
+/// Exit code for invalid arguments or an invalid file (`Exit::Usage`).
+const USAGE: i32 = 2;
+
 /// A deployable file that produces one warning.
 const FILE_WITH_WARNING: &str = "services: {web: {image: nginx, command: 'echo ${WORD}'}}\n";
 
+/// Builds a `shoal stack` command that runs in `folder` with an empty environment.
 fn shoal(folder: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_shoal"));
     command.arg("stack").args(arguments);
@@ -29,6 +33,7 @@ fn run(mut command: Command) -> (Option<i32>, String, String) {
     (status.code(), text(stdout), text(stderr))
 }
 
+/// Creates a temporary directory with `files`, given as pairs of path and content.
 fn folder(files: &[(&str, &str)]) -> tempfile::TempDir {
     let folder = tempfile::tempdir().expect("the temporary directory is created");
     for (name, text) in files {
@@ -49,7 +54,7 @@ fn warnings_fail_only_with_strict() {
         "{stderr}"
     );
     let (code, out, stderr) = run(shoal(folder.path(), &["check", "--strict", "st"]));
-    assert_eq!((code, out.as_str()), (Some(2), ""));
+    assert_eq!((code, out.as_str()), (Some(USAGE), ""));
     assert!(
         stderr.starts_with("error: services.web.command: variable WORD is not set"),
         "{stderr}"
@@ -64,7 +69,7 @@ fn json_has_one_line_per_finding() {
     let text = "services:\n  web:\n    image: nginx\n    tty: maybe\n    command: echo ${WORD}\n";
     let folder = folder(&[("compose.yaml", text)]);
     let (code, out, _) = run(shoal(folder.path(), &["check", "--format", "json"]));
-    assert_eq!(code, Some(2));
+    assert_eq!(code, Some(USAGE));
     let findings: Vec<Value> = out
         .lines()
         .map(|line| serde_json::from_str(line).expect("each line is JSON"))
@@ -94,9 +99,9 @@ fn config_output_round_trips() {
     assert!(printed.starts_with("name: shop\n"), "{printed}");
     let path = folder.path().join("printed");
     fs::write(&path, &printed).expect("a file is written");
-    let mut again = shoal(folder.path(), &["config", "-c", "-"]);
-    again.stdin(File::open(path).expect("the file was just written"));
-    assert_eq!(run(again), (Some(0), printed, String::new()));
+    let mut from_stdin = shoal(folder.path(), &["config", "-c", "-"]);
+    from_stdin.stdin(File::open(path).expect("the file was just written"));
+    assert_eq!(run(from_stdin), (Some(0), printed, String::new()));
 }
 
 #[test]
@@ -154,7 +159,7 @@ fn prune_rejects_an_empty_file_and_only() {
         let mut command = shoal(folder.path(), &["deploy", "--prune", "st"]);
         command.args(options);
         let (code, _, stderr) = run(command);
-        assert_eq!(code, Some(2), "{stderr}");
+        assert_eq!(code, Some(USAGE), "{stderr}");
         assert!(stderr.contains(expected), "{stderr}");
     }
 }

@@ -39,7 +39,7 @@ pub(crate) fn files() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("doubling-variables", doubling_variables(), "services.a.image"),
         (
             "extends",
-            extending(40_000),
+            many_extends(40_000),
             "the combined limit of 400000 values",
         ),
         (
@@ -121,6 +121,7 @@ fn lists() -> Vec<(&'static str, String, &'static str)> {
     ]
 }
 
+/// Returns files that are not text.
 fn binary() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     // Deterministic pseudo-random bytes from a linear congruential generator.
     let mut state = 1_u32;
@@ -146,7 +147,8 @@ fn repeat_lines(count: usize, line: impl Fn(usize) -> String) -> String {
     (0..count).map(line).collect()
 }
 
-/// Builds an invalid service with a long list under `key`.
+/// Builds a service with a long list under `key`. Its `tty: maybe` causes a "not true or false" error, so the
+/// file is rejected even if the list is valid.
 fn long_list(key: &str, count: usize, item: impl Fn(usize) -> String) -> String {
     let items = repeat_lines(count, |n| format!("   - {}\n", item(n)));
     format!("services:\n a:\n  image: x\n  tty: maybe\n  {key}:\n{items}")
@@ -167,6 +169,7 @@ fn merged_lists(count: usize) -> String {
     format!("{base} b:\n  extends: a\n  dns_opt:\n{items}")
 }
 
+/// Builds lists that each refer five times to the previous one, so that their expansion is exponential.
 fn alias_bomb() -> String {
     let lines = |n: usize| format!("x-{n}: &a{n} [*a{0}, *a{0}, *a{0}, *a{0}, *a{0}]\n", n - 1);
     format!("x-0: &a0 {{x: 1}}\n{}", (1..40).map(lines).collect::<String>())
@@ -197,7 +200,8 @@ fn many_services(count: usize) -> String {
     )
 }
 
-fn extending(count: usize) -> String {
+/// Builds `count` services that each extend one with 50 environment variables.
+fn many_extends(count: usize) -> String {
     let variables = repeat_lines(50, |n| format!("V{n}: x, "));
     let services = repeat_lines(count, |n| format!(" s{n}: {{extends: b}}\n"));
     format!("services:\n b: {{image: x, environment: {{{variables}}}}}\n{services}")

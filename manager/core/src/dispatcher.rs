@@ -13,6 +13,9 @@
 //!
 //! An agent never removes a container merely because its task is missing from a set. Every removal is
 //! explicit.
+//!
+//! A node's *network view* lists the networks, services and endpoints that the node must reach. `Seen` is the
+//! leader's unreplicated record of sessions and heartbeats.
 
 pub mod assignment;
 pub mod change_set;

@@ -2,7 +2,7 @@
 //!
 //! The orchestrator, the scheduler and the allocator all write to the same draft and read each other's
 //! changes from it, so a step writes each object at most once. `Draft::into_groups` converts the result into
-//! groups for a Raft proposal.
+//! groups, the guarded transactions that make up a Raft proposal.
 
 mod groups;
 
@@ -49,12 +49,14 @@ pub struct Draft<'a> {
     /// Number of tasks that are moving to another node. Computed on the first move.
     pub(super) moving: Option<u64>,
     pub(super) ids: &'a mut IdSource,
+    // The next four maps hold the objects that this step creates or changes.
     pub(super) tasks: BTreeMap<TaskId, Arc<Task>>,
     pub(super) slots: BTreeMap<(ServiceId, SlotKey), Slot>,
     pub(super) services: BTreeMap<ServiceId, Service>,
     pub(crate) revisions: BTreeMap<RevisionId, Arc<Revision>>,
     /// The volumes created in this step, by name and node, each with the slot whose group writes it.
     pub(super) volumes: BTreeMap<(String, NodeId), (Volume, SlotKey)>,
+    /// The objects that this step deletes.
     pub(super) deleted: BTreeSet<ObjectKey>,
     /// The tasks that this step assigns to a node.
     pub(super) placed: Vec<(TaskId, NodeId)>,
@@ -71,6 +73,7 @@ pub struct Draft<'a> {
     stopped: Vec<(TaskId, NodeId)>,
     /// Cache of the reason why each service waits for a dependency.
     pub(super) dependency_waits: BTreeMap<ServiceId, Option<Reason>>,
+    /// The earliest wake-up time requested since the last call of `take_wake_time`.
     wake_at: Option<Timestamp>,
     /// Maximum number of objects that this step may change.
     pub(super) budget: usize,
@@ -248,7 +251,7 @@ impl<'a> Draft<'a> {
         self.services
             .get(&id)
             .cloned()
-            .or_else(|| self.state.service(id).map(|s| Service::clone(s)))
+            .or_else(|| self.state.service(id).map(|stored| Service::clone(stored)))
     }
 
     /// Writes a service to the draft.
@@ -366,6 +369,7 @@ impl<'a> Draft<'a> {
     /// Returns the tasks created in this step, in id order.
     #[must_use]
     pub fn created(&self) -> Vec<TaskId> {
+        // Only an object that was never stored has version 0.
         self.tasks
             .values()
             .filter(|task| task.meta.version == 0)
@@ -395,6 +399,7 @@ impl<'a> Draft<'a> {
             .slots_of(service)
             .map(|slot| (slot.key, slot.volume_node));
         let mut volume_nodes: BTreeMap<SlotKey, Option<NodeId>> = stored.collect();
+        // This step's slot records override the stored ones. Slot 0 is the lowest key of a service.
         let first = (service, SlotKey::Number(0));
         for ((_, key), slot) in self
             .slots

@@ -63,7 +63,7 @@ pub struct Explanation {
     pub fixes: Vec<Fix>,
     /// The slots of a service, or the tasks related to a node, that are not in their desired state.
     pub issues: Vec<Issue>,
-    /// The events that led to the current state, oldest first.
+    /// The timeline: the events that led to the current state, oldest first.
     pub causes: Vec<TimelineEntry>,
 }
 

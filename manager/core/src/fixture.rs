@@ -1,4 +1,7 @@
 //! Test fixture that builds small clusters from objects with default settings.
+//!
+//! Each helper that changes the state applies one Raft log entry. A `Group` is one guarded transaction within
+//! an entry.
 
 use std::sync::Arc;
 
@@ -49,8 +52,10 @@ pub(crate) struct Fixture {
     pub(crate) state: State,
     pub(crate) ids: IdSource,
     pub(crate) now: Timestamp,
-    /// The state before the last entry, and that entry's events.
-    last: (State, Vec<StateEvent>),
+    /// The state before the last entry.
+    previous_state: State,
+    /// The events of the last entry.
+    last_events: Vec<StateEvent>,
     /// Events since the last call to `take_events`.
     events: Vec<StateEvent>,
 }
@@ -62,7 +67,8 @@ impl Fixture {
             state: State::default(),
             ids: IdSource::from_seed(1),
             now: Timestamp::from_ms(1_000_000),
-            last: Default::default(),
+            previous_state: State::default(),
+            last_events: Vec::new(),
             events: Vec::new(),
         };
         let cluster = Cluster::new(
@@ -81,9 +87,9 @@ impl Fixture {
 
     /// Applies one proposal at the next index.
     pub(crate) fn apply(&mut self, proposal: &Proposal) -> Applied {
-        let before = self.state.clone();
+        self.previous_state = self.state.clone();
         let applied = self.state.apply(self.state.index() + 1, proposal);
-        self.last = (before, applied.events.clone());
+        self.last_events.clone_from(&applied.events);
         self.events.extend(applied.events.iter().cloned());
         applied
     }
@@ -95,29 +101,33 @@ impl Fixture {
 
     /// Returns the events of the last entry.
     pub(crate) fn last_events(&self) -> &[StateEvent] {
-        &self.last.1
+        &self.last_events
+    }
+
+    fn last_transition(&self) -> Transition<'_> {
+        Transition {
+            before: &self.previous_state,
+            after: &self.state,
+            events: &self.last_events,
+        }
     }
 
     /// Returns the names of the invariants that the last entry violated.
     pub(crate) fn violations(&self) -> Vec<&'static str> {
-        let (before, events) = (&self.last.0, self.last.1.as_slice());
-        let found = invariants::check(&Transition {
-            before,
-            after: &self.state,
-            events,
-        });
-        found.into_iter().map(|violation| violation.property).collect()
+        let violations = invariants::check(&self.last_transition());
+        violations
+            .into_iter()
+            .map(|violation| violation.property)
+            .collect()
     }
 
     /// Treats the last entry as a leader step, and returns the names of the decision rules that it violated.
     pub(crate) fn decision_violations(&self) -> Vec<&'static str> {
-        let (before, events) = (&self.last.0, self.last.1.as_slice());
-        let found = invariants::check_decisions(&Transition {
-            before,
-            after: &self.state,
-            events,
-        });
-        found.into_iter().map(|violation| violation.property).collect()
+        let violations = invariants::check_decisions(&self.last_transition());
+        violations
+            .into_iter()
+            .map(|violation| violation.property)
+            .collect()
     }
 
     /// Applies `groups` as one entry.
@@ -171,7 +181,7 @@ impl Fixture {
         .unwrap();
     }
 
-    /// Adds a ready node with four cores and 8 GiB of memory.
+    /// Adds a ready node with four cores and 8 GiB of memory. Nodes are named `n1`, `n2` and so on.
     pub(crate) fn node(&mut self) -> NodeId {
         let id = self.ids.node(self.now);
         let description = NodeDescription {
@@ -256,13 +266,13 @@ impl Fixture {
         replicas: u64,
         networks: &[NetworkId],
     ) -> (ServiceId, RevisionId) {
-        let on = |id: &NetworkId| TaskNetwork {
+        let attachment = |id: &NetworkId| TaskNetwork {
             network: NetworkTarget::Cluster(*id),
             aliases: vec![],
             driver_options: Default::default(),
         };
         let template = TaskTemplate {
-            networks: networks.iter().map(on).collect(),
+            networks: networks.iter().map(attachment).collect(),
             ..TaskTemplate::default()
         };
         self.service_with(name, SchedulingMode::Replicated { replicas }, template)
@@ -445,13 +455,13 @@ impl Fixture {
             }
             let active = self.state.tasks().filter(|task| !task.status.state.is_terminal());
             for task in active.cloned().collect::<Vec<_>>() {
-                let reached = match task.plan.desired {
+                let next_state = match task.plan.desired {
                     DesiredState::Ready => TaskState::Ready,
                     DesiredState::Running | DesiredState::Complete => TaskState::Running,
                     DesiredState::Shutdown | DesiredState::Remove => TaskState::Shutdown,
                 };
-                if let Some(node) = task.plan.node.filter(|_| task.status.state < reached) {
-                    self.report(task.id, node, reached, 1);
+                if let Some(node) = task.plan.node.filter(|_| task.status.state < next_state) {
+                    self.report(task.id, node, next_state, 1);
                 }
             }
             if self.state.index() == index {
@@ -470,7 +480,8 @@ impl Fixture {
         running.filter_map(|task| task.plan.node).collect()
     }
 
-    /// Applies an agent's status report for a task.
+    /// Applies an agent's status report for a task. `epoch` numbers the node's session, and is 1 for a new
+    /// fixture node.
     pub(crate) fn report(&mut self, task: TaskId, node: NodeId, state: TaskState, epoch: u64) {
         let status = TaskStatus {
             state,

@@ -101,10 +101,10 @@ mod tests {
     #[test]
     fn ids_are_reproducible_and_distinct() {
         let now = Timestamp::from_ms(7);
-        let (mut one, mut other) = (IdSource::from_seed(3), IdSource::from_seed(3));
-        let first = one.task(now);
-        assert_eq!(first, other.task(now));
-        assert_ne!(first, one.task(now));
+        let (mut source, mut same_seed) = (IdSource::from_seed(3), IdSource::from_seed(3));
+        let first = source.task(now);
+        assert_eq!(first, same_seed.task(now));
+        assert_ne!(first, source.task(now));
     }
 
     #[test]
@@ -112,7 +112,8 @@ mod tests {
         let mut ids = IdSource::from_seed(3);
         for now in [7, 8].map(Timestamp::from_ms) {
             let generated: Vec<_> = (0..100).map(|_| ids.task(now)).collect();
-            assert!(generated.is_sorted_by(|one, next| one < next));
+            assert!(generated.is_sorted_by(|earlier, later| earlier < later));
+            // The counter is the four digits after the nine of the timestamp.
             assert_eq!(
                 &generated[0].text()[9..13],
                 "0000",

@@ -91,7 +91,8 @@ impl fmt::Display for Violation {
 /// A check of one transition. It pushes one message per violation.
 type TransitionCheck = fn(&Transition<'_>, &mut Vec<String>);
 
-/// Checked after every entry.
+/// Checked after every entry. In all three tables, a row is the invariant's number, the check's name and the
+/// check.
 const ENTRY_CHECKS: [(u8, &str, TransitionCheck); 18] = [
     (5, "version", version::check),
     (9, "slot", slot::check),
@@ -152,14 +153,17 @@ pub fn check_decisions(transition: &Transition<'_>) -> Vec<Violation> {
 }
 
 /// Runs each check in a table on `subject`, and tags its messages with the invariant's number and name.
-fn run_checks<T>(rules: &[(u8, &'static str, impl Fn(&T, &mut Vec<String>))], subject: &T) -> Vec<Violation> {
-    let mut found = Vec::new();
-    for (number, property, rule) in rules {
+fn run_checks<T>(
+    checks: &[(u8, &'static str, impl Fn(&T, &mut Vec<String>))],
+    subject: &T,
+) -> Vec<Violation> {
+    let mut all_violations = Vec::new();
+    for (number, property, check_fn) in checks {
         let mut messages = Vec::new();
-        rule(subject, &mut messages);
-        found.extend(violations(*number, property, messages));
+        check_fn(subject, &mut messages);
+        all_violations.extend(violations(*number, property, messages));
     }
-    found
+    all_violations
 }
 
 fn violations(number: u8, property: &'static str, messages: Vec<String>) -> Vec<Violation> {

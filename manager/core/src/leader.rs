@@ -1,5 +1,6 @@
-//! The leader's reconcile step. `Leader::step` takes the current state, and returns the changes to propose
-//! and the time to run again.
+//! The leader's reconcile step. `Leader::step` takes the current state and `Seen`, the in-memory record of
+//! agent heartbeats and acknowledgements. It returns the changes to propose, as guarded transactions called
+//! groups, and the time to run again.
 //!
 //! A step has these phases:
 //!
@@ -64,11 +65,11 @@ pub struct Leader {
     /// When each service must be reconciled again, even if nothing changes.
     service_timers: BTreeMap<ServiceId, Timestamp>,
     /// Services that wait for dependencies. They become dirty whenever any service does.
-    dependent: BTreeSet<ServiceId>,
+    dependent_services: BTreeSet<ServiceId>,
     /// The scheduler's view of each node.
     nodes: NodeCache,
     /// Nodes without an overlay number.
-    unnumbered: BTreeSet<NodeId>,
+    unnumbered_nodes: BTreeSet<NodeId>,
     /// Networks whose address blocks must be reconciled.
     dirty_networks: BTreeSet<NetworkId>,
     /// When each network's address blocks must be reconciled again.
@@ -140,9 +141,9 @@ impl Leader {
             retry_all: false,
             retried_all_at: Timestamp::default(),
             service_timers: BTreeMap::new(),
-            dependent: BTreeSet::new(),
+            dependent_services: BTreeSet::new(),
             nodes: NodeCache::default(),
-            unnumbered: BTreeSet::new(),
+            unnumbered_nodes: BTreeSet::new(),
             dirty_networks: BTreeSet::new(),
             network_timers: BTreeMap::new(),
             unacked: BTreeMap::new(),
@@ -231,9 +232,9 @@ impl Leader {
             let id = old.or(new).map(|service| service.id);
             self.dirty_services.extend(id);
             if new.is_some_and(|service| !service.waits_for.is_empty()) {
-                self.dependent.extend(id);
+                self.dependent_services.extend(id);
             } else if let Some(id) = id {
-                self.dependent.remove(&id);
+                self.dependent_services.remove(&id);
             }
         }
         for (old, new) in state.revisions_since(&older) {
@@ -254,7 +255,7 @@ impl Leader {
         self.mark_volume_changes(state, &older);
         self.nodes.refresh(state, &std::mem::take(&mut self.stale_nodes));
         if !self.dirty_services.is_empty() {
-            self.dirty_services.extend(&self.dependent);
+            self.dirty_services.extend(&self.dependent_services);
         }
     }
 
@@ -296,12 +297,12 @@ impl Leader {
     fn mark_node(&mut self, state: &State, id: NodeId) {
         self.stale_nodes.insert(id);
         match state.node(id) {
-            Some(node) if node.plan.overlay.is_none() => self.unnumbered.insert(id),
-            Some(_) => self.unnumbered.remove(&id),
+            Some(node) if node.plan.overlay.is_none() => self.unnumbered_nodes.insert(id),
+            Some(_) => self.unnumbered_nodes.remove(&id),
             None => {
                 self.dirty_networks
                     .extend(state.networks().map(|network| network.id));
-                self.unnumbered.remove(&id)
+                self.unnumbered_nodes.remove(&id)
             }
         };
         self.dirty_services
@@ -324,6 +325,7 @@ impl Leader {
         }
         let is_active = |task: &Task| !task.status.state.is_terminal() && task.plan.node.is_some();
         let is_replica = |task: &Task| is_active(task) && task.plan.desired.wants_to_run();
+        // A task frees its resources when it ends, and leaves the replica count when it is stopped.
         let ended = old.is_some_and(is_active) && !new.is_some_and(is_active);
         if ended || (old.is_some_and(is_replica) && !new.is_some_and(is_replica)) {
             self.freed_nodes.extend(old.and_then(|task| task.plan.node));
@@ -348,7 +350,7 @@ impl Leader {
     fn is_idle(&self) -> bool {
         self.dirty_services.is_empty()
             && self.dirty_networks.is_empty()
-            && self.unnumbered.is_empty()
+            && self.unnumbered_nodes.is_empty()
             && self.newly_unplaced.is_empty()
             && self.freed_nodes.is_empty()
     }
@@ -411,13 +413,13 @@ impl Leader {
             self.freed_nodes.insert(node);
             self.in_flight.push((task, node));
         }
-        let changes = RetryTriggers {
+        let triggers = RetryTriggers {
             services: reconciled,
             freed_nodes: &self.freed_nodes,
         };
         let mut tasks = match retry_scope {
             RetryScope::New => BTreeSet::new(),
-            RetryScope::Unblocked => retry::tasks_to_retry(draft, &self.nodes, &self.unplaced, &changes),
+            RetryScope::Unblocked => retry::tasks_to_retry(draft, &self.nodes, &self.unplaced, &triggers),
             RetryScope::All => self.unplaced.clone(),
         };
         tasks.append(&mut self.newly_unplaced);
@@ -427,13 +429,13 @@ impl Leader {
         let placement = |id: &TaskId| Some((*id, draft.task(*id)?.plan.node?));
         self.in_flight.extend(tasks.iter().filter_map(placement));
         if retry_scope == RetryScope::All {
-            (self.retry_all, self.retried_all_at) = (false, draft.now);
+            self.retry_all = false;
+            self.retried_all_at = draft.now;
         }
         self.freed_nodes.clear();
-        // Tasks that lack an address were retried unless only new tasks were tried. In that case, keep the
-        // old timer.
-        let before = self.address_free_at.filter(|_| retry_scope == RetryScope::New);
-        self.address_free_at = before.into_iter().chain(draft.pools.frees_at()).min();
+        // With `RetryScope::New`, the tasks that wait for an address were not retried, so their timer stays.
+        let old_timer = self.address_free_at.filter(|_| retry_scope == RetryScope::New);
+        self.address_free_at = old_timer.into_iter().chain(draft.pools.frees_at()).min();
     }
 
     /// Allocates and releases the address blocks of the dirty networks.
@@ -449,7 +451,7 @@ impl Leader {
     /// Assigns overlay numbers. Must come last, so that groups guarded by a node's old version are applied
     /// first.
     fn assign_overlay_numbers(&self, state: &State, step: &mut ReconcileStep) {
-        match overlay::allocate(state, &self.unnumbered) {
+        match overlay::allocate(state, &self.unnumbered_nodes) {
             Ok(group) => step.push(group),
             Err(full) => step.note(ObjectKey::Node(full.node), Reason::Other(full.to_string())),
         }
@@ -469,9 +471,9 @@ impl Leader {
     /// included.
     pub(crate) fn next_wake(&self, now: Timestamp) -> Option<Timestamp> {
         let timers = self.service_timers.values().chain(self.network_timers.values());
-        let wait = timers.copied().chain(self.address_free_at).min();
+        let earliest = timers.copied().chain(self.address_free_at).min();
         // This step has already handled the expired timers.
-        wait.map(|at| at.max(now))
+        earliest.map(|at| at.max(now))
     }
 }
 

@@ -1,8 +1,8 @@
 //! Shared types for planning operator requests.
 //!
-//! Planning validates a request against the current state and produces the changes to propose through Raft.
-//! It never modifies the state. A rejected request yields a message for the operator and an error kind for
-//! programs.
+//! Planning validates a request against the current state and produces a `Group`, the guarded transaction to
+//! propose through Raft. It never modifies the state. A rejected request yields a message for the operator
+//! and an error kind for programs.
 
 pub mod access;
 pub mod content;

@@ -12,7 +12,7 @@ pub(crate) struct Baseline {
     pub(crate) swarmkit: Option<f64>,
     /// The worst acceptable result.
     pub(crate) required: Option<f64>,
-    /// The target result.
+    /// The result that the project aims for.
     pub(crate) target: Option<f64>,
 }
 

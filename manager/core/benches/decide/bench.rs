@@ -74,6 +74,7 @@ impl Bench {
             arch: arch.to_owned(),
             resources: Resources {
                 nano_cpus: cores * CORE,
+                // 4 GiB per core.
                 memory_bytes: cores << 32,
                 pids: 0,
             },

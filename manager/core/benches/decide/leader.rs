@@ -38,6 +38,7 @@ struct LeaderBench {
 /// memory that they free would distort the memory figure.
 pub(crate) fn measure_leader(nodes: usize) -> Vec<Row> {
     let mut cluster = LeaderBench::new(nodes);
+    // Throughput and memory, from creating the services until all tasks run.
     for number in 0..SERVICES {
         let mode = SchedulingMode::Replicated { replicas: REPLICAS };
         cluster
@@ -47,12 +48,14 @@ pub(crate) fn measure_leader(nodes: usize) -> Vec<Row> {
     let before = resident_bytes();
     let create_time = cluster.settle();
     let tasks = cluster.bench.state.tasks().count();
-    cluster.run_all();
+    cluster.report_all_running();
     let bytes = resident_bytes().saturating_sub(before);
     let mut rows = vec![
         Row::rate(Metric::EndToEnd, tasks, create_time),
         Row::memory(Metric::Resident, tasks, bytes),
     ];
+
+    // The latency of single changes in the populated cluster.
     let changes: [(Metric, Scenario); 4] = [
         (Metric::ScaleUp, LeaderBench::scale_up),
         (Metric::NoChange, |_, _| {}),
@@ -74,6 +77,8 @@ pub(crate) fn measure_leader(nodes: usize) -> Vec<Row> {
         let elapsed = cluster.median(LeaderBench::session);
         rows.push(Row::time(Metric::SessionWithGlobal, tasks, elapsed));
     }
+
+    // The first pass of a new leader, whose caches are empty.
     cluster.leader = Leader::new(IdSource::from_seed(3));
     let tasks = cluster.bench.state.tasks().count();
     rows.push(Row::time(Metric::NewLeader, tasks, cluster.settle()));
@@ -129,7 +134,7 @@ impl LeaderBench {
     }
 
     /// Reports every task as running, then advances the clock by an hour.
-    fn run_all(&mut self) {
+    fn report_all_running(&mut self) {
         let now = self.bench.now;
         let tasks: Vec<TaskId> = self.bench.state.tasks().map(|task| task.id).collect();
         for tasks in tasks.chunks(STEP_OBJECTS_MAX) {
@@ -155,6 +160,7 @@ impl LeaderBench {
         self.settle();
     }
 
+    /// Adds one replica to a service, a different one in each round.
     fn scale_up(&mut self, round: usize) {
         let service = self.bench.state.services().nth(round * 7);
         let id = service.expect("the cluster has enough services").id;
@@ -196,6 +202,7 @@ impl LeaderBench {
     }
 }
 
+/// Returns a group that stores an agent's status report for `task`.
 fn status_group(task: &Task, status: TaskStatus) -> Group {
     let mut group = Group::new();
     group.change(Change::TaskStatus {

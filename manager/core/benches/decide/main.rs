@@ -42,12 +42,12 @@ const BENCHMARKS: [Benchmark; 6] = [
 fn measure(nodes: usize, names: &[String]) {
     table::print_header(nodes);
     let is_named = |name: &str| names.is_empty() || names.iter().any(|wanted| wanted == name);
-    for (_, rows) in BENCHMARKS.iter().filter(|(name, _)| is_named(name)) {
-        let mut best = rows(nodes);
+    for (_, run_benchmark) in BENCHMARKS.iter().filter(|(name, _)| is_named(name)) {
+        let mut best = run_benchmark(nodes);
         for _ in 1..RUNS {
             best.iter_mut()
-                .zip(rows(nodes))
-                .for_each(|(row, again)| row.keep_better(again));
+                .zip(run_benchmark(nodes))
+                .for_each(|(row, rerun)| row.keep_better(rerun));
         }
         for row in best {
             row.print(nodes);

@@ -48,7 +48,7 @@ impl NaiveScheduler {
             placed: 0,
         };
         for task in state.tasks() {
-            naive.count(state, task);
+            naive.account_for(state, task);
         }
         naive
     }
@@ -61,11 +61,11 @@ impl NaiveScheduler {
         for task in tasks {
             if self.placed.is_multiple_of(self.sample_interval) {
                 let template = state.template_of(task).expect("a task has a revision");
-                let chosen = self.choose(template);
-                assert_eq!(task.plan.node, chosen, "task {} of {template:?}", task.id);
+                let expected = self.choose(template);
+                assert_eq!(task.plan.node, expected, "task {} of {template:?}", task.id);
             }
             self.placed += 1;
-            self.count(state, task);
+            self.account_for(state, task);
         }
     }
 
@@ -74,7 +74,8 @@ impl NaiveScheduler {
         self.placed.div_ceil(self.sample_interval)
     }
 
-    fn count(&mut self, state: &State, task: &Task) {
+    /// Adds an assigned task and its reservations to its node's usage.
+    fn account_for(&mut self, state: &State, task: &Task) {
         let Some(host) = task.plan.node.and_then(|node| self.hosts.get_mut(&node)) else {
             return;
         };
@@ -85,6 +86,7 @@ impl NaiveScheduler {
         host.tasks += 1;
     }
 
+    /// Returns the node with the fewest tasks among those that can run `template`. The lowest id wins a tie.
     fn choose(&self, template: &TaskTemplate) -> Option<NodeId> {
         let (requested, placement) = (template.resources.reservations, &template.placement);
         let constraints =

@@ -31,6 +31,7 @@ struct Timings {
 }
 
 impl Timings {
+    /// Returns two throughput rows: one for deciding alone, and one that includes the commit.
     fn rows(&self, (decided, committed): (Metric, Metric), tasks: usize) -> Vec<Row> {
         vec![
             Row::rate(decided, tasks, self.decided),
@@ -83,17 +84,19 @@ pub(crate) fn unschedulable(nodes: usize) -> Vec<Row> {
 
 /// Measures 1,000 services of 100 tasks.
 pub(crate) fn grouped(nodes: usize) -> Vec<Row> {
-    let (timings, tasks) = services(nodes, &[]);
+    let (timings, tasks) = place_services(nodes, &[]);
     timings.rows((Metric::Grouped, Metric::GroupedCommitted), tasks)
 }
 
 /// Measures 1,000 services of 100 tasks, each spread across the zones.
 pub(crate) fn spread(nodes: usize) -> Vec<Row> {
-    let (timings, tasks) = services(nodes, &["node.labels.zone"]);
+    let (timings, tasks) = place_services(nodes, &["node.labels.zone"]);
     timings.rows((Metric::Spread, Metric::SpreadCommitted), tasks)
 }
 
-fn services(nodes: usize, spread: &[&str]) -> (Timings, usize) {
+/// Places `SERVICES` services with the spread preferences `spread`. Returns the timings and the number of
+/// tasks.
+fn place_services(nodes: usize, spread: &[&str]) -> (Timings, usize) {
     let mut bench = Bench::new(nodes);
     let mut tasks = Vec::new();
     for number in 0..SERVICES {
@@ -138,17 +141,19 @@ fn fill(bench: &mut Bench) {
             .description
             .as_ref()
             .expect("every node has a description");
-        let left = number / 7 % 8;
+        // Leave 0 to 7 quarters of a core free, and as many quarters of a GiB.
+        let free_quarters = number / 7 % 8;
         let mut template = TaskTemplate::default();
         let reservations = &mut template.resources.reservations;
-        reservations.nano_cpus = description.resources.nano_cpus - left * CORE / 4;
-        reservations.memory_bytes = description.resources.memory_bytes - (left << 28);
+        reservations.nano_cpus = description.resources.nano_cpus - free_quarters * CORE / 4;
+        reservations.memory_bytes = description.resources.memory_bytes - (free_quarters << 28);
         let service = bench.service(format!("full{number}"), SchedulingMode::default(), template);
         let task = bench.task(&service, 1, Some(node.id));
         bench.apply(vec![put(task)]);
     }
 }
 
+/// Places `tasks`, and checks a sample of the placements against the brute-force scheduler.
 fn place_and_compare(bench: &mut Bench, tasks: &[TaskId]) -> Timings {
     let mut naive = NaiveScheduler::new(&bench.state, tasks.len());
     let timings = place(bench, tasks, |bench, round| {
@@ -164,8 +169,8 @@ fn place_and_compare(bench: &mut Bench, tasks: &[TaskId]) -> Timings {
 
 /// Places `tasks`, calls `on_round` after each round, and checks the invariants at the end.
 fn place(bench: &mut Bench, tasks: &[TaskId], mut on_round: impl FnMut(&Bench, &[TaskId])) -> Timings {
-    let first = bench.state.clone();
-    let mut nodes = NodeCache::new(&first);
+    let initial = bench.state.clone();
+    let mut nodes = NodeCache::new(&initial);
     let (mut timings, mut events) = (Timings::default(), Vec::new());
     for round in tasks.chunks(STEP_OBJECTS_MAX) {
         let before = bench.state.clone();
@@ -181,7 +186,7 @@ fn place(bench: &mut Bench, tasks: &[TaskId], mut on_round: impl FnMut(&Bench, &
         on_round(bench, round);
     }
     let violations = invariants::check(&Transition {
-        before: &first,
+        before: &initial,
         after: &bench.state,
         events: &events,
     });

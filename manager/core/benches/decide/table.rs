@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use crate::baseline::Baseline;
 
-/// The metric that a row reports.
+/// The metric that a row reports. `Metric::label` describes each one. A `Committed` variant adds the time to
+/// apply the decisions to the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Metric {
     OneOff,
@@ -135,14 +136,14 @@ impl Row {
         let ratio = baseline.swarmkit.map(|other| unit.ratio(self.value, other));
         let reaches =
             |target: Option<f64>| target.is_some_and(|target| unit.ratio(self.value, target) >= 1.0);
-        let verdict = match baseline.required {
+        let reached = match baseline.required {
             _ if reaches(baseline.target) => "target",
             _ if reaches(baseline.required) => "required",
             Some(_) => "below",
             None => "",
         };
         println!(
-            "{:<44} {:>8} {:>13} {:>11} {:>7} {:>11} {:>13}  {verdict}",
+            "{:<44} {:>8} {:>13} {:>11} {:>7} {:>11} {:>13}  {reached}",
             self.metric.label(),
             with_separators(self.tasks as f64),
             unit.format(Some(self.value)),

@@ -63,8 +63,8 @@ pub fn networks_of(template: &TaskTemplate) -> BTreeSet<NetworkId> {
 
 /// Returns the cluster networks that `template` attaches to, in the template's order.
 pub fn attached_networks(template: &TaskTemplate) -> impl Iterator<Item = NetworkId> + '_ {
-    let used = template.networks.iter();
-    used.filter_map(|used| match used.network {
+    let attachments = template.networks.iter();
+    attachments.filter_map(|attachment| match attachment.network {
         NetworkTarget::Cluster(id) => Some(id),
         NetworkTarget::Named(_) | NetworkTarget::Host | NetworkTarget::None => None,
     })
@@ -128,7 +128,7 @@ pub fn next_free(
     let size = size(subnet);
     let start = after.and_then(|after| subnet.offset_of(after)).unwrap_or(0);
     let gateway: Option<Ipv4Addr> = network.spec.gateway.parse().ok();
-    let free = |address: &Ipv4Addr| {
+    let is_free = |address: &Ipv4Addr| {
         !excluded.contains(address)
             && gateway != Some(*address)
             && state.address_holders(network.id, *address).next().is_none()
@@ -136,7 +136,7 @@ pub fn next_free(
     // Try the offsets 1 to `size`, beginning just after `start`. Offset 0 is the network address.
     (0..size)
         .filter_map(|step| subnet.nth((start + step) % size + 1))
-        .find(free)
+        .find(is_free)
         .map(Some)
         .ok_or_else(|| NetworkFull::new(network, NetworkPart::Tasks, size, size))
 }
@@ -198,16 +198,18 @@ pub fn quarantine(network: &mut Network, address: Ipv4Addr, until: Timestamp, no
 /// attached.
 pub fn update_ingress_attachment(state: &State, template: &mut TaskTemplate, settings: &ServiceSettings) {
     let ingress = NetworkTarget::Cluster(ingress_network());
-    template.networks.retain(|used| used.network != ingress);
+    template
+        .networks
+        .retain(|attachment| attachment.network != ingress);
     let is_host_or_none =
-        |used: &TaskNetwork| matches!(used.network, NetworkTarget::Host | NetworkTarget::None);
+        |attachment: &TaskNetwork| matches!(attachment.network, NetworkTarget::Host | NetworkTarget::None);
     if template.networks.iter().any(is_host_or_none) || state.network(ingress_network()).is_none() {
         return;
     }
     let networks = networks_of(template);
-    let internal = |id: &NetworkId| state.network(*id).is_some_and(|network| network.spec.internal);
+    let is_internal = |id: &NetworkId| state.network(*id).is_some_and(|network| network.spec.internal);
     let publishes = !settings.ingress_ports.is_empty();
-    if networks.is_empty() || (publishes && networks.iter().all(internal)) {
+    if networks.is_empty() || (publishes && networks.iter().all(is_internal)) {
         template.networks.push(TaskNetwork {
             network: ingress,
             aliases: Vec::new(),

@@ -54,12 +54,12 @@ pub fn next_free(network: &Network) -> Result<Option<Subnet>, NetworkFull> {
     let start = allocated()
         .max()
         .map_or(0, |block| u64::from(index_of(block)) - first + 1);
-    let free = |block: &Subnet| {
+    let is_free = |block: &Subnet| {
         allocated().all(|other| !other.overlaps(*block)) && !contains_gateway(network, *block)
     };
     (0..size)
         .filter_map(|step| subnet.nth_subnet(prefix, first + (start + step) % size))
-        .find(free)
+        .find(is_free)
         .map(Some)
         .ok_or_else(|| NetworkFull::new(network, NetworkPart::Nodes, network.blocks.len() as u64, size))
 }
@@ -130,8 +130,11 @@ pub fn allocate(network: &mut Network, node: NodeId) -> Result<(), NetworkFull> 
         return Ok(());
     }
     if let Some(subnet) = next_free(network)? {
-        let idle_since = None;
-        network.blocks.insert(node, AddressBlock { subnet, idle_since });
+        let block = AddressBlock {
+            subnet,
+            idle_since: None,
+        };
+        network.blocks.insert(node, block);
     }
     Ok(())
 }

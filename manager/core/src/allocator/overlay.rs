@@ -40,7 +40,7 @@ pub fn allocate(state: &State, nodes: &BTreeSet<NodeId>) -> Result<Group, Overla
     };
     let subnet = cluster.spec.overlay_subnet;
     let size = size(subnet);
-    let mut taken: BTreeSet<u16> = state
+    let mut used_numbers: BTreeSet<u16> = state
         .nodes()
         .filter_map(|node| node.plan.overlay)
         .map(OverlayNumber::get)
@@ -50,14 +50,14 @@ pub fn allocate(state: &State, nodes: &BTreeSet<NodeId>) -> Result<Group, Overla
         if node.plan.overlay.is_some() {
             continue;
         }
-        let number = next_free(&taken, last, size).ok_or_else(|| OverlayFull {
+        let number = next_free(&used_numbers, last, size).ok_or_else(|| OverlayFull {
             subnet,
             node: node.id,
             name: node.name().into_owned(),
             size,
         })?;
         last = number.get();
-        taken.insert(last);
+        used_numbers.insert(last);
         let mut node = Node::clone(node);
         node.plan.overlay = Some(number);
         group.put(node);
@@ -169,11 +169,11 @@ pub fn size(subnet: Subnet) -> u16 {
 }
 
 /// Returns the first number after `last` that is not taken, wrapping around from `size` to 1.
-fn next_free(taken: &BTreeSet<u16>, last: u16, size: u16) -> Option<OverlayNumber> {
+fn next_free(used_numbers: &BTreeSet<u16>, last: u16, size: u16) -> Option<OverlayNumber> {
     let after_last = last.saturating_add(1)..=size;
     after_last
         .chain(1..=last.min(size))
-        .find(|number| !taken.contains(number))
+        .find(|number| !used_numbers.contains(number))
         .and_then(|number| OverlayNumber::new(number).ok())
 }
 

@@ -1,7 +1,7 @@
 //! Tracks the addresses and blocks that one leader step allocates and releases.
 //!
-//! A network is loaded from the state on first use, and each changed network becomes one group. The
-//! allocation rules are in `address` and `block`.
+//! A network is loaded from the state on first use, and each changed network becomes one `Group`, a
+//! transaction in the Raft proposal. The allocation rules are in `address` and `block`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,8 @@ use crate::state::{Group, Guard, Object, ObjectKey, State};
 #[derive(Debug, Default)]
 pub struct AddressPools {
     /// The networks that have been loaded so far.
-    open: BTreeMap<NetworkId, NetworkPool>,
+    loaded: BTreeMap<NetworkId, NetworkPool>,
+    /// See [`Self::frees_at`].
     frees_at: Option<Timestamp>,
 }
 
@@ -65,7 +66,7 @@ impl AddressPools {
         let mut addresses = Vec::with_capacity(networks.len());
         // Check every network before allocating on any, so that a failure leaves nothing allocated.
         for id in networks {
-            let Some(pool) = self.open(state, *id) else {
+            let Some(pool) = self.load(state, *id) else {
                 continue;
             };
             match pool.peek((state, now), node) {
@@ -79,9 +80,9 @@ impl AddressPools {
         }
         for (id, address) in &addresses {
             let pool = self
-                .open
+                .loaded
                 .get_mut(id)
-                .expect("the pool was opened by the loop above");
+                .expect("the pool was loaded by the loop above");
             pool.allocate(node, *address)?;
         }
         Ok(addresses)
@@ -97,8 +98,11 @@ impl AddressPools {
             Object::Service(service) => (&service.addresses, now + QUARANTINE_MS),
             _ => return,
         };
-        for (network, address) in addresses.iter().filter(|_| until > now) {
-            if let Some(pool) = self.open(state, *network) {
+        if until <= now {
+            return;
+        }
+        for (network, address) in addresses {
+            if let Some(pool) = self.load(state, *network) {
                 address::quarantine(&mut pool.network, *address, until, now);
             }
         }
@@ -111,11 +115,11 @@ impl AddressPools {
         now: Timestamp,
         network: NetworkId,
     ) -> Option<Timestamp> {
-        if !self.open.contains_key(&network) && block::is_reconciled(state, state.network(network)?) {
+        if !self.loaded.contains_key(&network) && block::is_reconciled(state, state.network(network)?) {
             // The common case when a task starts or ends.
             return None;
         }
-        let pool = self.open(state, network)?;
+        let pool = self.load(state, network)?;
         let has_new_task = |node| pool.new_task_nodes.contains(&node);
         // The error is ignored: a node without a block waits until one is released, which changes the network
         // and triggers another pass.
@@ -133,7 +137,7 @@ impl AddressPools {
 
     /// Returns the networks that this step changes.
     pub fn changed(&self) -> impl Iterator<Item = NetworkId> + '_ {
-        self.open
+        self.loaded
             .values()
             .filter(|pool| pool.is_changed())
             .map(|pool| pool.before.id)
@@ -142,7 +146,7 @@ impl AddressPools {
     /// Returns one group per changed network. They must be applied before the groups that depend on them.
     #[must_use]
     pub fn groups(&self) -> Vec<Group> {
-        let changed = self.open.values().filter(|pool| pool.is_changed());
+        let changed = self.loaded.values().filter(|pool| pool.is_changed());
         changed
             .map(|pool| {
                 let mut group = Group::new();
@@ -156,22 +160,23 @@ impl AddressPools {
     /// addresses must be free.
     pub fn rely_on(&self, group: &mut Group, task: &Task) {
         for (network, _) in &task.plan.addresses {
-            let Some(pool) = self.open.get(network) else {
+            let Some(pool) = self.loaded.get(network) else {
                 continue;
             };
-            let written = u64::from(pool.is_changed());
+            // If this step writes the network, that raises its version by one.
+            let writes = u64::from(pool.is_changed());
             group.guard(Guard::At {
                 key: ObjectKey::Network(*network),
-                version: pool.before.meta.version + written,
+                version: pool.before.meta.version + writes,
             });
         }
         group.addresses_free(task);
     }
 
     /// Returns a network's pool, loading it on first use. Returns `None` if the network does not exist.
-    fn open(&mut self, state: &State, id: NetworkId) -> Option<&mut NetworkPool> {
-        match self.open.entry(id) {
-            Entry::Occupied(open) => Some(open.into_mut()),
+    fn load(&mut self, state: &State, id: NetworkId) -> Option<&mut NetworkPool> {
+        match self.loaded.entry(id) {
+            Entry::Occupied(loaded) => Some(loaded.into_mut()),
             Entry::Vacant(vacant) => {
                 let before = state.network(id)?.clone();
                 Some(vacant.insert(NetworkPool {

@@ -76,6 +76,7 @@ pub fn allocate(
     requested: &[IngressPort],
     before: &[IngressPort],
 ) -> Result<Vec<IngressPort>, PortError> {
+    // Claim the explicit ports first, so that no automatic port takes one of them.
     let mut claimed = BTreeSet::new();
     for port in requested.iter().filter(|port| port.published_port != 0) {
         let (protocol, number) = (port.protocol, port.published_port);
@@ -129,18 +130,21 @@ pub fn validate_host_mode(
     ingress_ports: &[IngressPort],
     template: &TaskTemplate,
 ) -> Result<(), PortError> {
+    // Check this service's host-mode ports against the ingress ports of other services.
     let explicit = template.host_ports.iter().filter(|port| port.published_port != 0);
     for port in explicit {
         let holders = state.port_holders(port.protocol, port.published_port);
         let others = holders.filter(|holder| *holder != service);
         let other = others.filter_map(|id| state.service(id)).find(|other| {
-            let ports = other.settings.ingress_ports.iter();
-            ports.into_iter().any(|ingress| conflicts(ingress, port))
+            let mut ports = other.settings.ingress_ports.iter();
+            ports.any(|ingress| conflicts(ingress, port))
         });
         if let Some(other) = other {
             return Err(mode_conflict(port, "on every node", &other.name));
         }
     }
+
+    // Check this service's ingress ports against the host-mode ports of other services.
     if ingress_ports.is_empty() {
         return Ok(());
     }
@@ -148,11 +152,12 @@ pub fn validate_host_mode(
         .services()
         .filter(|other| other.id != service && other.removed_at.is_none());
     for other in others {
-        let host = state
+        let host_ports = state
             .revision(other.revision)
             .map(|revision| &revision.template.host_ports);
-        let mut host = host.into_iter().flatten();
-        let conflicting = host.find(|port| ingress_ports.iter().any(|ingress| conflicts(ingress, port)));
+        let mut host_ports = host_ports.into_iter().flatten();
+        let conflicting =
+            host_ports.find(|port| ingress_ports.iter().any(|ingress| conflicts(ingress, port)));
         if let Some(port) = conflicting {
             return Err(mode_conflict(port, "in host mode", &other.name));
         }
@@ -170,10 +175,10 @@ pub fn has_conflict(state: &State) -> bool {
         .filter(|service| service.removed_at.is_none())
         .any(|service| {
             let ports = &service.settings.ingress_ports;
-            !ports
+            let has_duplicate = ports
                 .iter()
-                .all(|port| published.insert((port.protocol, port.published_port)))
-                || validate_host_mode(state, service.id, ports, &TaskTemplate::default()).is_err()
+                .any(|port| !published.insert((port.protocol, port.published_port)));
+            has_duplicate || validate_host_mode(state, service.id, ports, &TaskTemplate::default()).is_err()
         })
 }
 

@@ -75,14 +75,14 @@ pub enum SubnetError {
         gateway: String,
     },
     /// The subnet overlaps a range that is in use.
-    #[error("subnet {subnet} of network {network} overlaps {taken}: choose another subnet, or omit it")]
+    #[error("subnet {subnet} of network {network} overlaps {range}: choose another subnet, or omit it")]
     Overlap {
         /// The network's name.
         network: String,
         /// The requested subnet.
         subnet: Subnet,
         /// The range that it overlaps.
-        taken: UsedRange,
+        range: UsedRange,
     },
     /// The address pools have no free subnet.
     #[error(
@@ -169,21 +169,21 @@ pub fn ingress(cluster_spec: &ClusterSpec) -> Result<Network, SubnetError> {
 /// Fails if the requested subnet or gateway is invalid, the subnet is out of range or in use, or the pools
 /// are exhausted.
 pub fn allocate(state: &State, spec: &NetworkSpec) -> Result<Subnet, SubnetError> {
-    let taken = used_ranges(state);
+    let ranges_in_use = used_ranges(state);
     if spec.subnet.is_empty() {
         if !spec.gateway.is_empty() {
             let (network, gateway) = (spec.name.clone(), spec.gateway.clone());
             return Err(SubnetError::GatewayWithoutSubnet { network, gateway });
         }
-        return next_free(state, spec, &taken);
+        return next_free(state, spec, &ranges_in_use);
     }
     let subnet = parse_requested(spec)?;
-    match first_overlap(&taken, subnet) {
+    match first_overlap(&ranges_in_use, subnet) {
         None => Ok(subnet),
-        Some(taken) => Err(SubnetError::Overlap {
+        Some(range) => Err(SubnetError::Overlap {
             network: spec.name.clone(),
             subnet,
-            taken: taken.clone(),
+            range: range.clone(),
         }),
     }
 }
@@ -221,7 +221,7 @@ fn parse_requested(spec: &NetworkSpec) -> Result<Subnet, SubnetError> {
 fn next_free(
     state: &State,
     spec: &NetworkSpec,
-    taken: &BTreeMap<Subnet, UsedRange>,
+    ranges_in_use: &BTreeMap<Subnet, UsedRange>,
 ) -> Result<Subnet, SubnetError> {
     let cluster_spec = state.cluster_spec();
     let newest = state.networks().next_back().and_then(|network| network.subnet);
@@ -230,8 +230,8 @@ fn next_free(
         .skip(1);
     after_newest
         .chain(candidates(cluster_spec))
-        .find(|candidate| first_overlap(taken, *candidate).is_none())
-        .ok_or_else(|| exhausted(spec, cluster_spec, taken))
+        .find(|candidate| first_overlap(ranges_in_use, *candidate).is_none())
+        .ok_or_else(|| exhausted(spec, cluster_spec, ranges_in_use))
 }
 
 /// Returns all subnets of the address pools, in order.
@@ -245,11 +245,12 @@ fn candidates(cluster_spec: &ClusterSpec) -> impl Iterator<Item = Subnet> + '_ {
 /// Returns how many subnets of the address pools are unavailable, or `None` if there are no pools.
 #[must_use]
 pub fn usage(state: &State) -> Option<Usage> {
-    let (cluster_spec, taken) = (state.cluster_spec(), used_ranges(state));
+    let cluster_spec = state.cluster_spec();
+    let ranges_in_use = used_ranges(state);
     let (mut used, mut size) = (0, 0);
     for candidate in candidates(cluster_spec) {
         size += 1;
-        used += u64::from(first_overlap(&taken, candidate).is_some());
+        used += u64::from(first_overlap(&ranges_in_use, candidate).is_some());
     }
     (size > 0).then_some(Usage { used, size })
 }
@@ -258,13 +259,13 @@ pub fn usage(state: &State) -> Option<Usage> {
 fn exhausted(
     spec: &NetworkSpec,
     cluster_spec: &ClusterSpec,
-    taken: &BTreeMap<Subnet, UsedRange>,
+    ranges_in_use: &BTreeMap<Subnet, UsedRange>,
 ) -> SubnetError {
     let (mut size, mut networks, mut others) = (0, 0, 0);
     let mut example = None;
     for candidate in candidates(cluster_spec) {
         size += 1;
-        match first_overlap(taken, candidate) {
+        match first_overlap(ranges_in_use, candidate) {
             Some(UsedRange::Network { .. }) => networks += 1,
             Some(other) => {
                 others += 1;
@@ -293,12 +294,12 @@ fn exhausted(
 /// Returns every range that a new network must not overlap. Default routes are ignored.
 fn used_ranges(state: &State) -> BTreeMap<Subnet, UsedRange> {
     let overlay = state.cluster_spec().overlay_subnet;
-    let mut taken = BTreeMap::from([(overlay, UsedRange::Overlay(overlay))]);
+    let mut ranges_in_use = BTreeMap::from([(overlay, UsedRange::Overlay(overlay))]);
     for node in state.nodes() {
         let description = node.status.description.as_ref();
         let routes = description.map_or(&[][..], |description| &description.routes);
         for route in routes.iter().filter(|route| route.prefix() > 0) {
-            taken.entry(*route).or_insert_with(|| UsedRange::Route {
+            ranges_in_use.entry(*route).or_insert_with(|| UsedRange::Route {
                 hostname: node.name().into_owned(),
                 route: *route,
             });
@@ -307,19 +308,19 @@ fn used_ranges(state: &State) -> BTreeMap<Subnet, UsedRange> {
     for network in state.networks() {
         if let Some(subnet) = network.subnet {
             let name = network.spec.name.clone();
-            taken.insert(subnet, UsedRange::Network { name, subnet });
+            ranges_in_use.insert(subnet, UsedRange::Network { name, subnet });
         }
     }
-    taken
+    ranges_in_use
 }
 
 /// Returns a range that overlaps `subnet`. Prefers networks, because an operator can change them more easily
 /// than host routes.
-fn first_overlap(taken: &BTreeMap<Subnet, UsedRange>, subnet: Subnet) -> Option<&UsedRange> {
-    let overlapping = taken.iter().filter(|(other, _)| other.overlaps(subnet));
+fn first_overlap(ranges_in_use: &BTreeMap<Subnet, UsedRange>, subnet: Subnet) -> Option<&UsedRange> {
+    let overlapping = ranges_in_use.iter().filter(|(other, _)| other.overlaps(subnet));
     overlapping
-        .map(|(_, taken)| taken)
-        .min_by_key(|taken| !matches!(taken, UsedRange::Network { .. }))
+        .map(|(_, range)| range)
+        .min_by_key(|range| !matches!(range, UsedRange::Network { .. }))
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ fn extend_bounded(warnings: &mut Vec<String>, mut more: impl Iterator<Item = Str
     warnings.extend(more.by_ref().take(PER_KIND_MAX));
     match more.count() {
         0 => {}
-        left => warnings.push(format!("and {left} more such networks or routes")),
+        omitted => warnings.push(format!("and {omitted} more such networks or routes")),
     }
 }
 
@@ -70,7 +70,7 @@ fn route_warnings(state: &State, node: &Node) -> Vec<String> {
     let networks = state
         .networks()
         .filter_map(|network| Some((format!("network {}", network.spec.name), network.subnet?)));
-    let taken: Vec<(String, Subnet)> = networks
+    let cluster_subnets: Vec<(String, Subnet)> = networks
         .chain([("the cluster's overlay".to_owned(), overlay)])
         .collect();
     let name = &node.name();
@@ -78,7 +78,9 @@ fn route_warnings(state: &State, node: &Node) -> Vec<String> {
         .iter()
         .filter(|route| route.prefix() > 0)
         .flat_map(|route| {
-            let overlapping = taken.iter().filter(|(_, subnet)| subnet.overlaps(*route));
+            let overlapping = cluster_subnets
+                .iter()
+                .filter(|(_, subnet)| subnet.overlaps(*route));
             // Agents report their DNS resolvers as /32 routes.
             let route_kind = match route.prefix() {
                 32 => "a DNS resolver at, or a route to,",
@@ -107,7 +109,7 @@ mod tests {
     use crate::fixture::Fixture;
     use crate::state::Change;
 
-    fn routes(fixture: &mut Fixture, routes: &[&str]) {
+    fn add_node_with_routes(fixture: &mut Fixture, routes: &[&str]) {
         let node = fixture.node();
         let mut changed = Node::clone(fixture.state.node(node).unwrap());
         changed.status.version = 2;
@@ -157,7 +159,7 @@ mod tests {
     fn warns_about_a_host_route_that_overlaps_a_network() {
         let mut fixture = Fixture::new();
         fixture.network("net", "10.1.0.0/24");
-        routes(
+        add_node_with_routes(
             &mut fixture,
             &["0.0.0.0/0", "10.2.0.0/24", "10.1.0.128/25", "10.255.7.0/24"],
         );

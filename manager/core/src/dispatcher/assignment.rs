@@ -26,8 +26,8 @@ use crate::state::predicates::is_unfinished;
 pub struct AssignmentSet {
     /// The cluster id. An agent of another cluster rejects the set.
     pub cluster: Option<ClusterId>,
-    /// The cluster's incarnation. An agent removes no containers based on an incarnation older than one it
-    /// has seen.
+    /// The cluster's incarnation, which a restore or recovery increments. An agent removes no containers
+    /// based on an incarnation older than one it has seen.
     pub incarnation: u64,
     /// Log index of the state that the set was computed from.
     pub index: u64,

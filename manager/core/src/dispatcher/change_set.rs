@@ -15,7 +15,8 @@ use crate::state::{EventBatch, Object, StateEvent};
 pub struct ChangeSet<'e> {
     /// Assigned tasks that changed only in their status and did not become terminal.
     pub(super) status_changes: Vec<(NodeId, TaskId)>,
-    /// Assigned tasks that were created, were deleted, became terminal or have a changed plan.
+    /// Assigned tasks that were created, were deleted, became terminal or have a changed plan (the part of a
+    /// task that the leader writes).
     pub(super) plan_changes: Vec<(NodeId, TaskId)>,
     /// Services with a changed name, stack or labels.
     pub(super) metadata_changes: BTreeSet<ServiceId>,

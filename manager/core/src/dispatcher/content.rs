@@ -25,13 +25,13 @@ pub struct ContentRef {
 /// are missing from the state.
 #[must_use]
 pub fn contents_of(state: &State, container: &ContainerSpec) -> Vec<ContentRef> {
-    let secrets = container.secrets.iter().filter_map(|used| {
-        let secret = state.secret(used.secret?)?;
-        find_version(&secret.versions, used.version?)
+    let secrets = container.secrets.iter().filter_map(|reference| {
+        let secret = state.secret(reference.secret?)?;
+        find_version(&secret.versions, reference.version?)
     });
-    let configs = container.configs.iter().filter_map(|used| {
-        let config = state.config(used.config?)?;
-        find_version(&config.versions, used.version?)
+    let configs = container.configs.iter().filter_map(|reference| {
+        let config = state.config(reference.config?)?;
+        find_version(&config.versions, reference.version?)
     });
     let mut contents: Vec<_> = secrets.chain(configs).collect();
     contents.sort();

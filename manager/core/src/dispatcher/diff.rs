@@ -42,7 +42,7 @@ impl AssignmentDiff {
     /// Computes the diff from `old` to `new`.
     #[must_use]
     pub fn between(old: &AssignmentSet, new: &AssignmentSet) -> Self {
-        let changed = |task: &&Assignment| {
+        let is_changed = |task: &&Assignment| {
             old.tasks
                 .get(&task.task.id)
                 .is_none_or(|before| !before.has_same_config(task))
@@ -52,10 +52,10 @@ impl AssignmentDiff {
             incarnation: new.incarnation,
             from_index: old.index,
             index: new.index,
-            tasks: new.tasks.values().filter(changed).cloned().collect(),
-            removed_tasks: missing(&old.tasks, &new.tasks),
+            tasks: new.tasks.values().filter(is_changed).cloned().collect(),
+            removed_tasks: removed_keys(&old.tasks, &new.tasks),
             networks: changed_networks(&old.networks, &new.networks),
-            removed_networks: missing(&old.networks, &new.networks),
+            removed_networks: removed_keys(&old.networks, &new.networks),
             view: old.view.diff(&new.view),
         }
     }
@@ -98,6 +98,8 @@ impl AssignmentSet {
             view: ViewChange::empty(node),
         };
         self.index = state.index();
+
+        // Update the tasks first, because they determine the networks.
         let mut networks_changed = changes
             .networks
             .iter()
@@ -113,6 +115,8 @@ impl AssignmentSet {
             self.update_networks(state, &mut diff);
         }
         self.update_statuses(state, changes);
+
+        // Patch the network view, or recompute it if it cannot be patched.
         diff.view = view::update(&mut self.view, state, &changes.views).unwrap_or_else(|| {
             let recomputed = view_for(state, node);
             let change = self.view.diff(&recomputed);
@@ -124,15 +128,15 @@ impl AssignmentSet {
 
     /// Returns the node's tasks for which the plan or the service metadata may have changed.
     fn affected_tasks(&self, changes: &ChangeSet<'_>) -> BTreeSet<TaskId> {
-        let own = changes
+        let node_changes = changes
             .plan_changes
             .iter()
             .filter(|(node, _)| *node == self.view.node);
-        let mut affected: BTreeSet<TaskId> = own.map(|(_, task)| *task).collect();
+        let mut affected: BTreeSet<TaskId> = node_changes.map(|(_, task)| *task).collect();
         if !changes.metadata_changes.is_empty() {
-            let own = self.tasks.values().map(|assignment| &assignment.task);
-            let own = own.filter(|task| changes.metadata_changes.contains(&task.plan.service));
-            affected.extend(own.map(|task| task.id));
+            let tasks = self.tasks.values().map(|assignment| &assignment.task);
+            let tasks = tasks.filter(|task| changes.metadata_changes.contains(&task.plan.service));
+            affected.extend(tasks.map(|task| task.id));
         }
         affected
     }
@@ -151,7 +155,9 @@ impl AssignmentSet {
         let task = state.task(id).filter(|task| task.plan.node == Some(node));
         let Some(next) = task.and_then(|task| assignment(state, task, default_log_driver)) else {
             let removed = self.tasks.remove(&id);
-            diff.removed_tasks.extend(removed.as_ref().map(|_| id));
+            if removed.is_some() {
+                diff.removed_tasks.push(id);
+            }
             return removed.as_ref().is_some_and(is_active);
         };
         let before = self.tasks.get(&id);
@@ -187,11 +193,11 @@ impl AssignmentSet {
 
     /// Refreshes the tasks that changed only in their status. These are not part of the diff.
     fn update_statuses(&mut self, state: &State, changes: &ChangeSet<'_>) {
-        let own = changes
+        let node_changes = changes
             .status_changes
             .iter()
             .filter(|(node, _)| *node == self.view.node);
-        for (_, id) in own {
+        for (_, id) in node_changes {
             if let (Some(cached), Some(task)) = (self.tasks.get_mut(id), state.task(*id)) {
                 cached.task = Arc::clone(task);
             }
@@ -226,7 +232,7 @@ fn changed_networks(
 }
 
 /// Returns the keys of `old` that are not in `new`.
-fn missing<K: Ord + Copy, V>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<K> {
+fn removed_keys<K: Ord + Copy, V>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<K> {
     old.keys().filter(|key| !new.contains_key(key)).copied().collect()
 }
 

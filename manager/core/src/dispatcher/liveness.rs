@@ -1,8 +1,9 @@
 //! Node failure detection. Decides from heartbeats whether a node is ready, is down, or has an unresponsive
 //! Engine.
 //!
-//! Deadlines use the leader's monotonic clock, and only state transitions are replicated. A new leader gives
-//! every node a fresh deadline.
+//! The heartbeats are in `Seen`, the leader's in-memory record of agent sessions. Deadlines use the leader's
+//! monotonic clock, and only state transitions are replicated. A new leader gives every node a fresh
+//! deadline.
 
 use std::sync::Arc;
 
@@ -55,8 +56,11 @@ pub fn start_session(node: &Node, start: SessionStart, now: Timestamp) -> (u64, 
         addr: start.addr,
         description: Some(start.description),
     };
-    let (node, status) = (node.id, Box::new(status));
-    (epoch, Change::NodeStatus { node, status })
+    let change = Change::NodeStatus {
+        node: node.id,
+        status: Box::new(status),
+    };
+    (epoch, change)
 }
 
 /// Checks every node. Returns the node state changes and the earliest deadline.
@@ -66,11 +70,12 @@ pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> ReconcileStep {
     // Both are sorted by id, and a merge is faster than a lookup for each node.
     let mut sessions = seen.nodes().peekable();
     for node in state.nodes() {
+        // Skip the sessions of nodes that are not in the state.
         while sessions.next_if(|(id, _)| *id < node.id).is_some() {}
         let session = sessions
             .next_if(|(id, _)| *id == node.id)
             .map(|(_, session)| session);
-        record(&mut step, node, evaluate(node, session, (state, seen, now)), now);
+        record(&mut step, node, evaluate(node, session, state, seen, now), now);
     }
     step
 }
@@ -100,6 +105,7 @@ impl LivenessCache {
                 && state.cluster_spec() == scan.state.cluster_spec()
                 && state.nodes_since(&scan.state).next().is_none()
         };
+        // While the last scan is valid, only the nodes that are not ready can change.
         if let Some(scan) = self.0.as_mut().filter(is_valid) {
             scan.state = state.clone();
             let mut step = ReconcileStep {
@@ -107,12 +113,13 @@ impl LivenessCache {
                 ..ReconcileStep::default()
             };
             for node in &scan.not_ready {
-                let liveness = evaluate(node, seen.node(node.id), (state, seen, now));
+                let liveness = evaluate(node, seen.node(node.id), state, seen, now);
                 record(&mut step, node, liveness, now);
             }
             return step;
         }
         let step = decide(state, seen, now);
+        // Cache the scan only if it changed no node.
         self.0 = step.groups.is_empty().then(|| LivenessScan {
             state: state.clone(),
             revision: seen.revision(),
@@ -127,11 +134,7 @@ impl LivenessCache {
     }
 }
 
-fn evaluate(
-    node: &Node,
-    session: Option<&SeenNode>,
-    (state, seen, now): (&State, &Seen, Timestamp),
-) -> Liveness {
+fn evaluate(node: &Node, session: Option<&SeenNode>, state: &State, seen: &Seen, now: Timestamp) -> Liveness {
     match session {
         Some(session) => evaluate_with_session(node, session, state.cluster_spec(), now),
         None => evaluate_without_session(node, seen, state.cluster_spec(), now),
@@ -145,7 +148,9 @@ fn record(step: &mut ReconcileStep, node: &Node, liveness: Liveness, now: Timest
     }
     if liveness.state != node.status.state {
         let mut status = node.status.clone();
-        (status.state, status.since, status.reason) = (liveness.state, now, liveness.reason);
+        status.state = liveness.state;
+        status.since = now;
+        status.reason = liveness.reason;
         let mut group = Group::new();
         group.change(Change::NodeStatus {
             node: node.id,
@@ -211,7 +216,8 @@ fn evaluate_without_session(node: &Node, seen: &Seen, spec: &ClusterSpec, now: T
     if matches!(node.status.state, NodeState::Unknown | NodeState::Down) {
         return unchanged(node, None);
     }
-    let (leader_since, timeout_ms) = (seen.leader_since(), heartbeat_timeout_ms(spec));
+    let leader_since = seen.leader_since();
+    let timeout_ms = heartbeat_timeout_ms(spec);
     // If both the manager and the agent of a host are unreachable, the host most likely failed before the
     // election. Its deadline is shorter: 2.5 heartbeat periods by default. A live agent abandons a frozen
     // manager within that time, counted from the freeze.

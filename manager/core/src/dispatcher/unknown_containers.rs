@@ -31,7 +31,8 @@ pub enum ContainerDecision {
 ///   nodes.
 /// - An unknown task is removed if the state is at least as new as both the agent's applied version and the
 ///   task's id. The task was then either deleted or never existed.
-/// - If the incarnations differ, or the task is a stray, it is kept until an operator requests a purge.
+/// - If the incarnations differ because of a restore or recovery, or the task is a stray (see [`is_stray`]),
+///   it is kept until an operator requests a purge.
 #[must_use]
 pub fn decide(
     state: &State,

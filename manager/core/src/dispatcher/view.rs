@@ -72,12 +72,12 @@ pub fn routes_to(view: &View, task: TaskId) -> bool {
 /// because its view has all of the task's addresses.
 #[must_use]
 pub fn receives_traffic(state: &State, task: &Task) -> bool {
-    let node_and_service = task.plan.node.zip(state.service(task.plan.service));
-    node_and_service.is_some_and(|(node, service)| {
-        let builder = ViewBuilder::new(state, node);
-        let endpoint = builder.endpoint(task, &builder.service(service));
-        endpoint.is_some_and(|endpoint| is_routable(&endpoint))
-    })
+    let (Some(node), Some(service)) = (task.plan.node, state.service(task.plan.service)) else {
+        return false;
+    };
+    let builder = ViewBuilder::new(state, node);
+    let endpoint = builder.endpoint(task, &builder.service(service));
+    endpoint.is_some_and(|endpoint| is_routable(&endpoint))
 }
 
 /// Returns whether the endpoint is ready and has a usable address. An address on the ingress network counts
@@ -140,8 +140,8 @@ impl<'a> ViewBuilder<'a> {
     fn services(&self) -> BTreeSet<ServiceId> {
         let state = self.state;
         let mut services: BTreeSet<ServiceId> = state.services_with_ports().collect();
-        let own = state.tasks_on_node(self.node).filter(|task| is_unfinished(task));
-        services.extend(own.map(|task| task.plan.service));
+        let local_tasks = state.tasks_on_node(self.node).filter(|task| is_unfinished(task));
+        services.extend(local_tasks.map(|task| task.plan.service));
         for network in self
             .attached()
             .iter()
@@ -174,8 +174,8 @@ impl<'a> ViewBuilder<'a> {
                 .any(|port| port.published_port != 0);
         let is_visible = |task: &Task| {
             let mut networks = task.plan.addresses.iter();
-            let own = task.plan.node == Some(self.node);
-            is_unfinished(task) && (own || networks.any(|(network, _)| self.resolves_names_on(*network)))
+            let is_local = task.plan.node == Some(self.node);
+            is_unfinished(task) && (is_local || networks.any(|(network, _)| self.resolves_names_on(*network)))
         };
         publishes
             || self.shares_network(service)
@@ -219,12 +219,12 @@ impl<'a> ViewBuilder<'a> {
             .state
             .revision(service.revision)
             .map(|revision| &revision.template);
-        let live = service.removed_at.is_none();
+        let is_live = service.removed_at.is_none();
         let ports = service
             .settings
             .ingress_ports
             .iter()
-            .filter(|port| live && port.published_port != 0);
+            .filter(|port| is_live && port.published_port != 0);
         let ports: Vec<_> = ports.cloned().collect();
         let mode = service.settings.endpoint;
         let addresses = service
@@ -242,27 +242,31 @@ impl<'a> ViewBuilder<'a> {
         }
     }
 
+    /// Returns the template's DNS aliases on each network where this node resolves names.
     fn aliases(&self, template: &TaskTemplate) -> BTreeMap<NetworkId, Vec<String>> {
-        let used = template.networks.iter();
-        used.filter_map(|used| match used.network {
-            NetworkTarget::Cluster(id) if self.resolves_names_on(id) => Some((id, used.aliases.clone())),
-            _ => None,
-        })
-        .collect()
+        let attachments = template.networks.iter();
+        attachments
+            .filter_map(|attachment| match attachment.network {
+                NetworkTarget::Cluster(id) if self.resolves_names_on(id) => {
+                    Some((id, attachment.aliases.clone()))
+                }
+                _ => None,
+            })
+            .collect()
     }
 
     /// Builds the endpoint of a task. Returns `None` if the task is terminal or has no address that this node
     /// can reach.
     fn endpoint(&self, task: &Task, service: &view::ViewService) -> Option<Endpoint> {
         let node = task.plan.node.filter(|_| is_unfinished(task))?;
-        let own = node == self.node;
+        let is_local = node == self.node;
         let template = self.state.template_of(task);
         let publishes = !service.ports.is_empty();
         let mesh = template
             .filter(|_| publishes)
             .and_then(|template| mesh_network(self.state, template));
         let is_visible =
-            |network: &NetworkId| own || self.resolves_names_on(*network) || mesh == Some(*network);
+            |network: &NetworkId| is_local || self.resolves_names_on(*network) || mesh == Some(*network);
         let addresses = task
             .plan
             .addresses
@@ -301,7 +305,7 @@ impl<'a> ViewBuilder<'a> {
     /// Returns the task's hostname and, while it receives connections, its short container id. Omits a
     /// hostname with a placeholder that may have changed its value since the container was created.
     fn dns_names(&self, task: &Task, service: &view::ViewService, hostname: Option<&str>) -> Vec<String> {
-        let value = |segment| match segment {
+        let render = |segment| match segment {
             Segment::Text(text) => Some(text.to_owned()),
             Segment::Value(".Service.ID") => Some(task.plan.service.to_string()),
             Segment::Value(".Service.Name") => Some(service.name.clone()),
@@ -316,7 +320,7 @@ impl<'a> ViewBuilder<'a> {
             parse_segments(text)
                 .ok()?
                 .into_iter()
-                .map(value)
+                .map(render)
                 .collect::<Option<String>>()
         });
         let container = task
@@ -418,16 +422,17 @@ impl<'a> ViewBuilder<'a> {
 pub(super) fn may_change_views(event: &StateEvent) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Task(before)), Some(Object::Task(after))) => {
-            let key = |task: &Task| is_unfinished(task).then(|| (task.plan.node, accepts_connections(task)));
-            key(before) != key(after) || before.plan.addresses != after.plan.addresses
+            let view_fields =
+                |task: &Task| is_unfinished(task).then(|| (task.plan.node, accepts_connections(task)));
+            view_fields(before) != view_fields(after) || before.plan.addresses != after.plan.addresses
         }
         (Some(Object::Task(task)), None) | (None, Some(Object::Task(task))) => is_placed_and_active(task),
         (Some(Object::Service(before)), Some(Object::Service(after))) => {
-            let key = |service: &Service| {
+            let view_fields = |service: &Service| {
                 let removed = service.removed_at.is_some();
                 (service.revision, removed, service.settings.endpoint)
             };
-            key(before) != key(after)
+            view_fields(before) != view_fields(after)
                 || before.settings.ingress_ports != after.settings.ingress_ports
                 || before.addresses != after.addresses
         }

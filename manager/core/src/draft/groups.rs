@@ -27,6 +27,7 @@ impl Draft<'_> {
     pub fn into_groups(mut self) -> Vec<Group> {
         self.release_addresses();
         let mut groups = Vec::with_capacity(self.tasks.len() + self.slots.len());
+        // `task_changes` searches `placed` by task id.
         self.placed.sort_unstable();
         self.task_changes(&mut groups);
         for ((service, key), slot) in &self.slots {
@@ -84,6 +85,7 @@ impl Draft<'_> {
             }
             let group = push_group(groups, task.plan.service, task.plan.slot);
             group.put(task.clone());
+            // Version 0 means that this step creates the task.
             if task.meta.version == 0 {
                 group.guard(Guard::Exists(ObjectKey::Revision(task.plan.revision)));
             }
@@ -93,8 +95,10 @@ impl Draft<'_> {
                 group.guard(Guard::At { key, version }).rely_on_status(node);
                 self.pools.rely_on(group, task);
             }
-            let lost = [self.evicted_from(task), self.skipped_predecessor_node(task)];
-            if let Some(node) = lost.into_iter().flatten().next() {
+            let lost_node = self
+                .evicted_from(task)
+                .or_else(|| self.skipped_predecessor_node(task));
+            if let Some(node) = lost_node {
                 group.rely_on_status(node);
             }
             if let Some(node) = self.drained_from(task) {
@@ -192,11 +196,12 @@ fn push_group(groups: &mut Vec<SlotGroup>, service: ServiceId, key: SlotKey) -> 
 /// already.
 fn merge_by_slot(groups: &mut Vec<SlotGroup>) {
     groups.sort_by_key(|(slot, _)| *slot);
-    groups.dedup_by(|(slot, later), (before, first)| {
-        if slot == before {
+    // `dedup_by` passes the later element first, and drops it if the closure returns true.
+    groups.dedup_by(|(later_slot, later), (first_slot, first)| {
+        if later_slot == first_slot {
             first.guards.append(&mut later.guards);
             first.changes.append(&mut later.changes);
         }
-        slot == before
+        later_slot == first_slot
     });
 }

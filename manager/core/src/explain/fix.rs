@@ -54,8 +54,11 @@ mod weight {
 /// The preferred target of a change, if an obstacle can be removed in several ways.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FixTarget {
+    /// Change the node's labels instead of dropping a constraint.
     Node,
+    /// Drop a constraint instead of changing the node's labels.
     Service,
+    /// Free resources that other tasks hold instead of lowering the service's reservations.
     Host,
 }
 
@@ -63,6 +66,7 @@ enum FixTarget {
 #[derive(Debug)]
 struct FixCandidate<'a> {
     query: &'a PlacementQuery<'a>,
+    /// The node and its current usage.
     view: &'a NodeView,
     target: FixTarget,
     node: NodeEdit,
@@ -71,6 +75,7 @@ struct FixCandidate<'a> {
     host: Vec<Remedy>,
     /// The obstacles that disappear once other tasks release the resources listed in `host`.
     released: Vec<Obstacle>,
+    /// The sum of the weights of the changes.
     weight: u64,
 }
 
@@ -80,25 +85,25 @@ pub(super) fn fixes(query: &PlacementQuery<'_>) -> Vec<Fix> {
     for view in query.candidate_nodes() {
         let obstacles = query.obstacles(view);
         for target in [FixTarget::Node, FixTarget::Service, FixTarget::Host] {
-            candidates.extend(FixCandidate::of(query, view, &obstacles, target));
+            candidates.extend(FixCandidate::new(query, view, &obstacles, target));
         }
     }
     candidates.sort_by_cached_key(|fix| (fix.cost(), fix.view.node.name().into_owned(), fix.view.id()));
-    let mut found: Vec<Vec<Remedy>> = Vec::new();
+    let mut verified: Vec<Vec<Remedy>> = Vec::new();
     for candidate in candidates.iter().take(CANDIDATES_MAX) {
         let changes = candidate.changes();
-        if found.len() < FIXES_MAX && !found.contains(&changes) && candidate.is_effective() {
-            found.push(changes);
+        if verified.len() < FIXES_MAX && !verified.contains(&changes) && candidate.is_effective() {
+            verified.push(changes);
         }
     }
-    found.extend(new_node(query).map(|suggested| vec![Remedy::NewNode(suggested)]));
-    let describe = |changes| Fix::of(query.ctx, query.template, changes);
-    found.into_iter().take(FIXES_MAX).map(describe).collect()
+    verified.extend(new_node(query).map(|suggested| vec![Remedy::NewNode(suggested)]));
+    let describe = |changes| Fix::new(query.ctx, query.template, changes);
+    verified.into_iter().take(FIXES_MAX).map(describe).collect()
 }
 
 impl<'a> FixCandidate<'a> {
     /// Builds a candidate. Returns `None` if there are no obstacles or one cannot be removed.
-    fn of(
+    fn new(
         query: &'a PlacementQuery<'a>,
         view: &'a NodeView,
         obstacles: &[Obstacle],
@@ -120,7 +125,8 @@ impl<'a> FixCandidate<'a> {
         (!obstacles.is_empty()).then_some(candidate)
     }
 
-    /// Adds the change that removes an obstacle, and returns its weight.
+    /// Adds the change that removes an obstacle, and returns its weight. Returns `None` if no change can
+    /// remove it.
     fn remove_obstacle(&mut self, obstacle: &Obstacle) -> Option<u64> {
         let (query, view) = (self.query, self.view);
         match obstacle {
@@ -132,6 +138,7 @@ impl<'a> FixCandidate<'a> {
                 self.node.activate = true;
                 Some(weight::ACTIVATE)
             }
+            // A node that is being removed cannot be activated.
             Obstacle::Drained => {
                 self.node.activate = true;
                 view.node
@@ -174,8 +181,8 @@ impl<'a> FixCandidate<'a> {
                 let reuses_reservation = query
                     .predecessor
                     .is_some_and(|old| view.has_active_reservation(old));
-                let others = view.replicas(query.task.plan.service) - u32::from(reuses_reservation);
-                self.service.max_replicas = Some(u64::from(others) + 1);
+                let other_replicas = view.replicas(query.task.plan.service) - u32::from(reuses_reservation);
+                self.service.max_replicas = Some(u64::from(other_replicas) + 1);
                 Some(weight::MAX_REPLICAS)
             }
             Obstacle::Skew { skew, .. } => {
@@ -186,10 +193,12 @@ impl<'a> FixCandidate<'a> {
     }
 
     /// Satisfies a constraint by changing a node label if possible, and otherwise drops the constraint.
+    /// `displayed` is the constraint as the obstacle prints it, which may differ from its spelling in the
+    /// spec.
     fn satisfy_constraint(&mut self, displayed: &str) -> Option<u64> {
-        let written = self.query.template.placement.constraints.iter();
-        let mut written = written.map(|text| (text, constraint::parse(text)));
-        let (text, parsed) = written.find(|(text, parsed)| match parsed {
+        let constraints = self.query.template.placement.constraints.iter();
+        let mut constraints = constraints.map(|text| (text, constraint::parse(text)));
+        let (text, parsed) = constraints.find(|(text, parsed)| match parsed {
             Ok(parsed) => parsed.to_string() == displayed,
             Err(_) => displayed.starts_with(text.as_str()),
         })?;
@@ -223,12 +232,12 @@ impl<'a> FixCandidate<'a> {
         }
         // Only other services can free capacity. Evicting this service's own tasks would make them pending
         // instead.
-        let others = self.view.reserved_by_other_services(self.query.task.plan.service);
+        let reserved_by_others = self.view.reserved_by_other_services(self.query.task.plan.service);
         let shortfalls = self.query.shortfalls(self.view);
         let mut freed = Resources::default();
         for shortfall in &shortfalls {
             let missing = shortfall.missing + shortfall.needed * (self.query.pending_count - 1);
-            if missing > shortfall.kind.get(&others) {
+            if missing > shortfall.kind.get(&reserved_by_others) {
                 return None;
             }
             *shortfall.kind.get_mut(&mut freed) = missing;
@@ -283,6 +292,7 @@ impl<'a> FixCandidate<'a> {
         self.weight + kinds.count() as u64 * CHANGE_COST
     }
 
+    /// Lists the candidate's changes: to the node, then to the service, then on the host.
     fn changes(&self) -> Vec<Remedy> {
         let mut changes = Vec::new();
         if self.node != NodeEdit::default() {
@@ -390,6 +400,7 @@ fn new_node(query: &PlacementQuery<'_>) -> Option<SuggestedNode> {
         let view = NodeView::new(query.ctx.state, &Arc::new(joined_node(query, suggested)));
         query.request.obstacle(&view, &query.binding, None).is_none()
     };
+    // If the plain node does not fit, try it in each existing zone.
     let in_zones = zones(query).into_iter().map(|(label, value)| {
         let mut suggested = suggested.clone();
         suggested.labels.entry(label).or_insert(value);

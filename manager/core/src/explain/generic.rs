@@ -39,11 +39,17 @@ pub(super) fn describe_obstacle(
 /// Returns the tasks of other services that hold this resource kind, or `None` if releasing all of them would
 /// not be enough.
 pub(super) fn blocking_tasks(query: &PlacementQuery<'_>, view: &NodeView, kind: &str) -> Option<Vec<TaskId>> {
-    let is_other = |id: TaskId| query.is_of_other_service(id);
+    let is_of_other_service = |id: TaskId| query.is_of_other_service(id);
     let request = query.template.generic.get(kind)?;
     let inventory = Inventory::new(view, kind, query.predecessor);
-    let holders = inventory.holders().filter(|id| is_other(*id)).collect();
-    inventory.without(is_other).allocate(&request.quantity).ok()?;
+    let holders = inventory
+        .holders()
+        .filter(|id| is_of_other_service(*id))
+        .collect();
+    inventory
+        .without(is_of_other_service)
+        .allocate(&request.quantity)
+        .ok()?;
     Some(holders)
 }
 

@@ -10,12 +10,18 @@ use crate::orchestrator::slot::{self, SlotTasks};
 use crate::text;
 
 /// Summarizes a job's progress, such as `2 of 5 completions are done, 1 running`.
-pub(super) fn progress(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>, running: u64) -> String {
-    let slots = slot::classify_slots(scope, &slot::tasks_by_slot(scope.state, scope.service.id));
-    let stages: Vec<JobSlotStage> = slots.values().map(|slot| stage(scope, slot, ctx.now)).collect();
+pub(super) fn progress(ctx: &ExplainContext<'_>, service_ctx: &ServiceContext<'_>, running: u64) -> String {
+    let slots = slot::classify_slots(
+        service_ctx,
+        &slot::tasks_by_slot(service_ctx.state, service_ctx.service.id),
+    );
+    let stages: Vec<JobSlotStage> = slots
+        .values()
+        .map(|slot| stage(service_ctx, slot, ctx.now))
+        .collect();
     let count = |wanted: JobSlotStage| stages.iter().filter(|stage| **stage == wanted).count() as u64;
     let (done, exhausted) = (count(JobSlotStage::Complete), count(JobSlotStage::Exhausted));
-    let mut progress = match scope.service.settings.mode {
+    let mut progress = match service_ctx.service.settings.mode {
         SchedulingMode::ReplicatedJob {
             total_completions, ..
         } => format!("{done} of {total_completions} completions are done"),
@@ -45,7 +51,11 @@ pub(super) fn run_status(ctx: &ExplainContext<'_>, name: &str, job: &JobStatus) 
 }
 
 /// Returns whether a job slot is active or has failed for good, unlike one that is complete or has not started.
-pub(super) fn is_open(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>, slot: &SlotTasks<'_>) -> bool {
-    let stage = stage(scope, slot, ctx.now);
+pub(super) fn is_unfinished_slot(
+    ctx: &ExplainContext<'_>,
+    service_ctx: &ServiceContext<'_>,
+    slot: &SlotTasks<'_>,
+) -> bool {
+    let stage = stage(service_ctx, slot, ctx.now);
     matches!(stage, JobSlotStage::Active | JobSlotStage::Exhausted)
 }

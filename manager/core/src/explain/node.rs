@@ -23,7 +23,7 @@ impl ExplainContext<'_> {
             summary: summary(self, node),
             facts: facts(self, node),
             fixes: fixes(self, node),
-            causes: timeline::of_node(self, node),
+            causes: timeline::for_node(self, node),
             ..Explanation::default()
         };
         let stuck = self.state.tasks_on_node(id).filter(|task| is_stuck(node, task));
@@ -107,7 +107,7 @@ fn is_stuck(node: &Node, task: &Task) -> bool {
 
 /// Returns an issue for a pending task that this node rejects.
 fn rejected_task_issue(ctx: &ExplainContext<'_>, id: NodeId, task: &Task) -> Option<Issue> {
-    let query = PlacementQuery::of(ctx, task)?;
+    let query = PlacementQuery::new(ctx, task)?;
     let view = query.candidate_nodes().find(|view| view.id() == id)?;
     let messages = query.node_result(view).messages;
     (!messages.is_empty()).then(|| Issue {
@@ -120,14 +120,14 @@ fn rejected_task_issue(ctx: &ExplainContext<'_>, id: NodeId, task: &Task) -> Opt
 fn fixes(ctx: &ExplainContext<'_>, node: &Node) -> Vec<Fix> {
     let mut fixes = Vec::new();
     if node.status.state != NodeState::Ready && node.status.description.is_some() {
-        fixes.push(Fix::of_node(ctx, Remedy::RecoverNode(node.id)));
+        fixes.push(Fix::from_node_change(ctx, Remedy::RecoverNode(node.id)));
     }
     if node.plan.availability != Availability::Active && node.plan.removing_since.is_none() {
         let edit = NodeEdit {
             activate: true,
             ..NodeEdit::default()
         };
-        fixes.push(Fix::of_node(ctx, Remedy::Node(node.id, edit)));
+        fixes.push(Fix::from_node_change(ctx, Remedy::Node(node.id, edit)));
     }
     fixes
 }

@@ -1,5 +1,7 @@
 //! Per-node filter results for a pending task: every obstacle on each node, with the amounts involved. The
 //! obstacles come from the scheduler's own filters; this module only formats and sorts them.
+//!
+//! A `NodeView` is the scheduler's record of a node and its current usage.
 
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::node::{Node, NodeState};
@@ -43,6 +45,7 @@ pub(super) struct PlacementQuery<'a> {
     pub(super) task: &'a Task,
     pub(super) template: &'a TaskTemplate,
     pub(super) request: PlacementRequest<'a>,
+    /// The restriction that the task's local volumes put on its node.
     pub(super) binding: VolumeBinding,
     /// The predecessor with a reservation that this task may reuse.
     pub(super) predecessor: Option<TaskId>,
@@ -58,7 +61,7 @@ impl Explanation {
     /// Runs the scheduler for a pending task on a scratch copy, and adds each node's filter result and the
     /// suggested fixes. Returns the task's status according to that run.
     pub(super) fn add_placement(&mut self, ctx: &ExplainContext<'_>, task: &Task) -> Option<String> {
-        let Some(query) = PlacementQuery::of(ctx, task) else {
+        let Some(query) = PlacementQuery::new(ctx, task) else {
             return Some("pending: its revision no longer exists".to_owned());
         };
         let mut results: Vec<_> = query
@@ -70,6 +73,7 @@ impl Explanation {
         results.truncate(NODE_RESULTS_MAX);
         self.node_results = results;
 
+        // Run the scheduler itself to get the status. The draft is discarded.
         let mut ids = IdSource::from_seed(0);
         let mut draft = Draft::new(ctx.state, &mut ids, ctx.now);
         scheduler::place(&mut draft, &mut ctx.nodes.clone(), &[task.id]);
@@ -86,9 +90,10 @@ impl Explanation {
 }
 
 impl<'a> PlacementQuery<'a> {
-    /// Returns `None` if the task's revision no longer exists.
-    pub(super) fn of(ctx: &'a ExplainContext<'a>, task: &'a Task) -> Option<Self> {
-        let (service, revision) = (task.plan.service, ctx.state.revision(task.plan.revision)?);
+    /// Collects the placement inputs of `task`. Returns `None` if its revision no longer exists.
+    pub(super) fn new(ctx: &'a ExplainContext<'a>, task: &'a Task) -> Option<Self> {
+        let service = task.plan.service;
+        let revision = ctx.state.revision(task.plan.revision)?;
         let template = &revision.template;
         let mut ids = IdSource::from_seed(0);
         let draft = Draft::new(ctx.state, &mut ids, ctx.now);
@@ -109,6 +114,7 @@ impl<'a> PlacementQuery<'a> {
             replacements: PendingReplacements::for_service(&draft, service, &[]),
             previous_node: replacements::vacated_node(&draft, task),
         };
+        // Add the replica counts for `max_skew`, which need the other fields.
         query.request = query.request_for(template, None);
         Some(query)
     }
@@ -214,6 +220,7 @@ fn describe_obstacle(
             format!("volume {volume} is on node {}", ctx.node_name(*node))
         }
         Obstacle::Drained if node.plan.removing_since.is_some() => "the node is being removed".to_owned(),
+        // The scheduler also reports a ready node with a full disk as not ready.
         Obstacle::NotReady if node.status.state == NodeState::Ready => "the node's disk is full".to_owned(),
         Obstacle::NotReady => {
             let (state, since) = (node.status.state, text::since(ctx.now, node.status.since));

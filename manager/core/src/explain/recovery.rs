@@ -22,8 +22,12 @@ impl Explanation {
             return false;
         };
         let Some((data_node, names)) = local_volumes(ctx, task) else {
-            let lost = task.plan.node.filter(|_| lost_since(state, task).is_some());
-            return lost.map(|node| self.suggest_return(ctx, node, "")).is_some();
+            // Without local volumes, the only fix is to bring a lost node back.
+            let lost_node = task.plan.node.filter(|_| lost_since(state, task).is_some());
+            if let Some(node) = lost_node {
+                self.suggest_return(ctx, node, "");
+            }
+            return lost_node.is_some();
         };
         let fixes = match state.node(data_node) {
             Some(node) if is_lost(node) => {
@@ -48,7 +52,7 @@ impl Explanation {
     /// instead.
     fn suggest_return(&mut self, ctx: &ExplainContext<'_>, node: NodeId, outcome: &str) {
         let recover = Remedy::RecoverNode(node);
-        let mut fix = Fix::of_node(ctx, recover.clone());
+        let mut fix = Fix::from_node_change(ctx, recover.clone());
         self.fixes.retain(|other| *other != fix);
         if !self.fixes.iter().any(|other| other.changes.contains(&recover)) {
             fix.description += outcome;
@@ -76,7 +80,7 @@ const fn volume_fix(description: String, commands: Vec<String>) -> Fix {
 
 /// Suggests moving volumes from `data_node`, if another node satisfies the service's constraints.
 fn move_fix(ctx: &ExplainContext<'_>, service: &Service, data_node: NodeId, names: &[String]) -> Option<Fix> {
-    let (target, unpin) = suggest_destination(ctx.state, data_node, &[service]);
+    let (target, unpin_commands) = suggest_destination(ctx.state, data_node, &[service]);
     let from = text::node_for_command(ctx.state, data_node);
     let command = format!(
         "shoal volume move --from {from} --to {target} {}",
@@ -86,7 +90,10 @@ fn move_fix(ctx: &ExplainContext<'_>, service: &Service, data_node: NodeId, name
         "move {} to a node that satisfies the constraints",
         text::volumes(names)
     );
-    unpin.is_empty().then(|| volume_fix(description, vec![command]))
+    // There are commands only if the constraints would have to be removed first.
+    unpin_commands
+        .is_empty()
+        .then(|| volume_fix(description, vec![command]))
 }
 
 /// Suggests restoring or discarding the volumes on a node that is down or removed.
@@ -96,7 +103,7 @@ fn lost_volume_fixes(
     data_node: NodeId,
     names: &[String],
 ) -> Vec<Fix> {
-    let (target, unpin) = suggest_destination(ctx.state, data_node, &[service]);
+    let (target, unpin_commands) = suggest_destination(ctx.state, data_node, &[service]);
     let (node, volumes) = (ctx.node_name(data_node), text::volumes(names));
     let restore_commands = names
         .iter()
@@ -120,7 +127,7 @@ fn lost_volume_fixes(
         discard_commands.insert(0, format!("shoal node rm --force {argument}"));
     }
     vec![
-        volume_fix(restore, restore_commands.chain(unpin.clone()).collect()),
-        volume_fix(discard, [discard_commands, unpin].concat()),
+        volume_fix(restore, restore_commands.chain(unpin_commands.clone()).collect()),
+        volume_fix(discard, [discard_commands, unpin_commands].concat()),
     ]
 }

@@ -1,5 +1,7 @@
-//! Suggested fixes and the changes that they consist of, with their descriptions and CLI commands. The `fix`
-//! module selects the changes that unblock a pending task.
+//! Formats suggested fixes for the operator.
+//!
+//! A [`Fix`] is a list of changes, each a [`Remedy`], with one description and the CLI commands that make
+//! them. This module only describes changes. The `fix` module chooses those that unblock a pending task.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +19,8 @@ use crate::text::{self, shell_quote};
 /// A set of changes that resolves a problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fix {
-    /// The changes, which must all be made. Empty for a fix that moves, restores or discards volumes.
+    /// The changes, which must all be made. Empty for a fix that moves, restores or discards volumes: such a
+    /// fix has only a description and commands (see the `recovery` module).
     pub changes: Vec<Remedy>,
     /// A description for the operator.
     pub description: String,
@@ -25,7 +28,7 @@ pub struct Fix {
     pub commands: Vec<String>,
 }
 
-/// One suggested change.
+/// One change within a [`Fix`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Remedy {
     /// Change a node's availability or labels.
@@ -46,7 +49,7 @@ pub enum Remedy {
     NewNode(SuggestedNode),
 }
 
-/// A suggested change to a node's plan.
+/// A suggested change to a node's availability and labels.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeEdit {
     /// Whether to set the availability to active.
@@ -105,26 +108,35 @@ impl Instructions {
         }
     }
 
-    /// Adds a step and its flag. A step without a flag leaves the instructions without a command.
-    fn add(&mut self, step: String, flag: Option<String>) {
+    /// Adds a step that the command performs with `flag`.
+    fn add_step(&mut self, step: String, flag: &str) {
         self.steps.push(step);
-        self.add_argument(flag);
+        self.push_argument(flag);
     }
 
-    fn add_argument(&mut self, argument: Option<String>) {
-        let both = self.command.take().zip(argument);
-        self.command = both.map(|(command, argument)| format!("{command} {argument}"));
+    /// Adds a step for which the CLI has no flag. Drops the command, which would no longer perform all steps.
+    fn add_manual_step(&mut self, step: String) {
+        self.steps.push(step);
+        self.command = None;
+    }
+
+    /// Appends an argument to the command, unless a manual step has dropped it.
+    fn push_argument(&mut self, argument: &str) {
+        if let Some(command) = &mut self.command {
+            command.push(' ');
+            command.push_str(argument);
+        }
     }
 }
 
 impl Fix {
-    /// Describes a change that is independent of any service's template.
-    pub(super) fn of_node(ctx: &ExplainContext<'_>, change: Remedy) -> Self {
-        Self::of(ctx, &TaskTemplate::default(), vec![change])
+    /// Creates a fix from one change to a node, which needs no service template.
+    pub(super) fn from_node_change(ctx: &ExplainContext<'_>, change: Remedy) -> Self {
+        Self::new(ctx, &TaskTemplate::default(), vec![change])
     }
 
-    /// Describes changes, given the service's template before them.
-    pub(super) fn of(ctx: &ExplainContext<'_>, template: &TaskTemplate, changes: Vec<Remedy>) -> Self {
+    /// Creates a fix from `changes`. `template` is the service's template before them.
+    pub(super) fn new(ctx: &ExplainContext<'_>, template: &TaskTemplate, changes: Vec<Remedy>) -> Self {
         let (mut steps, mut commands) = (Vec::new(), Vec::new());
         for change in &changes {
             let instructions = change.instructions(ctx, template);
@@ -183,7 +195,7 @@ impl Remedy {
 }
 
 impl NodeEdit {
-    /// Applies the edit to a copy of the node's plan.
+    /// Applies the edit to `plan`, which holds the node's availability and labels.
     pub fn apply(&self, plan: &mut NodePlan) {
         if self.activate {
             plan.availability = Availability::Active;
@@ -200,23 +212,23 @@ impl NodeEdit {
                 "change the availability of node {name} from {} to active",
                 node.plan.availability
             );
-            update.add(step, Some("--availability active".to_owned()));
+            update.add_step(step, "--availability active");
         }
         for (key, value) in &self.labels_add {
             let flag = format!("--label-add {}", shell_quote(&format!("{key}={value}")));
-            update.add(format!("set the label {key}={value} on node {name}"), Some(flag));
+            update.add_step(format!("set the label {key}={value} on node {name}"), &flag);
         }
         for key in &self.labels_rm {
             let flag = format!("--label-rm {}", shell_quote(key));
-            update.add(format!("remove the label {key} from node {name}"), Some(flag));
+            update.add_step(format!("remove the label {key} from node {name}"), &flag);
         }
-        update.add_argument(Some(text::node_for_command(ctx.state, id)));
+        update.push_argument(&text::node_for_command(ctx.state, id));
         update
     }
 }
 
 impl ServiceEdit {
-    /// Applies the edit to a copy of the service's template.
+    /// Applies the edit to `template`.
     pub fn apply(&self, template: &mut TaskTemplate) {
         let placement = &mut template.placement;
         placement
@@ -251,10 +263,11 @@ impl ServiceEdit {
                 (ResourceKind::Memory, bytes) => Some(format!("--reserve-memory {bytes}")),
                 (ResourceKind::Pids, _) => None,
             };
-            update.add(
-                format!("reserve {after} {kind} for {name} instead of {before}"),
-                flag,
-            );
+            let step = format!("reserve {after} {kind} for {name} instead of {before}");
+            match flag {
+                Some(flag) => update.add_step(step, &flag),
+                None => update.add_manual_step(step),
+            }
         }
         for (kind, request) in &template.generic {
             if let Some(count) = self.generic_resources.get(kind) {
@@ -262,28 +275,25 @@ impl ServiceEdit {
                     "request {count} {kind} for {name} instead of {}",
                     request.quantity
                 );
-                update.add(step, Some(format!("--generic-resource-add {kind}={count}")));
+                update.add_step(step, &format!("--generic-resource-add {kind}={count}"));
             }
         }
         for text in &self.constraints_rm {
             let flag = format!("--constraint-rm {}", shell_quote(text));
-            update.add(format!("remove the constraint {text} from {name}"), Some(flag));
+            update.add_step(format!("remove the constraint {text} from {name}"), &flag);
         }
         if let Some(to) = self.max_replicas {
             let flag = format!("--replicas-max-per-node {to}");
-            update.add(
-                format!("raise max_replicas_per_node of {name} to {to}"),
-                Some(flag),
-            );
+            update.add_step(format!("raise max_replicas_per_node of {name} to {to}"), &flag);
         }
         if let Some(to) = self.max_skew {
             let flag = format!("--max-skew {to}");
-            update.add(format!("raise max_skew of {name} to {to}"), Some(flag));
+            update.add_step(format!("raise max_skew of {name} to {to}"), &flag);
         }
         if let Some(Platform { os, arch }) = &self.platform {
-            update.add(format!("give {name} an image that supports {os}/{arch}"), None);
+            update.add_manual_step(format!("give {name} an image that supports {os}/{arch}"));
         }
-        update.add_argument(Some(name));
+        update.push_argument(&name);
         update
     }
 }

@@ -26,12 +26,13 @@ impl ExplainContext<'_> {
         let mut explanation = Explanation {
             name: service.name.clone(),
             summary: summary(self, service, &status),
-            causes: timeline::of_service(self, service),
+            causes: timeline::for_service(self, service),
             ..Explanation::default()
         };
+        // Describe the health, the rollout and the job run.
         let facts = &mut explanation.facts;
         let Health { state, reason, since } = status.health.health;
-        // A paused update is already reported by the rollout line.
+        // Report only states that are worse than `Paused`. The rollout line already reports a paused update.
         if state > HealthState::Paused && service.removed_at.is_none() {
             let (name, since) = (&service.name, text::since(self.now, since));
             facts.push(format!("{name} has been {state} for {since}: {reason}"));
@@ -51,8 +52,10 @@ impl ExplainContext<'_> {
         if service.removed_at.is_some() {
             return Some(explanation);
         }
-        if let Some(scope) = ServiceContext::new(self.state, service) {
-            explanation.set_issues(issues(self, &scope));
+
+        // List the issues, and explain the placement of the oldest pending task.
+        if let Some(service_ctx) = ServiceContext::new(self.state, service) {
+            explanation.set_issues(issues(self, &service_ctx));
         }
         let pending = self.state.tasks_of_service(id).filter(|task| needs_node(task));
         if let Some(task) = pending.min_by_key(|task| task.id)
@@ -81,8 +84,10 @@ fn summary(ctx: &ExplainContext<'_>, service: &Arc<Service>, status: &ServiceSta
     }
     let ServiceStatus { running, desired, .. } = status;
     let revision = ctx.revision_number(service.revision);
-    if let Some(scope) = ServiceContext::new(ctx.state, service).filter(|_| service.settings.mode.is_job()) {
-        let progress = job::progress(ctx, &scope, *running);
+    if let Some(service_ctx) =
+        ServiceContext::new(ctx.state, service).filter(|_| service.settings.mode.is_job())
+    {
+        let progress = job::progress(ctx, &service_ctx, *running);
         return format!("{progress}; the current run is revision {revision}");
     }
     let pending = match tasks.filter(|task| needs_node(task)).count() {
@@ -113,14 +118,16 @@ fn describe_rollout(ctx: &ExplainContext<'_>, rollout: &Rollout) -> String {
 }
 
 /// Returns an issue for each slot that is not in its desired state, and for tasks that were not created.
-fn issues(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>) -> Vec<Issue> {
-    let service = scope.service;
-    let slots = slot::classify_slots(scope, &slot::tasks_by_slot(scope.state, service.id));
+fn issues(ctx: &ExplainContext<'_>, service_ctx: &ServiceContext<'_>) -> Vec<Issue> {
+    let service = service_ctx.service;
+    let slots = slot::classify_slots(service_ctx, &slot::tasks_by_slot(service_ctx.state, service.id));
     let is_job = service.settings.mode.is_job();
     let relevant = slots
         .values()
-        .filter(|slot| !is_job || job::is_open(ctx, scope, slot));
-    let mut issues: Vec<Issue> = relevant.filter_map(|slot| slot_issue(ctx, scope, slot)).collect();
+        .filter(|slot| !is_job || job::is_unfinished_slot(ctx, service_ctx, slot));
+    let mut issues: Vec<Issue> = relevant
+        .filter_map(|slot| slot_issue(ctx, service_ctx, slot))
+        .collect();
     match service.settings.mode {
         SchedulingMode::Replicated { replicas } if replicas > slots.len() as u64 => {
             let missing = text::count(replicas - slots.len() as u64, "more task");
@@ -136,7 +143,7 @@ fn issues(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>) -> Vec<Issue> {
         SchedulingMode::Global | SchedulingMode::GlobalJob => {
             let nodes = ctx.state.nodes();
             let skipped = nodes.filter(|node| !slots.contains_key(&SlotKey::Node(node.id)));
-            issues.extend(skipped.filter_map(|node| skipped_node_issue(scope, node)));
+            issues.extend(skipped.filter_map(|node| skipped_node_issue(service_ctx, node)));
         }
         SchedulingMode::Replicated { .. } | SchedulingMode::ReplicatedJob { .. } => {}
     }
@@ -144,13 +151,13 @@ fn issues(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>) -> Vec<Issue> {
 }
 
 /// Returns an issue that explains why a node has no task of a global service.
-fn skipped_node_issue(scope: &ServiceContext<'_>, node: &Node) -> Option<Issue> {
-    let request = scope.request(scope.desired.id)?;
+fn skipped_node_issue(service_ctx: &ServiceContext<'_>, node: &Node) -> Option<Issue> {
+    let request = service_ctx.request(service_ctx.desired.id)?;
     let obstacle = request
         .suitability_obstacle(node)
         .or_else(|| filter::availability_obstacle(node))?;
     Some(Issue {
-        name: text::slot_name(scope.state, scope.service.id, SlotKey::Node(node.id)),
+        name: text::slot_name(service_ctx.state, service_ctx.service.id, SlotKey::Node(node.id)),
         task: None,
         node: Some(node.id),
         status: "none".to_owned(),
@@ -159,9 +166,14 @@ fn skipped_node_issue(scope: &ServiceContext<'_>, node: &Node) -> Option<Issue> 
 }
 
 /// Returns the slot's issue, or `None` if its task is running, up to date and may stay on its node.
-fn slot_issue(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>, slot: &SlotTasks<'_>) -> Option<Issue> {
+fn slot_issue(
+    ctx: &ExplainContext<'_>,
+    service_ctx: &ServiceContext<'_>,
+    slot: &SlotTasks<'_>,
+) -> Option<Issue> {
+    // `main` is the task that fills the slot, and `next` is its replacement, if it has one.
     let Some(main) = slot.main else {
-        return empty_slot_issue(ctx, scope, slot);
+        return empty_slot_issue(ctx, service_ctx, slot);
     };
     let mut issue = task::issue(ctx, slot.next.unwrap_or(main));
     let is_running = main.status.state == TaskState::Running && ctx.status().unknown_task(main).is_none();
@@ -169,8 +181,8 @@ fn slot_issue(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>, slot: &SlotT
         issue.reason = format!("it replaces task {}; {}", text::short_id(main.id), issue.reason);
     } else if is_running && main.plan.pending.is_none() {
         let revision = ctx.revision_number(main.plan.revision);
-        issue.reason = match (scope.is_up_to_date(main), scope.task_node_state(main)) {
-            (false, _) if scope.is_paused() => {
+        issue.reason = match (service_ctx.is_up_to_date(main), service_ctx.task_node_state(main)) {
+            (false, _) if service_ctx.is_paused() => {
                 format!("it stays at revision {revision} while the rollout is paused")
             }
             (false, _) => format!("waiting to be updated from revision {revision}"),
@@ -187,11 +199,11 @@ fn slot_issue(ctx: &ExplainContext<'_>, scope: &ServiceContext<'_>, slot: &SlotT
 /// `None` for any other slot without a current task.
 fn empty_slot_issue(
     ctx: &ExplainContext<'_>,
-    scope: &ServiceContext<'_>,
+    service_ctx: &ServiceContext<'_>,
     slot: &SlotTasks<'_>,
 ) -> Option<Issue> {
-    let record = ctx.state.slot(scope.service.id, slot.key)?;
-    let is_exhausted = restart::is_exhausted(&scope.service.settings.restart, record);
+    let record = ctx.state.slot(service_ctx.service.id, slot.key)?;
+    let is_exhausted = restart::is_exhausted(&service_ctx.service.settings.restart, record);
     let exhausted = ctx.reason(record.exhausted.as_ref().filter(|_| is_exhausted)?);
     let last = slot.all.last();
     let reason = match last.map(|last| task::issue(ctx, last).reason) {
@@ -200,7 +212,7 @@ fn empty_slot_issue(
         None => exhausted,
     };
     Some(Issue {
-        name: text::slot_name(ctx.state, scope.service.id, slot.key),
+        name: text::slot_name(ctx.state, service_ctx.service.id, slot.key),
         task: last.map(|last| last.id),
         node: last.and_then(|last| last.plan.node),
         status: "empty".to_owned(),

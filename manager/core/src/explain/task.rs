@@ -23,7 +23,7 @@ impl ExplainContext<'_> {
             name: self.task_name(task),
             summary: status_line(self, task),
             facts: facts(self, task),
-            causes: timeline::of_task(self, task),
+            causes: timeline::for_task(self, task),
             ..Explanation::default()
         };
         if needs_node(task)
@@ -64,6 +64,7 @@ fn state_label(ctx: &ExplainContext<'_>, task: &Task) -> String {
 /// Describes a task's state, location and reason in one line, such as `running on node h1 for 5 min`.
 fn status_line(ctx: &ExplainContext<'_>, task: &Task) -> String {
     let mut line = state_label(ctx, task);
+    // If the state is unknown, the duration counts from the loss of the node.
     let mut since = lost_since(ctx.state, task);
     if let Some(node) = task
         .plan

@@ -18,7 +18,10 @@ use crate::state::predicates::is_lost;
 use crate::text;
 
 /// Maximum number of timeline entries in an explanation. The newest are kept.
-const CAUSES_MAX: usize = 20;
+const ENTRIES_MAX: usize = 20;
+
+/// Maximum number of revisions in a service's timeline.
+const REVISIONS_MAX: usize = 3;
 
 /// One entry in the timeline.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,65 +37,69 @@ const fn entry(at: Timestamp, description: String) -> TimelineEntry {
 }
 
 /// Returns a task's timeline, starting at the deployment of its oldest known predecessor.
-pub(super) fn of_task(ctx: &ExplainContext<'_>, task: &Task) -> Vec<TimelineEntry> {
-    let mut causes = Vec::new();
+pub(super) fn for_task(ctx: &ExplainContext<'_>, task: &Task) -> Vec<TimelineEntry> {
+    let mut entries = Vec::new();
     let mut revisions = BTreeSet::new();
     let mut seen: BTreeSet<TaskId> = BTreeSet::new();
+    // Follow the chain of predecessors. `seen` bounds its length and stops at a cycle.
     let mut next = Some(task);
-    while let Some(task) = next.filter(|task| seen.len() < CAUSES_MAX && seen.insert(task.id)) {
-        causes.extend(task_entries(ctx, task));
+    while let Some(task) = next.filter(|task| seen.len() < ENTRIES_MAX && seen.insert(task.id)) {
+        entries.extend(task_entries(ctx, task));
         revisions.insert(task.plan.revision);
-        let before = task.plan.replaces().map(|(before, _)| before);
-        next = before.and_then(|before| ctx.state.task(before)).map(Arc::as_ref);
+        let predecessor = task.plan.replaces().map(|(predecessor, _)| predecessor);
+        next = predecessor
+            .and_then(|predecessor| ctx.state.task(predecessor))
+            .map(Arc::as_ref);
     }
-    causes.extend(revisions.into_iter().filter_map(|id| revision_entry(ctx, id)));
-    sort_and_truncate(causes)
+    entries.extend(revisions.into_iter().filter_map(|id| revision_entry(ctx, id)));
+    sort_and_truncate(entries)
 }
 
 /// Returns a service's timeline: its recent revisions, its rollout, its last change and the replacements
 /// behind its current tasks.
-pub(super) fn of_service(ctx: &ExplainContext<'_>, service: &Service) -> Vec<TimelineEntry> {
-    let revisions = ctx.state.revisions_of(service.id).rev().take(3);
-    let mut causes: Vec<TimelineEntry> = revisions
+pub(super) fn for_service(ctx: &ExplainContext<'_>, service: &Service) -> Vec<TimelineEntry> {
+    let revisions = ctx.state.revisions_of(service.id).rev().take(REVISIONS_MAX);
+    let mut entries: Vec<TimelineEntry> = revisions
         .filter_map(|revision| revision_entry(ctx, revision.id))
         .collect();
     if let Some(rollout) = &service.rollout {
-        causes.extend(rollout_entries(ctx, rollout));
+        entries.extend(rollout_entries(ctx, rollout));
     }
     let meta = &service.meta;
     if let Some(origin) = text::cause(ctx.state, &meta.cause).filter(|_| meta.cause.actor != Actor::Leader) {
-        causes.push(entry(meta.updated_at, format!("last change: {origin}")));
+        entries.push(entry(meta.updated_at, format!("last change: {origin}")));
     }
     for task in ctx.state.tasks_of_service(service.id) {
         if task.plan.desired.wants_to_run() && task.plan.replaces.is_some() {
-            causes.extend(task_entries(ctx, task));
+            entries.extend(task_entries(ctx, task));
         }
     }
-    sort_and_truncate(causes)
+    sort_and_truncate(entries)
 }
 
-/// Returns a node's timeline: when it joined, the last change to its plan, and when it stopped being ready.
-pub(super) fn of_node(ctx: &ExplainContext<'_>, node: &Node) -> Vec<TimelineEntry> {
+/// Returns a node's timeline: when it joined, the last change to its settings, and when it stopped being
+/// ready.
+pub(super) fn for_node(ctx: &ExplainContext<'_>, node: &Node) -> Vec<TimelineEntry> {
     let (name, meta, status) = (node.name(), &node.meta, &node.status);
-    let mut causes = vec![entry(meta.created_at, format!("node {name} joined"))];
+    let mut entries = vec![entry(meta.created_at, format!("node {name} joined"))];
     if let Some(origin) = text::cause(ctx.state, &meta.cause).filter(|_| meta.version > 1) {
-        causes.push(entry(meta.updated_at, format!("last change: {origin}")));
+        entries.push(entry(meta.updated_at, format!("last change: {origin}")));
     }
     if status.state != NodeState::Ready {
-        causes.push(entry(
+        entries.push(entry(
             status.since,
             format!("node {name} was marked {}", status.state),
         ));
     }
-    causes.sort_by_key(|cause| cause.at);
-    causes
+    entries.sort_by_key(|entry| entry.at);
+    entries
 }
 
-fn sort_and_truncate(mut causes: Vec<TimelineEntry>) -> Vec<TimelineEntry> {
-    causes.sort();
-    causes.dedup();
-    let surplus = causes.len().saturating_sub(CAUSES_MAX);
-    causes.split_off(surplus)
+fn sort_and_truncate(mut entries: Vec<TimelineEntry>) -> Vec<TimelineEntry> {
+    entries.sort();
+    entries.dedup();
+    let surplus = entries.len().saturating_sub(ENTRIES_MAX);
+    entries.split_off(surplus)
 }
 
 /// Returns the entries for the creation of a task, and for the loss of a node if that caused it.
@@ -161,14 +168,14 @@ fn rollout_entries(ctx: &ExplainContext<'_>, rollout: &Rollout) -> Vec<TimelineE
     let (from, to) = (ctx.revision_number(rollout.from), ctx.revision_number(rollout.to));
     let kind = text::rollout_kind(rollout.direction);
     let started = format!("{kind} from revision {from} to {to} started");
-    let mut causes = vec![entry(rollout.started_at, started)];
+    let mut entries = vec![entry(rollout.started_at, started)];
     let verb = match rollout.state {
-        RolloutState::Running => return causes,
+        RolloutState::Running => return entries,
         RolloutState::Paused => "paused",
         RolloutState::Completed => "completed",
     };
     let reason = text::because(ctx.state, rollout.reason.as_ref());
     let ended = format!("{kind} to revision {to} {verb}{reason}");
-    causes.extend(rollout.ended_at.map(|at| entry(at, ended)));
-    causes
+    entries.extend(rollout.ended_at.map(|at| entry(at, ended)));
+    entries
 }

@@ -65,7 +65,7 @@ fn check_subnets(state: &State, violations: &mut Vec<String>) {
         let blocks = network.blocks.iter().map(|(node, block)| (*node, block.subnet));
         check_disjoint("block of node", blocks, violations);
         for (node, block) in &network.blocks {
-            let upper = network.subnet.and_then(|subnet| half(subnet, 1));
+            let upper = network.subnet.and_then(upper_half);
             if upper.is_none_or(|upper| !contains(upper, block.subnet)) {
                 let (id, block) = (network.id, block.subnet);
                 violations.push(format!(
@@ -84,10 +84,12 @@ fn check_disjoint<T: Ord + Display>(
     let mut sorted: Vec<(Subnet, T)> = subnets.map(|(owner, subnet)| (subnet, owner)).collect();
     sorted.sort();
     for pair in sorted.windows(2) {
-        if let [(one, first), (other, second)] = pair
-            && one.overlaps(*other)
+        if let [(first_subnet, first), (second_subnet, second)] = pair
+            && first_subnet.overlaps(*second_subnet)
         {
-            violations.push(format!("{kind} {first} and {second} overlap: {one} and {other}"));
+            violations.push(format!(
+                "{kind} {first} and {second} overlap: {first_subnet} and {second_subnet}"
+            ));
         }
     }
 }
@@ -121,7 +123,7 @@ fn check_holders(state: &State, allocated: &BTreeSet<(NetworkId, Ipv4Addr)>, vio
 
 /// Returns whether `address` is in the lower half of the network's subnet and is not the network address.
 fn is_for_tasks(network: &Network, address: Ipv4Addr) -> bool {
-    let lower = network.subnet.and_then(|subnet| half(subnet, 0));
+    let lower = network.subnet.and_then(lower_half);
     lower.is_some_and(|lower| lower.contains(address) && lower.first() != address)
 }
 
@@ -151,9 +153,12 @@ fn check_quarantine(transition: &Transition<'_>, violations: &mut Vec<String>) {
     }
 }
 
-/// Returns the lower (`which` is 0) or upper (`which` is 1) half of a subnet.
-fn half(subnet: Subnet, which: u64) -> Option<Subnet> {
-    subnet.nth_subnet(subnet.prefix() + 1, which)
+fn lower_half(subnet: Subnet) -> Option<Subnet> {
+    subnet.nth_subnet(subnet.prefix() + 1, 0)
+}
+
+fn upper_half(subnet: Subnet) -> Option<Subnet> {
+    subnet.nth_subnet(subnet.prefix() + 1, 1)
 }
 
 fn contains(outer: Subnet, inner: Subnet) -> bool {
@@ -226,6 +231,8 @@ mod tests {
         fixture.change(Change::Put(other.into()));
         assert_eq!(fixture.violations(), ["address"]);
         fixture.change(Change::Delete(crate::state::ObjectKey::Network(id)));
+
+        // A valid block, one that overlaps it, and one in the lower half.
         for (block, expected) in [
             ("10.1.0.128/28", None),
             ("10.1.0.136/32", Some("address")),

@@ -45,10 +45,10 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
 /// Counts the slot's tasks that ended by their own fault and that this entry handles: it stops them or, if no
 /// history is kept, deletes them.
 fn count_own_faults(transition: &Transition<'_>, slot: &Slot) -> u64 {
-    let wanted = transition.before.tasks_of_service(slot.service).filter(|before| {
+    let failed = transition.before.tasks_of_service(slot.service).filter(|before| {
         before.plan.slot == slot.key && before.plan.desired.wants_to_run() && ended_by_own_fault(before)
     });
-    let handled = wanted.filter(|before| {
+    let handled = failed.filter(|before| {
         let after = transition.after.task(before.id);
         after.is_none_or(|after| is_stop_requested(before, after))
     });
@@ -61,14 +61,15 @@ fn check_delay(transition: &Transition<'_>, task: &Task, violations: &mut Vec<St
         return;
     };
     let states = [transition.before, transition.after];
-    let counted = states
+    let is_recorded = states
         .iter()
         .filter_map(|state| state.slot(task.plan.service, task.plan.slot))
         .any(|slot| slot.attempts.contains(&since));
-    let older = task.plan.replaces().map(|(older, _)| older);
-    let older = older.and_then(|older| transition.before.task(older));
-    let inherited = older.is_some_and(|older| older.plan.start_after == task.plan.start_after);
-    if !counted && !inherited {
+    let predecessor = task.plan.replaces().map(|(predecessor, _)| predecessor);
+    let predecessor = predecessor.and_then(|predecessor| transition.before.task(predecessor));
+    let is_inherited =
+        predecessor.is_some_and(|predecessor| predecessor.plan.start_after == task.plan.start_after);
+    if !is_recorded && !is_inherited {
         violations.push(format!(
             "task {} has a restart delay although no task of its slot was at fault",
             task.id
@@ -104,7 +105,8 @@ mod tests {
 
     use crate::fixture::Fixture;
 
-    fn failed(fixture: &mut Fixture, web: (ServiceId, RevisionId), node: NodeId, fault: Fault) -> Task {
+    /// Adds a failed task. Returns a copy that is marked for shutdown and not yet stored.
+    fn failed_task(fixture: &mut Fixture, web: (ServiceId, RevisionId), node: NodeId, fault: Fault) -> Task {
         let task = fixture.task_with(web, 1, Some(node), |task| {
             task.status.state = TaskState::Failed;
             task.status.fault = fault;
@@ -114,7 +116,7 @@ mod tests {
         task
     }
 
-    fn counted(fixture: &Fixture, web: (ServiceId, RevisionId)) -> Slot {
+    fn slot_with_one_attempt(fixture: &Fixture, web: (ServiceId, RevisionId)) -> Slot {
         Slot {
             service: web.0,
             key: SlotKey::Number(1),
@@ -135,8 +137,8 @@ mod tests {
             let mut fixture = Fixture::new();
             let node = fixture.node();
             let web = fixture.service("web", 1);
-            let task = failed(&mut fixture, web, node, fault);
-            let slot = counted(&fixture, web);
+            let task = failed_task(&mut fixture, web, node, fault);
+            let slot = slot_with_one_attempt(&fixture, web);
             let handled = fixture.group(|group| {
                 group.put(task).put(slot);
             });
@@ -152,7 +154,7 @@ mod tests {
             let web = fixture.service("web", 1);
             let slot = Slot {
                 exhausted,
-                ..counted(&fixture, web)
+                ..slot_with_one_attempt(&fixture, web)
             };
             fixture.put(slot);
             let mut slot = Slot::clone(fixture.state.slot(web.0, SlotKey::Number(1)).unwrap());
@@ -181,7 +183,7 @@ mod tests {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
-        let mut task = failed(&mut fixture, web, node, Fault::None);
+        let mut task = failed_task(&mut fixture, web, node, Fault::None);
         task.plan.stop_reason = Some(Box::new(Reason::AttemptsExhausted {
             attempts: 1,
             max_attempts: 1,

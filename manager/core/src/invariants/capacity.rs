@@ -14,6 +14,7 @@ use super::{Transition, newly_placed};
 use crate::state::State;
 
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
+    // For each node that got a task, the largest amount of each resource that a new task reserves.
     let mut requested = BTreeMap::<NodeId, Resources>::new();
     for task in newly_placed(transition) {
         if let Some(node) = task.plan.node {
@@ -24,7 +25,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         }
     }
     for (node, requested) in requested {
-        check_reservations(transition.after, (node, requested), violations);
+        check_reservations(transition.after, node, requested, violations);
         check_ports(transition.after, node, violations);
         check_generic_resources(transition.after, node, violations);
     }
@@ -88,7 +89,7 @@ fn raise_to(reservation: &mut Resources, minimum: Resources) {
 
 /// Checks only the resources that the new tasks reserve. A node that has lost capacity keeps its tasks, and
 /// still accepts tasks that do not reserve that resource.
-fn check_reservations(state: &State, (id, requested): (NodeId, Resources), violations: &mut Vec<String>) {
+fn check_reservations(state: &State, id: NodeId, requested: Resources, violations: &mut Vec<String>) {
     let Some(node) = state.node(id) else {
         return;
     };
@@ -120,6 +121,7 @@ fn reservation_owner(state: &State, task: &Task) -> TaskId {
         match state.task(id) {
             Some(older) if older.plan.node == owner.plan.node => owner = older,
             Some(_) => break,
+            // The deleted task still identifies the chain.
             None => return id,
         }
     }
@@ -158,6 +160,7 @@ fn check_generic_resources(state: &State, node: NodeId, violations: &mut Vec<Str
     let Some(advertised) = description.and_then(|description| description.generic.as_ref()) else {
         return;
     };
+    // The holder of each named resource by kind and name, and the discrete counts by kind and holder.
     let mut holders = BTreeMap::<(&str, &str), TaskId>::new();
     let mut counts = BTreeMap::<(&str, TaskId), u64>::new();
     for task in active_tasks(state, node) {
@@ -238,6 +241,7 @@ mod tests {
 
     #[test]
     fn detects_use_of_memory_reserved_for_the_host() {
+        // The node has 8 GiB, and the task reserves 5.
         for (gib, expected) in [(3, None), (4, Some("capacity"))] {
             let mut fixture = Fixture::new();
             let node = fixture.node();
@@ -268,8 +272,8 @@ mod tests {
     fn detects_a_gpu_allocated_twice() {
         let mut fixture = Fixture::new();
         let (node, allocated, first) = node_with_generic_resources(&mut fixture);
-        let web = fixture.service("next", 3);
-        fixture.task_with(web, 1, Some(node), |task| {
+        let api = fixture.service("api", 3);
+        fixture.task_with(api, 1, Some(node), |task| {
             task.plan.generic_resources = allocated.clone();
             task.plan.inherits_from = Some(first);
         });
@@ -277,11 +281,11 @@ mod tests {
             fixture.violations().is_empty(),
             "a task and its replacement share one GPU"
         );
-        fixture.task_with(web, 2, Some(node), |task| {
+        fixture.task_with(api, 2, Some(node), |task| {
             task.plan.generic_resources = generic::parse("gpu=b").unwrap();
         });
         assert!(fixture.violations().is_empty(), "the node has two GPUs");
-        fixture.task_with(web, 3, Some(node), |task| {
+        fixture.task_with(api, 3, Some(node), |task| {
             task.plan.generic_resources = generic::parse("gpu=a").unwrap();
         });
         assert_eq!(fixture.violations(), ["capacity"]);
@@ -291,9 +295,11 @@ mod tests {
     fn detects_overcommitted_discrete_resources() {
         let mut fixture = Fixture::new();
         let (node, ..) = node_with_generic_resources(&mut fixture);
-        let web = fixture.service("next", 3);
-        let two = generic::parse("licence=2").unwrap();
-        fixture.task_with(web, 1, Some(node), |task| task.plan.generic_resources = two);
+        let api = fixture.service("api", 3);
+        let two_licences = generic::parse("licence=2").unwrap();
+        fixture.task_with(api, 1, Some(node), |task| {
+            task.plan.generic_resources = two_licences
+        });
         assert_eq!(fixture.violations(), ["capacity"]);
     }
 

@@ -56,8 +56,9 @@ fn check_new(transition: &Transition<'_>, task: &Task, violations: &mut Vec<Stri
         .and_then(|slot| slot.crashes)
         .map_or(0, |crashes| crashes.count);
     let backoff_ms = task.plan.start_after().map_or(0, |(_, delay_ms)| delay_ms);
-    if crashes > 2 && policy.max_attempts == 0 && backoff_ms < BACKOFF_MAX_MS && backoff_ms <= policy.delay_ms
-    {
+    // With unlimited attempts, the delay must grow from the third consecutive crash on, up to its limit.
+    let needs_backoff = crashes > 2 && policy.max_attempts == 0;
+    if needs_backoff && backoff_ms < BACKOFF_MAX_MS && backoff_ms <= policy.delay_ms {
         violations.push(format!(
             "task {} has no backoff after {crashes} consecutive failures",
             task.id
@@ -98,7 +99,7 @@ mod tests {
 
     use crate::fixture::Fixture;
 
-    fn ended() -> Reason {
+    fn exit_code_1() -> Reason {
         Reason::TaskEnded {
             exit_code: Some(1),
             message: String::new(),
@@ -106,7 +107,7 @@ mod tests {
     }
 
     /// Builds slot 1 with attempts at the given times.
-    fn attempts((service, revision): (ServiceId, RevisionId), attempts: Vec<Timestamp>) -> Slot {
+    fn slot_with_attempts((service, revision): (ServiceId, RevisionId), attempts: Vec<Timestamp>) -> Slot {
         Slot {
             service,
             key: SlotKey::Number(1),
@@ -128,7 +129,7 @@ mod tests {
         let web = fixture.service("web", 1);
         let old = fixture.task(web, 1, Some(node), TaskState::Failed);
         fixture.task_with(web, 1, Some(node), |task| {
-            task.plan.replaces = Some(Box::new((old, ended())))
+            task.plan.replaces = Some(Box::new((old, exit_code_1())))
         });
         assert_eq!(fixture.violations(), ["churn"]);
     }
@@ -139,7 +140,7 @@ mod tests {
         let node = fixture.node();
         let web = fixture.service("web", 1);
         let since = fixture.now;
-        fixture.put(attempts(web, vec![since]));
+        fixture.put(slot_with_attempts(web, vec![since]));
         let task = fixture.task_with(web, 1, Some(node), |task| {
             task.plan.start_after = Some(Box::new((since, 5_000)));
             task.plan.desired = DesiredState::Ready;
@@ -152,17 +153,18 @@ mod tests {
 
     #[test]
     fn detects_a_crash_loop_without_backoff() {
+        // The default restart delay is 5 s, so only a longer delay is a backoff.
         for (delay_ms, expected) in [(10_000, None), (5_000, Some("churn"))] {
             let mut fixture = Fixture::new();
             let node = fixture.node();
             let web = fixture.service("web", 1);
             let since = fixture.now;
-            let mut slot = attempts(web, vec![since; 3]);
+            let mut slot = slot_with_attempts(web, vec![since; 3]);
             slot.crashes = Some(CrashStreak { count: 3, since });
             fixture.put(slot);
             let old = fixture.task(web, 1, Some(node), TaskState::Failed);
             fixture.task_with(web, 1, Some(node), |task| {
-                task.plan.replaces = Some(Box::new((old, ended())));
+                task.plan.replaces = Some(Box::new((old, exit_code_1())));
                 task.plan.start_after = Some(Box::new((since, delay_ms)));
                 task.plan.desired = DesiredState::Ready;
             });
@@ -176,11 +178,11 @@ mod tests {
         let node = fixture.node();
         let web = fixture.service("web", 1);
         fixture.edit_service(web.0, |web| web.settings.restart.max_attempts = 2);
-        fixture.put(attempts(web, vec![fixture.now; 3]));
+        fixture.put(slot_with_attempts(web, vec![fixture.now; 3]));
         let old = fixture.task(web, 1, Some(node), TaskState::Failed);
         let since = fixture.now;
         fixture.task_with(web, 1, Some(node), |task| {
-            task.plan.replaces = Some(Box::new((old, ended())));
+            task.plan.replaces = Some(Box::new((old, exit_code_1())));
             task.plan.start_after = Some(Box::new((since, 5_000)));
             task.plan.desired = DesiredState::Ready;
         });

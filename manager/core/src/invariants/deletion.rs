@@ -39,10 +39,10 @@ mod tests {
         let node = fixture.node();
         let web = fixture.service("web", 1);
         let task = fixture.task(web, 1, Some(node), TaskState::Running);
-        let read = fixture.get_task(task);
+        let stored = fixture.get_task(task);
         fixture
             .group(|group| {
-                group.delete(read);
+                group.delete(stored);
             })
             .unwrap();
         assert_eq!(fixture.violations(), ["deletion"]);

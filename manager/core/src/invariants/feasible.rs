@@ -70,14 +70,15 @@ fn has_capacity(state: &State, task: &Task, template: &TaskTemplate, node: &Node
     let mut requests = template.generic.iter();
     below_max
         && RESOURCE_KINDS.iter().all(|(_, amount)| fits(*amount))
-        && requests.all(|(kind, request)| has_generic_resources(state, node, (kind, request)))
+        && requests.all(|(kind, request)| has_generic_resources(state, node, kind, request))
         && template
             .host_ports
             .iter()
             .all(|port| is_port_free(state, node.id, port))
 }
 
-fn has_generic_resources(state: &State, node: &Node, (kind, request): (&str, &ResourceRequest)) -> bool {
+/// Returns whether `node` certainly has enough free units. Only a request for a count can be decided.
+fn has_generic_resources(state: &State, node: &Node, kind: &str, request: &ResourceRequest) -> bool {
     let Quantity::Count(requested) = request.quantity else {
         return false;
     };
@@ -108,6 +109,7 @@ mod tests {
 
     #[test]
     fn detects_a_pending_task_that_fits_on_a_node() {
+        // The node has 8 GiB.
         for (gib, expected) in [(9, None), (8, Some("feasible"))] {
             let mut fixture = Fixture::new();
             fixture.node();

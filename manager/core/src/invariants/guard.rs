@@ -3,6 +3,8 @@
 //!
 //! Guards are checked against the state before the entry, because the versions in the events cannot reveal a
 //! skipped guard.
+//!
+//! A group is one transaction within a log entry, and its guards are the preconditions of that transaction.
 
 use std::collections::BTreeSet;
 
@@ -66,9 +68,9 @@ mod tests {
     fn detects_an_ignored_version_guard() {
         let mut fixture = Fixture::new();
         let (web, _) = fixture.service("web", 1);
-        let read = (**fixture.state.service(web).unwrap()).clone();
+        let stored = (**fixture.state.service(web).unwrap()).clone();
         let mut group = Group::new();
-        group.put(read);
+        group.put(stored);
         let proposal = Proposal::new(fixture.now, Cause::default(), vec![group]);
         let before = fixture.state.clone();
         let applied = fixture.apply(&proposal);

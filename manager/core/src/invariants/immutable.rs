@@ -109,8 +109,8 @@ mod tests {
     fn detects_a_rewritten_revision() {
         let mut fixture = Fixture::new();
         let (_, revision) = fixture.service("web", 1);
-        let again = fixture.state.revision(revision).unwrap().clone();
-        fixture.put(again);
+        let stored = fixture.state.revision(revision).unwrap().clone();
+        fixture.put(stored);
         assert_eq!(fixture.violations(), ["immutable"]);
     }
 }

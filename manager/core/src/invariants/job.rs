@@ -64,10 +64,11 @@ pub(super) fn check_converged(state: &State, service: &Service, violations: &mut
         .as_ref()
         .filter(|job| job.iteration == service.revision)
     else {
-        return violations.push(format!(
+        violations.push(format!(
             "job {} has no status for its latest iteration",
             service.name
         ));
+        return;
     };
     let done = state
         .tasks_of_service(service.id)

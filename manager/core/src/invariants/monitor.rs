@@ -53,6 +53,7 @@ fn check_completed(state: &State, service: &Service, rollout: &Rollout, violatio
     let ended_at = rollout.ended_at.unwrap_or(service.meta.updated_at);
     for task in state.tasks_of_service(service.id) {
         let slot = state.slot(service.id, task.plan.slot);
+        // `None` compares below any time, so a slot that never failed gives `false`.
         let failed = slot.and_then(|slot| slot.update_failed_at) >= Some(rollout.started_at);
         let belongs_to_rollout = is_created_by(state, rollout, task) || predates_resume(state, rollout, task);
         let applies =
@@ -99,13 +100,13 @@ fn check_good(state: &State, service: &Service, violations: &mut Vec<String>) {
 /// Checks that a slot is marked as failed only if this entry handles a task of it that failed before it ran
 /// or during the monitor period.
 fn check_counted(transition: &Transition<'_>, slot: &Slot, violations: &mut Vec<String>) {
-    let early = changed_tasks(transition).any(|(before, task)| {
+    let has_early_failure = changed_tasks(transition).any(|(before, task)| {
         let same_slot = (task.plan.service, task.plan.slot) == (slot.service, slot.key);
         same_slot
             && before.is_some_and(|before| is_stop_requested(before, task))
             && failed_early(transition, task)
     });
-    if !early {
+    if !has_early_failure {
         violations.push(format!(
             "slot {} of service {} counts as failed in the update, but none of its tasks failed during the \
              monitor period",
@@ -116,11 +117,14 @@ fn check_counted(transition: &Transition<'_>, slot: &Slot, violations: &mut Vec<
 
 /// Checks the converse: every such failure is counted, unless the task was already being replaced.
 fn check_not_missed(transition: &Transition<'_>, task: &Task, violations: &mut Vec<String>) {
-    let applies = matches!(
+    let ended_by_itself = matches!(
         task.plan.stop_reason.as_deref(),
         Some(Reason::TaskEnded { .. } | Reason::AttemptsExhausted { .. } | Reason::RestartNotRequired)
     );
-    let service = transition.before.service(task.plan.service).filter(|_| applies);
+    let service = transition
+        .before
+        .service(task.plan.service)
+        .filter(|_| ended_by_itself);
     let Some(rollout) = service.and_then(|service| running_rollout(service)) else {
         return;
     };
@@ -168,10 +172,10 @@ fn predates_resume(state: &State, rollout: &Rollout, task: &Task) -> bool {
 
 /// Returns whether tasks of the revision `actual` are equivalent to tasks of `desired`.
 fn is_equivalent(state: &State, actual: RevisionId, desired: RevisionId) -> bool {
-    let (actual, desired) = (state.revision(actual), state.revision(desired));
-    actual.zip(desired).is_some_and(|(actual, desired)| {
-        actual.digest == desired.digest || differs_only_in_placement(&actual.template, &desired.template)
-    })
+    let (Some(actual), Some(desired)) = (state.revision(actual), state.revision(desired)) else {
+        return false;
+    };
+    actual.digest == desired.digest || differs_only_in_placement(&actual.template, &desired.template)
 }
 
 /// Returns whether the task's node had been ready for at least `RECENT_MS` at the time `at`.

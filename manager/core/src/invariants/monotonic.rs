@@ -1,5 +1,7 @@
 //! Invariant 10: a task's state and desired state only move forward, and a terminal state is final. A node's
 //! epoch never decreases, and a report from an older epoch never changes a task.
+//!
+//! An epoch numbers a node's sessions: it increases whenever the agent opens a new one.
 
 use shoal_proto::object::task::{Task, TaskState};
 
@@ -83,19 +85,19 @@ mod tests {
     }
 
     /// Returns the violations of an entry that merges a status without validating it.
-    fn merged(edit: impl FnOnce(&mut Task)) -> Vec<Violation> {
+    fn violations_after_report(edit: impl FnOnce(&mut Task)) -> Vec<Violation> {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
         let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
-        let was = fixture.get_task(task);
-        let mut is = was.clone();
-        is.status.version += 1;
-        is.status.epoch = 7;
-        edit(&mut is);
+        let old_task = fixture.get_task(task);
+        let mut new_task = old_task.clone();
+        new_task.status.version += 1;
+        new_task.status.epoch = 7;
+        edit(&mut new_task);
         let events = [StateEvent::Put {
-            before: Some(was.into()),
-            after: is.into(),
+            before: Some(old_task.into()),
+            after: new_task.into(),
         }];
         let (before, after) = (&fixture.state, &fixture.state);
         check(&Transition {
@@ -107,23 +109,23 @@ mod tests {
 
     #[test]
     fn detects_an_accepted_report_from_an_old_epoch() {
-        assert!(merged(|task| task.status.state = TaskState::Ready).is_empty());
-        let violations = merged(|task| task.status.epoch = 0);
+        assert!(violations_after_report(|task| task.status.state = TaskState::Ready).is_empty());
+        let violations = violations_after_report(|task| task.status.epoch = 0);
         assert_eq!(violations[0].property, "monotonic");
     }
 
     #[test]
     fn detects_an_inconsistent_running_since() {
-        let violations = merged(|task| task.status.running_since = Some(task.status.since));
+        let violations = violations_after_report(|task| task.status.running_since = Some(task.status.since));
         assert_eq!(violations[0].property, "monotonic");
-        let runs = |running_since_ms: u64| {
-            merged(move |task| {
+        let running_since = |running_since_ms: u64| {
+            violations_after_report(move |task| {
                 task.status.state = TaskState::Running;
                 task.status.since = Timestamp::from_ms(2_000_000);
                 task.status.running_since = Some(Timestamp::from_ms(running_since_ms));
             })
         };
-        assert!(runs(2_000_000).is_empty());
-        assert_eq!(runs(1_999_999)[0].property, "monotonic");
+        assert!(running_since(2_000_000).is_empty());
+        assert_eq!(running_since(1_999_999)[0].property, "monotonic");
     }
 }

@@ -79,12 +79,12 @@ fn count_replicas(transition: &Transition<'_>, task: &Task, node: NodeId) -> u64
         .tasks_of_service(task.plan.service)
         .filter(is_counted)
         .collect();
-    let is_not_inherited = |other: &&&std::sync::Arc<Task>| {
+    let keeps_reservation = |other: &&&std::sync::Arc<Task>| {
         !on_node
             .iter()
             .any(|replacement| replacement.plan.inherits_from == Some(other.id))
     };
-    on_node.iter().filter(is_not_inherited).count() as u64
+    on_node.iter().filter(keeps_reservation).count() as u64
 }
 
 /// Invariant 22: the node of each newly assigned task accepts new tasks.
@@ -130,7 +130,7 @@ mod tests {
     fn detects_a_violated_constraint() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
-        let constraints = vec!["node.hostname == elsewhere".to_owned()];
+        let constraints = vec!["node.hostname == other-host".to_owned()];
         let placement = Placement {
             constraints,
             ..Placement::default()

@@ -15,8 +15,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for event in transition.events {
         let [before, after] =
             [event.before(), event.after()].map(|object| object.map_or(&[][..], Object::versions));
-        let changed = |old: &ContentVersion| after.iter().any(|new| new.id == old.id && new != old);
-        if before.iter().any(changed) {
+        let is_changed = |old: &ContentVersion| after.iter().any(|new| new.id == old.id && new != old);
+        if before.iter().any(is_changed) {
             violations.push(format!("a version of {} was changed", event.key()));
         }
         if may_break_references(event) {
@@ -54,10 +54,13 @@ fn check_uses(state: &State, changed: &Object, violations: &mut Vec<String>) {
 }
 
 fn references_exist(state: &State, template: &TaskTemplate) -> bool {
-    let networks_exist = template.networks.iter().all(|used| match used.network {
-        NetworkTarget::Cluster(id) => state.network(id).is_some(),
-        NetworkTarget::Named(_) | NetworkTarget::Host | NetworkTarget::None => true,
-    });
+    let networks_exist = template
+        .networks
+        .iter()
+        .all(|attachment| match attachment.network {
+            NetworkTarget::Cluster(id) => state.network(id).is_some(),
+            NetworkTarget::Named(_) | NetworkTarget::Host | NetworkTarget::None => true,
+        });
     networks_exist && contents_exist(state, &template.container)
 }
 
@@ -65,18 +68,18 @@ fn contents_exist(state: &State, container: &ContainerSpec) -> bool {
     let has_version = |versions: &[ContentVersion], id: Option<VersionId>| {
         id.is_none_or(|id| versions.iter().any(|version| version.id == id))
     };
-    let secrets = container.secrets.iter().all(|used| {
-        used.secret.is_none_or(|id| {
+    let secrets = container.secrets.iter().all(|reference| {
+        reference.secret.is_none_or(|id| {
             state
                 .secret(id)
-                .is_some_and(|secret| has_version(&secret.versions, used.version))
+                .is_some_and(|secret| has_version(&secret.versions, reference.version))
         })
     });
-    let configs = container.configs.iter().all(|used| {
-        used.config.is_none_or(|id| {
+    let configs = container.configs.iter().all(|reference| {
+        reference.config.is_none_or(|id| {
             state
                 .config(id)
-                .is_some_and(|config| has_version(&config.versions, used.version))
+                .is_some_and(|config| has_version(&config.versions, reference.version))
         })
     });
     secrets && configs

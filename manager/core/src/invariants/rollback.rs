@@ -23,7 +23,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             continue;
         };
         if is_rollback(new) && (old.direction, old.started_at) != (new.direction, new.started_at) {
-            check_rollback(transition, before, (old, new), violations);
+            check_rollback(transition, before, old, new, violations);
         }
     }
 }
@@ -36,7 +36,8 @@ fn is_rollback(rollout: &Rollout) -> bool {
 fn check_rollback(
     transition: &Transition<'_>,
     before: &Service,
-    (old, new): (&Rollout, &Rollout),
+    old: &Rollout,
+    new: &Rollout,
     violations: &mut Vec<String>,
 ) {
     let id = before.id;
@@ -54,7 +55,9 @@ fn check_rollback(
     let template_for = |revision| {
         let mut states = [transition.after, transition.before].into_iter();
         let mut template = TaskTemplate::clone(&states.find_map(|state| state.revision(revision))?.template);
-        template.networks.retain(|used| used.network != ingress);
+        template
+            .networks
+            .retain(|attachment| attachment.network != ingress);
         Some(template)
     };
     // The failed template is not a valid target. The update's starting revision is valid only if there is no
@@ -125,22 +128,24 @@ mod tests {
 
     #[test]
     fn detects_a_rollback_that_skips_the_good_revision() {
+        // Revision 1 is good, the update to 2 never finished, and the update to 3 fails. Target 0 is revision
+        // 1, and target 1 is revision 2.
         for (target_index, expected) in [(0, None), (1, Some("rollback"))] {
             let mut fixture = Fixture::new();
             let web = fixture.service("web", 1);
-            let half = fixture.revision(web.0, 2, template_for(2));
-            let wanted = fixture.revision(web.0, 3, template_for(3));
+            let unfinished = fixture.revision(web.0, 2, template_for(2));
+            let failing = fixture.revision(web.0, 3, template_for(3));
             fixture.edit_service(web.0, |service| {
                 service.settings.update.failure_action = FailureAction::Rollback;
                 service.good_revision = Some(web.1);
             });
-            fixture.begin_rollout(web.0, half);
-            fixture.begin_rollout(web.0, wanted);
+            fixture.begin_rollout(web.0, unfinished);
+            fixture.begin_rollout(web.0, failing);
             fixture.edit_service(web.0, |service| {
-                service.revision = [web.1, half][target_index];
+                service.revision = [web.1, unfinished][target_index];
                 let rollout = service.rollout.as_mut().unwrap();
                 rollout.direction = RolloutDirection::Rollback;
-                (rollout.from, rollout.to) = (wanted, service.revision);
+                (rollout.from, rollout.to) = (failing, service.revision);
             });
             assert_eq!(fixture.violations().first().copied(), expected);
         }

@@ -28,9 +28,9 @@ pub(super) fn is_promoted(before: Option<&Task>, after: &Task) -> bool {
         && matches!(after.plan.desired, DesiredState::Running | DesiredState::Complete)
 }
 
-/// Returns whether `younger` was created to replace `older`.
-pub(super) fn replaces(younger: &Task, older: &Task) -> bool {
-    younger.plan.replaces().is_some_and(|(task, _)| task == older.id)
+/// Returns whether `newer` was created to replace `older`.
+pub(super) fn replaces(newer: &Task, older: &Task) -> bool {
+    newer.plan.replaces().is_some_and(|(task, _)| task == older.id)
 }
 
 pub(super) fn is_on_ready_node(state: &State, task: &Task) -> bool {

@@ -1,5 +1,7 @@
 //! Invariants 16, 18, 23, 29 and 30, which hold in a settled cluster. Every desired task runs or has a stored
 //! reason, each slot has one task left, drained nodes are empty, and the task history is bounded.
+//!
+//! A cluster is settled once faults have stopped and the leader has no more changes to propose.
 
 use std::collections::BTreeMap;
 
@@ -92,14 +94,14 @@ fn filled_slots(state: &State, service: &Service) -> usize {
         *slots.entry(task.plan.slot).or_default() |= is_running_or_explained(state, task);
     }
     // An exhausted slot of a global service counts only if the service should have a task on that node.
-    let belongs = |key: SlotKey| match key {
+    let is_desired = |key: SlotKey| match key {
         SlotKey::Number(_) => true,
         SlotKey::Node(id) => state
             .node(id)
             .is_some_and(|node| needs_global_task(state, service, node)),
     };
     let exhausted = state.slots_of(service.id).filter(|slot| slot.exhausted.is_some());
-    for slot in exhausted.filter(|slot| belongs(slot.key)) {
+    for slot in exhausted.filter(|slot| is_desired(slot.key)) {
         slots.insert(slot.key, true);
     }
     slots.values().filter(|is_filled| **is_filled).count()
@@ -141,21 +143,21 @@ pub(super) fn check_history_limit(state: &State, violations: &mut Vec<String>) {
 /// An unassigned replacement does not count. Neither does a prepared replacement that waits for a paused
 /// update, or for a predecessor that has a stored reason to stay.
 pub(super) fn check_one_task_per_slot(state: &State, violations: &mut Vec<String>) {
-    let mut survivors = BTreeMap::<_, Vec<_>>::new();
-    let placed = |task: &&std::sync::Arc<Task>| {
+    let mut tasks_by_slot = BTreeMap::<_, Vec<_>>::new();
+    let occupies_slot = |task: &&std::sync::Arc<Task>| {
         let prepared = task.plan.desired == DesiredState::Ready && has_to_wait(state, task);
         task.plan.node.is_some()
             && !task.status.state.is_terminal()
             && is_node_ready(state, task)
             && !prepared
     };
-    for task in state.tasks().filter(placed) {
-        survivors
+    for task in state.tasks().filter(occupies_slot) {
+        tasks_by_slot
             .entry((task.plan.service, task.plan.slot))
             .or_default()
             .push(task.id);
     }
-    for ((service, slot), tasks) in survivors {
+    for ((service, slot), tasks) in tasks_by_slot {
         if tasks.len() > 1 {
             violations.push(format!(
                 "slot {slot} of service {service} has more than one active task: {tasks:?}"
@@ -176,10 +178,10 @@ fn has_to_wait(state: &State, task: &Task) -> bool {
 /// Invariant 30: no task should run on a drained node, unless a stored reason explains it, such as a local
 /// volume or a replacement that cannot be placed.
 pub(super) fn check_drained_nodes(state: &State, violations: &mut Vec<String>) {
-    let drained = |node: &&std::sync::Arc<Node>| {
+    let is_drained = |node: &&std::sync::Arc<Node>| {
         node.plan.availability == Availability::Drain && node.status.state == NodeState::Ready
     };
-    for node in state.nodes().filter(drained) {
+    for node in state.nodes().filter(is_drained) {
         for task in state.tasks_on_node(node.id) {
             let explained = task.plan.pending.is_some()
                 || has_pending_replacement(state, task)
@@ -226,7 +228,7 @@ mod tests {
     use super::super::check_settled;
     use crate::fixture::Fixture;
 
-    fn numbers(fixture: &Fixture) -> Vec<u8> {
+    fn violated_invariants(fixture: &Fixture) -> Vec<u8> {
         check_settled(&fixture.state)
             .iter()
             .map(|violation| violation.number)
@@ -239,9 +241,9 @@ mod tests {
         let node = fixture.node();
         let web = fixture.service("web", 1);
         let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
-        assert_eq!(numbers(&fixture), [16]);
+        assert_eq!(violated_invariants(&fixture), [16]);
         fixture.report(task, node, TaskState::Running, 1);
-        assert!(numbers(&fixture).is_empty());
+        assert!(violated_invariants(&fixture).is_empty());
     }
 
     #[test]
@@ -250,14 +252,15 @@ mod tests {
         let node = fixture.node();
         let web = fixture.service("web", 1);
         fixture.task(web, 1, Some(node), TaskState::Running);
+        // The default history limit is 5.
         for count in 1..=6 {
             fixture.task_with(web, 1, Some(node), |task| {
                 task.plan.desired = DesiredState::Shutdown;
                 task.status.state = TaskState::Failed;
             });
-            assert_eq!(numbers(&fixture).is_empty(), count <= 5);
+            assert_eq!(violated_invariants(&fixture).is_empty(), count <= 5);
         }
-        assert_eq!(numbers(&fixture), [18]);
+        assert_eq!(violated_invariants(&fixture), [18]);
     }
 
     #[test]
@@ -268,7 +271,7 @@ mod tests {
         fixture.task(web, 1, Some(node), TaskState::Running);
         let old = fixture.task(web, 1, Some(node), TaskState::Running);
         fixture.edit_task(old, |task| task.plan.desired = DesiredState::Shutdown);
-        assert_eq!(numbers(&fixture), [29]);
+        assert_eq!(violated_invariants(&fixture), [29]);
     }
 
     #[test]
@@ -281,13 +284,13 @@ mod tests {
             next.plan.replaces = Some(Box::new((old, Reason::Updated)));
             (next.plan.desired, next.status.state) = (DesiredState::Ready, TaskState::Ready);
         });
-        assert_eq!(numbers(&fixture), [29]);
-        let needed = Reason::MinAvailable {
+        assert_eq!(violated_invariants(&fixture), [29]);
+        let reason = Reason::MinAvailable {
             running: 0,
             required: 1,
         };
-        fixture.edit_task(old, |old| old.plan.pending = Some(Box::new(needed)));
-        assert!(numbers(&fixture).is_empty());
+        fixture.edit_task(old, |old| old.plan.pending = Some(Box::new(reason)));
+        assert!(violated_invariants(&fixture).is_empty());
     }
 
     #[test]
@@ -297,6 +300,6 @@ mod tests {
         let web = fixture.service("web", 1);
         fixture.task(web, 1, Some(node), TaskState::Running);
         fixture.edit_node(node, |node| node.plan.availability = Availability::Drain);
-        assert_eq!(numbers(&fixture), [30]);
+        assert_eq!(violated_invariants(&fixture), [30]);
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! Both may run at once only if the update order is start-first, if the old task must leave its node and the
 //! two share no writable data, or if the old task's node is down. This is checked when the replacement is
-//! promoted. A replacement that inherits the old task's reservation is promoted when the old task is stopped,
-//! and the agent enforces the order.
+//! promoted, that is, allowed to start. A replacement that inherits the old task's reservation is promoted
+//! when the old task is stopped, and the agent enforces the order.
 
 use std::collections::BTreeSet;
 
@@ -58,9 +58,9 @@ fn check_slot(state: &State, service: ServiceId, slot: SlotKey, violations: &mut
         && !replaces(younger, older)
         && !replaces(older, younger)
     {
-        let (one, other) = (older.id, younger.id);
         violations.push(format!(
-            "tasks {one} and {other} both fill slot {slot} of service {service}"
+            "tasks {} and {} both fill slot {slot} of service {service}",
+            older.id, younger.id
         ));
     }
 }
@@ -74,12 +74,12 @@ fn overlapping_predecessor<'a>(transition: &Transition<'a>, younger: &Task) -> O
     let older = state.task(id)?.as_ref();
     // The promotion was decided on the service as it was before the entry.
     let service = transition.before.service(older.plan.service)?;
-    let moves = matches!(reason, Reason::NodeDrained(_) | Reason::NodeUnsuitable(..));
-    let writes = state
+    let is_move = matches!(reason, Reason::NodeDrained(_) | Reason::NodeUnsuitable(..));
+    let has_writable_data = state
         .template_of(younger)
         .is_some_and(|template| writes_data(template));
-    let exclusive = service.settings.mode.is_job() || (moves && writes);
-    if *reason != Reason::Updated && !exclusive {
+    let is_exclusive = service.settings.mode.is_job() || (is_move && has_writable_data);
+    if *reason != Reason::Updated && !is_exclusive {
         return None;
     }
     if younger.plan.inherits_from == Some(id) || order(service) == UpdateOrder::StartFirst {
@@ -91,9 +91,10 @@ fn overlapping_predecessor<'a>(transition: &Transition<'a>, younger: &Task) -> O
     let stop_since = older.plan.stop_since;
     let within_timeout =
         stop_since.is_none_or(|stop_since| state.newest_time().ms_since(stop_since) < STOP_TIMEOUT_MS);
-    let for_the_update =
-        exclusive || matches!(older.plan.stop_reason.as_deref(), Some(Reason::Updated) | None);
-    (node_ready && may_run && within_timeout && for_the_update).then_some(older)
+    // In an update, a predecessor that was stopped for another reason does not hold back its replacement.
+    let stop_applies =
+        is_exclusive || matches!(older.plan.stop_reason.as_deref(), Some(Reason::Updated) | None);
+    (node_ready && may_run && within_timeout && stop_applies).then_some(older)
 }
 
 /// Returns the update order in effect. A rollback uses its own order until it completes.

@@ -27,15 +27,16 @@ pub(super) fn check_skew(transition: &Transition<'_>, violations: &mut Vec<Strin
             continue;
         };
         let zone_of = |node: NodeId| Some(label_value(&spread_key, transition.before.node(node)?));
+        // The pairs of slot and zone, before and after the step.
         let [before, after] = [transition.before, transition.after].map(|state| {
-            let slot_nodes = slot_nodes(state, tasks[0].plan.service).into_iter();
-            let slot_nodes = slot_nodes.filter_map(|(slot, node)| Some((slot, zone_of(node)?)));
-            slot_nodes.collect::<BTreeSet<_>>()
+            let slots = slot_nodes(state, tasks[0].plan.service).into_iter();
+            let slot_zones = slots.filter_map(|(slot, node)| Some((slot, zone_of(node)?)));
+            slot_zones.collect::<BTreeSet<_>>()
         });
         // A task that counted when the last task was placed may have moved later in the step.
         let combined = &before | &after;
-        let count = |slot_nodes: &BTreeSet<(SlotKey, &str)>, wanted: &str| {
-            slot_nodes.iter().filter(|(_, value)| *value == wanted).count() as u64
+        let count = |slot_zones: &BTreeSet<(SlotKey, &str)>, zone: &str| {
+            slot_zones.iter().filter(|(_, value)| *value == zone).count() as u64
         };
         let nodes = transition.before.nodes();
         let eligible = nodes.filter(|node| is_eligible(template, node));
@@ -63,10 +64,10 @@ pub(super) fn check_even(transition: &Transition<'_>, violations: &mut Vec<Strin
             continue;
         }
         let service = tasks[0].plan.service;
-        let level = template.placement.spread.first();
-        let level = level.and_then(|text| constraint::parse_spread(text).ok());
-        let domain = |node: &Node| match &level {
-            Some(level) => label_value(level, node).to_owned(),
+        let spread_key = template.placement.spread.first();
+        let spread_key = spread_key.and_then(|text| constraint::parse_spread(text).ok());
+        let domain = |node: &Node| match &spread_key {
+            Some(spread_key) => label_value(spread_key, node).to_owned(),
             None => node.id.to_string(),
         };
         let unreplaced_counts = unreplaced_counts(after, service);

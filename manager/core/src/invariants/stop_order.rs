@@ -26,7 +26,7 @@ use crate::state::predicates::node_of;
 /// `stops_first` allows it.
 pub(super) fn check_surge(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for task in stopped_running_tasks(transition) {
-        let moves = match task.plan.stop_reason.as_deref() {
+        let is_move = match task.plan.stop_reason.as_deref() {
             Some(Reason::NodeDrained(_) | Reason::NodeUnsuitable(..) | Reason::Rebalanced(_)) => {
                 matches!(task.plan.slot, SlotKey::Number(_))
             }
@@ -35,7 +35,7 @@ pub(super) fn check_surge(transition: &Transition<'_>, violations: &mut Vec<Stri
         };
         let mut others = transition.before.tasks_of_slot(task.plan.service, task.plan.slot);
         let another_runs = others.any(|other| other.id != task.id && is_running(other));
-        if moves && !another_runs && !stops_first(transition.before, task) {
+        if is_move && !another_runs && !stops_first(transition.before, task) {
             violations.push(format!(
                 "running task {} was stopped before another task of its slot was running",
                 task.id
@@ -64,13 +64,13 @@ fn stops_first(state: &State, task: &Task) -> bool {
 pub(super) fn check_scale_down(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for task in stopped_running_tasks(transition) {
         let service = transition.after.service(task.plan.service);
-        let scaled = task.plan.stop_reason.as_deref() == Some(&Reason::ScaledDown)
+        let is_scaled_down = task.plan.stop_reason.as_deref() == Some(&Reason::ScaledDown)
             && is_on_eligible_node(transition.before, task);
-        let Some(service) = service.filter(|_| scaled) else {
+        let Some(service) = service.filter(|_| is_scaled_down) else {
             continue;
         };
-        let idle = |(_, tasks): &(SlotKey, Vec<&Arc<Task>>)| !tasks.iter().any(|task| is_running(task));
-        let mut idle = slots(transition.after, service).into_iter().filter(idle);
+        let is_idle = |(_, tasks): &(SlotKey, Vec<&Arc<Task>>)| !tasks.iter().any(|task| is_running(task));
+        let mut idle = slots(transition.after, service).into_iter().filter(is_idle);
         // A slot that this step also stops, for example for an update, was still running when the leader
         // chose.
         let was_idle = |slot: SlotKey| {
@@ -100,9 +100,10 @@ pub(super) fn check_update_order(transition: &Transition<'_>, violations: &mut V
         let Some(service) = after.service(task.plan.service).filter(applies) else {
             continue;
         };
-        let waits =
-            |tasks: &Vec<&Arc<Task>>| matches!(tasks[..], [alone] if is_replaceable(before, service, alone));
-        let idle = slots(after, service).into_iter().find(|(_, tasks)| waits(tasks));
+        let awaits_update = |tasks: &Vec<&Arc<Task>>| matches!(tasks[..], [only_task] if is_replaceable(before, service, only_task));
+        let idle = slots(after, service)
+            .into_iter()
+            .find(|(_, tasks)| awaits_update(tasks));
         if let Some((slot, _)) = idle.filter(|_| !failed_in_rollout(before, service, task.plan.slot)) {
             violations.push(format!(
                 "the update replaced running task {older} before idle slot {slot}"
@@ -133,8 +134,8 @@ fn is_running(task: &Task) -> bool {
 /// Returns the tasks that should run, grouped by slot.
 fn slots<'a>(state: &'a State, service: &Service) -> BTreeMap<SlotKey, Vec<&'a Arc<Task>>> {
     let mut slots = BTreeMap::<SlotKey, Vec<&'a Arc<Task>>>::new();
-    let wanted = state.tasks_of_service(service.id);
-    for task in wanted.filter(|task| task.plan.desired.wants_to_run()) {
+    let tasks = state.tasks_of_service(service.id);
+    for task in tasks.filter(|task| task.plan.desired.wants_to_run()) {
         slots.entry(task.plan.slot).or_default().push(task);
     }
     slots
@@ -143,8 +144,10 @@ fn slots<'a>(state: &'a State, service: &Service) -> BTreeMap<SlotKey, Vec<&'a A
 /// Returns whether the task's node is ready and active, is not being removed, and meets the task's
 /// constraints.
 fn is_on_eligible_node(state: &State, task: &Task) -> bool {
-    let both = node_of(state, task).zip(state.template_of(task));
-    both.is_some_and(|(node, template)| is_available(node) && meets_constraints(template, node))
+    let (Some(node), Some(template)) = (node_of(state, task), state.template_of(task)) else {
+        return false;
+    };
+    is_available(node) && meets_constraints(template, node)
 }
 
 /// Returns whether `task` is outdated and not running, but has no other problem and could be replaced
@@ -154,9 +157,9 @@ fn is_replaceable(state: &State, service: &Service, task: &Task) -> bool {
     let starting = !task.status.state.is_terminal() && !is_running(task);
     // A task that an earlier update stopped blocks the slot until it is terminal.
     let mut others = state.tasks_of_slot(service.id, task.plan.slot);
-    let alone = !others.any(|other| other.id != task.id && !other.status.state.is_terminal());
+    let is_only_task = !others.any(|other| other.id != task.id && !other.status.state.is_terminal());
     // A slot that was running falls back to its old revision if the new one cannot be placed.
-    let ran = |id| {
+    let has_run = |id| {
         state
             .task(id)
             .is_none_or(|before| before.status.running_since.is_some())
@@ -170,8 +173,8 @@ fn is_replaceable(state: &State, service: &Service, task: &Task) -> bool {
     let falls_back = task
         .plan
         .replaces()
-        .is_some_and(|(before, reason)| *reason != Reason::Updated || (!is_placeable && ran(before)));
-    let waits = outdated && starting && alone && !falls_back;
+        .is_some_and(|(before, reason)| *reason != Reason::Updated || (!is_placeable && has_run(before)));
+    let waits = outdated && starting && is_only_task && !falls_back;
     waits && is_on_eligible_node(state, task) && !failed_in_rollout(state, service, task.plan.slot)
 }
 
@@ -190,7 +193,7 @@ mod tests {
 
     use crate::fixture::Fixture;
 
-    struct Bed {
+    struct Scenario {
         fixture: Fixture,
         node: NodeId,
         web: (ServiceId, RevisionId),
@@ -199,14 +202,14 @@ mod tests {
     }
 
     /// Creates a service with two slots, of which only the first is running.
-    fn bed() -> Bed {
+    fn scenario() -> Scenario {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 2);
         let tasks = [1, 2].map(|slot| fixture.task(web, slot, Some(node), TaskState::Assigned));
         fixture.report(tasks[0], node, TaskState::Running, 1);
         fixture.report(tasks[1], node, TaskState::Ready, 1);
-        Bed {
+        Scenario {
             fixture,
             node,
             web,
@@ -214,8 +217,9 @@ mod tests {
         }
     }
 
-    impl Bed {
-        fn stops(&mut self, slot: usize, reason: Reason) -> Vec<&'static str> {
+    impl Scenario {
+        /// Stops the task in `slot`, and returns the violations.
+        fn stop_task(&mut self, slot: usize, reason: Reason) -> Vec<&'static str> {
             self.fixture.edit_task(self.tasks[slot - 1], |task| {
                 task.plan.desired = DesiredState::Shutdown;
                 task.plan.stop_reason = Some(Box::new(reason));
@@ -223,7 +227,8 @@ mod tests {
             self.fixture.decision_violations()
         }
 
-        fn updates(&mut self, slot: u64, old: TaskId) -> Vec<&'static str> {
+        /// Creates an updated replacement for the task `old` in `slot`, and returns the violations.
+        fn replace_task(&mut self, slot: u64, old: TaskId) -> Vec<&'static str> {
             let new = (
                 self.web.0,
                 self.fixture.state.service(self.web.0).unwrap().revision,
@@ -238,34 +243,34 @@ mod tests {
 
     #[test]
     fn detects_a_drain_that_stops_a_task_too_early() {
-        let mut bed = bed();
-        let (old, node) = (bed.tasks[0], bed.node);
-        let replacement = bed.fixture.task_with(bed.web, 1, Some(node), |task| {
+        let mut scenario = scenario();
+        let (old, node) = (scenario.tasks[0], scenario.node);
+        let replacement = scenario.fixture.task_with(scenario.web, 1, Some(node), |task| {
             task.plan.replaces = Some(Box::new((old, Reason::NodeDrained(node))));
         });
-        let earlier = bed.fixture.state.clone();
-        assert_eq!(bed.stops(1, Reason::NodeDrained(node)), ["surge"]);
-        bed.fixture.state = earlier;
-        bed.fixture.report(replacement, node, TaskState::Running, 1);
-        assert!(bed.stops(1, Reason::NodeDrained(node)).is_empty());
+        let earlier = scenario.fixture.state.clone();
+        assert_eq!(scenario.stop_task(1, Reason::NodeDrained(node)), ["surge"]);
+        scenario.fixture.state = earlier;
+        scenario.fixture.report(replacement, node, TaskState::Running, 1);
+        assert!(scenario.stop_task(1, Reason::NodeDrained(node)).is_empty());
     }
 
     #[test]
     fn detects_a_scale_down_that_keeps_an_idle_slot() {
-        assert_eq!(bed().stops(1, Reason::ScaledDown), ["scale_down"]);
-        assert!(bed().stops(2, Reason::ScaledDown).is_empty());
+        assert_eq!(scenario().stop_task(1, Reason::ScaledDown), ["scale_down"]);
+        assert!(scenario().stop_task(2, Reason::ScaledDown).is_empty());
     }
 
     #[test]
     fn detects_an_update_that_skips_an_idle_slot() {
         for (slot, expected) in [(1, Some("update_order")), (2, None)] {
-            let mut bed = bed();
+            let mut scenario = scenario();
             let mut template = TaskTemplate::default();
             "app:2".clone_into(&mut template.container.image);
-            let new = bed.fixture.revision(bed.web.0, 2, template);
-            bed.fixture.begin_rollout(bed.web.0, new);
-            let old = bed.tasks[slot - 1];
-            assert_eq!(bed.updates(slot as u64, old).first().copied(), expected);
+            let new = scenario.fixture.revision(scenario.web.0, 2, template);
+            scenario.fixture.begin_rollout(scenario.web.0, new);
+            let old = scenario.tasks[slot - 1];
+            assert_eq!(scenario.replace_task(slot as u64, old).first().copied(), expected);
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Invariant 35: a task that receives connections is stopped only after it has drained. No ready node's view
-//! may still route to it, and its open connections must have had the drain period to finish. The last task of
-//! a service is exempt.
+//! Invariant 35: a task that receives connections is stopped only after it has drained. No ready node's
+//! network view may still route to it, and its open connections must have had the drain period to finish. The
+//! last task of a service is exempt.
 //!
 //! This is checked against the state that the leader read.
 
@@ -51,8 +51,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
 
 /// Returns whether a task accepts connections: it has started, and is not stopping, draining or unhealthy.
 fn is_serving(task: &Task) -> bool {
-    let wanted = task.plan.desired.wants_to_run() && task.plan.connection_drain.is_none();
-    wanted
+    let should_serve = task.plan.desired.wants_to_run() && task.plan.connection_drain.is_none();
+    should_serve
         && task.status.running_since.is_some()
         && !task.status.state.is_terminal()
         && task.status.healthy != Some(false)

@@ -17,8 +17,8 @@ pub fn check_untouched(before: &State, after: &State) -> Vec<Violation> {
             (None, Some(new_task)) => messages.push(format!("task {} was created", new_task.id)),
             (Some(old_task), None) => messages.push(format!("task {} was deleted", old_task.id)),
             (Some(old_task), Some(new_task)) => {
-                if let Some(message) = changed_field(old_task, new_task) {
-                    messages.push(format!("{message} of task {} changed", new_task.id));
+                if let Some(field) = changed_field(old_task, new_task) {
+                    messages.push(format!("{field} of task {} changed", new_task.id));
                 }
             }
             (None, None) => {}
@@ -74,8 +74,8 @@ mod tests {
         fixture.task_with(web, 1, Some(node), |new| {
             new.plan.replaces = Some(Box::new((task, Reason::NodeDown(node))));
         });
-        let numbers = check_untouched(&earlier, &fixture.state);
-        let numbers: Vec<u8> = numbers.iter().map(|violation| violation.number).collect();
+        let violations = check_untouched(&earlier, &fixture.state);
+        let numbers: Vec<u8> = violations.iter().map(|violation| violation.number).collect();
         assert_eq!(
             numbers,
             [31, 31],

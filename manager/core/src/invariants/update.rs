@@ -27,11 +27,11 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             ));
         }
     }
-    let begun: BTreeSet<_> = changed_tasks(transition)
+    let updating_services: BTreeSet<_> = changed_tasks(transition)
         .filter(|(before, after)| before.is_none() && is_update(after))
         .map(|(_, after)| after.plan.service)
         .collect();
-    for id in begun {
+    for id in updating_services {
         let Some(service) = transition.after.service(id) else {
             continue;
         };
@@ -84,8 +84,8 @@ fn in_progress(state: &State, service: &Service, rollout: &Rollout) -> BTreeSet<
             && is_active(task)
             && task.status.running_since.is_none()
             && task.meta.created_at >= rollout.started_at
-            && had_run(state, task)
-            && !waits_alone(state, task)
+            && predecessor_had_run(state, task)
+            && !is_unassigned_and_alone(state, task)
             && digest(state, task.plan.revision) == digest(state, rollout.to)
             && node.is_none_or(|node| node.status.state == NodeState::Ready)
             && slot
@@ -106,9 +106,9 @@ fn surplus_slots(state: &State, service: &Service) -> u64 {
     let SchedulingMode::Replicated { replicas } = service.settings.mode else {
         return 0;
     };
-    let live = state.tasks_of_service(service.id);
-    let live = live.filter(|task| task.plan.desired.wants_to_run());
-    let slots: BTreeSet<SlotKey> = live.map(|task| task.plan.slot).collect();
+    let tasks = state.tasks_of_service(service.id);
+    let tasks = tasks.filter(|task| task.plan.desired.wants_to_run());
+    let slots: BTreeSet<SlotKey> = tasks.map(|task| task.plan.slot).collect();
     (slots.len() as u64).saturating_sub(replicas)
 }
 
@@ -121,7 +121,7 @@ fn missed_deadline(state: &State, service: &Service, rollout: &Rollout, task: &T
 
 /// Returns whether the predecessor of `task` had been running, because only then can the replacement reduce
 /// availability. A predecessor that the restart policy did not restart does not count.
-fn had_run(state: &State, task: &Task) -> bool {
+fn predecessor_had_run(state: &State, task: &Task) -> bool {
     let old = task.plan.replaces().and_then(|(old, _)| state.task(old));
     old.is_some_and(|old| {
         let not_restarted = matches!(
@@ -134,7 +134,7 @@ fn had_run(state: &State, task: &Task) -> bool {
 
 /// Returns whether `task` is unassigned and the only non-terminal task of its slot. Such a task does not
 /// block the rollout.
-fn waits_alone(state: &State, task: &Task) -> bool {
+fn is_unassigned_and_alone(state: &State, task: &Task) -> bool {
     let mut others = state.tasks_of_slot(task.plan.service, task.plan.slot);
     task.plan.node.is_none() && others.all(|other| other.id == task.id || other.status.state.is_terminal())
 }

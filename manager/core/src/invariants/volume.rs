@@ -18,7 +18,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         };
         for mount in &template.container.mounts {
             let name = local_volume(&mount.kind);
-            if let Some(holder) = name.and_then(|name| held_elsewhere(transition, task, (name, node))) {
+            if let Some(holder) = name.and_then(|name| other_data_node(transition, task, name, node)) {
                 violations.push(format!(
                     "task {} was placed on node {node} without its volume {}, which is on node {holder}",
                     task.id,
@@ -43,7 +43,7 @@ fn local_volume(mount: &MountKind) -> Option<&str> {
 }
 
 /// Returns another node that holds the data that `task` should have used.
-fn held_elsewhere(transition: &Transition<'_>, task: &Task, (name, node): (&str, NodeId)) -> Option<NodeId> {
+fn other_data_node(transition: &Transition<'_>, task: &Task, name: &str, node: NodeId) -> Option<NodeId> {
     let service = task.plan.service;
     let volumes: Vec<_> = transition.before.volumes_named(name).collect();
     // A volume that the same step creates on this node for another service can be shared, as it could be one
@@ -58,11 +58,13 @@ fn held_elsewhere(transition: &Transition<'_>, task: &Task, (name, node): (&str,
         let mut slots = slots.into_iter().flatten();
         slots.any(|slot| slot.key != task.plan.slot && slot.volume_node == Some(node))
     };
-    let mut own = volumes.iter().filter(|volume| volume.service == service);
-    let unclaimed = own.clone().find(|volume| !belongs_to_other_slot(volume.node));
+    let mut service_volumes = volumes.iter().filter(|volume| volume.service == service);
+    let unclaimed = service_volumes
+        .clone()
+        .find(|volume| !belongs_to_other_slot(volume.node));
     // If the service has volumes of this name, only one that no other slot uses counts. Otherwise, any volume
     // of this name counts.
-    match own.next() {
+    match service_volumes.next() {
         Some(_) => unclaimed.map(|volume| volume.node),
         None => volumes.first().map(|volume| volume.node),
     }
@@ -107,8 +109,10 @@ mod tests {
         let reader = fixture.service_with("reader", SchedulingMode::Replicated { replicas: 2 }, template);
         let id = fixture.ids.volume(fixture.now);
         fixture.put(Volume::new(id, "db", nodes[0], owner));
-        let after_step = [(1, owner, nodes[1]), (2, reader.0, nodes[2])];
-        let violations = after_step.map(|(slot, service, node)| {
+        // Each case places a task of `reader` and creates a volume on its node in one step: first for the
+        // other service, and then for `reader` itself, which would be an empty copy.
+        let cases = [(1, owner, nodes[1]), (2, reader.0, nodes[2])];
+        let violations = cases.map(|(slot, service, node)| {
             let waiting = fixture.task(reader, slot, None, TaskState::Pending);
             let mut task = fixture.get_task(waiting);
             (task.plan.node, task.status.state) = (Some(node), TaskState::Assigned);

@@ -20,7 +20,7 @@ use crate::state::Change;
 use crate::step::ReconcileStep;
 
 /// Returns the nodes that can take a task of `template`, least loaded first.
-fn in_order(nodes: &NodeCache, service: ServiceId, template: &TaskTemplate) -> Vec<NodeId> {
+fn nodes_by_load(nodes: &NodeCache, service: ServiceId, template: &TaskTemplate) -> Vec<NodeId> {
     let request = PlacementRequest::new(service, Digest::of(&[]), template);
     let mut order: Vec<NodeId> = Vec::new();
     loop {
@@ -38,12 +38,13 @@ fn summary(
     service: ServiceId,
     fixture: &Fixture,
 ) -> Vec<(NodeId, [u32; 2], usize, Resources)> {
+    // The digest that the fixture gives to revision 1.
     let digest = Digest::of(&1_u64.to_be_bytes());
     let views = nodes.iter();
     let summary = views.map(|view| {
         let failures = view.failure_penalty(service, digest, fixture.now);
-        let copies = [view.total_replicas(), view.replicas(service)];
-        (view.id(), copies, failures, view.free(None))
+        let replicas = [view.total_replicas(), view.replicas(service)];
+        (view.id(), replicas, failures, view.free(None))
     });
     summary.collect()
 }
@@ -67,7 +68,8 @@ fn run_agents(fixture: &mut Fixture) {
     }
 }
 
-fn fail(fixture: &mut Fixture, nth: usize) {
+/// Reports the `nth` running task as failed, if there is one.
+fn fail_task(fixture: &mut Fixture, nth: usize) {
     let mut running = fixture
         .state
         .tasks()
@@ -114,10 +116,12 @@ fn awaits_acks_while_a_task_drains() {
         });
         fixture.report(task, node, TaskState::Running, 1);
     }
-    let (mut leader, mut seen) = (Leader::new(IdSource::from_seed(5)), Seen::new(fixture.now));
+    let mut leader = Leader::new(IdSource::from_seed(5));
+    let mut seen = Seen::new(fixture.now);
     let session = fixture.ids.session(fixture.now);
     seen.session_opened(node, session, 1, fixture.now);
     assert!(!settle(&mut leader, &mut fixture, &seen).awaits_acks);
+    // Scaling down drains a task, until the node acknowledges the index in a heartbeat.
     fixture.edit_service(web.0, |web| {
         web.settings.mode = SchedulingMode::Replicated { replicas: 1 }
     });
@@ -172,7 +176,7 @@ fn an_unschedulable_empty_slot_does_not_block_an_update() {
     let mut leader = Leader::new(IdSource::from_seed(5));
     run_until_idle(&mut fixture, &mut leader);
     // The failed task's slot stays empty, and the other slot gets the capacity.
-    fail(&mut fixture, 0);
+    fail_task(&mut fixture, 0);
     run_until_idle(&mut fixture, &mut leader);
     "app:2".clone_into(&mut template.container.image);
     let newer = fixture.revision(web, 2, template);
@@ -211,26 +215,28 @@ proptest! {
         fixture.edit_service(web, |web| web.settings.restart.delay_ms = 0);
         let mut leader = Leader::new(IdSource::from_seed(5));
         let seen = Seen::new(fixture.now);
-        for (action, which) in events {
+        for (action, choice) in events {
             match action {
-                0 => fixture.edit_service(web, |web| web.settings.mode = SchedulingMode::Replicated { replicas: which as u64 }),
-                1 | 2 => fail(&mut fixture, which),
-                3 => fixture.edit_node(nodes[which % 3], |node| {
-                    node.plan.availability = if which < 3 { Availability::Drain } else { Availability::Active };
+                0 => fixture.edit_service(web, |web| {
+                    web.settings.mode = SchedulingMode::Replicated { replicas: choice as u64 };
+                }),
+                1 | 2 => fail_task(&mut fixture, choice),
+                3 => fixture.edit_node(nodes[choice % 3], |node| {
+                    node.plan.availability = if choice < 3 { Availability::Drain } else { Availability::Active };
                 }),
                 _ => run_agents(&mut fixture),
             }
             let mut groups = leader.step(&fixture.state, &seen, fixture.now).groups;
-            if which % 3 == 0 && !groups.is_empty() {
+            if choice % 3 == 0 && !groups.is_empty() {
                 // Drop one group to simulate a conflict.
-                groups.remove(which % groups.len());
+                groups.remove(choice % groups.len());
             }
             fixture.groups(groups);
             leader.mark_changes(&fixture.state);
             let fresh = NodeCache::new(&fixture.state);
             prop_assert_eq!(summary(&leader.nodes, web, &fixture), summary(&fresh, web, &fixture));
             for template in [&template, &TaskTemplate::default()] {
-                prop_assert_eq!(in_order(&leader.nodes, web, template), in_order(&fresh, web, template));
+                prop_assert_eq!(nodes_by_load(&leader.nodes, web, template), nodes_by_load(&fresh, web, template));
             }
         }
     }
@@ -238,7 +244,8 @@ proptest! {
 
 #[test]
 fn nothing_is_scheduled_during_the_pause_after_a_restore() {
-    let (mut fixture, mut leader) = (Fixture::new(), Leader::new(IdSource::from_seed(7)));
+    let mut fixture = Fixture::new();
+    let mut leader = Leader::new(IdSource::from_seed(7));
     let set_paused = |fixture: &mut Fixture, paused| {
         let mut cluster = Cluster::clone(fixture.state.cluster().unwrap());
         let (backup_at, restored_at) = (fixture.now, fixture.now);
@@ -262,7 +269,8 @@ fn nothing_is_scheduled_during_the_pause_after_a_restore() {
 
 #[test]
 fn a_task_is_placed_only_on_an_agent_that_understands_its_spec() {
-    let (mut fixture, mut leader) = (Fixture::new(), Leader::new(IdSource::from_seed(7)));
+    let mut fixture = Fixture::new();
+    let mut leader = Leader::new(IdSource::from_seed(7));
     let node = fixture.node();
     let set_level = |fixture: &mut Fixture, level| {
         let mut status = Box::new(fixture.state.node(node).unwrap().status.clone());
@@ -271,6 +279,7 @@ fn a_task_is_placed_only_on_an_agent_that_understands_its_spec() {
     };
     set_level(&mut fixture, 0);
     let mut template = TaskTemplate::default();
+    // `domain_name` needs an agent of feature level 2, so only the plain service can run at first.
     template.container.engine.domain_name = "example.com".to_owned();
     fixture.service_with("newer", SchedulingMode::default(), template);
     fixture.service("plain", 1);

@@ -1,7 +1,8 @@
 //! Confines a deployer to its stacks.
 //!
-//! The call table decides which methods a role may call. This module decides which objects a deployer may
-//! name in them, by two rules:
+//! A deployer is an operator whose role is limited to the stacks that match its patterns. The API layer
+//! decides which methods a role may call. This module decides which objects a deployer may name in them, by
+//! two rules:
 //!
 //! 1. Every object has an owner: its stack, or the stack whose name is its prefix (see `owner`). A deployer
 //!    may manage an object only if the owner matches its stack patterns.
@@ -110,7 +111,7 @@ impl<'a> Permissions<'a> {
             .rollout
             .as_ref()
             .filter(|rollout| rollout.state != RolloutState::Completed);
-        // A failed update rolls back to one of the older two.
+        // A failed update rolls back to the good revision, or to the one that the rollout started from.
         let revisions = [
             Some(service.revision),
             service.good_revision,
@@ -120,7 +121,7 @@ impl<'a> Permissions<'a> {
             .into_iter()
             .flatten()
             .filter_map(|id| self.object(&ObjectKey::Revision(id)));
-        let mut needs = needs::of_ingress_ports(service);
+        let mut needs = needs::for_ingress_ports(service);
         for revision in revisions {
             if let Object::Revision(revision) = revision {
                 needs.extend(self.needs_of(service, &revision.template));
@@ -174,11 +175,12 @@ impl<'a> Permissions<'a> {
                 "lacks the image id that `stack deploy --ship` appends to the tag",
             ));
         }
-        let is_user = |revision: &Revision| images_of(&revision.template).any(|used| tag_of(used) == tag);
-        let is_own = |revision: &Revision| {
+        let uses_tag = |revision: &Revision| images_of(&revision.template).any(|used| tag_of(used) == tag);
+        let is_managed = |revision: &Revision| {
             let service = self.state.service(revision.service);
             match (service, self.state.stack_retaining(revision.id)) {
                 (Some(service), _) => self.check_exec(service, &revision.template, false).is_ok(),
+                // The service is deleted, but a stack's history retains the revision for a rollback.
                 (None, Some(stack)) => {
                     self.check_managed(&ObjectKey::Stack(stack)).is_ok()
                         && !self.is_protected(&revision.template)
@@ -186,16 +188,13 @@ impl<'a> Permissions<'a> {
                 (None, None) => true,
             }
         };
-        match self
-            .state
-            .revisions()
-            .any(|revision| is_user(revision) && !is_own(revision))
-        {
-            true => Err(denied(
+        let mut revisions = self.state.revisions();
+        if revisions.any(|revision| uses_tag(revision) && !is_managed(revision)) {
+            return Err(denied(
                 "has the tag of a service that this operator may not change",
-            )),
-            false => Ok(()),
+            ));
         }
+        Ok(())
     }
 
     fn check_change(&self, change: &Change) -> Permitted {
@@ -210,6 +209,8 @@ impl<'a> Permissions<'a> {
         }
     }
 
+    /// Checks the write of one object: first the rules for its kind, then its owner and, if it is new, its
+    /// name.
     fn check_put(&self, object: &Object) -> Permitted {
         let key = object.key();
         let mut needs = Vec::new();
@@ -226,9 +227,9 @@ impl<'a> Permissions<'a> {
                 return images_of(&revision.template).try_for_each(|image| self.check_image(image));
             }
             Object::Service(service) => {
-                self.state
-                    .service(service.id)
-                    .map_or(Ok(()), |stored| self.check_service(stored))?;
+                if let Some(stored) = self.state.service(service.id) {
+                    self.check_service(stored)?;
+                }
                 self.check_service(service)?;
             }
             Object::Network(network) => needs.extend(self.needs_of_network(&network.spec)),
@@ -249,15 +250,16 @@ impl<'a> Permissions<'a> {
         self.check_needs(&describe(object), needs)
     }
 
-    /// The leader rolls a failed deploy back with its own rights, so the rollback must not touch host access that the
-    /// operator lacks.
+    /// Checks that an automatic rollback of this deploy would not change a template with host access that the
+    /// operator lacks. The leader performs such a rollback with its own rights.
     fn check_automatic_rollback(&self, stack: &Stack) -> Permitted {
         let may_roll_back = |newest: &&StackRevision| {
             let state = newest.outcome.as_ref().map(|outcome| outcome.state);
             newest.on_failure == StackFailureAction::Rollback && state == Some(DeployState::InProgress)
         };
         let target = last_good(stack).and_then(|number| history::find(stack, number).ok());
-        let Some((newest, target)) = stack.revisions.last().filter(may_roll_back).zip(target) else {
+        let newest = stack.revisions.last().filter(may_roll_back);
+        let (Some(newest), Some(target)) = (newest, target) else {
             return Ok(());
         };
         let template =
@@ -265,6 +267,7 @@ impl<'a> Permissions<'a> {
                 Some(Object::Revision(revision)) => Some(Arc::clone(&revision.template)),
                 _ => None,
             };
+        // For each service that the rollback would change, both the new and the old template count.
         let ids = newest.services.keys().chain(target.services.keys());
         let changed = ids
             .map(|id| [template(newest, id), template(target, id)])
@@ -314,16 +317,17 @@ impl<'a> Permissions<'a> {
     /// Fails with the command that gives the missing grants.
     pub fn check_needs(&self, object: &str, mut needs: Vec<RequiredGrant>) -> Permitted {
         needs.retain(|need| !self.operator.rights.is_granted(&need.grant));
-        needs.sort_by(|one, other| one.description.cmp(&other.description));
+        needs.sort_by(|a, b| a.description.cmp(&b.description));
         needs.dedup();
         if needs.is_empty() {
             return Ok(());
         }
-        let ((what, flags), name) = (RequiredGrant::describe_all(&needs), self.operator.display_name());
+        let (descriptions, flags) = RequiredGrant::describe_all(&needs);
+        let name = self.operator.display_name();
         Err(Denial {
             object: object.to_owned(),
             reason: format!(
-                "{object} uses {what}, which needs the admin role or a grant; an admin can allow it with `shoal \
+                "{object} uses {descriptions}, which needs the admin role or a grant; an admin can allow it with `shoal \
                  operator update {name} {flags}`"
             ),
         })

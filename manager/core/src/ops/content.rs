@@ -27,7 +27,7 @@ pub fn put_new<I: ContentId>(
     (spec, blob_check): (&ContentSpec, BlobCheck),
     stack: Option<StackId>,
 ) -> Result<I, PlanError> {
-    let versions = changed_versions::<I>(group, plan, (&[], spec), blob_check)?;
+    let versions = changed_versions::<I>(group, plan, &[], spec, blob_check)?;
     let id = I::new(plan.ids, plan.now);
     group.put(I::object(Arc::new(Content {
         id,
@@ -47,8 +47,8 @@ pub(crate) fn put_changed<I: ContentId>(
     stored: &Content<I>,
     (spec, blob_check): (&ContentSpec, BlobCheck),
 ) -> Result<ChangeKind, PlanError> {
-    let versions = changed_versions::<I>(group, plan, (&stored.versions, spec), blob_check)?;
-    let is_new = versions != stored.versions;
+    let versions = changed_versions::<I>(group, plan, &stored.versions, spec, blob_check)?;
+    let data_changed = versions != stored.versions;
     let content = Content {
         labels: spec.labels.clone(),
         versions,
@@ -58,7 +58,7 @@ pub(crate) fn put_changed<I: ContentId>(
         return Ok(ChangeKind::Unchanged);
     }
     group.put(I::object(Arc::new(content)));
-    Ok(if is_new {
+    Ok(if data_changed {
         ChangeKind::Updated
     } else {
         ChangeKind::Relabelled

@@ -25,7 +25,9 @@ pub fn create(
             spec.name
         )));
     }
-    if let (true, Some(cluster)) = (spec.is_encrypted(), state.cluster()) {
+    if spec.is_encrypted()
+        && let Some(cluster) = state.cluster()
+    {
         overlay::validate_encrypted(cluster.spec.overlay_subnet, &spec.name)
             .map_err(|error| ErrorKind::FailedPrecondition.error(error.to_string()))?;
     }
@@ -37,17 +39,17 @@ pub fn create(
 }
 
 /// Returns the Compose keys of the fields in which two specs differ.
-pub(crate) fn differences(one: &NetworkSpec, other: &NetworkSpec) -> Vec<&'static str> {
+pub(crate) fn differences(old: &NetworkSpec, new: &NetworkSpec) -> Vec<&'static str> {
     let fields = [
-        ("name", one.name != other.name),
-        ("labels", one.labels != other.labels),
-        ("driver", one.driver != other.driver),
-        ("driver_opts", one.driver_options != other.driver_options),
-        ("internal", one.internal != other.internal),
-        ("attachable", one.attachable != other.attachable),
-        ("subnet", one.subnet != other.subnet),
-        ("gateway", one.gateway != other.gateway),
-        ("enable_ipv6", one.ipv6 != other.ipv6),
+        ("name", old.name != new.name),
+        ("labels", old.labels != new.labels),
+        ("driver", old.driver != new.driver),
+        ("driver_opts", old.driver_options != new.driver_options),
+        ("internal", old.internal != new.internal),
+        ("attachable", old.attachable != new.attachable),
+        ("subnet", old.subnet != new.subnet),
+        ("gateway", old.gateway != new.gateway),
+        ("enable_ipv6", old.ipv6 != new.ipv6),
     ];
     let different = fields.into_iter().filter(|(_, different)| *different);
     different.map(|(name, _)| name).collect()

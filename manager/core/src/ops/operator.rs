@@ -1,4 +1,8 @@
 //! Plans changes to operators: add, update, revoke, and the record of their use.
+//!
+//! An operator is a person or program with a client certificate. A *named* operator is added by an admin and
+//! gets a one-use token. An *unnamed* one is a CLI context that was created with the cluster's shared token,
+//! and is an admin until that shared access is revoked.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,12 +51,12 @@ pub fn add(
     secret: Digest,
 ) -> Result<Group, PlanError> {
     let blank = Operator::new(plan.ids.operator(plan.now), Rights::of(OperatorRole::Viewer));
-    let mut group = insertion(plan.state).ok_or_else(|| {
+    let mut group = insertion_group(plan.state).ok_or_else(|| {
         ErrorKind::LimitExceeded.error(format!(
             "the cluster has reached its limit of {OPERATORS_MAX} operators: revoke the unused ones"
         ))
     })?;
-    let operator = updated(plan, &blank, settings, &mut group)?;
+    let operator = updated_operator(plan, &blank, settings, &mut group)?;
     group.put(with_token(operator, secret, plan.now));
     Ok(group)
 }
@@ -68,7 +72,7 @@ pub fn update(
 ) -> Result<Group, PlanError> {
     require_unrevoked(plan, stored)?;
     let mut group = Group::new();
-    let operator = updated(plan, stored, changes, &mut group)?;
+    let operator = updated_operator(plan, stored, changes, &mut group)?;
     if operator != *stored {
         group.put(operator);
     }
@@ -111,6 +115,7 @@ pub fn revoke(plan: &PlanContext<'_>, stored: &Operator) -> Group {
 /// # Errors
 /// Fails if the group changes an operator or the shared access, and no such admin would remain.
 pub fn keep_an_admin(plan: &PlanContext<'_>, group: &mut Group) -> Result<(), PlanError> {
+    // Looks up the version of an object that the group writes.
     let written = |key: ObjectKey| {
         group.changes.iter().find_map(|change| match change {
             Change::Put(object) if object.key() == key => Some(object.clone()),
@@ -128,7 +133,7 @@ pub fn keep_an_admin(plan: &PlanContext<'_>, group: &mut Group) -> Result<(), Pl
         operator.rights.role == OperatorRole::Admin
             && operator.status(cluster, plan.now) == OperatorStatus::Active
     };
-    let remains = |before: &&Arc<Operator>| match written(ObjectKey::Operator(before.id)) {
+    let remains_admin = |before: &&Arc<Operator>| match written(ObjectKey::Operator(before.id)) {
         Some(Object::Operator(after)) => {
             let expires_sooner = after
                 .expires_at
@@ -137,14 +142,14 @@ pub fn keep_an_admin(plan: &PlanContext<'_>, group: &mut Group) -> Result<(), Pl
         }
         _ => is_admin(before, &cluster),
     };
-    let loses_one = plan
+    let loses_an_admin = plan
         .state
         .operators()
-        .any(|before| is_admin(before, stored) && !remains(&before));
-    if !loses_one && cluster.shared_access_revoked == stored.shared_access_revoked {
+        .any(|before| is_admin(before, stored) && !remains_admin(&before));
+    if !loses_an_admin && cluster.shared_access_revoked == stored.shared_access_revoked {
         return Ok(());
     }
-    let admin = plan.state.operators().find(remains).cloned().ok_or_else(|| {
+    let admin = plan.state.operators().find(remains_admin).cloned().ok_or_else(|| {
         ErrorKind::FailedPrecondition.error(
             "this would leave no admin who can connect: add another admin and use its token first, or run this command \
              as root on a manager's host, without a context"
@@ -166,22 +171,23 @@ pub fn is_use_due(operator: &Operator, now: Timestamp) -> bool {
 /// shared token, and is added to the list. The group is empty if there is nothing to write.
 #[must_use]
 pub fn record_use(state: &State, id: OperatorId, key: Digest, last_use: LastUse) -> Group {
-    let (mut group, mut operator) = match (state.operator(id), insertion(state)) {
+    let (mut group, mut operator) = match (state.operator(id), insertion_group(state)) {
         (Some(stored), _) if is_use_due(stored, last_use.at) => (Group::new(), Operator::clone(stored)),
         (None, Some(group)) => (group, Operator::new(id, Rights::of(OperatorRole::Admin))),
         _ => return Group::new(),
     };
     if operator.name.is_none() {
-        (operator.key, operator.used_shared_token) = (Some(key), true);
+        operator.key = Some(key);
+        operator.used_shared_token = true;
     }
     operator.last_use = Some(last_use);
     group.put(operator);
     group
 }
 
-/// Starts the group for a new operator. At the limit, it deletes the least recently used record that decides
-/// nothing. Returns `None` if there is no such record.
-fn insertion(state: &State) -> Option<Group> {
+/// Starts the group for a new operator. At the limit, the group deletes the least recently used record whose
+/// loss changes no operator's access. Returns `None` if there is no such record.
+fn insertion_group(state: &State) -> Option<Group> {
     let mut group = Group::new();
     if state.operators().count() >= OPERATORS_MAX {
         let is_shared_revoked = state.cluster()?.shared_access_revoked;
@@ -207,7 +213,7 @@ fn with_token(operator: Operator, secret: Digest, created_at: Timestamp) -> Oper
 }
 
 /// Returns `stored` with the changes, and adds the guard for a new name to `group`.
-fn updated(
+fn updated_operator(
     plan: &PlanContext<'_>,
     stored: &Operator,
     changes: &OperatorUpdate,
@@ -221,8 +227,10 @@ fn updated(
                     "operator {name} already exists: choose another name, or give it a new token with `shoal operator token {name}`"
                 )));
             }
-            let (kind, name) = (ObjectKind::Operator, name.clone());
-            group.guard(Guard::NameFree { kind, name });
+            group.guard(Guard::NameFree {
+                kind: ObjectKind::Operator,
+                name: name.clone(),
+            });
         }
         operator.name = Some(name.clone());
     }
@@ -234,6 +242,7 @@ fn updated(
     Ok(operator)
 }
 
+/// Returns `stored` with the changes. A new role starts without stack patterns or grants.
 fn updated_rights(stored: &Rights, changes: &OperatorUpdate) -> Result<Rights, PlanError> {
     let invalid = |message: String| ErrorKind::Invalid.error(message);
     let mut rights = match changes.role {

@@ -3,6 +3,9 @@
 //! Tasks are rebalanced only on an operator's request. The search is greedy and ranks nodes as the scheduler
 //! does, so a moved task is not moved back. It first evens out each service over its preferences and nodes,
 //! then evens out the total number of tasks per node.
+//!
+//! A service's *spread preferences* are node labels, such as zone and then rack, that arrange the nodes in a
+//! tree. A node's *path* is its value for each of these labels, and a *branch* is a prefix of a path.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,14 +78,14 @@ pub fn rebalance(state: &State, now: Timestamp) -> RebalancePlan {
     for task_move in moves_in_progress(state) {
         search.count_move_in_progress(state, task_move);
     }
-    let mut spreads: Vec<MovableTasks<'_>> = state
+    let mut candidates: Vec<MovableTasks<'_>> = state
         .services()
         .filter_map(|service| MovableTasks::for_service(state, service, now))
         .collect();
     // Phase 1: even out the replicas of each service.
-    for spread in &mut spreads {
-        while let Some(task_move) = search.best_for_service(spread) {
-            search.add_move(spread, task_move);
+    for candidate in &mut candidates {
+        while let Some(task_move) = search.best_for_service(candidate) {
+            search.add_move(candidate, task_move);
         }
     }
     // Phase 2: even out the total number of tasks per node. `balanced` holds the nodes with no useful move.
@@ -90,9 +93,9 @@ pub fn rebalance(state: &State, now: Timestamp) -> RebalancePlan {
     let mut balanced = BTreeSet::new();
     let mut moved = false;
     loop {
-        match search.best_from_fullest(&spreads, &mut balanced) {
+        match search.best_from_fullest(&candidates, &mut balanced) {
             Some((index, task_move)) => {
-                search.add_move(&mut spreads[index], task_move);
+                search.add_move(&mut candidates[index], task_move);
                 moved = true;
             }
             None if moved => {
@@ -182,12 +185,12 @@ impl RebalanceSearch {
     }
 
     /// Adds a move to the plan, and removes its task from the service's movable tasks.
-    fn add_move(&mut self, spread: &mut MovableTasks<'_>, task_move: TaskMove) {
-        if let Some(task) = spread.movable.get_mut(&task_move.from).and_then(Vec::pop) {
-            self.apply_move(task, spread.request.template, task_move);
+    fn add_move(&mut self, candidate: &mut MovableTasks<'_>, task_move: TaskMove) {
+        if let Some(task) = candidate.movable.get_mut(&task_move.from).and_then(Vec::pop) {
+            self.apply_move(task, candidate.request.template, task_move);
             self.plan.moves.push(task_move);
         }
-        spread.movable.retain(|_, tasks| !tasks.is_empty());
+        candidate.movable.retain(|_, tasks| !tasks.is_empty());
     }
 
     /// Returns the minimum of a metric over all available nodes.
@@ -200,39 +203,40 @@ impl RebalanceSearch {
     }
 
     /// Returns the move that most improves the spread of one service.
-    fn best_for_service(&mut self, spread: &MovableTasks<'_>) -> Option<TaskMove> {
-        let replicas = |view: &NodeView| view.replicas(spread.service.id);
+    fn best_for_service(&mut self, candidate: &MovableTasks<'_>) -> Option<TaskMove> {
+        let replicas = |view: &NodeView| view.replicas(candidate.service.id);
         let least = self.least(replicas);
         // With preferences, a move can help even if the nodes have equal replica counts.
-        let is_candidate = |view: &&NodeView| !spread.levels.is_empty() || replicas(view) > least + 1;
-        let branches = spread.branches(&self.nodes);
-        let views = spread.movable.keys().filter_map(|id| self.nodes.get(*id));
-        let mut from: Vec<&NodeView> = views.filter(is_candidate).collect();
-        from.sort_by_cached_key(|view| (Reverse(spread.load(&branches, view)), view.id()));
+        let is_source = |view: &&NodeView| !candidate.preferences.is_empty() || replicas(view) > least + 1;
+        let branches = candidate.branches(&self.nodes);
+        let views = candidate.movable.keys().filter_map(|id| self.nodes.get(*id));
+        let mut sources: Vec<&NodeView> = views.filter(is_source).collect();
+        sources.sort_by_cached_key(|view| (Reverse(candidate.load(&branches, view)), view.id()));
         // Nodes with the same label values and replica count are equivalent, so check only one of each.
         let mut seen = BTreeSet::new();
-        from.retain(|view| seen.insert((spread.path(view), replicas(view))));
-        let from: Vec<NodeId> = from.into_iter().map(NodeView::id).collect();
-        from.into_iter()
-            .find_map(|from| self.best_from(spread, from, BalanceGoal::Replicas))
+        sources.retain(|view| seen.insert((candidate.path(view), replicas(view))));
+        let sources: Vec<NodeId> = sources.into_iter().map(NodeView::id).collect();
+        sources
+            .into_iter()
+            .find_map(|from| self.best_from(candidate, from, BalanceGoal::Replicas))
     }
 
     /// Returns the best move from the most loaded node that has one, with the index of its service in
-    /// `spreads`.
+    /// `candidates`.
     fn best_from_fullest(
         &mut self,
-        spreads: &[MovableTasks<'_>],
+        candidates: &[MovableTasks<'_>],
         balanced: &mut BTreeSet<NodeId>,
     ) -> Option<(usize, TaskMove)> {
         let least = self.least(NodeView::total_replicas);
-        let is_candidate =
+        let is_source =
             |view: &&NodeView| view.total_replicas() > least + 1 && !balanced.contains(&view.id());
-        let mut fullest: Vec<&NodeView> = self.nodes.iter().filter(is_candidate).collect();
+        let mut fullest: Vec<&NodeView> = self.nodes.iter().filter(is_source).collect();
         fullest.sort_by_key(|view| (Reverse(view.total_replicas()), view.id()));
         let fullest: Vec<NodeId> = fullest.into_iter().map(NodeView::id).collect();
         for from in fullest {
-            for (index, spread) in spreads.iter().enumerate() {
-                if let Some(task_move) = self.best_from(spread, from, BalanceGoal::NodeLoad) {
+            for (index, candidate) in candidates.iter().enumerate() {
+                if let Some(task_move) = self.best_from(candidate, from, BalanceGoal::NodeLoad) {
                     return Some((index, task_move));
                 }
             }
@@ -242,27 +246,34 @@ impl RebalanceSearch {
     }
 
     /// Returns the best move for one of the service's tasks on the node `from`.
-    fn best_from(&mut self, spread: &MovableTasks<'_>, from: NodeId, goal: BalanceGoal) -> Option<TaskMove> {
-        let task = spread.movable.get(&from)?.last()?;
+    fn best_from(
+        &mut self,
+        candidate: &MovableTasks<'_>,
+        from: NodeId,
+        goal: BalanceGoal,
+    ) -> Option<TaskMove> {
+        let task = candidate.movable.get(&from)?.last()?;
         if self.limit_reached() {
             return None;
         }
-        let (nodes, source) = (&self.nodes, self.nodes.get(from)?);
+        let nodes = &self.nodes;
+        let source = nodes.get(from)?;
         // Unfinished moves already count at their destinations. Remove this task from its source too.
-        let mut request =
-            PlacementRequest::clone(&spread.request).with_skew(nodes.iter(), &PendingReplacements::default());
+        let mut request = PlacementRequest::clone(&candidate.request)
+            .with_skew(nodes.iter(), &PendingReplacements::default());
         request.remove_replica(&source.node);
-        let branches = spread.branches(nodes);
+        let branches = candidate.branches(nodes);
         let mut best: Option<(Vec<i64>, NodeId)> = None;
         for to in nodes.iter().filter(|to| to.id() != from) {
             self.comparisons += 1;
-            let gain = spread.gain(&branches, source, to);
+            let gain = candidate.gain(&branches, source, to);
             // When spreading a service, total node load only breaks ties between destinations. It does not
             // justify a move.
             let deciding_len = match goal {
                 BalanceGoal::Replicas => gain.len() - 1,
                 BalanceGoal::NodeLoad => gain.len(),
             };
+            // The most significant criterion that changes decides whether the move helps.
             let first_change = gain[..deciding_len].iter().find(|part| **part != 0);
             let helps = first_change.is_some_and(|part| *part > 0);
             let better = best.as_ref().is_none_or(|(best_gain, _)| gain > *best_gain);
@@ -285,7 +296,7 @@ struct MovableTasks<'a> {
     /// The digest of the service's desired template.
     digest: Digest,
     /// The node labels of the service's spread preferences, most significant first.
-    levels: Vec<NodeAttribute>,
+    preferences: Vec<NodeAttribute>,
     /// Tasks by node. The last task of each list is moved first.
     movable: BTreeMap<NodeId, Vec<&'a Arc<Task>>>,
     now: Timestamp,
@@ -297,25 +308,26 @@ impl<'a> MovableTasks<'a> {
         let is_settled = rollout_state(service) == RolloutState::Completed;
         let replicated = matches!(service.settings.mode, SchedulingMode::Replicated { .. });
         let is_live = service.removed_at.is_none() && service.waits_for.is_empty();
-        let scope = ServiceContext::new(state, service).filter(|_| is_settled && replicated && is_live)?;
-        if is_immovable(&scope.desired.template) {
+        let service_ctx =
+            ServiceContext::new(state, service).filter(|_| is_settled && replicated && is_live)?;
+        if is_immovable(&service_ctx.desired.template) {
             return None;
         }
-        let request = scope.request(scope.desired.id)?;
+        let request = service_ctx.request(service_ctx.desired.id)?;
         let mut movable = BTreeMap::<NodeId, Vec<&Arc<Task>>>::new();
         // Tasks arrive in slot order, so high slots move first. The primary of a stateful service tends to
         // have a low slot number.
         for task in state.tasks_of_service(service.id) {
-            if let Some(node) = task.plan.node.filter(|_| may_move(&scope, task)) {
+            if let Some(node) = task.plan.node.filter(|_| may_move(&service_ctx, task)) {
                 movable.entry(node).or_default().push(task);
             }
         }
-        let levels = scope.desired.template.placement.spread.iter();
+        let preferences = service_ctx.desired.template.placement.spread.iter();
         (!movable.is_empty()).then(|| Self {
             service,
             request,
-            digest: scope.desired.digest,
-            levels: levels
+            digest: service_ctx.desired.digest,
+            preferences: preferences
                 .filter_map(|text| constraint::parse_spread(text).ok())
                 .collect(),
             movable,
@@ -326,7 +338,7 @@ impl<'a> MovableTasks<'a> {
     /// Returns the service's replica count for each prefix of preference label values.
     fn branches<'n>(&self, nodes: &'n NodeCache) -> BTreeMap<Vec<&'n str>, u32> {
         let mut branches = BTreeMap::new();
-        for view in nodes.iter().filter(|_| !self.levels.is_empty()) {
+        for view in nodes.iter().filter(|_| !self.preferences.is_empty()) {
             let replicas = view.replicas(self.service.id);
             let path = self.path(view);
             for depth in 1..=path.len() {
@@ -338,18 +350,19 @@ impl<'a> MovableTasks<'a> {
 
     /// Returns the node's value for each spread preference, such as its zone and then its rack.
     fn path<'n>(&self, view: &'n NodeView) -> Vec<&'n str> {
-        self.levels
+        self.preferences
             .iter()
-            .map(|level| label_value(level, &view.node))
+            .map(|preference| label_value(preference, &view.node))
             .collect()
     }
 
     /// Returns the counts that placement minimises for a node, most significant first.
     fn load<'n>(&self, branches: &BTreeMap<Vec<&'n str>, u32>, view: &'n NodeView) -> Vec<u32> {
         let path = self.path(view);
-        let below = (1..=path.len()).map(|depth| branches.get(&path[..depth]).copied().unwrap_or_default());
-        let here = [view.replicas(self.service.id), view.total_replicas()];
-        below.chain(here).collect()
+        let branch_counts =
+            (1..=path.len()).map(|depth| branches.get(&path[..depth]).copied().unwrap_or_default());
+        let node_counts = [view.replicas(self.service.id), view.total_replicas()];
+        branch_counts.chain(node_counts).collect()
     }
 
     /// Returns how much a move improves each placement criterion, most significant first. Positive values are
@@ -362,12 +375,13 @@ impl<'a> MovableTasks<'a> {
     ) -> Vec<i64> {
         let (from_path, to_path) = (self.path(from), self.path(to));
         // Subtract the moved task, so that a move helps only if the counts differ by two or more.
-        let improvement = |here: u32, there: u32| i64::from(here) - 1 - i64::from(there);
+        let improvement =
+            |at_source: u32, at_destination: u32| i64::from(at_source) - 1 - i64::from(at_destination);
         let mut gain = Vec::with_capacity(from_path.len() + 3);
         for depth in 1..=from_path.len() {
             let replicas = |path: &[&'n str]| branches.get(&path[..depth]).copied().unwrap_or_default();
-            let same = from_path[..depth] == to_path[..depth];
-            gain.push(if same {
+            let same_branch = from_path[..depth] == to_path[..depth];
+            gain.push(if same_branch {
                 0
             } else {
                 improvement(replicas(&from_path), replicas(&to_path))
@@ -392,15 +406,16 @@ fn is_immovable(template: &TaskTemplate) -> bool {
 }
 
 /// Returns whether a task is running on a valid node and is not pinned, draining, moving or being replaced.
-fn may_move(scope: &ServiceContext<'_>, task: &Task) -> bool {
-    let runs = task.status.state == TaskState::Running && task.plan.desired == DesiredState::Running;
-    let mut others = scope.state.tasks_of_slot(task.plan.service, task.plan.slot);
-    let alone = !others.any(|other| other.id != task.id && other.plan.desired.wants_to_run());
+fn may_move(service_ctx: &ServiceContext<'_>, task: &Task) -> bool {
+    let is_running = task.status.state == TaskState::Running && task.plan.desired == DesiredState::Running;
+    let mut others = service_ctx.state.tasks_of_slot(task.plan.service, task.plan.slot);
+    let is_only_task = !others.any(|other| other.id != task.id && other.plan.desired.wants_to_run());
     let is_settled = task.plan.connection_drain.is_none() && task.plan.moves_to.is_none();
-    runs && alone
+    is_running
+        && is_only_task
         && is_settled
-        && scope.task_node_state(task).is_valid()
-        && scope.pinning_volume(task).is_none()
+        && service_ctx.task_node_state(task).is_valid()
+        && service_ctx.pinning_volume(task).is_none()
 }
 
 #[cfg(test)]

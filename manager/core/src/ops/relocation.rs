@@ -79,8 +79,8 @@ pub fn begin(
             }
             None => {}
         }
-        for user in services(state, volume) {
-            validate_service(state, user, (volume, volumes), to)
+        for service_and_template in services(state, volume) {
+            validate_service(state, service_and_template, (volume, volumes), to)
                 .map_err(|message| ErrorKind::FailedPrecondition.error(message))?;
         }
         let relocation = Relocation {
@@ -97,7 +97,8 @@ pub fn begin(
 /// Suggests a destination for volumes that leave `from`: the available node where the fewest of `services`
 /// have failing constraints.
 ///
-/// Returns the node's name for use in a command line, and the commands that remove those constraints.
+/// Returns the node's name for use in a command line, and the commands that remove those constraints. The
+/// name is the placeholder `NODE` if no other node is available.
 #[must_use]
 pub fn suggest_destination(state: &State, from: NodeId, services: &[&Service]) -> (String, Vec<String>) {
     let candidates = state
@@ -156,7 +157,7 @@ fn validate_service(
     }
     let others = node_bound(template).flat_map(|name| state.volumes_named(name));
     let mut others = others.filter(|other| other.node == volume.node);
-    match others.find(|other| !moved.iter().any(|listed| listed.id == other.id)) {
+    match others.find(|other| !moved.iter().any(|included| included.id == other.id)) {
         Some(other) => Err(format!(
             "service {service_name} also mounts volume {}: name both volumes, so that they move together",
             other.name
@@ -219,6 +220,7 @@ mod tests {
     use crate::ops::PlanError;
     use crate::state::Group;
 
+    /// A service `db` that runs on `source` with the volume `data`, and an empty node `destination`.
     struct Scenario {
         fixture: Fixture,
         leader: Leader,
@@ -228,7 +230,8 @@ mod tests {
 
     impl Scenario {
         fn new(mode: SchedulingMode, edit: impl FnOnce(&mut TaskTemplate)) -> Self {
-            let (mut fixture, mut leader) = (Fixture::new(), Leader::new(IdSource::from_seed(7)));
+            let mut fixture = Fixture::new();
+            let mut leader = Leader::new(IdSource::from_seed(7));
             let source = fixture.node();
             let mut template = TaskTemplate::default();
             template.container.mounts.push(volume_mount("data"));
@@ -258,6 +261,7 @@ mod tests {
             )
         }
 
+        /// Returns a scenario in which the move has begun and the task has stopped.
         fn copying() -> Self {
             let mut scenario = Self::new(SchedulingMode::default(), |_| {});
             let group = scenario.begin().unwrap();
@@ -270,7 +274,8 @@ mod tests {
     #[test]
     fn tasks_stop_for_the_copy_and_start_on_the_destination() {
         let mut scenario = Scenario::copying();
-        let (volume, fixture) = (scenario.volume(), &mut scenario.fixture);
+        let volume = scenario.volume();
+        let fixture = &mut scenario.fixture;
         assert!(users(&fixture.state, &volume).all(|task| task.status.state.is_terminal()));
         let pending = fixture
             .state

@@ -1,4 +1,5 @@
-//! The grants that a request requires, from a deployer or on the cluster's allow-list.
+//! The grants that a request requires. A grant permits one kind of access, such as a host path. An admin
+//! gives it to a deployer, or adds it to the cluster's allow-list.
 
 use shoal_proto::object::grant::{Grant, GrantKind};
 
@@ -13,8 +14,10 @@ pub struct RequiredGrant {
 
 impl RequiredGrant {
     pub(crate) fn new(description: impl Into<String>, kind: GrantKind, name: &str) -> Self {
-        let (description, grant) = (description.into(), kind.grant(name));
-        Self { description, grant }
+        Self {
+            description: description.into(),
+            grant: kind.grant(name),
+        }
     }
 
     /// Returns the descriptions of `needs`, and the `--allow` flags that permit all of them.

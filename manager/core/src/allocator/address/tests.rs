@@ -27,6 +27,8 @@ fn allocates_round_robin_and_skips_used_addresses() {
     let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/26"));
     let web = fixture.service_on("web", 9, &[network]);
     assert_eq!(next(&fixture, network), Some(1));
+    // Each step gives a task the address `last`, and expects the next free one. A /26 has task addresses 1 to
+    // 31.
     for (last, expected) in [(1, 2), (30, 31), (31, 2), (2, 3)] {
         fixture.now = fixture.now + 1;
         fixture.task_with(web, last.into(), Some(node), |task| {
@@ -95,8 +97,8 @@ fn full_quarantine_drops_the_oldest_entries() {
     }
     let max = quarantine_max(network.subnet.unwrap());
     assert_eq!(max, 8);
-    let left: Vec<_> = network.quarantined.iter().map(|entry| entry.address).collect();
-    assert_eq!(left, (13..=20).map(ip).collect::<Vec<_>>());
+    let remaining: Vec<_> = network.quarantined.iter().map(|entry| entry.address).collect();
+    assert_eq!(remaining, (13..=20).map(ip).collect::<Vec<_>>());
     quarantine(&mut network, ip(21), now + 100, now + 15);
     assert_eq!(
         network.quarantined.len(),

@@ -45,6 +45,8 @@ fn releases_an_idle_block_after_the_quarantine() {
         task.plan.addresses = vec![(id, [10, 1, 0, 7].into())];
     });
     let mut net = network(&fixture, id);
+
+    // The node gets a block for its task.
     let no_new_tasks = |_| false;
     assert!(!is_reconciled(&fixture.state, &net));
     assert_eq!(
@@ -53,6 +55,8 @@ fn releases_an_idle_block_after_the_quarantine() {
     );
     assert!(is_reconciled(&fixture.state, &net));
     assert_eq!(net.gateway_of(node), Some([10, 1, 0, 128].into()));
+
+    // The task ends, so the block becomes idle. A second pass changes nothing.
     fixture.report(task, node, TaskState::Failed, 1);
     assert!(!is_reconciled(&fixture.state, &net));
     let until = fixture.now + QUARANTINE_MS;
@@ -63,11 +67,15 @@ fn releases_an_idle_block_after_the_quarantine() {
         );
         assert_eq!(net.blocks[&node].idle_since, Some(fixture.now));
     }
+
+    // A new task clears the idle mark.
     assert_eq!(
         reconcile(&fixture.state, &mut net, |_| true, fixture.now),
         Ok(None)
     );
     assert_eq!(net.blocks[&node].idle_since, None);
+
+    // The block becomes idle again, and is released when the quarantine ends.
     reconcile(&fixture.state, &mut net, no_new_tasks, fixture.now).unwrap();
     assert_eq!(reconcile(&fixture.state, &mut net, no_new_tasks, until), Ok(None));
     assert!(net.blocks.is_empty());

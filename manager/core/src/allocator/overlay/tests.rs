@@ -7,6 +7,7 @@ use super::{OverlayNumber, allocate, size, validate_subnet};
 use crate::fixture::Fixture;
 use crate::state::{Change, ObjectKey};
 
+/// Allocates an overlay number for `node` and returns it.
 fn number(fixture: &mut Fixture, node: NodeId) -> u16 {
     let group = allocate(&fixture.state, &BTreeSet::from([node])).unwrap();
     let applied = fixture.groups(vec![group]);
@@ -22,10 +23,10 @@ fn does_not_reuse_the_number_of_a_removed_node_at_once() {
     assert_eq!(number(&mut fixture, nodes[0]), 1);
     assert_eq!(number(&mut fixture, nodes[1]), 2);
     fixture.change(Change::Delete(ObjectKey::Node(nodes[1])));
-    let again = fixture.node();
-    assert_eq!(number(&mut fixture, again), 3);
+    let new_node = fixture.node();
+    assert_eq!(number(&mut fixture, new_node), 3);
     assert!(
-        allocate(&fixture.state, &BTreeSet::from([again]))
+        allocate(&fixture.state, &BTreeSet::from([new_node]))
             .unwrap()
             .is_empty()
     );

@@ -66,6 +66,8 @@ fn task_group_is_guarded_by_the_network_version() {
     let mut fixture = Fixture::new();
     let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/26"));
     let web = fixture.service_on("web", 2, &[network]);
+    // Places a task and returns the result of its group. `drop_network_group` omits the write of the network,
+    // as if that had hit a conflict.
     let place = |fixture: &mut Fixture, slot: u64, drop_network_group: bool| {
         let mut pools = AddressPools::default();
         let addresses = pools.allocate((&fixture.state, fixture.now), &BTreeSet::from([network]), node);
@@ -85,7 +87,7 @@ fn task_group_is_guarded_by_the_network_version() {
     assert!(place(&mut fixture, 1, true).is_err(), "without the node's block");
     assert!(place(&mut fixture, 2, false).is_ok());
     assert!(place(&mut fixture, 3, true).is_ok(), "the node has its block");
-    let gateways: Vec<NodeId> = fixture
+    let block_holders: Vec<NodeId> = fixture
         .state
         .network(network)
         .unwrap()
@@ -93,5 +95,5 @@ fn task_group_is_guarded_by_the_network_version() {
         .keys()
         .copied()
         .collect();
-    assert_eq!(gateways, [node]);
+    assert_eq!(block_holders, [node]);
 }

@@ -3,6 +3,7 @@ use shoal_proto::object::service::{HostPort, IngressPort, Protocol, SchedulingMo
 use super::{AUTOMATIC_FIRST, PortError, allocate, validate_host_mode};
 use crate::fixture::Fixture;
 
+/// Builds a TCP ingress port. A `published_port` of 0 requests an automatic one.
 fn port(published_port: u16, container_port: u16) -> IngressPort {
     IngressPort {
         name: String::new(),
@@ -45,8 +46,8 @@ fn an_automatic_port_stays_when_the_service_changes() {
 fn keeps_several_automatic_ports_for_one_container_port() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
-    let [requested, before] =
-        [[8080, 0, 0], [8080, 30_007, 30_009]].map(|all| all.map(|number| port(number, 80)));
+    let requested = [8080, 0, 0].map(|number| port(number, 80));
+    let before = [8080, 30_007, 30_009].map(|number| port(number, 80));
     assert_eq!(
         allocate(&fixture.state, web, &requested, &before).unwrap(),
         before
@@ -68,9 +69,9 @@ fn a_port_of_another_service_is_refused_with_its_name() {
 fn rejects_a_duplicate_port_only_for_the_same_protocol() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
-    let twice = allocate(&fixture.state, web, &[port(80, 80), port(80, 81)], &[]);
+    let result = allocate(&fixture.state, web, &[port(80, 80), port(80, 81)], &[]);
     assert_eq!(
-        twice,
+        result,
         Err(PortError::Duplicate {
             port: 80,
             protocol: Protocol::Tcp
@@ -135,27 +136,30 @@ fn rejects_a_conflict_between_ingress_and_host_mode() {
         "port 8080/tcp is already published on every node by service web: ingress and host mode cannot \
          share a port; choose another port"
     );
-    let none = TaskTemplate::default();
-    let error = validate_host_mode(state, web, &[port(53, 53)], &none).unwrap_err();
+    let no_host_ports = TaskTemplate::default();
+    let error = validate_host_mode(state, web, &[port(53, 53)], &no_host_ports).unwrap_err();
     assert!(
         error.to_string().contains("in host mode by service dns"),
         "{error}"
     );
     // No conflict: a different port, a different address, the same service, or two host-mode ports.
-    assert_eq!(validate_host_mode(state, web, &[port(54, 53)], &none), Ok(()));
-    let elsewhere = IngressPort {
+    assert_eq!(
+        validate_host_mode(state, web, &[port(54, 53)], &no_host_ports),
+        Ok(())
+    );
+    let other_address = IngressPort {
         host_ip: Some("10.0.0.2".parse().expect("an address")),
         ..port(53, 53)
     };
     assert_eq!(
-        validate_host_mode(state, web, std::slice::from_ref(&elsewhere), &none),
+        validate_host_mode(state, web, std::slice::from_ref(&other_address), &no_host_ports),
         Ok(())
     );
     let wildcard = IngressPort {
         host_ip: Some("0.0.0.0".parse().expect("an address")),
-        ..elsewhere
+        ..other_address
     };
-    assert!(validate_host_mode(state, web, &[wildcard], &none).is_err());
+    assert!(validate_host_mode(state, web, &[wildcard], &no_host_ports).is_err());
     assert_eq!(
         validate_host_mode(state, web, &[port(8080, 80)], &in_host_mode(8080, None)),
         Ok(())

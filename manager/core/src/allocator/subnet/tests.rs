@@ -12,7 +12,9 @@ fn spec(subnet: &str) -> NetworkSpec {
     }
 }
 
-fn chosen(fixture: &Fixture, subnet: &str) -> String {
+/// Returns the subnet that a new network would get, or the error message. An empty `subnet` requests an
+/// automatic one.
+fn try_allocate(fixture: &Fixture, subnet: &str) -> String {
     match allocate(&fixture.state, &spec(subnet)) {
         Ok(subnet) => subnet.to_string(),
         Err(error) => error.to_string(),
@@ -26,7 +28,7 @@ fn set_pool(fixture: &mut Fixture, pool: &str, prefix: u8) {
     fixture.put(cluster);
 }
 
-fn route(fixture: &mut Fixture, route: &str) {
+fn add_node_with_route(fixture: &mut Fixture, route: &str) {
     let node = fixture.node();
     let mut changed = shoal_proto::object::node::Node::clone(fixture.state.node(node).unwrap());
     changed.status.version = 2;
@@ -41,7 +43,7 @@ fn route(fixture: &mut Fixture, route: &str) {
 fn allocates_the_subnet_after_the_newest_network() {
     let mut fixture = Fixture::new();
     for expected in ["10.128.0.0/20", "10.128.16.0/20", "10.128.32.0/20"] {
-        assert_eq!(chosen(&fixture, ""), expected);
+        assert_eq!(try_allocate(&fixture, ""), expected);
         fixture.now = fixture.now + 1;
         fixture.network(expected, "");
     }
@@ -51,23 +53,23 @@ fn allocates_the_subnet_after_the_newest_network() {
             group.delete(second);
         })
         .unwrap();
-    assert_eq!(chosen(&fixture, ""), "10.128.48.0/20");
+    assert_eq!(try_allocate(&fixture, ""), "10.128.48.0/20");
 }
 
 #[test]
 fn allocation_skips_networks_routes_and_the_overlay() {
     let mut fixture = Fixture::new();
     set_pool(&mut fixture, "10.254.0.0/15", 16);
-    assert_eq!(chosen(&fixture, ""), "10.254.0.0/16");
+    assert_eq!(try_allocate(&fixture, ""), "10.254.0.0/16");
     set_pool(&mut fixture, "10.1.0.0/24", 26);
-    route(&mut fixture, "10.1.0.0/26");
-    route(&mut fixture, "0.0.0.0/0");
+    add_node_with_route(&mut fixture, "10.1.0.0/26");
+    add_node_with_route(&mut fixture, "0.0.0.0/0");
     for expected in ["10.1.0.64/26", "10.1.0.128/26", "10.1.0.192/26"] {
-        assert_eq!(chosen(&fixture, ""), expected);
+        assert_eq!(try_allocate(&fixture, ""), expected);
         fixture.now = fixture.now + 1;
         fixture.network(expected, "");
     }
-    let error = chosen(&fixture, "");
+    let error = try_allocate(&fixture, "");
     assert!(
         error.contains("no /26 is free in the address pools (10.1.0.0/24) for network new: 3 of 4 are used"),
         "{error}"
@@ -82,8 +84,8 @@ fn allocation_skips_networks_routes_and_the_overlay() {
 fn overlap_error_names_the_conflicting_range() {
     let mut fixture = Fixture::new();
     fixture.network("front", "10.1.0.0/24");
-    route(&mut fixture, "192.168.7.0/24");
-    assert_eq!(chosen(&fixture, "10.2.0.0/24"), "10.2.0.0/24");
+    add_node_with_route(&mut fixture, "192.168.7.0/24");
+    assert_eq!(try_allocate(&fixture, "10.2.0.0/24"), "10.2.0.0/24");
     for (subnet, expected) in [
         ("10.1.0.0/16", "overlaps 10.1.0.0/24 of network front"),
         (
@@ -95,7 +97,7 @@ fn overlap_error_names_the_conflicting_range() {
             "overlaps the route to 192.168.7.0/24 on node n1",
         ),
     ] {
-        let error = chosen(&fixture, subnet);
+        let error = try_allocate(&fixture, subnet);
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -111,7 +113,7 @@ fn rejects_an_invalid_subnet_with_a_hint() {
         ("10.1.0.7/24", "use 10.1.0.0/24"),
         ("fd00::/64", "omit the subnet and pass --ipv6"),
     ] {
-        let error = chosen(&fixture, subnet);
+        let error = try_allocate(&fixture, subnet);
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -119,15 +121,18 @@ fn rejects_an_invalid_subnet_with_a_hint() {
 #[test]
 fn a_gateway_outside_of_the_subnet_is_refused() {
     let fixture = Fixture::new();
-    let with = |subnet: &str, gateway: &str| NetworkSpec {
+    let spec_with = |subnet: &str, gateway: &str| NetworkSpec {
         gateway: gateway.to_owned(),
         ..spec(subnet)
     };
-    assert!(allocate(&fixture.state, &with("10.1.0.0/24", "10.1.0.1")).is_ok());
-    let outside = allocate(&fixture.state, &with("10.1.0.0/24", "10.1.1.1"));
+    assert!(allocate(&fixture.state, &spec_with("10.1.0.0/24", "10.1.0.1")).is_ok());
+    let outside = allocate(&fixture.state, &spec_with("10.1.0.0/24", "10.1.1.1"));
     assert!(matches!(outside, Err(SubnetError::GatewayOutsideSubnet { .. })));
-    let alone = allocate(&fixture.state, &with("", "10.1.1.1"));
-    assert!(matches!(alone, Err(SubnetError::GatewayWithoutSubnet { .. })));
+    let without_subnet = allocate(&fixture.state, &spec_with("", "10.1.1.1"));
+    assert!(matches!(
+        without_subnet,
+        Err(SubnetError::GatewayWithoutSubnet { .. })
+    ));
 }
 
 #[test]
@@ -158,7 +163,7 @@ fn ingress_gets_the_first_subnet_of_the_pool() {
     let network = ingress(fixture.state.cluster_spec()).unwrap();
     assert_eq!(network.subnet.unwrap().to_string(), "10.128.0.0/16");
     fixture.put(network);
-    assert_eq!(chosen(&fixture, ""), "10.129.0.0/20");
+    assert_eq!(try_allocate(&fixture, ""), "10.129.0.0/20");
     set_pool(&mut fixture, "10.1.0.0/24", 26);
     let small = ingress(fixture.state.cluster_spec()).unwrap();
     assert_eq!(small.subnet.unwrap().to_string(), "10.1.0.0/24");

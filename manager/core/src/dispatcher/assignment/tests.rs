@@ -16,7 +16,7 @@ use crate::dispatcher::content::may_fetch;
 use crate::fixture::Fixture;
 
 /// Builds a template with a secret, a network, and an image from a registry for which the cluster has
-/// credentials.
+/// credentials. Also returns the id of the secret's version.
 fn template(fixture: &mut Fixture) -> (TaskTemplate, VersionId) {
     let now = fixture.now;
     let (secret, network) = (fixture.ids.secret(now), fixture.ids.network(now));
@@ -29,15 +29,13 @@ fn template(fixture: &mut Fixture) -> (TaskTemplate, VersionId) {
         created_at: now,
         form: shoal_proto::object::content::ContentForm::Plain,
     };
-    let versions = vec![content];
-    let (name, labels) = ("key".to_owned(), Default::default());
     fixture.put(Secret {
         id: secret,
         meta: Default::default(),
         stack: None,
-        name,
-        labels,
-        versions,
+        name: "key".to_owned(),
+        labels: Default::default(),
+        versions: vec![content],
     });
     let spec = NetworkSpec {
         name: "net".to_owned(),
@@ -58,7 +56,7 @@ fn template(fixture: &mut Fixture) -> (TaskTemplate, VersionId) {
         gid: String::new(),
         mode: 0o400,
     };
-    let used = SecretUse {
+    let secret_use = SecretUse {
         name: "key".to_owned(),
         secret: Some(secret),
         version: Some(version),
@@ -66,7 +64,7 @@ fn template(fixture: &mut Fixture) -> (TaskTemplate, VersionId) {
     };
     let container = ContainerSpec {
         image: "reg.example:5000/web:1".to_owned(),
-        secrets: vec![used],
+        secrets: vec![secret_use],
         ..ContainerSpec::default()
     };
     let networks = vec![TaskNetwork {

@@ -74,9 +74,9 @@ fn lists_new_changed_and_deleted_tasks() {
     let old = assignments_for(&fixture.state, node);
     fixture.edit_task(stopped, |task| task.plan.desired = DesiredState::Shutdown);
     let added = fixture.task(web, 4, Some(node), TaskState::Assigned);
-    let read = fixture.get_task(deleted);
+    let stored = fixture.get_task(deleted);
     let mut group = Group::new();
-    group.delete(read);
+    group.delete(stored);
     fixture.groups(vec![group]);
     let new = assignments_for(&fixture.state, node);
     let diff = AssignmentDiff::between(&old, &new);

@@ -1,3 +1,6 @@
+//! Tests of node failure detection. They use the default settings: a heartbeat every 2 s, a timeout of 6 s,
+//! and a grace period of 30 s for the Docker Engine.
+
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
@@ -93,6 +96,7 @@ fn a_new_leader_grants_every_node_a_fresh_and_longer_deadline() {
 fn a_host_with_an_unreachable_manager_times_out_sooner() {
     let (mut fixture, node, mut seen) = one_node();
     seen.set_unreachable_managers(vec![node]);
+    // The shorter deadline is 2.5 heartbeat periods.
     fixture.now = fixture.now + 4_999;
     assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
     fixture.now = fixture.now + 1;
@@ -103,6 +107,7 @@ fn a_host_with_an_unreachable_manager_times_out_sooner() {
 fn a_new_leader_waits_while_other_agents_keep_arriving() {
     let (mut fixture, node, mut seen) = one_node();
     let (other, session) = (NodeId::new(fixture.now, 7), SessionId::new(fixture.now, 7));
+    // A first session shortly before the deadline of 12 s extends it to two periods from now.
     fixture.now = fixture.now + 11_000;
     seen.session_opened(other, session, 1, fixture.now);
     fixture.now = fixture.now + 3_999;
@@ -163,6 +168,7 @@ fn an_unresponsive_engine_is_down_after_its_grace_period_until_it_responds() {
 fn waits_until_a_new_session_is_committed() {
     let (mut fixture, node, mut seen) = one_node();
     let session = session(&mut fixture);
+    // The stored epoch is still 1.
     seen.session_opened(node, session, 2, fixture.now);
     fixture.now = fixture.now + 100_000;
     assert_eq!(check(&mut fixture, &seen, node), (NodeState::Ready, None));
@@ -218,10 +224,12 @@ proptest! {
         let mut fixture = Fixture::new();
         let (mut seen, mut expected) = (Seen::new(fixture.now), BTreeMap::new());
         for case in cases {
-            // Case 3 is a node that is no longer in the state.
+            // The cases: 0 has no session, 1 has a session that times out, 2 has one that opened a second
+            // later and is still alive, and 3 has a session but is no longer in the state.
             let node = if case == 3 { fixture.ids.node(fixture.now) } else { fixture.node() };
             if case > 0 {
-                let (session, late_ms) = (session(&mut fixture), if case == 1 { 0 } else { 1_000 });
+                let session = session(&mut fixture);
+                let late_ms = if case == 1 { 0 } else { 1_000 };
                 seen.session_opened(node, session, 1, fixture.now + late_ms);
             }
             if case < 3 {
@@ -244,16 +252,19 @@ proptest! {
         let nodes = [(); 3].map(|()| (fixture.node(), session(&mut fixture)));
         let (mut seen, mut cache) = (Seen::new(fixture.now), LivenessCache::default());
         for (kind, node, ms) in steps {
-            let ((node, session), now) = (nodes[node], fixture.now);
+            let (node, session) = nodes[node];
+            let now = fixture.now;
             match kind {
                 0 => seen.session_opened(node, session, 1, now),
                 1 => drop(seen.heartbeat(node, session, 0, now)),
                 2 => drop(seen.set_heartbeat_period(node, session, ms)),
-                3 => drop(seen.set_engine_health(node, session, if ms % 2 == 0 { EngineHealth::Unresponsive } else { EngineHealth::Responsive }, now)),
+                3 if ms % 2 == 0 => drop(seen.set_engine_health(node, session, EngineHealth::Unresponsive, now)),
+                3 => drop(seen.set_engine_health(node, session, EngineHealth::Responsive, now)),
                 4 => seen.set_unreachable_managers(vec![node]),
                 _ => fixture.now = now + ms,
             }
-            let (cached, full) = (cache.decide(&fixture.state, &seen, fixture.now), decide(&fixture.state, &seen, fixture.now));
+            let cached = cache.decide(&fixture.state, &seen, fixture.now);
+            let full = decide(&fixture.state, &seen, fixture.now);
             prop_assert_eq!(&cached.groups, &full.groups);
             prop_assert!(full.wake_at.is_none_or(|due| cached.wake_at.is_some_and(|at| at <= due)));
             fixture.groups(full.groups);

@@ -18,20 +18,25 @@ fn removes_deleted_and_foreign_tasks_and_keeps_assigned_ones() {
     let mut fixture = Fixture::new();
     let (node, other) = (fixture.node(), fixture.node());
     let web = fixture.service("web", 1);
-    let here = fixture.task(web, 1, Some(node), TaskState::Running);
-    let there = fixture.task(web, 2, Some(other), TaskState::Running);
-    let ended = fixture.task(web, 3, Some(node), TaskState::Failed);
-    let read = fixture.get_task(ended);
+    let local_task = fixture.task(web, 1, Some(node), TaskState::Running);
+    let foreign_task = fixture.task(web, 2, Some(other), TaskState::Running);
+    let deleted = fixture.task(web, 3, Some(node), TaskState::Failed);
+    let stored = fixture.get_task(deleted);
     let mut group = Group::new();
-    group.delete(read);
+    group.delete(stored);
     fixture.groups(vec![group]);
-    let decisions = decide(&fixture.state, node, applied(&fixture), &[here, there, ended]);
+    let decisions = decide(
+        &fixture.state,
+        node,
+        applied(&fixture),
+        &[local_task, foreign_task, deleted],
+    );
     assert_eq!(
         decisions,
         [
-            (here, ContainerDecision::Keep),
-            (there, ContainerDecision::Remove),
-            (ended, ContainerDecision::Remove)
+            (local_task, ContainerDecision::Keep),
+            (foreign_task, ContainerDecision::Remove),
+            (deleted, ContainerDecision::Remove)
         ]
     );
 }

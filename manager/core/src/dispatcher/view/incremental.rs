@@ -1,5 +1,8 @@
 //! Incremental updates of a network view. The result equals recomputing the view and diffing it, but the cost
 //! is proportional to the changes.
+//!
+//! A view lists the networks, services and endpoints that one node must reach. The parent module builds whole
+//! views.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +20,8 @@ use crate::state::{Object, State, StateEvent};
 /// must then recompute the view.
 pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<ViewChange> {
     let builder = ViewBuilder::new(state, view.node);
-    let is_own = |event: &&StateEvent| event.object().node() == Some(view.node);
-    if events.iter().any(is_own) && *builder.attached() != attached_networks(view) {
+    let is_local = |event: &&StateEvent| event.object().node() == Some(view.node);
+    if events.iter().any(is_local) && *builder.attached() != attached_networks(view) {
         return None;
     }
     let mut change = ViewChange::empty(view.node);
@@ -41,14 +44,13 @@ pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<
         }
     }
     for id in stale.services {
-        update_service(&builder, view, &mut change, (id, &mut stale.tasks));
+        update_service(&builder, view, &mut change, id, &mut stale.tasks);
     }
     for id in stale.tasks {
-        let task = state.task(id);
-        let service = task.and_then(|task| view.services.get(&task.plan.service));
-        let endpoint = task
-            .zip(service)
-            .and_then(|(task, service)| builder.endpoint(task, service));
+        let endpoint = state.task(id).and_then(|task| {
+            let service = view.services.get(&task.plan.service)?;
+            builder.endpoint(task, service)
+        });
         let mesh = |endpoint: Option<&Endpoint>| endpoint.and_then(|endpoint| endpoint.mesh);
         let (old_mesh, new_mesh) = (mesh(view.endpoints.get(&id)), mesh(endpoint.as_ref()));
         if old_mesh != new_mesh {
@@ -71,11 +73,12 @@ pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<
 
 /// Returns the networks of the node's own tasks, according to `view`.
 fn attached_networks(view: &View) -> BTreeSet<NetworkId> {
-    let own = view
+    let local_endpoints = view
         .endpoints
         .values()
         .filter(|endpoint| endpoint.node == view.node);
-    own.flat_map(|endpoint| endpoint.addresses.keys().copied())
+    local_endpoints
+        .flat_map(|endpoint| endpoint.addresses.keys().copied())
         .collect()
 }
 
@@ -98,13 +101,20 @@ impl StaleViewEntries {
         match event.object() {
             Object::Task(task) => {
                 self.tasks.insert(task.id);
-                let is_active = |object: Option<&Object>| matches!(object, Some(Object::Task(task)) if is_placed_and_active(task));
+                let is_active = |object: Option<&Object>| match object {
+                    Some(Object::Task(task)) => is_placed_and_active(task),
+                    _ => false,
+                };
                 if is_active(event.before()) != is_active(event.after()) {
                     self.task_set_changed.insert(task.plan.service);
                 }
             }
-            Object::Service(service) => drop(self.services.insert(service.id)),
-            Object::Network(network) => drop(self.networks.insert(network.id)),
+            Object::Service(service) => {
+                self.services.insert(service.id);
+            }
+            Object::Network(network) => {
+                self.networks.insert(network.id);
+            }
             Object::Node(node) => {
                 let lost = |object: Option<&Object>| match object {
                     Some(Object::Node(node)) => Some(is_lost(node)),
@@ -126,7 +136,8 @@ fn update_service(
     builder: &ViewBuilder<'_>,
     view: &mut View,
     change: &mut ViewChange,
-    (id, tasks): (ServiceId, &mut BTreeSet<TaskId>),
+    id: ServiceId,
+    tasks: &mut BTreeSet<TaskId>,
 ) {
     let stored = builder
         .state
@@ -136,6 +147,7 @@ fn update_service(
     let publishes = |service: Option<&shoal_proto::net::view::ViewService>| {
         service.map(|service| !service.ports.is_empty())
     };
+    // `None` means that the service is not in the view.
     let (before, after) = (publishes(view.services.get(&id)), publishes(service.as_ref()));
     if before != after {
         let reachable = builder.candidate_tasks(id, before == Some(true) || after == Some(true));

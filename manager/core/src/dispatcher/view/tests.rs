@@ -1,3 +1,6 @@
+//! Tests of a node's network view. Unless a test says otherwise, it inspects the view of the node `here`, and
+//! `there` is a second node.
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -46,11 +49,11 @@ fn task(
     fixture: &mut Fixture,
     web: (ServiceId, shoal_proto::id::RevisionId),
     node: NodeId,
-    on: (NetworkId, u8),
+    (network, last_octet): (NetworkId, u8),
 ) -> TaskId {
-    fixture.task_with(web, on.1.into(), Some(node), |task| {
+    fixture.task_with(web, last_octet.into(), Some(node), |task| {
         task.status.state = TaskState::Running;
-        task.plan.addresses = vec![(on.0, address(on.1))];
+        task.plan.addresses = vec![(network, address(last_octet))];
     })
 }
 
@@ -67,6 +70,7 @@ fn publish(fixture: &mut Fixture, service: ServiceId) {
     });
 }
 
+/// Returns whether the task's endpoint is ready, or `None` if the view has no endpoint for it.
 fn ready(view: &View, task: TaskId) -> Option<bool> {
     let endpoint = view.endpoints.get(&task)?;
     Some(endpoint.state == EndpointState::Ready)
@@ -112,21 +116,21 @@ fn a_service_is_known_on_its_networks_before_it_has_a_task() {
     let mut fixture = Fixture::new();
     let here = node(&mut fixture);
     let net = fixture.network("net", "10.1.0.0/24");
-    let (web, empty, robin) = (
+    let (web, empty, round_robin) = (
         fixture.service_on("web", 1, &[net]),
         fixture.service_on("empty", 1, &[net]),
         fixture.service_on("robin", 1, &[net]),
     );
     fixture.edit_service(empty.0, |empty| empty.addresses = vec![(net, address(9))]);
-    fixture.edit_service(robin.0, |robin| {
-        robin.addresses = vec![(net, address(10))];
-        robin.settings.endpoint = EndpointMode::DnsRoundRobin;
+    fixture.edit_service(round_robin.0, |round_robin| {
+        round_robin.addresses = vec![(net, address(10))];
+        round_robin.settings.endpoint = EndpointMode::DnsRoundRobin;
     });
     task(&mut fixture, web, here, (net, 1));
     let view = view_for(&fixture.state, here);
     assert_eq!(view.services[&empty.0].addresses[&net], address(9));
-    assert!(view.services[&robin.0].addresses.is_empty());
-    for service in [web.0, empty.0, robin.0] {
+    assert!(view.services[&round_robin.0].addresses.is_empty());
+    for service in [web.0, empty.0, round_robin.0] {
         assert_eq!(view.services[&service].aliases[&net], Vec::<String>::new());
     }
 }
@@ -142,38 +146,39 @@ fn an_endpoint_is_ready_while_its_task_runs_on_a_live_node() {
         task.plan.addresses = vec![(net, address(2))];
     });
     let stopping = task(&mut fixture, web, there, (net, 3));
-    let now = |fixture: &Fixture| {
+    let readiness = |fixture: &Fixture| {
         let view = view_for(&fixture.state, here);
         [starting, stopping].map(|task| ready(&view, task))
     };
-    assert_eq!(now(&fixture), [Some(false), Some(true)]);
+    assert_eq!(readiness(&fixture), [Some(false), Some(true)]);
     fixture.report(starting, there, TaskState::Running, 1);
     fixture.edit_task(stopping, |task| task.plan.desired = DesiredState::Shutdown);
-    assert_eq!(now(&fixture), [Some(true), Some(false)]);
+    assert_eq!(readiness(&fixture), [Some(true), Some(false)]);
     status(&mut fixture, there, |node| node.status.state = NodeState::Down);
-    assert_eq!(now(&fixture), [Some(false), Some(false)]);
+    assert_eq!(readiness(&fixture), [Some(false), Some(false)]);
     fixture.report(stopping, there, TaskState::Shutdown, 1);
-    assert_eq!(now(&fixture), [Some(false), None]);
+    assert_eq!(readiness(&fixture), [Some(false), None]);
 }
 
 #[test]
 fn every_view_has_published_endpoints_on_their_default_route_network() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
+    // The default route uses the first network by name that is not internal, which is `b`.
     let inner = fixture.network_with("a-inner", "10.3.0.0/24", |spec| spec.internal = true);
     let (second, first) = (
         fixture.network("c", "10.2.0.0/24"),
         fixture.network("b", "10.1.0.0/24"),
     );
     let web = fixture.service_on("web", 1, &[inner, second, first]);
-    let on = [
+    let addresses = [
         (inner, Ipv4Addr::new(10, 3, 0, 1)),
         (first, address(1)),
         (second, Ipv4Addr::new(10, 2, 0, 1)),
     ];
     let backend = fixture.task_with(web, 1, Some(there), |task| {
         task.status.state = TaskState::Running;
-        task.plan.addresses = on.to_vec();
+        task.plan.addresses = addresses.to_vec();
     });
     assert!(view_for(&fixture.state, here).services.is_empty());
     publish(&mut fixture, web.0);
@@ -206,13 +211,13 @@ fn old_and_new_tasks_serve_published_ports_during_a_network_change() {
     let web = fixture.service_on("web", 2, &[before]);
     publish(&mut fixture, web.0);
     let old = task(&mut fixture, web, there, (before, 1));
-    let use_of = |id| TaskNetwork {
+    let attachment_to = |id| TaskNetwork {
         network: NetworkTarget::Cluster(id),
         aliases: Vec::new(),
         driver_options: Default::default(),
     };
     let template = TaskTemplate {
-        networks: vec![use_of(after)],
+        networks: vec![attachment_to(after)],
         ..TaskTemplate::default()
     };
     let revision = fixture.revision(web.0, 2, template);
@@ -222,7 +227,7 @@ fn old_and_new_tasks_serve_published_ports_during_a_network_change() {
         task.plan.addresses = vec![(after, Ipv4Addr::new(10, 2, 0, 1))];
     });
     let view = view_for(&fixture.state, here);
-    let mesh = |task| view.endpoints.get(&task).and_then(|end| end.mesh);
+    let mesh = |task| view.endpoints.get(&task).and_then(|endpoint| endpoint.mesh);
     assert_eq!((mesh(old), mesh(new)), (Some(before), Some(after)));
     assert_eq!(
         view.networks.keys().copied().collect::<BTreeSet<_>>(),
@@ -313,40 +318,58 @@ fn network_events_affect_only_attached_nodes() {
         fixture.service_on("api", 2, &[other]),
     );
     task(&mut fixture, web, here, (net, 1));
-    let near = task(&mut fixture, web, there, (net, 2));
-    let far = task(&mut fixture, api, there, (other, 3));
+    let task_on_net = task(&mut fixture, web, there, (net, 2));
+    let task_on_other = task(&mut fixture, api, there, (other, 3));
+
+    // Tasks and blocks matter only on the node's own network.
     let stop = |task: TaskId| {
         move |fixture: &mut Fixture| {
             fixture.edit_task(task, |task| task.plan.desired = DesiredState::Shutdown);
         }
     };
-    assert_eq!(effect_on_view(&mut fixture, here, stop(far)), (false, false));
-    assert_eq!(effect_on_view(&mut fixture, here, stop(near)), (true, true));
-    let block = |network: NetworkId| {
+    assert_eq!(
+        effect_on_view(&mut fixture, here, stop(task_on_other)),
+        (false, false)
+    );
+    assert_eq!(
+        effect_on_view(&mut fixture, here, stop(task_on_net)),
+        (true, true)
+    );
+    let allocate_block = |network: NetworkId| {
         move |fixture: &mut Fixture| {
             fixture.edit_network(network, |network| {
                 crate::allocator::block::allocate(network, here).unwrap();
             });
         }
     };
-    assert_eq!(effect_on_view(&mut fixture, here, block(other)), (false, false));
-    assert_eq!(effect_on_view(&mut fixture, here, block(net)), (true, true));
-    let beat = |fixture: &mut Fixture| status(fixture, there, |node| node.status.epoch += 1);
-    assert_eq!(effect_on_view(&mut fixture, here, beat), (false, false));
-    let lost = |fixture: &mut Fixture| {
+    assert_eq!(
+        effect_on_view(&mut fixture, here, allocate_block(other)),
+        (false, false)
+    );
+    assert_eq!(
+        effect_on_view(&mut fixture, here, allocate_block(net)),
+        (true, true)
+    );
+
+    // Another node's new session does not matter, but its failure does.
+    let new_session = |fixture: &mut Fixture| status(fixture, there, |node| node.status.epoch += 1);
+    assert_eq!(effect_on_view(&mut fixture, here, new_session), (false, false));
+    let mark_down = |fixture: &mut Fixture| {
         status(fixture, there, |node| node.status.state = NodeState::Down);
     };
-    assert!(effect_on_view(&mut fixture, here, lost).0);
-    let more = |fixture: &mut Fixture| {
+    assert!(effect_on_view(&mut fixture, here, mark_down).0);
+
+    // A service on another network matters only once it publishes a port.
+    let add_api_task = |fixture: &mut Fixture| {
         task(fixture, api, there, (other, 4));
     };
-    assert_eq!(effect_on_view(&mut fixture, here, more), (false, false));
-    let opens = |fixture: &mut Fixture| publish(fixture, api.0);
-    assert_eq!(effect_on_view(&mut fixture, here, opens), (true, true));
-    let more = |fixture: &mut Fixture| {
+    assert_eq!(effect_on_view(&mut fixture, here, add_api_task), (false, false));
+    let publish_api = |fixture: &mut Fixture| publish(fixture, api.0);
+    assert_eq!(effect_on_view(&mut fixture, here, publish_api), (true, true));
+    let add_api_task = |fixture: &mut Fixture| {
         task(fixture, api, there, (other, 5));
     };
-    assert_eq!(effect_on_view(&mut fixture, here, more), (true, true));
+    assert_eq!(effect_on_view(&mut fixture, here, add_api_task), (true, true));
 }
 
 #[test]
@@ -377,13 +400,13 @@ fn new_ipv6_addresses_change_only_that_peer() {
         before.peers[&there].ipv6, None,
         "the peer's agent reported no IPv6 addresses"
     );
-    let own: BTreeSet<Ipv6Addr> = ["2001:db8::7".parse().unwrap()].into();
+    let addresses: BTreeSet<Ipv6Addr> = ["2001:db8::7".parse().unwrap()].into();
     status(&mut fixture, there, |node| {
         let description = node.status.description.get_or_insert_default();
-        description.ipv6 = Some(own.clone());
+        description.ipv6 = Some(addresses.clone());
     });
     let after = view_for(&fixture.state, here);
-    assert_eq!(after.peers[&there].ipv6, Some(own));
+    assert_eq!(after.peers[&there].ipv6, Some(addresses));
     assert!(before.diff(&after).peers.changed.keys().eq([&there]));
 }
 

@@ -17,21 +17,21 @@ const BRING_BACK: &str = "bring node n1 back (check its host, shoal-agent and Do
 
 /// Creates two nodes and the service `db`, whose volume is on `n1`. That node has been down for 4 minutes.
 fn lost_volume(fixture: &mut Fixture, is_assigned: bool) -> (NodeId, ServiceId, TaskId) {
-    let (home, _other) = (fixture.node(), fixture.node());
+    let (data_node, _other) = (fixture.node(), fixture.node());
     let db = service(fixture, "db", |template| {
         template.container.mounts = vec![volume_mount("data")]
     });
     let volume = IdSource::from_seed(9).volume(fixture.now);
-    fixture.put(Volume::new(volume, "data", home, db.0));
-    fixture.pin_slot(db, 1, home);
+    fixture.put(Volume::new(volume, "data", data_node, db.0));
+    fixture.pin_slot(db, 1, data_node);
     let task = if is_assigned {
-        fixture.task(db, 1, Some(home), TaskState::Running)
+        fixture.task(db, 1, Some(data_node), TaskState::Running)
     } else {
         pending_task(fixture, db)
     };
-    fixture.mark_down(home);
+    fixture.mark_down(data_node);
     fixture.now = fixture.now + 240_000;
-    (home, db.0, task)
+    (data_node, db.0, task)
 }
 
 fn context(fixture: &Fixture) -> ExplainContext<'_> {
@@ -49,7 +49,7 @@ fn descriptions(explanation: &Explanation) -> Vec<&str> {
 #[test]
 fn a_task_on_a_down_node_is_unknown_in_every_explanation() {
     let mut fixture = Fixture::new();
-    let (home, db, task) = lost_volume(&mut fixture, true);
+    let (data_node, db, task) = lost_volume(&mut fixture, true);
     let reason = "its volume data is on node n1, which is down";
     assert_eq!(
         explain_task(&fixture, task).summary,
@@ -57,7 +57,7 @@ fn a_task_on_a_down_node_is_unknown_in_every_explanation() {
     );
     let service = context(&fixture).explain_service(db).unwrap();
     assert_eq!(service.facts, [format!("db has been down for 4 min: {reason}")]);
-    for explanation in [service, context(&fixture).explain_node(home).unwrap()] {
+    for explanation in [service, context(&fixture).explain_node(data_node).unwrap()] {
         let issue = &explanation.issues[0];
         assert_eq!(
             (issue.status.as_str(), issue.reason.as_str()),
@@ -107,7 +107,7 @@ fn a_job_task_on_a_down_node_does_not_count_as_running() {
 fn bringing_the_node_back_is_the_first_fix_for_a_lost_volume() {
     for is_assigned in [true, false] {
         let mut fixture = Fixture::new();
-        let (home, db, task) = lost_volume(&mut fixture, is_assigned);
+        let (data_node, db, task) = lost_volume(&mut fixture, is_assigned);
         let explanation = context(&fixture).explain_service(db).unwrap();
         assert_eq!(
             descriptions(&explanation),
@@ -117,12 +117,12 @@ fn bringing_the_node_back_is_the_first_fix_for_a_lost_volume() {
                  volume ls` shows one"
                     .to_owned(),
                 format!(
-                    "remove node n1 (ID {home}), discard volume data and start db with an empty volume on \
+                    "remove node n1 (ID {data_node}), discard volume data and start db with an empty volume on \
                      another node"
                 ),
             ]
         );
-        let remove_volume = format!("shoal volume rm --force --node {home} data");
+        let remove_volume = format!("shoal volume rm --force --node {data_node} data");
         assert_eq!(
             explanation.fixes[2].commands,
             ["shoal node rm --force n1", &remove_volume]
@@ -134,7 +134,7 @@ fn bringing_the_node_back_is_the_first_fix_for_a_lost_volume() {
 #[test]
 fn an_issue_uses_node_names_and_does_not_repeat_its_state() {
     let mut fixture = Fixture::new();
-    let (home, db, _) = lost_volume(&mut fixture, false);
+    let (data_node, db, _) = lost_volume(&mut fixture, false);
     fixture.settle(&mut crate::leader::Leader::new(IdSource::from_seed(2)));
     let issues = context(&fixture).explain_service(db).unwrap().issues;
     assert_eq!(issues[0].status, "pending");
@@ -143,7 +143,7 @@ fn an_issue_uses_node_names_and_does_not_repeat_its_state() {
         "no suitable node (1 node is not ready; volume data is on node n1)"
     );
     let cause = Cause {
-        actor: Actor::Node(home),
+        actor: Actor::Node(data_node),
         action: "session".to_owned(),
     };
     assert_eq!(text::cause(&fixture.state, &cause).unwrap(), "session by node n1");

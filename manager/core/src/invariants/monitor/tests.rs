@@ -10,7 +10,7 @@ use shoal_proto::object::update::RolloutState;
 use crate::fixture::Fixture;
 
 /// A service with a running rollout, and the task that the rollout created.
-struct Bed {
+struct Scenario {
     fixture: Fixture,
     node: NodeId,
     web: (ServiceId, RevisionId),
@@ -19,7 +19,7 @@ struct Bed {
 
 const MONITOR_MS: u64 = 5_000;
 
-fn bed() -> Bed {
+fn scenario() -> Scenario {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     fixture.now = fixture.now + 60_000;
@@ -35,7 +35,7 @@ fn bed() -> Bed {
         task.plan.replaces = Some(Box::new((old, Reason::Updated)));
     });
     assert!(fixture.violations().is_empty());
-    Bed {
+    Scenario {
         fixture,
         node,
         web: (web.0, new),
@@ -43,7 +43,8 @@ fn bed() -> Bed {
     }
 }
 
-impl Bed {
+impl Scenario {
+    /// Marks the rollout as completed, and returns the violations.
     fn complete_rollout(&mut self) -> Vec<&'static str> {
         let now = self.fixture.now;
         self.fixture.edit_service(self.web.0, |web| {
@@ -54,6 +55,7 @@ impl Bed {
         self.fixture.violations()
     }
 
+    /// Marks the new revision as good, and returns the violations.
     fn mark_good(&mut self) -> Vec<&'static str> {
         let revision = self.web.1;
         self.fixture
@@ -61,9 +63,9 @@ impl Bed {
         self.fixture.violations()
     }
 
-    /// Fails the task after it has run for `ran_ms` and stops it. Counts the failure against the update if
-    /// `counts` is `Some`.
-    fn fail_after(&mut self, ran_ms: u64, counts: Option<()>) -> Vec<&'static str> {
+    /// Fails the task after it has run for `ran_ms` and stops it. If `is_counted`, records the failure
+    /// against the update. Returns the violations.
+    fn fail_after(&mut self, ran_ms: u64, is_counted: bool) -> Vec<&'static str> {
         self.fixture.report(self.task, self.node, TaskState::Running, 1);
         self.fixture.now = self.fixture.now + ran_ms;
         let now = self.fixture.now;
@@ -87,7 +89,7 @@ impl Bed {
             attempts_total: 1,
             exhausted: None,
             volume_node: None,
-            update_failed_at: counts.map(|()| now),
+            update_failed_at: is_counted.then_some(now),
             crashes: None,
         };
         let result = self.fixture.group(|group| {
@@ -100,44 +102,52 @@ impl Bed {
 
 #[test]
 fn detects_completion_during_the_monitor_period() {
-    let mut bed = bed();
-    bed.fixture.report(bed.task, bed.node, TaskState::Running, 1);
-    bed.fixture.now = bed.fixture.now + (MONITOR_MS - 1);
-    assert_eq!(bed.complete_rollout(), ["monitor"]);
+    let mut scenario = scenario();
+    scenario
+        .fixture
+        .report(scenario.task, scenario.node, TaskState::Running, 1);
+    scenario.fixture.now = scenario.fixture.now + (MONITOR_MS - 1);
+    assert_eq!(scenario.complete_rollout(), ["monitor"]);
 }
 
 #[test]
 fn accepts_completion_after_the_monitor_period() {
-    let mut bed = bed();
-    bed.fixture.report(bed.task, bed.node, TaskState::Running, 1);
-    bed.fixture.now = bed.fixture.now + MONITOR_MS;
-    assert!(bed.complete_rollout().is_empty());
+    let mut scenario = scenario();
+    scenario
+        .fixture
+        .report(scenario.task, scenario.node, TaskState::Running, 1);
+    scenario.fixture.now = scenario.fixture.now + MONITOR_MS;
+    assert!(scenario.complete_rollout().is_empty());
 }
 
 #[test]
 fn detects_a_good_revision_that_never_ran() {
-    let mut bed = bed();
-    bed.fixture.report(bed.task, bed.node, TaskState::Ready, 1);
-    bed.fixture.now = bed.fixture.now + 10 * MONITOR_MS;
-    assert_eq!(bed.mark_good(), ["monitor"]);
+    let mut scenario = scenario();
+    scenario
+        .fixture
+        .report(scenario.task, scenario.node, TaskState::Ready, 1);
+    scenario.fixture.now = scenario.fixture.now + 10 * MONITOR_MS;
+    assert_eq!(scenario.mark_good(), ["monitor"]);
 }
 
 #[test]
 fn accepts_a_good_revision_after_the_monitor_period() {
-    let mut bed = bed();
-    bed.fixture.report(bed.task, bed.node, TaskState::Running, 1);
-    bed.fixture.now = bed.fixture.now + MONITOR_MS;
-    assert!(bed.mark_good().is_empty());
+    let mut scenario = scenario();
+    scenario
+        .fixture
+        .report(scenario.task, scenario.node, TaskState::Running, 1);
+    scenario.fixture.now = scenario.fixture.now + MONITOR_MS;
+    assert!(scenario.mark_good().is_empty());
 }
 
 #[test]
 fn detects_a_counted_late_failure() {
-    assert_eq!(bed().fail_after(MONITOR_MS + 1, Some(())), ["monitor"]);
-    assert!(bed().fail_after(MONITOR_MS + 1, None).is_empty());
+    assert_eq!(scenario().fail_after(MONITOR_MS + 1, true), ["monitor"]);
+    assert!(scenario().fail_after(MONITOR_MS + 1, false).is_empty());
 }
 
 #[test]
 fn detects_an_uncounted_early_failure() {
-    assert_eq!(bed().fail_after(MONITOR_MS, None), ["monitor"]);
-    assert!(bed().fail_after(MONITOR_MS, Some(())).is_empty());
+    assert_eq!(scenario().fail_after(MONITOR_MS, false), ["monitor"]);
+    assert!(scenario().fail_after(MONITOR_MS, true).is_empty());
 }

@@ -1,5 +1,8 @@
 //! Lists the grants that a service or another object needs: one for each use of the host, of another stack, or
 //! of something that the whole cluster shares.
+//!
+//! A *need* is one such `RequiredGrant`. A function that returns `Option<RequiredGrant>` returns `None` if no
+//! grant is needed.
 
 use shoal_proto::id::{NetworkId, ServiceId};
 use shoal_proto::net::overlay::{ENCRYPTED_PORT, OVERLAY_PORT, WIREGUARD_PORT};
@@ -30,13 +33,16 @@ const CLUSTER_PORTS: [u16; 9] = [
     OVERLAY_PORT,
 ];
 
-pub(super) fn of_ingress_ports(service: &Service) -> Vec<RequiredGrant> {
+pub(super) fn for_ingress_ports(service: &Service) -> Vec<RequiredGrant> {
     let ports = service.settings.ingress_ports.iter();
-    ports.filter_map(|port| of_port(port.published_port)).collect()
+    ports
+        .filter_map(|port| need_for_port(port.published_port))
+        .collect()
 }
 
-/// A published port takes the traffic of any host process on that port, such as sshd.
-fn of_port(port: u16) -> Option<RequiredGrant> {
+/// Returns the need for publishing a system port other than 80 and 443, or one of the cluster's own ports. A
+/// published port takes the traffic of any host process on that port, such as sshd.
+fn need_for_port(port: u16) -> Option<RequiredGrant> {
     let is_system_port = (1..1_024).contains(&port) && ![80, 443].contains(&port);
     let need = || {
         RequiredGrant::new(
@@ -58,10 +64,10 @@ impl Permissions<'_> {
             template
                 .host_ports
                 .iter()
-                .filter_map(|port| of_port(port.published_port)),
+                .filter_map(|port| need_for_port(port.published_port)),
         );
-        let used = used_by(template).filter(|key| *key != ObjectKey::Network(ingress_network()));
-        for object in used.filter_map(|key| self.object(&key)) {
+        let references = used_by(template).filter(|key| *key != ObjectKey::Network(ingress_network()));
+        for object in references.filter_map(|key| self.object(&key)) {
             match self.owner_of(&object) {
                 other if other != owner => needs.extend(need_for(&object, &belonging_to(&other))),
                 _ => needs.extend(self.need_to_share(&object, Some(service.id))),
@@ -73,13 +79,15 @@ impl Permissions<'_> {
             .iter()
             .filter_map(|mount| mount.volume());
         needs.extend(volumes.filter_map(|name| self.need_for_volume(service, &owner, name)));
-        for used in &template.networks {
-            let names = used.aliases.iter().chain(&template.container.hostname);
-            needs.extend(names.filter_map(|name| self.need_for_dns_name(service, used, name)));
+        for attachment in &template.networks {
+            let names = attachment.aliases.iter().chain(&template.container.hostname);
+            needs.extend(names.filter_map(|name| self.need_for_dns_name(service, attachment, name)));
         }
         needs
     }
 
+    /// Returns the needs for a subnet outside the address pools, and for driver options other than encryption
+    /// and MTU.
     pub(super) fn needs_of_network(&self, spec: &NetworkSpec) -> Vec<RequiredGrant> {
         // Every node routes the subnet to the network, so it could capture the traffic to an outside host.
         let is_pooled = |subnet: Subnet| {
@@ -88,8 +96,8 @@ impl Permissions<'_> {
         };
         let mut needs = Vec::new();
         if !spec.subnet.is_empty() && !spec.subnet.parse().is_ok_and(is_pooled) {
-            let what = format!("the subnet {} outside the address pools", spec.subnet);
-            needs.push(RequiredGrant::new(what, GrantKind::Subnet, &spec.subnet));
+            let description = format!("the subnet {} outside the address pools", spec.subnet);
+            needs.push(RequiredGrant::new(description, GrantKind::Subnet, &spec.subnet));
         }
         if spec
             .driver_options
@@ -105,6 +113,7 @@ impl Permissions<'_> {
         needs
     }
 
+    /// Returns the need for using the cluster's credentials, if it has any for the registry of `image`.
     pub(super) fn registry_need(&self, image: &str) -> Option<RequiredGrant> {
         let host = registry_of(image);
         self.object(&ObjectKey::Registry(host.to_owned()))?;
@@ -115,7 +124,7 @@ impl Permissions<'_> {
         ))
     }
 
-    /// A new object's name must not be one that another stack would use.
+    /// Returns the need for giving a new object a name that another stack would use.
     pub(super) fn need_to_name(&self, object: &Object) -> Option<RequiredGrant> {
         let name = name_of(object)?;
         let name_owner = self.owner_of_name(name);
@@ -124,11 +133,11 @@ impl Permissions<'_> {
             Object::Stack(_) => name_owner.is_none() || self.operator.rights.manages(name_owner.as_deref()),
             _ => name_owner == self.owner_of(object),
         };
-        let what = || format!("a name that {}", belonging_to(&name_owner));
-        (!is_free).then(|| RequiredGrant::new(what(), GrantKind::Name, name))
+        let description = || format!("a name that {}", belonging_to(&name_owner));
+        (!is_free).then(|| RequiredGrant::new(description(), GrantKind::Name, name))
     }
 
-    /// A secret or config is out of reach if a service with host access, other than `user`, also uses it.
+    /// Returns the need for a secret or config that a service with host access, other than `user`, also uses.
     pub(super) fn need_to_share(&self, object: &Object, user: Option<ServiceId>) -> Option<RequiredGrant> {
         if !matches!(object, Object::Secret(_) | Object::Config(_)) {
             return None;
@@ -150,13 +159,15 @@ impl Permissions<'_> {
         needs.any(|need| !self.operator.rights.is_granted(&need.grant))
     }
 
-    /// Returns whether a service puts the data of `owner` that it uses out of reach. Whoever can change the files of a
-    /// service with host access, or read its secrets, may gain that access. A service of another stack, such as a
-    /// backup agent, does not lock a stack out of its own data.
+    /// Returns whether the data of `owner` that this service uses needs a grant. An operator who can change
+    /// the files of a service with host access, or read its secrets, may gain that access. A service of
+    /// another stack, such as a backup agent, does not lock a stack out of its own data.
     fn protects(&self, service: &Service, template: &TaskTemplate, owner: &Owner) -> bool {
         (owner.is_none() || self.owner(service.stack, &service.name) == *owner) && self.is_protected(template)
     }
 
+    /// Returns the need for mounting a volume that belongs to another owner or is shared with a service with
+    /// host access. `written` is the volume's name in the template, with its placeholders.
     fn need_for_volume(&self, service: &Service, owner: &Owner, written: &str) -> Option<RequiredGrant> {
         let need = |name: &str, why: &str| {
             Some(RequiredGrant::new(
@@ -172,6 +183,7 @@ impl Permissions<'_> {
         if name_owner != *owner {
             return need(&name, &belonging_to(&name_owner));
         }
+        // The name itself is allowed. Check the other services that may mount the same volume.
         let may_be_equal = |other: &str| matches_pattern(other, &name) || matches_pattern(&name, other);
         let others = self.state.services().filter(|other| other.id != service.id);
         others
@@ -183,8 +195,11 @@ impl Permissions<'_> {
                     .mounts
                     .iter()
                     .filter_map(|mount| mount.volume());
-                volumes
-                    .find(|used| name_pattern(used, &other.name).is_some_and(|used| may_be_equal(&used)))?;
+                if !volumes.any(|volume| {
+                    name_pattern(volume, &other.name).is_some_and(|pattern| may_be_equal(&pattern))
+                }) {
+                    return None;
+                }
                 let other_owner = self.owner(other.stack, &other.name);
                 // A stack may give a volume a name without a prefix, or one that also starts with a longer stack name.
                 let has_claim =
@@ -192,19 +207,22 @@ impl Permissions<'_> {
                 if other_owner != *owner && other_owner.as_ref().is_some_and(has_claim) {
                     return need(&name, &belonging_to(&other_owner));
                 }
-                self.protects(other, template, owner)
-                    .then(|| need(&name, &shared_with(other)))?
+                if self.protects(other, template, owner) {
+                    return need(&name, &shared_with(other));
+                }
+                None
             })
     }
 
-    /// An alias or host name must not capture the lookups of another stack on a network that both use.
+    /// Returns the need for an alias or host name that could capture the lookups of another stack on a
+    /// network that both use. `written` is the name in the template, with its placeholders.
     fn need_for_dns_name(
         &self,
         service: &Service,
-        used: &TaskNetwork,
+        attachment: &TaskNetwork,
         written: &str,
     ) -> Option<RequiredGrant> {
-        let NetworkTarget::Cluster(network) = used.network else {
+        let NetworkTarget::Cluster(network) = attachment.network else {
             return None;
         };
         let owner = self.owner(service.stack, &service.name);
@@ -225,8 +243,8 @@ impl Permissions<'_> {
                 .owner_of_name(&name)
                 .is_some_and(|other| Some(other) != owner)
             || (!is_short_name && foreign_aliases.is_some_and(|aliases| aliases.contains(&name)));
-        let what = || format!("the DNS name {name} on a network that other stacks use");
-        (is_taken || name.contains('.')).then(|| RequiredGrant::new(what(), GrantKind::Name, &name))
+        let description = || format!("the DNS name {name} on a network that other stacks use");
+        (is_taken || name.contains('.')).then(|| RequiredGrant::new(description(), GrantKind::Name, &name))
     }
 
     /// Returns the case-folded aliases of other owners' services on a network, or `None` if it has no such service.
@@ -244,16 +262,19 @@ impl Permissions<'_> {
             .peekable();
         foreign.peek()?;
         let attachments = foreign.flat_map(|revision| &revision.template.networks);
-        let attachments = attachments.filter(|used| used.network == NetworkTarget::Cluster(network));
+        let attachments =
+            attachments.filter(|attachment| attachment.network == NetworkTarget::Cluster(network));
         Some(
             attachments
-                .flat_map(|used| &used.aliases)
+                .flat_map(|attachment| &attachment.aliases)
                 .map(|alias| fold_name(alias))
                 .collect(),
         )
     }
 }
 
+/// Returns the need for using a network, secret or config. `why` completes the phrase "it ..." in the
+/// description.
 fn need_for(object: &Object, why: &str) -> Option<RequiredGrant> {
     let kind = match object {
         Object::Network(_) => GrantKind::Network,

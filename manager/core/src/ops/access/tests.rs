@@ -29,6 +29,7 @@ fn attachment(network: &str, alias: &str) -> TaskNetwork {
     }
 }
 
+/// Returns the template of the stack's first service.
 fn web(spec: &mut StackSpec) -> &mut TaskTemplate {
     &mut spec.services[0].template
 }
@@ -270,12 +271,15 @@ fn an_automatic_rollback_cannot_restore_host_access() {
         spec.services.push(service("shop_agent", image));
         spec.services[2].template.container.privileged = true;
     });
+    // Revision 2 has a privileged service. A rollback to it is harmless while that service is unchanged.
     stacks.fixture.set_outcome(2, DeployState::Converged);
     let update: Edit = |spec| {
         spec.on_failure = Some(StackFailureAction::Rollback);
         web(spec).container.image = "nginx:2".to_owned();
     };
     assert_eq!(stacks.check(update), Ok(()));
+
+    // Once an admin has removed the service, a rollback to revision 2 would recreate it.
     stacks.shop.services.pop();
     stacks.fixture.deploy(&stacks.shop, Prune::Services).unwrap();
     stacks.fixture.set_outcome(3, DeployState::Failed);
@@ -291,17 +295,17 @@ fn an_automatic_rollback_cannot_restore_host_access() {
 fn exec_depends_on_the_template_that_the_task_runs() {
     let stacks = TwoStacks::new();
     let state = &stacks.fixture.state;
-    let (own, foreign) = (
+    let (shop_web, billing_web) = (
         state.service_named("shop_web").unwrap(),
         state.service_named("billing_web").unwrap(),
     );
     let (plain, mut privileged) = (TaskTemplate::default(), TaskTemplate::default());
     privileged.container.privileged = true;
     let permissions = stacks.permissions();
-    assert_eq!(permissions.check_exec(own, &plain, false), Ok(()));
-    assert!(permissions.check_exec(own, &plain, true).is_err());
-    assert!(permissions.check_exec(own, &privileged, false).is_err());
-    assert!(permissions.check_exec(foreign, &plain, false).is_err());
+    assert_eq!(permissions.check_exec(shop_web, &plain, false), Ok(()));
+    assert!(permissions.check_exec(shop_web, &plain, true).is_err());
+    assert!(permissions.check_exec(shop_web, &privileged, false).is_err());
+    assert!(permissions.check_exec(billing_web, &plain, false).is_err());
 }
 
 #[test]

@@ -27,7 +27,8 @@ pub enum BlobCheck {
 pub(super) fn changed_versions<I: ContentId>(
     group: &mut Group,
     plan: &mut PlanContext<'_>,
-    (stored, spec): (&[ContentVersion], &ContentSpec),
+    stored: &[ContentVersion],
+    spec: &ContentSpec,
     blob_check: BlobCheck,
 ) -> Result<Vec<ContentVersion>, PlanError> {
     let mut versions = stored.to_vec();
@@ -91,11 +92,11 @@ fn add_version(state: &State, versions: &mut Vec<ContentVersion>, version: Conte
         return;
     }
     let referenced = referenced_versions(state);
-    let mut left = surplus;
+    let mut to_prune = surplus;
     let newest = versions.last().map(|version| version.id);
     versions.retain(|version| {
-        let prune = left > 0 && Some(version.id) != newest && !referenced.contains(&version.id);
-        left -= usize::from(prune);
+        let prune = to_prune > 0 && Some(version.id) != newest && !referenced.contains(&version.id);
+        to_prune -= usize::from(prune);
         !prune
     });
 }

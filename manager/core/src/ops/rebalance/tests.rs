@@ -11,9 +11,9 @@ use crate::fixture::{Fixture, volume_mount};
 type ServiceAndRevision = (ServiceId, RevisionId);
 
 /// Adds the given number of running tasks to each node.
-fn add_running_tasks(fixture: &mut Fixture, service: ServiceAndRevision, on: &[(NodeId, u64)]) {
+fn add_running_tasks(fixture: &mut Fixture, service: ServiceAndRevision, counts: &[(NodeId, u64)]) {
     let mut slot = fixture.state.tasks_of_service(service.0).count() as u64;
-    for (node, count) in on {
+    for (node, count) in counts {
         for _ in 0..*count {
             slot += 1;
             fixture.task(service, slot, Some(*node), TaskState::Running);
@@ -25,13 +25,16 @@ fn add_running_tasks(fixture: &mut Fixture, service: ServiceAndRevision, on: &[(
 fn counts_after(fixture: &Fixture, moves: &[TaskMove]) -> Vec<u64> {
     let mut counts: BTreeMap<NodeId, u64> = fixture.state.nodes().map(|node| (node.id, 0)).collect();
     for task in fixture.state.tasks() {
-        let to = moves.iter().find(|one| one.task == task.id).map(|one| one.to);
+        let to = moves
+            .iter()
+            .find(|task_move| task_move.task == task.id)
+            .map(|task_move| task_move.to);
         *counts.entry(to.or(task.plan.node).unwrap()).or_default() += 1;
     }
     counts.into_values().collect()
 }
 
-fn planned(fixture: &Fixture) -> Vec<TaskMove> {
+fn planned_moves(fixture: &Fixture) -> Vec<TaskMove> {
     let plan = rebalance(&fixture.state, fixture.now);
     assert!(!plan.truncated);
     plan.moves
@@ -48,12 +51,12 @@ fn a_new_node_gets_its_share_of_each_service_and_nothing_else_moves() {
     let (mut fixture, [a, b, _]) = three_nodes();
     let web = fixture.service("web", 6);
     add_running_tasks(&mut fixture, web, &[(a, 3), (b, 3)]);
-    let moves = planned(&fixture);
+    let moves = planned_moves(&fixture);
     assert_eq!((moves.len(), counts_after(&fixture, &moves)), (2, vec![2, 2, 2]));
     // The highest slots move, because primaries tend to have low numbers.
     let slots = moves
         .iter()
-        .map(|one| fixture.get_task(one.task).plan.slot.to_string());
+        .map(|task_move| fixture.get_task(task_move.task).plan.slot.to_string());
     let expected = ["3", "6"].map(str::to_owned);
     assert_eq!(slots.collect::<BTreeSet<_>>(), BTreeSet::from(expected));
 }
@@ -62,10 +65,10 @@ fn a_new_node_gets_its_share_of_each_service_and_nothing_else_moves() {
 fn spreads_single_replica_services() {
     let (mut fixture, [a, b, c]) = three_nodes();
     for number in 0..7 {
-        let one = fixture.service(&format!("s{number}"), 1);
-        add_running_tasks(&mut fixture, one, &[([a, a, a, a, a, b, c][number], 1)]);
+        let service = fixture.service(&format!("s{number}"), 1);
+        add_running_tasks(&mut fixture, service, &[([a, a, a, a, a, b, c][number], 1)]);
     }
-    let moves = planned(&fixture);
+    let moves = planned_moves(&fixture);
     assert_eq!(moves.len(), 2);
     let mut counts = counts_after(&fixture, &moves);
     counts.sort_unstable();
@@ -79,7 +82,7 @@ fn balanced_cluster_needs_no_moves() {
     add_running_tasks(&mut fixture, web, &[(a, 2), (b, 1), (c, 1)]);
     let db = fixture.service("db", 1);
     add_running_tasks(&mut fixture, db, &[(b, 1)]);
-    assert_eq!(planned(&fixture), []);
+    assert_eq!(planned_moves(&fixture), []);
 }
 
 #[test]
@@ -94,7 +97,7 @@ fn preferences_are_evened_out_before_nodes() {
     template.placement.spread.push("node.labels.rack".into());
     let web = fixture.service_with("web", SchedulingMode::Replicated { replicas: 4 }, template);
     add_running_tasks(&mut fixture, web, &[(a, 2), (b, 2)]);
-    let moves = planned(&fixture);
+    let moves = planned_moves(&fixture);
     assert_eq!(counts_after(&fixture, &moves), [1, 1, 2]);
 }
 
@@ -111,7 +114,7 @@ fn balances_within_a_zone_at_its_skew_limit() {
     template.placement.max_skew = 1;
     let web = fixture.service_with("web", SchedulingMode::Replicated { replicas: 3 }, template);
     add_running_tasks(&mut fixture, web, &[(a, 2), (c, 1)]);
-    let moves = planned(&fixture);
+    let moves = planned_moves(&fixture);
     assert_eq!(counts_after(&fixture, &moves), [1, 1, 1]);
 }
 
@@ -131,13 +134,17 @@ fn skips_pinned_updating_and_starting_tasks() {
     fixture.begin_rollout(web.0, to);
     let mut template = TaskTemplate::default();
     template.container.pull = PullPolicy::Never;
-    let sent = fixture.service_with("sent", SchedulingMode::Replicated { replicas: 3 }, template);
-    add_running_tasks(&mut fixture, sent, &[(a, 3)]);
-    let slow = fixture.service("slow", 3);
+    let never_pulled = fixture.service_with(
+        "never_pulled",
+        SchedulingMode::Replicated { replicas: 3 },
+        template,
+    );
+    add_running_tasks(&mut fixture, never_pulled, &[(a, 3)]);
+    let starting = fixture.service("starting", 3);
     for slot in 1..=3 {
-        fixture.task(slow, slot, Some(a), TaskState::Starting);
+        fixture.task(starting, slot, Some(a), TaskState::Starting);
     }
-    assert_eq!(planned(&fixture), []);
+    assert_eq!(planned_moves(&fixture), []);
 }
 
 #[test]
@@ -151,7 +158,7 @@ fn moves_respect_capacity() {
     big.resources.reservations.memory_bytes = 5 << 30;
     let big = fixture.service_with("big", SchedulingMode::Replicated { replicas: 2 }, big);
     add_running_tasks(&mut fixture, big, &[(b, 1), (c, 1)]);
-    let moves = planned(&fixture);
+    let moves = planned_moves(&fixture);
     assert_eq!(counts_after(&fixture, &moves), [2, 2, 2]);
 }
 
@@ -160,12 +167,12 @@ fn request_sets_the_destination_on_each_task() {
     let (mut fixture, [a, b, _]) = three_nodes();
     let web = fixture.service("web", 4);
     add_running_tasks(&mut fixture, web, &[(a, 2), (b, 2)]);
-    let moves = planned(&fixture);
+    let moves = planned_moves(&fixture);
     let group = request_moves(&fixture.state, &moves);
     fixture.groups(vec![group]);
     assert_eq!(moves.len(), 1);
     assert_eq!(fixture.get_task(moves[0].task).plan.moves_to, Some(moves[0].to));
     assert_eq!(fixture.violations(), [""; 0]);
     // A task that is already moving is not planned again.
-    assert_eq!(planned(&fixture), []);
+    assert_eq!(planned_moves(&fixture), []);
 }

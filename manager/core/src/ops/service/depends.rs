@@ -42,11 +42,11 @@ pub fn validate(state: &State, before: Option<&Service>, spec: &ServiceSpec) -> 
         if !seen.insert(fold_name(&dependency.service)) {
             return Err(DependencyError::Duplicate(dependency.service.clone()));
         }
-        let existing = before
+        let is_existing = before
             .iter()
             .any(|existing| same_name(&existing.service, &dependency.service));
         if dependency.required
-            && !existing
+            && !is_existing
             && !same_name(&dependency.service, name)
             && state.service_named(&dependency.service).is_none()
         {
@@ -68,22 +68,24 @@ pub type DependencyNode<'a> = (&'a str, &'a [Dependency]);
 /// # Errors
 /// Fails if the dependencies form a cycle.
 pub fn topological_order(services: &[DependencyNode<'_>]) -> Result<Vec<usize>, DependencyError> {
-    let mut rest: Vec<usize> = (0..services.len()).collect();
-    let mut order = Vec::with_capacity(rest.len());
-    while !rest.is_empty() {
-        let remaining_names: BTreeSet<String> =
-            rest.iter().map(|index| fold_name(services[*index].0)).collect();
+    let mut remaining: Vec<usize> = (0..services.len()).collect();
+    let mut order = Vec::with_capacity(remaining.len());
+    while !remaining.is_empty() {
+        let remaining_names: BTreeSet<String> = remaining
+            .iter()
+            .map(|index| fold_name(services[*index].0))
+            .collect();
         let is_blocked = |index: &usize| {
-            let mut others = services[*index].1.iter();
-            others.any(|other| remaining_names.contains(&fold_name(&other.service)))
+            let mut dependencies = services[*index].1.iter();
+            dependencies.any(|dependency| remaining_names.contains(&fold_name(&dependency.service)))
         };
-        let (later, ready): (Vec<usize>, Vec<usize>) = rest.into_iter().partition(is_blocked);
+        let (blocked, ready): (Vec<usize>, Vec<usize>) = remaining.into_iter().partition(is_blocked);
         if ready.is_empty() {
-            let waiting: Vec<DependencyNode<'_>> = later.into_iter().map(|index| services[index]).collect();
+            let waiting: Vec<DependencyNode<'_>> = blocked.into_iter().map(|index| services[index]).collect();
             return Err(DependencyError::Cycle(find_cycle(&waiting).join(" → ")));
         }
         order.extend(ready);
-        rest = later;
+        remaining = blocked;
     }
     Ok(order)
 }
@@ -129,8 +131,8 @@ fn contains_dependency(list: &[Dependency], dependency: &Dependency) -> bool {
         .any(|other| same_name(&other.service, &dependency.service))
 }
 
-fn same_name(first: &str, other: &str) -> bool {
-    fold_name(first) == fold_name(other)
+fn same_name(a: &str, b: &str) -> bool {
+    fold_name(a) == fold_name(b)
 }
 
 /// Returns a dependency path from the service `name` back to itself, if one exists.
@@ -155,7 +157,8 @@ fn find_cycle_through(state: &State, name: &str, dependencies: &[Dependency]) ->
     None
 }
 
-/// Returns a cycle among `waiting`, in which every service depends on another.
+/// Returns a cycle among `waiting`, in which every service depends on another. Follows dependencies from the
+/// first service until one repeats.
 fn find_cycle<'a>(waiting: &[DependencyNode<'a>]) -> Vec<&'a str> {
     let mut path: Vec<DependencyNode<'a>> = waiting.iter().copied().take(1).collect();
     while let Some((_, others)) = path.last() {

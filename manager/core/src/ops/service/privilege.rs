@@ -68,16 +68,12 @@ pub(super) fn validate(state: &State, service: &str, template: &TaskTemplate) ->
 ///
 /// # Errors
 /// Fails if the policy does not permit all of it.
-pub fn check_policy(
-    state: &State,
-    service: &str,
-    mut refused: Vec<RequiredGrant>,
-) -> Result<(), ReviseError> {
-    refused.retain(|need| !is_allowed(state, &need.grant));
-    if refused.is_empty() {
+pub fn check_policy(state: &State, service: &str, mut needs: Vec<RequiredGrant>) -> Result<(), ReviseError> {
+    needs.retain(|need| !is_allowed(state, &need.grant));
+    if needs.is_empty() {
         return Ok(());
     }
-    let (keys, flags) = RequiredGrant::describe_all(&refused);
+    let (keys, flags) = RequiredGrant::describe_all(&needs);
     Err(ReviseError::Privileged {
         service: service.to_owned(),
         keys,
@@ -105,6 +101,7 @@ pub(crate) fn host_access(template: &TaskTemplate) -> Vec<RequiredGrant> {
     needs
 }
 
+/// Returns the host access of the Compose keys that are not capabilities, devices or mounts.
 fn host_options(template: &TaskTemplate) -> Vec<RequiredGrant> {
     let (container, engine) = (&template.container, &template.container.engine);
     let is_on_host = template
@@ -124,6 +121,7 @@ fn host_options(template: &TaskTemplate) -> Vec<RequiredGrant> {
                 .all(|key| LOCAL_LOG_OPTIONS.contains(&key.as_str())),
             name => LOCAL_LOG_DRIVERS.contains(&name),
         });
+    // Each row is whether the option is set, its Compose key, and the text that follows the key in messages.
     let options = [
         (container.privileged, "privileged", ": true"),
         (
@@ -150,6 +148,7 @@ fn host_options(template: &TaskTemplate) -> Vec<RequiredGrant> {
         .collect()
 }
 
+/// Returns the host access of a mount, or `None` if it is confined to the container.
 fn mount_access(mount: &Mount) -> Option<RequiredGrant> {
     match &mount.kind {
         MountKind::Bind {
@@ -181,15 +180,16 @@ pub fn existing_volume_access(name: &str, options: &BTreeMap<String, String>) ->
     Some(RequiredGrant { description, ..need })
 }
 
-/// The local driver passes `type`, `device` and `o` to the `mount` system call on the host.
+/// Returns the host access of a local volume with these driver options. The local driver passes `type`,
+/// `device` and `o` to the `mount` system call on the host.
 fn local_volume_access(options: &BTreeMap<String, String>) -> Option<RequiredGrant> {
     if options.is_empty() {
         return None;
     }
     let option = |key: &str| options.get(key).map_or("", String::as_str);
     if option("o").contains("{{") {
-        let what = "mount options with a placeholder";
-        return Some(RequiredGrant::new(what, GrantKind::Option, "privileged"));
+        let description = "mount options with a placeholder";
+        return Some(RequiredGrant::new(description, GrantKind::Option, "privileged"));
     }
     if option("o")
         .split(',')
@@ -204,21 +204,21 @@ fn local_volume_access(options: &BTreeMap<String, String>) -> Option<RequiredGra
             "driver_opts",
         ));
     }
-    let what = format!(
+    let description = format!(
         "a volume of type {} on the device {}",
         option("type"),
         option("device")
     );
-    Some(RequiredGrant::new(what, GrantKind::Option, "privileged"))
+    Some(RequiredGrant::new(description, GrantKind::Option, "privileged"))
 }
 
 fn path_access(path: &str, kind: GrantKind) -> RequiredGrant {
-    let what = format!("volumes: {path}");
+    let description = format!("volumes: {path}");
     // A label can expand to any path, and changes without a new template.
     if path.contains(".Labels") || !path.starts_with('/') {
-        return RequiredGrant::new(what, GrantKind::Option, "privileged");
+        return RequiredGrant::new(description, GrantKind::Option, "privileged");
     }
-    RequiredGrant::new(what, kind, path)
+    RequiredGrant::new(description, kind, path)
 }
 
 #[cfg(test)]

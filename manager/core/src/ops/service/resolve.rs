@@ -40,32 +40,40 @@ pub fn resolve(
     template: &mut TaskTemplate,
     settings: &ServiceSettings,
 ) -> Result<(), ResolveError> {
-    for used in &mut template.networks {
-        if let NetworkTarget::Named(name) = &used.network {
+    for attachment in &mut template.networks {
+        if let NetworkTarget::Named(name) = &attachment.network {
             if fold_name(name) == INGRESS_NAME {
                 return Err(ResolveError::Ingress);
             }
-            let found = state
+            let network = state
                 .network_named(name)
                 .ok_or_else(|| ResolveError::Network(name.clone()))?;
-            used.network = NetworkTarget::Cluster(found.id);
+            attachment.network = NetworkTarget::Cluster(network.id);
         }
     }
     update_ingress_attachment(state, template, settings);
     let container = &mut template.container;
-    for used in container.secrets.iter_mut().filter(|used| used.version.is_none()) {
-        let found = state
-            .secret_named(&used.name)
-            .ok_or_else(|| ResolveError::Secret(used.name.clone()))?;
-        used.secret = Some(found.id);
-        used.version = found.versions.last().map(|version| version.id);
+    for reference in container
+        .secrets
+        .iter_mut()
+        .filter(|reference| reference.version.is_none())
+    {
+        let stored = state
+            .secret_named(&reference.name)
+            .ok_or_else(|| ResolveError::Secret(reference.name.clone()))?;
+        reference.secret = Some(stored.id);
+        reference.version = stored.versions.last().map(|version| version.id);
     }
-    for used in container.configs.iter_mut().filter(|used| used.version.is_none()) {
-        let found = state
-            .config_named(&used.name)
-            .ok_or_else(|| ResolveError::Config(used.name.clone()))?;
-        used.config = Some(found.id);
-        used.version = found.versions.last().map(|version| version.id);
+    for reference in container
+        .configs
+        .iter_mut()
+        .filter(|reference| reference.version.is_none())
+    {
+        let stored = state
+            .config_named(&reference.name)
+            .ok_or_else(|| ResolveError::Config(reference.name.clone()))?;
+        reference.config = Some(stored.id);
+        reference.version = stored.versions.last().map(|version| version.id);
     }
     Ok(())
 }

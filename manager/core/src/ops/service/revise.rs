@@ -141,8 +141,8 @@ pub fn update(
             request.now,
         ));
         group.put(revision);
-    } else if let Some(failed_rollout) =
-        failed_rollout(before).filter(|_| service.settings == before.settings)
+    } else if service.settings == before.settings
+        && let Some(failed_rollout) = failed_rollout(before)
     {
         // Resubmitting an identical spec continues a rollout that failures paused. A rollout paused by an
         // operator needs an explicit resume.
@@ -165,7 +165,7 @@ pub fn rollback(
     scope: RollbackScope,
 ) -> Result<ServicePlan, ReviseError> {
     let before = live_service(request.state, id)?;
-    let older = older_revision(request.state, before, to)?;
+    let older = rollback_target(request.state, before, to)?;
     let template = TaskTemplate::clone(&older.template);
     let service = match (scope, before.previous_settings.as_deref()) {
         (RollbackScope::TemplateAndSettings, Some(settings)) => {
@@ -228,7 +228,7 @@ pub(super) fn plan_rollback(
     before: &Arc<Service>,
     mut service: Service,
     mut template: TaskTemplate,
-    cause: RollbackTrigger,
+    trigger: RollbackTrigger,
 ) -> Result<ServicePlan, ReviseError> {
     let number = before.last_revision_number + 1;
     update_ingress_attachment(request.state, &mut template, &service.settings);
@@ -241,14 +241,16 @@ pub(super) fn plan_rollback(
         // Once the service has run, a rollback never waits for dependencies.
         service.waits_for.clear();
     }
-    let prefix = match cause {
+    let prefix = match trigger {
         RollbackTrigger::Requested => "rollback requested by",
         RollbackTrigger::Aborted => "update aborted by",
     };
-    if cause == RollbackTrigger::Aborted {
+    // `set_revision` made the aborted revision the previous one. Restore the older value, unless it has the
+    // template that this rollback returns to.
+    if trigger == RollbackTrigger::Aborted {
         let digest_of = |id| request.state.revision(id).map(|revision| revision.digest);
-        let before_that = before.previous_revision;
-        service.previous_revision = before_that.filter(|id| digest_of(*id) != Some(revision.digest));
+        let previous = before.previous_revision;
+        service.previous_revision = previous.filter(|id| digest_of(*id) != Some(revision.digest));
     }
     service.rollout = Some(Rollout {
         reason: Some(Reason::Operator(format!("{prefix} {}", request.writer))),
@@ -325,7 +327,7 @@ fn new_revision(
 
 /// Returns the target of a rollback: revision number `to`, or the default target. Fails if it does not exist
 /// or has the current template.
-fn older_revision(state: &State, service: &Service, to: Option<u64>) -> Result<Revision, ReviseError> {
+fn rollback_target(state: &State, service: &Service, to: Option<u64>) -> Result<Revision, ReviseError> {
     let name = || service.name.clone();
     let older = match to {
         Some(number) => state

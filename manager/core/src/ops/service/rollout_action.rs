@@ -134,6 +134,7 @@ fn resumed(rollout: &Rollout, now: Timestamp) -> Rollout {
 /// Resumes a rollout and discards its failures so far. Its source and target revisions are unchanged.
 pub(super) fn resumed_without_failures(rollout: &Rollout, now: Timestamp) -> Rollout {
     Rollout {
+        // Only failures after `started_at` count against the rollout.
         started_at: now,
         failed_slots: 0,
         ..resumed(rollout, now)
@@ -155,11 +156,11 @@ fn abort(
         .state
         .revision(before.revision)
         .map(|revision| revision.digest);
-    let older = [before.good_revision, Some(rollout.from)].into_iter().flatten();
-    let mut older = older.filter_map(|id| request.state.revision(id));
-    let older = older.find(|older| Some(older.digest) != current_digest);
-    let older: &Arc<Revision> = older.ok_or_else(|| ReviseError::NoPreviousRevision(name()))?;
-    let template = TaskTemplate::clone(&older.template);
+    let ids = [before.good_revision, Some(rollout.from)].into_iter().flatten();
+    let mut candidates = ids.filter_map(|id| request.state.revision(id));
+    let target = candidates.find(|revision| Some(revision.digest) != current_digest);
+    let target: &Arc<Revision> = target.ok_or_else(|| ReviseError::NoPreviousRevision(name()))?;
+    let template = TaskTemplate::clone(&target.template);
     let service = Service::clone(before);
     plan_rollback(request, before, service, template, RollbackTrigger::Aborted)
 }

@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 
 use shoal_proto::object::service::ServiceSettings;
 
-/// Returns the names of the settings that differ between `one` and `other`.
+/// Returns the names of the settings that differ between `old` and `new`.
 #[must_use]
-pub fn differences(one: &ServiceSettings, other: &ServiceSettings) -> Vec<&'static str> {
-    if one == other {
+pub fn differences(old: &ServiceSettings, new: &ServiceSettings) -> Vec<&'static str> {
+    if old == new {
         return Vec::new();
     }
-    let both = as_values(one).into_iter().zip(as_values(other));
-    let differ = both.filter(|(one, other)| one != other);
-    differ.map(|((name, _), _)| name).collect()
+    let pairs = as_values(old).into_iter().zip(as_values(new));
+    let changed = pairs.filter(|(old, new)| old != new);
+    changed.map(|((name, _), _)| name).collect()
 }
 
+/// Returns the names of all settings.
 pub(super) fn names(settings: &ServiceSettings) -> impl Iterator<Item = &'static str> + use<> {
     as_values(settings).into_keys()
 }

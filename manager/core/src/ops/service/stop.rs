@@ -38,6 +38,7 @@ pub fn set_run_state(
     if planned.effect == ServiceEffect::Unchanged {
         return Ok(planned);
     }
+    // `scale` has cleared the saved count. Set it, and build a new group with that service.
     planned.service.stopped_replicas = (run_state == RunState::Stopped).then_some(replicas);
     Ok(finish_plan(before, planned.service, Group::new()))
 }

@@ -141,18 +141,18 @@ mod tests {
             port_warning,
             "5 replicas need host port 8080, but only 2 nodes can run them: 3 will stay pending"
         );
-        let all = warnings_for(&fixture, |settings, _| {
+        let min_available_warning = warnings_for(&fixture, |settings, _| {
             settings.mode = SchedulingMode::Replicated { replicas: 2 };
             settings.min_available = 2;
         });
         assert!(
-            all.starts_with("min_available 2 of 2 replicas is treated as 1"),
-            "{all}"
+            min_available_warning.starts_with("min_available 2 of 2 replicas is treated as 1"),
+            "{min_available_warning}"
         );
-        let job = warnings_for(&fixture, |settings, _| {
+        let job_warning = warnings_for(&fixture, |settings, _| {
             settings.mode = SchedulingMode::GlobalJob;
             settings.min_available = 1;
         });
-        assert!(job.contains("has no effect on a job"), "{job}");
+        assert!(job_warning.contains("has no effect on a job"), "{job_warning}");
     }
 }

@@ -1,4 +1,4 @@
-//! Plans a stack deployment as one atomic group.
+//! Plans a stack deployment as one `Group`, a transaction that commits atomically.
 //!
 //! Networks, secrets and configs are planned first, then the services in dependency order. Changed secrets
 //! and configs get a new version, and changed templates get a new revision. Objects that already match the
@@ -50,14 +50,15 @@ pub enum Prune {
 pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result<StackPlan, PlanError> {
     let spec = request.spec;
     validate_unique_names(spec)?;
-    let mut former_history = Vec::new();
+    // Use the existing stack, take over a removed one and discard its history, or create a new one.
+    let mut orphaned_revisions = Vec::new();
     let mut stack = match (
         plan.state.stack_named(&spec.name),
         held_by_lost_nodes(plan.state, &spec.name),
     ) {
         (Some(stored), _) => Stack::clone(stored),
         (None, Some(removed)) => {
-            former_history = plan.state.orphaned_revisions(&removed.revisions, &[]);
+            orphaned_revisions = plan.state.orphaned_revisions(&removed.revisions, &[]);
             Stack {
                 meta: removed.meta.clone(),
                 ..new_stack(removed.id, spec)
@@ -66,35 +67,37 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
         (None, None) => new_stack(plan.ids.stack(plan.now), spec),
     };
     outcome::finalize_newest(&mut stack, plan.state, plan.now);
-    let mut draft = StackTransaction::new(plan, request.caller, stack.id);
-    plan_networks(&mut draft, plan, spec)?;
+
+    // Plan the objects that the services refer to, and then the services.
+    let mut txn = StackTransaction::new(plan, request.caller, stack.id);
+    plan_networks(&mut txn, plan, spec)?;
     for desired in &spec.secrets {
-        plan_content::<SecretId>(&mut draft, plan, desired)?;
+        plan_content::<SecretId>(&mut txn, plan, desired)?;
     }
     for desired in &spec.configs {
-        plan_content::<ConfigId>(&mut draft, plan, desired)?;
+        plan_content::<ConfigId>(&mut txn, plan, desired)?;
     }
     let last = stack.revisions.last();
     if request.prune == Prune::Services {
         // Remove services first, to free their ports.
-        let named: BTreeSet<String> = spec.services.iter().map(|item| fold_name(&item.name)).collect();
-        draft.remove_others(plan.ids, &named)?;
+        let declared: BTreeSet<String> = spec.services.iter().map(|item| fold_name(&item.name)).collect();
+        txn.remove_services_except(plan.ids, &declared)?;
     }
-    plan_services(
-        &mut draft,
-        sort_by_dependencies(&spec.services)?,
-        |draft, desired| plan_service(draft, plan, desired, last),
-    )?;
+    plan_services(&mut txn, sort_by_dependencies(&spec.services)?, |txn, desired| {
+        plan_service(txn, plan, desired, last)
+    })?;
     if request.prune == Prune::Services {
-        remove_unused(&mut draft, spec)?;
+        remove_unused(&mut txn, spec)?;
     }
-    let settings = declared_settings(&draft, spec, last);
+    let settings = declared_settings(&txn, spec, last);
     // Nothing changed, so the stack gets no new revision.
-    if let Some(last) = last.filter(|last| draft.group.is_empty() && last.settings == settings) {
-        return Ok(draft.finish(last.number));
+    if let Some(last) = last.filter(|last| txn.group.is_empty() && last.settings == settings) {
+        return Ok(txn.finish(last.number));
     }
+
+    // Record the deployment as a new stack revision.
     let number = history::next_number(&stack);
-    let (services, names) = draft.services();
+    let (services, names) = txn.services();
     let revision = StackRevision {
         number,
         created_at: plan.now,
@@ -103,18 +106,18 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
         settings,
         names,
         restores: None,
-        on_failure: spec.on_failure.unwrap_or_else(|| default_failure_action(&draft)),
+        on_failure: spec.on_failure.unwrap_or_else(|| default_failure_action(&txn)),
         outcome: Some(history::initial_outcome(plan.now)),
     };
-    for orphan in former_history {
-        draft.group.delete(orphan);
+    for orphan in orphaned_revisions {
+        txn.group.delete(orphan);
     }
-    validate_size(&draft.group)?;
+    validate_size(&txn.group)?;
     // `add` returns the number of revisions kept. If that is one, all earlier revisions were pruned.
-    if history::add(&mut draft.group, plan.state, stack, revision) == 1 && number > 1 {
-        draft.warnings.push("the stack is too large to keep its previous revision, so it cannot be rolled back as a whole; split it into smaller stacks".to_owned());
+    if history::add(&mut txn.group, plan.state, stack, revision) == 1 && number > 1 {
+        txn.warnings.push("the stack is too large to keep its previous revision, so it cannot be rolled back as a whole; split it into smaller stacks".to_owned());
     }
-    Ok(draft.finish(number))
+    Ok(txn.finish(number))
 }
 
 /// Returns a removed stack of this name that remains only because the nodes with its tasks are down.
@@ -148,12 +151,12 @@ fn validate_size(group: &Group) -> Result<(), PlanError> {
 
 /// Returns the stack's default failure action: roll back if any changed service has that failure action, and
 /// otherwise pause.
-fn default_failure_action(draft: &StackTransaction<'_>) -> StackFailureAction {
-    let changed = draft
+fn default_failure_action(txn: &StackTransaction<'_>) -> StackFailureAction {
+    let changed = txn
         .changes
         .iter()
         .filter(|change| change.kind != ChangeKind::Unchanged && matches!(change.key, ObjectKey::Service(_)));
-    let services = changed.filter_map(|change| draft.scratch.service_named(&change.name));
+    let services = changed.filter_map(|change| txn.scratch.service_named(&change.name));
     let mut actions = services.map(|stored| stored.settings.update.failure_action);
     if actions.any(|action| action == FailureAction::Rollback) {
         StackFailureAction::Rollback
@@ -205,14 +208,14 @@ fn new_stack(id: StackId, spec: &StackSpec) -> Stack {
 
 /// Creates the file's missing networks. Fails if an existing one differs, because networks are immutable.
 fn plan_networks(
-    draft: &mut StackTransaction<'_>,
+    txn: &mut StackTransaction<'_>,
     plan: &mut PlanContext<'_>,
     spec: &StackSpec,
 ) -> Result<(), PlanError> {
     for desired in &spec.networks {
-        let stored = draft.scratch.network_named(&desired.name).cloned();
+        let stored = txn.scratch.network_named(&desired.name).cloned();
         if let Some(stored) = stored {
-            draft.check_owner("network", &desired.name, stored.stack)?;
+            txn.check_owner("network", &desired.name, stored.stack)?;
             if stored.spec != *desired {
                 return Err(ErrorKind::FailedPrecondition.error(format!(
                     "network {} already exists with different settings ({}) and cannot be updated: remove \
@@ -222,49 +225,49 @@ fn plan_networks(
                 )));
             }
             let key = ObjectKey::Network(stored.id);
-            draft.record_change(key, &desired.name, ChangeKind::Unchanged);
+            txn.record_change(key, &desired.name, ChangeKind::Unchanged);
             continue;
         }
         let id = plan.ids.network(plan.now);
-        let created = network::create(&draft.scratch, id, Some(draft.stack), desired.clone())?;
+        let created = network::create(&txn.scratch, id, Some(txn.stack), desired.clone())?;
         let mut group = Group::new();
         group.put(created);
-        draft.add_part(group)?;
-        draft.record_change(ObjectKey::Network(id), &desired.name, ChangeKind::Created);
+        txn.add_part(group)?;
+        txn.record_change(ObjectKey::Network(id), &desired.name, ChangeKind::Created);
     }
     Ok(())
 }
 
 /// Creates or updates one secret or config.
 fn plan_content<I: ContentId>(
-    draft: &mut StackTransaction<'_>,
+    txn: &mut StackTransaction<'_>,
     plan: &mut PlanContext<'_>,
     desired: &ContentSpec,
 ) -> Result<(), PlanError> {
-    let blob_check = match draft.caller.mode {
+    let blob_check = match txn.caller.mode {
         RequestMode::Apply => BlobCheck::Required,
         RequestMode::DryRun => BlobCheck::Skipped,
     };
     let mut group = Group::new();
-    let (id, kind) = if let Some(stored) = I::named(&draft.scratch, &desired.name) {
-        draft.check_owner(I::NAME, &desired.name, stored.stack)?;
+    let (id, kind) = if let Some(stored) = I::named(&txn.scratch, &desired.name) {
+        txn.check_owner(I::NAME, &desired.name, stored.stack)?;
         let kind = put_changed(&mut group, plan, stored, (desired, blob_check))?;
         (stored.id, kind)
     } else {
-        let id = put_new::<I>(&mut group, plan, (desired, blob_check), Some(draft.stack))?;
+        let id = put_new::<I>(&mut group, plan, (desired, blob_check), Some(txn.stack))?;
         (id, ChangeKind::Created)
     };
-    draft.add_part(group)?;
-    draft.record_change(id.key(), &desired.name, kind);
+    txn.add_part(group)?;
+    txn.record_change(id.key(), &desired.name, kind);
     Ok(())
 }
 
 /// Removes the stack's networks, secrets and configs that are neither in the file nor used by a revision. A
 /// dry run warns about those that are kept for a rollback.
-fn remove_unused(draft: &mut StackTransaction<'_>, spec: &StackSpec) -> Result<(), PlanError> {
-    let named = declared_names(spec);
-    let named: BTreeSet<(&str, String)> = named.map(|(kind, name)| (kind, fold_name(name))).collect();
-    let members: Vec<ObjectKey> = draft.scratch.stack_members(draft.stack).cloned().collect();
+fn remove_unused(txn: &mut StackTransaction<'_>, spec: &StackSpec) -> Result<(), PlanError> {
+    let declared = declared_names(spec);
+    let declared: BTreeSet<(&str, String)> = declared.map(|(kind, name)| (kind, fold_name(name))).collect();
+    let members: Vec<ObjectKey> = txn.scratch.stack_members(txn.stack).cloned().collect();
     let mut kept = Vec::new();
     for key in &members {
         let kind = match key {
@@ -273,24 +276,24 @@ fn remove_unused(draft: &mut StackTransaction<'_>, spec: &StackSpec) -> Result<(
             ObjectKey::Config(_) => "config",
             _ => continue,
         };
-        let Some(object) = draft.scratch.object(key) else {
+        let Some(object) = txn.scratch.object(key) else {
             continue;
         };
         let name = object.unique_name().unwrap_or_default().to_owned();
-        if named.contains(&(kind, fold_name(&name))) {
+        if declared.contains(&(kind, fold_name(&name))) {
             continue;
         }
-        if draft.scratch.revisions_using(key).next().is_some() {
+        if txn.scratch.revisions_using(key).next().is_some() {
             kept.push(format!("{kind} {name}"));
             continue;
         }
         let mut group = Group::new();
         group.guard(Guard::Unreferenced(key.clone())).delete(object);
-        draft.add_part(group)?;
-        draft.record_change(key.clone(), &name, ChangeKind::Removed);
+        txn.add_part(group)?;
+        txn.record_change(key.clone(), &name, ChangeKind::Removed);
     }
-    if draft.caller.mode == RequestMode::DryRun && !kept.is_empty() {
-        draft.warnings.push(format!(
+    if txn.caller.mode == RequestMode::DryRun && !kept.is_empty() {
+        txn.warnings.push(format!(
             "no longer in the file, but kept while needed for a rollback: {}",
             kept.join(", ")
         ));
@@ -300,32 +303,32 @@ fn remove_unused(draft: &mut StackTransaction<'_>, spec: &StackSpec) -> Result<(
 
 /// Creates or updates one service, and records its drift since `last`, the stack's newest revision.
 fn plan_service(
-    draft: &mut StackTransaction<'_>,
+    txn: &mut StackTransaction<'_>,
     plan: &mut PlanContext<'_>,
     desired: &ServiceSpec,
     last: Option<&StackRevision>,
 ) -> Result<(), PlanError> {
     let name = &desired.name;
-    let Some(stored) = draft.scratch.service_named(name).cloned() else {
-        let stack = draft.stack;
-        draft.revise(plan.ids, (name, ChangeKind::Created), |request| {
+    let Some(stored) = txn.scratch.service_named(name).cloned() else {
+        let stack = txn.stack;
+        txn.revise(plan.ids, (name, ChangeKind::Created), |request| {
             revise::create(request, desired.clone(), Some(stack))
         })?;
         return Ok(());
     };
-    draft.check_owner("service", name, stored.stack)?;
+    txn.check_owner("service", name, stored.stack)?;
     let before = last.and_then(|last| last.settings.get(&stored.id));
     let mut spec = ServiceSpec {
         settings: settings::for_deployment(&stored.settings, &desired.settings, before),
         ..desired.clone()
     };
-    let force_update = draft.force_update(&stored, &spec.settings);
+    let force_update = txn.force_update(&stored, &spec.settings);
     spec.template.force_update = spec.template.force_update.max(force_update);
-    draft.revise(plan.ids, (name, ChangeKind::Updated), |request| {
+    txn.revise(plan.ids, (name, ChangeKind::Updated), |request| {
         revise::update(request, stored.id, spec)
     })?;
-    if let (Some(change), Some(last)) = (draft.changes.last_mut(), last) {
-        drift::record_drift(change, &draft.scratch, &stored, &desired.settings, last);
+    if let (Some(change), Some(last)) = (txn.changes.last_mut(), last) {
+        drift::record_drift(change, &txn.scratch, &stored, &desired.settings, last);
     }
     Ok(())
 }
@@ -333,7 +336,7 @@ fn plan_service(
 /// Returns the declared settings of each service: from this file, or from the last deployment for services
 /// that this file omits.
 fn declared_settings(
-    draft: &StackTransaction<'_>,
+    txn: &StackTransaction<'_>,
     spec: &StackSpec,
     last: Option<&StackRevision>,
 ) -> BTreeMap<ServiceId, ServiceSettings> {
@@ -346,7 +349,7 @@ fn declared_settings(
         let from_file = by_file.get(&fold_name(&stored.name)).copied();
         from_file.or_else(|| last?.settings.get(&stored.id)).cloned()
     };
-    let live = draft.scratch.live_services(draft.stack);
+    let live = txn.scratch.live_services(txn.stack);
     let declared = live
         .iter()
         .filter_map(|stored| Some((stored.id, settings_of(stored)?)));

@@ -83,10 +83,10 @@ fn reverts(deployed: &Value, current: &Value, next: &Value) -> bool {
             let drops_added_entry = current
                 .iter()
                 .any(|entry| !deployed.contains(entry) && !next.contains(entry));
-            drops_added_entry
-                || deployed
-                    .iter()
-                    .any(|entry| !current.contains(entry) && next.contains(entry))
+            let restores_removed_entry = deployed
+                .iter()
+                .any(|entry| !current.contains(entry) && next.contains(entry));
+            drops_added_entry || restores_removed_entry
         }
         _ => deployed != current && current != next,
     }

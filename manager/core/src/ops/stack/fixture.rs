@@ -50,6 +50,7 @@ impl StackFixture {
         }
     }
 
+    /// Stores `bytes` as the data of a secret or config, and returns their digest.
     pub(in crate::ops) fn upload(&mut self, bytes: &[u8]) -> Digest {
         let digest = Digest::of(bytes);
         let mut group = Group::new();
@@ -105,6 +106,7 @@ impl StackFixture {
         make(&mut plan, caller)
     }
 
+    /// Applies a plan. Returns one line per object.
     pub(in crate::ops) fn commit(&mut self, planned: StackPlan) -> Vec<String> {
         if !planned.group.is_empty() {
             self.apply(planned.group);
@@ -113,6 +115,7 @@ impl StackFixture {
     }
 }
 
+/// Formats a change, such as `updated service shop_web`.
 pub(in crate::ops) fn describe_change(change: &StackChange) -> String {
     format!("{} {} {}", change.kind, change.key.kind(), change.name)
 }
@@ -136,8 +139,8 @@ fn file(path: &str) -> FileTarget {
     }
 }
 
-/// Returns a stack of two services that share a network, a secret and a config. Each service has an
-/// automatically assigned port.
+/// Returns a stack of two services, `shop_web` and then `shop_api`, that share a network, a secret and a
+/// config. Each service has an automatically assigned port.
 pub(in crate::ops) fn shop(secret: Digest, config: Digest) -> StackSpec {
     let mut web = service("shop_web", "nginx:1");
     let content = |name: &str, digest| ContentSpec {
@@ -161,13 +164,13 @@ pub(in crate::ops) fn shop(secret: Digest, config: Digest) -> StackSpec {
         aliases: vec!["web".to_owned()],
         driver_options: Default::default(),
     }];
-    let used = |name: &str| SecretUse {
+    let secret_use = |name: &str| SecretUse {
         name: name.to_owned(),
         secret: None,
         version: None,
         file: file("x"),
     };
-    web.template.container.secrets = vec![used("shop_key")];
+    web.template.container.secrets = vec![secret_use("shop_key")];
     let config_use = ConfigUse {
         name: "shop_conf".to_owned(),
         config: None,
@@ -190,6 +193,7 @@ pub(in crate::ops) fn shop(secret: Digest, config: Digest) -> StackSpec {
     }
 }
 
+/// Returns a fixture in which `shop` is deployed as revision 1, and its spec.
 pub(in crate::ops) fn fixture_with_shop() -> (StackFixture, StackSpec) {
     let mut fixture = StackFixture::new();
     let (secret, config) = (fixture.upload(b"secret"), fixture.upload(b"config"));
@@ -224,10 +228,11 @@ impl StackFixture {
         self.apply(group);
     }
 
-    /// Updates a service outside the stack, as another operator.
+    /// Updates a service outside the stack, as the operator `ann`.
     pub(in crate::ops) fn edit(&mut self, name: &str, edit: impl FnOnce(&mut ServiceSpec)) {
         let service = self.state.service_named(name).unwrap();
-        let (id, mut spec) = (service.id, self.state.spec_of(service).unwrap());
+        let id = service.id;
+        let mut spec = self.state.spec_of(service).unwrap();
         edit(&mut spec);
         let state = self.state.clone();
         let mut request = revise::ReviseRequest {
@@ -250,7 +255,8 @@ impl StackFixture {
     pub(in crate::ops) fn settle(&mut self) {
         self.leaders += 1;
         let now = Timestamp::from_ms(1_000);
-        let (mut leader, seen) = (Leader::new(IdSource::from_seed(self.leaders)), Seen::new(now));
+        let mut leader = Leader::new(IdSource::from_seed(self.leaders));
+        let seen = Seen::new(now);
         for _ in 0..100 {
             let step = leader.step(&self.state, &seen, now);
             if step.groups.is_empty() {

@@ -62,6 +62,7 @@ pub fn reconcile_stack(
             let mut plan = PlanContext { state, ids, now };
             let planned = roll_back(&mut plan, stack);
             Some(planned.unwrap_or_else(|reason| {
+                // The rollback cannot be planned. Record that after the original failure.
                 let (service, original) = outcome.failure.clone().unzip();
                 let original = original.map_or_else(String::new, |original| format!("{original}; "));
                 let combined = Reason::Other(format!("{original}the rollback failed: {reason}"));
@@ -95,16 +96,17 @@ pub(super) fn finalize_newest(stack: &mut Stack, state: &State, now: Timestamp) 
         .as_mut()
         .filter(|outcome| outcome.state == DeployState::InProgress)
     {
-        (in_progress.state, in_progress.since) = (DeployState::Converged, now);
+        in_progress.state = DeployState::Converged;
+        in_progress.since = now;
     }
 }
 
 /// Returns the number of the newest earlier revision that converged. Revisions that predate outcome tracking
 /// count as converged.
 pub(in crate::ops) fn last_good(stack: &Stack) -> Option<u64> {
-    let good = |outcome: &DeployOutcome| outcome.state == DeployState::Converged;
+    let is_converged = |outcome: &DeployOutcome| outcome.state == DeployState::Converged;
     let mut older = stack.revisions.iter().rev().skip(1);
-    let found = older.find(|revision| revision.outcome.as_ref().is_none_or(good));
+    let found = older.find(|revision| revision.outcome.as_ref().is_none_or(is_converged));
     found.map(|revision| revision.number)
 }
 

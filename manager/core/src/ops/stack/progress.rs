@@ -68,7 +68,7 @@ fn evaluate_stack(
     let services = revision.services.keys().filter_map(|id| state.service(*id));
     let mut overall = DeployProgress::Converged;
     for service in services.filter(|service| service.removed_at.is_none()) {
-        match evaluate_service((state, revision), service, now, rule) {
+        match evaluate_service(state, revision, service, now, rule) {
             DeployProgress::Converged => {}
             DeployProgress::InProgress => overall = DeployProgress::InProgress,
             failed @ DeployProgress::Failed(..) => return failed,
@@ -80,7 +80,8 @@ fn evaluate_stack(
 /// Evaluates one service of the deployment `revision`. The first check that applies decides: a rollback by an
 /// operator, the rollout, unmet dependencies, exhausted slots, convergence, and then the progress deadline.
 fn evaluate_service(
-    (state, revision): (&State, &StackRevision),
+    state: &State,
+    revision: &StackRevision,
     service: &Arc<Service>,
     now: Timestamp,
     rule: ConvergenceRule,
@@ -92,8 +93,8 @@ fn evaluate_service(
     if let Some(rollout) = &service.rollout {
         // A failure with the same timestamp as a stack rollback caused that rollback, so it must not count
         // against it.
-        let from = revision.created_at + u64::from(revision.restores.is_some());
-        let caused_by_deploy = paused_or_rolled_back_at(rollout).is_some_and(|since| since >= from);
+        let counts_from = revision.created_at + u64::from(revision.restores.is_some());
+        let caused_by_deploy = paused_or_rolled_back_at(rollout).is_some_and(|since| since >= counts_from);
         if let Some(reason @ Reason::TooManyFailures { .. }) =
             rollout.reason.as_ref().filter(|_| caused_by_deploy)
         {
@@ -121,13 +122,15 @@ fn evaluate_service(
     if is_condition_met(&scope, Condition::Completed) {
         return DeployProgress::Converged;
     }
-    let last = last_exhausted_task(&scope);
-    if let Some(last) = last.filter(|last| last.status.state != TaskState::Complete) {
+    let exhausted_task = last_exhausted_task(&scope);
+    if let Some(exhausted_task) =
+        exhausted_task.filter(|exhausted_task| exhausted_task.status.state != TaskState::Complete)
+    {
         // A slot that exhausted its restarts before the deployment does not fail the deployment.
-        return if last.status.since < revision.created_at {
+        return if exhausted_task.status.since < revision.created_at {
             DeployProgress::Converged
         } else {
-            failed(restart::end_reason(last))
+            failed(restart::end_reason(exhausted_task))
         };
     }
     // A global service gets no good revision while one of its nodes is down, so its other slots decide.
@@ -135,15 +138,16 @@ fn evaluate_service(
         && state
             .tasks_of_service(service.id)
             .any(|task| lost_since(state, task).is_some());
-    if (last.is_some() || has_lost_node) && is_complete_or_monitored(&scope, now) {
+    if (exhausted_task.is_some() || has_lost_node) && is_complete_or_monitored(&scope, now) {
         return DeployProgress::Converged;
     }
-    let monitored = service
+    // A revision becomes the good one once all its tasks have passed the monitoring period.
+    let is_monitored = service
         .good_revision
         .is_some_and(|good| scope.has_desired_template(good));
-    let crashed = |slot: &Arc<Slot>| slot.crashes.is_some() && scope.has_desired_template(slot.revision);
-    let immediate = rule == ConvergenceRule::Immediate && !state.slots_of(service.id).any(crashed);
-    if (monitored || immediate) && StatusEvaluator::new(state, now).is_converged(service) {
+    let has_crashed = |slot: &Arc<Slot>| slot.crashes.is_some() && scope.has_desired_template(slot.revision);
+    let skips_monitoring = rule == ConvergenceRule::Immediate && !state.slots_of(service.id).any(has_crashed);
+    if (is_monitored || skips_monitoring) && StatusEvaluator::new(state, now).is_converged(service) {
         return DeployProgress::Converged;
     }
     if let Some(reason) = stuck_reason(&preexisting, now) {
@@ -154,14 +158,11 @@ fn evaluate_service(
 
 /// Returns the operator who rolled the service back from the template in the stack revision, if any.
 fn rolled_back_by<'s>(state: &'s State, revision: &StackRevision, service: &Service) -> Option<&'s str> {
-    service
-        .rollout
-        .as_ref()
-        .filter(|rollout| rollout.direction == RolloutDirection::Rollback)?;
-    let (deployed, desired) = (
-        state.revision(*revision.services.get(&service.id)?)?,
-        state.revision(service.revision)?,
-    );
+    if service.rollout.as_ref()?.direction != RolloutDirection::Rollback {
+        return None;
+    }
+    let deployed = state.revision(*revision.services.get(&service.id)?)?;
+    let desired = state.revision(service.revision)?;
     match &desired.meta.cause.actor {
         Actor::Operator(name) if desired.digest != deployed.digest => Some(name),
         _ => None,
@@ -172,7 +173,7 @@ fn rolled_back_by<'s>(state: &'s State, revision: &StackRevision, service: &Serv
 /// period.
 fn is_complete_or_monitored(scope: &ServiceContext<'_>, now: Timestamp) -> bool {
     let settings = &scope.service.settings;
-    let fits = |task: &Task| {
+    let is_acceptable = |task: &Task| {
         let is_exhausted = scope.exhausted_slot(task.plan.slot).is_some();
         let monitored = task
             .status
@@ -181,7 +182,7 @@ fn is_complete_or_monitored(scope: &ServiceContext<'_>, now: Timestamp) -> bool 
         (is_exhausted && is_current_and_meets(scope, task, Condition::Completed))
             || (monitored && is_current_and_meets(scope, task, Condition::Healthy))
     };
-    all_slots_match(scope, fits)
+    all_slots_match(scope, is_acceptable)
 }
 
 const fn converged_if(converged: bool) -> DeployProgress {
@@ -245,10 +246,10 @@ impl PreexistingProblems<'_, '_> {
     /// Returns whether at least one slot has a pre-existing problem and all other slots are healthy.
     fn are_the_only_problems(&self) -> bool {
         let mut tasks = self.scope.state.tasks_of_service(self.scope.service.id);
-        let fits = |task: &Task| {
+        let is_acceptable = |task: &Task| {
             self.affects_task(task) || is_current_and_meets(self.scope, task, Condition::Healthy)
         };
-        tasks.any(|task| self.affects_task(task)) && all_slots_match(self.scope, fits)
+        tasks.any(|task| self.affects_task(task)) && all_slots_match(self.scope, is_acceptable)
     }
 }
 

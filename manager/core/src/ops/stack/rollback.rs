@@ -57,40 +57,44 @@ pub fn rollback(
 ) -> Result<StackPlan, PlanError> {
     let stack = request.stack;
     let target = history::rollback_target(stack, request.to)?;
-    let mut draft = StackTransaction::new(plan, request.caller, stack.id);
+    let mut txn = StackTransaction::new(plan, request.caller, stack.id);
     let mut restorer = StackRestorer {
         stack,
         target,
         cause: request.cause,
         settings: BTreeMap::new(),
     };
-    let mut wanted: Vec<(String, ServiceId)> = target
+
+    // List the target revision's services in dependency order.
+    let mut target_services: Vec<(String, ServiceId)> = target
         .services
         .keys()
         .map(|id| (detail::service_name(plan.state, target, *id), *id))
         .collect();
-    wanted.sort();
-    let target_specs = wanted
+    target_services.sort();
+    let target_specs = target_services
         .iter()
         .filter_map(|(_, id)| detail::service(plan.state, target, *id));
     let target_specs: Vec<ServiceSpec> = target_specs.collect();
     let ordered = sort_by_dependencies(&target_specs)?;
-    wanted.sort_by_key(|(name, _)| ordered.iter().position(|spec| spec.name == *name));
+    target_services.sort_by_key(|(name, _)| ordered.iter().position(|spec| spec.name == *name));
     // Remove services first, to free their ports.
-    let named: BTreeSet<String> = wanted.iter().map(|(name, _)| fold_name(name)).collect();
-    draft.remove_others(plan.ids, &named)?;
-    plan_services(&mut draft, &wanted, |draft, (name, id)| {
-        restorer.restore_service(draft, plan, (name, *id))
+    let kept_names: BTreeSet<String> = target_services.iter().map(|(name, _)| fold_name(name)).collect();
+    txn.remove_services_except(plan.ids, &kept_names)?;
+    plan_services(&mut txn, &target_services, |txn, (name, id)| {
+        restorer.restore_service(txn, plan, name, *id)
     })?;
-    let (services, names) = draft.services();
+    let (services, names) = txn.services();
     let newest = history::find(stack, 0)?;
-    if draft.group.is_empty() && newest.services == services && newest.settings == restorer.settings {
+    if txn.group.is_empty() && newest.services == services && newest.settings == restorer.settings {
         return Err(ErrorKind::FailedPrecondition.error(format!(
             "stack {0} already matches revision {1}: choose another with `--to`; see `shoal stack history \
              {0}`",
             stack.name, target.number
         )));
     }
+
+    // Record the rollback as a new stack revision, and close the outcome of the previous one.
     let number = history::next_number(stack);
     let revision = StackRevision {
         number,
@@ -104,14 +108,18 @@ pub fn rollback(
         on_failure: StackFailureAction::Pause,
         outcome: Some(history::initial_outcome(plan.now)),
     };
-    let mut next = Stack::clone(stack);
-    outcome::finalize_newest(&mut next, plan.state, plan.now);
-    let before = next.revisions.last_mut().and_then(|last| last.outcome.as_mut());
-    if let Some(before) = before.filter(|before| before.state == DeployState::RollingBack) {
-        (before.state, before.since) = (DeployState::RolledBack, plan.now);
+    let mut updated_stack = Stack::clone(stack);
+    outcome::finalize_newest(&mut updated_stack, plan.state, plan.now);
+    let previous = updated_stack
+        .revisions
+        .last_mut()
+        .and_then(|last| last.outcome.as_mut());
+    if let Some(previous) = previous.filter(|previous| previous.state == DeployState::RollingBack) {
+        previous.state = DeployState::RolledBack;
+        previous.since = plan.now;
     }
-    history::add(&mut draft.group, plan.state, next, revision);
-    Ok(draft.finish(number))
+    history::add(&mut txn.group, plan.state, updated_stack, revision);
+    Ok(txn.finish(number))
 }
 
 /// The working state of a rollback that is being planned.
@@ -130,53 +138,59 @@ impl StackRestorer<'_> {
     /// settings.
     fn restore_service(
         &mut self,
-        draft: &mut StackTransaction<'_>,
+        txn: &mut StackTransaction<'_>,
         plan: &mut PlanContext<'_>,
-        (name, id): (&str, ServiceId),
+        name: &str,
+        id: ServiceId,
     ) -> Result<(), PlanError> {
         let target_spec = detail::service(plan.state, self.target, id).ok_or_else(|| {
             self.cannot_roll_back(&format!(
                 "the spec of service {name} at that revision is no longer stored"
             ))
         })?;
-        if let Some(missing) = find_missing(&draft.scratch, &target_spec.template) {
+        if let Some(missing) = find_missing(&txn.scratch, &target_spec.template) {
             return Err(
                 self.cannot_roll_back(&format!("service {name} used {missing}, which no longer exists"))
             );
         }
-        let (settings, mut template) = (target_spec.settings.clone(), target_spec.template.clone());
-        let Some(live) = draft.scratch.service_named(name).cloned() else {
-            draft.revise(plan.ids, (name, ChangeKind::Created), |request| {
+        let settings = target_spec.settings.clone();
+        let mut template = target_spec.template.clone();
+        let Some(live) = txn.scratch.service_named(name).cloned() else {
+            txn.revise(plan.ids, (name, ChangeKind::Created), |request| {
                 revise::create(request, target_spec.clone(), Some(self.stack.id))
             })?;
-            if let Some(created) = draft.scratch.service_named(name) {
+            if let Some(created) = txn.scratch.service_named(name) {
                 self.settings.insert(created.id, settings);
             }
             return Ok(());
         };
-        draft.check_owner("service", name, live.stack)?;
-        let last = self.stack.revisions.last();
-        let last = last.and_then(|last| last.settings.get(&live.id));
+        txn.check_owner("service", name, live.stack)?;
+        let newest = self.stack.revisions.last();
+        let declared = newest.and_then(|newest| newest.settings.get(&live.id));
         let skip_job = self.cause == RollbackCause::Failure && live.settings.mode.is_job();
-        let (new_settings, baseline) = match (self.cause, last) {
+        // `declared` holds the settings of the newest deployment. `new_settings` is `None` if the service
+        // keeps its current ones.
+        let (new_settings, baseline) = match (self.cause, declared) {
             (RollbackCause::Requested(RollbackScope::TemplateAndSettings), _) => {
                 (Some(settings.clone()), settings)
             }
-            (RollbackCause::Failure, Some(last)) if !skip_job => {
-                let (new_settings, baseline) = revert(&live.settings, last, &settings);
+            (RollbackCause::Failure, Some(declared)) if !skip_job => {
+                let (new_settings, baseline) = revert(&live.settings, declared, &settings);
                 (Some(new_settings), baseline)
             }
-            _ => (None, last.cloned().unwrap_or(settings)),
+            _ => (None, declared.cloned().unwrap_or(settings)),
         };
         self.settings.insert(live.id, baseline);
         if skip_job {
             return Ok(());
         }
-        template.force_update = draft.force_update(&live, new_settings.as_ref().unwrap_or(&live.settings));
-        let effect = draft.revise(plan.ids, (name, ChangeKind::Updated), |request| {
+        template.force_update = txn.force_update(&live, new_settings.as_ref().unwrap_or(&live.settings));
+        let effect = txn.revise(plan.ids, (name, ChangeKind::Updated), |request| {
             revise::restore(request, live.id, template, new_settings)
         })?;
-        if let (ServiceEffect::Rollout, Some(change)) = (effect, draft.changes.last_mut()) {
+        if effect == ServiceEffect::Rollout
+            && let Some(change) = txn.changes.last_mut()
+        {
             change.kind = ChangeKind::RolledBack;
         }
         Ok(())
@@ -232,7 +246,7 @@ pub fn restart(
 ) -> Result<StackPlan, PlanError> {
     let live = plan.state.live_services(stack.id);
     let selected = select_services(&stack.name, &live, services)?;
-    let mut draft = StackTransaction::new(plan, caller, stack.id);
+    let mut txn = StackTransaction::new(plan, caller, stack.id);
     let nodes: Vec<depends::DependencyNode<'_>> = live
         .iter()
         .map(|service| (service.name.as_str(), service.settings.depends_on.as_slice()))
@@ -241,12 +255,12 @@ pub fn restart(
         depends::topological_order(&nodes).map_err(|error| ErrorKind::Internal.error(error.to_string()))?;
     // Restart in dependency order. A dependent service restarts too if its `depends_on` entry requests that.
     for service in order.into_iter().map(|index| &live[index]) {
-        if selected.contains(&service.id) || draft.restarts(&service.settings) {
-            restart_one(&mut draft, plan.ids, (&service.name, service.id))?;
+        if selected.contains(&service.id) || txn.must_restart(&service.settings) {
+            restart_one(&mut txn, plan.ids, &service.name, service.id)?;
         }
     }
     let newest = history::find(stack, 0)?.number;
-    Ok(draft.finish(newest))
+    Ok(txn.finish(newest))
 }
 
 /// Resolves service names, with or without the stack prefix, to ids. An empty list selects all services.
@@ -258,16 +272,16 @@ pub(super) fn select_services(
     if services.is_empty() {
         return Ok(live.iter().map(|service| service.id).collect());
     }
-    let find = |wanted: &String| {
-        let accepted = [fold_name(wanted), fold_name(&format!("{stack}_{wanted}"))];
+    let find = |name: &String| {
+        let spellings = [fold_name(name), fold_name(&format!("{stack}_{name}"))];
         let found = live
             .iter()
-            .find(|service| accepted.contains(&fold_name(&service.name)));
+            .find(|service| spellings.contains(&fold_name(&service.name)));
         found.map(|service| service.id).ok_or_else(|| {
             let names: Vec<&str> = live.iter().map(|service| service.name.as_str()).collect();
             let names = names.join(", ");
             ErrorKind::NotFound.error(format!(
-                "stack {stack} has no service {wanted:?}; available services: {names}"
+                "stack {stack} has no service {name:?}; available services: {names}"
             ))
         })
     };
@@ -276,15 +290,16 @@ pub(super) fn select_services(
 
 /// Plans the restart of one service by incrementing `force_update`, which creates a new revision.
 fn restart_one(
-    draft: &mut StackTransaction<'_>,
+    txn: &mut StackTransaction<'_>,
     ids: &mut IdSource,
-    (name, id): (&str, ServiceId),
+    name: &str,
+    id: ServiceId,
 ) -> Result<(), PlanError> {
     let no_revision = || ErrorKind::Internal.error(format!("service {name} has no revision"));
-    let service = draft.scratch.service(id).ok_or_else(no_revision)?;
-    let mut spec = draft.scratch.spec_of(service).ok_or_else(no_revision)?;
+    let service = txn.scratch.service(id).ok_or_else(no_revision)?;
+    let mut spec = txn.scratch.spec_of(service).ok_or_else(no_revision)?;
     spec.template.force_update += 1;
-    draft.revise(ids, (name, ChangeKind::Restarted), |request| {
+    txn.revise(ids, (name, ChangeKind::Restarted), |request| {
         revise::update(request, id, spec)
     })?;
     Ok(())

@@ -46,10 +46,11 @@ pub(super) fn revert(
     previously_requested: &ServiceSettings,
 ) -> (ServiceSettings, ServiceSettings) {
     let current = without_assigned_ports(current, requested);
-    (
-        merge(requested, &current, previously_requested),
-        merge(&current, requested, previously_requested),
-    )
+    // A field that still has the deployed value returns to the earlier one, in the settings and in the
+    // baseline. For any other field, the settings keep the current value and the baseline the deployed one.
+    let settings = merge(requested, &current, previously_requested);
+    let baseline = merge(&current, requested, previously_requested);
+    (settings, baseline)
 }
 
 /// Returns `current` with automatically assigned port numbers cleared, so that it can be compared with
@@ -87,7 +88,7 @@ fn merge(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSetting
 
 /// Returns whether `assigned` equals `requested`, apart from automatically assigned port numbers.
 fn ports_match(requested: &[IngressPort], assigned: &[IngressPort]) -> bool {
-    let fits = |(requested, assigned): (&IngressPort, &IngressPort)| {
+    let is_match = |(requested, assigned): (&IngressPort, &IngressPort)| {
         let published_port = match requested.published_port {
             0 => assigned.published_port,
             explicit => explicit,
@@ -98,5 +99,5 @@ fn ports_match(requested: &[IngressPort], assigned: &[IngressPort]) -> bool {
                 ..requested.clone()
             }
     };
-    requested.len() == assigned.len() && requested.iter().zip(assigned).all(fits)
+    requested.len() == assigned.len() && requested.iter().zip(assigned).all(is_match)
 }

@@ -23,25 +23,25 @@ pub fn stop(
 ) -> Result<StackPlan, PlanError> {
     let live = plan.state.live_services(stack.id);
     let selected = select_services(&stack.name, &live, services)?;
-    let mut draft = StackTransaction::new(plan, caller, stack.id);
+    let mut txn = StackTransaction::new(plan, caller, stack.id);
     let action = match run_state {
         RunState::Stopped => ChangeKind::Stopped,
         RunState::Started => ChangeKind::Started,
     };
     for service in live.iter().filter(|service| selected.contains(&service.id)) {
         if !matches!(service.settings.mode, SchedulingMode::Replicated { .. }) {
-            draft.warnings.push(format!(
+            txn.warnings.push(format!(
                 "skipping service {}, which is not replicated: use `shoal service rm` to remove it",
                 service.name
             ));
             continue;
         }
-        draft.revise(plan.ids, (&service.name, action), |request| {
+        txn.revise(plan.ids, (&service.name, action), |request| {
             stop::set_run_state(request, service.id, run_state)
         })?;
     }
     let newest = history::find(stack, 0)?.number;
-    Ok(draft.finish(newest))
+    Ok(txn.finish(newest))
 }
 
 #[cfg(test)]

@@ -89,6 +89,7 @@ impl<'a> StackTransaction<'a> {
         let proposal = Proposal::new(self.now, self.caller.cause.clone(), vec![part.clone()]);
         let applied = self.scratch.apply(self.scratch.index() + 1, &proposal);
         for result in &applied.results {
+            // A conflict on the scratch state rejects the request.
             result.as_ref()?;
         }
         self.group.guards.extend(part.guards);
@@ -146,14 +147,15 @@ impl<'a> StackTransaction<'a> {
     pub(super) fn force_update(&self, service: &Service, settings: &ServiceSettings) -> u64 {
         let current = self.scratch.revision(service.revision);
         let current = current.map_or(0, |current| current.template.force_update);
-        current + u64::from(self.restarts(settings))
+        current + u64::from(self.must_restart(settings))
     }
 
     /// Returns whether a service with these settings must restart because one of its dependencies gets new
     /// tasks.
-    pub(super) fn restarts(&self, settings: &ServiceSettings) -> bool {
-        let mut others = settings.depends_on.iter();
-        others.any(|other| other.restart && self.restarted.contains(&fold_name(&other.service)))
+    pub(super) fn must_restart(&self, settings: &ServiceSettings) -> bool {
+        let mut dependencies = settings.depends_on.iter();
+        dependencies
+            .any(|dependency| dependency.restart && self.restarted.contains(&fold_name(&dependency.service)))
     }
 
     /// Adds the service's old and new spec to the last recorded change.
@@ -178,8 +180,10 @@ impl<'a> StackTransaction<'a> {
             let revision = state.revision(state.service(id)?.revision)?;
             revision.template.container.image_digest.clone()
         };
-        let both = digest(self.before).zip(digest(&self.scratch));
-        if let (Some(change), Some((before, after))) = (self.changes.last_mut(), both) {
+        if let Some(before) = digest(self.before)
+            && let Some(after) = digest(&self.scratch)
+            && let Some(change) = self.changes.last_mut()
+        {
             change.digest = (before != after).then_some((before, after));
         }
     }
@@ -209,14 +213,14 @@ impl<'a> StackTransaction<'a> {
         )))
     }
 
-    /// Removes the stack's services that are not in `named`, which holds case-folded names.
-    pub(super) fn remove_others(
+    /// Removes the stack's services that are not in `kept_names`, which holds case-folded names.
+    pub(super) fn remove_services_except(
         &mut self,
         ids: &mut IdSource,
-        named: &BTreeSet<String>,
+        kept_names: &BTreeSet<String>,
     ) -> Result<(), PlanError> {
         for service in self.scratch.live_services(self.stack) {
-            if named.contains(&fold_name(&service.name)) {
+            if kept_names.contains(&fold_name(&service.name)) {
                 continue;
             }
             self.revise(ids, (&service.name, ChangeKind::Removed), |request| {
@@ -230,8 +234,8 @@ impl<'a> StackTransaction<'a> {
     pub(super) fn services(&self) -> (BTreeMap<ServiceId, RevisionId>, BTreeMap<ServiceId, String>) {
         let live = self.scratch.live_services(self.stack);
         let revisions = live.iter().map(|service| (service.id, service.revision));
-        let named = live.iter().map(|service| (service.id, service.name.clone()));
-        (revisions.collect(), named.collect())
+        let names = live.iter().map(|service| (service.id, service.name.clone()));
+        (revisions.collect(), names.collect())
     }
 
     /// Returns the finished plan, with removals listed last. `revision` is the stack's newest revision number
@@ -294,13 +298,13 @@ impl<'a> StackTransaction<'a> {
 /// A service that fails because another holds its port is retried after the others. If services swap ports,
 /// no order works. The rest are then planned as if all ports were free, and only the final state is checked.
 pub(super) fn plan_services<'a, T: Copy>(
-    draft: &mut StackTransaction<'a>,
+    txn: &mut StackTransaction<'a>,
     services: impl IntoIterator<Item = T>,
     mut plan_one: impl FnMut(&mut StackTransaction<'a>, T) -> Result<(), PlanError>,
 ) -> Result<(), PlanError> {
     let mut deferred = Vec::new();
     for service in services {
-        match plan_one(draft, service) {
+        match plan_one(txn, service) {
             // Once a service is deferred, later ones may fail because they depend on it. Defer those too.
             Err(error) if error.kind == ErrorKind::AlreadyInUse || !deferred.is_empty() => {
                 deferred.push(service)
@@ -310,16 +314,17 @@ pub(super) fn plan_services<'a, T: Copy>(
     }
     let mut conflict = None;
     for service in deferred {
-        match plan_one(draft, service) {
+        match plan_one(txn, service) {
             Err(error) if error.kind == ErrorKind::AlreadyInUse => {
                 conflict.get_or_insert(error);
-                draft.scratch.clear_port_index();
-                plan_one(draft, service)?;
+                txn.scratch.clear_port_index();
+                plan_one(txn, service)?;
             }
             result => result?,
         }
     }
-    conflict
-        .filter(|_| port::has_conflict(&draft.scratch))
-        .map_or(Ok(()), Err)
+    match conflict {
+        Some(error) if port::has_conflict(&txn.scratch) => Err(error),
+        _ => Ok(()),
+    }
 }

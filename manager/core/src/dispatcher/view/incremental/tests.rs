@@ -24,6 +24,7 @@ struct Chaos {
     networks: Vec<NetworkId>,
     services: Vec<(ServiceId, RevisionId)>,
     seed: u64,
+    /// A source of unique slots, addresses and ports.
     counter: u32,
 }
 
@@ -38,7 +39,7 @@ impl Chaos {
             counter: 0,
         };
         for _ in 0..3 {
-            chaos.node();
+            chaos.add_node();
         }
         for name in ["a", "b", "c"] {
             chaos.fixture.now = chaos.fixture.now + 1;
@@ -48,14 +49,15 @@ impl Chaos {
                 .network_with(name, "", |spec| spec.attachable = attachable);
             chaos.networks.push(network);
         }
-        for (name, on) in [("web", 0..1), ("api", 1..2), ("both", 0..2), ("none", 0..0)] {
-            let networks = chaos.networks[on].to_vec();
+        for (name, network_range) in [("web", 0..1), ("api", 1..2), ("both", 0..2), ("none", 0..0)] {
+            let networks = chaos.networks[network_range].to_vec();
             let service = chaos.fixture.service_on(name, 3, &networks);
             chaos.services.push(service);
         }
         chaos
     }
 
+    /// Returns a pseudo-random number below `end`, from a linear congruential generator.
     fn random_below(&mut self, end: usize) -> usize {
         self.seed = self
             .seed
@@ -64,7 +66,7 @@ impl Chaos {
         (self.seed >> 33) as usize % end
     }
 
-    fn node(&mut self) {
+    fn add_node(&mut self) {
         let id = self.fixture.node();
         let number = u16::try_from(self.fixture.state.nodes().count()).unwrap();
         self.fixture
@@ -72,7 +74,8 @@ impl Chaos {
         self.nodes.push(id);
     }
 
-    fn status(&mut self, edit: impl FnOnce(&mut Node)) {
+    /// Edits the status of a random node.
+    fn edit_node_status(&mut self, edit: impl FnOnce(&mut Node)) {
         let index = self.random_below(self.nodes.len());
         let id = self.nodes[index];
         let mut node = Node::clone(self.fixture.state.node(id).unwrap());
@@ -84,7 +87,8 @@ impl Chaos {
         });
     }
 
-    fn task(&mut self) {
+    /// Adds a task of a random service on a random node, with a new address on each of its networks.
+    fn add_task(&mut self) {
         let (service, node) = (
             self.random_below(self.services.len()),
             self.random_below(self.nodes.len()),
@@ -96,9 +100,15 @@ impl Chaos {
         let counter = self.counter;
         let addresses = crate::allocator::address::networks_of(&template)
             .into_iter()
-            .map(|network| (network, Ipv4Addr::from_bits(0x0a80_0000 + counter)));
+            .map(|network| {
+                (
+                    network,
+                    Ipv4Addr::from_bits(Ipv4Addr::new(10, 128, 0, 0).to_bits() + counter),
+                )
+            });
         let addresses: Vec<_> = addresses.collect();
-        let (node, running) = (self.nodes[node], self.random_below(2) == 0);
+        let node = self.nodes[node];
+        let running = self.random_below(2) == 0;
         self.fixture
             .task_with((web.0, revision), counter.into(), Some(node), |task| {
                 task.plan.addresses = addresses;
@@ -118,13 +128,15 @@ impl Chaos {
         (!tasks.is_empty()).then(|| tasks[self.random_below(tasks.len())])
     }
 
+    /// Applies one random change.
     fn change(&mut self) {
         let service = self.random_below(self.services.len());
         let service = self.services[service].0;
         match self.random_below(14) {
-            0..=3 => self.task(),
-            4 => self.end(TaskState::Failed),
-            5 => self.end(TaskState::Running),
+            0..=3 => self.add_task(),
+            4 => self.stop_or_delete_task(TaskState::Failed),
+            5 => self.stop_or_delete_task(TaskState::Running),
+            // Start or cancel a task's connection drain.
             6 => {
                 if let Some((id, _)) = self.any_task() {
                     let since = self.fixture.now;
@@ -140,6 +152,7 @@ impl Chaos {
                     });
                 }
             }
+            // Publish or unpublish a port.
             7 => {
                 self.counter += 1;
                 let port = u16::try_from(8_000 + self.counter).unwrap();
@@ -150,13 +163,16 @@ impl Chaos {
                     };
                 });
             }
-            8 => self.status(|node| {
+            8 => self.edit_node_status(|node| {
                 node.status.state = match node.status.state {
                     NodeState::Ready => NodeState::Down,
                     _ => NodeState::Ready,
                 }
             }),
-            9 => self.status(|node| node.status.addr = Some(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)))),
+            9 => {
+                self.edit_node_status(|node| node.status.addr = Some(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))))
+            }
+            // Allocate an address block to a node.
             10 => {
                 let (network, node) = (self.random_below(3), self.random_below(self.nodes.len()));
                 let (network, node) = (self.networks[network], self.nodes[node]);
@@ -169,7 +185,8 @@ impl Chaos {
         }
     }
 
-    fn end(&mut self, state: TaskState) {
+    /// Deletes a random task if it is terminal. Otherwise reports it as `state` and requests its shutdown.
+    fn stop_or_delete_task(&mut self, state: TaskState) {
         let Some((id, node)) = self.any_task() else {
             return;
         };
@@ -200,9 +217,9 @@ impl Chaos {
 
     /// Gives the service a new revision with a random set of networks.
     fn revise(&mut self, service: ServiceId) {
-        let mut on = self.networks.clone();
-        on.retain(|_| self.random_below(2) == 0);
-        let networks = on.into_iter().map(|id| TaskNetwork {
+        let mut attached = self.networks.clone();
+        attached.retain(|_| self.random_below(2) == 0);
+        let networks = attached.into_iter().map(|id| TaskNetwork {
             network: NetworkTarget::Cluster(id),
             aliases: vec![format!("alias{}", self.counter)],
             driver_options: Default::default(),
@@ -290,13 +307,13 @@ fn incremental_assignments_match_recomputation() {
             for _ in 0..step % 3 {
                 chaos.change();
             }
-            let (read, mut events) = (chaos.fixture.state.clone(), chaos.fixture.take_events());
+            let (older_state, mut events) = (chaos.fixture.state.clone(), chaos.fixture.take_events());
             chaos.change();
             let later = chaos.fixture.take_events();
             events.extend(later.iter().cloned());
             for set in &mut sets {
                 let context = format!("seed {seed}, step {step}, node {}", set.view.node);
-                assert_update_matches(set, &read, &events, &context);
+                assert_update_matches(set, &older_state, &events, &context);
                 assert_update_matches(set, &chaos.fixture.state, &later, &context);
             }
         }
@@ -307,7 +324,7 @@ fn incremental_assignments_match_recomputation() {
 fn the_views_of_all_nodes_share_one_map_of_peers() {
     let mut chaos = Chaos::new(1);
     let mut incremental = view_for(&chaos.fixture.state, chaos.nodes[0]);
-    chaos.status(|node| node.status.addr = Some(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))));
+    chaos.edit_node_status(|node| node.status.addr = Some(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))));
     let change = update(&mut incremental, &chaos.fixture.state, &[]).unwrap();
     assert_eq!(change.peers.changed.len(), 1);
     assert!(

@@ -6,13 +6,13 @@ use shoal_proto::spec::dependency::{Condition, Dependency};
 use super::{DependencyError, validate};
 use crate::fixture::Fixture;
 
-fn spec(name: &str, on: &[&str]) -> ServiceSpec {
+fn spec(name: &str, dependencies: &[&str]) -> ServiceSpec {
     ServiceSpec {
         name: name.to_owned(),
         settings: ServiceSettings {
-            depends_on: on
+            depends_on: dependencies
                 .iter()
-                .map(|on| Dependency::on(*on, Condition::Started))
+                .map(|other| Dependency::on(*other, Condition::Started))
                 .collect(),
             ..ServiceSettings::default()
         },
@@ -23,7 +23,7 @@ fn spec(name: &str, on: &[&str]) -> ServiceSpec {
 fn sorted_names(services: &[ServiceSpec]) -> Result<Vec<&str>, DependencyError> {
     let nodes = services
         .iter()
-        .map(|one| (one.name.as_str(), one.settings.depends_on.as_slice()));
+        .map(|service| (service.name.as_str(), service.settings.depends_on.as_slice()));
     let order = super::topological_order(&nodes.collect::<Vec<_>>())?;
     Ok(order
         .into_iter()
@@ -33,24 +33,24 @@ fn sorted_names(services: &[ServiceSpec]) -> Result<Vec<&str>, DependencyError> 
 
 #[test]
 fn sorts_dependencies_first() {
-    let all = [
+    let services = [
         spec("app", &["db", "migrate"]),
         spec("db", &[]),
-        spec("migrate", &["DB", "elsewhere"]),
+        spec("migrate", &["DB", "external"]),
         spec("web", &["app"]),
     ];
-    assert_eq!(sorted_names(&all).unwrap(), ["db", "migrate", "app", "web"]);
+    assert_eq!(sorted_names(&services).unwrap(), ["db", "migrate", "app", "web"]);
 }
 
 #[test]
 fn cycle_error_lists_the_cycle() {
-    let all = [
+    let services = [
         spec("web", &["a"]),
         spec("a", &["b"]),
         spec("b", &["c"]),
         spec("c", &["a"]),
     ];
-    let error_message = sorted_names(&all).unwrap_err().to_string();
+    let error_message = sorted_names(&services).unwrap_err().to_string();
     assert_eq!(
         error_message,
         "dependency cycle a → b → c → a: remove one of the dependencies"
@@ -65,34 +65,46 @@ fn rejects_invalid_dependencies() {
     fixture.edit_service(db.0, |db| {
         db.settings.depends_on = vec![Dependency::on("web", Condition::Started)];
     });
-    let on = |name: &str| Dependency::on(name, Condition::Healthy);
+    let dependency = |name: &str| Dependency::on(name, Condition::Healthy);
     let optional = Dependency {
         required: false,
-        ..on("cache")
+        ..dependency("cache")
     };
-    let before = fixture.service("before", 1);
-    let mut error_message = |before_on: &[Dependency], wanted: &[Dependency]| {
-        fixture.edit_service(before.0, |before| before.settings.depends_on = before_on.to_vec());
+    let stored = fixture.service("stored", 1);
+    // Validates a change of the dependencies of `web` from `existing` to `requested`. The service `stored`
+    // stands in for `web` before the change.
+    let mut error_message = |existing: &[Dependency], requested: &[Dependency]| {
+        fixture.edit_service(stored.0, |stored| stored.settings.depends_on = existing.to_vec());
         let mut web = spec("web", &[]);
-        web.settings.depends_on = wanted.to_vec();
+        web.settings.depends_on = requested.to_vec();
         let checked = validate(
             &fixture.state,
-            fixture.state.service(before.0).map(|one| &**one),
+            fixture.state.service(stored.0).map(|service| &**service),
             &web,
         );
         checked.err().map(|error| error.to_string())
     };
     assert_eq!(error_message(&[], &[optional]), None);
-    assert_eq!(error_message(&[on("cache")], &[on("cache")]), None);
+    assert_eq!(
+        error_message(&[dependency("cache")], &[dependency("cache")]),
+        None
+    );
     let missing = "dependency cache does not exist: create it first, or make the dependency optional";
-    assert_eq!(error_message(&[], &[on("cache")]).as_deref(), Some(missing));
+    assert_eq!(
+        error_message(&[], &[dependency("cache")]).as_deref(),
+        Some(missing)
+    );
     let cycle = "dependency cycle web → db → web: remove one of the dependencies";
-    assert_eq!(error_message(&[], &[on("db")]).as_deref(), Some(cycle));
+    assert_eq!(error_message(&[], &[dependency("db")]).as_deref(), Some(cycle));
     let itself = "dependency cycle web → web: remove one of the dependencies";
-    assert_eq!(error_message(&[], &[on("web")]).as_deref(), Some(itself));
+    assert_eq!(error_message(&[], &[dependency("web")]).as_deref(), Some(itself));
     let twice = "duplicate dependency cache: list it once, with one condition";
     assert_eq!(
-        error_message(&[on("cache")], &[on("cache"), on("cache")]).as_deref(),
+        error_message(
+            &[dependency("cache")],
+            &[dependency("cache"), dependency("cache")]
+        )
+        .as_deref(),
         Some(twice)
     );
 }

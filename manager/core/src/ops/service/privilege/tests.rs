@@ -38,6 +38,8 @@ fn volume_with(options: &[(&str, &str)]) -> Vec<Mount> {
     vec![mount]
 }
 
+/// Asserts that each change to a default template needs exactly the given grants, which are separated by
+/// spaces.
 fn assert_needs(cases: &[(&str, Change)]) {
     for (expected, change) in cases {
         let mut template = TaskTemplate::default();
@@ -91,8 +93,10 @@ fn each_host_option_needs_its_grant() {
             t.container.security_opt = vec!["seccomp=unconfined".to_owned()]
         }),
         ("option:logging", |t| {
-            let (name, options) = ("syslog".to_owned(), Default::default());
-            t.log_driver = Some(LogDriver { name, options });
+            t.log_driver = Some(LogDriver {
+                name: "syslog".to_owned(),
+                options: Default::default(),
+            });
         }),
         ("option:logging", |t| {
             let options = [("syslog-address".to_owned(), "unix:///run/x".to_owned())].into();

@@ -33,7 +33,7 @@ fn submit(
     fixture.submit(writer, operation)
 }
 
-fn web(fixture: &mut Fixture) -> Service {
+fn create_web(fixture: &mut Fixture) -> Service {
     submit(fixture, "ann", |request| create(request, spec("app:1", 2), None))
         .expect("created")
         .0
@@ -42,19 +42,19 @@ fn web(fixture: &mut Fixture) -> Service {
 #[test]
 fn names_are_unique_ignoring_case() {
     let mut fixture = Fixture::new();
-    web(&mut fixture);
-    let again = ServiceSpec {
+    create_web(&mut fixture);
+    let duplicate = ServiceSpec {
         name: "WEB".to_owned(),
         ..spec("app:1", 1)
     };
-    let result = submit(&mut fixture, "ann", |request| create(request, again, None));
+    let result = submit(&mut fixture, "ann", |request| create(request, duplicate, None));
     assert_eq!(result.unwrap_err(), ReviseError::NameInUse("WEB".to_owned()));
 }
 
 #[test]
 fn a_setting_remembers_its_last_writer_and_makes_no_revision() {
     let mut fixture = Fixture::new();
-    let before = web(&mut fixture);
+    let before = create_web(&mut fixture);
     let (after, effect) = submit(&mut fixture, "bob", |request| scale(request, before.id, 5)).unwrap();
     assert_eq!(
         (effect, after.revision),
@@ -69,7 +69,7 @@ fn a_setting_remembers_its_last_writer_and_makes_no_revision() {
 #[test]
 fn new_template_creates_a_revision_and_a_rollout() {
     let mut fixture = Fixture::new();
-    let before = web(&mut fixture);
+    let before = create_web(&mut fixture);
     let (same, effect) = submit(&mut fixture, "ann", |request| {
         update(request, before.id, spec("app:1", 2))
     })
@@ -102,14 +102,14 @@ fn identical_update_continues_only_a_failed_rollout() {
         (by_operator, RolloutState::Paused),
     ] {
         let mut fixture = Fixture::new();
-        let before = web(&mut fixture);
-        let next = |request: &mut ReviseRequest<'_>| update(request, before.id, spec("app:2", 2));
-        submit(&mut fixture, "ann", next).unwrap();
+        let before = create_web(&mut fixture);
+        let update_image = |request: &mut ReviseRequest<'_>| update(request, before.id, spec("app:2", 2));
+        submit(&mut fixture, "ann", update_image).unwrap();
         fixture.edit_service(before.id, |web| {
             let rollout = web.rollout.as_mut().unwrap();
             (rollout.state, rollout.reason) = (RolloutState::Paused, Some(reason));
         });
-        let (after, _) = submit(&mut fixture, "bob", next).unwrap();
+        let (after, _) = submit(&mut fixture, "bob", update_image).unwrap();
         assert_eq!(after.rollout.unwrap().state, expected);
     }
 }
@@ -117,32 +117,32 @@ fn identical_update_continues_only_a_failed_rollout() {
 #[test]
 fn rollback_keeps_settings_by_default() {
     let mut fixture = Fixture::new();
-    let first = web(&mut fixture);
+    let first = create_web(&mut fixture);
     submit(&mut fixture, "ann", |request| {
         update(request, first.id, spec("app:2", 7))
     })
     .unwrap();
-    let back = |scope| move |request: &mut ReviseRequest<'_>| rollback(request, first.id, None, scope);
-    let (after, _) = submit(&mut fixture, "ann", back(RollbackScope::Template)).unwrap();
+    let roll_back = |scope| move |request: &mut ReviseRequest<'_>| rollback(request, first.id, None, scope);
+    let (after, _) = submit(&mut fixture, "ann", roll_back(RollbackScope::Template)).unwrap();
     let digest = |fixture: &Fixture, id| fixture.state.revision(id).unwrap().digest;
     assert_eq!(digest(&fixture, after.revision), digest(&fixture, first.revision));
     assert_eq!(
         (after.last_revision_number, &after.settings.mode),
         (3, &SchedulingMode::Replicated { replicas: 7 })
     );
-    let (again, _) = submit(&mut fixture, "ann", back(RollbackScope::TemplateAndSettings)).unwrap();
-    assert_eq!(again.settings.mode, SchedulingMode::Replicated { replicas: 2 });
+    let (restored, _) = submit(&mut fixture, "ann", roll_back(RollbackScope::TemplateAndSettings)).unwrap();
+    assert_eq!(restored.settings.mode, SchedulingMode::Replicated { replicas: 2 });
 }
 
 #[test]
 fn rejects_invalid_operations() {
     let mut fixture = Fixture::new();
-    let web = web(&mut fixture);
-    let back = submit(&mut fixture, "ann", |request| {
+    let web = create_web(&mut fixture);
+    let rolled_back = submit(&mut fixture, "ann", |request| {
         rollback(request, web.id, None, RollbackScope::Template)
     });
     assert_eq!(
-        back.unwrap_err(),
+        rolled_back.unwrap_err(),
         ReviseError::NoPreviousRevision("web".to_owned())
     );
     let mut global = spec("app:1", 1);
@@ -154,8 +154,8 @@ fn rejects_invalid_operations() {
             .contains("the mode of service \"web\" cannot change")
     );
     submit(&mut fixture, "ann", |request| remove(request, web.id)).unwrap();
-    let gone = submit(&mut fixture, "ann", |request| scale(request, web.id, 1));
-    assert_eq!(gone.unwrap_err(), ReviseError::NotFound(web.id));
+    let scaled = submit(&mut fixture, "ann", |request| scale(request, web.id, 1));
+    assert_eq!(scaled.unwrap_err(), ReviseError::NotFound(web.id));
 }
 
 #[test]
@@ -177,23 +177,23 @@ fn rejects_an_unknown_network() {
 #[test]
 fn restore_rolls_back_and_applies_settings_only_if_given() {
     let mut fixture = Fixture::new();
-    let before = web(&mut fixture);
-    let then = TaskTemplate::clone(&fixture.state.revision(before.revision).unwrap().template);
+    let before = create_web(&mut fixture);
+    let old_template = TaskTemplate::clone(&fixture.state.revision(before.revision).unwrap().template);
     submit(&mut fixture, "ann", |request| {
         update(request, before.id, spec("app:2", 5))
     })
     .unwrap();
-    let back = |settings| {
-        let then = then.clone();
-        move |request: &mut ReviseRequest<'_>| restore(request, before.id, then, settings)
+    let restore_with = |settings| {
+        let old_template = old_template.clone();
+        move |request: &mut ReviseRequest<'_>| restore(request, before.id, old_template, settings)
     };
-    let (after, effect) = submit(&mut fixture, "bob", back(None)).unwrap();
+    let (after, effect) = submit(&mut fixture, "bob", restore_with(None)).unwrap();
     assert_eq!((effect, after.last_revision_number), (ServiceEffect::Rollout, 3));
     assert_eq!(after.settings.mode, SchedulingMode::Replicated { replicas: 5 });
     assert_eq!(after.rollout.unwrap().direction, RolloutDirection::Rollback);
-    let (_, effect) = submit(&mut fixture, "bob", back(None)).unwrap();
+    let (_, effect) = submit(&mut fixture, "bob", restore_with(None)).unwrap();
     assert_eq!(effect, ServiceEffect::Unchanged);
-    let (after, effect) = submit(&mut fixture, "bob", back(Some(before.settings.clone()))).unwrap();
+    let (after, effect) = submit(&mut fixture, "bob", restore_with(Some(before.settings.clone()))).unwrap();
     assert_eq!(
         (effect, after.settings.mode),
         (ServiceEffect::Settings, before.settings.mode)
@@ -203,18 +203,18 @@ fn restore_rolls_back_and_applies_settings_only_if_given() {
 #[test]
 fn overlapping_updates_roll_back_to_the_original_revision() {
     let mut fixture = Fixture::new();
-    let first = web(&mut fixture);
-    let mut then = first.clone();
+    let first = create_web(&mut fixture);
+    let mut latest = first.clone();
     for image in ["app:2", "app:3"] {
         let requested = spec(image, 2);
-        (then, _) = submit(&mut fixture, "ann", |request| {
+        (latest, _) = submit(&mut fixture, "ann", |request| {
             update(request, first.id, requested)
         })
         .unwrap();
     }
-    let from = then.rollout.as_ref().unwrap().from;
+    let from = latest.rollout.as_ref().unwrap().from;
     assert_eq!(
-        (from, then.previous_revision),
+        (from, latest.previous_revision),
         (first.revision, Some(first.revision))
     );
     // A manual rollback also returns there, unless a good revision exists, which takes precedence.
@@ -223,11 +223,11 @@ fn overlapping_updates_roll_back_to_the_original_revision() {
     for (good, image) in [(None, "app:1"), (Some(good), "app:2")] {
         fixture.state = earlier.clone();
         fixture.edit_service(first.id, |web| web.good_revision = good);
-        let (back, _) = submit(&mut fixture, "ann", |request| {
+        let (rolled_back, _) = submit(&mut fixture, "ann", |request| {
             rollback(request, first.id, None, RollbackScope::Template)
         })
         .unwrap();
-        let revision = fixture.state.revision(back.revision).unwrap();
+        let revision = fixture.state.revision(rolled_back.revision).unwrap();
         assert_eq!(revision.template.container.image, image);
     }
 }
@@ -245,7 +245,7 @@ fn settings_change_does_not_continue_a_failed_rollout() {
         (by_operator, RolloutState::Paused),
     ] {
         let mut fixture = Fixture::new();
-        let first = web(&mut fixture);
+        let first = create_web(&mut fixture);
         let mut requested = spec("app:2", 2);
         submit(&mut fixture, "ann", |request| {
             update(request, first.id, requested.clone())
@@ -256,7 +256,7 @@ fn settings_change_does_not_continue_a_failed_rollout() {
             (rollout.state, rollout.reason) = (RolloutState::Paused, Some(reason));
         });
         requested.settings.labels.insert("a".to_owned(), "b".to_owned());
-        let mut again = || {
+        let mut resubmit = || {
             let requested = requested.clone();
             let (after, _) = submit(&mut fixture, "ann", |request| {
                 update(request, first.id, requested)
@@ -265,11 +265,11 @@ fn settings_change_does_not_continue_a_failed_rollout() {
             after.rollout.unwrap()
         };
         assert_eq!(
-            again().state,
+            resubmit().state,
             RolloutState::Paused,
             "a label change does not continue the rollout"
         );
-        let rollout = again();
+        let rollout = resubmit();
         assert_eq!((rollout.state, rollout.from), (expected, first.revision));
     }
 }

@@ -20,18 +20,20 @@ fn spec(image: &str) -> ServiceSpec {
 }
 
 /// Creates a service with an update in progress, and applies `change` to its rollout.
-fn updating(change: impl FnOnce(&mut Rollout)) -> (Fixture, Service) {
+fn service_with_rollout(change: impl FnOnce(&mut Rollout)) -> (Fixture, Service) {
     let mut fixture = Fixture::new();
     let created = submit(&mut fixture, |request| create(request, spec("app:1"), None)).expect("created");
     let mut service =
         submit(&mut fixture, |request| update(request, created.id, spec("app:2"))).expect("updated");
     change(service.rollout.as_mut().expect("a rollout"));
+    // Store the edited rollout, as the only transaction of a log entry.
     let mut group = Group::new();
     group.put(service.clone());
     fixture.groups(vec![group]);
     (fixture, service)
 }
 
+/// Plans and applies a request by the operator `ann`. Returns the stored service, or the error message.
 fn submit<E: std::fmt::Display>(
     fixture: &mut Fixture,
     operation: impl FnOnce(&mut ReviseRequest<'_>) -> Result<crate::ops::service::ServicePlan, E>,
@@ -42,8 +44,10 @@ fn submit<E: std::fmt::Display>(
     result.map(|(service, _)| service)
 }
 
+/// Applies `action` to an update in progress whose rollout `change` has edited first. Returns the resulting
+/// rollout, or the error message.
 fn apply_action(action: RolloutAction, change: impl FnOnce(&mut Rollout)) -> Result<Rollout, String> {
-    let (mut fixture, service) = updating(change);
+    let (mut fixture, service) = service_with_rollout(change);
     let updated = submit(&mut fixture, |request| {
         apply_rollout_action(request, service.id, action)
     })?;
@@ -92,7 +96,7 @@ fn failed_rollout_needs_continue_instead_of_resume() {
 
 #[test]
 fn abort_rolls_back_and_leaves_no_previous_revision() {
-    let (mut fixture, service) = updating(|_| {});
+    let (mut fixture, service) = service_with_rollout(|_| {});
     let rollback = submit(&mut fixture, |request| {
         apply_rollout_action(request, service.id, RolloutAction::Abort)
     })

@@ -304,25 +304,25 @@ fn dry_run_returns_specs_and_needs_no_upload() {
     let web = response
         .changes
         .iter()
-        .find(|one| describe_change(one) == "updated service shop_web")
+        .find(|change| describe_change(change) == "updated service shop_web")
         .unwrap();
-    let used = |spec: &Option<shoal_proto::object::service::ServiceSpec>| {
+    let secret_version = |spec: &Option<shoal_proto::object::service::ServiceSpec>| {
         let secret = &spec.as_ref().unwrap().template.container.secrets[0];
         response.names.as_ref().unwrap().versions[secret.version.as_ref().unwrap()]
     };
-    assert_eq!((used(&web.before), used(&web.after)), (1, 2));
+    assert_eq!((secret_version(&web.before), secret_version(&web.after)), (1, 2));
     assert!(web.replaces_tasks);
     let unchanged = response
         .changes
         .iter()
-        .find(|one| one.name == "shop_conf")
+        .find(|change| change.name == "shop_conf")
         .unwrap();
     assert!(describe_change(unchanged).starts_with("unchanged") && unchanged.after.is_none());
-    let outcome = fixture
+    let error = fixture
         .plan_deploy(&spec, Prune::Nothing, RequestMode::Apply)
         .unwrap_err();
     assert_eq!(
-        outcome.kind,
+        error.kind,
         ErrorKind::FailedPrecondition,
         "a real deployment requires the upload"
     );
@@ -338,24 +338,24 @@ fn dry_run_reports_drift() {
     let planned = fixture
         .plan_deploy(&spec, Prune::Nothing, RequestMode::DryRun)
         .unwrap();
-    let change = |description: &str| {
+    let find_change = |description: &str| {
         planned
             .response
             .changes
             .iter()
-            .find(|one| describe_change(one) == description)
+            .find(|change| describe_change(change) == description)
             .unwrap()
     };
-    let web = change("unchanged service shop_web");
+    let web = find_change("unchanged service shop_web");
     assert_eq!(web.scaled_by.as_deref(), Some("ann"));
     assert!(web.drifted_by.is_none());
-    let api = change("updated service shop_api");
+    let api = find_change("updated service shop_api");
     assert!(api.replaces_tasks && api.scaled_by.is_none() && api.drifted_by.is_some());
-    let done = fixture
+    let applied = fixture
         .plan_deploy(&spec, Prune::Nothing, RequestMode::Apply)
         .unwrap()
         .response;
-    let kept = done.changes.iter().filter(|one| one.scaled_by.is_some());
+    let kept = applied.changes.iter().filter(|change| change.scaled_by.is_some());
     assert_eq!(
         kept.map(describe_change).collect::<Vec<_>>(),
         ["unchanged service shop_web"],
@@ -373,28 +373,28 @@ fn reverts_manual_settings_except_replicas() {
         spec.settings.labels.insert("by".to_owned(), "hand".to_owned());
         spec.settings.restart.max_attempts = 9;
     });
-    let done = fixture
+    let applied = fixture
         .plan_deploy(&spec, Prune::Nothing, RequestMode::Apply)
         .unwrap();
-    let web = done
+    let web = applied
         .response
         .changes
         .iter()
-        .find(|one| one.name == "shop_web")
+        .find(|change| change.name == "shop_web")
         .unwrap();
     let reverted = web.reverted_settings.iter();
     let reverted: Vec<_> = reverted
-        .map(|one| (&*one.setting, &*one.writer, one.changed_at.as_ms()))
+        .map(|drift| (&*drift.setting, &*drift.writer, drift.changed_at.as_ms()))
         .collect();
     assert_eq!(reverted, [("labels", "ann", 1_000), ("restart", "ann", 1_000)]);
     assert_eq!(web.scaled_by.as_deref(), Some("ann"));
-    fixture.apply(done.group);
+    fixture.apply(applied.group);
     expected.mode = SchedulingMode::Replicated { replicas: 7 };
     assert_eq!(settings(&fixture), expected);
-    let again = fixture
+    let redeploy = fixture
         .plan_deploy(&spec, Prune::Nothing, RequestMode::Apply)
         .unwrap();
-    assert!(again.group.is_empty());
+    assert!(redeploy.group.is_empty());
 }
 
 #[test]
@@ -404,10 +404,14 @@ fn reports_old_and_new_image_digests() {
     spec.services[0].template.container.image_digest = Some(before.clone());
     fixture.deploy(&spec, Prune::Nothing).unwrap();
     spec.services[0].template.container.image_digest = Some(after.clone());
-    let done = fixture
+    let applied = fixture
         .plan_deploy(&spec, Prune::Nothing, RequestMode::Apply)
         .unwrap();
-    let digests = done.response.changes.into_iter().filter_map(|one| one.digest);
+    let digests = applied
+        .response
+        .changes
+        .into_iter()
+        .filter_map(|change| change.digest);
     let digests: Vec<_> = digests.collect();
     assert_eq!(digests, [(before, after)]);
 }
@@ -426,7 +430,7 @@ fn manual_change_adopted_by_the_file_is_not_drift() {
             .plan_deploy(spec, Prune::Nothing, RequestMode::DryRun)
             .unwrap();
         let changes = planned.response.changes.iter();
-        let drifted = changes.filter(|one| one.drifted_by.is_some());
+        let drifted = changes.filter(|change| change.drifted_by.is_some());
         drifted.map(describe_change).collect::<Vec<_>>()
     };
     assert_eq!(drifted(&mut fixture, &spec), [""; 0]);
@@ -450,7 +454,7 @@ fn remembers_declared_settings_of_omitted_services() {
 
 /// Returns a stack with a database, a migration and an app that needs both. Dependents are listed first, to
 /// test the ordering.
-fn dependent(restart: bool) -> StackSpec {
+fn stack_with_dependencies(restart: bool) -> StackSpec {
     let mut app = service("shop_app", "app:1");
     app.settings.depends_on = vec![
         Dependency {
@@ -470,18 +474,26 @@ fn dependent(restart: bool) -> StackSpec {
 
 fn waits_for(fixture: &StackFixture, name: &str) -> Vec<String> {
     let service = fixture.state.service_named(name).unwrap();
-    service.waits_for.iter().map(|one| one.service.clone()).collect()
+    service
+        .waits_for
+        .iter()
+        .map(|dependency| dependency.service.clone())
+        .collect()
 }
 
 #[test]
 fn creates_dependencies_first() {
     let mut fixture = StackFixture::new();
-    let changes = fixture.deploy(&dependent(false), Prune::Nothing).unwrap();
+    let changes = fixture
+        .deploy(&stack_with_dependencies(false), Prune::Nothing)
+        .unwrap();
     let order = ["shop_db", "shop_migrate", "shop_app"].map(|name| format!("created service {name}"));
     assert_eq!(changes, order);
     assert_eq!(waits_for(&fixture, "shop_app"), ["shop_db", "shop_migrate"]);
     let index = fixture.state.index();
-    fixture.deploy(&dependent(false), Prune::Services).unwrap();
+    fixture
+        .deploy(&stack_with_dependencies(false), Prune::Services)
+        .unwrap();
     assert_eq!(
         fixture.state.index(),
         index,
@@ -492,7 +504,7 @@ fn creates_dependencies_first() {
 #[test]
 fn rejects_cyclic_and_missing_dependencies() {
     let mut fixture = StackFixture::new();
-    let mut spec = dependent(false);
+    let mut spec = stack_with_dependencies(false);
     spec.services[2].settings.depends_on = vec![Dependency::on("shop_app", Condition::Started)];
     let index = fixture.state.index();
     let error = fixture.deploy(&spec, Prune::Nothing).unwrap_err();
@@ -516,7 +528,7 @@ fn rejects_cyclic_and_missing_dependencies() {
 fn update_restarts_dependents_with_restart_set() {
     for restart in [false, true] {
         let mut fixture = StackFixture::new();
-        let mut spec = dependent(restart);
+        let mut spec = stack_with_dependencies(restart);
         fixture.deploy(&spec, Prune::Nothing).unwrap();
         spec.services[2].template.container.image = "db:2".to_owned();
         let changes = fixture.deploy(&spec, Prune::Nothing).unwrap();
@@ -540,7 +552,7 @@ fn update_restarts_dependents_with_restart_set() {
 #[test]
 fn rollback_recreates_services_in_dependency_order() {
     let mut fixture = StackFixture::new();
-    let mut spec = dependent(false);
+    let mut spec = stack_with_dependencies(false);
     fixture.deploy(&spec, Prune::Nothing).unwrap();
     spec.services = vec![service("shop_other", "other:1")];
     fixture.deploy(&spec, Prune::Services).unwrap();

@@ -43,8 +43,8 @@ fn prunes_old_revisions_and_orphaned_service_revisions() {
 #[test]
 fn the_history_of_a_large_stack_is_bounded_by_its_bytes() {
     let (mut fixture, mut spec) = fixture_with_shop();
-    let more = (0..490).map(|number| service(&format!("shop_s{number}"), "nginx:1"));
-    spec.services.extend(more);
+    let extra_services = (0..490).map(|number| service(&format!("shop_s{number}"), "nginx:1"));
+    spec.services.extend(extra_services);
     for number in 0..12 {
         spec.services[0].template.container.image = format!("nginx:{number}");
         fixture.deploy(&spec, Prune::Nothing).unwrap();
@@ -76,8 +76,8 @@ fn stack_history_retains_service_revisions() {
 #[test]
 fn history_shrinks_to_fit_a_large_deployment() {
     let (mut fixture, mut spec) = fixture_with_shop();
-    let more = (0..130).map(|number| service(&format!("shop_s{number}"), "nginx:1"));
-    spec.services.extend(more);
+    let extra_services = (0..130).map(|number| service(&format!("shop_s{number}"), "nginx:1"));
+    spec.services.extend(extra_services);
     for number in 0..16 {
         for service in &mut spec.services {
             service.template.container.env = vec![format!("N={number}{}", "x".repeat(6_000))];

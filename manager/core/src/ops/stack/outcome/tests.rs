@@ -14,19 +14,20 @@ use crate::state::Group;
 /// Applies the leader's changes to the stack until none is left, and returns their descriptions. Only the
 /// state carries over between steps.
 fn drive(fixture: &mut StackFixture) -> Vec<String> {
-    let mut done = Vec::new();
+    let mut actions = Vec::new();
     loop {
         let (state, stack) = (fixture.state.clone(), fixture.stack().clone());
         let next = reconcile_stack(&state, &mut fixture.ids, Timestamp::from_ms(1_000), &stack);
         let Some((group, action)) = next else {
-            return done;
+            return actions;
         };
         fixture.apply(group);
-        done.push(action);
+        actions.push(action);
     }
 }
 
-/// Returns a converged stack. Its services have zero replicas, because the fixture has no nodes.
+/// Returns a stack that has converged at revision 2. Its services have zero replicas, because the fixture has
+/// no nodes.
 fn converged_shop() -> (StackFixture, StackSpec) {
     let (mut fixture, mut spec) = fixture_with_shop();
     for service in &mut spec.services {
@@ -37,7 +38,8 @@ fn converged_shop() -> (StackFixture, StackSpec) {
     (fixture, spec)
 }
 
-fn fail(fixture: &mut StackFixture, name: &str) {
+/// Pauses the service's rollout as if its tasks had failed.
+fn fail_rollout(fixture: &mut StackFixture, name: &str) {
     let mut service = Service::clone(fixture.state.service_named(name).unwrap());
     let rollout = service.rollout.as_mut().unwrap();
     rollout.state = RolloutState::Paused;
@@ -51,26 +53,28 @@ fn fail(fixture: &mut StackFixture, name: &str) {
     fixture.apply(group);
 }
 
-fn next_version(spec: &mut StackSpec) {
+fn change_all_images(spec: &mut StackSpec) {
     for service in &mut spec.services {
         service.template.container.image = "next:1".to_owned();
     }
 }
 
 fn outcomes(fixture: &StackFixture) -> Vec<(u64, DeployState)> {
-    let all = fixture.stack().revisions.iter();
-    all.map(|revision| (revision.number, revision.outcome.as_ref().unwrap().state))
+    let revisions = fixture.stack().revisions.iter();
+    revisions
+        .map(|revision| (revision.number, revision.outcome.as_ref().unwrap().state))
         .collect()
 }
 
 #[test]
 fn one_failed_service_rolls_back_the_stack() {
     let (mut fixture, mut spec) = converged_shop();
-    next_version(&mut spec);
+    change_all_images(&mut spec);
     spec.on_failure = Some(StackFailureAction::Rollback);
     fixture.deploy(&spec, Prune::Nothing).unwrap();
     assert_eq!(drive(&mut fixture), [""; 0]);
-    fail(&mut fixture, "shop_api");
+    fail_rollout(&mut fixture, "shop_api");
+    // "turns back" is how `DeployState::RollingBack` is displayed.
     assert_eq!(
         drive(&mut fixture),
         ["stack shop turns back", "stack rollback --to 2 shop"]
@@ -101,22 +105,26 @@ fn rollback_reverts_deployed_settings_and_keeps_later_edits() {
     let (mut fixture, mut spec) = converged_shop();
     let settings = |fixture: &StackFixture| fixture.state.service_named("shop_web").unwrap().settings.clone();
     let before = settings(&fixture);
-    next_version(&mut spec);
+    change_all_images(&mut spec);
     spec.on_failure = Some(StackFailureAction::Rollback);
     let file_settings = &mut spec.services[0].settings;
     file_settings.ingress_ports[0].container_port = 9_000;
     file_settings.drain_ms = Some(7_000);
     fixture.deploy(&spec, Prune::Nothing).unwrap();
     fixture.scale("shop_web", 4);
-    fail(&mut fixture, "shop_api");
+    fail_rollout(&mut fixture, "shop_api");
     assert_eq!(drive(&mut fixture).len(), 2);
     let mode = SchedulingMode::Replicated { replicas: 4 };
     assert_eq!(settings(&fixture), ServiceSettings { mode, ..before });
     // Deploying the same file again reapplies its settings.
     fixture.deploy(&spec, Prune::Nothing).unwrap();
-    let again = settings(&fixture);
+    let redeployed = settings(&fixture);
     assert_eq!(
-        (again.ingress_ports[0].container_port, again.drain_ms, again.mode),
+        (
+            redeployed.ingress_ports[0].container_port,
+            redeployed.drain_ms,
+            redeployed.mode
+        ),
         (9_000, Some(7_000), SchedulingMode::Replicated { replicas: 4 })
     );
 }
@@ -133,7 +141,7 @@ fn rollback_restores_a_port_moved_to_a_new_service() {
     spec.services[1].template.container.image = "next:1".to_owned();
     spec.on_failure = Some(StackFailureAction::Rollback);
     fixture.deploy(&spec, Prune::Nothing).unwrap();
-    fail(&mut fixture, "shop_api");
+    fail_rollout(&mut fixture, "shop_api");
     assert_eq!(drive(&mut fixture).len(), 2);
     let web = fixture.state.service_named("shop_web").unwrap();
     assert_eq!(web.settings.ingress_ports[0].published_port, 80);
@@ -151,11 +159,11 @@ fn revision_complete_when_superseded_is_a_rollback_target() {
     group.put(service);
     fixture.apply(group);
     // The next deployment arrives before the leader has evaluated this one.
-    next_version(&mut spec);
+    change_all_images(&mut spec);
     spec.on_failure = Some(StackFailureAction::Rollback);
     fixture.deploy(&spec, Prune::Nothing).unwrap();
     assert_eq!(outcomes(&fixture)[2], (3, DeployState::Converged));
-    fail(&mut fixture, "shop_api");
+    fail_rollout(&mut fixture, "shop_api");
     assert_eq!(
         drive(&mut fixture),
         ["stack shop turns back", "stack rollback --to 3 shop"]
@@ -165,9 +173,9 @@ fn revision_complete_when_superseded_is_a_rollback_target() {
 #[test]
 fn failure_does_not_roll_back_by_default() {
     let (mut fixture, mut spec) = converged_shop();
-    next_version(&mut spec);
+    change_all_images(&mut spec);
     fixture.deploy(&spec, Prune::Nothing).unwrap();
-    fail(&mut fixture, "shop_api");
+    fail_rollout(&mut fixture, "shop_api");
     assert_eq!(drive(&mut fixture), ["stack shop failed"]);
     assert_eq!(image(&fixture, "shop_web"), "next:1");
 }
@@ -185,7 +193,7 @@ fn changed_service_with_rollback_policy_enables_stack_rollback() {
         StackFailureAction::Pause,
         "the service with the rollback policy did not change"
     );
-    next_version(&mut spec);
+    change_all_images(&mut spec);
     fixture.deploy(&spec, Prune::Nothing).unwrap();
     assert_eq!(on_failure(&fixture), StackFailureAction::Rollback);
     spec.on_failure = Some(StackFailureAction::Pause);
@@ -201,19 +209,19 @@ fn changed_service_with_rollback_policy_enables_stack_rollback() {
 #[test]
 fn no_rollback_without_a_converged_revision() {
     let (mut fixture, mut spec) = fixture_with_shop();
-    next_version(&mut spec);
+    change_all_images(&mut spec);
     spec.on_failure = Some(StackFailureAction::Rollback);
     fixture.deploy(&spec, Prune::Nothing).unwrap();
-    fail(&mut fixture, "shop_web");
+    fail_rollout(&mut fixture, "shop_web");
     assert_eq!(drive(&mut fixture), ["stack shop failed"]);
 }
 
 #[test]
 fn failed_deployment_converges_after_repair() {
     let (mut fixture, mut spec) = converged_shop();
-    next_version(&mut spec);
+    change_all_images(&mut spec);
     fixture.deploy(&spec, Prune::Nothing).unwrap();
-    fail(&mut fixture, "shop_api");
+    fail_rollout(&mut fixture, "shop_api");
     assert_eq!(drive(&mut fixture), ["stack shop failed"]);
     for name in ["shop_api", "shop_web"] {
         let mut service = Service::clone(fixture.state.service_named(name).unwrap());
@@ -238,7 +246,7 @@ fn automatic_rollback_does_not_rerun_jobs() {
     };
     spec.services[1].name = "shop_migrate".to_owned();
     fixture.deploy(&spec, Prune::Nothing).unwrap();
-    next_version(&mut spec);
+    change_all_images(&mut spec);
     spec.on_failure = Some(StackFailureAction::Rollback);
     fixture.deploy(&spec, Prune::Nothing).unwrap();
     let last = fixture.stack().revisions.last().unwrap().number;

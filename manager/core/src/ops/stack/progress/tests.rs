@@ -31,8 +31,8 @@ fn deployment(fixture: &Fixture, services: &[ServiceAndRevision]) -> StackRevisi
     }
 }
 
-/// Returns the status some minutes after the deployment: `converged`, `going`, or the name of the failed
-/// service.
+/// Returns the status some minutes after the deployment: `converged`, `in progress`, or the name of the
+/// failed service.
 fn status_after(fixture: &Fixture, deployed: &StackRevision, minutes: u64) -> String {
     match evaluate(
         &fixture.state,
@@ -40,7 +40,7 @@ fn status_after(fixture: &Fixture, deployed: &StackRevision, minutes: u64) -> St
         deployed.created_at + minutes * MINUTE_MS,
     ) {
         DeployProgress::Converged => "converged".to_owned(),
-        DeployProgress::InProgress => "going".to_owned(),
+        DeployProgress::InProgress => "in progress".to_owned(),
         DeployProgress::Failed(service, _) => service,
     }
 }
@@ -70,18 +70,18 @@ fn ignores_a_task_that_was_already_pending() {
     fixture.now = fixture.now + MINUTE_MS;
     let deployed = deployment(&fixture, &[db]);
     assert_eq!(
-        [0, 60].map(|m| status_after(&fixture, &deployed, m)),
+        [0, 60].map(|minutes| status_after(&fixture, &deployed, minutes)),
         ["converged"; 2]
     );
     // A pending task that the deployment added does delay it.
     fixture.edit_service(db.0, |db| {
         db.settings.mode = SchedulingMode::Replicated { replicas: 2 }
     });
-    assert_eq!(status_after(&fixture, &deployed, 0), "going");
+    assert_eq!(status_after(&fixture, &deployed, 0), "in progress");
     fixture.task(db, 2, None, TaskState::Pending);
     assert_eq!(
-        [0, 60].map(|m| status_after(&fixture, &deployed, m)),
-        ["going", "db"]
+        [0, 60].map(|minutes| status_after(&fixture, &deployed, minutes)),
+        ["in progress", "db"]
     );
 }
 
@@ -96,13 +96,13 @@ fn ignores_a_preexisting_crash_loop() {
     crash(&mut fixture, new, since);
     let deployed = deployment(&fixture, &[old]);
     assert_eq!(
-        [0, 60].map(|m| status_after(&fixture, &deployed, m)),
+        [0, 60].map(|minutes| status_after(&fixture, &deployed, minutes)),
         ["converged"; 2]
     );
     let deployed = deployment(&fixture, &[old, new]);
     assert_eq!(
-        [0, 60].map(|m| status_after(&fixture, &deployed, m)),
-        ["going", "new"]
+        [0, 60].map(|minutes| status_after(&fixture, &deployed, minutes)),
+        ["in progress", "new"]
     );
 }
 
@@ -114,14 +114,14 @@ fn ignores_an_update_that_was_already_paused() {
         last: String::new(),
     };
     let by_operator = Reason::Operator("paused by ann".to_owned());
-    for (reason, expected) in [(failures, "web"), (by_operator, "going")] {
+    for (reason, expected) in [(failures, "web"), (by_operator, "in progress")] {
         let mut fixture = Fixture::new();
         let web = fixture.service("web", 1);
         let next = fixture.revision(web.0, 2, TaskTemplate::default());
         fixture.begin_rollout(web.0, next);
         fixture.now = fixture.now + MINUTE_MS;
         let earlier = deployment(&fixture, &[web]);
-        assert_eq!(status_after(&fixture, &earlier, 0), "going");
+        assert_eq!(status_after(&fixture, &earlier, 0), "in progress");
         fixture.now = fixture.now + MINUTE_MS;
         let ended_at = Some(fixture.now);
         fixture.edit_service(web.0, |web| {

@@ -1,4 +1,5 @@
-//! Tests for stack rollback and restart.
+//! Tests for stack rollback and restart. A rollback to revision 0 selects the default target: the newest
+//! earlier revision that did not fail.
 
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
 use shoal_proto::object::stack::{DeployState, StackSpec};
@@ -17,7 +18,7 @@ fn fixture_with_two_revisions() -> (StackFixture, StackSpec, StackSpec) {
     let (mut fixture, first) = fixture_with_shop();
     let mut second = first.clone();
     second.services[0].template.container.image = "nginx:2".to_owned();
-    second.services.push(service("shop_more", "more:1"));
+    second.services.push(service("shop_extra", "extra:1"));
     fixture.deploy(&second, Prune::Nothing).unwrap();
     (fixture, first, second)
 }
@@ -34,7 +35,7 @@ fn restores_an_older_revision_under_a_new_number() {
     let expected = [
         "unchanged service shop_api",
         "rolled back service shop_web",
-        "removed service shop_more",
+        "removed service shop_extra",
     ];
     assert_eq!(changes, expected);
     assert_eq!(image(&fixture, "shop_web"), "nginx:1");
@@ -52,7 +53,7 @@ fn restores_an_older_revision_under_a_new_number() {
     fixture.settle();
     fixture.rollback(0, RollbackScope::Template).unwrap();
     assert_eq!(image(&fixture, "shop_web"), "nginx:2");
-    assert_eq!(image(&fixture, "shop_more"), "more:1");
+    assert_eq!(image(&fixture, "shop_extra"), "extra:1");
 }
 
 #[test]
@@ -63,7 +64,7 @@ fn rollback_after_restart_skips_unchanged_services() {
     let expected = [
         "unchanged service shop_api",
         "rolled back service shop_web",
-        "removed service shop_more",
+        "removed service shop_extra",
     ];
     assert_eq!(changes, expected);
 }
@@ -171,11 +172,11 @@ fn same_content_reuses_the_older_secret_version() {
     // A new service gets the version that the file specifies, although a higher version number exists.
     second.secrets[0].digest = first.secrets[0].digest;
     second.services.push(ServiceSpec {
-        name: "shop_more".to_owned(),
+        name: "shop_extra".to_owned(),
         ..second.services[0].clone()
     });
     fixture.deploy(&second, Prune::Nothing).unwrap();
-    let used = ["shop_web", "shop_more"].map(|name| {
+    let used = ["shop_web", "shop_extra"].map(|name| {
         let service = fixture.state.service_named(name).unwrap();
         let template = &fixture.state.revision(service.revision).unwrap().template;
         template.container.secrets[0].version
@@ -189,20 +190,20 @@ fn same_content_reuses_the_older_secret_version() {
 #[test]
 fn rejects_an_invalid_target_with_a_reason() {
     let (mut fixture, _) = fixture_with_shop();
-    let (code, text) = rollback_error(&mut fixture, 0);
-    assert_eq!(code, ErrorKind::FailedPrecondition);
+    let (kind, message) = rollback_error(&mut fixture, 0);
+    assert_eq!(kind, ErrorKind::FailedPrecondition);
     assert_eq!(
-        text,
+        message,
         "stack shop has no revision before revision 1 to roll back to"
     );
-    let (code, text) = rollback_error(&mut fixture, 9);
-    assert_eq!(code, ErrorKind::NotFound);
+    let (kind, message) = rollback_error(&mut fixture, 9);
+    assert_eq!(kind, ErrorKind::NotFound);
     let expected = "stack shop has no revision 9: revision 1 is the only one; see `shoal stack history shop`";
-    assert_eq!(text, expected);
-    let (_, text) = rollback_error(&mut fixture, 1);
+    assert_eq!(message, expected);
+    let (_, message) = rollback_error(&mut fixture, 1);
     let expected =
         "stack shop already matches revision 1: choose another with `--to`; see `shoal stack history shop`";
-    assert_eq!(text, expected);
+    assert_eq!(message, expected);
 }
 
 #[test]
@@ -216,17 +217,17 @@ fn default_target_skips_failed_revisions() {
     assert_eq!(fixture.stack().revisions.last().unwrap().restores, Some(1));
     // A revision that is being rolled back is skipped too.
     fixture.set_outcome(4, DeployState::RollingBack);
-    let (_, text) = rollback_error(&mut fixture, 0);
+    let (_, message) = rollback_error(&mut fixture, 0);
     assert!(
-        text.starts_with("stack shop already matches revision 1"),
-        "{text}"
+        message.starts_with("stack shop already matches revision 1"),
+        "{message}"
     );
     fixture.set_outcome(1, DeployState::Failed);
-    let (code, text) = rollback_error(&mut fixture, 0);
-    assert_eq!(code, ErrorKind::FailedPrecondition);
+    let (kind, message) = rollback_error(&mut fixture, 0);
+    assert_eq!(kind, ErrorKind::FailedPrecondition);
     let expected = "all revisions of stack shop before revision 5 failed: choose one with `--to`; see `shoal stack \
          history shop`";
-    assert_eq!(text, expected);
+    assert_eq!(message, expected);
 }
 
 #[test]
@@ -241,11 +242,11 @@ fn rejects_a_target_that_needs_a_deleted_secret() {
     let mut group = Group::new();
     group.delete(secret);
     fixture.apply(group);
-    let (code, text) = rollback_error(&mut fixture, 1);
-    assert_eq!(code, ErrorKind::FailedPrecondition);
+    let (kind, message) = rollback_error(&mut fixture, 1);
+    assert_eq!(kind, ErrorKind::FailedPrecondition);
     let expected = "cannot roll back stack shop to revision 1: service shop_api used a version of secret shop_key, \
          which no longer exists";
-    assert_eq!(text, expected);
+    assert_eq!(message, expected);
 }
 
 #[test]
@@ -266,14 +267,14 @@ fn plan_includes_specs_before_and_after() {
     let changes = &planned.response.changes;
     let web = changes
         .iter()
-        .find(|one| describe_change(one) == "rolled back service shop_web")
+        .find(|change| describe_change(change) == "rolled back service shop_web")
         .unwrap();
     assert!(web.replaces_tasks && web.before.is_some() && web.after.is_some());
-    let more = changes
+    let extra = changes
         .iter()
-        .find(|one| describe_change(one) == "removed service shop_more")
+        .find(|change| describe_change(change) == "removed service shop_extra")
         .unwrap();
-    assert!(!more.replaces_tasks && more.before.is_some() && more.after.is_none());
+    assert!(!extra.replaces_tasks && extra.before.is_some() && extra.after.is_none());
 }
 
 #[test]

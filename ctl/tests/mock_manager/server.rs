@@ -1,0 +1,94 @@
+//! A gRPC server that stands in for a manager. It handles every method as raw bytes, so a test supplies only
+//! the responses that it needs.
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures::future::BoxFuture;
+use prost::bytes::{Buf as _, BufMut as _};
+use tonic::body::Body;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::server::{Grpc, NamedService};
+use tonic::{Request, Response, Status};
+
+/// Maps a gRPC method name to an encoded response. Empty bytes decode as the default message.
+pub(crate) type Responder = dyn Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync;
+
+/// A mock manager that serves canned responses and records the requests.
+#[derive(Clone)]
+pub(crate) struct MockManager {
+    pub(crate) responder: Arc<Responder>,
+    /// The directory in which the last request of each method is saved, in a file named after the method.
+    pub(crate) requests_dir: PathBuf,
+}
+
+impl NamedService for MockManager {
+    const NAME: &'static str = "shoal.v1.Control";
+}
+
+impl tower::Service<http::Request<Body>> for MockManager {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let method = request.uri().path().rsplit('/').next().unwrap_or_default();
+        let response = (self.responder)(method);
+        let recorded = self.requests_dir.join(method);
+        Box::pin(async move {
+            let handler = tower::service_fn(move |received: Request<Vec<u8>>| {
+                // The directory may already be deleted if the CLI exited without waiting for the response.
+                std::fs::write(&recorded, received.into_inner()).ok();
+                let response = response.clone();
+                async move { response.map(Response::new) }
+            });
+            Ok(Grpc::new(RawCodec).unary(handler, request).await)
+        })
+    }
+}
+
+/// A gRPC codec that passes messages through as bytes.
+#[derive(Debug, Clone, Copy)]
+struct RawCodec;
+
+impl Codec for RawCodec {
+    type Encode = Vec<u8>;
+    type Decode = Vec<u8>;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        *self
+    }
+
+    fn decoder(&mut self) -> Self {
+        *self
+    }
+}
+
+impl Encoder for RawCodec {
+    type Item = Vec<u8>;
+    type Error = Status;
+
+    fn encode(&mut self, item: Vec<u8>, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        to.put_slice(&item);
+        Ok(())
+    }
+}
+
+impl Decoder for RawCodec {
+    type Item = Vec<u8>;
+    type Error = Status;
+
+    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
+        let mut bytes = vec![0; from.remaining()];
+        from.copy_to_slice(&mut bytes);
+        Ok(Some(bytes))
+    }
+}

@@ -1,0 +1,283 @@
+//! Tests of the summary, issues and timeline of a task, service or node.
+
+use shoal_proto::id::{ServiceId, TaskId};
+use shoal_proto::object::job::JobStatus;
+use shoal_proto::object::node::{Availability, Node, NodeState, NodeStatus};
+use shoal_proto::object::reason::{Obstacle, Reason};
+use shoal_proto::object::service::{Placement, SchedulingMode, SlotKey, TaskTemplate};
+use shoal_proto::object::task::{DesiredState, Task, TaskState, TaskStatus};
+use shoal_proto::object::update::RolloutState;
+use shoal_proto::object::{Actor, Cause};
+
+use super::{commands, explain_task, service};
+use crate::explain::ExplainContext;
+use crate::fixture::Fixture;
+use crate::state::Change;
+
+/// Creates a service with a task that was replaced after its node went down.
+fn lost_and_replaced(fixture: &mut Fixture) -> (ServiceId, TaskId) {
+    let (lost_node, other) = (fixture.node(), fixture.node());
+    let web = service(fixture, "web", |template| {
+        "nginx:1.27".clone_into(&mut template.container.image)
+    });
+    let first = fixture.task(web, 1, Some(lost_node), TaskState::Running);
+    fixture.now = fixture.now + 1_000;
+    fixture.change(Change::NodeStatus {
+        node: lost_node,
+        status: Box::new(NodeStatus {
+            state: NodeState::Down,
+            since: fixture.now,
+            epoch: 1,
+            ..Default::default()
+        }),
+    });
+    fixture.now = fixture.now + 1_000;
+    fixture.edit_task(first, |task| {
+        task.plan.desired = DesiredState::Shutdown;
+        task.plan.stop_reason = Some(Box::new(Reason::NodeDown(lost_node)));
+    });
+    let second = fixture.task_with(web, 1, Some(other), |task| {
+        task.plan.replaces = Some(Box::new((first, Reason::NodeDown(lost_node))));
+        task.status.state = TaskState::Running;
+    });
+    (web.0, second)
+}
+
+#[test]
+fn timeline_shows_revision_node_loss_and_replacement() {
+    let mut fixture = Fixture::new();
+    let (web, task) = lost_and_replaced(&mut fixture);
+    let explanation = explain_task(&fixture, task);
+    assert!(
+        explanation.summary.starts_with("running on node n2 for "),
+        "{}",
+        explanation.summary
+    );
+    let timeline: Vec<&str> = explanation
+        .causes
+        .iter()
+        .map(|cause| cause.description.as_str())
+        .collect();
+    assert_eq!(timeline.len(), 4, "{timeline:?}");
+    let has = |index: usize, expected: &str| assert!(timeline[index].contains(expected), "{timeline:?}");
+    // The revision and its first task have the same timestamp, so their order is unspecified.
+    assert!(
+        timeline[..2]
+            .iter()
+            .any(|text| text.starts_with("revision 1 (nginx:1.27)")),
+        "{timeline:?}"
+    );
+    assert!(
+        timeline[..2]
+            .iter()
+            .any(|text| text.contains("created for web.1 on n1, revision 1")),
+        "{timeline:?}"
+    );
+    has(2, "node n1 was marked down");
+    has(3, "created for web.1 on n2, revision 1, replacing ");
+    has(3, ": node n1 is down");
+    let explanation = ExplainContext::new(&fixture.state, fixture.now)
+        .explain_service(web)
+        .unwrap();
+    assert_eq!(explanation.summary, "1 of 1 tasks running; desired revision is 1");
+    assert!(explanation.issues.is_empty(), "{:?}", explanation.issues);
+    assert!(
+        explanation
+            .causes
+            .iter()
+            .any(|cause| cause.description.contains("node n1 was marked down")),
+        "{:?}",
+        explanation.causes
+    );
+}
+
+#[test]
+fn service_reports_its_rollout_and_slot_issues() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let old = fixture.service("web", 3);
+    for slot in 1..=2 {
+        fixture.task(old, slot, Some(node), TaskState::Running);
+    }
+    let template = TaskTemplate {
+        placement: Placement {
+            constraints: vec!["node.labels.zone==a".to_owned()],
+            ..Default::default()
+        },
+        ..TaskTemplate::default()
+    };
+    let revision = fixture.revision(old.0, 2, template);
+    fixture.begin_rollout(old.0, revision);
+    fixture.edit_service(old.0, |service| {
+        let rollout = service.rollout.as_mut().unwrap();
+        rollout.state = RolloutState::Paused;
+        rollout.failed_slots = 1;
+        rollout.reason = Some(Reason::Operator("paused by ann".to_owned()));
+    });
+    fixture.task_with((old.0, revision), 3, None, |task| {
+        task.status.state = TaskState::Pending;
+        let obstacle = Obstacle::Constraint("node.labels.zone==a".to_owned());
+        task.plan.pending = Some(Box::new(Reason::NoSuitableNode(vec![(obstacle, 1)])));
+    });
+    let explanation = ExplainContext::new(&fixture.state, fixture.now)
+        .explain_service(old.0)
+        .unwrap();
+    assert_eq!(
+        explanation.summary,
+        "2 of 3 tasks running, 1 pending; desired revision is 2"
+    );
+    assert_eq!(
+        explanation.facts[0],
+        "the update from revision 1 to 2 is paused with 1 failed slot: paused by ann"
+    );
+    let issues: Vec<(&str, &str)> = explanation
+        .issues
+        .iter()
+        .map(|issue| (issue.name.as_str(), issue.reason.as_str()))
+        .collect();
+    assert_eq!(
+        issues,
+        [
+            ("web.1", "it stays at revision 1 while the rollout is paused"),
+            ("web.2", "it stays at revision 1 while the rollout is paused"),
+            (
+                "web.3",
+                "no suitable node (1 node does not satisfy the constraint node.labels.zone==a)"
+            ),
+        ]
+    );
+    assert_eq!(
+        commands(&explanation),
+        ["shoal node update --label-add zone=a n1"]
+    );
+}
+
+#[test]
+fn global_service_explains_skipped_nodes() {
+    let mut fixture = Fixture::new();
+    let (active, paused) = (fixture.node(), fixture.node());
+    fixture.edit_node(paused, |node| node.plan.availability = Availability::Pause);
+    let service = fixture.service_with("log", SchedulingMode::Global, TaskTemplate::default());
+    fixture.task_with(service, 1, Some(active), |task| {
+        task.plan.slot = SlotKey::Node(active);
+        task.status.state = TaskState::Running;
+    });
+    let explanation = ExplainContext::new(&fixture.state, fixture.now)
+        .explain_service(service.0)
+        .unwrap();
+    assert_eq!(explanation.issues.len(), 1, "{:?}", explanation.issues);
+    assert_eq!(explanation.issues[0].name, "log.n2");
+    assert_eq!(
+        explanation.issues[0].reason,
+        "the service has no task here, because the node is paused"
+    );
+}
+
+#[test]
+fn drained_node_reports_the_operator_and_stuck_tasks() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = service(&mut fixture, "web", |_| {});
+    let stuck = fixture.task(web, 1, Some(node), TaskState::Running);
+    fixture.edit_task(stuck, |task| {
+        task.plan.pending = Some(Box::new(Reason::NoSuitableNode(vec![(Obstacle::Drained, 1)])));
+    });
+    let mut drained = Node::clone(fixture.state.node(node).unwrap());
+    drained.plan.availability = Availability::Drain;
+    fixture
+        .group(|group| {
+            group.put(drained).caused_by(Cause {
+                actor: Actor::Operator("ann".to_owned()),
+                action: "node update n1".to_owned(),
+            });
+        })
+        .unwrap();
+    let explanation = ExplainContext::new(&fixture.state, fixture.now)
+        .explain_node(node)
+        .unwrap();
+    assert!(
+        explanation
+            .summary
+            .ends_with("it is drained, so its tasks move elsewhere"),
+        "{}",
+        explanation.summary
+    );
+    assert_eq!(explanation.issues[0].name, "web.1");
+    let expected = "waiting to be moved: no suitable node (1 node is drained)";
+    assert_eq!(explanation.issues[0].reason, expected);
+    assert_eq!(
+        explanation.causes.last().unwrap().description,
+        "last change: node update n1 by ann"
+    );
+    assert_eq!(
+        commands(&explanation),
+        ["shoal node update --availability active n1"]
+    );
+}
+
+#[test]
+fn task_reports_exit_code_and_exhausted_restarts() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = service(&mut fixture, "web", |_| {});
+    let task = fixture.task_with(web, 1, Some(node), |task| {
+        task.plan.desired = DesiredState::Shutdown;
+        task.plan.stop_reason = Some(Box::new(Reason::AttemptsExhausted {
+            attempts: 3,
+            max_attempts: 3,
+        }));
+    });
+    let status = TaskStatus {
+        state: TaskState::Failed,
+        since: fixture.now,
+        epoch: 1,
+        exit_code: Some(7),
+        ..Default::default()
+    };
+    fixture.change(Change::TaskStatus {
+        task,
+        node,
+        status: Box::new(status),
+    });
+    let explanation = explain_task(&fixture, task);
+    assert_eq!(
+        explanation.summary,
+        "failed on node n1: task ended with exit code 7; not restarted: 3 of 3 attempts made"
+    );
+}
+
+#[test]
+fn job_reports_its_progress() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let mode = SchedulingMode::ReplicatedJob {
+        max_concurrent: 1,
+        total_completions: 3,
+    };
+    let job = fixture.service_with("job", mode, TaskTemplate::default());
+    let done = |task: &mut Task| {
+        task.plan.desired = DesiredState::Complete;
+        task.status.state = TaskState::Complete;
+    };
+    fixture.task_with(job, 1, Some(node), done);
+    fixture.task(job, 2, Some(node), TaskState::Running);
+    let now = fixture.now;
+    fixture.edit_service(job.0, |service| {
+        service.job = Some(JobStatus::started(service.revision, now));
+    });
+    let explanation = ExplainContext::new(&fixture.state, fixture.now)
+        .explain_service(job.0)
+        .unwrap();
+    assert_eq!(
+        explanation.summary,
+        "1 of 3 completions are done, 1 running; the current run is revision 1"
+    );
+    assert!(
+        explanation.issues.is_empty(),
+        "expected no issues: {explanation:?}"
+    );
+    assert!(
+        explanation.facts[0].starts_with("the job has been running"),
+        "{explanation:?}"
+    );
+}
