@@ -11,8 +11,8 @@ use shoal_proto::time::Timestamp;
     reason = "this is the one file that reads the time"
 )]
 pub fn system_now() -> Timestamp {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Timestamp::from_ms(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Timestamp::from_ms(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// The source of cluster time during one leadership term. It starts at the later of the host's clock and the
@@ -20,8 +20,8 @@ pub fn system_now() -> Timestamp {
 /// have no effect.
 #[derive(Debug, Clone, Copy)]
 pub struct ClusterClock {
-    start_time: Timestamp,
-    started_at: Instant,
+    start_timestamp: Timestamp,
+    start_instant: Instant,
 }
 
 impl ClusterClock {
@@ -29,15 +29,15 @@ impl ClusterClock {
     #[must_use]
     pub fn start(newest_stored: Timestamp) -> Self {
         Self {
-            start_time: system_now().max(newest_stored),
-            started_at: Instant::now(),
+            start_timestamp: system_now().max(newest_stored),
+            start_instant: Instant::now(),
         }
     }
 
     /// Returns the current cluster time.
     #[must_use]
     pub fn now(&self) -> Timestamp {
-        self.start_time + u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+        self.start_timestamp + u64::try_from(self.start_instant.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }
 

@@ -52,7 +52,6 @@ use tonic::Status;
 use tonic::transport::Server;
 
 use self::addresses::{AddressError, advertise_address};
-
 use self::config::RunArgs;
 use self::identity::{IdentityError, NewCluster};
 use self::lifecycle::MembershipEnd;
@@ -60,6 +59,8 @@ use crate::manager::{Manager, ManagerConfig, StartError};
 use crate::raft::{Keyring, SealError};
 
 const LOCKED_MESSAGE: &str = "this manager is locked: run `shoal-manager unlock`";
+/// Connect timeout for the `--peer` checks of `init`.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An error that ends the daemon.
 #[derive(Debug, thiserror::Error)]
@@ -184,7 +185,7 @@ impl Daemon {
         let mut next = if self.is_locked() {
             None
         } else {
-            self.load(None)?.map(|member| StartMode::Resume {
+            self.load_identity(None)?.map(|member| StartMode::Resume {
                 member,
                 unlock: None,
                 responder: None,
@@ -226,7 +227,7 @@ impl Daemon {
     }
 
     /// Loads the stored identity, if there is one. Under autolock, its private key comes from the keyring.
-    fn load(&self, unlock: Option<&UnlockKey>) -> Result<Option<Box<Member>>, DaemonError> {
+    fn load_identity(&self, unlock: Option<&UnlockKey>) -> Result<Option<Box<Member>>, DaemonError> {
         let keys = unlock.map(|unlock| autolock::private_keys(&self.args.state_dir(), unlock));
         Ok(self
             .identity_store
@@ -236,7 +237,7 @@ impl Daemon {
 
     /// Loads the identity after `unlock` or `recover`. Rejects the command and returns `None` if that fails.
     fn handle_resume(&self, unlock: Option<UnlockKey>, responder: Responder<()>) -> Option<StartMode> {
-        match self.load(unlock.as_ref()) {
+        match self.load_identity(unlock.as_ref()) {
             Ok(Some(member)) => {
                 return Some(StartMode::Resume {
                     member,
@@ -271,28 +272,30 @@ impl Daemon {
     }
 
     /// Executes a command while the daemon is not a running member. A locked daemon accepts only `unlock` and
-    /// `leave --force`, so its state is never deleted implicitly.
+    /// `leave --force`, so its state is never deleted implicitly. Returns `Some` if the command starts a
+    /// membership.
     async fn execute(&self, command: DaemonCommand) -> Option<StartMode> {
-        match (command, self.is_locked()) {
-            (DaemonCommand::Init(command, responder), false) => {
-                return self.handle_init(command, responder).await;
+        if self.is_locked() {
+            match command {
+                DaemonCommand::Unlock(key, responder) => return self.handle_resume(Some(key), responder),
+                DaemonCommand::Leave(LeaveMode::Forced, responder) => {
+                    let wiped = self.wipe().map_err(internal);
+                    self.publish_waiting();
+                    respond(responder, wiped.map(|()| Vec::new()));
+                }
+                command => command.reject(LOCKED_MESSAGE),
             }
-            (DaemonCommand::Join(command, responder), false) => {
-                return self.handle_join(command, responder).await;
-            }
-            (DaemonCommand::Restore(command, responder), false) => {
-                return self.handle_restore(command, responder).await;
-            }
-            (command, false) => command.reject("this manager belongs to no cluster"),
-            (DaemonCommand::Unlock(key, responder), true) => return self.handle_resume(Some(key), responder),
-            (DaemonCommand::Leave(LeaveMode::Forced, responder), true) => {
-                let wiped = self.wipe().map_err(internal);
-                self.publish_waiting();
-                respond(responder, wiped.map(|()| Vec::new()));
-            }
-            (command, true) => command.reject(LOCKED_MESSAGE),
+            return None;
         }
-        None
+        match command {
+            DaemonCommand::Init(command, responder) => self.handle_init(command, responder).await,
+            DaemonCommand::Join(command, responder) => self.handle_join(command, responder).await,
+            DaemonCommand::Restore(command, responder) => self.handle_restore(command, responder).await,
+            command => {
+                command.reject("this manager belongs to no cluster");
+                None
+            }
+        }
     }
 
     /// Serves the control socket until a command yields an identity. Returns `None` on shutdown.
@@ -370,7 +373,7 @@ impl Daemon {
     }
 
     /// Rejects `init` if this host is a member of a cluster, or was one and `--reset` is not given.
-    fn check_no_prior_membership(&self, former: ExistingMembership) -> Result<(), Status> {
+    fn check_no_prior_membership(&self, existing: ExistingMembership) -> Result<(), Status> {
         if let Some(membership) = self.host_membership()? {
             return Err(Status::failed_precondition(format!(
                 "this host is already {} of cluster {}: join that cluster with a manager token instead of \
@@ -382,7 +385,7 @@ impl Daemon {
             )));
         }
         match self.identity_store.dir.previous_membership().map_err(internal)? {
-            Some(previous) if former == ExistingMembership::Keep => {
+            Some(previous) if existing == ExistingMembership::Keep => {
                 Err(Status::failed_precondition(format!(
                     "this host previously belonged to cluster {}; if that cluster is permanently gone, \
                  initialize a new one with --reset",
@@ -482,6 +485,7 @@ impl Daemon {
         Ok(wipe_dir(&self.args.state_dir())?)
     }
 
+    /// Starts a manager with this daemon's configuration.
     pub(crate) async fn start(
         &self,
         credentials: Credentials,
@@ -504,10 +508,8 @@ impl Daemon {
 
     /// Returns the membership of a running manager, with the manager addresses in its state.
     fn membership(&self, manager: &Manager) -> Membership {
-        let (credentials, managers) = (
-            manager.live_credentials.load(),
-            manager.machine.manager_addresses(),
-        );
+        let credentials = manager.live_credentials.load();
+        let managers = manager.machine.manager_addresses();
         self.identity_store.membership(&credentials, managers)
     }
 
@@ -551,9 +553,6 @@ impl MembershipLookup for NoMembers {
         MembershipState::Unknown
     }
 }
-
-/// Connect timeout for the `--peer` checks of `init`.
-const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fails if `peer` accepts a TCP connection, because it may already run a cluster.
 async fn check_no_listener(peer: &str) -> Result<(), Status> {

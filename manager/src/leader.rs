@@ -9,8 +9,9 @@
 //!               (applied entry, agent report or timer)
 //! ```
 //!
-//! All decisions are made in `shoal-core`; this module supplies the inputs and writes the results. `Seen`
-//! holds the agent liveness and task progress that is not replicated, and starts empty in each term.
+//! All decisions are made in `shoal-core`; this module supplies the inputs and writes the results. A group is
+//! a set of changes that is applied atomically. `Seen` holds the agent liveness and task progress that is not
+//! replicated, and starts empty in each term.
 //!
 //! Invariants:
 //!
@@ -40,7 +41,7 @@ use tokio_util::sync::CancellationToken;
 use self::watchdog::StepRunner;
 use crate::clock::ClusterClock;
 use crate::names::with_names;
-use crate::raft::{RaftHandle, RequestError};
+use crate::raft::{Leadership, RaftHandle, RequestError};
 use crate::state_machine::{ApplyReply, StateMachine};
 
 /// Maximum number of changes in one proposal, so that an operator's write never waits long behind a large
@@ -186,22 +187,22 @@ pub async fn run(handle: LeaderHandle, raft: RaftHandle, mut runner: StepRunner,
     let mut leadership = raft.leadership();
     loop {
         let waited = tokio::select! {
-            waited = leadership.wait_for(|now| now.is_ready_leader()) => waited.map(|now| now.term),
+            waited = leadership.wait_for(Leadership::is_ready_leader) => waited.map(|current| current.term),
             () = stop.cancelled() => break,
         };
         let Ok(term) = waited else { break };
         tracing::info!(term, "became leader");
         handle.begin_term(term);
-        let lost = async {
+        let term_ended = async {
             // A new term starts with new leader state, even if this manager is re-elected.
-            let lost = leadership
-                .wait_for(|now| !now.is_ready_leader() || now.term != term)
+            let result = leadership
+                .wait_for(|current| !current.is_ready_leader() || current.term != term)
                 .await;
-            drop(lost);
+            drop(result);
         };
         tokio::select! {
             () = lead(&handle, &raft, term, &mut runner) => {}
-            () = lost => {}
+            () = term_ended => {}
             () = stop.cancelled() => {}
         }
         handle.end_term();

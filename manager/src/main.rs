@@ -80,14 +80,14 @@ async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
     };
     let outcome = daemon.init(options).await?;
     print_warnings(&outcome.warnings);
-    if let Some(other) = conflicting_subnet.filter(|_| !outcome.already_member) {
+    if let Some(conflict) = conflicting_subnet.filter(|_| !outcome.already_member) {
         let detail = if overlay == default_subnet {
             "and no alternative subnet is free; set one with --overlay-subnet".to_owned()
         } else {
             format!("so the overlay subnet is {overlay} instead")
         };
         eprintln!(
-            "the default overlay subnet {default_subnet} overlaps {other}, which this host uses, {detail}"
+            "the default overlay subnet {default_subnet} overlaps {conflict}, which this host uses, {detail}"
         );
     }
     let state = if outcome.already_member {
@@ -154,17 +154,18 @@ async fn unlock(args: &SocketArgs) -> anyhow::Result<ExitCode> {
 
 /// Reads one line from standard input. On a terminal, prints `prompt` and disables echo.
 fn read_secret(prompt: &str) -> std::io::Result<String> {
-    let (input, mut key) = (std::io::stdin(), String::new());
+    let input = std::io::stdin();
+    let mut secret = String::new();
     let Ok(original) = tcgetattr(&input) else {
-        return input.read_line(&mut key).map(|_| key);
+        return input.read_line(&mut secret).map(|_| secret);
     };
     let mut no_echo = original.clone();
     no_echo.local_modes = (original.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
     tcsetattr(&input, OptionalActions::Now, &no_echo)?;
     eprint!("{prompt}: ");
-    let read = input.read_line(&mut key);
+    let read = input.read_line(&mut secret);
     tcsetattr(&input, OptionalActions::Now, &original)?;
-    read.map(|_| key)
+    read.map(|_| secret)
 }
 
 async fn recover(args: RecoverArgs) -> anyhow::Result<ExitCode> {

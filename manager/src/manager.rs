@@ -218,13 +218,14 @@ impl Manager {
             .with_observer(Arc::new(self.auditor.clone()));
         let api = self.start_api(peers);
         let forward = api.forward_layer();
-        let scraped = api.clone();
+        let metrics_api = api.clone();
         self.spawn(health::collect_until(
-            move || scraped.clone().metrics().boxed(),
+            move || metrics_api.clone().metrics().boxed(),
             stop.clone().cancelled_owned(),
         ));
         let routes = Routes::new(self.ca.clone().into_server()).add_service(api.control());
 
+        // The TLS port.
         let limits = self.config.limits;
         let closed = stop.clone().cancelled_owned();
         let incoming = accept(listener, &self.live_credentials, limits, reject_logger(), closed);
@@ -237,6 +238,7 @@ impl Manager {
         let remote = server_builder(&authorization, limits, forward.clone()).add_routes(remote_routes);
         self.spawn(async move { log_server_exit("tls", remote.serve_with_incoming(incoming).await) });
 
+        // The local socket.
         let incoming = self
             .config
             .socket
@@ -246,6 +248,7 @@ impl Manager {
             .add_routes(routes.add_service(local.into_server()));
         self.spawn(async move { log_server_exit("local", local_server.serve_with_incoming(incoming).await) });
 
+        // The background tasks.
         let identity_store = self.config.identity_store.clone();
         self.spawn(gauges::run(
             self.raft.clone(),
@@ -320,8 +323,9 @@ impl Manager {
     pub fn membership_state(&self) -> MembershipState {
         // Load the state before the credentials. A key goes out of use before the state drops it, so this
         // order cannot pair an old key with a newer state.
-        let (state, own) = (self.machine.state(), self.live_credentials.load());
-        let certificate = own.certificate();
+        let state = self.machine.state();
+        let credentials = self.live_credentials.load();
+        let certificate = credentials.certificate();
         local_membership_state(
             &state,
             &self.identity,
@@ -337,13 +341,13 @@ impl Manager {
             .raft
             .is_quorum_lost()
             .then(|| self.raft.no_quorum_error().to_string());
-        let full = self
+        let disk_full = self
             .raft
             .disk()
             .borrow()
             .as_ref()
             .map(|full| format!("the disk of {} is full", full.path.display()));
-        no_quorum.into_iter().chain(full).collect()
+        no_quorum.into_iter().chain(disk_full).collect()
     }
 
     /// Returns this manager's advertised `host:port`, as recorded in the state.

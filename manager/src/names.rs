@@ -37,7 +37,7 @@ pub(crate) fn task_name(state: &State, task: &Task) -> String {
 /// An id stays if the object is unknown or shares its hostname with another node. To show an id on purpose,
 /// put it in parentheses or quotes.
 pub(crate) fn with_names(state: &State, text: &str) -> String {
-    let named = |word: &str| {
+    let replace_id = |word: &str| {
         let (id, rest) = word.split_at_checked(ID_LEN)?;
         // A name such as `ID-data` only starts with an id.
         if rest.contains(char::is_alphanumeric) {
@@ -47,7 +47,7 @@ pub(crate) fn with_names(state: &State, text: &str) -> String {
     };
     let words = text.split_inclusive(' ');
     words
-        .map(|word| named(word).unwrap_or_else(|| word.to_owned()))
+        .map(|word| replace_id(word).unwrap_or_else(|| word.to_owned()))
         .collect()
 }
 
@@ -115,6 +115,7 @@ mod tests {
 
     #[test]
     fn replaces_ids_and_keeps_punctuation() {
+        // The last word has no character boundary at the length of an id.
         let text = format!(
             "{} needs {}, then {}: größer als ääääääääääääää",
             id(1),

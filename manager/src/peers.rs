@@ -35,13 +35,13 @@ impl Peers {
             manager: manager.clone(),
             reason: format!("{error}"),
         })?;
-        let mut expect = ExpectedPeer::manager(self.live.load().cluster()).node(node);
+        let mut expected_peer = ExpectedPeer::manager(self.live.load().cluster()).node(node);
         if let Some(node) = self.machine.state().node(node)
             && let Some(key) = node.plan.keys.manager
         {
-            expect = expect.allow_expired_with_key(key, node.plan.keys.manager_next);
+            expected_peer = expected_peer.allow_expired_with_key(key, node.plan.keys.manager_next);
         }
-        Ok(dial_lazy(&manager.address, expect, &self.live))
+        Ok(dial_lazy(&manager.address, expected_peer, &self.live))
     }
 }
 

@@ -9,10 +9,11 @@
 //! | `FetchContent` | version id | content of a secret or config |
 //! | `Bulk` | responses, stream output | requests, stream input |
 //!
-//! Each node has at most one live session. The leader sends the complete assignment set at the start and
-//! incremental updates afterwards. A follower, or a leader that loses leadership, redirects the agent, which
-//! then opens a new session with a full task report. Slow or large exchanges use the `Bulk` call: either the
-//! node's shared connection, or a dedicated pipe for a stream such as exec, logs or volume data.
+//! Each node has at most one live session. The leader sends the node's complete assignment set (its tasks and
+//! networks) at the start, and incremental updates afterwards. A follower, or a leader that loses leadership,
+//! redirects the agent, which then opens a new session with a full task report. Slow or large exchanges use
+//! the `Bulk` call: either the node's shared connection, or a dedicated pipe for a stream such as exec, logs
+//! or volume data.
 //!
 //! The calling node is always taken from its certificate, so an agent can act only for its own node.
 
@@ -106,6 +107,7 @@ impl Api {
             seen.set_heartbeat_period(node, session, period_ms)?;
             Ok::<_, SeenError>((advanced, same_period))
         });
+        // `recorded` is `None` on a follower, and an error for a session that has been replaced.
         let (advanced, same_period) = recorded?.ok()?;
         if advanced {
             self.leader.notify_ack();

@@ -33,7 +33,7 @@ pub(crate) fn from_rejection(error: impl Into<PlanError>) -> Status {
     }
 }
 
-/// Converts a failed guard, with a remedy where there is one.
+/// Converts a failed guard (a precondition of a write), with a remedy where there is one.
 pub(crate) fn from_conflict(conflict: &Conflict) -> Status {
     match conflict {
         Conflict::Referenced { .. } => {

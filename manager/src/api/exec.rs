@@ -29,7 +29,7 @@ pub(super) async fn exec(
     request: Request<Streaming<wire::ExecUp>>,
 ) -> RpcResult<ResponseStream<wire::ExecDown>> {
     let (caller, mut requests) = split_request(request)?;
-    let start = start(&mut requests).await?;
+    let start = receive_start(&mut requests).await?;
     let command: CommandSpec = start
         .command
         .unwrap_or_default()
@@ -37,20 +37,18 @@ pub(super) async fn exec(
         .map_err(|error: InvalidField| error.within("command"))?;
     let view = api.linearizable_view().await?;
     let task = resolve_task(&view.state, &start.r#ref)?;
-    // The arguments and the environment may contain passwords, so the audit log gets only the program.
+
+    // Check and audit the access. The arguments and the environment may contain passwords, so the audit log
+    // gets only the program.
     let name = task_name(&view.state, &task);
     let flag = if command.privileged { " --privileged" } else { "" };
     let action = format!(
         "exec{flag} {name} {}",
         command.argv.first().map_or("", String::as_str)
     );
-    let (service, template) = (
-        view.state.service(task.plan.service),
-        view.state.template_of(&task),
-    );
-    let (service, template) = service
-        .zip(template)
-        .ok_or_else(|| Status::not_found(format!("task {name} was removed")))?;
+    let removed = || Status::not_found(format!("task {name} was removed"));
+    let service = view.state.service(task.plan.service).ok_or_else(removed)?;
+    let template = view.state.template_of(&task).ok_or_else(removed)?;
     api.authorize(&view.state, &caller, &action, |permissions| {
         permissions.check_exec(service, template, command.privileged)
     })?;
@@ -62,6 +60,8 @@ pub(super) async fn exec(
     })?;
     let node = connected_node(api, &view.state, &task)?;
     api.auditor.record_access(&caller, &action, &object).await;
+
+    // Start the command on the node, and relay its streams.
     let run = wire::RunInTask {
         task_id: task.id.to_string(),
         command: Some((&command).into()),
@@ -83,7 +83,7 @@ pub(super) async fn exec(
 }
 
 /// Receives the client's first message, which specifies the task and the command.
-async fn start(requests: &mut Streaming<wire::ExecUp>) -> Result<wire::ExecStart, Status> {
+async fn receive_start(requests: &mut Streaming<wire::ExecUp>) -> Result<wire::ExecStart, Status> {
     let first = first_message(requests, START_TIMEOUT, "the command to run").await?;
     match first.and_then(|up| up.message) {
         Some(exec_up::Message::Start(start)) => Ok(start),
@@ -121,7 +121,7 @@ fn to_client(up: bulk_up::Message) -> Option<wire::ExecDown> {
     })
 }
 
-/// Applies `--privileged refuse` to a privileged command.
+/// Rejects a privileged command if the cluster's policy (`cluster update --privileged refuse`) forbids it.
 fn check_policy(state: &State, command: &CommandSpec) -> Result<(), Status> {
     let grant = GrantKind::Option.grant("privileged");
     if !command.privileged || privilege::is_allowed(state, &grant) {

@@ -99,9 +99,9 @@ mod tests {
 
     use super::Filters;
 
-    fn filters(given: &[&str]) -> Filters {
-        let given: Vec<String> = given.iter().map(|filter| (*filter).to_owned()).collect();
-        Filters::parse(&given, &["id", "name", "label"]).unwrap()
+    fn filters(texts: &[&str]) -> Filters {
+        let texts: Vec<String> = texts.iter().map(|filter| (*filter).to_owned()).collect();
+        Filters::parse(&texts, &["id", "name", "label"]).unwrap()
     }
 
     #[test]

@@ -47,11 +47,19 @@ struct ForwarderState {
     raft: RaftHandle,
     machine: Arc<StateMachine>,
     dial: Arc<dyn Dial>,
-    /// The shared connection, with the leader that it leads to and this manager's key when it was opened.
-    channel: Mutex<Option<(RaftMember, Option<Digest>, Channel)>>,
+    shared_channel: Mutex<Option<SharedChannel>>,
     /// The time since which this manager may be missing log entries, because it knows no leader or its disk
     /// is full. `None` if neither is the case.
     behind_since: Mutex<Option<Instant>>,
+}
+
+/// The connection to the leader that most forwarded requests share.
+#[derive(Clone)]
+struct SharedChannel {
+    leader: RaftMember,
+    /// This manager's key when the connection was opened.
+    own_key: Option<Digest>,
+    channel: Channel,
 }
 
 /// How a follower handles a gRPC method.
@@ -118,7 +126,7 @@ impl Forwarder {
             raft,
             machine,
             dial,
-            channel: Mutex::new(None),
+            shared_channel: Mutex::new(None),
             behind_since: Mutex::new(Some(Instant::now())),
         });
         tokio::spawn(track_lag(Arc::downgrade(&shared), leadership));
@@ -143,10 +151,10 @@ impl Forwarder {
             return Err(error::quorum_lost(&self.0.raft.no_quorum_error()));
         }
         let mut leadership = self.0.raft.leadership();
-        let known = leadership.wait_for(|now| now.is_leader() || now.leader.is_some());
-        match tokio::time::timeout(LEADER_WAIT, known).await {
-            Ok(Ok(now)) if now.is_leader() => Ok(None),
-            Ok(Ok(now)) => Ok(now
+        let leader_known = leadership.wait_for(|current| current.is_leader() || current.leader.is_some());
+        match tokio::time::timeout(LEADER_WAIT, leader_known).await {
+            Ok(Ok(current)) if current.is_leader() => Ok(None),
+            Ok(Ok(current)) => Ok(current
                 .leader
                 .clone()
                 .filter(|leader| leader.raft_id != self.0.raft.id())),
@@ -176,7 +184,7 @@ impl Forwarder {
     }
 
     /// Replaces the ids in the message of an error response with names.
-    fn name_objects(&self, mut response: http::Response<Body>) -> http::Response<Body> {
+    fn replace_ids_with_names(&self, mut response: http::Response<Body>) -> http::Response<Body> {
         if let Some(status) = Status::from_header_map(response.headers()) {
             let message = with_names(&self.0.machine.state(), status.message());
             // If the new message cannot be encoded, the original one stays.
@@ -195,20 +203,28 @@ impl Forwarder {
         }
         let cached = self
             .0
-            .channel
+            .shared_channel
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone();
         let own_key = self.0.dial.own_key();
-        if let Some((cached_leader, cached_key, channel)) = cached
-            && cached_key == own_key
-            && cached_leader == *leader
+        if let Some(cached) = cached
+            && cached.own_key == own_key
+            && cached.leader == *leader
         {
-            return Ok(channel);
+            return Ok(cached.channel);
         }
         let channel = self.connect(leader).await?;
-        let mut cached = self.0.channel.lock().unwrap_or_else(PoisonError::into_inner);
-        *cached = Some((leader.clone(), own_key, channel.clone()));
+        let mut cached = self
+            .0
+            .shared_channel
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        *cached = Some(SharedChannel {
+            leader: leader.clone(),
+            own_key,
+            channel: channel.clone(),
+        });
         Ok(channel)
     }
 
@@ -243,7 +259,8 @@ impl Forwarder {
         };
         *request.version_mut() = http::Version::HTTP_2;
         let mut leadership = self.0.raft.leadership();
-        let leader_changed = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|now| now != leader));
+        let leader_changed =
+            leadership.wait_for(|current| current.leader.as_ref().is_some_and(|elected| elected != leader));
         let exchange = async {
             let mut channel = self.channel(leader, rule).await?;
             let ready = channel.ready().await;
@@ -274,19 +291,19 @@ async fn track_lag(
     shared: std::sync::Weak<ForwarderState>,
     mut leadership: tokio::sync::watch::Receiver<Leadership>,
 ) {
-    let Some(mut disk) = shared.upgrade().map(|shared| shared.raft.disk()) else {
+    let Some(mut disk_full) = shared.upgrade().map(|shared| shared.raft.disk()) else {
         return;
     };
     loop {
         let is_current =
-            leadership.borrow_and_update().leader.is_some() && disk.borrow_and_update().is_none();
+            leadership.borrow_and_update().leader.is_some() && disk_full.borrow_and_update().is_none();
         match shared.upgrade() {
             Some(shared) => shared.set_current(is_current),
             None => return,
         }
         let changed = tokio::select! {
             changed = leadership.changed() => changed,
-            changed = disk.changed() => changed,
+            changed = disk_full.changed() => changed,
         };
         if changed.is_err() {
             return;
@@ -351,10 +368,10 @@ where
             return Box::pin(
                 inner
                     .call(request)
-                    .map_ok(move |response| forwarder.name_objects(response)),
+                    .map_ok(move |response| forwarder.replace_ids_with_names(response)),
             );
         }
-        // The authorization layer has checked the path, so the label has a bounded set of values.
+        // `method` becomes a metric label. The authorization layer has checked the path, so it is bounded.
         let method = request
             .uri()
             .path()
@@ -377,7 +394,7 @@ where
             forwarder.add_metadata(&mut response);
             metrics::histogram!(REQUEST_DURATION, "method" => method).record(started.elapsed());
             if may_see_names {
-                response = forwarder.name_objects(response);
+                response = forwarder.replace_ids_with_names(response);
             }
             Ok(response)
         })
@@ -418,6 +435,7 @@ mod tests {
 
     use super::{ForwardRule, allows_stale, rule};
 
+    /// Encodes a gRPC frame: the compression flag, the length, and the message.
     fn frame(message: &impl prost::Message) -> Vec<u8> {
         let bytes = message.encode_to_vec();
         let mut frame = vec![0];

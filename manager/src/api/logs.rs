@@ -114,14 +114,14 @@ impl LogSelection {
 
     /// Returns the named services, and those of the named tasks.
     fn service_keys(&self, state: &State) -> BTreeSet<ObjectKey> {
-        let of_tasks = self
+        let task_services = self
             .tasks
             .iter()
             .filter_map(|id| Some(state.task(*id)?.plan.service));
         self.services
             .iter()
             .copied()
-            .chain(of_tasks)
+            .chain(task_services)
             .map(ObjectKey::Service)
             .collect()
     }
@@ -154,6 +154,7 @@ fn has_container(api: &Api, task: &Task) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ReadStart {
     since_ns: u64,
+    /// The number of most recent lines to read, or `None` for all.
     tail: Option<u64>,
 }
 
@@ -257,8 +258,8 @@ impl ServiceLogReader {
         let mut pending: BTreeMap<(NodeId, ReadStart), Vec<TaskId>> = BTreeMap::new();
         let (mut requested, mut skipped) = (0, 0);
         for task in self.selection.tasks(&self.api, &state) {
-            let fresh = ReadState::Pending(ReadStart { since_ns, tail });
-            let read_state = self.read_states.entry(task.id).or_insert(fresh);
+            let initial = ReadState::Pending(ReadStart { since_ns, tail });
+            let read_state = self.read_states.entry(task.id).or_insert(initial);
             let (Some(node), ReadState::Pending(start)) = (task.plan.node, &*read_state) else {
                 continue;
             };
@@ -326,24 +327,25 @@ impl ServiceLogReader {
     /// Handles the end of a node's stream. If the stream failed, notifies the client and, in follow mode,
     /// schedules a retry from the last line received.
     async fn on_stream_end(&mut self, stream_id: u64, result: Result<(), Status>) {
-        let (Some(stream), Err(status)) = (self.streams.remove(&stream_id), result) else {
+        let Some(stream) = self.streams.remove(&stream_id) else {
             return;
         };
+        let Err(status) = result else { return };
         let state = self.api.state();
-
         let tasks = match stream.tasks.keys().next() {
-            Some(one) if stream.tasks.len() == 1 => format!("task {one}"),
+            Some(task) if stream.tasks.len() == 1 => format!("task {task}"),
             _ => format!("{} tasks", stream.tasks.len()),
         };
-        let how = if stream.tasks.values().all(Option::is_none) {
+        let problem = if stream.tasks.values().all(Option::is_none) {
             "is missing"
         } else {
             "is incomplete"
         };
-        let (node, error) = (node_name(&state, stream.node), status.message());
+        let node = node_name(&state, stream.node);
+        let error = status.message();
         let mut text = with_names(
             &state,
-            &format!("the output of {tasks} on node {node} {how}: {error}"),
+            &format!("the output of {tasks} on node {node} {problem}: {error}"),
         );
         if self.options.follow {
             let retries = stream.tasks.into_iter().map(|(task, read_to_ns)| {
@@ -354,6 +356,7 @@ impl ServiceLogReader {
                 (task, ReadState::Pending(start))
             });
             self.read_states.extend(retries);
+            // Report a lost node once, not on every retry.
             if !self.lost_nodes.insert(stream.node) {
                 return;
             }
@@ -386,7 +389,8 @@ impl ServiceLogReader {
     }
 }
 
-/// Requests logs from a node. Returns a stream of its lines, followed by one `End` item.
+/// Requests logs from a node. Returns a stream of its lines, each with its timestamp, followed by one `End`
+/// item with timestamp 0.
 fn node_log_stream(api: Api, node: NodeId, logs: wire::ReadLogs, stream_id: u64) -> TimedStream<LogItem> {
     let opening = async move {
         match Pipe::open(&api, node, bulk_down::Message::Logs(logs)).await {

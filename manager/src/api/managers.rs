@@ -88,11 +88,11 @@ fn unreachable_message(manager: &RaftMember, node: Option<&Node>, has_inbound_co
     if !has_inbound_connection {
         return format!("it is not reachable at {address}");
     }
-    let known = address.parse::<SocketAddr>().ok();
-    let port = known.map_or(shoal_identity::DEFAULT_PORT, |known| known.port());
+    let recorded = address.parse::<SocketAddr>().ok();
+    let port = recorded.map_or(shoal_identity::DEFAULT_PORT, |recorded| recorded.port());
     let moved_to = node
         .and_then(|node| node.status.addr)
-        .filter(|ip| known.is_none_or(|known| known.ip() != *ip));
+        .filter(|ip| recorded.is_none_or(|recorded| recorded.ip() != *ip));
     let new_address = moved_to.map_or_else(|| "ADDRESS".to_owned(), |ip| ip.to_string());
     format!(
         "it runs, but is not reachable at {address}. Allow inbound connections to port {port} on its host or, if its address \

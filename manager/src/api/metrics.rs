@@ -32,7 +32,8 @@ pub(super) fn describe_histograms() {
 impl Api {
     /// Renders the labelled part of `/metrics` from this manager's local state.
     pub async fn metrics(self) -> String {
-        let (view, elections) = (self.local_view(), self.notices.leader_changes());
+        let view = self.local_view();
+        let elections = self.notices.leader_changes();
         let reports = managers::reports(&self, &view);
         let page =
             tokio::task::spawn_blocking(move || render(&view.state, &view.status(), &reports, elections));
@@ -80,13 +81,13 @@ pub fn render(
     write_services(&mut page, state, status);
     page.family("shoal_stack_health", "1 for the current health state of a stack.");
     for stack in state.stacks().filter(|stack| stack.removed_at.is_none()) {
-        health_states(&mut page, &[("stack", &stack.name)], status.stack(stack).state);
+        write_health_states(&mut page, &[("stack", &stack.name)], status.stack(stack).state);
     }
     page.into_text()
 }
 
 /// Writes a series for every health state, so that no series disappears when the state changes.
-fn health_states(page: &mut Exposition, labels: &[(&str, &str)], current: HealthState) {
+fn write_health_states(page: &mut Exposition, labels: &[(&str, &str)], current: HealthState) {
     for state in HealthState::ALL {
         page.sample(
             &[labels, &[("state", state.as_str())]].concat(),
@@ -129,7 +130,7 @@ fn write_nodes(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_
         .collect();
     page.family("shoal_node_health", "1 for the current health state of a node.");
     for (node, name, id, _) in &nodes {
-        health_states(page, &[("node", name), ("node_id", id)], status.node(node).state);
+        write_health_states(page, &[("node", name), ("node_id", id)], status.node(node).state);
     }
     for (family, help, amount) in AMOUNTS {
         page.family(family, help);
@@ -212,7 +213,7 @@ fn write_services(page: &mut Exposition, state: &State, status: &StatusEvaluator
     );
     samples
         .iter()
-        .for_each(|sample| health_states(page, &sample.labels(), sample.status.health.health.state));
+        .for_each(|sample| write_health_states(page, &sample.labels(), sample.status.health.health.state));
     page.family(
         "shoal_service_update",
         "1, with the state of the service's last update as a label.",

@@ -33,6 +33,7 @@ impl Notices {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Adds a notice about the object with this kind and name, and drops the oldest one if the queue is full.
     fn push(&self, view: &ReadView, (kind, name): (&str, &str), event: &str, message: String) {
         let notice = wire::Notice {
             kind: kind.to_owned(),
@@ -100,7 +101,8 @@ pub(super) async fn observe(api: Api) {
     loop {
         let view = api.local_view();
         observed.record_leader(&api, &view);
-        // Without a state change, health changes only while a problem exists. Skip the evaluation otherwise.
+        // Evaluate only a state that is up to date. Without a state change, health changes only while a
+        // problem exists.
         if view.age_ms == Some(0) && (view.index() != observed.index || !observed.problems.is_empty()) {
             let reports = managers::reports(&api, &view);
             let evaluate = move || (view.status().cluster(&reports).problems, view);
@@ -158,15 +160,15 @@ impl LastObservation {
         let mut previous = std::mem::take(&mut self.problems);
         self.index = view.index();
         for Problem { kind, name, health } in problems {
-            let key = (kind, name);
+            let key = (kind.clone(), name.clone());
             if previous.remove(&key) != Some(health.state) {
                 if health.state > HealthState::Unknown && api.raft.current_leadership().is_leader() {
-                    tracing::warn!("{} {} is {health}", key.0, key.1);
+                    tracing::warn!("{kind} {name} is {health}");
                 }
-                if key.0 == "service" {
+                if kind == "service" {
                     api.notices.push(
                         view,
-                        (&key.0, &key.1),
+                        (&kind, &name),
                         health.state.as_str(),
                         format!("is {health}"),
                     );
@@ -174,6 +176,7 @@ impl LastObservation {
             }
             self.problems.insert(key, health.state);
         }
+        // The entries that remain in `previous` no longer have a problem.
         for (kind, name) in previous
             .into_keys()
             .filter(|(kind, name)| kind == "service" && view.state.service_named(name).is_some())

@@ -1,4 +1,5 @@
-//! Hides confidential values from a viewer, and from a deployer outside its stacks.
+//! Hides confidential values from operators with the viewer role, and from those with the deployer role
+//! outside their own stacks.
 //!
 //! The hidden values are those of environment variables and of the options of log and volume drivers, and the content
 //! of configs. Digests of content and of templates are masked too, because they would let a reader test guesses of a
@@ -87,7 +88,9 @@ impl Redactor {
 
     pub(crate) fn cluster_spec(&self, spec: &ClusterSpec) -> wire::ClusterSpec {
         let mut spec = wire::ClusterSpec::from(spec);
-        if let (Some(_), Some(driver)) = (&self.restricted, &mut spec.log_driver) {
+        if self.restricted.is_some()
+            && let Some(driver) = &mut spec.log_driver
+        {
             hide_values(&mut driver.options);
         }
         spec
@@ -100,7 +103,7 @@ impl Redactor {
             .restricted
             .as_ref()
             .is_some_and(|operator| !operator.rights.manages(stack));
-        if let (true, Some(volume)) = (is_foreign, &mut row.seen) {
+        if is_foreign && let Some(volume) = &mut row.seen {
             hide_values(&mut volume.options);
         }
     }

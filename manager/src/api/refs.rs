@@ -94,11 +94,11 @@ fn unique_match<T, I: AsRef<str>>(
                 Some(name) => format!("{name} ({})", candidate.id.as_ref()),
                 None => format!("{:?}", candidate.id.as_ref()),
             };
-            let listed: Vec<String> = many.iter().take(LISTED_MAX).map(show).collect();
+            let shown: Vec<String> = many.iter().take(LISTED_MAX).map(show).collect();
             let more = if many.len() > LISTED_MAX { ", …" } else { "" };
             Err(Status::invalid_argument(format!(
                 "{kind} {reference:?} is ambiguous: it may mean {}{more}; use more of the id",
-                listed.join(", ")
+                shown.join(", ")
             )))
         }
     }
@@ -202,6 +202,7 @@ mod tests {
 
     use super::{Candidate, find};
 
+    /// Resolves a reference among `(id, name)` pairs, and returns the id or the error message.
     fn resolve(reference: &str, all: &[(&str, Option<&str>)]) -> Result<String, String> {
         let objects: Vec<Arc<String>> = all.iter().map(|(id, _)| Arc::new((*id).to_owned())).collect();
         let candidates = all.iter().zip(&objects).map(|((id, name), object)| Candidate {
@@ -214,6 +215,7 @@ mod tests {
             .map_err(|error| error.message().to_owned())
     }
 
+    /// The name of the second object is the id of the first.
     const ALL: &[(&str, Option<&str>)] = &[("abc1", Some("web")), ("abc2", Some("abc1")), ("xyz", None)];
 
     #[test]

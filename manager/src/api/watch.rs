@@ -56,21 +56,26 @@ pub(super) async fn watch(
     let request = request.into_inner();
     let kinds = parse_kinds(&request.kinds)?;
     let services = parse_services(&request.service_ids)?;
+
+    // Wait until this manager has applied the index that the watch starts from.
     let mut applied = api.machine.applied();
-    let from = match request.since {
+    let start_index = match request.since {
         _ if request.oldest => api.machine.events().oldest(),
         0 => *applied.borrow(),
         since => since,
     };
-    let reached = tokio::time::timeout(CATCH_UP_TIMEOUT, applied.wait_for(|index| *index >= from)).await;
+    let reached =
+        tokio::time::timeout(CATCH_UP_TIMEOUT, applied.wait_for(|index| *index >= start_index)).await;
     let reached = reached.is_ok_and(|reached| reached.is_ok());
     if !reached {
         let applied_index = *applied.borrow();
         return Err(Status::unavailable(format!(
-            "this manager is at index {applied_index} and did not catch up to {from} in time: try another \
-             manager"
+            "this manager is at index {applied_index} and did not catch up to {start_index} in time: try \
+             another manager"
         )));
     }
+
+    // Serve the watch in its own task.
     let permit = api.watchers.try_acquire()?;
     let (out, events) = mpsc::channel(BUFFERED_EVENTS_MAX);
     let watcher = Watcher {
@@ -79,21 +84,22 @@ pub(super) async fn watch(
         kinds,
         services,
         with_previous_version: request.before,
-        upto: from,
+        sent_index: start_index,
         sent_progress: TaskProgress::new(),
         next_notice: request.notices.then(|| {
             if request.oldest {
                 0
             } else {
-                api.notices.first_after(from)
+                api.notices.first_after(start_index)
             }
         }),
         out,
     };
     if request.oldest {
+        // The first message reports how far back the history reaches.
         let discarded_until_ms = api.machine.events().discarded_until().as_ms();
         let first = wire::WatchEvent {
-            index: from,
+            index: start_index,
             what: Some(What::Current(true)),
             discarded_until_ms,
             ..Default::default()
@@ -113,7 +119,7 @@ fn parse_kinds(names: &[String]) -> Result<BTreeSet<ObjectKind>, InvalidField> {
     if names.is_empty() {
         return Ok(KINDS.iter().copied().collect());
     }
-    let known = |name: &String| {
+    let parse_kind = |name: &String| {
         let found = KINDS.iter().find(|kind| kind.to_string() == *name).copied();
         found.ok_or_else(|| {
             let all: Vec<String> = KINDS.iter().map(ObjectKind::to_string).collect();
@@ -123,7 +129,7 @@ fn parse_kinds(names: &[String]) -> Result<BTreeSet<ObjectKind>, InvalidField> {
             )
         })
     };
-    names.iter().map(known).collect()
+    names.iter().map(parse_kind).collect()
 }
 
 fn parse_services(ids: &[String]) -> Result<BTreeSet<ServiceId>, InvalidField> {
@@ -149,7 +155,7 @@ struct Watcher {
     /// Whether an event also includes the changed object's previous version.
     with_previous_version: bool,
     /// The log index up to which changes have been sent.
-    upto: u64,
+    sent_index: u64,
     /// The task progress at the last poll, so that only changes are sent.
     sent_progress: TaskProgress,
     /// The number of the next notice to send. `None` if the client wants no notices.
@@ -164,7 +170,7 @@ impl Watcher {
         let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
         applied.mark_changed();
         loop {
-            let done = tokio::select! {
+            let result = tokio::select! {
                 changed = applied.changed() => match changed {
                     Ok(()) => self.send_changes().await,
                     Err(_) => Err(WatchClosed),
@@ -174,26 +180,26 @@ impl Watcher {
                 () = self.out.closed() => Err(WatchClosed),
                 () = stop.cancelled() => {
                     // Make a client that is still connected switch to another manager.
-                    let _gone = self.out.send(Err(Status::unavailable("this manager is shutting down: try another manager"))).await;
+                    let _disconnected = self.out.send(Err(Status::unavailable("this manager is shutting down: try another manager"))).await;
                     Err(WatchClosed)
                 }
             };
-            if done.is_err() {
+            if result.is_err() {
                 return;
             }
         }
     }
 
-    /// Sends the matching changes after `upto`, or `Resync` if the event buffer no longer has them.
+    /// Sends the matching changes after `sent_index`, or `Resync` if the event buffer no longer has them.
     async fn send_changes(&mut self) -> Result<(), WatchClosed> {
-        let interest = WatchFilter {
+        let filter = WatchFilter {
             kinds: self.kinds.clone(),
             ..WatchFilter::default()
         };
-        let result = self.api.machine.events().since(self.upto, &interest);
+        let result = self.api.machine.events().since(self.sent_index, &filter);
         match result {
             WatchResult::Resync { newest } => {
-                self.upto = newest;
+                self.sent_index = newest;
                 self.send(newest, What::Resync(true)).await
             }
             WatchResult::Events { upto, events } => {
@@ -204,14 +210,14 @@ impl Watcher {
                     .collect();
                 let sent_any = !matching.is_empty();
                 for (index, event) in matching {
-                    if let Some(what) = self.message(&state, &event) {
+                    if let Some(what) = self.event_message(&state, &event) {
                         // Send earlier notices first, to keep the stream in index order.
                         self.send_notices(index - 1).await?;
                         let previous_version = self.previous_version(&state, &event, index);
-                        self.send_with(index, what, previous_version).await?;
+                        self.send_with_previous(index, what, previous_version).await?;
                     }
                 }
-                self.upto = upto;
+                self.sent_index = upto;
                 if sent_any {
                     self.send_current().await
                 } else {
@@ -222,10 +228,10 @@ impl Watcher {
     }
 
     /// Sends the pending notices and then `Current`, which confirms that the client has every change up to
-    /// `upto`.
+    /// `sent_index`.
     async fn send_current(&mut self) -> Result<(), WatchClosed> {
-        self.send_notices(self.upto).await?;
-        self.send(self.upto, What::Current(true)).await
+        self.send_notices(self.sent_index).await?;
+        self.send(self.sent_index, What::Current(true)).await
     }
 
     async fn send_notices(&mut self, upto: u64) -> Result<(), WatchClosed> {
@@ -248,7 +254,7 @@ impl Watcher {
     }
 
     /// Converts an event to the new version of its object, or to `Deleted`.
-    fn message(&self, state: &State, event: &StateEvent) -> Option<What> {
+    fn event_message(&self, state: &State, event: &StateEvent) -> Option<What> {
         let Some(object) = event.after() else {
             let key = event.key();
             return Some(What::Deleted(wire::Deleted {
@@ -304,7 +310,7 @@ impl Watcher {
         let latest = progress(&self.api, tasks.iter().map(|task| task.id));
         for task in &tasks {
             if latest.contains_key(&task.id) && latest.get(&task.id) != self.sent_progress.get(&task.id) {
-                self.send(self.upto, What::Task(task_row(&state, task, &latest)))
+                self.send(self.sent_index, What::Task(task_row(&state, task, &latest)))
                     .await?;
             }
         }
@@ -313,10 +319,10 @@ impl Watcher {
     }
 
     async fn send(&self, index: u64, what: What) -> Result<(), WatchClosed> {
-        self.send_with(index, what, None).await
+        self.send_with_previous(index, what, None).await
     }
 
-    async fn send_with(
+    async fn send_with_previous(
         &self,
         index: u64,
         what: What,

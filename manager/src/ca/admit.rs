@@ -34,6 +34,8 @@ const HOSTNAME_MAX: usize = 253;
 /// Maximum number of labels in a join request. `LABEL_LEN_MAX` limits each key and value, in bytes.
 const LABELS_MAX: usize = 64;
 const LABEL_LEN_MAX: usize = 256;
+/// Maximum number of duplicate-node warnings in a response.
+const WARNINGS_MAX: usize = 8;
 
 /// A request for a first certificate, with the requester's credentials and host details.
 #[derive(Debug, Clone)]
@@ -54,7 +56,7 @@ pub struct AdmissionRequest {
     pub labels: BTreeMap<String, String>,
     /// The requester's system time.
     pub clock: Timestamp,
-    /// The newest level that the requester supports.
+    /// The newest feature level that the requester supports.
     pub level: u32,
     /// Set by an agent that wants to keep its node id after a cluster restore.
     pub reconnection: Option<Reconnection>,
@@ -175,12 +177,13 @@ pub fn admit(
     let cluster = state.cluster().ok_or(AdmissionError::NoCluster)?;
     check_sizes(request)?;
     let mut warnings = check_clock(request.clock, now)?;
-    if let Some(named) = request
+    // A named operator's token needs none of the checks below.
+    if let Some(named_operator) = request
         .token
         .as_ref()
         .and_then(|token| operator::find_by_token(state, token))
     {
-        let admission = operator::admit_named(cluster, named, request, now)?;
+        let admission = operator::admit_named(cluster, named_operator, request, now)?;
         return Ok(Admission {
             warnings,
             ..admission
@@ -195,7 +198,7 @@ pub fn admit(
     let subject = match grant.role {
         Role::Operator => {
             let id = ids.operator(now);
-            operator::list_unnamed(&mut group, state, id, request, now);
+            operator::record_unnamed(&mut group, state, id, request, now);
             Subject::Operator(id)
         }
         Role::Worker | Role::Manager => {
@@ -320,13 +323,14 @@ fn resolve_node(
     ids: &mut IdSource,
     now: Timestamp,
 ) -> Result<Node, AdmissionError> {
-    let own_node = request.caller.and_then(|caller| caller.node());
-    if let (Some(token_node), Some(caller_node)) = (grant.node, own_node)
+    let caller_node_id = request.caller.and_then(|caller| caller.node());
+    if let Some(token_node) = grant.node
+        && let Some(caller_node) = caller_node_id
         && token_node != caller_node
     {
         return Err(AdmissionError::OtherNode(token_node));
     }
-    if let Some(id) = own_node.or(grant.node) {
+    if let Some(id) = caller_node_id.or(grant.node) {
         return state
             .node(id)
             .map(|node| Node::clone(node))
@@ -334,8 +338,8 @@ fn resolve_node(
     }
     let mut claimed_id = None;
     if let Some(reconnection) = request.reconnection.filter(|_| grant.role == Role::Worker) {
-        match reconnect(state, reconnection, request.key)? {
-            Some(known) => return Ok(known),
+        match reconnecting_node(state, reconnection, request.key)? {
+            Some(node) => return Ok(node),
             None => claimed_id = Some(reconnection.node),
         }
     }
@@ -360,7 +364,11 @@ fn resolve_node(
 /// Returns whether `node` is live, has the requester's machine id and is at another address. The same host
 /// may join again under a new id.
 fn is_clone_of(request: &AdmissionRequest, node: &Node) -> bool {
-    let machine = node.status.description.as_ref().map(|known| known.machine);
+    let machine = node
+        .status
+        .description
+        .as_ref()
+        .map(|description| description.machine);
     let is_live = node.status.state == NodeState::Ready
         || (node.status.state == NodeState::Unknown && node.plan.manager.is_some());
     is_live && request.machine.is_some() && request.machine == machine && request.address != node.status.addr
@@ -369,10 +377,14 @@ fn is_clone_of(request: &AdmissionRequest, node: &Node) -> bool {
 /// Returns the node of a reconnecting agent, or `None` if the node joined after the backup and must be
 /// created. A join token alone can never take over an existing node: the agent must also have the recorded
 /// key.
-fn reconnect(state: &State, claim: Reconnection, key: Digest) -> Result<Option<Node>, AdmissionError> {
+fn reconnecting_node(
+    state: &State,
+    claim: Reconnection,
+    key: Digest,
+) -> Result<Option<Node>, AdmissionError> {
     let cluster = state.cluster().ok_or(AdmissionError::NoCluster)?;
-    let known = state.node(claim.node);
-    let is_allowed = match known {
+    let stored = state.node(claim.node);
+    let is_allowed = match stored {
         Some(node) => node.plan.keys.agent == Some(key),
         None => {
             let joined_after_backup = cluster
@@ -388,10 +400,10 @@ fn reconnect(state: &State, claim: Reconnection, key: Digest) -> Result<Option<N
     if !is_allowed {
         return Err(AdmissionError::NotReconnectable(claim.node));
     }
-    if claim.has_manager && known.is_none_or(|node| node.plan.keys.manager.is_none()) {
+    if claim.has_manager && stored.is_none_or(|node| node.plan.keys.manager.is_none()) {
         return Err(AdmissionError::FormerManager);
     }
-    Ok(known.map(|node| Node::clone(node)))
+    Ok(stored.map(|node| Node::clone(node)))
 }
 
 fn new_node(id: NodeId, request: &AdmissionRequest, now: Timestamp) -> Node {
@@ -430,7 +442,8 @@ fn with_key(mut node: Node, role: Role, held: HeldCredentials) -> Node {
         Role::Manager => (&mut keys.manager, &mut keys.manager_roots),
         _ => (&mut keys.agent, &mut keys.agent_roots),
     };
-    (*key, *roots) = (Some(held.key), held.roots.or(*roots));
+    *key = Some(held.key);
+    *roots = held.roots.or(*roots);
     node
 }
 
@@ -439,10 +452,11 @@ fn with_key(mut node: Node, role: Role, held: HeldCredentials) -> Node {
 /// superseded key, and it would wipe its log.
 fn with_manager_key(mut node: Node, held: HeldCredentials) -> Node {
     let keys = &mut node.plan.keys;
-    keys.manager = keys
-        .manager_next
-        .take_if(|next| Some(*next) == held.presented_key)
-        .or(keys.manager);
+    // The manager authenticated with its next key, which therefore becomes the current one.
+    if keys.manager_next.is_some() && keys.manager_next == held.presented_key {
+        keys.manager = keys.manager_next.take();
+    }
+    // The manager authenticated with its current key and requests a certificate for another.
     if keys
         .manager
         .is_some_and(|key| Some(key) == held.presented_key && key != held.key)
@@ -527,6 +541,3 @@ fn duplicate_warnings(state: &State, node: &Node, request: &AdmissionRequest) ->
     warnings.truncate(WARNINGS_MAX);
     warnings
 }
-
-/// Maximum number of duplicate-node warnings in a response.
-const WARNINGS_MAX: usize = 8;

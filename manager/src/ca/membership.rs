@@ -19,15 +19,14 @@ pub fn membership_state(state: &State, identity: &Identity, key: &Digest) -> Mem
     if cluster.id != identity.cluster {
         return MembershipState::Removed;
     }
-    // A root rotation revokes the operators that were created before it, except for one exempt key.
     let id = match identity.subject {
         Subject::Worker(id) | Subject::Manager(id) => id,
         Subject::Operator(id) => {
-            return operator_state(state, cluster, id, key)
-                .unwrap_or_else(|| unnamed_state(state, cluster, id, key));
+            return named_operator_state(state, cluster, id, key)
+                .unwrap_or_else(|| unnamed_operator_state(state, cluster, id, key));
         }
         Subject::NamedOperator(id) => {
-            return operator_state(state, cluster, id, key).unwrap_or(MembershipState::Superseded);
+            return named_operator_state(state, cluster, id, key).unwrap_or(MembershipState::Superseded);
         }
     };
     let Some(node) = state.node(id) else {
@@ -53,8 +52,14 @@ pub fn membership_state(state: &State, identity: &Identity, key: &Digest) -> Mem
     }
 }
 
-/// Returns the state of an operator that has a name, or `None` if it has none. The call table checks its expiry.
-fn operator_state(state: &State, cluster: &Cluster, id: OperatorId, key: &Digest) -> Option<MembershipState> {
+/// Returns the state of a named operator, or `None` if the state has no named operator with this id. The
+/// authorization layer checks its expiry.
+fn named_operator_state(
+    state: &State,
+    cluster: &Cluster,
+    id: OperatorId,
+    key: &Digest,
+) -> Option<MembershipState> {
     let operator = state.operator(id).filter(|operator| operator.name.is_some())?;
     Some(
         if operator.is_revoked(cluster) || operator.is_revoked_by_rotation(cluster) {
@@ -67,8 +72,9 @@ fn operator_state(state: &State, cluster: &Cluster, id: OperatorId, key: &Digest
     )
 }
 
-/// Returns the state of a context from the shared token, which is trusted even if it is not on record.
-fn unnamed_state(state: &State, cluster: &Cluster, id: OperatorId, key: &Digest) -> MembershipState {
+/// Returns the state of an operator that joined with the shared token. It is trusted even without a record. A
+/// root rotation revokes the operators that were created before it, except for one exempt key.
+fn unnamed_operator_state(state: &State, cluster: &Cluster, id: OperatorId, key: &Digest) -> MembershipState {
     let is_revoked = state
         .operator(id)
         .is_some_and(|operator| operator.revoked_at.is_some());
@@ -93,7 +99,7 @@ pub fn local_membership_state(
 ) -> MembershipState {
     match membership_state(state, identity, key) {
         MembershipState::Superseded if log_position(state) < signed_at => MembershipState::Unknown,
-        known => known,
+        other => other,
     }
 }
 

@@ -13,23 +13,23 @@ use shoal_proto::time::Timestamp;
 use super::admit::{Admission, AdmissionError, AdmissionRequest};
 
 /// Lifetime of a named operator's certificate: ten years. Every call is checked against the operator's record, which
-/// holds the real expiry, and a pipeline has nowhere to save a renewed certificate.
+/// holds the real expiry, and a CI job has nowhere to save a renewed certificate.
 pub const NAMED_CERTIFICATE_LIFETIME_MS: u64 = 10 * 365 * 24 * 3_600 * 1_000;
 
 /// Returns the named operator that `token` was created for.
 pub(super) fn find_by_token<'s>(state: &'s State, token: &JoinToken) -> Option<&'s Operator> {
+    if token.role() != Role::Operator {
+        return None;
+    }
     let digest = Digest::of(token.secret());
     let is_match = |operator: &&Operator| {
         let secret = operator.token.map(|token| token.secret);
         secret.is_some_and(|secret| verify_slices_are_equal(secret.as_bytes(), digest.as_bytes()).is_ok())
     };
-    let operators = state.operators().map(AsRef::as_ref);
-    operators
-        .filter(|_| token.role() == Role::Operator)
-        .find(is_match)
+    state.operators().map(AsRef::as_ref).find(is_match)
 }
 
-/// Binds a named operator to the requester's key. The same key may ask again, after a lost response.
+/// Binds a named operator to the requester's key. The same key may retry, after a lost response.
 pub(super) fn admit_named(
     cluster: &Cluster,
     operator: &Operator,
@@ -64,8 +64,9 @@ pub(super) fn admit_named(
     })
 }
 
-/// Adds the record of a new unnamed context to `group`, if the cluster's level has operator records.
-pub(super) fn list_unnamed(
+/// Adds the record of an operator that joins with the shared token, and so has no name. Does nothing if the
+/// cluster's feature level is too low for operator records.
+pub(super) fn record_unnamed(
     group: &mut Group,
     state: &State,
     id: OperatorId,
@@ -79,8 +80,8 @@ pub(super) fn list_unnamed(
     }
 }
 
-/// Returns the subject for an operator's renewed certificate. A context that was named since gets the mark of a named
-/// operator.
+/// Returns the subject for a renewed certificate. It is unchanged, except that an operator that has been
+/// given a name becomes a `NamedOperator`. Fails if a named operator requests another key.
 pub(super) fn renewed_subject(
     state: &State,
     subject: Subject,

@@ -95,24 +95,24 @@ pub fn progress(state: &State) -> Option<String> {
     };
     let mut names: Vec<_> = pending_nodes(state, cluster).map(Node::name).collect();
     let total = state.nodes().count();
-    let done = format!(
+    let summary = format!(
         "step {step} of 2: {} of {total} nodes {goal}",
         total - names.len()
     );
     if names.is_empty() {
-        return Some(done);
+        return Some(summary);
     }
     let more = if names.len() > NAMED_MAX { ", …" } else { "" };
     names.truncate(NAMED_MAX);
-    Some(format!("{done}; waiting for {}{more}", names.join(", ")))
+    Some(format!("{summary}; waiting for {}{more}", names.join(", ")))
 }
 
 /// Returns the nodes whose agent or manager has not confirmed the current stage's roots.
 fn pending_nodes<'a>(state: &'a State, cluster: &'a Cluster) -> impl Iterator<Item = &'a Node> {
     let expected = roots_digest(cluster);
-    let behind = move |node: &&Node| {
+    let is_pending = move |node: &&Node| {
         has_outdated_roots(cluster, expected, node, Role::Worker)
             || has_outdated_roots(cluster, expected, node, Role::Manager)
     };
-    state.nodes().map(AsRef::as_ref).filter(behind)
+    state.nodes().map(AsRef::as_ref).filter(is_pending)
 }

@@ -16,7 +16,7 @@ use super::authority::Authority;
 
 /// Maximum number of one-use tokens that are unused and unexpired.
 const OPEN_TOKENS_MAX: usize = 100;
-/// Maximum number of used or expired tokens to keep as well. The oldest are deleted first.
+/// Maximum number of used or expired tokens that are kept in addition. The oldest are deleted first.
 const ENDED_TOKENS_MAX: usize = 100;
 
 /// The access that a valid token grants.
@@ -135,11 +135,11 @@ pub fn add_one_use_token(
     let tokens = &mut cluster.one_use_tokens;
     tokens.retain(|token| token.node.is_none() || token.node != new_token.node);
     let is_open = |token: &OneUseToken| token.used.is_none() && token.expires_at > now;
-    let open = tokens.iter().filter(|token| is_open(token)).count();
-    if open >= OPEN_TOKENS_MAX {
+    let open_count = tokens.iter().filter(|token| is_open(token)).count();
+    if open_count >= OPEN_TOKENS_MAX {
         return Err(TooManyTokens);
     }
-    let mut surplus = (tokens.len() - open).saturating_sub(ENDED_TOKENS_MAX);
+    let mut surplus = (tokens.len() - open_count).saturating_sub(ENDED_TOKENS_MAX);
     tokens.retain(|token| {
         let is_evicted = surplus > 0 && !is_open(token);
         surplus -= usize::from(is_evicted);
@@ -217,8 +217,8 @@ pub fn validate_token(
     }
 }
 
-fn constant_time_eq(one: &Digest, other: &Digest) -> bool {
-    verify_slices_are_equal(one.as_bytes(), other.as_bytes()).is_ok()
+fn constant_time_eq(first: &Digest, second: &Digest) -> bool {
+    verify_slices_are_equal(first.as_bytes(), second.as_bytes()).is_ok()
 }
 
 /// Returns the truncated HMAC-SHA256 of `context`, keyed with the CA's private key.

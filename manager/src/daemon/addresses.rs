@@ -73,14 +73,14 @@ fn choose(given: Option<&str>, listen: SocketAddr, all: &[HostAddress]) -> Resul
     if let Ok(ip) = given.parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, port));
     }
-    let named: Vec<&HostAddress> = all.iter().filter(|address| address.interface == given).collect();
-    if named.is_empty() {
+    let on_interface: Vec<&HostAddress> = all.iter().filter(|address| address.interface == given).collect();
+    if on_interface.is_empty() {
         return Err(AddressError::Unknown {
             given: given.to_owned(),
             found: format_addresses(&all.iter().collect::<Vec<_>>()),
         });
     }
-    single_address(&named).map(|ip| SocketAddr::new(ip, port))
+    single_address(&on_interface).map(|ip| SocketAddr::new(ip, port))
 }
 
 /// Returns the only IPv4 address or, if there is no IPv4 address, the only IPv6 address.
@@ -92,7 +92,7 @@ fn single_address(addresses: &[&HostAddress]) -> Result<IpAddr, AddressError> {
             .collect();
         match candidates.as_slice() {
             [] => {}
-            [one] => return Ok(one.ip),
+            [address] => return Ok(address.ip),
             _ => return Err(AddressError::Ambiguous(format_addresses(addresses))),
         }
     }
@@ -179,18 +179,18 @@ mod tests {
 
     #[test]
     fn skips_loopback_and_container_bridges() {
-        let any = "0.0.0.0:4600".parse().unwrap();
+        let wildcard = "0.0.0.0:4600".parse().unwrap();
         assert_eq!(
-            choose(None, any, &sample_addresses()).unwrap().to_string(),
+            choose(None, wildcard, &sample_addresses()).unwrap().to_string(),
             "10.0.0.1:4600"
         );
     }
 
     #[test]
     fn rejects_and_lists_ambiguous_addresses() {
-        let mut two = sample_addresses();
-        two.push(address("eth1", "192.168.0.5"));
-        let error = choose(None, "0.0.0.0:4600".parse().unwrap(), &two).unwrap_err();
+        let mut addresses = sample_addresses();
+        addresses.push(address("eth1", "192.168.0.5"));
+        let error = choose(None, "0.0.0.0:4600".parse().unwrap(), &addresses).unwrap_err();
         let text = error.to_string();
         assert!(matches!(error, AddressError::Ambiguous(_)));
         assert!(
@@ -202,12 +202,16 @@ mod tests {
 
     #[test]
     fn accepts_an_ip_a_socket_address_or_an_interface() {
-        let any = "0.0.0.0:4600".parse().unwrap();
-        let chosen = |given| choose(Some(given), any, &sample_addresses()).unwrap().to_string();
-        assert_eq!(chosen("192.0.2.1"), "192.0.2.1:4600");
-        assert_eq!(chosen("192.0.2.1:99"), "192.0.2.1:99");
-        assert_eq!(chosen("docker0"), "172.17.0.1:4600");
-        let text = choose(Some("eth9"), any, &sample_addresses())
+        let wildcard = "0.0.0.0:4600".parse().unwrap();
+        let advertised = |given| {
+            choose(Some(given), wildcard, &sample_addresses())
+                .unwrap()
+                .to_string()
+        };
+        assert_eq!(advertised("192.0.2.1"), "192.0.2.1:4600");
+        assert_eq!(advertised("192.0.2.1:99"), "192.0.2.1:99");
+        assert_eq!(advertised("docker0"), "172.17.0.1:4600");
+        let text = choose(Some("eth9"), wildcard, &sample_addresses())
             .unwrap_err()
             .to_string();
         assert!(
@@ -218,8 +222,8 @@ mod tests {
 
     #[test]
     fn advertises_a_specific_listen_address() {
-        let chosen = choose(None, "10.9.9.9:4600".parse().unwrap(), &[]).unwrap();
-        assert_eq!(chosen.to_string(), "10.9.9.9:4600");
+        let advertised = choose(None, "10.9.9.9:4600".parse().unwrap(), &[]).unwrap();
+        assert_eq!(advertised.to_string(), "10.9.9.9:4600");
     }
 
     #[tokio::test]

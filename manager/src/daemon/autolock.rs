@@ -38,7 +38,7 @@ pub fn private_keys(state_dir: &Path, unlock: &UnlockKey) -> Result<Vec<PrivateK
 /// Applies every change of the cluster's autolock setting to the local disk, until `stop` is cancelled.
 pub(crate) async fn run(
     identity_store: IdentityStore,
-    (live, next_key): (LiveCredentials, NextKey),
+    (live_credentials, next_key): (LiveCredentials, NextKey),
     raft: RaftHandle,
     machine: Arc<StateMachine>,
     stop: CancellationToken,
@@ -54,7 +54,8 @@ pub(crate) async fn run(
     let sync_loop = async {
         loop {
             let lock = desired();
-            if let Err(error) = apply_lock(&identity_store, &live, &next_key, &raft, &lock).await {
+            if let Err(error) = apply_lock(&identity_store, &live_credentials, &next_key, &raft, &lock).await
+            {
                 tracing::error!(%error, "failed to apply the cluster's autolock setting; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
             } else if applied.wait_for(|_| desired() != lock).await.is_err() {
@@ -69,14 +70,14 @@ pub(crate) async fn run(
 /// keyring. The key is written to its new location before it is deleted from the old one.
 async fn apply_lock(
     identity_store: &IdentityStore,
-    live: &LiveCredentials,
+    live_credentials: &LiveCredentials,
     next_key: &NextKey,
     raft: &RaftHandle,
     desired: &Autolock,
 ) -> io::Result<()> {
     let mut next_key = next_key.lock().await;
-    let before = raft.autolock().await;
-    let credentials = live.load();
+    let current = raft.autolock().await;
+    let credentials = live_credentials.load();
     if next_key.is_some() {
         // The pending key may be discarded below, and a partly failed write may have left its certificate on
         // disk. Restore the current certificate first.
@@ -86,7 +87,7 @@ async fn apply_lock(
             .map_err(io::Error::other)?;
     }
     // Autolock is being turned off: write the key file before the key leaves the keyring.
-    if desired.generation > before.generation && desired.key.is_none() {
+    if desired.generation > current.generation && desired.key.is_none() {
         identity_store
             .dir
             .write_key(&credentials)

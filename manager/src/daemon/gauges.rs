@@ -112,10 +112,10 @@ fn observe_state(machine: &StateMachine, live: &LiveCredentials) {
         "Tasks, including ended ones.",
         state.tasks().count() as u64,
     );
-    let left_ms = live.load().certificate().not_after().ms_since(system_now());
+    let remaining_ms = live.load().certificate().not_after().ms_since(system_now());
     set_gauge(
         "shoal_certificate_seconds_left",
         "Seconds until this manager's certificate expires.",
-        left_ms / 1_000,
+        remaining_ms / 1_000,
     );
 }

@@ -68,25 +68,25 @@ impl NewCluster {
         let ingress = subnet::ingress(&command.spec)?;
         let now = system_now();
         let mut ids = IdSource::from_entropy(rand::random());
-        let (cluster, node) = (ids.cluster(now), ids.node(now));
-        let authority = Authority::create(cluster, now)?;
+        let (cluster_id, node_id) = (ids.cluster(now), ids.node(now));
+        let authority = Authority::create(cluster_id, now)?;
         let key = PrivateKey::generate()?;
         let identity = Identity {
-            cluster,
-            subject: Subject::Manager(node),
+            cluster: cluster_id,
+            subject: Subject::Manager(node_id),
         };
-        let public = PublicKey::from_csr(&key.signing_request()?)?;
-        let mut record = Cluster::new(cluster, LEVEL, authority.to_state());
-        record.spec = command.spec.clone();
-        let lifetime_ms = record.spec.certificate_lifetime_ms;
-        let certificate = authority.sign(&public, &identity, now, lifetime_ms)?;
-        let mut node = first_node(identity_store, node);
+        let public_key = PublicKey::from_csr(&key.signing_request()?)?;
+        let mut cluster = Cluster::new(cluster_id, LEVEL, authority.to_state());
+        cluster.spec = command.spec.clone();
+        let lifetime_ms = cluster.spec.certificate_lifetime_ms;
+        let certificate = authority.sign(&public_key, &identity, now, lifetime_ms)?;
+        let mut node = first_node(identity_store, node_id);
         node.plan.labels = command.labels.clone();
-        node.plan.keys.manager = Some(public.digest());
+        node.plan.keys.manager = Some(public_key.digest());
         let credentials = Credentials::new(authority.root().clone(), certificate, key)?;
         Ok(Self {
             credentials,
-            cluster: record,
+            cluster,
             node,
             ingress,
         })
@@ -177,38 +177,38 @@ pub async fn run_renewal(
     renewer: Arc<dyn Renewer>,
     stop: CancellationToken,
 ) {
-    let mut retry = RETRY_DELAY_MIN;
+    let mut retry_delay = RETRY_DELAY_MIN;
     loop {
-        let mut key = next_key.lock().await;
+        let mut pending_key = next_key.lock().await;
         let current = live.load();
         let now = system_now();
         let is_urgent = now > current.certificate().not_after()
-            || key.is_some()
+            || pending_key.is_some()
             || renewer.is_renewal_needed(current.certificate().key());
         let mut wait = POLL_INTERVAL;
         if is_urgent || now >= current.certificate().renew_at() {
             match renew(
                 &identity_store,
                 &current,
-                key.as_ref().unwrap_or(current.key()),
+                pending_key.as_ref().unwrap_or(current.key()),
                 &*renewer,
             )
             .await
             {
                 Ok(next) => {
                     live.swap(next);
-                    *key = None;
-                    retry = RETRY_DELAY_MIN;
+                    *pending_key = None;
+                    retry_delay = RETRY_DELAY_MIN;
                     tracing::info!("certificate renewed");
                 }
                 Err(error) => {
                     tracing::warn!(%error, "certificate renewal failed; retrying");
-                    wait = if is_urgent { RETRY_DELAY_MIN } else { retry };
-                    retry = (retry * 2).min(RETRY_DELAY_MAX);
+                    wait = if is_urgent { RETRY_DELAY_MIN } else { retry_delay };
+                    retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
                 }
             }
         }
-        drop(key);
+        drop(pending_key);
         if stop.run_until_cancelled(tokio::time::sleep(wait)).await.is_none() {
             return;
         }

@@ -243,14 +243,14 @@ async fn join_group(daemon: &Daemon, manager: &Manager, joining: Option<JoinStat
     let Some(JoinState {
         membership,
         advertise,
-        pending,
+        mut pending,
     }) = joining
     else {
         publish_running(daemon, manager).await;
         return GroupJoinResult::Joined;
     };
     let deadline = Instant::now() + JOIN_TIMEOUT;
-    let (mut pending, mut denials) = (pending, 0);
+    let mut denials = 0;
     loop {
         let status = match request_join(manager, &membership, &advertise).await {
             Ok(()) => break,
@@ -262,14 +262,17 @@ async fn join_group(daemon: &Daemon, manager: &Manager, joining: Option<JoinStat
         );
         daemon.publish_state(DaemonPhase::Joining, membership.clone(), status.message());
         let should_fail = is_permanent(&status) || Instant::now() > deadline;
-        if let Some(PendingJoin { responder, .. }) = pending.take_if(|_| should_fail) {
+        // A join that resumes after a restart has no command to fail, and keeps retrying.
+        if should_fail && let Some(PendingJoin { responder, .. }) = pending.take() {
             respond(responder, Err(status));
             return GroupJoinResult::Rejected;
         }
         // One denial is not enough: a lagging manager may not know a new manager's key yet.
         let eviction = eviction_from_status(&status);
         denials = if eviction.is_some() { denials + 1 } else { 0 };
-        if let (Some(eviction), EVICTION_CONFIRMATIONS..) = (eviction, denials) {
+        if denials >= EVICTION_CONFIRMATIONS
+            && let Some(eviction) = eviction
+        {
             return GroupJoinResult::Evicted(eviction);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -288,7 +291,10 @@ async fn join_group(daemon: &Daemon, manager: &Manager, joining: Option<JoinStat
 async fn publish_running(daemon: &Daemon, manager: &Manager) -> Membership {
     let mut leadership = manager.raft.leadership();
     // The wait fails only when Raft stops, which the caller handles.
-    let has_leader = leadership.wait_for(|now| now.leader.is_some()).await.is_ok();
+    let has_leader = leadership
+        .wait_for(|current| current.leader.is_some())
+        .await
+        .is_ok();
     let membership = store_addresses(daemon, manager);
     if has_leader {
         tracing::info!(cluster = %membership.cluster, node = &*manager.identity.subject.id(), "running as a manager");
@@ -323,6 +329,8 @@ async fn watch_for_eviction(daemon: &Daemon, manager: &Manager) -> Eviction {
             MembershipState::Current => caught_up = true,
             MembershipState::Superseded | MembershipState::Unknown => {}
         }
+
+        // Keep the stored addresses and the daemon's status up to date.
         let newest = manager.machine.manager_addresses();
         if !newest.is_empty() && newest != managers {
             managers = newest;
@@ -334,9 +342,13 @@ async fn watch_for_eviction(daemon: &Daemon, manager: &Manager) -> Eviction {
             });
         }
         let problems = manager.problems();
-        daemon
-            .state
-            .send_if_modified(|state| std::mem::replace(&mut state.problems, problems) != state.problems);
+        daemon.state.send_if_modified(|state| {
+            let changed = state.problems != problems;
+            state.problems = problems;
+            changed
+        });
+
+        // A manager outside the Raft group receives no entries, so also check with the other managers.
         let interval = if is_member_with_leader(manager) {
             CHECK_INTERVAL
         } else {
@@ -361,7 +373,7 @@ fn is_evicted(manager: &Manager) -> bool {
 
 /// Handles a local command on a running manager. Returns `Some` if the command ends the membership.
 async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonCommand) -> Option<MembershipEnd> {
-    let current = manager.live_credentials.load();
+    let credentials = manager.live_credentials.load();
     let membership = daemon.membership(manager);
     let unchanged = |membership| outcome(membership, MembershipChange::Unchanged, Vec::new());
     match command {
@@ -369,7 +381,7 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
             respond(responder, Ok(unchanged(membership)));
             None
         }
-        DaemonCommand::Join(command, responder) if current.roots().contains(command.token.root()) => {
+        DaemonCommand::Join(command, responder) if credentials.roots().contains(command.token.root()) => {
             // A recently demoted manager may not have noticed the demotion before it is promoted again.
             if is_evicted(manager) || check_membership(daemon, manager).await.is_some() {
                 return Some(MembershipEnd::Rejoin(command, responder));
@@ -381,10 +393,10 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
             Some(MembershipEnd::Rejoin(command, responder))
         }
         DaemonCommand::Join(command, responder) => {
-            let other = describe_cluster(&command).await;
+            let token_cluster = describe_cluster(&command).await;
             let message = format!(
-                "this host is a manager of cluster {}, but the token is for {other}: leave the current \
-                 cluster first (`shoal-manager leave`), or discard the membership with --reset",
+                "this host is a manager of cluster {}, but the token is for {token_cluster}: leave the \
+                 current cluster first (`shoal-manager leave`), or discard the membership with --reset",
                 membership.cluster
             );
             respond(responder, Err(Status::failed_precondition(message)));
@@ -429,9 +441,9 @@ async fn handle_command(daemon: &Daemon, manager: &Manager, command: DaemonComma
 }
 
 /// Stores a recovery request for the next start. A dry run returns the plan's description as the error.
-async fn request_recovery(daemon: &Daemon, manager: &Manager, command: RecoverMode) -> Result<(), String> {
+async fn request_recovery(daemon: &Daemon, manager: &Manager, mode: RecoverMode) -> Result<(), String> {
     let plan = recovery::plan(&manager.raft, &manager.machine.state()).await?;
-    if command == RecoverMode::DryRun {
+    if mode == RecoverMode::DryRun {
         return Err(plan.description);
     }
     let dir = daemon.args.state_dir();

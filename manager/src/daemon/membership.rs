@@ -20,7 +20,10 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The way in which the cluster ended this manager's membership.
 pub(crate) enum Eviction {
+    /// The node was removed from the cluster.
     Removed,
+    /// The node is now a worker. The cluster no longer records its manager key, so its requests are denied as
+    /// `superseded`.
     Demoted,
 }
 
@@ -41,12 +44,14 @@ pub(crate) async fn request_join(
     let own_key = || manager.live_credentials.load().certificate().key();
     let mut last_error = Status::unavailable("no known manager address");
     for address in membership.managers.iter().filter(|address| *address != advertise) {
-        let (expect, presented_key) = (ExpectedPeer::manager(membership.cluster), own_key());
-        last_error = match dial(address, expect, &manager.live_credentials).await {
+        let expected_peer = ExpectedPeer::manager(membership.cluster);
+        let presented_key = own_key();
+        last_error = match dial(address, expected_peer, &manager.live_credentials).await {
             Err(error) => Status::unavailable(error.to_string()),
             Ok(channel) => match join_raft(channel, advertise, manager.raft.id()).await {
                 Ok(_) => return Ok(()),
-                // A denial of the old key must not be mistaken for a demotion.
+                // If the key was replaced during the request, the old key may be denied as `superseded`,
+                // which looks like a demotion. Return a retryable error instead.
                 Err(_) if presented_key != own_key() => {
                     Status::unavailable("this manager's key changed during the request")
                 }
@@ -62,12 +67,13 @@ pub(crate) async fn request_join(
 
 /// Returns whether this manager is in the Raft group and knows a leader.
 pub(crate) fn is_member_with_leader(manager: &Manager) -> bool {
-    let (members, me) = (manager.raft.members(), manager.raft.id());
-    let is_member = members.all().any(|member| member.raft_id == me);
+    let members = manager.raft.members();
+    let is_member = members.all().any(|member| member.raft_id == manager.raft.id());
     is_member && manager.raft.leadership().borrow().leader.is_some()
 }
 
-/// Checks with the other managers that this one is still a member, by repeating the join request.
+/// Checks with the other managers that this one is still a member, by repeating the join request. Returns the
+/// eviction that they report, or `None` if it is still a member or the check is inconclusive.
 ///
 /// A manager that was removed from the group receives no more entries and does not notice that it has lost
 /// its leader. The request succeeds for a member and otherwise returns the reason. It also updates the
@@ -76,13 +82,15 @@ pub(crate) async fn check_membership(daemon: &Daemon, manager: &Manager) -> Opti
     if manager.raft.leadership().borrow().is_leader() {
         return None;
     }
-    let own_address = manager.own_address()?;
+    let recorded_address = manager.own_address()?;
+    // With `--advertise`, resolve the flag again, because an interface may have a new address. `None` means
+    // that no command overrides the flag.
     let advertise = match &daemon.args.advertise {
         Some(_) => daemon.advertise(None).await.ok()?.to_string(),
-        None => own_address.clone(),
+        None => recorded_address.clone(),
     };
     let mut membership = daemon.membership(manager);
-    membership.managers.retain(|address| *address != own_address);
+    membership.managers.retain(|address| *address != recorded_address);
     let status = request_join(manager, &membership, &advertise).await.err()?;
     let reason = status.message();
     tracing::debug!(reason, "membership check with the other managers failed");

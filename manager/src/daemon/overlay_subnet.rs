@@ -18,24 +18,22 @@ const FALLBACK_PREFIXES: [[u8; 2]; 3] = [[10, 254], [100, 126], [172, 31]];
 pub fn choose(subnet: &mut Subnet) -> Option<Subnet> {
     let texts = RESOLV_CONF.map(|path| fs::read_to_string(path).unwrap_or_default());
     let resolvers: Vec<Ipv4Addr> = texts.iter().flat_map(|text| routes::resolvers(text)).collect();
-    let (chosen, conflict) = find_free(*subnet, &routes::host_subnets(&resolvers));
-    *subnet = chosen;
+    let (free_subnet, conflict) = find_free(*subnet, &routes::host_subnets(&resolvers));
+    *subnet = free_subnet;
     conflict
 }
 
-/// Returns the subnet to use, and the subnet in `taken` that overlaps the default, if any.
-fn find_free(default_subnet: Subnet, taken: &[Subnet]) -> (Subnet, Option<Subnet>) {
-    let overlap_with = |subnet: Subnet| taken.iter().copied().find(|other| other.overlaps(subnet));
-    let Some(other) = overlap_with(default_subnet) else {
+/// Returns the subnet to use, and the subnet in `in_use` that overlaps the default, if any.
+fn find_free(default_subnet: Subnet, in_use: &[Subnet]) -> (Subnet, Option<Subnet>) {
+    let overlap_with = |subnet: Subnet| in_use.iter().copied().find(|other| other.overlaps(subnet));
+    let Some(conflict) = overlap_with(default_subnet) else {
         return (default_subnet, None);
     };
-    let fallbacks = FALLBACK_PREFIXES
+    let mut fallbacks = FALLBACK_PREFIXES
         .iter()
         .filter_map(|[a, b]| Subnet::new([*a, *b, 0, 0].into(), 16).ok());
-    let free_subnet = fallbacks
-        .into_iter()
-        .find(|subnet| overlap_with(*subnet).is_none());
-    (free_subnet.unwrap_or(default_subnet), Some(other))
+    let free_subnet = fallbacks.find(|subnet| overlap_with(*subnet).is_none());
+    (free_subnet.unwrap_or(default_subnet), Some(conflict))
 }
 
 #[cfg(test)]
@@ -51,24 +49,24 @@ mod tests {
     #[test]
     fn avoids_subnets_that_the_host_uses() {
         let default_subnet = subnet("10.255.0.0/16");
-        let chosen = |taken: &[&str]| {
-            let taken: Vec<Subnet> = taken.iter().map(|text| subnet(text)).collect();
-            let (free_subnet, conflict) = find_free(default_subnet, &taken);
+        let select = |in_use: &[&str]| {
+            let in_use: Vec<Subnet> = in_use.iter().map(|text| subnet(text)).collect();
+            let (free_subnet, conflict) = find_free(default_subnet, &in_use);
             (
                 free_subnet.to_string(),
                 conflict.map(|conflict| conflict.to_string()),
             )
         };
-        assert_eq!(chosen(&["192.168.0.0/24"]), ("10.255.0.0/16".to_owned(), None));
+        assert_eq!(select(&["192.168.0.0/24"]), ("10.255.0.0/16".to_owned(), None));
         let resolver = "10.255.255.53/32";
         assert_eq!(
-            chosen(&[resolver]),
+            select(&[resolver]),
             ("10.254.0.0/16".to_owned(), Some(resolver.to_owned()))
         );
-        assert_eq!(chosen(&["10.0.0.0/8"]).0, "100.126.0.0/16");
+        assert_eq!(select(&["10.0.0.0/8"]).0, "100.126.0.0/16");
         let all = ["10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12"];
         assert_eq!(
-            chosen(&all).0,
+            select(&all).0,
             "10.255.0.0/16",
             "falls back to the default if no subnet is free"
         );

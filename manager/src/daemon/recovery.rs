@@ -43,6 +43,7 @@ pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<RecoveryPla
         "this manager would continue as the only manager, with its log up to entry {last_index}, and \
          demote:"
     )];
+    // This manager counts as reachable.
     let mut reachable = 1;
     let others = voters.iter().filter(|voter| **voter != survivor);
     let probes: Vec<_> = others.clone().map(|other| is_reachable(raft, other)).collect();
@@ -111,7 +112,8 @@ pub(crate) fn clear_request(state_dir: &Path) -> io::Result<()> {
     raft::sync_parent_dir(&request_path(state_dir))
 }
 
-/// Returns the changes that start a new incarnation of the cluster and demote all managers except `survivor`.
+/// Returns the changes that demote all managers except `survivor` and start a new incarnation of the cluster.
+/// Agents follow the highest incarnation, even if its log index is lower.
 ///
 /// Also records `key` as the survivor's key, because the entry that recorded it may have been lost with the
 /// other managers.
@@ -128,7 +130,8 @@ pub(crate) fn recovery_changes(state: &State, survivor: NodeId, key: Digest, now
         .filter(|node| node.plan.keys.manager != Some(key))
     {
         let mut node = Node::clone(node);
-        (node.plan.keys.manager, node.plan.keys.manager_next) = (Some(key), None);
+        node.plan.keys.manager = Some(key);
+        node.plan.keys.manager_next = None;
         group.put(node);
     }
     if let Some(cluster) = state.cluster() {

@@ -4,6 +4,9 @@
 //! all nodes as down until they reconnect, and pauses scheduling. The state is written as a Raft snapshot.
 //! The identity is written last, so an interrupted restore leaves a host that belongs to no cluster.
 
+use std::path::Path;
+
+use anyhow::{Context as _, anyhow, bail};
 use shoal_core::ids::IdSource;
 use shoal_core::state::{Change, Group, LEVEL, Proposal, State};
 use shoal_daemon::command::{RestoreCommand, RestoreOutcome};
@@ -12,7 +15,7 @@ use shoal_daemon::identity_store::{IdentityStore, Member};
 use shoal_identity::{Credentials, Identity, PrivateKey, Role, Subject, TrustedRoots};
 use shoal_proto::object::Actor;
 use shoal_proto::object::cluster::{Cluster, ClusterSpec, Recovery, Restore};
-use shoal_proto::object::node::{self, ManagerMembership, Node, NodeState, NodeStatus};
+use shoal_proto::object::node::{ManagerMembership, Node, NodeRole, NodeState, NodeStatus};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::time::Timestamp;
 
@@ -22,9 +25,6 @@ use crate::daemon::identity::first_node;
 use crate::leader::housekeeping::demoted;
 use crate::raft::{self, RaftConfig};
 use crate::state_machine::new_cause;
-
-use anyhow::{Context as _, anyhow, bail};
-use std::path::Path;
 
 /// Restores the backup into `state_dir`. Returns the outcome and, except in a dry run, the new identity.
 pub(crate) async fn restore(
@@ -39,7 +39,8 @@ pub(crate) async fn restore(
         dry_run,
         ..
     } = command;
-    let (store, raft_id) = (identity_store.clone(), raft::new_raft_id());
+    let store = identity_store.clone();
+    let raft_id = raft::new_raft_id();
     let manager = ManagerMembership {
         raft_id,
         addr: address.clone(),
@@ -47,17 +48,26 @@ pub(crate) async fn restore(
     let prepared =
         tokio::task::spawn_blocking(move || prepare(&store, snapshot, backup_at, manager)).await??;
     if dry_run {
-        return Ok((prepared.restored, None));
+        return Ok((prepared.outcome, None));
     }
-    let me = raft::RaftMember {
+
+    // Write the snapshot and then the identity. Undo both if either fails.
+    let sole_member = raft::RaftMember {
         raft_id,
         node: prepared.credentials.identity().subject.id().to_string(),
         address: address.clone(),
     };
-    let (credentials, managers) = (prepared.credentials, vec![address]);
+    let credentials = prepared.credentials;
+    let managers = vec![address];
     let written = async {
         wipe_dir(state_dir)?;
-        raft::seed(RaftConfig::new(state_dir), me, prepared.index, prepared.snapshot).await?;
+        raft::seed(
+            RaftConfig::new(state_dir),
+            sole_member,
+            prepared.index,
+            prepared.snapshot,
+        )
+        .await?;
         anyhow::Ok(identity_store.save(&credentials, &managers)?)
     };
     if let Err(error) = written.await {
@@ -72,7 +82,7 @@ pub(crate) async fn restore(
     }
     let membership = identity_store.membership(&credentials, managers);
     Ok((
-        prepared.restored,
+        prepared.outcome,
         Some(Member {
             credentials,
             membership,
@@ -85,7 +95,7 @@ struct PreparedRestore {
     snapshot: Vec<u8>,
     index: u64,
     credentials: Credentials,
-    restored: RestoreOutcome,
+    outcome: RestoreOutcome,
 }
 
 /// Applies the restore entry to the backup's state and issues this manager's certificate. Writes no files.
@@ -103,17 +113,21 @@ fn prepare(
     let public_key = PublicKey::from_csr(&key.signing_request()?)?;
     let address = manager.addr.clone();
 
+    // Make this host's node a manager with the new key.
     let mut node = own_node(identity_store, &state, &backup, now)?;
-    (node.plan.role, node.plan.desired_role) = (node::NodeRole::Manager, node::NodeRole::Manager);
+    node.plan.role = NodeRole::Manager;
+    node.plan.desired_role = NodeRole::Manager;
     node.plan.manager = Some(manager);
     let keys = &mut node.plan.keys;
-    (keys.manager, keys.manager_next) = (Some(public_key.digest()), None);
+    keys.manager = Some(public_key.digest());
+    keys.manager_next = None;
     keys.manager_roots = Some(rotation::roots_digest(&backup));
     let identity = Identity {
         cluster: backup.id,
         subject: Subject::Manager(node.id),
     };
 
+    // Apply the restore entry.
     let mut group = replace_managers(&state, node, now);
     group.put(restored_cluster(&state, &backup, backup_at, now));
     let cause = new_cause(Actor::Leader, "restore");
@@ -123,6 +137,7 @@ fn prepare(
         .into_iter()
         .try_for_each(|result| result.map(drop))?;
 
+    // Sign the new key with the backup's root CA.
     let authority = Authority::from_state(&backup.ca)?.signed_at(log_position(&state));
     let certificate = authority.sign(
         &public_key,
@@ -136,7 +151,7 @@ fn prepare(
         snapshot: state.to_snapshot()?,
         index: state.index(),
         credentials: Credentials::new(roots, certificate, key)?,
-        restored: RestoreOutcome {
+        outcome: RestoreOutcome {
             address,
             token: reusable_token(&authority, &backup, Role::Worker),
             warnings: warnings(&backup),
@@ -157,11 +172,11 @@ fn own_node(
             IdSource::from_entropy(rand::random()).node(now),
         ));
     };
-    let known = membership
+    let agent_node = membership
         .node
         .filter(|_| membership.cluster == backup.id)
         .and_then(|id| state.node(id));
-    known.map(|node| Node::clone(node)).ok_or_else(|| {
+    agent_node.map(|node| Node::clone(node)).ok_or_else(|| {
         anyhow!("this host's agent is not a node in the backup: restore on another host, or run `shoal-agent leave --force` first")
     })
 }

@@ -1,3 +1,5 @@
+//! Tests of the daemon's lifecycle through its control socket: init, join, leave, restart and restore.
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -113,9 +115,9 @@ impl TestDaemon {
     ) -> wire::LocalStatusResponse {
         let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
-            let now = self.client().await.status(wire::LocalStatusRequest {}).await;
-            match now.map(tonic::Response::into_inner) {
-                Ok(now) if now.state == state && predicate(&now) => return now,
+            let status = self.client().await.status(wire::LocalStatusRequest {}).await;
+            match status.map(tonic::Response::into_inner) {
+                Ok(status) if status.state == state && predicate(&status) => return status,
                 other => assert!(
                     tokio::time::Instant::now() < deadline,
                     "timed out waiting for state {state}: {other:?}"
@@ -148,16 +150,16 @@ async fn init_is_idempotent_and_survives_a_restart() {
             .contains("shoal-manager init")
     );
     let first = daemon.init().await.unwrap();
-    let again = daemon.init().await.unwrap();
-    assert!(!first.already && again.already);
+    let repeated = daemon.init().await.unwrap();
+    assert!(!first.already && repeated.already);
     assert_eq!(
         (&first.cluster_id, &first.node_id),
-        (&again.cluster_id, &again.node_id)
+        (&repeated.cluster_id, &repeated.node_id)
     );
     assert_eq!(daemon.stop().await, Exit::Stopped);
     let daemon = TestDaemon::start(&args);
-    let back = daemon.wait_for_state("running").await;
-    assert_eq!(back.cluster_id, first.cluster_id);
+    let restarted = daemon.wait_for_state("running").await;
+    assert_eq!(restarted.cluster_id, first.cluster_id);
     assert_eq!(daemon.stop().await, Exit::Stopped);
     assert!(!args.socket.socket.exists());
 }
@@ -194,18 +196,15 @@ async fn init_on_a_former_member_requires_reset() {
 async fn init_fails_if_a_peer_responds() {
     let temp_dir = tempfile::tempdir().unwrap();
     let daemon = TestDaemon::start(&args(&temp_dir));
-    let peer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let peer = peer
-        .local_addr()
-        .map(|address| (address.to_string(), peer))
-        .unwrap();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let peer = listener.local_addr().unwrap().to_string();
     let request = wire::InitRequest {
-        peers: vec![peer.0.clone()],
+        peers: vec![peer.clone()],
         ..Default::default()
     };
     let error = daemon.init_with(request).await.unwrap_err();
     assert!(
-        error.message().contains(&peer.0) && error.message().contains("join"),
+        error.message().contains(&peer) && error.message().contains("join"),
         "{error}"
     );
     daemon.wait_for_state("waiting").await;
@@ -216,7 +215,7 @@ async fn init_fails_if_a_peer_responds() {
 async fn init_validates_custom_address_pools() {
     let temp_dir = tempfile::tempdir().unwrap();
     let daemon = TestDaemon::start(&args(&temp_dir));
-    let with = |pool: &str| {
+    let request_with_pool = |pool: &str| {
         let spec = ClusterSpecArgs {
             address_pool: vec![pool.parse().unwrap()],
             overlay_subnet: Some("172.24.0.0/16".parse().unwrap()),
@@ -227,10 +226,17 @@ async fn init_validates_custom_address_pools() {
             ..Default::default()
         }
     };
-    let error = daemon.init_with(with("172.24.128.0/17")).await.unwrap_err();
+    // The first pool lies within the overlay subnet. The second has one /16 outside it.
+    let error = daemon
+        .init_with(request_with_pool("172.24.128.0/17"))
+        .await
+        .unwrap_err();
     assert!(error.message().contains("172.24.128.0/17"), "{error}");
     daemon.wait_for_state("waiting").await;
-    daemon.init_with(with("172.24.0.0/15")).await.unwrap();
+    daemon
+        .init_with(request_with_pool("172.24.0.0/15"))
+        .await
+        .unwrap();
     let channel = dial_local(&daemon.args.socket.socket).await.unwrap();
     let mut control = ControlClient::new(channel);
     let networks = control
@@ -261,7 +267,7 @@ async fn joins_idempotently_and_leaves() {
     assert_eq!(fixture.manager.raft.members().voters.len(), 2);
     assert!(daemon.join(&fixture, Role::Manager, false).await.unwrap().already);
     daemon
-        .wait_for_state_with("running", |now| now.managers.len() == 2)
+        .wait_for_state_with("running", |status| status.managers.len() == 2)
         .await;
     daemon.leave(false).await.unwrap();
     daemon.wait_for_state("waiting").await;
@@ -276,16 +282,16 @@ async fn joining_another_cluster_requires_reset() {
     let fixture = TestManager::init().await;
     let temp_dir = tempfile::tempdir().unwrap();
     let daemon = TestDaemon::start(&args(&temp_dir));
-    let own = daemon.init().await.unwrap();
+    let initialized = daemon.init().await.unwrap();
     let error = daemon.join(&fixture, Role::Manager, false).await.unwrap_err();
-    let other = fixture.cluster().id.to_string();
+    let other_cluster = fixture.cluster().id.to_string();
     assert!(
-        error.message().contains(&own.cluster_id) && error.message().contains(&other),
+        error.message().contains(&initialized.cluster_id) && error.message().contains(&other_cluster),
         "{error}"
     );
     let joined = daemon.join(&fixture, Role::Manager, true).await.unwrap();
-    assert_eq!(joined.cluster_id, other);
-    assert_eq!(daemon.wait_for_state("running").await.cluster_id, other);
+    assert_eq!(joined.cluster_id, other_cluster);
+    assert_eq!(daemon.wait_for_state("running").await.cluster_id, other_cluster);
     daemon.stop().await;
     fixture.manager.stop().await;
 }
@@ -391,8 +397,8 @@ async fn demoted_manager_can_rejoin_immediately() {
     let joined = daemon.join(&fixture, Role::Manager, false).await.unwrap();
     let node = joined.node_id.parse().unwrap();
     fixture.demote(node).await;
-    let again = daemon.join(&fixture, Role::Manager, false).await.unwrap();
-    assert!(!again.already);
+    let repeated = daemon.join(&fixture, Role::Manager, false).await.unwrap();
+    assert!(!repeated.already);
     assert_eq!(fixture.manager.raft.members().voters.len(), 2);
     daemon.stop().await;
     fixture.manager.stop().await;
@@ -411,10 +417,8 @@ async fn a_request_with_an_unknown_field_is_refused() {
     daemon.init().await.unwrap();
     let mut client = tonic::client::Grpc::new(dial_local(&daemon.args.socket.socket).await.unwrap());
     client.ready().await.unwrap();
-    let (request, path) = (
-        NewerRequest { option: true },
-        "/shoal.v1.Control/ListServices".parse().unwrap(),
-    );
+    let request = NewerRequest { option: true };
+    let path = "/shoal.v1.Control/ListServices".parse().unwrap();
     let codec = tonic_prost::ProstCodec::<_, wire::ListServicesResponse>::default();
     let error = client
         .unary(tonic::Request::new(request), path, codec)
@@ -430,7 +434,8 @@ async fn a_request_with_an_unknown_field_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_restores_on_another_host_paused_and_survives_a_restart() {
-    let (lost, temp_dir) = (TestManager::init().await, tempfile::tempdir().unwrap());
+    let lost = TestManager::init().await;
+    let temp_dir = tempfile::tempdir().unwrap();
     let state = lost.manager.machine.state();
     let restore = |dry_run| wire::RestoreRequest {
         snapshot: state.to_snapshot().unwrap(),

@@ -83,14 +83,13 @@ async fn run_pass(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Re
     let mut errors = Vec::new();
     // An interrupted join can leave a Raft member that its node object does not record.
     let members = raft.members();
-
     let raft_ids: BTreeMap<NodeId, u64> = members
         .all()
         .filter_map(|member| Some((member.node.parse().ok()?, member.raft_id)))
         .collect();
     for node in state.nodes() {
-        let member = raft_ids.get(&node.id).copied();
-        errors.extend(reconcile_node(leader, raft, state, node, member).await.err());
+        let member_id = raft_ids.get(&node.id).copied();
+        errors.extend(reconcile_node(leader, raft, state, node, member_id).await.err());
     }
     if !state.is_paused() {
         errors.extend(reconcile_stacks(leader, raft, state).await.err());
@@ -104,20 +103,20 @@ async fn run_pass(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Re
 }
 
 /// Demotes the node's manager if that is desired, and deletes a node that is being removed once it is
-/// drained. `member` is the node's Raft id according to the Raft group.
+/// drained. `member_id` is the node's Raft id according to the Raft group.
 async fn reconcile_node(
     leader: &LeaderHandle,
     raft: &RaftHandle,
     state: &State,
     node: &Arc<Node>,
-    member: Option<u64>,
+    member_id: Option<u64>,
 ) -> Result<(), String> {
     let raft_id = node
         .plan
         .manager
         .as_ref()
         .map(|manager| manager.raft_id)
-        .or(member);
+        .or(member_id);
     // A failed join can also leave a manager key without a Raft member.
     if (raft_id.is_some() || node.plan.keys.manager.is_some())
         && (node.plan.desired_role == NodeRole::Worker || is_drained(state, node))
@@ -191,7 +190,8 @@ pub fn demoted(node: &Node) -> Node {
     next.plan.role = NodeRole::Worker;
     next.plan.desired_role = NodeRole::Worker;
     next.plan.manager = None;
-    (next.plan.keys.manager, next.plan.keys.manager_next) = (None, None);
+    next.plan.keys.manager = None;
+    next.plan.keys.manager_next = None;
     next
 }
 

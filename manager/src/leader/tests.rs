@@ -126,12 +126,13 @@ async fn transfers_leadership_when_a_step_hangs() {
     let mut group = bed::TestGroup::start(3, |_| {}).await;
     let stuck = group.leader().await;
     let stop = CancellationToken::new();
-    let end = stop.clone().drop_guard();
-    let until = stop.clone();
+    let stop_on_drop = stop.clone().drop_guard();
+    let unblock = stop.clone();
+    // Each step blocks until the test ends.
     let runner = StepRunner::new(Duration::from_millis(100), move || {
-        let until = until.clone();
+        let unblock = unblock.clone();
         Box::new(move |_, _, _| {
-            futures::executor::block_on(until.cancelled());
+            futures::executor::block_on(unblock.cancelled());
             ReconcileStep::default()
         })
     });
@@ -140,10 +141,10 @@ async fn transfers_leadership_when_a_step_hangs() {
     let another_leads = || {
         group
             .running()
-            .any(|n| n != stuck && group.leadership(n).is_ready_leader())
+            .any(|host| host != stuck && group.leadership(host).is_ready_leader())
     };
     eventually("another manager is the leader", another_leads).await;
-    drop(end);
+    drop(stop_on_drop);
     running.await.unwrap();
     group.stop().await;
 }
@@ -192,10 +193,8 @@ async fn raft_commits_while_the_runtime_of_the_api_is_blocked() {
     })
     .await;
     // Block the test's only thread without yielding, so that only Raft's own runtime can make progress.
-    let (mut proposal, started) = (
-        std::pin::pin!(raft.propose(Vec::new())),
-        std::time::Instant::now(),
-    );
+    let mut proposal = std::pin::pin!(raft.propose(Vec::new()));
+    let started = std::time::Instant::now();
     while futures::FutureExt::now_or_never(tokio::task::unconstrained(&mut proposal))
         .map(Result::unwrap)
         .is_none()

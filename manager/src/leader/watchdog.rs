@@ -19,7 +19,8 @@ use crate::raft::RaftHandle;
 /// takes about 0.25 s.
 const STEP_DEADLINE: Duration = Duration::from_secs(30);
 
-/// A reconcile function, which keeps its caches from step to step.
+/// A reconcile function, which keeps its caches from step to step. `Seen` is the leader's in-memory record of
+/// agent liveness and task progress.
 pub type ReconcileFn = Box<dyn FnMut(&State, &Seen, Timestamp) -> ReconcileStep + Send>;
 
 /// Runs reconcile steps one at a time, across all leadership terms of this manager.
@@ -71,6 +72,7 @@ impl StepRunner {
         let step_lock = self.step_lock.clone();
         let mut running = std::pin::pin!(async move {
             let step_lock = step_lock.lock_owned().await;
+            // The closure owns the lock, so it is held until the step ends.
             tokio::task::spawn_blocking(move || (reconcile(&state, &seen, now), reconcile, step_lock)).await
         });
         loop {

@@ -1,3 +1,6 @@
+//! Tests of complete managers over real TLS: joining, certificate renewal, restarts, recovery from quorum
+//! loss and root CA rotation.
+
 mod authorization;
 
 use std::time::Duration;
@@ -49,25 +52,25 @@ async fn distinguishes_invalid_rotated_used_and_expired_tokens() {
     fixture.change_cluster(|cluster| cluster.tokens.worker += 1).await;
     assert!(error_message(fixture.join(&good, Role::Worker).await.unwrap_err()).contains("rotated"));
     let authority = fixture.authority();
-    let (once, record) = one_use_token(&authority, Role::Worker, None, system_now() + DAY_MS);
+    let (one_use, record) = one_use_token(&authority, Role::Worker, None, system_now() + DAY_MS);
     let past = shoal_proto::time::Timestamp::from_ms(system_now().as_ms() - 1_000);
-    let (late, late_record) = one_use_token(&authority, Role::Worker, None, past);
+    let (expired_token, expired_record) = one_use_token(&authority, Role::Worker, None, past);
     fixture
-        .change_cluster(|cluster| cluster.one_use_tokens.extend([record, late_record]))
+        .change_cluster(|cluster| cluster.one_use_tokens.extend([record, expired_record]))
         .await;
-    fixture.join(&once, Role::Worker).await.unwrap();
+    fixture.join(&one_use, Role::Worker).await.unwrap();
     assert!(
-        error_message(fixture.join(&once, Role::Worker).await.unwrap_err()).contains("was already used ")
+        error_message(fixture.join(&one_use, Role::Worker).await.unwrap_err()).contains("was already used ")
     );
-    assert!(error_message(fixture.join(&late, Role::Worker).await.unwrap_err()).contains("expired"));
+    assert!(error_message(fixture.join(&expired_token, Role::Worker).await.unwrap_err()).contains("expired"));
     fixture.manager.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn token_is_never_sent_to_another_cluster() {
-    let (one, other) = (TestManager::init().await, TestManager::init().await);
-    let token = other.token(Role::Worker);
-    let error = one.join(&token, Role::Worker).await.unwrap_err();
+    let (this_cluster, other_cluster) = (TestManager::init().await, TestManager::init().await);
+    let token = other_cluster.token(Role::Worker);
+    let error = this_cluster.join(&token, Role::Worker).await.unwrap_err();
     assert!(matches!(
         error,
         JoinError::Dial(DialError::Untrusted {
@@ -75,8 +78,8 @@ async fn token_is_never_sent_to_another_cluster() {
             ..
         })
     ));
-    one.manager.stop().await;
-    other.manager.stop().await;
+    this_cluster.manager.stop().await;
+    other_cluster.manager.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -86,7 +89,7 @@ async fn expired_certificate_can_only_renew() {
         .join(&fixture.token(Role::Worker), Role::Worker)
         .await
         .unwrap();
-    let expired = expired(&fixture.authority(), &worker);
+    let expired = expired_credentials(&fixture.authority(), &worker);
     let status = fixture
         .ca_client(&expired)
         .await
@@ -95,8 +98,10 @@ async fn expired_certificate_can_only_renew() {
         .unwrap_err();
     assert_eq!(status.code(), tonic::Code::PermissionDenied);
     let live = LiveCredentials::new(clone_credentials(&expired));
-    let expect = ExpectedPeer::manager(fixture.cluster().id);
-    let channel = dial(&fixture.address.to_string(), expect, &live).await.unwrap();
+    let expected_peer = ExpectedPeer::manager(fixture.cluster().id);
+    let channel = dial(&fixture.address.to_string(), expected_peer, &live)
+        .await
+        .unwrap();
     let fresh = renew(channel, &expired).await.unwrap().credentials;
     assert_eq!(fresh.identity(), worker.identity());
     assert!(fresh.certificate().not_after() > system_now());
@@ -182,28 +187,31 @@ async fn rejoin_with_a_new_log_replaces_the_old_raft_member() {
     let first = TestManager::init().await;
     let second = first.add_manager("second").await;
     let third = first.add_manager("third").await;
-    let before = third.manager.raft.id();
+    let old_id = third.manager.raft.id();
     let node = third.manager.identity.node().unwrap();
     // Simulate a join that lost its response and then its log. The new log has a new Raft id.
     let third = third.restart_without_log().await;
-    let now = third.manager.raft.id();
-    assert_ne!(now, before);
+    let new_id = third.manager.raft.id();
+    assert_ne!(new_id, old_id);
     let voter_ids = |fixture: &TestManager| -> Vec<u64> {
         let voters = fixture.manager.raft.members().voters;
         voters.iter().map(|voter| voter.raft_id).collect()
     };
     third.join_raft(&first).await;
     let voters = voter_ids(&first);
-    assert!(voters.contains(&now) && !voters.contains(&before), "{voters:?}");
+    assert!(
+        voters.contains(&new_id) && !voters.contains(&old_id),
+        "{voters:?}"
+    );
     // A demotion removes the Raft member even if the node object never recorded the membership.
     first.edit_node(node, |node| node.plan.manager = None).await;
     first.demote(node).await;
-    let out = async {
-        while voter_ids(&first).contains(&now) {
+    let removed = async {
+        while voter_ids(&first).contains(&new_id) {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(std::time::Duration::from_secs(60), out)
+    tokio::time::timeout(std::time::Duration::from_secs(60), removed)
         .await
         .expect("the demoted manager is removed from the voters");
     for fixture in [third, second, first] {
@@ -246,52 +254,58 @@ async fn restart_keeps_identity_and_state() {
         credentials,
     } = store.load().unwrap().unwrap();
     assert_eq!(membership.cluster, cluster);
-    let again = TestManager::start(temp_dir, store, address, credentials).await;
-    let mut leadership = again.manager.raft.leadership();
-    let leads = leadership.wait_for(|now| now.is_ready_leader());
+    let restarted = TestManager::start(temp_dir, store, address, credentials).await;
+    let mut leadership = restarted.manager.raft.leadership();
+    let leads = leadership.wait_for(|current| current.is_ready_leader());
     tokio::time::timeout(Duration::from_secs(10), leads)
         .await
         .unwrap()
         .unwrap();
     assert!(
-        again
+        restarted
             .manager
             .machine
             .state()
             .node(worker.identity().node().unwrap())
             .is_some()
     );
-    again
+    restarted
         .ca_client(&worker)
         .await
         .get_root_ca(wire::GetRootCaRequest {})
         .await
         .unwrap();
-    again.manager.stop().await;
+    restarted.manager.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_agent_of_a_managers_host_is_the_same_node() {
     let fixture = TestManager::init().await;
     let address = fixture.address.to_string();
-    let own = fixture.manager.live_credentials.clone();
+    let manager_credentials = fixture.manager.live_credentials.clone();
     let token = fixture.token(Role::Worker);
-    let joined = join(&address, &token, Role::Worker, Applicant::default(), Some(&own))
-        .await
-        .unwrap();
+    let joined = join(
+        &address,
+        &token,
+        Role::Worker,
+        Applicant::default(),
+        Some(&manager_credentials),
+    )
+    .await
+    .unwrap();
     assert_eq!(
         joined.credentials.identity().node(),
         fixture.manager.identity.node()
     );
-    let folder = IdentityDir::new(fixture.temp_dir.path().join("identity"));
-    folder.write_credentials(&joined.credentials).unwrap();
-    assert!(folder.credentials(Role::Worker).unwrap().is_some());
-    assert!(folder.credentials(Role::Manager).unwrap().is_some());
+    let identity_dir = IdentityDir::new(fixture.temp_dir.path().join("identity"));
+    identity_dir.write_credentials(&joined.credentials).unwrap();
+    assert!(identity_dir.credentials(Role::Worker).unwrap().is_some());
+    assert!(identity_dir.credentials(Role::Manager).unwrap().is_some());
     fixture.manager.stop().await;
 }
 
 /// Returns credentials for the same identity and key, with a certificate that expired long ago.
-fn expired(authority: &Authority, current: &Credentials) -> Credentials {
+fn expired_credentials(authority: &Authority, current: &Credentials) -> Credentials {
     let long_ago = shoal_proto::time::Timestamp::from_ms(system_now().as_ms() - 400 * DAY_MS);
     let public = PublicKey::from_csr(&current.key().signing_request().unwrap()).unwrap();
     let old = authority
@@ -315,16 +329,16 @@ async fn cluster_restarts_with_expired_certificates() {
             manager,
             ..
         } = fixture;
-        let old = expired(&authority, &manager.live_credentials.load());
+        let old = expired_credentials(&authority, &manager.live_credentials.load());
         manager.stop().await;
         stopped.push((temp_dir, store, address, old));
     }
-    let mut back = Vec::new();
+    let mut restarted = Vec::new();
     for (temp_dir, store, address, old) in stopped {
-        back.push(TestManager::start(temp_dir, store, address, old).await);
+        restarted.push(TestManager::start(temp_dir, store, address, old).await);
     }
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
-    for fixture in &back {
+    for fixture in &restarted {
         while fixture.manager.live_credentials.load().certificate().not_after() < system_now() {
             assert!(
                 tokio::time::Instant::now() < deadline,
@@ -333,7 +347,7 @@ async fn cluster_restarts_with_expired_certificates() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
-    for fixture in back {
+    for fixture in restarted {
         fixture.manager.stop().await;
     }
 }
@@ -347,14 +361,14 @@ async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
         with_quorum.is_err(),
         "recovery must be rejected while there is a quorum"
     );
-    let (lost, old) = (
-        clone_credentials(&first.manager.live_credentials.load()),
-        expired(&first.authority(), &second.manager.live_credentials.load()),
-    );
+    let first_credentials = clone_credentials(&first.manager.live_credentials.load());
+    let expired = expired_credentials(&first.authority(), &second.manager.live_credentials.load());
     eventually("the second manager has both manager addresses", || {
         second.manager.machine.manager_addresses().len() == 2
     })
     .await;
+
+    // The first manager is lost. The second requests a recovery and restarts with an expired certificate.
     first.manager.stop().await;
     let plan = recovery::plan(&second.manager.raft, &second.manager.machine.state())
         .await
@@ -367,7 +381,7 @@ async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
     let dir = second.temp_dir.path().join("manager");
     recovery::write_request(&dir, &plan.survivor).unwrap();
     second.manager.stop().await;
-    let second = TestManager::start(second.temp_dir, second.store, second.address, old).await;
+    let second = TestManager::start(second.temp_dir, second.store, second.address, expired).await;
     assert_eq!(
         (
             second.cluster().incarnation,
@@ -380,12 +394,14 @@ async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
         second.manager.live_credentials.load().certificate().not_after() > system_now()
     })
     .await;
-    let back = second
-        .ca_client(&lost)
+
+    // The lost manager cannot return with its old key, but a new manager can join.
+    let rejoin = second
+        .ca_client(&first_credentials)
         .await
         .join_raft(wire::JoinRaftRequest::default())
         .await;
-    assert!(crate::daemon::membership::is_superseded(&back.unwrap_err()));
+    assert!(crate::daemon::membership::is_superseded(&rejoin.unwrap_err()));
     let third = second.add_manager("third").await;
     assert_eq!(second.manager.raft.members().voters.len(), 2);
     third.manager.stop().await;
@@ -395,18 +411,19 @@ async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
 /// Renews over a new connection. Returns `None` if that fails, for example because one side does not trust
 /// the other.
 async fn try_renew(fixture: &TestManager, current: &Credentials) -> Option<Credentials> {
-    let (live, expect) = (
-        LiveCredentials::new(clone_credentials(current)),
-        ExpectedPeer::manager(current.cluster()),
-    );
-    let channel = dial(&fixture.address.to_string(), expect, &live).await.ok()?;
+    let live = LiveCredentials::new(clone_credentials(current));
+    let expected_peer = ExpectedPeer::manager(current.cluster());
+    let channel = dial(&fixture.address.to_string(), expected_peer, &live)
+        .await
+        .ok()?;
     Some(renew(channel, current).await.ok()?.credentials)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn root_rotation_waits_for_every_node_then_drops_the_old_root() {
     let fixture = TestManager::init().await;
-    let (old, token) = (fixture.authority(), fixture.token(Role::Worker));
+    let old = fixture.authority();
+    let token = fixture.token(Role::Worker);
     let mut worker = fixture.join(&token, Role::Worker).await.unwrap();
     let operator = fixture
         .join(&fixture.token(Role::Operator), Role::Operator)
@@ -426,6 +443,7 @@ async fn root_rotation_waits_for_every_node_then_drops_the_old_root() {
         eventually(step, || is_at_step(step)).await;
         // A renewal with a lost response does not count as a confirmation.
         try_renew(&fixture, &worker).await.unwrap();
+        // The worker receives the roots here, and confirms them with its next renewal.
         worker = try_renew(&fixture, &worker).await.unwrap();
         assert!(is_at_step(step));
         try_renew(&fixture, &worker).await.unwrap();

@@ -124,9 +124,9 @@ impl SealerKeys {
 }
 
 /// The output length for HKDF: one AES-256 key.
-struct AesKey;
+struct AesKeyLength;
 
-impl KeyType for AesKey {
+impl KeyType for AesKeyLength {
     fn len(&self) -> usize {
         KEY_LEN
     }
@@ -193,7 +193,8 @@ impl Sealer {
             .try_into()
             .expect("the slice has that length");
         let open = |key: &LessSafeKey| {
-            let (nonce, mut body) = (nonce(u64::from_le_bytes(counter)), body.to_vec());
+            let nonce = nonce(u64::from_le_bytes(counter));
+            let mut body = body.to_vec();
             let len = key
                 .open_in_place(nonce, Aad::from(context), &mut body)
                 .ok()?
@@ -222,7 +223,7 @@ impl Sealer {
 /// Derives a session's key from a root key.
 fn derive(root: &Prk, session: &[u8; SESSION_LEN]) -> LessSafeKey {
     let mut key = Zeroizing::new([0u8; KEY_LEN]);
-    root.expand(&[session], AesKey)
+    root.expand(&[session], AesKeyLength)
         .and_then(|okm| okm.fill(&mut key[..]))
         .expect("one key is within the HKDF output limit");
     LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key[..]).expect("the key has the cipher's length"))

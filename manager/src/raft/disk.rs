@@ -129,7 +129,9 @@ impl DiskMonitor {
     }
 
     fn release_reserve(&self, free: u64) {
-        let released_bytes = fs::metadata(self.reserve_path()).map(|m| m.len()).unwrap_or(0);
+        let released_bytes = fs::metadata(self.reserve_path())
+            .map(|metadata| metadata.len())
+            .unwrap_or(0);
         if let Err(error) = fs::remove_file(self.reserve_path())
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -157,7 +159,7 @@ impl DiskMonitor {
     }
 
     fn has_reserve(&self) -> bool {
-        fs::metadata(self.reserve_path()).is_ok_and(|m| m.len() == self.limits.reserve_bytes)
+        fs::metadata(self.reserve_path()).is_ok_and(|metadata| metadata.len() == self.limits.reserve_bytes)
     }
 
     fn reserve_path(&self) -> PathBuf {
@@ -233,6 +235,7 @@ mod tests {
         disk.adjust_reserve(0);
         let full = disk.full().unwrap();
         assert_eq!(full.path, dir.path());
+        // Required: the reserve plus twice the floor. Available: the free space plus the released reserve.
         assert_eq!(full.missing_bytes, MIB + MIB / 2 - (MIB / 8 + MIB));
         assert!(!dir.path().join("reserve").exists());
 

@@ -231,6 +231,6 @@ fn join_names(managers: &[RaftMember]) -> String {
 fn leader_hint(leader: &Option<RaftMember>) -> String {
     leader.as_ref().map_or_else(
         || ", and no leader is known".into(),
-        |l| format!("; the leader is {l}"),
+        |leader| format!("; the leader is {leader}"),
     )
 }

@@ -65,7 +65,6 @@ pub(crate) struct HandleInner {
     pub(crate) factory: NetworkFactory,
     pub(crate) service: RaftRpcService,
     pub(crate) leadership: watch::Receiver<Leadership>,
-
     /// Limits concurrent proposals to `MAX_PROPOSALS`.
     pub(crate) proposals: Semaphore,
     // Serializes membership changes.
@@ -122,7 +121,12 @@ impl RaftHandle {
             Err(e) => return Err(RequestError::stopped(e)),
         }
         let mut leadership = self.leadership();
-        match timeout(LEADER_WAIT, leadership.wait_for(|l| l.leader.is_some())).await {
+        match timeout(
+            LEADER_WAIT,
+            leadership.wait_for(|current| current.leader.is_some()),
+        )
+        .await
+        {
             Ok(Ok(_)) => Ok(()),
             _ => Err(self.no_quorum_error()),
         }
@@ -146,7 +150,8 @@ impl RaftHandle {
         let _permit = permit.map_err(|_| RequestError::stopped("this manager is shutting down"))?;
         let command = RaftCommand(Arc::from(entry));
         let started = Instant::now();
-        let (leader_deadline, deadline) = (started + LEADER_WAIT, started + PROPOSE_TIMEOUT);
+        let leader_deadline = started + LEADER_WAIT;
+        let deadline = started + PROPOSE_TIMEOUT;
         loop {
             if let Some(full) = self.disk_full_error() {
                 return Err(full);
@@ -163,12 +168,12 @@ impl RaftHandle {
                 );
                 return Err(RequestError::OutcomeUnknown { reason });
             };
-            let forward = match written {
-                Ok(done) => {
+            let redirect = match written {
+                Ok(response) => {
                     metrics::histogram!(COMMIT_DURATION).record(started.elapsed());
-                    return Ok((done.log_id.index, done.data.0));
+                    return Ok((response.log_id.index, response.data.0));
                 }
-                Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => forward,
+                Err(RaftError::APIError(ClientWriteError::ForwardToLeader(redirect))) => redirect,
                 Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
                     return Err(RequestError::OutcomeUnknown {
                         reason: "the leader changed".into(),
@@ -176,7 +181,7 @@ impl RaftHandle {
                 }
                 Err(other) => return Err(RequestError::stopped(other)),
             };
-            if let Some(leader) = self.other_leader(&forward) {
+            if let Some(leader) = self.other_leader(&redirect) {
                 return Err(RequestError::NotLeader { leader: Some(leader) });
             }
             // No leader is known, or this new leader is waiting for its first responses. The entry was not
@@ -196,7 +201,7 @@ impl RaftHandle {
             // A read can take two round trips, which may be longer than the default wait of one leader lease.
             let read_index = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(LEADER_WAIT);
             let result = timeout_at(deadline, self.inner.raft.get_read_linearizer(read_index)).await;
-            let forward = match result {
+            let redirect = match result {
                 Ok(Ok(linearizer)) => {
                     let ready = linearizer
                         .try_await_ready(&self.inner.raft, Some(LEADER_WAIT))
@@ -207,14 +212,14 @@ impl RaftHandle {
                         Err(e) => Err(RequestError::stopped(e)),
                     };
                 }
-                Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
-                    Some(forward)
+                Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(redirect)))) => {
+                    Some(redirect)
                 }
                 Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) => None,
                 Ok(Err(RaftError::Fatal(e))) => return Err(RequestError::stopped(e)),
                 Err(_) => return Err(self.no_quorum_read_error()),
             };
-            if let Some(leader) = forward.and_then(|f| self.other_leader(&f)) {
+            if let Some(leader) = redirect.and_then(|redirect| self.other_leader(&redirect)) {
                 return Err(RequestError::NotLeader { leader: Some(leader) });
             }
             if Instant::now() >= deadline {
@@ -242,10 +247,10 @@ impl RaftHandle {
         RaftMetrics {
             term: metrics.current_term,
             last_index: metrics.last_log_index,
-            committed_index: metrics.local_committed.map(|l| l.index),
-            applied_index: metrics.last_applied.map(|l| l.index),
-            snapshot_index: metrics.snapshot.map(|l| l.index),
-            purged_index: metrics.purged.map(|l| l.index),
+            committed_index: metrics.local_committed.map(|id| id.index),
+            applied_index: metrics.last_applied.map(|id| id.index),
+            snapshot_index: metrics.snapshot.map(|id| id.index),
+            purged_index: metrics.purged.map(|id| id.index),
             matched: matched.collect(),
         }
     }
@@ -328,9 +333,11 @@ impl RaftHandle {
                 missing_bytes,
             });
         }
-        let is_full = |m: &&RaftMember| m.raft_id != self.inner.me && self.is_disk_full(m.raft_id);
+        let is_full =
+            |member: &&RaftMember| member.raft_id != self.inner.me && self.is_disk_full(member.raft_id);
         let full: Vec<RaftMember> = members.voters.iter().filter(is_full).cloned().collect();
-        let (voters, needed) = (members.voters.len(), members.voters.len() / 2 + 1);
+        let voters = members.voters.len();
+        let needed = voters / 2 + 1;
         (voters - full.len() < needed).then_some(RequestError::DisksFull { full, voters, needed })
     }
 
@@ -354,23 +361,28 @@ impl RaftHandle {
             tokio::time::sleep(QUORUM_POLL).await;
             let (reachable, voters) = self.voter_counts();
             let below_quorum = reachable < voters / 2 + 1;
-            let lost = match self.disk_full_error() {
+            let error = match self.disk_full_error() {
                 Some(full) => Some(full),
                 None => {
                     (self.current_leadership().is_leader() && below_quorum).then(|| self.no_quorum_error())
                 }
             };
-            failures = if lost.is_some() { failures + 1 } else { 0 };
+            failures = if error.is_some() { failures + 1 } else { 0 };
             // Require two consecutive failures, because a new leader has no responses from its followers yet.
-            if let (Some(lost), 2..) = (lost, failures) {
-                return lost.to_string();
+            if failures >= 2
+                && let Some(error) = error
+            {
+                return error.to_string();
             }
         }
     }
 
     /// Returns the leader that openraft's redirect names, unless it is this manager.
-    fn other_leader(&self, forward: &ForwardToLeader<Types>) -> Option<RaftMember> {
-        forward.leader_node.clone().filter(|m| m.raft_id != self.inner.me)
+    fn other_leader(&self, redirect: &ForwardToLeader<Types>) -> Option<RaftMember> {
+        redirect
+            .leader_node
+            .clone()
+            .filter(|member| member.raft_id != self.inner.me)
     }
 
     /// Returns a reachable voter whose round trip is over the limit.

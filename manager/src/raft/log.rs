@@ -127,7 +127,7 @@ impl Log {
         let existed = path.exists();
         let mark_path = config.dir.join("log.witness");
         // An empty high-water mark file proves no writes, because it is created before the log.
-        if !existed && fs::metadata(&mark_path).is_ok_and(|m| m.len() > 0) {
+        if !existed && fs::metadata(&mark_path).is_ok_and(|metadata| metadata.len() > 0) {
             let reason = "the file is missing, but earlier writes to it were recorded";
             return Err(OpenError::damaged(&path, reason));
         }
@@ -197,16 +197,17 @@ impl Log {
     pub(crate) async fn force_sole_member(&self, me: RaftMember) -> io::Result<()> {
         let (vote, last) = {
             let view = self.shared.view();
-            view.vote
-                .zip(view.last)
-                .ok_or_else(|| io::Error::other("the log is empty: there is nothing to recover"))?
+            let empty = || io::Error::other("the log is empty: there is nothing to recover");
+            (view.vote.ok_or_else(empty)?, view.last.ok_or_else(empty)?)
         };
-        let (raft_id, term) = (self.raft_id, vote.leader_id.term + TERMS_SKIPPED);
+        let raft_id = self.raft_id;
+        let term = vote.leader_id.term + TERMS_SKIPPED;
         let members = BTreeMap::from([(raft_id, RaftMember { raft_id, ..me })]);
-        let group = Membership::new(vec![BTreeSet::from([raft_id])], members).map_err(io::Error::other)?;
+        let membership =
+            Membership::new(vec![BTreeSet::from([raft_id])], members).map_err(io::Error::other)?;
         let entry = Entry {
             log_id: log_id(term, last.index + 1),
-            payload: Payload::Membership(group),
+            payload: Payload::Membership(membership),
         };
         let vote = Vote::new(term, raft_id);
         self.write_and_wait(vec![LogChange::Vote(vote), LogChange::Put(entry.clone())])
@@ -297,14 +298,15 @@ fn rewrite_log(dir: &Path, sealer: &Arc<Sealer>) -> Result<(), OpenError> {
     if new_path.exists() {
         fs::remove_file(&new_path).map_err(OpenError::io(&new_path))?;
     }
+    // The old file exists, so the Raft id for a new file (0) is unused.
     let (old, summary) = LogTable::open(&path, sealer.clone(), None, 0, |_| Ok(()))?;
     let (new, _) = LogTable::open(&new_path, sealer.clone(), None, summary.raft_id, |_| Ok(()))?;
     let mut changes: Vec<LogChange> = summary.purged.map(LogChange::Purge).into_iter().collect();
     changes.extend(summary.vote.map(LogChange::Vote));
     changes.push(LogChange::Committed(summary.committed));
     new.write(&changes, summary.writes)?;
-    let end = summary.last.map_or(0, |l| l.index + 1);
-    let mut next = summary.purged.map_or(0, |p| p.index + 1);
+    let end = summary.last.map_or(0, |id| id.index + 1);
+    let mut next = summary.purged.map_or(0, |id| id.index + 1);
     while next < end {
         let entries = old.read(next..end, READ_BYTES)?;
         next = next_index(&entries);
@@ -316,10 +318,10 @@ fn rewrite_log(dir: &Path, sealer: &Arc<Sealer>) -> Result<(), OpenError> {
     fs::rename(&new_path, &path)
         .and_then(|()| sync_parent_dir(&path))
         .map_err(OpenError::io(&path))?;
-    let mark = suspect_path(dir);
-    fs::remove_file(&mark)
-        .and_then(|()| sync_parent_dir(&mark))
-        .map_err(OpenError::io(&mark))?;
+    let marker_path = suspect_path(dir);
+    fs::remove_file(&marker_path)
+        .and_then(|()| sync_parent_dir(&marker_path))
+        .map_err(OpenError::io(&marker_path))?;
     tracing::warn!(path = %path.display(), "rewrote the raft log after a failed sync");
     Ok(())
 }
@@ -427,7 +429,7 @@ impl RaftLogStorage<Types> for Log {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.shared.view().truncate_after(last);
-        self.write_and_wait(vec![LogChange::TruncateAfter(last.map(|l| l.index))])
+        self.write_and_wait(vec![LogChange::TruncateAfter(last.map(|id| id.index))])
             .await
     }
 

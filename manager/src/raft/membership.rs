@@ -73,10 +73,10 @@ impl RaftHandle {
         let metrics = self.inner.raft.metrics();
         let stored = metrics.borrow_watched().membership_config.clone();
         let membership = stored.membership();
-        let known = |id: u64| membership.get_node(&id).cloned();
+        let member_with_id = |id: u64| membership.get_node(&id).cloned();
         RaftMembers {
-            voters: membership.voter_ids().filter_map(known).collect(),
-            learners: membership.learner_ids().filter_map(known).collect(),
+            voters: membership.voter_ids().filter_map(member_with_id).collect(),
+            learners: membership.learner_ids().filter_map(member_with_id).collect(),
         }
     }
 
@@ -141,7 +141,7 @@ impl RaftHandle {
         let _guard = self.inner.membership_lock.lock().await;
         self.require_leader()?;
         let members = self.members();
-        if members.learners.iter().any(|m| m.raft_id == raft_id) {
+        if members.learners.iter().any(|member| member.raft_id == raft_id) {
             return self
                 .change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([raft_id])))
                 .await;
@@ -177,10 +177,11 @@ impl RaftHandle {
     // has just stopped, and a membership change without a quorum blocks all writes until that manager
     // returns.
     async fn probe_voters<'m>(&self, members: &'m RaftMembers) -> Vec<(&'m RaftMember, bool)> {
-        let probes = members.voters.iter().map(|m| async move {
+        let probes = members.voters.iter().map(|member| async move {
             // Try twice, because a healthy manager on a busy machine may miss the first request.
-            let responded = m.raft_id == self.inner.me || self.greet(m).await || self.greet(m).await;
-            (m, responded)
+            let responded =
+                member.raft_id == self.inner.me || self.greet(member).await || self.greet(member).await;
+            (member, responded)
         });
         futures::future::join_all(probes).await
     }
@@ -190,13 +191,13 @@ impl RaftHandle {
         let _guard = self.inner.membership_lock.lock().await;
         self.require_leader()?;
         let members = self.members();
-        match members.all().find(|m| m.raft_id == manager.raft_id) {
+        match members.all().find(|member| member.raft_id == manager.raft_id) {
             None => Err(MembershipError::Unknown(manager.raft_id)),
-            Some(known) if known.node != manager.node => Err(MembershipError::Conflict(format!(
+            Some(existing) if existing.node != manager.node => Err(MembershipError::Conflict(format!(
                 "manager {} is node {}, not node {}",
-                manager.raft_id, known.node, manager.node
+                manager.raft_id, existing.node, manager.node
             ))),
-            Some(known) if *known == manager => Ok(()),
+            Some(existing) if *existing == manager => Ok(()),
             Some(_) => {
                 self.change_membership(ChangeMembers::SetNodes(BTreeMap::from([(
                     manager.raft_id,
@@ -223,8 +224,9 @@ impl RaftHandle {
             .await
             .map_err(|e| MembershipError::Failed(e.to_string()))?;
         let mut leadership = self.leadership();
-        let moved = leadership.wait_for(|l| l.leader.as_ref().is_some_and(|m| m.raft_id == to));
-        match timeout(TRANSFER_TIMEOUT, moved).await {
+        let transferred =
+            leadership.wait_for(|current| current.leader.as_ref().is_some_and(|member| member.raft_id == to));
+        match timeout(TRANSFER_TIMEOUT, transferred).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(MembershipError::Failed(format!(
                 "manager {to} did not take over within {TRANSFER_TIMEOUT:?}"
@@ -237,9 +239,9 @@ impl RaftHandle {
     pub(crate) async fn step_down(&self) -> Option<RaftMember> {
         let metrics = self.metrics();
         let mut others = self.members().voters;
-        others.retain(|m| m.raft_id != self.inner.me);
-        others.retain(|m| self.is_reachable(m.raft_id) && !self.is_disk_full(m.raft_id));
-        others.sort_by_key(|m| std::cmp::Reverse(metrics.matched.get(&m.raft_id)));
+        others.retain(|member| member.raft_id != self.inner.me);
+        others.retain(|member| self.is_reachable(member.raft_id) && !self.is_disk_full(member.raft_id));
+        others.sort_by_key(|member| std::cmp::Reverse(metrics.matched.get(&member.raft_id)));
         for next in others {
             match self.transfer_leader(next.raft_id).await {
                 Ok(()) => return Some(next),
@@ -250,11 +252,13 @@ impl RaftHandle {
     }
 
     fn require_leader(&self) -> Result<(), MembershipError> {
-        let now = self.current_leadership();
-        if now.is_ready_leader() {
+        let leadership = self.current_leadership();
+        if leadership.is_ready_leader() {
             Ok(())
         } else {
-            Err(MembershipError::NotLeader { leader: now.leader })
+            Err(MembershipError::NotLeader {
+                leader: leadership.leader,
+            })
         }
     }
 
@@ -315,18 +319,18 @@ fn retry_reason(changed: ChangeResult) -> Result<Option<String>, MembershipError
 }
 
 fn validate_addition(members: &RaftMembers, new: &RaftMember) -> Result<(), MembershipError> {
-    for known in members.all() {
-        if known.raft_id == new.raft_id && known != new {
+    for existing in members.all() {
+        if existing.raft_id == new.raft_id && existing != new {
             return Err(MembershipError::Conflict(format!(
-                "cannot add {new}: raft id {} already belongs to {known}",
+                "cannot add {new}: raft id {} already belongs to {existing}",
                 new.raft_id
             )));
         }
-        if known.node == new.node && known.raft_id != new.raft_id {
+        if existing.node == new.node && existing.raft_id != new.raft_id {
             return Err(MembershipError::Conflict(format!(
                 "node {} is already a manager with raft id {} and a different log; remove that manager \
                  first",
-                new.node, known.raft_id
+                new.node, existing.raft_id
             )));
         }
     }
@@ -354,7 +358,7 @@ fn validate_removal(leaving: &RaftMember, voters: &[(&RaftMember, bool)]) -> Res
         let unreachable: Vec<String> = voters
             .iter()
             .filter(|(_, reachable)| !reachable)
-            .map(|(m, _)| m.node.clone())
+            .map(|(member, _)| member.node.clone())
             .collect();
         return reject(format!(
             "removing {} would lose quorum ({remaining} of {} managers reachable); restore or remove {} first",
@@ -378,7 +382,8 @@ mod tests {
         }
     }
 
-    fn leave(leaving: u64, reachable: &[bool]) -> Result<(), String> {
+    /// Validates the removal of a Raft id from the voters 1, 2, ..., whose reachability `reachable` lists.
+    fn try_removal(leaving: u64, reachable: &[bool]) -> Result<(), String> {
         let all: Vec<RaftMember> = (1..=reachable.len() as u64).map(manager).collect();
         let voters: Vec<(&RaftMember, bool)> = all.iter().zip(reachable.iter().copied()).collect();
         validate_removal(&manager(leaving), &voters).map_err(|e| e.to_string())
@@ -386,22 +391,22 @@ mod tests {
 
     #[test]
     fn rejects_a_removal_that_loses_quorum() {
-        assert!(leave(1, &[true]).unwrap_err().contains("only manager"));
-        let message = leave(2, &[true, true, false]).unwrap_err();
+        assert!(try_removal(1, &[true]).unwrap_err().contains("only manager"));
+        let message = try_removal(2, &[true, true, false]).unwrap_err();
         assert!(
             message.contains("would lose quorum (1 of 2 managers reachable)"),
             "{message}"
         );
         assert!(message.contains("restore or remove n3 first"), "{message}");
-        assert!(leave(2, &[true, true, false, false, true]).is_err());
+        assert!(try_removal(2, &[true, true, false, false, true]).is_err());
     }
 
     #[test]
     fn allows_a_removal_that_keeps_quorum() {
-        assert_eq!(leave(3, &[true, true, false]), Ok(()));
-        assert_eq!(leave(2, &[true, true]), Ok(()));
-        assert_eq!(leave(2, &[true, false]), Ok(()));
-        assert_eq!(leave(1, &[true, true, true, true, false]), Ok(()));
+        assert_eq!(try_removal(3, &[true, true, false]), Ok(()));
+        assert_eq!(try_removal(2, &[true, true]), Ok(()));
+        assert_eq!(try_removal(2, &[true, false]), Ok(()));
+        assert_eq!(try_removal(1, &[true, true, true, true, false]), Ok(()));
     }
 
     #[test]

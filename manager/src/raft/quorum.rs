@@ -15,7 +15,7 @@ const UNREACHABLE_CHECKS: u32 = 3;
 /// Transfers the leadership when no other manager can connect to this one. Raft would keep such a leader,
 /// because its own requests succeed, but agents and forwarded requests cannot reach it.
 pub(super) async fn step_down_when_unreachable(raft: RaftHandle) {
-    let mut checks = 0;
+    let mut failed_checks = 0;
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let has_inbound = raft
@@ -23,13 +23,13 @@ pub(super) async fn step_down_when_unreachable(raft: RaftHandle) {
             .voters
             .iter()
             .any(|voter| raft.is_greeted_by(voter.raft_id));
-        let is_unreachable =
-            raft.current_leadership().is_leader() && raft.voter_counts().0 > 1 && !has_inbound;
-        checks = if is_unreachable { checks + 1 } else { 0 };
-        if checks >= UNREACHABLE_CHECKS {
+        let (reachable_voters, _) = raft.voter_counts();
+        let is_unreachable = raft.current_leadership().is_leader() && reachable_voters > 1 && !has_inbound;
+        failed_checks = if is_unreachable { failed_checks + 1 } else { 0 };
+        if failed_checks >= UNREACHABLE_CHECKS {
             tracing::warn!("no other manager can connect to this one; transferring leadership");
             raft.step_down().await;
-            checks = 0;
+            failed_checks = 0;
         }
     }
 }
@@ -91,13 +91,15 @@ impl RaftHandle {
             .leader
             .filter(|leader| leader.raft_id != self.inner.me);
         let unresponsive_leader = leader.filter(|leader| !self.is_greeted_by(leader.raft_id));
-        let from_leader = unresponsive_leader.map(|leader| {
+        let time_since_leader = unresponsive_leader.map(|leader| {
             links
                 .last_greeting(leader.raft_id)
                 .unwrap_or(links.started)
                 .elapsed()
         });
-        let longest = self.time_since_quorum().max(from_leader.unwrap_or_default());
+        let longest = self
+            .time_since_quorum()
+            .max(time_since_leader.unwrap_or_default());
         if longest < REACHABLE_WITHIN {
             Duration::ZERO
         } else {

@@ -89,16 +89,16 @@ pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<LogId, RecordError> {
 /// Encodes a snapshot's header: its last log id and membership.
 pub(crate) fn encode_snapshot_meta(last: Option<&LogId>, membership: &StoredMembership) -> Vec<u8> {
     let mut out = Vec::new();
-    put_optional(&mut out, last);
-    put_optional(&mut out, membership.log_id().as_ref());
+    put_optional_log_id(&mut out, last);
+    put_optional_log_id(&mut out, membership.log_id().as_ref());
     put_membership(&mut out, membership.membership());
     out
 }
 
 pub(crate) fn decode_snapshot_meta(bytes: &[u8]) -> Result<(Option<LogId>, StoredMembership), RecordError> {
     let mut input = RecordReader(bytes);
-    let last = input.optional()?;
-    let membership_log_id = input.optional()?;
+    let last = input.optional_log_id()?;
+    let membership_log_id = input.optional_log_id()?;
     let membership = input.membership()?;
     input.end()?;
     Ok((last, StoredMembership::new(membership_log_id, membership)))
@@ -113,7 +113,7 @@ fn put_log_id(out: &mut Vec<u8>, id: &LogId) {
     put_u64(out, id.index);
 }
 
-fn put_optional(out: &mut Vec<u8>, id: Option<&LogId>) {
+fn put_optional_log_id(out: &mut Vec<u8>, id: Option<&LogId>) {
     out.push(u8::from(id.is_some()));
     if let Some(id) = id {
         put_log_id(out, id);
@@ -187,7 +187,7 @@ impl<'a> RecordReader<'a> {
     }
 
     /// Reads a presence flag and, if it is set, a log id.
-    fn optional(&mut self) -> Result<Option<LogId>, RecordError> {
+    fn optional_log_id(&mut self) -> Result<Option<LogId>, RecordError> {
         match self.u8()? {
             0 => Ok(None),
             1 => self.log_id().map(Some),

@@ -28,7 +28,8 @@ pub(crate) async fn seed(
     index: u64,
     snapshot: Vec<u8>,
 ) -> io::Result<()> {
-    let (last, raft_id) = (log_id(1, index), me.raft_id);
+    let last = log_id(1, index);
+    let raft_id = me.raft_id;
     let members = Membership::new(vec![BTreeSet::from([raft_id])], BTreeMap::from([(raft_id, me)]));
     let meta = SnapshotMeta {
         last_log_id: Some(last),

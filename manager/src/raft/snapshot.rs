@@ -309,6 +309,7 @@ impl SnapshotWriter {
         let chunk = std::mem::take(&mut self.pending);
         self.seal(&context("piece", self.chunk_count), &chunk)?;
         self.chunk_count += 1;
+        // Reuse the buffer for the next chunk.
         self.pending = chunk;
         self.pending.clear();
         Ok(())
@@ -339,10 +340,12 @@ struct ErrorCapturingWriter {
 
 impl Write for ErrorCapturingWriter {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        let written = self.writer.write(data);
-        written
-            .map(|()| data.len())
-            .map_err(|error| self.failure.insert(error).kind().into())
+        if let Err(error) = self.writer.write(data) {
+            let kind = error.kind();
+            self.failure = Some(error);
+            return Err(kind.into());
+        }
+        Ok(data.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -419,7 +422,8 @@ impl SnapshotReader {
     }
 }
 
-/// Returns the associated data of a record, which binds it to its kind and its position in the file.
+/// Returns the associated data of a record, which binds it to its kind and its position in the file. The
+/// kinds are part of the file format: `head`, `piece` for a chunk, and `end`.
 fn context(part: &str, number: u64) -> Vec<u8> {
     [
         b"raft snapshot ".as_slice(),

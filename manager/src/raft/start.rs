@@ -58,7 +58,13 @@ pub async fn start(
         let config = config.clone();
         move || open(&config, machine)
     });
-    let (keyring, log, store, disk, snapshots) = opened.await.map_err(OpenError::start)??;
+    let OpenedStorage {
+        keyring,
+        log,
+        store,
+        disk,
+        snapshots,
+    } = opened.await.map_err(OpenError::start)??;
     if let Some(me) = config.sole_member.clone() {
         log.force_sole_member(me).await.map_err(OpenError::start)?;
     }
@@ -80,7 +86,7 @@ pub async fn start(
         snapshots,
         links: links.clone(),
     };
-    let (leadership, watched) = watch::channel(Leadership::default());
+    let (leadership, leadership_receiver) = watch::channel(Leadership::default());
     let inner = HandleInner {
         me,
         raft,
@@ -90,7 +96,7 @@ pub async fn start(
         links,
         factory,
         service,
-        leadership: watched,
+        leadership: leadership_receiver,
         proposals: Semaphore::new(MAX_PROPOSALS),
         membership_lock: tokio::sync::Mutex::new(()),
         stop: CancellationToken::new(),
@@ -99,20 +105,37 @@ pub async fn start(
     let handle = RaftHandle {
         inner: Arc::new(inner),
     };
-    let (raft, snapshot_bytes) = (&handle.inner.raft, config.snapshot.bytes);
-    spawn(&handle, watch_leadership(raft.clone(), me, leadership));
-    spawn(&handle, compact_by_size(raft.clone(), applied, snapshot_bytes));
-    spawn(&handle, poll_disk(handle.inner.disk.clone()));
-    spawn(&handle, step_down_while_disk_full(handle.clone()));
-    spawn(&handle, noop::run(handle.clone()));
-    spawn(&handle, send_heartbeats(handle.clone()));
-    spawn(&handle, greet_peers(handle.clone()));
-    spawn(&handle, step_down_when_unreachable(handle.clone()));
+    spawn_background_tasks(&handle, leadership, applied, config.snapshot.bytes);
     elect_if_sole_voter(&handle).await;
     Ok(handle)
 }
 
-type OpenedStorage = (Keyring, Log, MachineStore, Arc<DiskMonitor>, Arc<SnapshotStore>);
+/// Spawns the tasks that run until shutdown. A snapshot is built after `snapshot_bytes` of commands.
+fn spawn_background_tasks(
+    handle: &RaftHandle,
+    leadership: watch::Sender<Leadership>,
+    applied: watch::Receiver<ApplyProgress>,
+    snapshot_bytes: u64,
+) {
+    let raft = &handle.inner.raft;
+    spawn(handle, watch_leadership(raft.clone(), handle.id(), leadership));
+    spawn(handle, compact_by_size(raft.clone(), applied, snapshot_bytes));
+    spawn(handle, poll_disk(handle.inner.disk.clone()));
+    spawn(handle, step_down_while_disk_full(handle.clone()));
+    spawn(handle, noop::run(handle.clone()));
+    spawn(handle, send_heartbeats(handle.clone()));
+    spawn(handle, greet_peers(handle.clone()));
+    spawn(handle, step_down_when_unreachable(handle.clone()));
+}
+
+/// The open contents of the data directory.
+struct OpenedStorage {
+    keyring: Keyring,
+    log: Log,
+    store: MachineStore,
+    disk: Arc<DiskMonitor>,
+    snapshots: Arc<SnapshotStore>,
+}
 
 /// Opens the keyring, the snapshots and the log. Blocks on file I/O.
 fn open(config: &RaftConfig, machine: Arc<dyn Machine>) -> Result<OpenedStorage, OpenError> {
@@ -137,7 +160,13 @@ fn open(config: &RaftConfig, machine: Arc<dyn Machine>) -> Result<OpenedStorage,
     };
     let log = Log::open(log_config, sealer, disk.clone())?;
     let store = MachineStore::new(machine, snapshots.clone(), newest, disk.clone());
-    Ok((keyring, log, store, disk, snapshots))
+    Ok(OpenedStorage {
+        keyring,
+        log,
+        store,
+        disk,
+        snapshots,
+    })
 }
 
 pub(super) fn create_data_dir(dir: &Path) -> Result<(), OpenError> {
@@ -169,10 +198,10 @@ fn spawn(handle: &RaftHandle, task: impl Future<Output = ()> + Send + 'static) {
 async fn watch_leadership(raft: Raft, me: u64, leadership: watch::Sender<Leadership>) {
     let mut metrics = raft.metrics();
     loop {
-        let now = Leadership::from_metrics(&metrics.borrow_watched(), me);
+        let current = Leadership::from_metrics(&metrics.borrow_watched(), me);
         leadership.send_if_modified(|last| {
-            let changed = *last != now;
-            *last = now;
+            let changed = *last != current;
+            *last = current;
             changed
         });
         if metrics.changed().await.is_err() {
@@ -200,8 +229,8 @@ async fn greet_peers(handle: RaftHandle) {
         let members = handle.members();
         let members = [members.voters, members.learners].concat();
         handle.inner.links.set_members(members.clone());
-        let others = members.iter().filter(|m| m.raft_id != handle.inner.me);
-        futures::future::join_all(others.map(|m| handle.greet(m))).await;
+        let others = members.iter().filter(|member| member.raft_id != handle.inner.me);
+        futures::future::join_all(others.map(|member| handle.greet(member))).await;
         tokio::time::sleep(GREET_INTERVAL).await;
     }
 }
@@ -210,11 +239,11 @@ async fn greet_peers(handle: RaftHandle) {
 // than usual, because they are large.
 async fn compact_by_size(raft: Raft, mut applied: watch::Receiver<ApplyProgress>, limit_bytes: u64) {
     while applied
-        .wait_for(|a| a.since_snapshot_bytes >= limit_bytes)
+        .wait_for(|progress| progress.since_snapshot_bytes >= limit_bytes)
         .await
         .is_ok()
     {
-        let upto = applied.borrow().last.map_or(0, |l| l.index);
+        let upto = applied.borrow().last.map_or(0, |id| id.index);
         if let Err(error) = compact(&raft, upto).await {
             tracing::warn!(%error, "size-based log compaction stopped");
             return;
@@ -236,7 +265,7 @@ async fn compact(raft: &Raft, upto: u64) -> Result<(), openraft::errors::Fatal<T
         raft.trigger().snapshot().await?;
         let wait = raft.wait(Some(SNAPSHOT_TIMEOUT));
         if wait
-            .metrics(|now| now.snapshot != newest, "a snapshot")
+            .metrics(|current| current.snapshot != newest, "a snapshot")
             .await
             .is_err()
         {
@@ -266,7 +295,8 @@ async fn step_down_while_disk_full(handle: RaftHandle) {
             return;
         }
         while full.borrow().is_some() {
-            let is_sole_voter = handle.voter_counts().1 <= 1;
+            let (_, voters) = handle.voter_counts();
+            let is_sole_voter = voters <= 1;
             handle.inner.raft.runtime_config().elect(is_sole_voter);
             if handle.current_leadership().is_leader() && !is_sole_voter {
                 handle.step_down().await;

@@ -1,5 +1,8 @@
-//! Tests that span several modules.
+//! Tests of a whole Raft group. `bed` runs the group in one process.
 
 pub(crate) mod bed;
+mod full_disk;
 mod group;
 mod history;
+mod membership;
+mod storage;

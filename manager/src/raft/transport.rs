@@ -171,10 +171,10 @@ impl Network {
             let mut client = self.client(ChannelClass::Heartbeat).await?;
             Ok(client.greet(request).await?.into_inner())
         };
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         match self.call(ChannelClass::Heartbeat, GREET_TIMEOUT, greeting).await {
             Ok(response) => {
-                self.links.round_trips.record(&self.target, sent.elapsed());
+                self.links.round_trips.record(&self.target, sent_at.elapsed());
                 self.links
                     .record_status(self.target.raft_id, response.level, response.disk_full);
                 self.links.record_version(self.target.raft_id, response.version);
@@ -206,22 +206,24 @@ impl Network {
         .await
     }
 
-    /// Starts an append stream. Records in `sent` when each request is sent and when `input` ends.
+    /// Starts an append stream. Records in `in_flight` when each request is sent and when `input` ends.
     async fn open_stream<S>(
         &self,
         input: S,
-        sent: &InFlight,
+        in_flight: &InFlight,
     ) -> Result<Streaming<wire::RaftAppendResponse>, TransportError>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
         let envelope = self.links.envelope(self.target.raft_id);
-        let (sent, ended) = (sent.clone(), sent.clone());
+        let (on_request, on_end) = (in_flight.clone(), in_flight.clone());
         let requests = input.map(move |request| {
-            sent.push();
+            on_request.push();
             append_to_wire(&request, envelope)
         });
-        let end = futures::stream::once(async move { ended.end() }).filter_map(|()| std::future::ready(None));
+        // This stream yields no item. It only runs `end` after the last request.
+        let end =
+            futures::stream::once(async move { on_end.end() }).filter_map(|()| std::future::ready(None));
         let requests = requests.chain(end);
         self.call(self.class, STREAM_SETUP_TIMEOUT, async {
             let mut client = self.client(self.class).await?;
@@ -281,8 +283,8 @@ impl InFlight {
     }
 
     fn is_done(&self) -> bool {
-        let outgoing = self.lock();
-        outgoing.ended && outgoing.pending.is_empty()
+        let state = self.lock();
+        state.ended && state.pending.is_empty()
     }
 
     /// Returns when the oldest pending request times out.
@@ -299,7 +301,7 @@ impl InFlight {
 struct AppendResponseStream<'s> {
     network: &'s Network,
     responses: Streaming<wire::RaftAppendResponse>,
-    sent: InFlight,
+    in_flight: InFlight,
     // Changes when the peer reconnects after being lost, which means that this stream is dead.
     reconnects: watch::Receiver<u64>,
     /// Ends the request stream when this value is dropped.
@@ -310,14 +312,14 @@ impl AppendResponseStream<'_> {
     async fn next(&mut self) -> Option<Result<AppendResult, TransportError>> {
         loop {
             let idle_deadline = Instant::now() + APPEND_TIMEOUT;
-            let deadline = self.sent.overdue_at().unwrap_or(idle_deadline);
+            let deadline = self.in_flight.overdue_at().unwrap_or(idle_deadline);
             let response = tokio::select! {
                 response = timeout_at(deadline, self.responses.message()) => response,
                 _ = self.reconnects.changed() => return Some(Err(self.network.handle_stream_end())),
             };
             match response {
                 Ok(Ok(Some(response))) => return Some(self.handle_response(&response)),
-                Ok(Ok(None)) if self.sent.is_done() => return None,
+                Ok(Ok(None)) if self.in_flight.is_done() => return None,
                 // An early end must be an error. Only then does openraft treat the peer as lagging and purge
                 // the log without waiting for it.
                 Ok(Ok(None)) => return Some(Err(self.network.handle_stream_end())),
@@ -325,7 +327,7 @@ impl AppendResponseStream<'_> {
                 // A timeout is an error only if a request is overdue. An idle stream stays open.
                 Err(_) => {}
             }
-            if self.sent.overdue_at().is_some_and(|at| at <= Instant::now()) {
+            if self.in_flight.overdue_at().is_some_and(|at| at <= Instant::now()) {
                 self.network
                     .links
                     .record_timeout(self.network.target.raft_id, self.network.class);
@@ -339,7 +341,7 @@ impl AppendResponseStream<'_> {
     }
 
     fn handle_response(&self, response: &wire::RaftAppendResponse) -> Result<AppendResult, TransportError> {
-        self.sent.pop();
+        self.in_flight.pop();
         let (links, id) = (&self.network.links, self.network.target.raft_id);
         links.record_response(id, self.network.class);
         links.record_status(id, response.level, response.disk_full);
@@ -356,8 +358,8 @@ impl RaftNetworkV2<Types> for Network {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, TransportError> {
-        let once = futures::stream::iter([request]);
-        let mut results = RaftNetworkV2::stream_append(self, once, option).await?;
+        let requests = futures::stream::iter([request]);
+        let mut results = RaftNetworkV2::stream_append(self, requests, option).await?;
         match results.next().await {
             Some(result) => result.map(AppendEntriesResponse::from),
             None => Err(unreachable("the stream ended without a response".into())),
@@ -374,20 +376,21 @@ impl RaftNetworkV2<Types> for Network {
     {
         Box::pin(async move {
             let network = &*self;
-            let sent = InFlight::default();
+            let in_flight = InFlight::default();
             let reconnects = network.links.watch_reconnects(network.target.raft_id);
             let (guard, requests) = revocable(input.boxed());
-            let responses = network.open_stream(requests, &sent).await?;
+            let responses = network.open_stream(requests, &in_flight).await?;
             let response_stream = AppendResponseStream {
                 network,
                 responses,
-                sent,
+                in_flight,
                 reconnects,
                 _requests: guard,
             };
             let results = futures::stream::unfold(Some(response_stream), |response_stream| async move {
                 let mut response_stream = response_stream?;
                 let result = response_stream.next().await?;
+                // The stream ends after a transport error or a rejected append.
                 let should_continue = matches!(result, Ok(Ok(_)));
                 Some((result, should_continue.then_some(response_stream)))
             });
@@ -408,11 +411,11 @@ impl RaftNetworkV2<Types> for Network {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, TransportError> {
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         let response = self.request_vote(request, option, VoteKind::Pre).await?;
         // If two managers' pre-votes cross on the network, both would campaign and split the vote. On a slow
         // link that happens in most rounds, so the one with the lower id abandons this round.
-        if response.vote_granted && self.links.has_rival_since(sent) {
+        if response.vote_granted && self.links.has_rival_since(sent_at) {
             return Err(unreachable(
                 "pre-vote abandoned for a concurrent candidate".into(),
             ));

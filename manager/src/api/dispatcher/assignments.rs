@@ -1,4 +1,6 @@
-//! Converts assignment sets to their wire types.
+//! Converts assignment sets to their wire types. A set holds a node's tasks, its networks, and its view of
+//! the services and endpoints in those networks. `agent_level` is the newest feature level that the node's
+//! agent supports.
 
 use shoal_core::dispatcher::assignment::{Assignment, AssignmentSet};
 use shoal_core::dispatcher::diff::AssignmentDiff;

@@ -61,6 +61,7 @@ impl BulkState {
 #[derive(Debug)]
 struct BulkConnection {
     bulk_id: u64,
+    /// Turns true when the agent opens the connection.
     open: watch::Sender<bool>,
     /// Sends requests to the agent. `None` until the agent opens the connection.
     down: Option<RequestSender>,
@@ -325,7 +326,8 @@ impl BulkConnections {
         Ok((request_id, down))
     }
 
-    /// Stores a response, or completes its request if it is the final message. Ignores unknown requests.
+    /// Stores a response, or completes its request if it is the final message. Returns `None` if no caller
+    /// waits for the request.
     fn deliver(&self, node: NodeId, request_id: u64, response: AgentResponse) -> Option<()> {
         let mut state = self.lock();
         let requests = &mut state.connections.get_mut(&node)?.requests;

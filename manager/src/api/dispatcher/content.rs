@@ -19,7 +19,7 @@ pub(super) fn fetch(
 ) -> Result<ResponseStream<wire::ContentChunk>, Status> {
     let version: VersionId = parse_field("version_id", version)?;
     let state = api.state();
-    // The quotes keep the id from being replaced by a name that the node must not learn.
+    // `with_names` replaces unquoted ids in errors with names. The node must not learn this name.
     let denied = || Status::permission_denied(format!("no task on node {node} uses version \"{version}\""));
     let digest = may_fetch(&state, node, version).ok_or_else(denied)?;
     let blob = state.blob(&digest).filter(|blob| blob.is_complete());

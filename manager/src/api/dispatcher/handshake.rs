@@ -30,12 +30,14 @@ pub(super) struct Hello {
     pub(super) boot_id: String,
     pub(super) applied_version: AppliedVersion,
     pub(super) reports: Vec<(TaskId, TaskStatus)>,
+    /// The time on the agent's host, or zero if the agent sent none.
     pub(super) clock: Timestamp,
+    /// The address that the agent advertises, or else the source address of its connection.
     pub(super) address: Option<IpAddr>,
 }
 
 /// Waits for the first message, which must be a hello.
-pub(super) async fn hello(
+pub(super) async fn receive_hello(
     caller: &Caller,
     inbound: &mut Streaming<wire::SessionUp>,
 ) -> Result<Hello, Status> {
@@ -51,7 +53,7 @@ pub(super) async fn hello(
 fn parse_hello(caller: &Caller, hello: wire::Hello) -> Result<Hello, Status> {
     let description: NodeDescription = required("hello.description", hello.description)?;
     let reports =
-        reports(hello.reports.unwrap_or_default()).map_err(|error| error.within("hello.reports"))?;
+        parse_reports(hello.reports.unwrap_or_default()).map_err(|error| error.within("hello.reports"))?;
     let peer_ip = caller.address.map(|address| address.ip());
     let address = match hello.advertise.as_str() {
         "" => peer_ip,
@@ -82,12 +84,12 @@ fn parse_ip(text: &str) -> Result<IpAddr, InvalidField> {
 }
 
 /// Parses an agent's task status reports.
-pub(super) fn reports(reports: wire::TaskReports) -> Result<Vec<(TaskId, TaskStatus)>, InvalidField> {
+pub(super) fn parse_reports(reports: wire::TaskReports) -> Result<Vec<(TaskId, TaskStatus)>, InvalidField> {
     let parse = |report: wire::TaskReport| {
         let task = parse_field("task_id", &report.task_id)?;
         Ok((task, required("status", report.status)?))
     };
-    let within = |(index, report): (usize, Result<_, InvalidField>)| {
+    let add_field_path = |(index, report): (usize, Result<_, InvalidField>)| {
         report.map_err(|error| error.within(&format!("reports[{index}]")))
     };
     reports
@@ -95,11 +97,11 @@ pub(super) fn reports(reports: wire::TaskReports) -> Result<Vec<(TaskId, TaskSta
         .into_iter()
         .map(parse)
         .enumerate()
-        .map(within)
+        .map(add_field_path)
         .collect()
 }
 
-/// Commits the node's arrival and returns the epoch of its new session.
+/// Commits the node's arrival and returns the epoch of its new session, which counts the node's sessions.
 pub(super) async fn record_arrival(api: &Api, node: NodeId, hello: &Hello) -> Result<u64, Status> {
     let state = api.state();
     let stored = state
@@ -171,7 +173,7 @@ mod tests {
     fn hello(clock_ms: u64) -> Hello {
         Hello {
             description: NodeDescription {
-                hostname: "one".to_owned(),
+                hostname: "h1".to_owned(),
                 ..NodeDescription::default()
             },
             boot_id: String::new(),
@@ -188,7 +190,7 @@ mod tests {
         assert!(
             skew_warning(&hello(1_012_000), now)
                 .unwrap()
-                .contains("node one is 12 s ahead of")
+                .contains("node h1 is 12 s ahead of")
         );
         assert!(
             skew_warning(&hello(970_000), now)

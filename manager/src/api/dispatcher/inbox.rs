@@ -1,12 +1,11 @@
-//! Handles the messages that an agent sends in a session. Replicated task states go to the report queue;
-//! transient states only update the leader's in-memory `Seen`.
+//! Handles the messages that an agent sends in a session. Replicated task states go to the report queue.
+//! Transient states only update `Seen`, the leader's in-memory record of sessions and task progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecision, decide, is_stray};
 use shoal_core::seen::{EngineHealth, TaskProgress, is_transient};
-
 use shoal_core::state::{Change, Group, Guard, ObjectKey, State};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::limits::{KEY_BYTES_MAX, LIST_ENTRIES_MAX};
@@ -16,7 +15,7 @@ use shoal_proto::object::task::{TaskState, TaskStatus};
 use shoal_proto::wire::{self, InvalidField, session_up::Message};
 use tonic::Status;
 
-use super::handshake::reports;
+use super::handshake::parse_reports;
 use super::reports::QueuedReport;
 use crate::api::{Api, parse_field};
 use crate::state_machine::new_cause;
@@ -42,7 +41,7 @@ impl Inbox {
     ) -> Result<Option<wire::Verdicts>, Status> {
         match message {
             Some(Message::Reports(list)) => {
-                for (task, status) in reports(list).map_err(|error| error.within("reports"))? {
+                for (task, status) in parse_reports(list).map_err(|error| error.within("reports"))? {
                     self.handle_report(task, status).await?;
                 }
                 Ok(None)
@@ -137,19 +136,24 @@ impl Inbox {
             );
             return Err(InvalidField::new("unknown.task_ids", reason).into());
         }
-        let parse = |id: &String| {
+        let with_container_name = |id: &String| {
             let task = parse_field("unknown.task_ids", id)?;
             let name = list.container_names.get(id).unwrap_or(id);
             Ok((task, name.escape_debug().take(KEY_BYTES_MAX).collect()))
         };
-        let ids: Result<BTreeMap<TaskId, String>, InvalidField> = ids.iter().map(parse).collect();
+        let unknown_tasks: Result<BTreeMap<TaskId, String>, InvalidField> =
+            ids.iter().map(with_container_name).collect();
         let state = self.api.state();
-        Ok(self.judge(&state, &ids?))
+        Ok(self.decide_unknown_tasks(&state, &unknown_tasks?))
     }
 
     /// Decides which unknown tasks the agent keeps or removes, and updates the node's strays: the tasks that
     /// were lost from the state in a recovery. `unknown_tasks` maps each task to its container's name.
-    fn judge(&self, state: &State, unknown_tasks: &BTreeMap<TaskId, String>) -> wire::Verdicts {
+    fn decide_unknown_tasks(
+        &self,
+        state: &State,
+        unknown_tasks: &BTreeMap<TaskId, String>,
+    ) -> wire::Verdicts {
         // An agent reports each unknown task only once per session, so add to the strays that are already
         // known.
         let mut strays = self.api.sessions.strays(self.node);
@@ -160,8 +164,8 @@ impl Inbox {
             .take(LIST_ENTRIES_MAX)
             .collect();
         self.api.sessions.set_strays(self.node, self.session, strays);
-        let unknown_tasks: Vec<TaskId> = unknown_tasks.keys().copied().collect();
-        verdicts(&decide(state, self.node, self.applied_version, &unknown_tasks))
+        let ids: Vec<TaskId> = unknown_tasks.keys().copied().collect();
+        verdicts(&decide(state, self.node, self.applied_version, &ids))
     }
 
     /// Returns new verdicts for the node's stray tasks after an operator has purged them.
@@ -170,7 +174,7 @@ impl Inbox {
         strays
             .keys()
             .any(|id| !is_stray(state, *id))
-            .then(|| self.judge(state, &strays))
+            .then(|| self.decide_unknown_tasks(state, &strays))
     }
 
     /// Records in `Seen` whether the node's Docker Engine responds, or that its host is shutting down.

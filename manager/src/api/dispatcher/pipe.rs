@@ -23,7 +23,7 @@ pub(crate) const PIPES_MAX: usize = 200;
 pub(crate) const LOG_PIPES_MAX: usize = 1_000;
 /// Time limit for a node to start executing a request.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Number of chunks buffered in each direction. The connections' flow control windows hold as many again.
+/// Number of chunks buffered in each direction. The flow control windows hold the same number.
 const CHUNK_BUFFER: usize = 4;
 /// The number of a pipe's only request.
 const REQUEST_ID: u64 = 1;
@@ -32,9 +32,10 @@ const REQUEST_ID: u64 = 1;
 #[derive(Debug)]
 pub(crate) struct Pipe {
     /// The node's name. Errors within a stream bypass the forwarding layer, which replaces ids with names.
-    node: String,
-
+    node_name: String,
+    /// Messages to the agent.
     down: RequestSender,
+    /// Messages from the agent.
     up: Streaming<wire::BulkUp>,
     stop: CancellationToken,
     /// Counts this pipe towards `PIPES_MAX` or `LOG_PIPES_MAX`.
@@ -71,7 +72,9 @@ impl BulkConnections {
     /// Takes the pending pipe with this id, if it was requested from `node`.
     pub(super) fn take_pending_pipe(&self, node: NodeId, id: u64) -> Option<PendingPipe> {
         let mut state = self.lock();
-        state.pipes.get(&id).filter(|pipe| pipe.node == node)?;
+        if state.pipes.get(&id)?.node != node {
+            return None;
+        }
         state.pipes.remove(&id)
     }
 }
@@ -101,15 +104,14 @@ impl Pipe {
         };
         let streams = connect(api, node).await?;
         let mut pipe = Self {
-            node: node_name(&api.state(), node),
-
+            node_name: node_name(&api.state(), node),
             down: streams.down,
             up: streams.up,
             stop: api.stop.clone(),
             _permit: permit,
         };
         let sent = pipe.down.send(Ok(envelope(REQUEST_ID, message))).await;
-        sent.map_err(|_| connection_lost(&pipe.node))?;
+        sent.map_err(|_| connection_lost(&pipe.node_name))?;
         match tokio::time::timeout(START_TIMEOUT, pipe.recv()).await {
             Ok(Ok(Some(bulk_up::Message::Open(_)))) => Ok(pipe),
             Ok(Ok(_)) => Err(Status::internal(format!(
@@ -125,15 +127,17 @@ impl Pipe {
 
     /// Receives the node's next message. Returns `None` once the request has completed successfully.
     pub(crate) async fn recv(&mut self) -> Result<Option<bulk_up::Message>, Status> {
-        match self.up.message().await.ok().flatten().map(|up| up.message) {
-            Some(Some(bulk_up::Message::End(end))) if end.error.is_empty() => Ok(None),
-            Some(Some(bulk_up::Message::End(end))) => Err(Status::failed_precondition(end.error)),
-            Some(Some(message)) => Ok(Some(message)),
-            Some(None) => Err(Status::internal(format!(
+        let Ok(Some(up)) = self.up.message().await else {
+            return Err(connection_lost(&self.node_name));
+        };
+        match up.message {
+            Some(bulk_up::Message::End(end)) if end.error.is_empty() => Ok(None),
+            Some(bulk_up::Message::End(end)) => Err(Status::failed_precondition(end.error)),
+            Some(message) => Ok(Some(message)),
+            None => Err(Status::internal(format!(
                 "node {} sent an unknown message: this manager may be older than the agent",
-                self.node
+                self.node_name
             ))),
-            None => Err(connection_lost(&self.node)),
         }
     }
 

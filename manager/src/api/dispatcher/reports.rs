@@ -37,7 +37,7 @@ pub(crate) struct QueuedReport {
 }
 
 impl QueuedReport {
-    /// Returns whether `earlier` need not be written, because the task has started since it was ready.
+    /// Returns whether `earlier` need not be written, because this `Running` report follows its `Ready`.
     fn supersedes(&self, earlier: &Self) -> bool {
         (earlier.status.state, self.status.state) == (TaskState::Ready, TaskState::Running)
             && earlier.status.epoch == self.status.epoch
@@ -80,17 +80,17 @@ async fn drain(mut receiver: mpsc::Receiver<QueuedReport>, raft: &RaftHandle, le
 /// the same task supersede it or stay queued, in order.
 fn next_batch(pending: &mut Vec<QueuedReport>) -> BTreeMap<TaskId, QueuedReport> {
     let mut batch = BTreeMap::new();
-    let mut later = Vec::new();
+    let mut deferred = Vec::new();
     for report in pending.drain(..) {
         match batch.entry(report.task) {
             Entry::Occupied(mut first) if report.supersedes(first.get()) => drop(first.insert(report)),
-            Entry::Occupied(_) => later.push(report),
+            Entry::Occupied(_) => deferred.push(report),
             Entry::Vacant(entry) => {
                 entry.insert(report);
             }
         }
     }
-    *pending = later;
+    *pending = deferred;
     batch
 }
 

@@ -51,7 +51,9 @@ pub(super) async fn open(
     if leader_term.borrow().is_none() {
         return Ok(redirect_stream(api).await);
     }
-    let hello = handshake::hello(caller, &mut inbound).await?;
+    let hello = handshake::receive_hello(caller, &mut inbound).await?;
+
+    // Register the session. This fails if another agent has a live session for the node.
     let state = api.state();
     let session = api.with_ids(|ids| ids.session(api.leader.now()));
     let instance = AgentInstance {
@@ -66,6 +68,8 @@ pub(super) async fn open(
         node,
         session,
     };
+
+    // Record the session in the Raft log and in the leader's memory.
     let epoch = handshake::record_arrival(api, node, &hello).await?;
     let opened = api.leader.with_seen(|seen, now| {
         seen.session_opened(node, session, epoch, now);
@@ -80,6 +84,8 @@ pub(super) async fn open(
         tracing::warn!("{warning}");
     }
     api.sessions.set_warnings(node, session, warnings.clone());
+
+    // Serve the session in its own task.
     let (out, down) = mpsc::channel(SEND_BUFFER);
     let inbox = Inbox {
         api: api.clone(),
@@ -98,7 +104,7 @@ pub(super) async fn open(
 /// Waits until this manager is no longer the leader of `term`.
 async fn term_ended(leader_term: &mut watch::Receiver<Option<u64>>, term: Option<u64>) {
     // An error means that the leader task has stopped, which also ends the term.
-    let _changed = leader_term.wait_for(|now| *now != term).await;
+    let _changed = leader_term.wait_for(|current| *current != term).await;
 }
 
 /// Returns the minimum interval between two updates of one session.
@@ -144,13 +150,18 @@ impl Drop for SessionRegistration {
 /// for it.
 async fn redirect(api: &Api) -> Message {
     let mut leadership = api.raft.leadership();
-    let me = api.raft.id();
-    let elsewhere = leadership.wait_for(|now| now.leader.as_ref().is_some_and(|leader| leader.raft_id != me));
-    let result = tokio::time::timeout(REDIRECT_TIMEOUT, elsewhere).await;
+    let own_id = api.raft.id();
+    let other_leader = leadership.wait_for(|current| {
+        current
+            .leader
+            .as_ref()
+            .is_some_and(|leader| leader.raft_id != own_id)
+    });
+    let result = tokio::time::timeout(REDIRECT_TIMEOUT, other_leader).await;
     let leader = result
         .ok()
         .and_then(Result::ok)
-        .and_then(|now| now.leader.clone());
+        .and_then(|current| current.leader.clone());
     Message::Redirect(wire::Redirect {
         leader: leader.map(|leader| leader.address).unwrap_or_default(),
     })
@@ -180,7 +191,7 @@ enum SessionEnd {
 
 /// Returns whether the entries change a node or the cluster object. `None` means that the entries are
 /// unknown, and counts as a change.
-fn touches_members(entries: Option<&[Arc<EventBatch>]>) -> bool {
+fn changes_node_or_cluster(entries: Option<&[Arc<EventBatch>]>) -> bool {
     let is_relevant = |event: &StateEvent| matches!(event.object(), Object::Node(_) | Object::Cluster(_));
     entries.is_none_or(|entries| entries.iter().flat_map(|batch| batch.general()).any(is_relevant))
 }
@@ -198,9 +209,9 @@ struct AgentSession {
     /// The log index up to which changes have been processed.
     processed_index: u64,
     /// The manager addresses that were last sent to the agent.
-    managers: Vec<String>,
+    sent_managers: Vec<String>,
     /// Digest of the root certificates for which the agent was last sent `Renew`.
-    roots: Option<Digest>,
+    renewal_roots: Option<Digest>,
 }
 
 impl AgentSession {
@@ -222,8 +233,8 @@ impl AgentSession {
             term,
             set,
             processed_index,
-            managers: Vec::new(),
-            roots: None,
+            sent_managers: Vec::new(),
+            renewal_roots: None,
         }
     }
 
@@ -240,8 +251,9 @@ impl AgentSession {
             Ok(()) => self.serve(&mut inbound, &mut commands).await,
             Err(end) => end,
         };
-        let (node, session) = (&self.inbox.description.hostname, self.inbox.session);
-        let (reason, last) = match end {
+        let node = &self.inbox.description.hostname;
+        let session = self.inbox.session;
+        let (reason, final_message) = match end {
             SessionEnd::Disconnected => ("the agent disconnected", None),
             SessionEnd::Redirect => (
                 "redirected to another manager",
@@ -260,9 +272,9 @@ impl AgentSession {
             }
         };
         tracing::info!(%node, %session, reason, "session ended");
-        if let Some(last) = last {
+        if let Some(message) = final_message {
             // The send fails only if the agent has already disconnected.
-            let _gone = self.out.send(last.map(Box::new)).await;
+            let _disconnected = self.out.send(message.map(Box::new)).await;
         }
         drop(self.registration);
     }
@@ -292,8 +304,8 @@ impl AgentSession {
             .handle_full_report(hello.reports)
             .await
             .map_err(SessionEnd::Failed)?;
-        let first = complete(&self.set, self.agent_level());
-        self.send(Message::Assignments(first)).await?;
+        let assignments = complete(&self.set, self.agent_level());
+        self.send(Message::Assignments(assignments)).await?;
         self.record_update(AssignmentUpdate::Sent(self.set.index));
         match verdicts {
             Some(verdicts) => self.send(Message::Verdicts(verdicts)).await,
@@ -315,7 +327,7 @@ impl AgentSession {
         applied.mark_changed();
         let mut not_before = Instant::now();
         loop {
-            let done = tokio::select! {
+            let result = tokio::select! {
                 up = inbound.message() => self.handle_message(up).await,
                 changed = changed_after(not_before, &mut applied) => match changed {
                     Ok(()) => {
@@ -329,7 +341,7 @@ impl AgentSession {
                 () = stop.cancelled() => Err(SessionEnd::Redirect),
                 () = self.out.closed() => Err(SessionEnd::Disconnected),
             };
-            if let Err(end) = done {
+            if let Err(end) = result {
                 return end;
             }
         }
@@ -370,16 +382,16 @@ impl AgentSession {
         // Read the state before the events. The events then cover the whole state, unless an entry is being
         // applied at this moment.
         let state = self.api().state();
-        let since = self.api().machine.events().all_since(self.processed_index);
-        if since
+        let new_events = self.api().machine.events().all_since(self.processed_index);
+        if new_events
             .as_ref()
-            .is_some_and(|(processed_index, _)| *processed_index < state.index())
+            .is_some_and(|(last_index, _)| *last_index < state.index())
         {
             // The missing events are about to be published, which triggers another call.
             return Ok(());
         }
-        let entries = since.as_ref().map(|(_, entries)| entries.as_slice());
-        if touches_members(entries) {
+        let entries = new_events.as_ref().map(|(_, entries)| entries.as_slice());
+        if changes_node_or_cluster(entries) {
             if state.node(self.inbox.node).is_none() {
                 return Err(SessionEnd::NodeRemoved);
             }
@@ -408,11 +420,11 @@ impl AgentSession {
         state: &State,
         entries: Option<&[Arc<EventBatch>]>,
     ) -> Option<wire::Assignments> {
-        let before = self.set.incarnation;
+        let old_incarnation = self.set.incarnation;
         let changes = entries.and_then(|entries| ChangeSet::from_batches(entries, &self.set.view));
         let difference = self.set.update(state, changes.as_ref());
         // The cluster was recovered or restored, so send the complete set instead of a difference.
-        if self.set.incarnation != before {
+        if self.set.incarnation != old_incarnation {
             return Some(complete(&self.set, self.agent_level()));
         }
         (!difference.is_empty()).then(|| incremental(&difference, self.agent_level()))
@@ -423,10 +435,10 @@ impl AgentSession {
         let (node, session) = (self.inbox.node, self.inbox.session);
         let acknowledged = self.api().sessions.record_update(node, session, update);
         let advanced = self.api().leader.with_seen(|seen, _| {
-            let before = seen.node(node).map(|entry| entry.applied_index);
+            let old_index = seen.node(node).map(|entry| entry.applied_index);
             // This is not a real heartbeat. The zero timestamp leaves the node's last-seen time unchanged.
             let recorded = seen.heartbeat(node, session, acknowledged, shoal_proto::time::Timestamp::ZERO);
-            recorded.is_ok() && before.is_some_and(|before| before < acknowledged)
+            recorded.is_ok() && old_index.is_some_and(|old_index| old_index < acknowledged)
         });
         if advanced == Some(true) {
             self.api().leader.notify_ack();
@@ -436,20 +448,26 @@ impl AgentSession {
     /// Sends the manager addresses if they have changed.
     async fn send_managers(&mut self) -> Result<(), SessionEnd> {
         let managers = self.api().raft.members().addresses();
-        if managers == self.managers {
+        if managers == self.sent_managers {
             return Ok(());
         }
-        self.managers.clone_from(&managers);
+        self.sent_managers.clone_from(&managers);
         self.send(Message::Managers(wire::ManagerList { managers })).await
     }
 
     /// Sends `Renew` if the agent lacks the current root certificates, once for each set of roots.
     async fn send_renew(&mut self, state: &State) -> Result<(), SessionEnd> {
-        let cluster_and_node = state.cluster().zip(state.node(self.inbox.node));
-        let behind =
-            cluster_and_node.filter(|(cluster, node)| rotation::needs_renewal(cluster, node, Role::Worker));
-        let target_roots = behind.map(|(cluster, _)| rotation::roots_digest(cluster));
-        if std::mem::replace(&mut self.roots, target_roots) == target_roots || target_roots.is_none() {
+        let target_roots = if let Some(cluster) = state.cluster()
+            && let Some(node) = state.node(self.inbox.node)
+            && rotation::needs_renewal(cluster, node, Role::Worker)
+        {
+            Some(rotation::roots_digest(cluster))
+        } else {
+            None
+        };
+        let already_sent = self.renewal_roots == target_roots;
+        self.renewal_roots = target_roots;
+        if already_sent || target_roots.is_none() {
             return Ok(());
         }
         self.send(Message::Renew(wire::Renew {})).await

@@ -38,11 +38,11 @@ struct SessionEntry {
     /// Container names by task, for the tasks that were lost from the state in a recovery.
     strays: BTreeMap<TaskId, String>,
     /// Index of the latest assignment set sent.
-    sent: u64,
+    sent_index: u64,
     /// Index up to which that set is known to be unchanged.
     unchanged_until: u64,
     /// Index of the latest set that the agent has applied.
-    applied: u64,
+    applied_index: u64,
     /// Start of the agent's current period without progress. `None` if it has applied every set sent.
     behind_since: Option<Instant>,
 }
@@ -83,9 +83,9 @@ impl Sessions {
             commands,
             warnings: Vec::new(),
             strays: BTreeMap::new(),
-            sent: 0,
+            sent_index: 0,
             unchanged_until: 0,
-            applied: 0,
+            applied_index: 0,
             behind_since: None,
         };
         sessions.insert(node, entry);
@@ -125,7 +125,8 @@ impl Sessions {
         };
         match update {
             AssignmentUpdate::Sent(index) => {
-                (entry.sent, entry.unchanged_until) = (index, index);
+                entry.sent_index = index;
+                entry.unchanged_until = index;
                 entry.behind_since.get_or_insert_with(Instant::now);
             }
             AssignmentUpdate::Unchanged(index) => entry.unchanged_until = entry.unchanged_until.max(index),
@@ -139,11 +140,11 @@ impl Sessions {
         let mut sessions = self.lock();
         let entry = sessions.get_mut(&node).filter(|entry| entry.session == session)?;
         entry.last_seen_at = Instant::now();
-        let before = entry.applied;
-        entry.applied = before.max(index.min(entry.sent));
-        if entry.applied == entry.sent {
+        let old_index = entry.applied_index;
+        entry.applied_index = old_index.max(index.min(entry.sent_index));
+        if entry.applied_index == entry.sent_index {
             entry.behind_since = None;
-        } else if entry.applied > before {
+        } else if entry.applied_index > old_index {
             entry.behind_since = Some(Instant::now());
         }
         Some(entry.acknowledged())
@@ -178,7 +179,7 @@ impl Sessions {
         let behind = sessions
             .iter()
             .filter_map(|(node, entry)| Some((*node, entry.behind_since?.elapsed())));
-        behind.filter(|(_, since)| *since > limit).collect()
+        behind.filter(|(_, lag)| *lag > limit).collect()
     }
 
     /// Returns the warnings of all sessions.
@@ -227,10 +228,10 @@ impl SessionEntry {
     /// Returns the index up to which the agent is up to date. Once it has applied the latest set, this
     /// includes the later indexes at which that set was unchanged.
     fn acknowledged(&self) -> u64 {
-        if self.applied == self.sent && self.sent > 0 {
+        if self.applied_index == self.sent_index && self.sent_index > 0 {
             self.unchanged_until
         } else {
-            self.applied
+            self.applied_index
         }
     }
 }
@@ -249,7 +250,7 @@ mod tests {
 
     use super::{AgentInstance, AssignmentUpdate, Sessions};
 
-    const LONG: Duration = Duration::from_secs(60);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
     impl Sessions {
         fn is_current(&self, node: NodeId, session: SessionId) -> bool {
@@ -259,6 +260,7 @@ mod tests {
         }
     }
 
+    /// Returns a node id and two session ids.
     fn ids() -> (NodeId, SessionId, SessionId) {
         let now = Timestamp::from_ms(1);
         (
@@ -281,10 +283,10 @@ mod tests {
         let (node, first, second) = ids();
         let sessions = Sessions::default();
         let _commands = sessions
-            .register(node, first, instance("10.0.0.1:1", "b"), LONG)
+            .register(node, first, instance("10.0.0.1:1", "b"), LONG_TIMEOUT)
             .unwrap();
         let error = sessions
-            .register(node, second, instance("10.0.0.2:2", "b"), LONG)
+            .register(node, second, instance("10.0.0.2:2", "b"), LONG_TIMEOUT)
             .unwrap_err();
         assert!(error.message().contains("10.0.0.1:1") && error.message().contains("10.0.0.2:2"));
         assert!(sessions.is_current(node, first));
@@ -294,14 +296,16 @@ mod tests {
     fn replaces_the_session_on_reconnect_or_timeout() {
         let (node, first, second) = ids();
         let sessions = Sessions::default();
-        let _one = sessions
-            .register(node, first, instance("10.0.0.1:1", "b"), LONG)
+        let _original = sessions
+            .register(node, first, instance("10.0.0.1:1", "b"), LONG_TIMEOUT)
             .unwrap();
-        let _two = sessions
-            .register(node, second, instance("10.0.0.1:9", "b"), LONG)
+        // A connection from the same IP address and boot is a reconnect.
+        let _reconnected = sessions
+            .register(node, second, instance("10.0.0.1:9", "b"), LONG_TIMEOUT)
             .unwrap();
         assert!(sessions.is_current(node, second) && !sessions.is_current(node, first));
-        let _three = sessions
+        // Another agent takes over once the liveness timeout has passed.
+        let _other_agent = sessions
             .register(node, first, instance("10.0.0.7:1", "c"), Duration::ZERO)
             .unwrap();
         assert!(sessions.is_current(node, first));
@@ -313,12 +317,12 @@ mod tests {
         let sessions = Sessions::default();
         drop(
             sessions
-                .register(node, first, instance("10.0.0.1:1", "b"), LONG)
+                .register(node, first, instance("10.0.0.1:1", "b"), LONG_TIMEOUT)
                 .unwrap(),
         );
         assert!(
             sessions
-                .register(node, second, instance("10.0.0.2:2", "b"), LONG)
+                .register(node, second, instance("10.0.0.2:2", "b"), LONG_TIMEOUT)
                 .is_ok()
         );
     }
@@ -328,7 +332,7 @@ mod tests {
         let (node, session, _) = ids();
         let sessions = Sessions::default();
         let _commands = sessions
-            .register(node, session, instance("10.0.0.1:1", "b"), LONG)
+            .register(node, session, instance("10.0.0.1:1", "b"), LONG_TIMEOUT)
             .unwrap();
         assert_eq!(
             sessions.record_update(node, session, AssignmentUpdate::Sent(7)),
@@ -348,7 +352,8 @@ mod tests {
             7
         );
         assert_eq!(sessions.lagging(Duration::ZERO).len(), 1);
-        assert!(sessions.lagging(LONG).is_empty());
+        assert!(sessions.lagging(LONG_TIMEOUT).is_empty());
+        // An index above the latest set counts as that set's index.
         assert_eq!(sessions.record_applied(node, session, 99), Some(13));
         assert!(sessions.lagging(Duration::ZERO).is_empty());
     }

@@ -3,13 +3,14 @@
 use shoal_identity::Role;
 use shoal_proto::wire;
 
-use super::operators::{Control, local, named, new_id, removal};
-use super::roles::deployment;
+use super::operators::{Control, local_admin, named_operator, new_request_id, remove_request};
+use super::roles::deploy_request;
 use crate::raft::tests::bed::eventually;
 use crate::tests::fixture::TestManager;
 
-/// Returns the matching records as `RESULT | ACTION | OBJECT`.
-async fn audit(admin: &mut Control, filter: &str) -> Vec<String> {
+/// Returns the matching records as `RESULT | ACTION | OBJECT`. Also checks that they do not contain the
+/// password that `deploy_request` puts into a stack.
+async fn audit_lines(admin: &mut Control, filter: &str) -> Vec<String> {
     let request = wire::ListAuditRecordsRequest {
         filters: vec![filter.to_owned()],
         ..Default::default()
@@ -29,8 +30,8 @@ async fn audit(admin: &mut Control, filter: &str) -> Vec<String> {
 #[tokio::test]
 async fn changes_disclosures_and_rejections_are_recorded_once() {
     let fixture = TestManager::init().await;
-    let mut ann = named(&fixture, "ann", "admin", &[]).await;
-    let deploy = deployment("shop");
+    let mut ann = named_operator(&fixture, "ann", "admin", &[]).await;
+    let deploy = deploy_request("shop");
     for _attempt in 0..2 {
         ann.deploy_stack(deploy.clone()).await.unwrap();
     }
@@ -62,15 +63,15 @@ async fn changes_disclosures_and_rejections_are_recorded_once() {
     let mut spec = status.into_inner().spec.unwrap();
     spec.set_privileged(wire::Privileged::Refuse);
     ann.update_cluster(wire::UpdateClusterRequest {
-        request_id: new_id(),
+        request_id: new_request_id(),
         spec: Some(spec),
         version: 0,
     })
     .await
     .unwrap();
     ann.backup_cluster(wire::BackupClusterRequest {}).await.unwrap();
-    ann.remove_service(removal(&id)).await.unwrap();
-    ann.remove_secret(removal("absent")).await.unwrap_err();
+    ann.remove_service(remove_request(&id)).await.unwrap();
+    ann.remove_secret(remove_request("absent")).await.unwrap_err();
     let expected = [
         "Ok | stack deploy shop | stack shop, service shop_web",
         "Ok | service logs | service shop_web",
@@ -81,13 +82,15 @@ async fn changes_disclosures_and_rejections_are_recorded_once() {
         "Ok | service rm shop_web | service shop_web",
         "Failed | secret rm absent | secret absent",
     ];
-    assert_eq!(audit(&mut ann, "operator=ann").await, expected);
-    let added = audit(&mut ann, "source=socket:first").await;
+    assert_eq!(audit_lines(&mut ann, "operator=ann").await, expected);
+    // `first` is the manager's hostname.
+    let added = audit_lines(&mut ann, "source=socket:first").await;
     assert_eq!(added, ["Ok | operator add --role admin ann | operator ann"]);
-    let wrong = shoal_identity::JoinToken::new(fixture.authority().root().digest(), Role::Worker, [0; 20]);
-    fixture.join(&wrong, Role::Worker).await.unwrap_err();
+    let wrong_token =
+        shoal_identity::JoinToken::new(fixture.authority().root().digest(), Role::Worker, [0; 20]);
+    fixture.join(&wrong_token, Role::Worker).await.unwrap_err();
     assert_eq!(
-        audit(&mut ann, "result=denied").await,
+        audit_lines(&mut ann, "result=denied").await,
         ["Denied | join worker | "]
     );
     fixture.manager.stop().await;
@@ -96,9 +99,9 @@ async fn changes_disclosures_and_rejections_are_recorded_once() {
 #[tokio::test]
 async fn a_repeated_request_that_discloses_a_token_is_recorded() {
     let fixture = TestManager::init().await;
-    let mut ann = named(&fixture, "ann", "admin", &[]).await;
+    let mut ann = named_operator(&fixture, "ann", "admin", &[]).await;
     let rotation = wire::GetJoinTokenRequest {
-        request_id: new_id(),
+        request_id: new_request_id(),
         role: "worker".to_owned(),
         rotate: true,
         ..Default::default()
@@ -110,7 +113,7 @@ async fn a_repeated_request_that_discloses_a_token_is_recorded() {
         "Ok | cluster join-token --rotate worker | cluster",
         "Ok | cluster join-token worker | cluster",
     ];
-    assert_eq!(audit(&mut ann, "operator=ann").await, expected);
+    assert_eq!(audit_lines(&mut ann, "operator=ann").await, expected);
     fixture.manager.stop().await;
 }
 
@@ -118,8 +121,8 @@ async fn a_repeated_request_that_discloses_a_token_is_recorded() {
 async fn a_follower_reports_its_denials_and_its_local_user() {
     let leader = TestManager::init().await;
     let follower = leader.add_manager("second").await;
-    let mut vic = named(&follower, "vic", "viewer", &[]).await;
-    vic.remove_stack(removal("shop")).await.unwrap_err();
+    let mut vic = named_operator(&follower, "vic", "viewer", &[]).await;
+    vic.remove_stack(remove_request("shop")).await.unwrap_err();
     let machine = follower.manager.machine.clone();
     let records = || machine.state().audit_records().cloned().collect::<Vec<_>>();
     eventually("the denial is replicated", || {
@@ -127,7 +130,7 @@ async fn a_follower_reports_its_denials_and_its_local_user() {
     })
     .await;
     assert_eq!(
-        audit(&mut local(&leader).await, "operator=vic").await,
+        audit_lines(&mut local_admin(&leader).await, "operator=vic").await,
         ["Denied | stack rm shop | stack shop"]
     );
     let added = records()
@@ -152,9 +155,9 @@ async fn a_follower_reports_its_denials_and_its_local_user() {
 async fn a_flood_of_denials_is_counted_in_few_records() {
     const CALLS: u64 = 500;
     let fixture = TestManager::init().await;
-    let mut vic = named(&fixture, "vic", "viewer", &[]).await;
+    let mut vic = named_operator(&fixture, "vic", "viewer", &[]).await;
     for number in 0..CALLS {
-        vic.remove_stack(removal(&format!("stack{number}")))
+        vic.remove_stack(remove_request(&format!("stack{number}")))
             .await
             .unwrap_err();
     }
@@ -162,7 +165,7 @@ async fn a_flood_of_denials_is_counted_in_few_records() {
         filters: vec!["operator=vic".to_owned()],
         ..Default::default()
     };
-    let records = local(&fixture)
+    let records = local_admin(&fixture)
         .await
         .list_audit_records(request)
         .await

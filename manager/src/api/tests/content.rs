@@ -15,6 +15,7 @@ use tonic::transport::Channel;
 use super::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
 use crate::tests::fixture::TestManager;
 
+/// Uploads a blob, and returns its digest.
 async fn upload(control: &mut ControlClient<Channel>, bytes: &[u8]) -> String {
     let chunks: Vec<_> = bytes
         .chunks(100_000)
@@ -30,7 +31,7 @@ async fn upload(control: &mut ControlClient<Channel>, bytes: &[u8]) -> String {
         .digest
 }
 
-fn content(name: &str, digest: &str) -> wire::ContentSpec {
+fn content_spec(name: &str, digest: &str) -> wire::ContentSpec {
     wire::ContentSpec {
         name: name.to_owned(),
         labels: BTreeMap::new(),
@@ -46,7 +47,7 @@ fn web_with_secret(name: &str) -> wire::ServiceSpec {
         mode: 0o400,
         ..wire::FileTarget::default()
     };
-    let used = wire::SecretUse {
+    let secret_use = wire::SecretUse {
         name: name.to_owned(),
         secret: None,
         version: None,
@@ -58,7 +59,7 @@ fn web_with_secret(name: &str) -> wire::ServiceSpec {
         .container
         .as_mut()
         .unwrap()
-        .secrets = vec![used];
+        .secrets = vec![secret_use];
     spec
 }
 
@@ -79,14 +80,14 @@ async fn only_a_node_that_uses_a_secret_can_fetch_it() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let mut agents = [
-        FakeAgent::join(&fixture, "one").await,
-        FakeAgent::join(&fixture, "two").await,
+        FakeAgent::join(&fixture, "host1").await,
+        FakeAgent::join(&fixture, "host2").await,
     ];
     let bytes = vec![7; 450_000];
     let digest = upload(&mut control, &bytes).await;
     let secret = wire::CreateContentRequest {
         request_id: request_id(1),
-        content: Some(content("key", &digest)),
+        content: Some(content_spec("key", &digest)),
     };
     control.create_secret(secret).await.unwrap();
     let written = control
@@ -100,7 +101,7 @@ async fn only_a_node_that_uses_a_secret_can_fetch_it() {
         stale: false,
     };
     let detail = control.get_service(get).await.unwrap().into_inner();
-    let used = &detail
+    let secret_use = &detail
         .revision
         .unwrap()
         .template
@@ -108,14 +109,15 @@ async fn only_a_node_that_uses_a_secret_can_fetch_it() {
         .container
         .unwrap()
         .secrets[0];
-    let version = used.version.clone().unwrap();
-    let [one, two] = &mut agents;
-    let (user, other) = tokio::select! {
-        _ = one.next_assignments() => (0, 1),
-        _ = two.next_assignments() => (1, 0),
+    let version = secret_use.version.clone().unwrap();
+    // Either node may get the task.
+    let [host1, host2] = &mut agents;
+    let (with_task, without_task) = tokio::select! {
+        _ = host1.next_assignments() => (0, 1),
+        _ = host2.next_assignments() => (1, 0),
     };
-    assert_eq!(fetch(&mut agents[user], &version).await.unwrap(), bytes);
-    let error = fetch(&mut agents[other], &version).await.unwrap_err();
+    assert_eq!(fetch(&mut agents[with_task], &version).await.unwrap(), bytes);
+    let error = fetch(&mut agents[without_task], &version).await.unwrap_err();
     assert_eq!(error.code(), Code::PermissionDenied, "{error}");
 
     let remove = wire::RemoveRequest {
@@ -139,7 +141,7 @@ async fn rejects_oversized_content() {
     let digest = upload(&mut control, &vec![1; 600_000]).await;
     let secret = wire::CreateContentRequest {
         request_id: request_id(1),
-        content: Some(content("big", &digest)),
+        content: Some(content_spec("big", &digest)),
     };
     let error = control.create_secret(secret).await.unwrap_err();
     assert_eq!(error.code(), Code::ResourceExhausted);
@@ -147,6 +149,7 @@ async fn rejects_oversized_content() {
         error.message().contains("600000 bytes; the limit is 512000"),
         "{error}"
     );
+    // The upload itself has a limit too, which 1.1 MB exceeds.
     let chunks: Vec<_> = (0..11)
         .map(|_| wire::BlobChunk {
             bytes: vec![0; 100_000],
@@ -174,7 +177,7 @@ async fn deploys_lists_and_removes_a_stack() {
             name: "shop_net".to_owned(),
             ..wire::NetworkSpec::default()
         }],
-        secrets: vec![content("shop_key", &digest)],
+        secrets: vec![content_spec("shop_key", &digest)],
         configs: Vec::new(),
         on_failure: None,
     };
@@ -190,12 +193,12 @@ async fn deploys_lists_and_removes_a_stack() {
         repeated.changes.len() == 3 && repeated.changes.iter().all(|change| change.what == "created"),
         "a retry returns the same response: {repeated:?}"
     );
-    let again = control.deploy_stack(deploy(2, &spec)).await.unwrap().into_inner();
-    assert_eq!(again.revision, 1);
+    let redeployed = control.deploy_stack(deploy(2, &spec)).await.unwrap().into_inner();
+    assert_eq!(redeployed.revision, 1);
     assert!(
-        again.changes.iter().all(|change| change.what == "unchanged"),
+        redeployed.changes.iter().all(|change| change.what == "unchanged"),
         "{:?}",
-        again.changes
+        redeployed.changes
     );
     let listed = control
         .list_stacks(wire::ListRequest::default())
@@ -284,13 +287,17 @@ async fn plans_updates_rolls_back_and_restarts_a_stack() {
         "{missing}"
     );
 
-    let back = wire::RollbackStackRequest {
+    let rollback = wire::RollbackStackRequest {
         request_id: request_id(4),
         r#ref: "shop".to_owned(),
         ..wire::RollbackStackRequest::default()
     };
-    let done = control.rollback_stack(back).await.unwrap().into_inner();
-    assert_eq!((done.revision, done.changes[0].what.as_str()), (3, "rolled back"));
+    let response = control.rollback_stack(rollback).await.unwrap().into_inner();
+    assert_eq!(
+        (response.revision, response.changes[0].what.as_str()),
+        (3, "rolled back")
+    );
+    // Revision 0 selects the newest.
     let newest = control
         .get_stack_revision(revision_request(0))
         .await
@@ -304,23 +311,26 @@ async fn plans_updates_rolls_back_and_restarts_a_stack() {
         r#ref: "shop".to_owned(),
         services: vec!["web".to_owned()],
     };
-    let done = control.restart_stack(restart).await.unwrap().into_inner();
-    assert_eq!((done.revision, done.changes[0].what.as_str()), (3, "restarted"));
+    let response = control.restart_stack(restart).await.unwrap().into_inner();
+    assert_eq!(
+        (response.revision, response.changes[0].what.as_str()),
+        (3, "restarted")
+    );
     fixture.manager.stop().await;
 }
 
 async fn keep_two_versions(control: &mut ControlClient<Channel>) {
-    let rules = control
+    let status = control
         .get_cluster_status(wire::GetClusterStatusRequest::default())
         .await
         .unwrap()
         .into_inner();
-    let mut spec = rules.spec.unwrap();
+    let mut spec = status.spec.unwrap();
     spec.content_history_limit = 2;
     let change = wire::UpdateClusterRequest {
         request_id: request_id(1),
         spec: Some(spec),
-        version: rules.version,
+        version: status.version,
     };
     control.update_cluster(change).await.unwrap();
 }
@@ -345,7 +355,7 @@ async fn lists_secret_versions_and_their_users() {
             spec: Some(wire::StackSpec {
                 name: "shop".to_owned(),
                 services: vec![service],
-                secrets: vec![content("shop_key", &digest)],
+                secrets: vec![content_spec("shop_key", &digest)],
                 ..wire::StackSpec::default()
             }),
             if_revision: Some(u64::from(number) - 1),
@@ -358,7 +368,11 @@ async fn lists_secret_versions_and_their_users() {
         .await
         .unwrap()
         .into_inner();
-    let versions: Vec<u64> = listed.secrets[0].versions.iter().map(|one| one.number).collect();
+    let versions: Vec<u64> = listed.secrets[0]
+        .versions
+        .iter()
+        .map(|version| version.number)
+        .collect();
     assert_eq!(
         versions,
         [1, 2, 5],
@@ -372,6 +386,7 @@ async fn lists_secret_versions_and_their_users() {
         "the desired revision uses the version; older tasks may still exist"
     );
 
+    // A deploy that expects an older revision is rejected.
     let stale = wire::DeployStackRequest {
         request_id: request_id(30),
         spec: Some(wire::StackSpec {
@@ -393,7 +408,7 @@ async fn lists_secret_versions_and_their_users() {
 /// Opens the bulk connection on request and responds to image pulls. Pulls fail for image names that start
 /// with `broken`.
 async fn serve_pulls(mut agent: FakeAgent) {
-    let open = agent
+    let bulk_id = agent
         .next_matching(|message| match message {
             Message::OpenBulk(open) => Some(open.bulk_id),
             _ => None,
@@ -403,11 +418,12 @@ async fn serve_pulls(mut agent: FakeAgent) {
     let wrap = |message| wire::BulkUp {
         message: Some(message),
     };
-    up.send(wrap(Up::Attach(open))).await.unwrap();
+    up.send(wrap(Up::Attach(bulk_id))).await.unwrap();
     let response = agent.client.bulk(ReceiverStream::new(outbound)).await;
     let mut down = response.unwrap().into_inner();
     while let Some(received) = down.message().await.unwrap() {
-        let (request, Some(Down::Pull(pull))) = (received.request, received.message) else {
+        let request = received.request;
+        let Some(Down::Pull(pull)) = received.message else {
             continue;
         };
         let error = if pull.image.starts_with("broken") {
@@ -425,7 +441,7 @@ async fn serve_pulls(mut agent: FakeAgent) {
 async fn pulls_stack_images_without_deploying() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let agent = FakeAgent::join(&fixture, "one").await;
+    let agent = FakeAgent::join(&fixture, "host1").await;
     tokio::spawn(serve_pulls(agent));
     let service = |name: &str, image: &str| {
         let mut service = web_spec();
@@ -446,9 +462,9 @@ async fn pulls_stack_images_without_deploying() {
     };
     let mut pulled = control.pull_stack(pull).await.unwrap().into_inner();
     let mut results = Vec::new();
-    while let Some(one) = pulled.message().await.unwrap() {
-        assert_eq!((one.node_name.as_str(), one.total), ("one", 2));
-        results.push((one.image, one.error));
+    while let Some(result) = pulled.message().await.unwrap() {
+        assert_eq!((result.node_name.as_str(), result.total), ("host1", 2));
+        results.push((result.image, result.error));
     }
     let to_owned = |(image, error): (&str, &str)| (image.to_owned(), error.to_owned());
     assert_eq!(

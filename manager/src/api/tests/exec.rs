@@ -30,7 +30,7 @@ enum ExecBehaviour {
 /// Opens one pipe on request and serves one command. Returns the agent and the received command once the pipe
 /// closes.
 async fn serve_command(mut agent: FakeAgent, behaviour: ExecBehaviour) -> (FakeAgent, wire::RunInTask) {
-    let open = agent
+    let bulk_id = agent
         .next_matching(|message| match message {
             Message::OpenBulk(open) => Some(open.bulk_id),
             _ => None,
@@ -44,7 +44,7 @@ async fn serve_command(mut agent: FakeAgent, behaviour: ExecBehaviour) -> (FakeA
         .await
         .ok()
     };
-    send(Up::Attach(open)).await;
+    send(Up::Attach(bulk_id)).await;
     let bulk = agent.client.bulk(ReceiverStream::new(outbound)).await;
     let mut down = bulk.unwrap().into_inner();
     let mut received = None;
@@ -85,7 +85,7 @@ async fn start_task(
     fixture: &TestManager,
     behaviour: ExecBehaviour,
 ) -> (String, JoinHandle<(FakeAgent, wire::RunInTask)>) {
-    let mut agent = FakeAgent::join(fixture, "one").await;
+    let mut agent = FakeAgent::join(fixture, "host1").await;
     operator(fixture)
         .await
         .create_service(create_request(1, web_spec()))
@@ -96,7 +96,8 @@ async fn start_task(
     (task, tokio::spawn(serve_command(agent, behaviour)))
 }
 
-async fn run(
+/// Starts `cat` in a task of `target`, and returns the call's two streams.
+async fn exec_cat(
     control: &mut ControlClient<Channel>,
     target: &str,
 ) -> Result<(mpsc::Sender<wire::ExecUp>, Streaming<wire::ExecDown>), Status> {
@@ -117,7 +118,7 @@ async fn run(
     Ok((requests, responses.into_inner()))
 }
 
-async fn next(responses: &mut Streaming<wire::ExecDown>) -> Result<Option<ExecResponse>, Status> {
+async fn next_response(responses: &mut Streaming<wire::ExecDown>) -> Result<Option<ExecResponse>, Status> {
     let next = tokio::time::timeout(TEST_TIMEOUT, responses.message()).await;
     Ok(next.expect("a response")?.map(|down| down.message.unwrap()))
 }
@@ -130,13 +131,13 @@ async fn echoes_a_megabyte_through_a_follower() {
     let credentials = first.join(&first.token(Role::Operator), Role::Operator).await;
     let mut control = ControlClient::new(channel(&second, &credentials.unwrap()).await);
 
-    let (requests, mut responses) = run(&mut control, "web").await.unwrap();
-    let Some(ExecResponse::Started(started)) = next(&mut responses).await.unwrap() else {
+    let (requests, mut responses) = exec_cat(&mut control, "web").await.unwrap();
+    let Some(ExecResponse::Started(started)) = next_response(&mut responses).await.unwrap() else {
         panic!("not started");
     };
     assert_eq!(
         (started.task_id.as_str(), started.node_name.as_str()),
-        (task.as_str(), "one")
+        (task.as_str(), "host1")
     );
     let sent: Vec<u8> = (0..1_000_000_u32).map(|n| (n % 251) as u8).collect();
     let payload = sent.clone();
@@ -148,14 +149,14 @@ async fn echoes_a_megabyte_through_a_follower() {
     });
     let mut echoed = Vec::new();
     let end = loop {
-        match next(&mut responses).await.unwrap().expect("more") {
+        match next_response(&mut responses).await.unwrap().expect("more") {
             ExecResponse::Output(bytes) => echoed.extend(bytes),
             other => break other,
         }
     };
     assert_eq!(end, ExecResponse::ExitCode(3));
     assert!(echoed == sent, "{} bytes came back", echoed.len());
-    assert_eq!(next(&mut responses).await.unwrap(), None);
+    assert_eq!(next_response(&mut responses).await.unwrap(), None);
     let (_, received) = tokio::time::timeout(TEST_TIMEOUT, agent).await.unwrap().unwrap();
     assert_eq!(
         (received.task_id, received.command.unwrap().words),
@@ -170,26 +171,28 @@ async fn pipe_closes_when_either_side_disconnects() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let (task, agent) = start_task(&fixture, ExecBehaviour::Echo).await;
-    let (requests, mut responses) = run(&mut control, "web.1").await.unwrap();
+    let (requests, mut responses) = exec_cat(&mut control, "web.1").await.unwrap();
     assert!(matches!(
-        next(&mut responses).await,
+        next_response(&mut responses).await,
         Ok(Some(ExecResponse::Started(_)))
     ));
+    // The client disconnects, and the agent sees its pipe close.
     drop((requests, responses));
     let (agent, _) = tokio::time::timeout(TEST_TIMEOUT, agent).await.unwrap().unwrap();
 
-    let dying = tokio::spawn(serve_command(agent, ExecBehaviour::Disconnect));
-    let (requests, mut responses) = run(&mut control, &task).await.unwrap();
+    // The agent disconnects, and the client gets an error.
+    let disconnecting_agent = tokio::spawn(serve_command(agent, ExecBehaviour::Disconnect));
+    let (requests, mut responses) = exec_cat(&mut control, &task).await.unwrap();
     assert!(matches!(
-        next(&mut responses).await,
+        next_response(&mut responses).await,
         Ok(Some(ExecResponse::Started(_)))
     ));
-    let message = Some(ExecRequest::Input(b"last words".to_vec()));
+    let message = Some(ExecRequest::Input(b"input".to_vec()));
     requests.send(wire::ExecUp { message }).await.unwrap();
-    let error = next(&mut responses).await.unwrap_err();
+    let error = next_response(&mut responses).await.unwrap_err();
     assert_eq!(error.code(), Code::Aborted, "{error}");
     assert!(error.message().contains("lost the connection to node"), "{error}");
-    dying.await.unwrap();
+    disconnecting_agent.await.unwrap();
     fixture.manager.stop().await;
 }
 
@@ -197,16 +200,16 @@ async fn pipe_closes_when_either_side_disconnects() {
 async fn errors_for_invalid_targets_include_a_hint() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let error = run(&mut control, "nothing").await.unwrap_err();
+    let error = exec_cat(&mut control, "nothing").await.unwrap_err();
     assert_eq!(error.code(), Code::NotFound);
     assert!(error.message().contains("shoal service ls"), "{error}");
     control
         .create_service(create_request(1, web_spec()))
         .await
         .unwrap();
-    let error = run(&mut control, "wbe").await.unwrap_err();
+    let error = exec_cat(&mut control, "wbe").await.unwrap_err();
     assert!(error.message().ends_with("did you mean web?"), "{error}");
-    let error = run(&mut control, "web").await.unwrap_err();
+    let error = exec_cat(&mut control, "web").await.unwrap_err();
     assert_eq!(
         error.message(),
         "service web has no running task: run `shoal why web` for details"
@@ -220,15 +223,17 @@ async fn error_names_the_disconnected_node() {
     let mut control = operator(&fixture).await;
     let (task, agent) = start_task(&fixture, ExecBehaviour::Echo).await;
     agent.abort();
-    let gone = async {
+    let node_disconnected = async {
         loop {
-            let error = run(&mut control, &task).await.unwrap_err();
-            if error.message().starts_with("node one, which has task") {
+            let error = exec_cat(&mut control, &task).await.unwrap_err();
+            if error.message().starts_with("node host1, which has task") {
                 return error;
             }
         }
     };
-    let error = tokio::time::timeout(TEST_TIMEOUT, gone).await.unwrap();
+    let error = tokio::time::timeout(TEST_TIMEOUT, node_disconnected)
+        .await
+        .unwrap();
     assert_eq!(error.code(), Code::Unavailable);
     fixture.manager.stop().await;
 }

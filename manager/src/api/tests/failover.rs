@@ -7,6 +7,7 @@ use shoal_proto::wire::control_client::ControlClient;
 use super::{FakeAgent, TEST_TIMEOUT, channel, create_request, web_spec};
 use crate::tests::fixture::TestManager;
 
+/// Waits for a leader, and returns its position in `fixtures`.
 async fn wait_for_leader(fixtures: &[TestManager]) -> usize {
     let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     loop {
@@ -53,7 +54,10 @@ async fn failover_keeps_tasks_running_and_any_manager_serves_requests() {
         .unwrap();
     let mut control = ControlClient::new(channel(&third, &operator).await);
 
-    let mut agent = FakeAgent::session(&first, &worker, "one", "boot").await.unwrap();
+    // Start a task, with the client connected to a follower.
+    let mut agent = FakeAgent::session(&first, &worker, "host1", "boot")
+        .await
+        .unwrap();
     control
         .create_service(create_request(1, spec_named("web")))
         .await
@@ -70,10 +74,11 @@ async fn failover_keeps_tasks_running_and_any_manager_serves_requests() {
         );
     }
 
+    // The leader stops. The agent reconnects to the new one and keeps its task.
     first.manager.stop().await;
     let fixtures = [second, third];
     let leader = wait_for_leader(&fixtures).await;
-    let reconnected = FakeAgent::session(&fixtures[leader], &worker, "one", "boot").await;
+    let reconnected = FakeAgent::session(&fixtures[leader], &worker, "host1", "boot").await;
     let mut agent = reconnected.unwrap();
     assert_eq!(agent.welcome.epoch, 2);
     agent.report(&task, wire::TaskState::Running).await;
@@ -83,19 +88,19 @@ async fn failover_keeps_tasks_running_and_any_manager_serves_requests() {
     );
 
     // The client switches to the remaining follower. A retry with the same request id is executed only once.
-    let mut other = ControlClient::new(channel(&fixtures[1 - leader], &operator).await);
-    let one = other
+    let mut via_follower = ControlClient::new(channel(&fixtures[1 - leader], &operator).await);
+    let created = via_follower
         .create_service(create_request(2, spec_named("api")))
         .await
         .unwrap()
         .into_inner();
-    let same = other
+    let retried = via_follower
         .create_service(create_request(2, spec_named("api")))
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(one.id, same.id);
-    let tasks = list_tasks(&mut other).await;
+    assert_eq!(created.id, retried.id);
+    let tasks = list_tasks(&mut via_follower).await;
     let web_tasks: Vec<_> = tasks.iter().filter(|row| row.service_name == "web").collect();
     assert_eq!(web_tasks.len(), 1, "nothing was restarted");
     assert_eq!(web_tasks[0].task.clone().unwrap().id, task);
@@ -114,11 +119,9 @@ async fn only_stale_reads_succeed_without_quorum() {
         .unwrap();
     let mut control = ControlClient::new(channel(&second, &operator).await);
     // The follower forwards the streamed chunks to the leader.
-    let chunks = (0..3)
-        .map(|_| wire::BlobChunk {
-            bytes: vec![1; 300_000],
-        })
-        .take(3);
+    let chunks = (0..3).map(|_| wire::BlobChunk {
+        bytes: vec![1; 300_000],
+    });
     control.upload_blob(futures::stream::iter(chunks)).await.unwrap();
     control
         .create_service(create_request(1, spec_named("web")))

@@ -3,7 +3,8 @@
 use shoal_proto::wire;
 use tonic::Code;
 
-use super::volume::{disk, run_fake_agent, web_with};
+use super::bulk_agent::{disk, run_fake_agent};
+use super::volume::web_with_mount;
 use super::{FakeAgent, TEST_TIMEOUT, operator, request_id};
 use crate::tests::fixture::TestManager;
 
@@ -11,7 +12,7 @@ use crate::tests::fixture::TestManager;
 async fn deploy_warns_about_missing_bind_mount_paths() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let hosts = [("one", disk(&["/srv/a"])), ("two", disk(&[]))];
+    let hosts = [("host1", disk(&["/srv/a"])), ("host2", disk(&[]))];
     let mut agent_tasks = Vec::new();
     for (name, disk) in hosts {
         agent_tasks.push(tokio::spawn(run_fake_agent(
@@ -27,7 +28,7 @@ async fn deploy_warns_about_missing_bind_mount_paths() {
             create,
             ..wire::BindMount::default()
         };
-        let mut service = web_with(wire::mount::Kind::Bind(bind));
+        let mut service = web_with_mount(wire::mount::Kind::Bind(bind));
         "shop_web".clone_into(&mut service.name);
         let spec = wire::StackSpec {
             name: "shop".to_owned(),
@@ -42,12 +43,15 @@ async fn deploy_warns_about_missing_bind_mount_paths() {
         };
         control.deploy_stack(deploy).await.unwrap().into_inner().warnings
     };
-    let some = warnings("/srv/a", false).await;
-    assert!(some[0].contains("/srv/a does not exist on two, so"), "{some:?}");
-    let none = warnings("/srv/b", false).await;
+    let missing_on_one = warnings("/srv/a", false).await;
     assert!(
-        none[0].contains("/srv/b does not exist on any eligible node"),
-        "{none:?}"
+        missing_on_one[0].contains("/srv/a does not exist on host2, so"),
+        "{missing_on_one:?}"
+    );
+    let missing_on_all = warnings("/srv/b", false).await;
+    assert!(
+        missing_on_all[0].contains("/srv/b does not exist on any eligible node"),
+        "{missing_on_all:?}"
     );
     assert_eq!(
         warnings("/srv/b", true).await,
@@ -63,8 +67,8 @@ async fn sends_an_image_unless_the_node_already_has_it() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let node_disk = disk(&[]);
-    let agent_tasks = tokio::spawn(run_fake_agent(
-        FakeAgent::join(&fixture, "one").await,
+    let agent_task = tokio::spawn(run_fake_agent(
+        FakeAgent::join(&fixture, "host1").await,
         node_disk.clone(),
     ));
     let mut send = async |node: &str, chunks: &[&str]| {
@@ -82,22 +86,23 @@ async fn sends_an_image_unless_the_node_already_has_it() {
             .collect();
         // If the node already has the image, keep the client stream open, so that only the node's response
         // can end the call.
-        let endless = node == "one" && node_disk.lock().unwrap().contains_key("web:1");
+        let keep_open = node == "host1" && node_disk.lock().unwrap().contains_key("web:1");
         let messages = futures::stream::iter(messages);
-        if endless {
+        if keep_open {
             let messages = futures::StreamExt::chain(messages, futures::stream::pending());
             return control.send_image(messages).await.map(drop);
         }
         control.send_image(messages).await.map(drop)
     };
-    assert_eq!(send("none", &[]).await.unwrap_err().code(), Code::NotFound);
-    send("one", &["lay", "ers"]).await.unwrap();
+    assert_eq!(send("unknown", &[]).await.unwrap_err().code(), Code::NotFound);
+    // The fake agent stores the image's data in `mountpoint`.
+    send("host1", &["lay", "ers"]).await.unwrap();
     assert_eq!(node_disk.lock().unwrap()["web:1"].mountpoint, "layers");
-    tokio::time::timeout(TEST_TIMEOUT, send("one", &["again"]))
+    tokio::time::timeout(TEST_TIMEOUT, send("host1", &["ignored"]))
         .await
         .unwrap()
         .unwrap();
     assert_eq!(node_disk.lock().unwrap()["web:1"].mountpoint, "layers");
-    agent_tasks.abort();
+    agent_task.abort();
     fixture.manager.stop().await;
 }

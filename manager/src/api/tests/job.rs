@@ -8,7 +8,7 @@ use tonic::transport::Channel;
 use super::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
 use crate::tests::fixture::TestManager;
 
-fn batch() -> wire::ServiceSpec {
+fn batch_job_spec() -> wire::ServiceSpec {
     let mut spec = web_spec();
     "batch".clone_into(&mut spec.name);
     let mode = wire::Mode {
@@ -21,7 +21,7 @@ fn batch() -> wire::ServiceSpec {
     spec
 }
 
-async fn row(control: &mut ControlClient<Channel>) -> wire::ServiceRow {
+async fn service_row(control: &mut ControlClient<Channel>) -> wire::ServiceRow {
     let listed = control.list_services(wire::ListRequest::default()).await.unwrap();
     listed.into_inner().services.remove(0)
 }
@@ -47,11 +47,14 @@ async fn start_new_tasks(agent: &mut FakeAgent, known: &mut Vec<String>, count: 
 async fn job_respects_max_concurrent_and_completes() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let mut agent = FakeAgent::join(&fixture, "one").await;
-    control.create_service(create_request(1, batch())).await.unwrap();
+    let mut agent = FakeAgent::join(&fixture, "host1").await;
+    control
+        .create_service(create_request(1, batch_job_spec()))
+        .await
+        .unwrap();
     let mut known = Vec::new();
     let first = start_new_tasks(&mut agent, &mut known, 2).await;
-    let current = row(&mut control).await;
+    let current = service_row(&mut control).await;
     assert_eq!((current.desired_tasks, current.completed_tasks), (2, 0));
     agent.report(&first[0], wire::TaskState::Complete).await;
     let last = start_new_tasks(&mut agent, &mut known, 1).await;
@@ -60,7 +63,7 @@ async fn job_respects_max_concurrent_and_completes() {
     }
     let complete = async {
         loop {
-            let current = row(&mut control).await;
+            let current = service_row(&mut control).await;
             if current.service.unwrap().job.unwrap().state == i32::from(wire::JobState::Complete) {
                 return (current.running_tasks, current.completed_tasks);
             }
@@ -72,14 +75,14 @@ async fn job_respects_max_concurrent_and_completes() {
         (0, 3)
     );
     assert_eq!(known.len(), 3, "nothing runs twice");
-    let more = wire::ScaleServicesRequest {
+    let scale_up = wire::ScaleServicesRequest {
         request_id: request_id(2),
         scales: vec![wire::Scale {
             r#ref: "batch".to_owned(),
             replicas: 4,
         }],
     };
-    control.scale_services(more).await.unwrap();
+    control.scale_services(scale_up).await.unwrap();
     assert_eq!(
         start_new_tasks(&mut agent, &mut known, 1).await.len(),
         1,

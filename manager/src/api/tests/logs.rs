@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use super::volume::send_heartbeats;
+use super::bulk_agent::send_heartbeats;
 use super::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
 use crate::tests::fixture::TestManager;
 
@@ -39,9 +39,9 @@ async fn run_agent(mut agent: FakeAgent, responder: LogResponder) {
                 tokio::spawn(serve_bulk(agent.client.clone(), open.bulk_id, responder));
             }
             Some(Message::Assignments(set)) => {
-                for one in set.tasks {
+                for assignment in set.tasks {
                     agent
-                        .report(&one.task.unwrap().id, wire::TaskState::Running)
+                        .report(&assignment.task.unwrap().id, wire::TaskState::Running)
                         .await;
                 }
             }
@@ -62,15 +62,16 @@ async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, respond
     let down = client.bulk(ReceiverStream::new(outgoing)).await;
     let mut down = down.unwrap().into_inner();
     let command = down.message().await.unwrap().unwrap();
-    let (request, Some(Down::Logs(read_logs))) = (command.request, command.message) else {
+    let request = command.request;
+    let Some(Down::Logs(log_request)) = command.message else {
         panic!("expected a log request");
     };
     send(Up::Open(wire::PipeOpen { request })).await;
-    let (lines, then) = responder(&read_logs);
+    let (lines, after_lines) = responder(&log_request);
     for (time_ns, line) in lines {
         let line = wire::LogLine {
             request,
-            task_id: read_logs.task_ids[0].clone(),
+            task_id: log_request.task_ids[0].clone(),
             time_ns,
             line: line.into_bytes(),
             ..wire::LogLine::default()
@@ -80,10 +81,10 @@ async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, respond
         }
     }
     let error = String::new();
-    if matches!(then, AfterLines::End) {
+    if matches!(after_lines, AfterLines::End) {
         send(Up::End(wire::BulkEnd { request, error })).await;
     }
-    if matches!(then, AfterLines::Disconnect) {
+    if matches!(after_lines, AfterLines::Disconnect) {
         drop(up);
     }
     // Wait for the manager to close the stream. Dropping this end first would discard lines that are still in
@@ -99,8 +100,8 @@ fn timed_lines(lines: &[(u64, &str)]) -> Vec<(u64, String)> {
 }
 
 /// Waits until at least `count` tasks are running.
-async fn running(control: &mut ControlClient<Channel>, count: usize) {
-    let all = async {
+async fn wait_for_running_tasks(control: &mut ControlClient<Channel>, count: usize) {
+    let all_running = async {
         loop {
             let listed = control.list_tasks(wire::ListTasksRequest::default()).await;
             let rows = listed.unwrap().into_inner().tasks.into_iter();
@@ -112,10 +113,10 @@ async fn running(control: &mut ControlClient<Channel>, count: usize) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, all).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, all_running).await.unwrap();
 }
 
-async fn read(
+async fn read_logs(
     control: &mut ControlClient<Channel>,
     services: &[&str],
     options: wire::LogOptions,
@@ -136,7 +137,7 @@ const FOLLOW: wire::LogOptions = wire::LogOptions {
 };
 
 /// Returns the next log line or missing-output notice.
-async fn next(lines: &mut Streaming<wire::LogLine>) -> Option<String> {
+async fn next_line(lines: &mut Streaming<wire::LogLine>) -> Option<String> {
     let next = tokio::time::timeout(TEST_TIMEOUT, lines.message()).await;
     let line = next.expect("a line").unwrap()?;
     Some(if line.missing.is_empty() {
@@ -146,9 +147,9 @@ async fn next(lines: &mut Streaming<wire::LogLine>) -> Option<String> {
     })
 }
 
-async fn all(mut lines: Streaming<wire::LogLine>) -> Vec<String> {
+async fn all_lines(mut lines: Streaming<wire::LogLine>) -> Vec<String> {
     let mut all = Vec::new();
-    while let Some(line) = next(&mut lines).await {
+    while let Some(line) = next_line(&mut lines).await {
         all.push(line);
     }
     all
@@ -159,10 +160,10 @@ async fn merges_the_logs_of_several_nodes_by_time() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let responders: [(&str, LogResponder); 2] = [
-        ("one", |_| {
+        ("host1", |_| {
             (timed_lines(&[(1, "a"), (4, "d"), (5, "e")]), AfterLines::End)
         }),
-        ("two", |_| {
+        ("host2", |_| {
             (timed_lines(&[(2, "b"), (3, "c"), (6, "f")]), AfterLines::End)
         }),
     ];
@@ -173,9 +174,9 @@ async fn merges_the_logs_of_several_nodes_by_time() {
     let mode = wire::mode::Kind::Global(wire::Nothing {});
     spec.settings.as_mut().unwrap().mode = Some(wire::Mode { kind: Some(mode) });
     control.create_service(create_request(1, spec)).await.unwrap();
-    running(&mut control, 2).await;
-    let lines = read(&mut control, &["web"], wire::LogOptions::default()).await;
-    assert_eq!(all(lines).await.concat(), "abcdef");
+    wait_for_running_tasks(&mut control, 2).await;
+    let lines = read_logs(&mut control, &["web"], wire::LogOptions::default()).await;
+    assert_eq!(all_lines(lines).await.concat(), "abcdef");
     fixture.manager.stop().await;
 }
 
@@ -183,11 +184,12 @@ async fn merges_the_logs_of_several_nodes_by_time() {
 async fn reads_several_services_with_one_request_per_node() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let responder: LogResponder = |read_logs| {
-        let lines = (0..6_000).map(|time| (time, read_logs.task_ids.len().to_string()));
+    let responder: LogResponder = |log_request| {
+        // Each line is the number of tasks in the request.
+        let lines = (0..6_000).map(|time| (time, log_request.task_ids.len().to_string()));
         (lines.collect(), AfterLines::End)
     };
-    tokio::spawn(run_agent(FakeAgent::join(&fixture, "one").await, responder));
+    tokio::spawn(run_agent(FakeAgent::join(&fixture, "host1").await, responder));
     for (number, name) in [(1, "web"), (2, "api")] {
         let spec = wire::ServiceSpec {
             name: name.to_owned(),
@@ -198,9 +200,9 @@ async fn reads_several_services_with_one_request_per_node() {
             .await
             .unwrap();
     }
-    running(&mut control, 2).await;
-    let lines = read(&mut control, &["web", "api"], wire::LogOptions::default()).await;
-    let lines = all(lines).await;
+    wait_for_running_tasks(&mut control, 2).await;
+    let lines = read_logs(&mut control, &["web", "api"], wire::LogOptions::default()).await;
+    let lines = all_lines(lines).await;
     assert_eq!(lines.len(), 6_000, "{:?}", lines.last());
     assert!(
         lines.iter().all(|line| line == "2"),
@@ -213,17 +215,17 @@ async fn reads_several_services_with_one_request_per_node() {
 async fn follow_picks_up_new_tasks() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let responder: LogResponder = |read_logs| {
-        let lines = read_logs.task_ids.iter().map(|task| (1, task.clone()));
+    let responder: LogResponder = |log_request| {
+        let lines = log_request.task_ids.iter().map(|task| (1, task.clone()));
         (lines.collect(), AfterLines::StayOpen)
     };
-    tokio::spawn(run_agent(FakeAgent::join(&fixture, "one").await, responder));
+    tokio::spawn(run_agent(FakeAgent::join(&fixture, "host1").await, responder));
     control
         .create_service(create_request(1, web_spec()))
         .await
         .unwrap();
-    let mut lines = read(&mut control, &["web"], FOLLOW).await;
-    let first = next(&mut lines).await.unwrap();
+    let mut lines = read_logs(&mut control, &["web"], FOLLOW).await;
+    let first = next_line(&mut lines).await.unwrap();
     let scale = wire::Scale {
         r#ref: "web".to_owned(),
         replicas: 2,
@@ -233,7 +235,7 @@ async fn follow_picks_up_new_tasks() {
         scales: vec![scale],
     };
     control.scale_services(scale).await.unwrap();
-    let second = next(&mut lines).await.unwrap();
+    let second = next_line(&mut lines).await.unwrap();
     let listed = control.list_tasks(wire::ListTasksRequest::default()).await;
     let tasks = listed.unwrap().into_inner().tasks;
     let mut known: Vec<String> = tasks.into_iter().map(|row| row.task.unwrap().id).collect();
@@ -248,22 +250,22 @@ async fn follow_picks_up_new_tasks() {
 async fn follow_waits_for_the_container() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let mut agent = FakeAgent::join(&fixture, "one").await;
+    let mut agent = FakeAgent::join(&fixture, "host1").await;
     control
         .create_service(create_request(1, web_spec()))
         .await
         .unwrap();
     let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
-    let mut service_lines = read(&mut control, &["web"], FOLLOW).await;
-    let mut task_lines = read(&mut control, &["web.1"], FOLLOW).await;
+    let mut service_lines = read_logs(&mut control, &["web"], FOLLOW).await;
+    let mut task_lines = read_logs(&mut control, &["web.1"], FOLLOW).await;
     agent.report(&task, wire::TaskState::Running).await;
     tokio::spawn(run_agent(agent, |_| {
         (timed_lines(&[(1, "hello")]), AfterLines::End)
     }));
-    assert_eq!(next(&mut service_lines).await.as_deref(), Some("hello"));
-    assert_eq!(next(&mut task_lines).await.as_deref(), Some("hello"));
+    assert_eq!(next_line(&mut service_lines).await.as_deref(), Some("hello"));
+    assert_eq!(next_line(&mut task_lines).await.as_deref(), Some("hello"));
     assert_eq!(
-        next(&mut task_lines).await,
+        next_line(&mut task_lines).await,
         None,
         "a task's log stream ends, unlike a service's"
     );
@@ -274,24 +276,24 @@ async fn follow_waits_for_the_container() {
 async fn follow_resumes_after_a_node_reconnects() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let responder: LogResponder = |read_logs| match read_logs.options.unwrap().since_ns {
+    let responder: LogResponder = |log_request| match log_request.options.unwrap().since_ns {
         0 => (timed_lines(&[(6, "a"), (7, "b")]), AfterLines::Disconnect),
         since => (vec![(since, format!("from {since}"))], AfterLines::StayOpen),
     };
-    tokio::spawn(run_agent(FakeAgent::join(&fixture, "one").await, responder));
+    tokio::spawn(run_agent(FakeAgent::join(&fixture, "host1").await, responder));
     control
         .create_service(create_request(1, web_spec()))
         .await
         .unwrap();
-    let mut lines = read(&mut control, &["web"], FOLLOW).await;
-    assert_eq!(next(&mut lines).await.as_deref(), Some("a"));
-    assert_eq!(next(&mut lines).await.as_deref(), Some("b"));
-    let lost = next(&mut lines).await.unwrap();
+    let mut lines = read_logs(&mut control, &["web"], FOLLOW).await;
+    assert_eq!(next_line(&mut lines).await.as_deref(), Some("a"));
+    assert_eq!(next_line(&mut lines).await.as_deref(), Some("b"));
+    let lost = next_line(&mut lines).await.unwrap();
     assert!(
-        lost.contains("on node one is incomplete") && lost.ends_with("it resumes when the node responds"),
+        lost.contains("on node host1 is incomplete") && lost.ends_with("it resumes when the node responds"),
         "{lost}"
     );
-    assert_eq!(next(&mut lines).await.as_deref(), Some("from 8"));
+    assert_eq!(next_line(&mut lines).await.as_deref(), Some("from 8"));
     fixture.manager.stop().await;
 }
 
@@ -299,20 +301,20 @@ async fn follow_resumes_after_a_node_reconnects() {
 async fn reports_an_unreachable_node() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let mut agent = FakeAgent::join(&fixture, "gone").await;
+    let mut agent = FakeAgent::join(&fixture, "host1").await;
     control
         .create_service(create_request(1, web_spec()))
         .await
         .unwrap();
     let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
     agent.report(&task, wire::TaskState::Running).await;
-    running(&mut control, 1).await;
+    wait_for_running_tasks(&mut control, 1).await;
     drop(agent);
-    let lines = read(&mut control, &["web"], wire::LogOptions::default()).await;
-    let output = all(lines).await;
+    let lines = read_logs(&mut control, &["web"], wire::LogOptions::default()).await;
+    let output = all_lines(lines).await;
     assert_eq!(output.len(), 1, "{output:?}");
     assert!(
-        output[0].contains("the output of task web.1 on node gone is missing: node gone "),
+        output[0].contains("the output of task web.1 on node host1 is missing: node host1 "),
         "{output:?}"
     );
     fixture.manager.stop().await;

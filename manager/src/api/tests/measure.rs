@@ -13,7 +13,7 @@ use crate::tests::fixture::TestManager;
 
 /// Responds to each measure request with the usage of `task` and of one unknown task.
 async fn serve_usage(mut agent: FakeAgent, task: String) {
-    let open = agent
+    let bulk_id = agent
         .next_matching(|message| match message {
             Message::OpenBulk(open) => Some(open.bulk_id),
             _ => None,
@@ -28,7 +28,7 @@ async fn serve_usage(mut agent: FakeAgent, task: String) {
             .await;
         sent.unwrap();
     };
-    send(Up::Attach(open)).await;
+    send(Up::Attach(bulk_id)).await;
     let bulk = agent.client.bulk(ReceiverStream::new(outgoing)).await;
     let mut down = bulk.unwrap().into_inner();
     while let Ok(Some(command)) = down.message().await {
@@ -38,7 +38,8 @@ async fn serve_usage(mut agent: FakeAgent, task: String) {
             cpu_ns: 7,
             ..wire::TaskUsage::default()
         };
-        let (request, error) = (command.request, String::new());
+        let request = command.request;
+        let error = String::new();
         let tasks = vec![usage(&task), usage("0000000000000000000000000")];
         send(Up::Usage(wire::NodeUsage { request, tasks })).await;
         send(Up::End(wire::BulkEnd { request, error })).await;
@@ -50,8 +51,8 @@ async fn measures_tasks_and_reports_unreachable_nodes() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let mut agents = [
-        FakeAgent::join(&fixture, "one").await,
-        FakeAgent::join(&fixture, "two").await,
+        FakeAgent::join(&fixture, "host1").await,
+        FakeAgent::join(&fixture, "host2").await,
     ];
     let mut spec = web_spec();
     let mode = wire::mode::Kind::Global(wire::Nothing {});
@@ -63,9 +64,9 @@ async fn measures_tasks_and_reports_unreachable_nodes() {
         agent.report(&task, wire::TaskState::Running).await;
         tasks.push(task);
     }
-    let [one, two] = agents;
-    let agent_task = tokio::spawn(serve_usage(one, tasks[0].clone()));
-    drop(two);
+    let [connected, disconnected] = agents;
+    let agent_task = tokio::spawn(serve_usage(connected, tasks[0].clone()));
+    drop(disconnected);
     let measure_request = |reference: &str| wire::MeasureTasksRequest {
         refs: vec![reference.to_owned()],
     };
@@ -80,16 +81,16 @@ async fn measures_tasks_and_reports_unreachable_nodes() {
             response.tasks[0].name.as_str(),
             response.tasks[0].node_name.as_str()
         ),
-        ("web.one", "one")
+        ("web.host1", "host1")
     );
     assert_eq!(response.tasks[0].usage.as_ref().unwrap().cpu_ns, 7);
     assert_eq!(response.missing.len(), 1);
     assert!(
-        response.missing[0].starts_with("no usage data for the tasks on node two: "),
+        response.missing[0].starts_with("no usage data for the tasks on node host2: "),
         "{response:?}"
     );
     // A reference can be a node name or a task's display name, in any letter case.
-    for reference in ["one", "web.one", "WEB.ONE"] {
+    for reference in ["host1", "web.host1", "WEB.HOST1"] {
         let response = control
             .measure_tasks(measure_request(reference))
             .await

@@ -20,21 +20,25 @@ impl TwoAgents {
     async fn start() -> Self {
         let fixture = TestManager::init().await;
         let mut agents = [
-            FakeAgent::join(&fixture, "one").await,
-            FakeAgent::join(&fixture, "two").await,
+            FakeAgent::join(&fixture, "host1").await,
+            FakeAgent::join(&fixture, "host2").await,
         ];
         let mut control = operator(&fixture).await;
         control
             .create_service(create_request(1, web_spec()))
             .await
             .unwrap();
-        let [one, two] = &mut agents;
-        let (set, first) = tokio::select! {
-            set = one.next_assignments() => (set, true),
-            set = two.next_assignments() => (set, false),
+        let [host1, host2] = &mut agents;
+        let (set, is_on_host1) = tokio::select! {
+            set = host1.next_assignments() => (set, true),
+            set = host2.next_assignments() => (set, false),
         };
-        let [one, two] = agents;
-        let (owner, other) = if first { (one, two) } else { (two, one) };
+        let [host1, host2] = agents;
+        let (owner, other) = if is_on_host1 {
+            (host1, host2)
+        } else {
+            (host2, host1)
+        };
         let task = set.tasks[0].task.clone().unwrap().id;
         Self {
             fixture,
@@ -44,7 +48,7 @@ impl TwoAgents {
         }
     }
 
-    async fn task(&self) -> wire::TaskRow {
+    async fn task_row(&self) -> wire::TaskRow {
         let mut control = operator(&self.fixture).await;
         let listed = control
             .list_tasks(wire::ListTasksRequest::default())
@@ -55,7 +59,7 @@ impl TwoAgents {
 
     /// Checks that the manager ignores the other node's status reports for the owner's task.
     async fn check_session(&mut self) {
-        let before = self.task().await;
+        let before = self.task_row().await;
         for state in [wire::TaskState::Failed, wire::TaskState::Preparing] {
             self.other.report(&self.task, state).await;
         }
@@ -75,14 +79,14 @@ impl TwoAgents {
         // Reports are written in order: an accepted report from the other node would show up before the
         // owner's.
         assert_eq!(
-            self.task().await,
+            self.task_row().await,
             before,
             "a node changed the status of another node's task"
         );
         self.owner.report(&self.task, wire::TaskState::Running).await;
         let running = async {
             loop {
-                let state = self.task().await.task.unwrap().status.unwrap().state;
+                let state = self.task_row().await.task.unwrap().status.unwrap().state;
                 assert_ne!(
                     state,
                     i32::from(wire::TaskState::Failed),

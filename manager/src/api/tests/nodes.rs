@@ -45,6 +45,7 @@ async fn follower_forwards_requests_with_the_original_caller() {
     let operator = credentials.identity().subject.id().to_string();
     assert_eq!(service.meta.cause.actor, Actor::Operator(operator));
 
+    // The leader serves a normal read, and the follower serves a stale one.
     let fresh = control.list_services(wire::ListRequest::default()).await.unwrap();
     assert!(fresh.metadata().get("shoal-age-ms").is_none());
     assert_eq!(fresh.into_inner().services.len(), 1);
@@ -123,23 +124,23 @@ async fn demotes_any_manager_but_the_last() {
     let first = TestManager::init().await;
     let second = first.add_manager("second").await;
     let mut control = operator(&first).await;
-    let (one, two) = (
+    let (first_id, second_id) = (
         first.manager.identity.node().unwrap(),
         second.manager.identity.node().unwrap(),
     );
-    let done = control
-        .update_node(update_role(1, &two.text(), "worker"))
+    let response = control
+        .update_node(update_role(1, &second_id.text(), "worker"))
         .await
         .unwrap()
         .into_inner();
-    assert!(done.warnings.is_empty(), "{:?}", done.warnings);
+    assert!(response.warnings.is_empty(), "{:?}", response.warnings);
     let state = first.manager.machine.state();
-    let plan = &state.node(two).unwrap().plan;
+    let plan = &state.node(second_id).unwrap().plan;
     assert!(plan.manager.is_none() && plan.keys.manager.is_none());
     assert_eq!(first.manager.raft.members().voters.len(), 1);
 
     let error = control
-        .update_node(update_role(2, &one.text(), "worker"))
+        .update_node(update_role(2, &first_id.text(), "worker"))
         .await
         .unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
@@ -157,7 +158,7 @@ async fn demotes_any_manager_but_the_last() {
 async fn promotion_fails_without_a_manager_daemon_on_the_node() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let agent = FakeAgent::join(&fixture, "one").await;
+    let agent = FakeAgent::join(&fixture, "host1").await;
     let error = control
         .update_node(update_role(1, &agent.node, "manager"))
         .await
@@ -166,7 +167,7 @@ async fn promotion_fails_without_a_manager_daemon_on_the_node() {
     assert!(
         error
             .message()
-            .contains("no standby shoal-manager is running on node one"),
+            .contains("no standby shoal-manager is running on node host1"),
         "{error}"
     );
     assert!(error.message().contains("systemctl enable --now"), "{error}");
@@ -181,7 +182,7 @@ async fn promotion_sends_a_one_use_token_to_the_agent() {
         .join(&fixture.token(Role::Worker), Role::Worker)
         .await
         .unwrap();
-    let mut agent = FakeAgent::with_manager(&fixture, &credentials, ("one", "boot"), StandbyManager::Waiting)
+    let mut agent = FakeAgent::with_manager(&fixture, &credentials, "host1", "boot", StandbyManager::Waiting)
         .await
         .unwrap();
     let node = agent.node.clone();
@@ -209,7 +210,7 @@ async fn promotion_sends_a_one_use_token_to_the_agent() {
 async fn removal_drains_the_node_and_notifies_its_agent() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let mut agent = FakeAgent::join(&fixture, "one").await;
+    let mut agent = FakeAgent::join(&fixture, "host1").await;
     control
         .create_service(create_request(1, web_spec()))
         .await
@@ -217,14 +218,15 @@ async fn removal_drains_the_node_and_notifies_its_agent() {
     let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
     agent.report(&task, wire::TaskState::Running).await;
 
-    let (mut second, node) = (control.clone(), agent.node.clone());
+    let mut remover = control.clone();
+    let node = agent.node.clone();
     let request = wire::RemoveNodeRequest {
         request_id: request_id(2),
         r#ref: node.clone(),
         force: false,
         detach: false,
     };
-    let removing = tokio::spawn(async move { second.remove_node(request).await });
+    let removing = tokio::spawn(async move { remover.remove_node(request).await });
     // With no other node to replace it on, the task would block the drain, so remove its service.
     let remove = wire::RemoveRequest {
         request_id: request_id(3),
@@ -240,7 +242,7 @@ async fn removal_drains_the_node_and_notifies_its_agent() {
         })
         .await;
     assert!(
-        message.contains("node one was removed from the cluster"),
+        message.contains("node host1 was removed from the cluster"),
         "{message}"
     );
     removing.await.unwrap().unwrap();
@@ -249,7 +251,7 @@ async fn removal_drains_the_node_and_notifies_its_agent() {
             .cluster()
             .removed_nodes
             .iter()
-            .any(|(gone, _)| gone.to_string() == node)
+            .any(|(removed, _)| removed.to_string() == node)
     );
     fixture.manager.stop().await;
 }
@@ -260,7 +262,10 @@ fn match_stop_assignment(message: Message) -> Option<()> {
         return None;
     };
     let stop_states = [wire::DesiredState::Shutdown, wire::DesiredState::Remove].map(i32::from);
-    let plans = set.tasks.into_iter().filter_map(|one| one.task?.plan);
+    let plans = set
+        .tasks
+        .into_iter()
+        .filter_map(|assignment| assignment.task?.plan);
     plans
         .into_iter()
         .any(|plan| stop_states.contains(&plan.desired))
@@ -271,7 +276,7 @@ fn match_stop_assignment(message: Message) -> Option<()> {
 async fn force_removes_a_dead_node_immediately() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let agent = FakeAgent::join(&fixture, "one").await;
+    let agent = FakeAgent::join(&fixture, "host1").await;
     let node = agent.node.clone();
     drop(agent);
     let request = wire::RemoveNodeRequest {
@@ -330,14 +335,14 @@ async fn node_is_down_after_missed_heartbeats_and_ready_after_the_next() {
         version: 0,
     };
     control.update_cluster(update).await.unwrap();
-    let mut agent = FakeAgent::join(&fixture, "one").await;
+    let mut agent = FakeAgent::join(&fixture, "host1").await;
     assert_eq!(agent.welcome.heartbeat_period_ms, 100);
     let (ready, down) = (
         i32::from(wire::NodeState::Ready),
         i32::from(wire::NodeState::Down),
     );
     let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
-    while node_state(&mut control, "one").await != down {
+    while node_state(&mut control, "host1").await != down {
         assert!(
             tokio::time::Instant::now() < deadline,
             "the node was not marked down after missed heartbeats"
@@ -348,7 +353,7 @@ async fn node_is_down_after_missed_heartbeats_and_ready_after_the_next() {
         epoch: 1,
         applied_index: 0,
     };
-    while node_state(&mut control, "one").await != ready {
+    while node_state(&mut control, "host1").await != ready {
         assert!(
             agent
                 .client
@@ -370,7 +375,7 @@ async fn node_is_down_after_missed_heartbeats_and_ready_after_the_next() {
 async fn transient_progress_is_listed_without_a_log_entry() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let mut agent = FakeAgent::join(&fixture, "one").await;
+    let mut agent = FakeAgent::join(&fixture, "host1").await;
     control
         .create_service(create_request(1, web_spec()))
         .await
@@ -406,7 +411,7 @@ async fn transient_progress_is_listed_without_a_log_entry() {
 async fn repeated_failures_are_shown_as_a_crash_loop() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let mut agent = FakeAgent::join(&fixture, "one").await;
+    let mut agent = FakeAgent::join(&fixture, "host1").await;
     let mut spec = web_spec();
     spec.settings.as_mut().unwrap().restart = Some(wire::RestartPolicy::default());
     control.create_service(create_request(1, spec)).await.unwrap();
@@ -418,7 +423,11 @@ async fn repeated_failures_are_shown_as_a_crash_loop() {
         if let Some(row) = rows.find(|row| row.progress.starts_with("crash loop: ")) {
             break row.progress;
         }
-        for task in assigned.tasks.into_iter().filter_map(|one| one.task) {
+        for task in assigned
+            .tasks
+            .into_iter()
+            .filter_map(|assignment| assignment.task)
+        {
             if failed.insert(task.id.clone()) {
                 agent.report(&task.id, wire::TaskState::Failed).await;
             }
@@ -465,6 +474,7 @@ async fn a_rejected_certificate_request_reveals_no_names() {
             .unwrap(),
         ..Default::default()
     };
+    // The error quotes this malformed id. The node's id in it must not be replaced with its name.
     request.reconnection.get_or_insert_default().node_id = format!("node {node}");
     let mut client = fixture.ca_client(&fixture.manager.live_credentials.load()).await;
     let error = client.issue_certificate(request).await.unwrap_err();
@@ -476,11 +486,11 @@ async fn a_rejected_certificate_request_reveals_no_names() {
 async fn two_filters_for_the_same_object_list_each_task_once() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let mut agent = FakeAgent::join(&fixture, "one").await;
+    let mut agent = FakeAgent::join(&fixture, "host1").await;
     let created = control.create_service(create_request(1, web_spec())).await;
     let service = created.unwrap().into_inner().id;
     agent.next_assignments().await;
-    for (key, name, id) in [("service", "web", &service), ("node", "one", &agent.node)] {
+    for (key, name, id) in [("service", "web", &service), ("node", "host1", &agent.node)] {
         let request = wire::ListTasksRequest {
             filters: vec![format!("{key}={name}"), format!("{key}={id}")],
             ..Default::default()

@@ -1,4 +1,7 @@
 //! Tests of an operator's life cycle: tokens, naming, expiry, revocation and the last admin.
+//!
+//! A named operator has its own token and role. An unnamed one, or "context", is an admin that joined with
+//! the shared operator token.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,12 +20,13 @@ use crate::tests::fixture::TestManager;
 pub(super) type Control = ControlClient<Channel>;
 
 /// Returns a request id that no other request has.
-pub(super) fn new_id() -> String {
+pub(super) fn new_request_id() -> String {
     static NEXT: AtomicU64 = AtomicU64::new(1_000);
     super::request_id(NEXT.fetch_add(1, Ordering::Relaxed).into())
 }
 
-pub(super) async fn local(fixture: &TestManager) -> Control {
+/// Connects to the manager's Unix socket, whose callers are admins.
+pub(super) async fn local_admin(fixture: &TestManager) -> Control {
     ControlClient::new(
         dial_local(&fixture.temp_dir.path().join("manager.sock"))
             .await
@@ -30,9 +34,9 @@ pub(super) async fn local(fixture: &TestManager) -> Control {
     )
 }
 
-fn addition(name: &str, role: &str, stacks: &[&str]) -> wire::AddOperatorRequest {
+fn add_request(name: &str, role: &str, stacks: &[&str]) -> wire::AddOperatorRequest {
     wire::AddOperatorRequest {
-        request_id: new_id(),
+        request_id: new_request_id(),
         name: name.to_owned(),
         role: role.to_owned(),
         stacks: stacks.iter().map(|stack| (*stack).to_owned()).collect(),
@@ -40,19 +44,27 @@ fn addition(name: &str, role: &str, stacks: &[&str]) -> wire::AddOperatorRequest
     }
 }
 
-async fn add(fixture: &TestManager, request: wire::AddOperatorRequest) -> Result<JoinToken, Status> {
-    let response = local(fixture).await.add_operator(request).await?;
+/// Adds a named operator, and returns its one-use token.
+async fn add_operator(fixture: &TestManager, request: wire::AddOperatorRequest) -> Result<JoinToken, Status> {
+    let response = local_admin(fixture).await.add_operator(request).await?;
     Ok(response.into_inner().token.parse().unwrap())
 }
 
-async fn certificate(fixture: &TestManager, name: &str, role: &str, stacks: &[&str]) -> Credentials {
-    let token = add(fixture, addition(name, role, stacks)).await.unwrap();
+async fn operator_credentials(fixture: &TestManager, name: &str, role: &str, stacks: &[&str]) -> Credentials {
+    let token = add_operator(fixture, add_request(name, role, stacks))
+        .await
+        .unwrap();
     fixture.join(&token, Role::Operator).await.unwrap()
 }
 
 /// Adds a named operator, and connects it to `fixture` once that manager knows it.
-pub(super) async fn named(fixture: &TestManager, name: &str, role: &str, stacks: &[&str]) -> Control {
-    let credentials = certificate(fixture, name, role, stacks).await;
+pub(super) async fn named_operator(
+    fixture: &TestManager,
+    name: &str,
+    role: &str,
+    stacks: &[&str],
+) -> Control {
+    let credentials = operator_credentials(fixture, name, role, stacks).await;
     let id = credentials.identity().subject.operator().unwrap();
     let machine = &fixture.manager.machine;
     let has_key = |_: &u64| {
@@ -65,17 +77,23 @@ pub(super) async fn named(fixture: &TestManager, name: &str, role: &str, stacks:
     ControlClient::new(channel(fixture, &credentials).await)
 }
 
-pub(super) fn removal(name: &str) -> wire::RemoveRequest {
-    let (request_id, r#ref) = (new_id(), name.to_owned());
-    wire::RemoveRequest { request_id, r#ref }
+pub(super) fn remove_request(name: &str) -> wire::RemoveRequest {
+    wire::RemoveRequest {
+        request_id: new_request_id(),
+        r#ref: name.to_owned(),
+    }
 }
 
-pub(super) fn update(
+/// Returns a request that updates the operator `name`, with the fields that `edit` sets.
+pub(super) fn update_request(
     name: &str,
     edit: impl FnOnce(&mut wire::UpdateOperatorRequest),
 ) -> wire::UpdateOperatorRequest {
-    let mut request = wire::UpdateOperatorRequest::default();
-    (request.request_id, request.r#ref) = (new_id(), name.to_owned());
+    let mut request = wire::UpdateOperatorRequest {
+        request_id: new_request_id(),
+        r#ref: name.to_owned(),
+        ..Default::default()
+    };
     edit(&mut request);
     request
 }
@@ -84,6 +102,7 @@ async fn who_am_i(control: &mut Control) -> Result<wire::Operator, Status> {
     Ok(control.who_am_i(wire::WhoAmIRequest {}).await?.into_inner())
 }
 
+/// Asserts that the call failed with `code`, and with a message that contains every one of `parts`.
 #[track_caller]
 pub(super) fn assert_fails<T>(result: Result<T, Status>, code: Code, parts: &[&str]) {
     let status = result.err().expect("the call fails");
@@ -93,6 +112,7 @@ pub(super) fn assert_fails<T>(result: Result<T, Status>, code: Code, parts: &[&s
     );
 }
 
+/// Changes the newest operator's record directly in the state, bypassing the API.
 async fn edit_record(fixture: &TestManager, edit: impl FnOnce(&mut Group, Operator)) {
     let record = Operator::clone(fixture.manager.machine.state().operators().last().unwrap());
     let mut group = Group::new();
@@ -103,15 +123,15 @@ async fn edit_record(fixture: &TestManager, edit: impl FnOnce(&mut Group, Operat
 #[tokio::test]
 async fn a_token_admits_one_key_and_a_new_token_replaces_it() {
     let fixture = TestManager::init().await;
-    let request = addition("ann", "viewer", &[]);
-    let token = add(&fixture, request.clone()).await.unwrap();
+    let request = add_request("ann", "viewer", &[]);
+    let token = add_operator(&fixture, request.clone()).await.unwrap();
     assert_eq!(
-        add(&fixture, request).await.unwrap(),
+        add_operator(&fixture, request).await.unwrap(),
         token,
         "a retry gets the same token"
     );
     assert_fails(
-        add(&fixture, addition("ANN", "admin", &[])).await,
+        add_operator(&fixture, add_request("ANN", "admin", &[])).await,
         Code::AlreadyExists,
         &["operator token"],
     );
@@ -134,10 +154,10 @@ async fn a_token_admits_one_key_and_a_new_token_replaces_it() {
     );
 
     let request = wire::ReplaceOperatorTokenRequest {
-        request_id: new_id(),
+        request_id: new_request_id(),
         r#ref: "ann".to_owned(),
     };
-    let token = local(&fixture)
+    let token = local_admin(&fixture)
         .await
         .replace_operator_token(request)
         .await
@@ -162,12 +182,19 @@ async fn a_token_admits_one_key_and_a_new_token_replaces_it() {
 async fn invalid_operators_are_rejected() {
     let fixture = TestManager::init().await;
     for (request, expected) in [
-        (addition("a\nb", "admin", &[]), "letters, digits"),
-        (addition("ann", "root", &[]), "viewer, deployer or admin"),
-        (addition("ann", "deployer", &["a b"]), "stack pattern"),
-        (addition("ann", "viewer", &["shop"]), "only to the deployer role"),
+        (add_request("a\nb", "admin", &[]), "letters, digits"),
+        (add_request("ann", "root", &[]), "viewer, deployer or admin"),
+        (add_request("ann", "deployer", &["a b"]), "stack pattern"),
+        (
+            add_request("ann", "viewer", &["shop"]),
+            "only to the deployer role",
+        ),
     ] {
-        assert_fails(add(&fixture, request).await, Code::InvalidArgument, &[expected]);
+        assert_fails(
+            add_operator(&fixture, request).await,
+            Code::InvalidArgument,
+            &[expected],
+        );
     }
     assert_eq!(fixture.manager.machine.state().operators().count(), 0);
     fixture.manager.stop().await;
@@ -176,7 +203,7 @@ async fn invalid_operators_are_rejected() {
 #[tokio::test]
 async fn a_named_operator_is_denied_once_it_expires_or_is_unknown() {
     let fixture = TestManager::init().await;
-    let mut ann = named(&fixture, "ann", "admin", &[]).await;
+    let mut ann = named_operator(&fixture, "ann", "admin", &[]).await;
     let expires_at = Some(Timestamp::from_ms(1));
     edit_record(&fixture, |group, record| {
         _ = group.put(Operator { expires_at, ..record })
@@ -187,8 +214,13 @@ async fn a_named_operator_is_denied_once_it_expires_or_is_unknown() {
         Code::PermissionDenied,
         &["ann", "expired"],
     );
-    let extension = update("ann", |request| request.expires_in_ms = Some(0));
-    local(&fixture).await.update_operator(extension).await.unwrap();
+    // Zero removes the expiry.
+    let extension = update_request("ann", |request| request.expires_in_ms = Some(0));
+    local_admin(&fixture)
+        .await
+        .update_operator(extension)
+        .await
+        .unwrap();
     who_am_i(&mut ann).await.unwrap();
     // A restored backup lacks the operators that were added after it.
     edit_record(&fixture, |group, record| _ = group.delete(record)).await;
@@ -203,14 +235,14 @@ async fn a_named_operator_is_denied_once_it_expires_or_is_unknown() {
 #[tokio::test]
 async fn an_existing_context_is_listed_from_its_first_use_and_can_be_named() {
     let fixture = TestManager::init().await;
-    let mut admin = local(&fixture).await;
+    let mut admin = local_admin(&fixture).await;
     // At level 1, as in release 0.1.0, a context leaves no record.
     fixture.change_cluster(|cluster| cluster.level = 1).await;
     let credentials = fixture
         .join(&fixture.token(Role::Operator), Role::Operator)
         .await
         .unwrap();
-    let refused = add(&fixture, addition("ann", "viewer", &[])).await;
+    let refused = add_operator(&fixture, add_request("ann", "viewer", &[])).await;
     assert_fails(refused, Code::FailedPrecondition, &["upgrade --finish"]);
     fixture.change_cluster(|cluster| cluster.level = 2).await;
     let mut context = ControlClient::new(channel(&fixture, &credentials).await);
@@ -227,8 +259,9 @@ async fn an_existing_context_is_listed_from_its_first_use_and_can_be_named() {
     );
 
     let demotion = |name: &str| {
-        update(&row.id, |request| {
-            (request.name, request.role) = (name.to_owned(), "viewer".to_owned())
+        update_request(&row.id, |request| {
+            request.name = name.to_owned();
+            request.role = "viewer".to_owned();
         })
     };
     assert_fails(
@@ -257,16 +290,18 @@ async fn revoking_shared_access_ends_the_token_and_every_unnamed_context() {
     let fixture = TestManager::init().await;
     let (mut first, mut second) = (operator(&fixture).await, operator(&fixture).await);
     let id = who_am_i(&mut second).await.unwrap().id;
-    first.revoke_operator(removal(&id)).await.unwrap();
+    first.revoke_operator(remove_request(&id)).await.unwrap();
     assert_fails(who_am_i(&mut second).await, Code::PermissionDenied, &["revoked"]);
 
-    let request = || wire::RevokeSharedAccessRequest { request_id: new_id() };
+    let request = || wire::RevokeSharedAccessRequest {
+        request_id: new_request_id(),
+    };
     assert_fails(
         first.revoke_shared_access(request()).await,
         Code::FailedPrecondition,
         &["no admin"],
     );
-    let mut ann = named(&fixture, "ann", "admin", &[]).await;
+    let mut ann = named_operator(&fixture, "ann", "admin", &[]).await;
     first.revoke_shared_access(request()).await.unwrap();
     assert_fails(who_am_i(&mut first).await, Code::PermissionDenied, &["revoked"]);
     let error = fixture
@@ -281,27 +316,33 @@ async fn revoking_shared_access_ends_the_token_and_every_unnamed_context() {
 #[tokio::test]
 async fn only_the_local_socket_removes_the_last_admin() {
     let fixture = TestManager::init().await;
-    let mut ann = named(&fixture, "ann", "admin", &[]).await;
+    let mut ann = named_operator(&fixture, "ann", "admin", &[]).await;
     // An admin who has not used the token yet does not count.
-    add(&fixture, addition("bob", "admin", &[])).await.unwrap();
-    let demotion = || update("ann", |request| request.role = "viewer".to_owned());
+    add_operator(&fixture, add_request("bob", "admin", &[]))
+        .await
+        .unwrap();
+    let demotion = || update_request("ann", |request| request.role = "viewer".to_owned());
     assert_fails(
         ann.update_operator(demotion()).await,
         Code::FailedPrecondition,
         &["no admin"],
     );
     assert_fails(
-        ann.revoke_operator(removal("ann")).await,
+        ann.revoke_operator(remove_request("ann")).await,
         Code::FailedPrecondition,
         &["no admin"],
     );
-    let expiry = update("ann", |request| request.expires_in_ms = Some(1_000));
+    let expiry = update_request("ann", |request| request.expires_in_ms = Some(1_000));
     assert_fails(
         ann.update_operator(expiry).await,
         Code::FailedPrecondition,
         &["no admin"],
     );
-    let done = local(&fixture).await.update_operator(demotion()).await.unwrap();
+    let done = local_admin(&fixture)
+        .await
+        .update_operator(demotion())
+        .await
+        .unwrap();
     assert!(done.into_inner().warnings[0].contains("join-token --rotate"));
     assert_eq!(who_am_i(&mut ann).await.unwrap().role, "viewer");
     fixture.manager.stop().await;
@@ -311,22 +352,26 @@ async fn only_the_local_socket_removes_the_last_admin() {
 async fn a_ca_rotation_keeps_only_its_callers_certificate() {
     let fixture = TestManager::init().await;
     let (mut ann, mut bob) = (
-        named(&fixture, "ann", "admin", &[]).await,
-        named(&fixture, "bob", "viewer", &[]).await,
+        named_operator(&fixture, "ann", "admin", &[]).await,
+        named_operator(&fixture, "bob", "viewer", &[]).await,
     );
-    let pending = add(&fixture, addition("eve", "admin", &[])).await.unwrap();
+    let pending = add_operator(&fixture, add_request("eve", "admin", &[]))
+        .await
+        .unwrap();
     // An agent that never connects keeps the rotation in its first stage.
     fixture
         .join(&fixture.token(Role::Worker), Role::Worker)
         .await
         .unwrap();
-    ann.rotate_ca(wire::RotateCaRequest { request_id: new_id() })
-        .await
-        .unwrap();
+    ann.rotate_ca(wire::RotateCaRequest {
+        request_id: new_request_id(),
+    })
+    .await
+    .unwrap();
     assert_fails(who_am_i(&mut bob).await, Code::PermissionDenied, &["new token"]);
     fixture.join(&pending, Role::Operator).await.unwrap_err();
     let request = wire::ReplaceOperatorTokenRequest {
-        request_id: new_id(),
+        request_id: new_request_id(),
         r#ref: "bob".to_owned(),
     };
     let token = ann
@@ -349,8 +394,8 @@ async fn a_ca_rotation_keeps_only_its_callers_certificate() {
 async fn a_stream_on_a_follower_ends_when_rights_shrink_but_not_when_they_grow() {
     let leader = TestManager::init().await;
     let follower = leader.add_manager("second").await;
-    let mut admin = local(&leader).await;
-    let mut ann = named(&follower, "ann", "deployer", &["shop"]).await;
+    let mut admin = local_admin(&leader).await;
+    let mut ann = named_operator(&follower, "ann", "deployer", &["shop"]).await;
     let mut events = ann
         .watch(wire::WatchRequest::default())
         .await
@@ -358,26 +403,34 @@ async fn a_stream_on_a_follower_ends_when_rights_shrink_but_not_when_they_grow()
         .into_inner();
     let grant = vec!["network:proxy".to_owned()];
     admin
-        .update_operator(update("ann", |request| request.grants_add = grant))
+        .update_operator(update_request("ann", |request| request.grants_add = grant))
         .await
         .unwrap();
+    // More rights: the stream stays open.
     // Keep-alives are two seconds apart, so the stream outlives several checks.
     for _ in 0..2 {
         events.message().await.unwrap().unwrap();
     }
+    // Fewer rights, and then a revocation: each ends the stream.
     admin
-        .update_operator(update("ann", |request| request.role = "viewer".to_owned()))
+        .update_operator(update_request("ann", |request| {
+            request.role = "viewer".to_owned()
+        }))
         .await
         .unwrap();
-    assert_fails(end_of(events).await, Code::PermissionDenied, &["ann", "reduced"]);
+    assert_fails(
+        read_to_end(events).await,
+        Code::PermissionDenied,
+        &["ann", "reduced"],
+    );
     let events = ann
         .watch(wire::WatchRequest::default())
         .await
         .unwrap()
         .into_inner();
-    admin.revoke_operator(removal("ann")).await.unwrap();
+    admin.revoke_operator(remove_request("ann")).await.unwrap();
     assert_fails(
-        end_of(events).await,
+        read_to_end(events).await,
         Code::PermissionDenied,
         &["`events`", "revoked"],
     );

@@ -14,6 +14,7 @@ use crate::tests::fixture::TestManager;
 async fn the_pages_of_a_task_list_add_up_to_the_unpaged_list() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
+    // A page holds 500 tasks.
     let mut spec = web_spec();
     spec.settings.as_mut().unwrap().mode = Some(wire::Mode {
         kind: Some(Kind::Replicated(wire::Replicated { replicas: 501 })),

@@ -2,7 +2,7 @@
 
 use shoal_proto::wire;
 
-use super::volume::{disk, run_fake_agent};
+use super::bulk_agent::{disk, run_fake_agent};
 use super::{FakeAgent, create_request, operator, request_id, web_spec};
 use crate::tests::fixture::TestManager;
 
@@ -11,7 +11,7 @@ async fn warns_about_a_taken_port_only_when_first_published() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let mut agent_tasks = Vec::new();
-    for (name, disk) in [("one", disk(&[])), ("two", disk(&["8000"]))] {
+    for (name, disk) in [("host1", disk(&[])), ("host2", disk(&["8000"]))] {
         agent_tasks.push(tokio::spawn(run_fake_agent(
             FakeAgent::join(&fixture, name).await,
             disk,
@@ -28,7 +28,7 @@ async fn warns_about_a_taken_port_only_when_first_published() {
         .await
         .unwrap();
     let warnings = created.into_inner().warnings;
-    let prefix = "node two: port 8000 is taken; ";
+    let prefix = "node host2: port 8000 is taken; ";
     assert!(
         warnings.len() == 1 && warnings[0].starts_with(prefix),
         "{warnings:?}"
@@ -46,7 +46,7 @@ async fn warns_about_a_taken_port_only_when_first_published() {
     "shop_api".clone_into(&mut spec.name);
     spec.settings.as_mut().unwrap().ingress_ports[0].published_port = 8001;
     agent_tasks.push(tokio::spawn(run_fake_agent(
-        FakeAgent::join(&fixture, "three").await,
+        FakeAgent::join(&fixture, "host3").await,
         disk(&["8001"]),
     )));
     let stack = wire::StackSpec {
@@ -63,7 +63,7 @@ async fn warns_about_a_taken_port_only_when_first_published() {
     assert!(
         warnings
             .iter()
-            .any(|warning| warning.starts_with("node three: port 8001")),
+            .any(|warning| warning.starts_with("node host3: port 8001")),
         "{warnings:?}"
     );
     agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);

@@ -4,7 +4,7 @@
 use shoal_proto::wire;
 use tonic::Code;
 
-use super::operators::{Control, new_id};
+use super::operators::{Control, new_request_id};
 use super::{create_request, operator, request_id, web_spec};
 use crate::tests::fixture::TestManager;
 
@@ -14,7 +14,7 @@ async fn edit_policy(control: &mut Control, edit: impl FnOnce(&mut wire::Cluster
     let mut spec = status.spec.unwrap();
     edit(&mut spec);
     let change = wire::UpdateClusterRequest {
-        request_id: new_id(),
+        request_id: new_request_id(),
         spec: Some(spec),
         version: status.version,
     };
@@ -27,10 +27,11 @@ async fn rejects_privileged_services_when_the_policy_forbids_them() {
     let mut control = operator(&fixture).await;
     edit_policy(&mut control, |spec| spec.set_privileged(wire::Privileged::Refuse)).await;
 
+    // A service in the host's PID namespace is rejected on create, update and deploy.
     let mut privileged = web_spec();
     let container = privileged.template.as_mut().unwrap().container.as_mut().unwrap();
     container.engine.as_mut().unwrap().set_pid(wire::Space::Host);
-    let plain = control
+    let unprivileged = control
         .create_service(create_request(2, web_spec()))
         .await
         .unwrap()
@@ -39,15 +40,15 @@ async fn rejects_privileged_services_when_the_policy_forbids_them() {
         .create_service(create_request(
             3,
             wire::ServiceSpec {
-                name: "other".to_owned(),
+                name: "api".to_owned(),
                 ..privileged.clone()
             },
         ))
         .await;
     let update = wire::UpdateServiceRequest {
         request_id: request_id(4),
-        r#ref: plain.id,
-        version: plain.version,
+        r#ref: unprivileged.id,
+        version: unprivileged.version,
         spec: Some(privileged.clone()),
         ..Default::default()
     };
@@ -64,7 +65,7 @@ async fn rejects_privileged_services_when_the_policy_forbids_them() {
     };
     let deployed = control.deploy_stack(deploy.clone()).await;
     for (name, error) in [
-        ("other", created.unwrap_err()),
+        ("api", created.unwrap_err()),
         ("web", updated.unwrap_err()),
         ("shop_web", deployed.unwrap_err()),
     ] {
@@ -73,6 +74,8 @@ async fn rejects_privileged_services_when_the_policy_forbids_them() {
             assert!(error.message().contains(expected), "{expected}: {error}");
         }
     }
+
+    // An exception for this option lets the deploy through.
     edit_policy(&mut control, |spec| {
         spec.allowed_host_access.push("option:pid".to_owned())
     })

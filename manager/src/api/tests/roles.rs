@@ -5,11 +5,15 @@ use shoal_proto::object::cluster::PrivilegedPolicy;
 use shoal_proto::wire;
 use tonic::Code;
 
-use super::operators::{Control, assert_fails, local, named, new_id, removal, update};
-use super::volume::{disk, run_fake_agent, web_with_volume};
+use super::bulk_agent::{disk, run_fake_agent};
+use super::operators::{
+    Control, assert_fails, local_admin, named_operator, new_request_id, remove_request, update_request,
+};
+use super::volume::web_with_volume;
 use super::{FakeAgent, create_request, web_spec};
 use crate::tests::fixture::TestManager;
 
+/// A confidential value. The tests search the responses for it.
 const CANARY: &str = "hunter2";
 
 async fn upload(control: &mut Control, content: &str) -> String {
@@ -28,7 +32,7 @@ fn content(name: &str, digest: &str) -> wire::ContentSpec {
 }
 
 /// Returns the deploy of a stack with `CANARY` in its environment and its log options.
-pub(super) fn deployment(stack: &str) -> wire::DeployStackRequest {
+pub(super) fn deploy_request(stack: &str) -> wire::DeployStackRequest {
     let mut web = web_spec();
     web.name = format!("{stack}_web");
     let template = web.template.as_mut().unwrap();
@@ -38,7 +42,7 @@ pub(super) fn deployment(stack: &str) -> wire::DeployStackRequest {
         options: [("tag".to_owned(), CANARY.to_owned())].into(),
     });
     wire::DeployStackRequest {
-        request_id: new_id(),
+        request_id: new_request_id(),
         spec: Some(wire::StackSpec {
             name: stack.to_owned(),
             services: vec![web],
@@ -49,10 +53,10 @@ pub(super) fn deployment(stack: &str) -> wire::DeployStackRequest {
 }
 
 /// Deploys `shop` and `billing`, each with `CANARY` in a secret and a config too.
-async fn deploy_both(admin: &mut Control) {
+async fn deploy_shop_and_billing(admin: &mut Control) {
     let digest = upload(admin, CANARY).await;
     for stack in ["shop", "billing"] {
-        let mut request = deployment(stack);
+        let mut request = deploy_request(stack);
         let spec = request.spec.as_mut().unwrap();
         spec.secrets.push(content(&format!("{stack}_key"), &digest));
         spec.configs.push(content(&format!("{stack}_conf"), &digest));
@@ -113,7 +117,7 @@ async fn wait_for_tasks(fixture: &TestManager) {
 #[tokio::test]
 async fn confidential_values_are_visible_only_within_a_deployers_stacks() {
     let fixture = TestManager::init().await;
-    deploy_both(&mut local(&fixture).await).await;
+    deploy_shop_and_billing(&mut local_admin(&fixture).await).await;
     wait_for_tasks(&fixture).await;
     let state = fixture.manager.machine.state();
     let template_digest = state.revisions().next().unwrap().digest;
@@ -122,8 +126,8 @@ async fn confidential_values_are_visible_only_within_a_deployers_stacks() {
         Digest::of(CANARY.as_bytes()).to_string(),
         template_digest.to_string(),
     ];
-    let mut viewer = named(&fixture, "vic", "viewer", &[]).await;
-    let mut deployer = named(&fixture, "ann", "deployer", &["shop"]).await;
+    let mut viewer = named_operator(&fixture, "vic", "viewer", &[]).await;
+    let mut deployer = named_operator(&fixture, "ann", "deployer", &["shop"]).await;
     for (responses, is_visible) in [
         (read_stack(&mut deployer, "shop").await, true),
         (read_stack(&mut deployer, "billing").await, false),
@@ -140,11 +144,11 @@ async fn confidential_values_are_visible_only_within_a_deployers_stacks() {
     fixture.manager.stop().await;
 }
 
-/// Makes every call that changes or enters a stack, and returns the results.
-async fn manage(control: &mut Control, stack: &str) -> Vec<Result<(), tonic::Status>> {
-    let (web, name) = (format!("{stack}_web"), || stack.to_owned());
+/// Makes every call that changes a stack or reads its logs, and returns the results.
+async fn try_all_changes(control: &mut Control, stack: &str) -> Vec<Result<(), tonic::Status>> {
+    let web = format!("{stack}_web");
     let scale = |replicas| wire::ScaleServicesRequest {
-        request_id: new_id(),
+        request_id: new_request_id(),
         scales: vec![wire::Scale {
             r#ref: web.clone(),
             replicas,
@@ -155,18 +159,18 @@ async fn manage(control: &mut Control, stack: &str) -> Vec<Result<(), tonic::Sta
         ..Default::default()
     };
     let restart = wire::RestartStackRequest {
-        request_id: new_id(),
-        r#ref: name(),
+        request_id: new_request_id(),
+        r#ref: stack.to_owned(),
         services: Vec::new(),
     };
     let rollback = wire::RollbackServiceRequest {
-        request_id: new_id(),
+        request_id: new_request_id(),
         r#ref: web.clone(),
         ..Default::default()
     };
     let stop = wire::StopStackRequest {
-        request_id: new_id(),
-        r#ref: name(),
+        request_id: new_request_id(),
+        r#ref: stack.to_owned(),
         ..Default::default()
     };
     let spec = Some(wire::NetworkSpec {
@@ -178,7 +182,7 @@ async fn manage(control: &mut Control, stack: &str) -> Vec<Result<(), tonic::Sta
         control
             .deploy_stack(wire::DeployStackRequest {
                 dry_run: true,
-                ..deployment(stack)
+                ..deploy_request(stack)
             })
             .await
             .map(drop),
@@ -190,33 +194,33 @@ async fn manage(control: &mut Control, stack: &str) -> Vec<Result<(), tonic::Sta
         control.stop_stack(stop).await.map(drop),
         control
             .create_network(wire::CreateNetworkRequest {
-                request_id: new_id(),
+                request_id: new_request_id(),
                 spec,
             })
             .await
             .map(drop),
         control
-            .remove_network(removal(&format!("{stack}_net")))
+            .remove_network(remove_request(&format!("{stack}_net")))
             .await
             .map(drop),
         control
-            .remove_secret(removal(&format!("{stack}_key")))
+            .remove_secret(remove_request(&format!("{stack}_key")))
             .await
             .map(drop),
         control
-            .remove_config(removal(&format!("{stack}_conf")))
+            .remove_config(remove_request(&format!("{stack}_conf")))
             .await
             .map(drop),
-        control.remove_service(removal(&web)).await.map(drop),
-        control.remove_stack(removal(stack)).await.map(drop),
+        control.remove_service(remove_request(&web)).await.map(drop),
+        control.remove_stack(remove_request(stack)).await.map(drop),
     ]
 }
 
 #[tokio::test]
 async fn a_deployer_manages_its_own_stacks_and_no_others() {
     let fixture = TestManager::init().await;
-    let mut admin = local(&fixture).await;
-    deploy_both(&mut admin).await;
+    let mut admin = local_admin(&fixture).await;
+    deploy_shop_and_billing(&mut admin).await;
     for name in ["shop_net", "billing_net"] {
         let spec = Some(wire::NetworkSpec {
             name: name.to_owned(),
@@ -224,32 +228,32 @@ async fn a_deployer_manages_its_own_stacks_and_no_others() {
         });
         admin
             .create_network(wire::CreateNetworkRequest {
-                request_id: new_id(),
+                request_id: new_request_id(),
                 spec,
             })
             .await
             .unwrap();
     }
-    let mut ann = named(&fixture, "ann", "deployer", &["sh*"]).await;
-    for result in manage(&mut ann, "billing").await {
+    let mut ann = named_operator(&fixture, "ann", "deployer", &["sh*"]).await;
+    for result in try_all_changes(&mut ann, "billing").await {
         assert_fails(
             result,
             Code::PermissionDenied,
             &["operator ann (deployer)", "deployer role for stack billing"],
         );
     }
-    for result in manage(&mut named(&fixture, "vic", "viewer", &[]).await, "shop").await {
+    for result in try_all_changes(&mut named_operator(&fixture, "vic", "viewer", &[]).await, "shop").await {
         assert_fails(
             result,
             Code::PermissionDenied,
             &["shop", "operator vic (viewer)", "needs the deployer role"],
         );
     }
-    for (position, result) in manage(&mut ann, "shop").await.into_iter().enumerate() {
+    for (position, result) in try_all_changes(&mut ann, "shop").await.into_iter().enumerate() {
         assert!(result.is_ok(), "call {position}: {result:?}");
     }
     let create = wire::CreateServiceRequest {
-        request_id: new_id(),
+        request_id: new_request_id(),
         spec: Some(web_spec()),
         ..Default::default()
     };
@@ -258,7 +262,8 @@ async fn a_deployer_manages_its_own_stacks_and_no_others() {
         Code::PermissionDenied,
         &["in no stack"],
     );
-    let all_stacks = update("ann", |request| {
+    // An empty list of stacks lifts the restriction.
+    let all_stacks = update_request("ann", |request| {
         request.stacks = Some(wire::StringList::default())
     });
     admin.update_operator(all_stacks).await.unwrap();
@@ -279,8 +284,8 @@ async fn an_existing_volume_that_binds_the_host_needs_its_grant() {
     volumes.lock().unwrap().get_mut("web_host").unwrap().options = options
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
         .into();
-    tokio::spawn(run_fake_agent(FakeAgent::join(&fixture, "one").await, volumes));
-    let mut ann = named(&fixture, "ann", "deployer", &[]).await;
+    tokio::spawn(run_fake_agent(FakeAgent::join(&fixture, "host1").await, volumes));
+    let mut ann = named_operator(&fixture, "ann", "deployer", &[]).await;
     for name in ["web_host", "{{.Service.Name}}_host"] {
         let denied = ann.create_service(create_request(1, web_with_volume(name))).await;
         assert_fails(
@@ -292,7 +297,7 @@ async fn an_existing_volume_that_binds_the_host_needs_its_grant() {
     fixture
         .change_cluster(|cluster| cluster.spec.privileged = PrivilegedPolicy::Refuse)
         .await;
-    let refused = local(&fixture)
+    let refused = local_admin(&fixture)
         .await
         .create_service(create_request(1, web_with_volume("web_host")))
         .await;
@@ -311,10 +316,10 @@ async fn an_existing_volume_that_binds_the_host_needs_its_grant() {
 #[tokio::test]
 async fn a_digest_does_not_let_a_deployer_copy_a_secret() {
     let fixture = TestManager::init().await;
-    deploy_both(&mut local(&fixture).await).await;
-    let mut ann = named(&fixture, "ann", "deployer", &["shop"]).await;
+    deploy_shop_and_billing(&mut local_admin(&fixture).await).await;
+    let mut ann = named_operator(&fixture, "ann", "deployer", &["shop"]).await;
     let copy = || wire::CreateContentRequest {
-        request_id: new_id(),
+        request_id: new_request_id(),
         content: Some(content("shop_copy", &Digest::of(CANARY.as_bytes()).to_string())),
     };
     assert_fails(
@@ -330,22 +335,22 @@ async fn a_digest_does_not_let_a_deployer_copy_a_secret() {
 #[tokio::test]
 async fn registry_credentials_and_foreign_tags_are_out_of_reach() {
     let fixture = TestManager::init().await;
-    let agent = FakeAgent::join(&fixture, "one").await;
-    let mut ann = named(&fixture, "ann", "deployer", &["shop"]).await;
+    let agent = FakeAgent::join(&fixture, "host1").await;
+    let mut ann = named_operator(&fixture, "ann", "deployer", &["shop"]).await;
     let credential = |password: &str| wire::RegistryCredential {
         host: "private.example".to_owned(),
         username: "me".to_owned(),
         password: password.to_owned(),
     };
     let login = wire::LoginRegistryRequest {
-        request_id: new_id(),
+        request_id: new_request_id(),
         credential: Some(credential("old")),
     };
-    local(&fixture).await.login_registry(login).await.unwrap();
+    local_admin(&fixture).await.login_registry(login).await.unwrap();
     let image = "private.example/app:1".to_owned();
     let overwrite = wire::DeployStackRequest {
         credentials: vec![credential("new")],
-        ..deployment("shop")
+        ..deploy_request("shop")
     };
     let inspect = wire::InspectImageRequest {
         image: image.clone(),

@@ -7,48 +7,55 @@ use std::time::Duration;
 use shoal_proto::wire;
 use tonic::Code;
 
+use super::operators::Control;
 use super::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
 use crate::tests::fixture::TestManager;
 
-fn kill(nodes: &[&str]) -> wire::SimulateRequest {
+fn kill_request(nodes: &[&str]) -> wire::SimulateRequest {
     wire::SimulateRequest {
         kill: nodes.iter().map(|node| (*node).to_owned()).collect(),
         drain: Vec::new(),
     }
 }
 
+/// Returns the part of the cluster's status that reports whether the tasks survive the loss of any one node.
+async fn spare_capacity(control: &mut Control) -> wire::Spare {
+    let request = wire::GetClusterStatusRequest::default();
+    let status = control.get_cluster_status(request).await.unwrap();
+    status.into_inner().spare.unwrap()
+}
+
 #[tokio::test]
 async fn simulates_a_node_failure_without_writing() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let mut one = FakeAgent::join(&fixture, "one").await;
+    let mut host1 = FakeAgent::join(&fixture, "host1").await;
     control
         .create_service(create_request(1, web_spec()))
         .await
         .unwrap();
-    one.next_assignments().await;
-    let alone = control.simulate(kill(&["one"])).await.unwrap().into_inner();
-    assert_eq!(
-        (alone.losses, alone.tasks[0].end.as_str()),
-        (1, "waits"),
-        "{alone:?}"
-    );
-    assert_eq!(
-        (alone.tasks[0].name.as_str(), alone.tasks[0].node_name.as_str()),
-        ("web.1", "one")
-    );
-
-    let status = control
-        .get_cluster_status(wire::GetClusterStatusRequest::default())
+    host1.next_assignments().await;
+    // With one node, its task would have nowhere to go.
+    let one_node = control
+        .simulate(kill_request(&["host1"]))
         .await
-        .unwrap();
-    let spare = status.into_inner().spare.unwrap();
-    let lost = (
+        .unwrap()
+        .into_inner();
+    assert_eq!(
+        (one_node.losses, one_node.tasks[0].end.as_str()),
+        (1, "waits"),
+        "{one_node:?}"
+    );
+    assert_eq!(one_node.tasks[0].name, "web.1");
+    assert_eq!(one_node.tasks[0].node_name, "host1");
+
+    let spare = spare_capacity(&mut control).await;
+    let at_risk = (
         spare.hostname.as_str(),
         spare.service_name.as_str(),
         spare.task_name.as_str(),
     );
-    assert_eq!(lost, ("one", "web", "web.1"), "{spare:?}");
+    assert_eq!(at_risk, ("host1", "web", "web.1"), "{spare:?}");
 
     let brief = wire::GetClusterStatusRequest {
         stale: false,
@@ -61,30 +68,33 @@ async fn simulates_a_node_failure_without_writing() {
         "a brief status omits spare capacity"
     );
 
-    let _two = FakeAgent::join(&fixture, "two").await;
+    // With a second node, the task would move there.
+    let _host2 = FakeAgent::join(&fixture, "host2").await;
     let index = fixture.manager.machine.state().index();
-    let both = control.simulate(kill(&["one"])).await.unwrap().into_inner();
-    assert_eq!(
-        (both.losses, both.tasks[0].to_node_name.as_str()),
-        (0, "two"),
-        "{both:?}"
-    );
-    let status = control
-        .get_cluster_status(wire::GetClusterStatusRequest::default())
+    let two_nodes = control
+        .simulate(kill_request(&["host1"]))
         .await
-        .unwrap();
-    let spare = status.into_inner().spare.unwrap();
+        .unwrap()
+        .into_inner();
+    assert_eq!(
+        (two_nodes.losses, two_nodes.tasks[0].to_node_name.as_str()),
+        (0, "host2"),
+        "{two_nodes:?}"
+    );
+    let spare = spare_capacity(&mut control).await;
     assert_eq!(
         (spare.node_id.as_str(), spare.checked, spare.nodes),
         ("", 1, 1),
         "{spare:?}"
     );
     let drained = wire::SimulateRequest {
-        drain: vec!["two".to_owned()],
+        drain: vec!["host2".to_owned()],
         ..wire::SimulateRequest::default()
     };
     let drained = control.simulate(drained).await.unwrap().into_inner();
     assert!(drained.tasks.is_empty());
+
+    // The simulations left the real task in place.
     let state = fixture.manager.machine.state();
     let task = state.tasks().next().unwrap();
     assert_eq!((state.tasks().count(), task.plan.node.is_some()), (1, true));
@@ -96,20 +106,20 @@ async fn simulates_a_node_failure_without_writing() {
 async fn rebalance_moves_tasks_to_a_new_node() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let mut one = FakeAgent::join(&fixture, "one").await;
-    let mut four = web_spec();
+    let mut host1 = FakeAgent::join(&fixture, "host1").await;
+    let mut spec = web_spec();
     let mode = wire::mode::Kind::Replicated(wire::Replicated { replicas: 4 });
-    four.settings.as_mut().unwrap().mode = Some(wire::Mode { kind: Some(mode) });
-    control.create_service(create_request(1, four)).await.unwrap();
+    spec.settings.as_mut().unwrap().mode = Some(wire::Mode { kind: Some(mode) });
+    control.create_service(create_request(1, spec)).await.unwrap();
     let mut tasks = BTreeSet::new();
     while tasks.len() < 4 {
-        let assigned = one.next_assignments().await.tasks.into_iter();
-        tasks.extend(assigned.map(|one| one.task.unwrap().id));
+        let assigned = host1.next_assignments().await.tasks.into_iter();
+        tasks.extend(assigned.map(|assignment| assignment.task.unwrap().id));
     }
     for task in &tasks {
-        one.report(task, wire::TaskState::Running).await;
+        host1.report(task, wire::TaskState::Running).await;
     }
-    let mut two = FakeAgent::join(&fixture, "two").await;
+    let mut host2 = FakeAgent::join(&fixture, "host2").await;
     let mut number = 1;
     let mut rebalance = async |dry_run| {
         number += 1;
@@ -134,16 +144,16 @@ async fn rebalance_moves_tasks_to_a_new_node() {
         .iter()
         .map(|planned_task| (planned_task.name.as_str(), planned_task.to_node_name.as_str()))
         .collect();
-    assert_eq!(destinations, [("web.3", "two"), ("web.4", "two")]);
-    let stays = fixture
+    assert_eq!(destinations, [("web.3", "host2"), ("web.4", "host2")]);
+    let none_moves = fixture
         .manager
         .machine
         .state()
         .tasks()
         .all(|task| task.plan.moves_to.is_none());
-    assert!(stays, "a dry run writes nothing");
+    assert!(none_moves, "a dry run writes nothing");
     assert_eq!(rebalance(false).await, planned);
-    assert_eq!(two.next_assignments().await.tasks.len(), 2);
+    assert_eq!(host2.next_assignments().await.tasks.len(), 2);
     fixture.manager.stop().await;
 }
 
@@ -151,19 +161,21 @@ async fn rebalance_moves_tasks_to_a_new_node() {
 async fn rejects_invalid_simulations() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let _one = FakeAgent::join(&fixture, "one").await;
-    let empty = control.simulate(kill(&[])).await.unwrap_err();
+    let _host1 = FakeAgent::join(&fixture, "host1").await;
+    let empty = control.simulate(kill_request(&[])).await.unwrap_err();
     assert_eq!(empty.code(), Code::InvalidArgument);
-    let unknown = control.simulate(kill(&["none"])).await.unwrap_err();
+    let unknown = control.simulate(kill_request(&["unknown"])).await.unwrap_err();
     assert_eq!(unknown.code(), Code::NotFound);
-    let twice = wire::SimulateRequest {
-        drain: vec!["one".to_owned()],
-        ..kill(&["one"])
+    let kill_and_drain = wire::SimulateRequest {
+        drain: vec!["host1".to_owned()],
+        ..kill_request(&["host1"])
     };
-    let twice = control.simulate(twice).await.unwrap_err();
+    let kill_and_drain = control.simulate(kill_and_drain).await.unwrap_err();
     assert!(
-        twice.message().contains("cannot both kill and drain node one"),
-        "{twice:?}"
+        kill_and_drain
+            .message()
+            .contains("cannot both kill and drain node host1"),
+        "{kill_and_drain:?}"
     );
     fixture.manager.stop().await;
 }

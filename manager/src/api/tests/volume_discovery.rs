@@ -4,7 +4,8 @@
 use shoal_proto::wire;
 use tonic::Code;
 
-use super::volume::{disk, run_fake_agent, wait_for_placement, web_with_volume};
+use super::bulk_agent::{disk, run_fake_agent};
+use super::volume::{wait_for_placement, web_with_volume};
 use super::{FakeAgent, create_request, operator, request_id};
 use crate::tests::fixture::TestManager;
 
@@ -12,7 +13,11 @@ use crate::tests::fixture::TestManager;
 async fn places_a_task_on_the_node_with_its_existing_volume() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let hosts = [("one", disk(&[])), ("two", disk(&["db"])), ("three", disk(&[]))];
+    let hosts = [
+        ("host1", disk(&[])),
+        ("host2", disk(&["db"])),
+        ("host3", disk(&[])),
+    ];
     let mut agent_tasks = Vec::new();
     for (name, disk) in hosts {
         agent_tasks.push(tokio::spawn(run_fake_agent(
@@ -22,7 +27,7 @@ async fn places_a_task_on_the_node_with_its_existing_volume() {
     }
     let service = create_request(1, web_with_volume("db"));
     control.create_service(service).await.unwrap();
-    assert_eq!(wait_for_placement(&mut control).await, "two");
+    assert_eq!(wait_for_placement(&mut control).await, "host2");
     agent_tasks.iter().for_each(tokio::task::JoinHandle::abort);
     fixture.manager.stop().await;
 }
@@ -31,8 +36,8 @@ async fn places_a_task_on_the_node_with_its_existing_volume() {
 async fn rejects_an_external_volume_that_no_node_has() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let agent_tasks = tokio::spawn(run_fake_agent(
-        FakeAgent::join(&fixture, "one").await,
+    let agent_task = tokio::spawn(run_fake_agent(
+        FakeAgent::join(&fixture, "host1").await,
         disk(&["db"]),
     ));
     let mut deploy = async |number, volume: &str| {
@@ -56,6 +61,6 @@ async fn rejects_an_external_volume_that_no_node_has() {
     let prefix = "external volume dbb not found on any node: ";
     assert!(error.message().starts_with(prefix), "{}", error.message());
     deploy(2, "db").await.unwrap();
-    agent_tasks.abort();
+    agent_task.abort();
     fixture.manager.stop().await;
 }

@@ -39,7 +39,7 @@ fn constrained_service() -> wire::ServiceSpec {
 async fn suggested_fix_places_the_task() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
-    let mut agent = FakeAgent::join(&fixture, "one").await;
+    let mut agent = FakeAgent::join(&fixture, "host1").await;
     control
         .create_service(create_request(1, constrained_service()))
         .await
@@ -67,7 +67,7 @@ async fn suggested_fix_places_the_task() {
     let verdict = explanation
         .verdicts
         .iter()
-        .find(|verdict| verdict.hostname == "one")
+        .find(|verdict| verdict.hostname == "host1")
         .unwrap();
     assert_eq!(
         verdict.words,
@@ -75,7 +75,7 @@ async fn suggested_fix_places_the_task() {
     );
     assert_eq!(
         explanation.fixes[0].commands,
-        ["shoal node update --label-add zone=a one"]
+        ["shoal node update --label-add zone=a host1"]
     );
 
     let service = why(&mut control, "web").await;
@@ -84,16 +84,17 @@ async fn suggested_fix_places_the_task() {
         ("service", 1),
         "{service:?}"
     );
-    let node = why(&mut control, "one").await;
+    let node = why(&mut control, "host1").await;
     assert_eq!(
         (node.kind.as_str(), node.matters[0].name.as_str()),
         ("node", "web.1"),
         "{node:?}"
     );
 
+    // Apply the suggested fix.
     let update = wire::UpdateNodeRequest {
         request_id: request_id(2),
-        r#ref: "one".to_owned(),
+        r#ref: "host1".to_owned(),
         labels_add: [("zone".to_owned(), "a".to_owned())].into(),
         ..wire::UpdateNodeRequest::default()
     };

@@ -16,7 +16,8 @@ use crate::daemon::recovery;
 use crate::raft::tests::bed::eventually;
 use crate::tests::fixture::{TestManager, clone_credentials};
 
-fn lock(generation: u8) -> Autolock {
+/// Returns an enabled autolock setting, with a different unlock key for each generation.
+fn autolock(generation: u8) -> Autolock {
     Autolock {
         generation: generation.into(),
         key: Some(UnlockKey([generation; 32])),
@@ -27,15 +28,13 @@ fn credentials_of(fixture: &TestManager) -> Credentials {
     clone_credentials(&fixture.manager.live_credentials.load())
 }
 
-fn key(fixture: &TestManager) -> Digest {
+fn current_key(fixture: &TestManager) -> Digest {
     fixture.manager.live_credentials.load().certificate().key()
 }
 
 fn recorded_keys(fixture: &TestManager) -> NodeKeys {
-    let (state, node) = (
-        fixture.manager.machine.state(),
-        fixture.manager.identity.node().unwrap(),
-    );
+    let state = fixture.manager.machine.state();
+    let node = fixture.manager.identity.node().unwrap();
     state
         .node(node)
         .map(|node| node.plan.keys.clone())
@@ -53,7 +52,8 @@ async fn set_autolock(fixture: &TestManager, lock: Autolock) {
 /// Waits until the manager uses a different key than in `old`, and the state records it as the current key.
 async fn wait_for_new_key(fixture: &TestManager, old: &Credentials) {
     eventually("the manager has a new key", || {
-        key(fixture) != old.certificate().key() && recorded_keys(fixture).manager == Some(key(fixture))
+        current_key(fixture) != old.certificate().key()
+            && recorded_keys(fixture).manager == Some(current_key(fixture))
     })
     .await;
 }
@@ -78,7 +78,7 @@ async fn each_lock_replaces_the_key_and_the_old_key_is_rejected() {
     let mut fixture = TestManager::init().await;
     for generation in [1, 2] {
         let stolen = credentials_of(&fixture);
-        set_autolock(&fixture, lock(generation)).await;
+        set_autolock(&fixture, autolock(generation)).await;
         wait_for_new_key(&fixture, &stolen).await;
         let request = renewal_request(&stolen, stolen.key()).unwrap();
         let error = fixture
@@ -89,13 +89,13 @@ async fn each_lock_replaces_the_key_and_the_old_key_is_rejected() {
             .unwrap_err();
         assert!(is_superseded(&error), "{error}");
     }
-    let newest = key(&fixture);
-    fixture = restart(fixture, lock(2).key.unwrap()).await;
+    let newest = current_key(&fixture);
+    fixture = restart(fixture, autolock(2).key.unwrap()).await;
     eventually("the manager is a current member", || {
         fixture.manager.membership_state() == MembershipState::Current
     })
     .await;
-    assert_eq!(key(&fixture), newest);
+    assert_eq!(current_key(&fixture), newest);
     fixture.manager.stop().await;
 }
 
@@ -106,15 +106,16 @@ async fn restart_during_renewal_keeps_the_pending_key() {
     fixture
         .manager
         .raft
-        .rekey(&lock(1), &encode_keys([old.key(), &next]))
+        .rekey(&autolock(1), &encode_keys([old.key(), &next]))
         .await
         .unwrap();
+    // The CA records the next key, but the manager restarts before it stores the certificate.
     let _lost = fixture.manager.ca.renew(&old, &next).await.unwrap();
     assert_eq!(fixture.manager.membership_state(), MembershipState::Current);
-    let fixture = restart(fixture, lock(1).key.unwrap()).await;
+    let fixture = restart(fixture, autolock(1).key.unwrap()).await;
     wait_for_new_key(&fixture, &old).await;
     assert_eq!(
-        (key(&fixture), recorded_keys(&fixture).manager_next),
+        (current_key(&fixture), recorded_keys(&fixture).manager_next),
         (next.public_digest(), None)
     );
     fixture.manager.stop().await;
@@ -123,21 +124,24 @@ async fn restart_during_renewal_keeps_the_pending_key() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_manager_accepts_a_leader_with_a_new_key() {
     let first = TestManager::init().await;
-    let (second, away) = (first.add_manager("second").await, first.add_manager("away").await);
-    let old = [&first, &second, &away].map(credentials_of);
-    away.manager.stop().await;
-    set_autolock(&first, lock(1)).await;
+    let (second, lagging) = (
+        first.add_manager("second").await,
+        first.add_manager("third").await,
+    );
+    let old = [&first, &second, &lagging].map(credentials_of);
+    lagging.manager.stop().await;
+    set_autolock(&first, autolock(1)).await;
     wait_for_new_key(&first, &old[0]).await;
     wait_for_new_key(&second, &old[1]).await;
-    let back = TestManager::start(
-        away.temp_dir,
-        away.store,
-        away.address,
+    let restarted = TestManager::start(
+        lagging.temp_dir,
+        lagging.store,
+        lagging.address,
         clone_credentials(&old[2]),
     )
     .await;
-    wait_for_new_key(&back, &old[2]).await;
-    for fixture in [back, second, first] {
+    wait_for_new_key(&restarted, &old[2]).await;
+    for fixture in [restarted, second, first] {
         fixture.manager.stop().await;
     }
 }
@@ -145,7 +149,8 @@ async fn lagging_manager_accepts_a_leader_with_a_new_key() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovery_keeps_a_key_that_only_the_lost_managers_recorded() {
     let fixture = TestManager::init().await;
-    let (me, unrecorded_key) = (fixture.manager.identity, Digest::of(b"next"));
+    let identity = fixture.manager.identity;
+    let unrecorded_key = Digest::of(b"next");
     let state = || fixture.manager.machine.state();
     eventually("the node has an overlay number", || {
         state().nodes().all(|node| node.plan.overlay.is_some())
@@ -154,13 +159,13 @@ async fn recovery_keeps_a_key_that_only_the_lost_managers_recorded() {
     fixture
         .write(recovery::recovery_changes(
             &state(),
-            me.node().unwrap(),
+            identity.node().unwrap(),
             unrecorded_key,
             system_now(),
         ))
         .await;
     assert_eq!(
-        membership_state(&state(), &me, &unrecorded_key),
+        membership_state(&state(), &identity, &unrecorded_key),
         MembershipState::Current
     );
     fixture.manager.stop().await;

@@ -23,7 +23,7 @@ const EMPTY_FRAME: &str = "\0\0\0\0\0";
 
 /// Calls `method` and returns the authorization layer's denial reason, if any. Ignores the handler's
 /// response.
-async fn denied(channel: &Channel, method: &str) -> Option<String> {
+async fn denial_reason(channel: &Channel, method: &str) -> Option<String> {
     let request = http::Request::post(format!("http://shoal{method}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
@@ -46,10 +46,10 @@ fn signed_credentials(authority: &Authority, root: &RootCertificate, identity: I
 }
 
 async fn connect(fixture: &TestManager, credentials: Credentials) -> Channel {
-    let expect = ExpectedPeer::manager(fixture.cluster().id);
+    let expected_peer = ExpectedPeer::manager(fixture.cluster().id);
     dial(
         &fixture.address.to_string(),
-        expect,
+        expected_peer,
         &LiveCredentials::new(credentials),
     )
     .await
@@ -59,15 +59,15 @@ async fn connect(fixture: &TestManager, credentials: Credentials) -> Channel {
 async fn assert_access(channel: &Channel, caller: &str, is_allowed: impl Fn(AllowedCallers) -> bool) {
     let mut mismatches = BTreeMap::new();
     for row in ACCESS_RULES {
-        let denied = denied(channel, row.method).await;
-        if denied.is_none() != is_allowed(row.allow) {
-            mismatches.insert(row.method, denied);
+        let reason = denial_reason(channel, row.method).await;
+        if reason.is_none() != is_allowed(row.allow) {
+            mismatches.insert(row.method, reason);
         }
     }
     assert!(mismatches.is_empty(), "{caller}: {mismatches:?}");
 }
 
-fn anyone(allow: AllowedCallers) -> bool {
+fn allows_anyone(allow: AllowedCallers) -> bool {
     allow.contains(AllowedCallers::ANYONE)
 }
 
@@ -79,14 +79,14 @@ async fn every_method_admits_its_callers_and_denies_all_others() {
         .await
         .unwrap()
         .channel;
-    assert_access(&anonymous, "nobody", anyone).await;
+    assert_access(&anonymous, "nobody", allows_anyone).await;
     let worker = fixture
         .join(&fixture.token(Role::Worker), Role::Worker)
         .await
         .unwrap();
     let worker = connect(&fixture, worker).await;
     assert_access(&worker, "a worker", |allow| {
-        anyone(allow) || allow.contains(AllowedCallers::AGENT)
+        allows_anyone(allow) || allow.contains(AllowedCallers::AGENT)
     })
     .await;
     let operator = fixture
@@ -95,7 +95,7 @@ async fn every_method_admits_its_callers_and_denies_all_others() {
         .unwrap();
     let operator = connect(&fixture, operator).await;
     assert_access(&operator, "an operator", |allow| {
-        anyone(allow) || allow.contains(AllowedCallers::OPERATOR)
+        allows_anyone(allow) || allow.contains(AllowedCallers::OPERATOR)
     })
     .await;
     let manager = fixture
@@ -104,22 +104,25 @@ async fn every_method_admits_its_callers_and_denies_all_others() {
         .unwrap();
     let manager_node = manager.identity().node().unwrap();
     let manager = connect(&fixture, manager).await;
-    let manager_allowed = |allow: AllowedCallers| anyone(allow) || allow.contains(AllowedCallers::MANAGER);
+    let manager_allowed =
+        |allow: AllowedCallers| allows_anyone(allow) || allow.contains(AllowedCallers::MANAGER);
     for row in ACCESS_RULES
         .iter()
         .filter(|row| row.method != "/shoal.v1.Ca/LeaveRaft")
     {
         assert_eq!(
-            denied(&manager, row.method).await.is_none(),
+            denial_reason(&manager, row.method).await.is_none(),
             manager_allowed(row.allow),
             "{} by a manager",
             row.method
         );
     }
     // Call `LeaveRaft` last, because it revokes the caller's certificate.
-    assert_eq!(denied(&manager, "/shoal.v1.Ca/LeaveRaft").await, None);
+    assert_eq!(denial_reason(&manager, "/shoal.v1.Ca/LeaveRaft").await, None);
     assert_eq!(
-        denied(&manager, "/shoal.v1.Ca/RenewCertificate").await.unwrap(),
+        denial_reason(&manager, "/shoal.v1.Ca/RenewCertificate")
+            .await
+            .unwrap(),
         "removed"
     );
     assert!(fixture.manager.machine.state().node(manager_node).is_none());
@@ -133,14 +136,15 @@ async fn local_socket_allows_operator_methods_but_not_node_methods() {
         .await
         .unwrap();
     let local_allowed = |allow: AllowedCallers| {
-        anyone(allow) || allow.contains(AllowedCallers::LOCAL) || allow.contains(AllowedCallers::HOST)
+        allows_anyone(allow) || allow.contains(AllowedCallers::LOCAL) || allow.contains(AllowedCallers::HOST)
     };
+    // Of the `Local` service, call only `Status`. The others wait for a daemon, which this fixture lacks.
     for row in ACCESS_RULES
         .iter()
         .filter(|row| !row.method.starts_with("/shoal.v1.Local/") || row.method.ends_with("Status"))
     {
         assert_eq!(
-            denied(&local, row.method).await.is_none(),
+            denial_reason(&local, row.method).await.is_none(),
             local_allowed(row.allow),
             "{} by a local process",
             row.method
@@ -165,7 +169,7 @@ async fn unrecorded_certificates_get_only_anonymous_access() {
         )
         .await;
         let is_allowed = |allow: AllowedCallers| {
-            anyone(allow)
+            allows_anyone(allow)
                 || (allow.contains(AllowedCallers::ACCEPT_UNKNOWN) && subject.role() == Role::Manager)
         };
         assert_access(&channel, "an unknown node", is_allowed).await;
@@ -177,7 +181,7 @@ async fn unrecorded_certificates_get_only_anonymous_access() {
         signed_credentials(&authority, authority.root(), Identity { cluster, subject }),
     )
     .await;
-    assert_access(&channel, "a superseded manager", anyone).await;
+    assert_access(&channel, "a superseded manager", allows_anyone).await;
     fixture.manager.stop().await;
 }
 
@@ -206,10 +210,10 @@ async fn rejects_certificates_of_a_foreign_ca() {
         );
     }
     // A join with this cluster's token works, so the failures above were caused by the foreign CA.
-    let own = fixture
+    let worker = fixture
         .join(&fixture.token(Role::Worker), Role::Worker)
         .await
         .unwrap();
-    assert_eq!(own.identity().cluster, cluster);
+    assert_eq!(worker.identity().cluster, cluster);
     fixture.manager.stop().await;
 }

@@ -139,7 +139,8 @@ impl Keyring {
         };
         write(&self.path, &next, lock.key.as_ref())?;
         sealer.rotate_to(&next.key);
-        (self.content, self.unlock) = (next, lock.key.clone());
+        self.content = next;
+        self.unlock.clone_from(&lock.key);
         Ok(())
     }
 

@@ -7,16 +7,16 @@ use std::path::Path;
 use super::*;
 use crate::raft::Keyring;
 
-fn sealer(dir: &Path) -> Sealer {
+fn open_sealer(dir: &Path) -> Sealer {
     Keyring::open(dir, None).unwrap().sealer()
 }
 
 #[test]
 fn opens_a_record_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let sealed = sealer(dir.path()).seal(b"entry 7", b"the content");
+    let sealed = open_sealer(dir.path()).seal(b"entry 7", b"the content");
     assert_eq!(
-        sealer(dir.path()).open_record(b"entry 7", &sealed).unwrap(),
+        open_sealer(dir.path()).open_record(b"entry 7", &sealed).unwrap(),
         b"the content"
     );
     assert_eq!(sealed.len(), b"the content".len() + OVERHEAD);
@@ -25,10 +25,10 @@ fn opens_a_record_after_a_restart() {
 #[test]
 fn rejects_a_different_context() {
     let dir = tempfile::tempdir().unwrap();
-    let s = sealer(dir.path());
-    let sealed = s.seal(b"entry 7", b"the content");
+    let sealer = open_sealer(dir.path());
+    let sealed = sealer.seal(b"entry 7", b"the content");
     assert!(matches!(
-        s.open_record(b"entry 8", &sealed),
+        sealer.open_record(b"entry 8", &sealed),
         Err(SealError::AuthenticationFailed)
     ));
 }
@@ -36,19 +36,19 @@ fn rejects_a_different_context() {
 #[test]
 fn detects_modification_and_truncation() {
     let dir = tempfile::tempdir().unwrap();
-    let s = sealer(dir.path());
-    let sealed = s.seal(b"x", b"some bytes");
+    let sealer = open_sealer(dir.path());
+    let sealed = sealer.seal(b"x", b"some bytes");
     for offset in 0..sealed.len() {
         let mut changed = sealed.clone();
         changed[offset] ^= 0x41;
         assert!(
-            s.open_record(b"x", &changed).is_err(),
+            sealer.open_record(b"x", &changed).is_err(),
             "modification of byte {offset} was not detected"
         );
     }
     for len in 0..sealed.len() {
         assert!(
-            s.open_record(b"x", &sealed[..len]).is_err(),
+            sealer.open_record(b"x", &sealed[..len]).is_err(),
             "truncation to {len} bytes was not detected"
         );
     }
@@ -57,10 +57,10 @@ fn detects_modification_and_truncation() {
 #[test]
 fn rejects_a_newer_format() {
     let dir = tempfile::tempdir().unwrap();
-    let s = sealer(dir.path());
-    let mut sealed = s.seal(b"x", b"y");
+    let sealer = open_sealer(dir.path());
+    let mut sealed = sealer.seal(b"x", b"y");
     sealed[0] = 9;
-    let message = s.open_record(b"x", &sealed).unwrap_err().to_string();
+    let message = sealer.open_record(b"x", &sealed).unwrap_err().to_string();
     assert!(
         message.contains("format 9") && message.contains("up to 1"),
         "{message}"
@@ -71,7 +71,7 @@ fn rejects_a_newer_format() {
 fn key_file_must_have_mode_0600() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("key");
-    drop(sealer(dir.path()));
+    drop(open_sealer(dir.path()));
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
     let message = Keyring::open(dir.path(), None).err().unwrap().to_string();
@@ -82,7 +82,7 @@ fn key_file_must_have_mode_0600() {
 fn rejects_a_truncated_key_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("key");
-    drop(sealer(dir.path()));
+    drop(open_sealer(dir.path()));
     let original = fs::read(&path).unwrap();
     for len in 0..original.len() {
         fs::write(&path, &original[..len]).unwrap();
@@ -96,12 +96,12 @@ fn rejects_a_truncated_key_file() {
 #[test]
 fn reads_the_legacy_key_file_format() {
     let dir = tempfile::tempdir().unwrap();
-    drop(sealer(dir.path()));
+    drop(open_sealer(dir.path()));
     fs::write(
         dir.path().join("key"),
         [b"SHOALKEY\x01".as_slice(), &[7; 32]].concat(),
     )
     .unwrap();
     let sealed = Sealer::new(&[7; 32]).seal(b"x", b"y");
-    assert_eq!(sealer(dir.path()).open_record(b"x", &sealed).unwrap(), b"y");
+    assert_eq!(open_sealer(dir.path()).open_record(b"x", &sealed).unwrap(), b"y");
 }

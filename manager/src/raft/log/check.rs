@@ -34,13 +34,10 @@ impl LogCheckError {
                 found,
                 supported: FORMAT,
             },
-            LogCheckError::Seal(SealError::NewerFormat {
-                found,
-                supported: known,
-            }) => OpenError::NewerFormat {
+            LogCheckError::Seal(SealError::NewerFormat { found, supported }) => OpenError::NewerFormat {
                 path,
                 found: u32::from(found),
-                supported: u32::from(known),
+                supported: u32::from(supported),
             },
             LogCheckError::Seal(other) => OpenError::damaged(&path, other),
             LogCheckError::Damage(reason) => OpenError::Damaged { path, reason },
@@ -87,7 +84,7 @@ fn read_summary(db: &Database, sealer: &Sealer) -> Result<LogSummary, LogCheckEr
     let raft_id = u64::from_le_bytes(number_bytes(read_meta(db, sealer, KEY_RAFT_ID)?, "raft id")?);
     let writes = write_count(db)?;
     let vote = read_meta(db, sealer, KEY_VOTE)?
-        .map(|b| decode_vote(&b))
+        .map(|bytes| decode_vote(&bytes))
         .transpose()
         .map_err(|e| damage(&e.to_string()))?;
     let committed = read_log_id(db, sealer, KEY_COMMITTED)?;
@@ -121,13 +118,13 @@ fn check_entries(
             } => LogCheckError::Seal(newer),
             other => damage(&other.to_string()),
         })?;
-        let expected = last.map_or(0, |l| l.index + 1);
+        let expected = last.map_or(0, |previous| previous.index + 1);
         if index != expected {
             return Err(damage(&format!(
                 "entry {expected} is missing, the next one is {index}"
             )));
         }
-        if last.is_some_and(|l| l.leader_id > entry.log_id.leader_id) {
+        if last.is_some_and(|previous| previous.leader_id > entry.log_id.leader_id) {
             return Err(damage(&format!(
                 "entry {index} has an older term than the previous entry"
             )));
@@ -139,7 +136,7 @@ fn check_entries(
 
 fn read_log_id(db: &Database, sealer: &Sealer, key: &str) -> Result<Option<LogId>, LogCheckError> {
     read_meta(db, sealer, key)?
-        .map(|b| decode_log_id(&b))
+        .map(|bytes| decode_log_id(&bytes))
         .transpose()
         .map_err(|e| damage(&format!("{key}: {e}")))
 }

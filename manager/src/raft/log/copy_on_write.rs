@@ -91,11 +91,11 @@ impl StorageBackend for CopyOnWriteFile {
         if offset + out.len() as u64 > state.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let mut done = 0;
+        let mut copied = 0;
         for (number, block_offset, len) in block_ranges(offset, out.len()) {
             let block = self.block(&state, number)?;
-            out[done..done + len].copy_from_slice(&block[block_offset..block_offset + len]);
-            done += len;
+            out[copied..copied + len].copy_from_slice(&block[block_offset..block_offset + len]);
+            copied += len;
         }
         Ok(())
     }
@@ -118,12 +118,12 @@ impl StorageBackend for CopyOnWriteFile {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut state = self.state();
-        let mut done = 0;
+        let mut copied = 0;
         for (number, block_offset, len) in block_ranges(offset, data.len()) {
             let mut block = self.block(&state, number)?;
-            block[block_offset..block_offset + len].copy_from_slice(&data[done..done + len]);
+            block[block_offset..block_offset + len].copy_from_slice(&data[copied..copied + len]);
             state.blocks.insert(number, block);
-            done += len;
+            copied += len;
         }
         state.len = state.len.max(offset + data.len() as u64);
         Ok(())
@@ -150,23 +150,23 @@ mod tests {
     fn reads_back_writes_without_modifying_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
-        let before: Vec<u8> = (0..10_000u32).map(|n| n as u8).collect();
-        std::fs::write(&path, &before).unwrap();
+        let original: Vec<u8> = (0..10_000u32).map(|n| n as u8).collect();
+        std::fs::write(&path, &original).unwrap();
         let overlay = CopyOnWriteFile::open(&path).unwrap();
-        let mut plain = before.clone();
+        let mut expected = original.clone();
         for (offset, len) in [(0, 1), (4090, 12), (9_990, 10), (100, 9_000)] {
             let data = vec![0xab; len];
             overlay.write(offset, &data).unwrap();
-            plain[offset as usize..offset as usize + len].copy_from_slice(&data);
+            expected[offset as usize..offset as usize + len].copy_from_slice(&data);
         }
         overlay.set_len(9_000).unwrap();
         overlay.set_len(20_000).unwrap();
-        plain.truncate(9_000);
-        plain.resize(20_000, 0);
+        expected.truncate(9_000);
+        expected.resize(20_000, 0);
         let mut all = vec![0; 20_000];
         overlay.read(0, &mut all).unwrap();
-        assert!(all == plain);
+        assert!(all == expected);
         assert!(overlay.read(19_999, &mut [0; 2]).is_err());
-        assert_eq!(std::fs::read(&path).unwrap(), before);
+        assert_eq!(std::fs::read(&path).unwrap(), original);
     }
 }

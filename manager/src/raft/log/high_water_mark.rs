@@ -1,4 +1,4 @@
-//! The log's high-water mark: a small sidecar file that holds the number of durable batches.
+//! The log's high-water mark: a small sidecar file, `log.witness`, with the number of durable batches.
 //!
 //! The mark is written, without a sync, after each batch is synced. It may lag behind the log but is never
 //! ahead of it. A log with fewer batches has therefore lost writes and is rejected.

@@ -143,6 +143,7 @@ impl LogTable {
             .map_err(OpenError::io(path))
     }
 
+    /// Opens the file for writing, without validating its records.
     fn open_unchecked(
         path: &Path,
         sealer: Arc<Sealer>,
@@ -162,7 +163,7 @@ impl LogTable {
         self.with_db(|db| {
             let tx = db.begin_write()?;
             for change in changes {
-                self.put(&tx, change)?;
+                self.apply_change(&tx, change)?;
             }
             tx.open_table(META)?
                 .insert(KEY_WRITES, writes.to_le_bytes().as_slice())?;
@@ -218,6 +219,7 @@ impl LogTable {
         }
     }
 
+    /// Creates the tables and the metadata of a new file.
     fn initialize(&self, raft_id: u64) -> Result<(), TableError> {
         self.with_db(|db| {
             let tx = db.begin_write()?;
@@ -233,7 +235,7 @@ impl LogTable {
     }
 
     /// Applies one change within a transaction.
-    fn put(&self, tx: &WriteTransaction, change: &LogChange) -> Result<(), TableError> {
+    fn apply_change(&self, tx: &WriteTransaction, change: &LogChange) -> Result<(), TableError> {
         match change {
             LogChange::Put(entry) => {
                 let index = entry.log_id.index;
@@ -265,7 +267,7 @@ impl LogTable {
             entries.push(open_entry(&self.sealer, index.value(), sealed.value())?);
         }
         for entry in entries {
-            self.put(tx, &LogChange::Put(entry))?;
+            self.apply_change(tx, &LogChange::Put(entry))?;
         }
         for key in [KEY_RAFT_ID, KEY_VOTE, KEY_COMMITTED, KEY_PURGED] {
             let sealed = tx

@@ -25,7 +25,7 @@ pub(crate) struct LogView {
     cache: VecDeque<Entry>,
     total_bytes: usize,
     // All entries before this index are on disk.
-    durable: u64,
+    durable_end: u64,
 }
 
 impl LogView {
@@ -37,7 +37,7 @@ impl LogView {
             last: summary.last,
             cache: VecDeque::new(),
             total_bytes: 0,
-            durable: summary.last.map_or(0, |l| l.index + 1),
+            durable_end: summary.last.map_or(0, |id| id.index + 1),
         }
     }
 
@@ -49,31 +49,42 @@ impl LogView {
 
     /// Records that all entries before `next` are on disk, and shrinks the cache to its limit.
     pub(crate) fn mark_flushed(&mut self, next: u64) {
-        self.durable = self.durable.max(next);
+        self.durable_end = self.durable_end.max(next);
         while self.total_bytes > CACHE_BYTES
-            && self.cache.front().is_some_and(|e| e.log_id.index < self.durable)
+            && self
+                .cache
+                .front()
+                .is_some_and(|entry| entry.log_id.index < self.durable_end)
         {
             self.evict_oldest();
         }
     }
 
     pub(crate) fn truncate_after(&mut self, last: Option<LogId>) {
-        let keep = last.map_or(0, |l| l.index + 1);
-        while self.cache.back().is_some_and(|e| e.log_id.index >= keep) {
+        let first_removed = last.map_or(0, |id| id.index + 1);
+        while self
+            .cache
+            .back()
+            .is_some_and(|entry| entry.log_id.index >= first_removed)
+        {
             let removed = self.cache.pop_back().expect("the cache is not empty");
             self.total_bytes -= entry_size(&removed);
         }
         if self.last > last {
             self.last = last;
         }
-        self.durable = self.durable.min(keep);
+        self.durable_end = self.durable_end.min(first_removed);
     }
 
     pub(crate) fn purge(&mut self, upto: LogId) {
         self.purged = self.purged.max(Some(upto));
         self.last = self.last.max(Some(upto));
-        self.durable = self.durable.max(upto.index + 1);
-        while self.cache.front().is_some_and(|e| e.log_id.index <= upto.index) {
+        self.durable_end = self.durable_end.max(upto.index + 1);
+        while self
+            .cache
+            .front()
+            .is_some_and(|entry| entry.log_id.index <= upto.index)
+        {
             self.evict_oldest();
         }
     }
@@ -81,9 +92,9 @@ impl LogView {
     /// Splits `range` into the part to read from disk and the cached entries. Returns at most `max_bytes` of
     /// cached entries, except that the first may exceed the limit.
     pub(crate) fn read(&self, range: Range<u64>, max_bytes: usize) -> (Range<u64>, Vec<Entry>) {
-        let end = range.end.min(self.last.map_or(0, |l| l.index + 1));
-        let start = range.start.max(self.purged.map_or(0, |p| p.index + 1));
-        let cached_from = self.cache.front().map_or(end, |e| e.log_id.index);
+        let end = range.end.min(self.last.map_or(0, |id| id.index + 1));
+        let start = range.start.max(self.purged.map_or(0, |id| id.index + 1));
+        let cached_from = self.cache.front().map_or(end, |entry| entry.log_id.index);
         let on_disk = start..end.min(cached_from).max(start);
         if start >= end || cached_from >= end {
             return (on_disk, Vec::new());
@@ -95,7 +106,7 @@ impl LogView {
             .cache
             .iter()
             .skip(skip as usize)
-            .take_while(|e| e.log_id.index < end)
+            .take_while(|entry| entry.log_id.index < end)
         {
             total_bytes += entry_size(entry);
             if total_bytes > max_bytes && !out.is_empty() {

@@ -34,7 +34,9 @@ const COMMITTED_WAIT: Duration = Duration::from_millis(100);
 pub(crate) enum WriteCompletion {
     /// openraft's flush callback, and the index before which all entries are then on disk.
     Flushed(IOFlushed<Types>, u64),
+    /// Sends the result to a caller that waits for it.
     Notify(oneshot::Sender<io::Result<()>>),
+    /// No caller waits for the result.
     Ignore,
 }
 

@@ -16,9 +16,9 @@ fn meta(index: u64) -> SnapshotMeta {
 }
 
 fn put(snapshots: &SnapshotStore, index: u64, bytes: &[u8]) -> SnapshotFile {
-    let mut writing = snapshots.create(meta(index)).unwrap();
-    bytes.chunks(1000).for_each(|c| writing.write(c).unwrap());
-    snapshots.commit(&writing.finish().unwrap()).unwrap()
+    let mut writer = snapshots.create(meta(index)).unwrap();
+    bytes.chunks(1000).for_each(|c| writer.write(c).unwrap());
+    snapshots.commit(&writer.finish().unwrap()).unwrap()
 }
 
 #[test]
@@ -45,10 +45,10 @@ fn keeps_two_snapshots_and_deletes_partial_files() {
     (1..=4).for_each(|index| drop(put(&first, index, b"state")));
     // A crash before the commit leaves a `.part` file.
     first.write_all(&meta(9), b"half").unwrap();
-    let names = |dir: &Path| fs::read_dir(dir.join("snapshots")).unwrap().count();
-    assert_eq!(names(dir.path()), 3);
+    let file_count = |dir: &Path| fs::read_dir(dir.join("snapshots")).unwrap().count();
+    assert_eq!(file_count(dir.path()), 3);
     let second = snapshots(dir.path());
-    assert_eq!(names(dir.path()), 2);
+    assert_eq!(file_count(dir.path()), 2);
     assert_eq!(second.newest().unwrap().unwrap().meta, meta(4));
 }
 
@@ -88,8 +88,8 @@ fn falls_back_from_a_damaged_snapshot() {
 fn fails_if_all_snapshots_are_damaged() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = snapshots(dir.path());
-    let only = put(&snapshots, 1, b"state");
-    fs::write(&only.path, b"SHOALSNP").unwrap();
+    let snapshot = put(&snapshots, 1, b"state");
+    fs::write(&snapshot.path, b"SHOALSNP").unwrap();
     assert!(matches!(snapshots.newest(), Err(OpenError::Damaged { .. })));
 }
 
@@ -97,10 +97,11 @@ fn fails_if_all_snapshots_are_damaged() {
 fn rejects_a_newer_format() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = snapshots(dir.path());
-    let only = put(&snapshots, 1, b"state");
-    let mut bytes = fs::read(&only.path).unwrap();
+    let snapshot = put(&snapshots, 1, b"state");
+    let mut bytes = fs::read(&snapshot.path).unwrap();
+    // The format version follows the eight magic bytes.
     bytes[8] = 7;
-    fs::write(&only.path, bytes).unwrap();
+    fs::write(&snapshot.path, bytes).unwrap();
     let message = snapshots.newest().unwrap_err().to_string();
     assert!(
         message.contains("format 7") && message.contains("up to 1"),
@@ -112,9 +113,9 @@ fn rejects_a_newer_format() {
 fn reseals_a_snapshot_started_before_a_key_rotation() {
     let dir = tempfile::tempdir().unwrap();
     let before = snapshots(dir.path());
-    let begun = before.write_all(&meta(1), b"the state").unwrap();
+    let part_file = before.write_all(&meta(1), b"the state").unwrap();
     before.sealer.rotate_to(&[9; 32]);
-    before.commit(&begun).unwrap();
+    before.commit(&part_file).unwrap();
     let after = SnapshotStore::open(&before.dir, Arc::new(Sealer::new(&[9; 32]))).unwrap();
     assert_eq!(
         after.read_all(&after.newest().unwrap().unwrap()).unwrap(),

@@ -15,6 +15,8 @@ use tonic::transport::{Channel, Endpoint};
 use crate::raft::*;
 
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// An entry that `Ledger` rejects, as if a newer version had written it.
+pub(crate) const UNSUPPORTED_ENTRY: &[u8] = b"unsupported";
 
 /// A state machine that records every entry and replies with the entry count.
 #[derive(Default)]
@@ -35,11 +37,9 @@ impl Ledger {
     pub(crate) fn count(&self) -> usize {
         self.entries.lock().unwrap().len()
     }
-}
 
-impl Ledger {
     fn apply(&self, index: u64, entry: &[u8]) -> Result<Vec<u8>, MachineError> {
-        if entry == b"from the future" {
+        if entry == UNSUPPORTED_ENTRY {
             return Err(MachineError(format!(
                 "entry {index}: the entry has level 9, but this version supports levels up to 1"
             )));
@@ -103,13 +103,13 @@ impl Dial for Loopback {
             let (from, to, faults) = (from.clone(), to.clone(), faults.clone());
             async move {
                 if is_partitioned(&faults, &from, &to) {
-                    return Err(std::io::Error::other("cut"));
+                    return Err(std::io::Error::other("partitioned"));
                 }
-                let far = tokio::net::TcpStream::connect(&to).await?;
-                far.set_nodelay(true)?;
-                let (near, relayed) = tokio::io::duplex(256 * 1024);
-                tokio::spawn(relay(relayed, far, from, to, faults));
-                Ok(hyper_util::rt::TokioIo::new(near))
+                let remote = tokio::net::TcpStream::connect(&to).await?;
+                remote.set_nodelay(true)?;
+                let (local, relayed) = tokio::io::duplex(256 * 1024);
+                tokio::spawn(relay(relayed, remote, from, to, faults));
+                Ok(hyper_util::rt::TokioIo::new(local))
             }
         });
         Ok(Endpoint::from_static("http://manager").connect_with_connector_lazy(connect))
@@ -117,24 +117,24 @@ impl Dial for Loopback {
 }
 
 fn is_partitioned(faults: &SharedFaults, a: &str, b: &str) -> bool {
-    let faults = &faults.lock().unwrap().partitions;
-    faults.contains(&(a.to_owned(), b.to_owned())) || faults.contains(&(b.to_owned(), a.to_owned()))
+    let partitions = &faults.lock().unwrap().partitions;
+    partitions.contains(&(a.to_owned(), b.to_owned())) || partitions.contains(&(b.to_owned(), a.to_owned()))
 }
 
 // Relays bytes until the pair is partitioned. The connection then stalls without closing, as if the cable
 // were pulled.
 async fn relay(
-    near: tokio::io::DuplexStream,
-    far: tokio::net::TcpStream,
+    local: tokio::io::DuplexStream,
+    remote: tokio::net::TcpStream,
     from: String,
     to: String,
     faults: SharedFaults,
 ) {
-    let (mut near_in, mut near_out) = tokio::io::split(near);
-    let (mut far_in, mut far_out) = far.into_split();
+    let (mut local_in, mut local_out) = tokio::io::split(local);
+    let (mut remote_in, mut remote_out) = remote.into_split();
     let copy = futures::future::try_join(
-        copy_delayed(&mut near_in, &mut far_out, &faults),
-        copy_delayed(&mut far_in, &mut near_out, &faults),
+        copy_delayed(&mut local_in, &mut remote_out, &faults),
+        copy_delayed(&mut remote_in, &mut local_out, &faults),
     );
     let partitioned = async {
         while !is_partitioned(&faults, &from, &to) {
@@ -387,10 +387,11 @@ impl TestGroup {
         expected
     }
 
+    /// Partitions host `n` from all others, until `reconnect`.
     pub(crate) fn isolate(&self, n: usize) {
-        let faults = &mut self.faults.lock().unwrap().partitions;
+        let partitions = &mut self.faults.lock().unwrap().partitions;
         for other in self.hosts.iter().filter(|h| h.address != self.hosts[n].address) {
-            faults.insert((self.hosts[n].address.clone(), other.address.clone()));
+            partitions.insert((self.hosts[n].address.clone(), other.address.clone()));
         }
     }
 
@@ -410,6 +411,21 @@ impl TestGroup {
     }
 }
 
+/// Leaves the configuration unchanged.
+pub(crate) fn default_config(_: &mut RaftConfig) {}
+
+/// Returns a configuration change that builds a snapshot every `entries` entries and keeps `kept` of them in
+/// the log.
+pub(crate) fn snapshot_every(entries: u64, kept: u64) -> impl Fn(&mut RaftConfig) + Copy {
+    move |config| {
+        config.snapshot = SnapshotThresholds {
+            entries,
+            kept,
+            bytes: u64::MAX,
+        };
+    }
+}
+
 /// Polls until the condition holds. Panics after `TEST_TIMEOUT`.
 pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TEST_TIMEOUT;
@@ -424,4 +440,10 @@ pub(crate) fn disk_reports(raft: &RaftHandle) -> Vec<bool> {
     let voters = raft.members().voters.into_iter();
     let statuses = voters.filter_map(|voter| raft.inner.links.peer_status(voter.raft_id));
     statuses.map(|status| status.disk_full).collect()
+}
+
+/// Returns the number of voters that this manager can reach, including itself.
+pub(crate) fn reachable_voters(raft: &RaftHandle) -> usize {
+    let (reachable, _) = raft.voter_counts();
+    reachable
 }

@@ -21,21 +21,22 @@ type Endpoints = Arc<Mutex<Vec<Option<(RaftHandle, Arc<Ledger>)>>>>;
 #[derive(Default)]
 struct History {
     acknowledged: Mutex<Vec<String>>,
+    /// The writes whose outcome is unknown. Each may or may not be committed.
     unknown: Mutex<BTreeSet<String>>,
     /// The highest entry count that a completed read has returned.
-    seen: AtomicUsize,
+    longest_read: AtomicUsize,
     reads: AtomicUsize,
     finished: AtomicBool,
 }
 
 async fn write(endpoints: Endpoints, history: Arc<History>, writer: usize) {
-    let mut index = writer;
+    let mut host = writer;
     let mut count = 0;
     while !history.finished.load(Ordering::SeqCst) {
         let text = format!("w{writer}-{count}");
-        let handle = endpoints.lock().unwrap()[index % 3].clone();
+        let handle = endpoints.lock().unwrap()[host % 3].clone();
         let Some((raft, _)) = handle else {
-            index += 1;
+            host += 1;
             tokio::task::yield_now().await;
             continue;
         };
@@ -45,14 +46,14 @@ async fn write(endpoints: Endpoints, history: Arc<History>, writer: usize) {
                 count += 1;
             }
             Err(RequestError::NotLeader { .. } | RequestError::NoQuorum { .. }) => {
-                index += 1;
+                host += 1;
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
             // The entry may still be committed, so never retry the same text.
             Err(RequestError::OutcomeUnknown { .. } | RequestError::Stopped { .. }) => {
                 history.unknown.lock().unwrap().insert(text);
                 count += 1;
-                index += 1;
+                host += 1;
             }
             Err(e) => panic!("{text}: {e}"),
         }
@@ -60,24 +61,24 @@ async fn write(endpoints: Endpoints, history: Arc<History>, writer: usize) {
 }
 
 async fn read(endpoints: Endpoints, history: Arc<History>, reader: usize) {
-    let mut index = reader;
+    let mut host = reader;
     while !history.finished.load(Ordering::SeqCst) {
-        index += 1;
-        let handle = endpoints.lock().unwrap()[index % 3].clone();
+        host += 1;
+        let handle = endpoints.lock().unwrap()[host % 3].clone();
         let Some((raft, ledger)) = handle else {
             tokio::task::yield_now().await;
             continue;
         };
         let acknowledged = history.acknowledged.lock().unwrap().clone();
-        let seen = history.seen.load(Ordering::SeqCst);
+        let longest_read = history.longest_read.load(Ordering::SeqCst);
         if raft.read_barrier().await.is_err() {
             tokio::time::sleep(Duration::from_millis(2)).await;
             continue;
         }
         let texts = ledger.texts();
         assert!(
-            texts.len() >= seen,
-            "a read regressed from {seen} to {} entries",
+            texts.len() >= longest_read,
+            "a read regressed from {longest_read} to {} entries",
             texts.len()
         );
         let all: BTreeSet<&String> = texts.iter().collect();
@@ -86,24 +87,24 @@ async fn read(endpoints: Endpoints, history: Arc<History>, reader: usize) {
             missing.is_empty(),
             "a read is missing previously acknowledged writes: {missing:?}"
         );
-        history.seen.fetch_max(texts.len(), Ordering::SeqCst);
+        history.longest_read.fetch_max(texts.len(), Ordering::SeqCst);
         history.reads.fetch_add(1, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-fn publish(group: &TestGroup, endpoints: &Endpoints) {
-    let now = group
+fn update_endpoints(group: &TestGroup, endpoints: &Endpoints) {
+    let running = group
         .hosts
         .iter()
         .map(|h| h.is_running().then(|| (h.raft().clone(), h.ledger().clone())));
-    *endpoints.lock().unwrap() = now.collect();
+    *endpoints.lock().unwrap() = running.collect();
 }
 
 /// Measures the time until a manager other than the failed leader accepts a write.
 async fn time_to_first_write(group: &TestGroup, failed: usize, history: &History, round: usize) -> Duration {
     let started = Instant::now();
-    let text = format!("after fall {round}");
+    let text = format!("after failure {round}");
     for n in (0..3).filter(|n| *n != failed).cycle() {
         match group.hosts[n].raft().propose(text.clone().into_bytes()).await {
             Ok(_) => break,
@@ -122,21 +123,15 @@ async fn time_to_first_write(group: &TestGroup, failed: usize, history: &History
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn history_stays_consistent_across_leader_failures() {
-    let short = |c: &mut RaftConfig| {
-        c.snapshot = SnapshotThresholds {
-            entries: 500,
-            kept: 100,
-            bytes: u64::MAX,
-        }
-    };
-    let mut group = TestGroup::start(3, short).await;
+    let frequent_snapshots = snapshot_every(500, 100);
+    let mut group = TestGroup::start(3, frequent_snapshots).await;
     let (endpoints, history) = (Endpoints::default(), Arc::new(History::default()));
-    publish(&group, &endpoints);
+    update_endpoints(&group, &endpoints);
     let mut clients = Vec::new();
     clients.extend((0..WRITERS).map(|n| tokio::spawn(write(endpoints.clone(), history.clone(), n))));
     clients.extend((0..READERS).map(|n| tokio::spawn(read(endpoints.clone(), history.clone(), n))));
 
-    let mut waits = Vec::new();
+    let mut failover_times = Vec::new();
     for round in 0..ROUNDS {
         let leader = group.leader().await;
         let before = history.acknowledged.lock().unwrap().len();
@@ -144,16 +139,17 @@ async fn history_stays_consistent_across_leader_failures() {
             history.acknowledged.lock().unwrap().len() > before
         })
         .await;
+        // Alternate between killing the leader and partitioning it.
         if round % 2 == 0 {
             endpoints.lock().unwrap()[leader] = None;
             let shutdown = tokio::spawn(group.hosts[leader].kill());
-            waits.push(time_to_first_write(&group, leader, &history, round).await);
+            failover_times.push(time_to_first_write(&group, leader, &history, round).await);
             shutdown.await.unwrap();
             group.hosts[leader].start().await.unwrap();
-            publish(&group, &endpoints);
+            update_endpoints(&group, &endpoints);
         } else {
             group.isolate(leader);
-            waits.push(time_to_first_write(&group, leader, &history, round).await);
+            failover_times.push(time_to_first_write(&group, leader, &history, round).await);
             group.reconnect();
         }
         assert!(
@@ -165,16 +161,20 @@ async fn history_stays_consistent_across_leader_failures() {
     for client in clients {
         client.await.unwrap();
     }
-    check(&group.converged().await, &history);
-    println!("first write after a leader failure (alternately stopped and partitioned): {waits:?}");
-    waits.sort();
-    let (median, worst) = (waits[waits.len() / 2], waits[waits.len() - 1]);
+    check_writes(&group.converged().await, &history);
+    println!("first write after a leader failure (alternately stopped and partitioned): {failover_times:?}");
+    failover_times.sort();
+    let (median, worst) = (
+        failover_times[failover_times.len() / 2],
+        failover_times[failover_times.len() - 1],
+    );
     println!("median {median:?}, worst {worst:?}");
     println!("{} reads", history.reads.load(Ordering::SeqCst));
     group.stop().await;
 }
 
-fn check(texts: &[String], history: &History) {
+/// Checks that each acknowledged write appears once, and any other only if its outcome was unknown.
+fn check_writes(texts: &[String], history: &History) {
     let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
     texts.iter().for_each(|t| *counts.entry(t).or_default() += 1);
     let acknowledged = history.acknowledged.lock().unwrap();

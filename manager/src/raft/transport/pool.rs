@@ -171,10 +171,11 @@ impl Links {
         state
             .links
             .get(key)
-            .filter(|l| l.address == to.address && l.own_key == self.dial.own_key())
-            .map(|l| l.channel.clone())
+            .filter(|link| link.address == to.address && link.own_key == self.dial.own_key())
+            .map(|link| link.channel.clone())
     }
 
+    /// Records that a connection works. A heartbeat response also ends the peer's time as lost.
     pub(crate) fn record_response(&self, to: u64, class: ChannelClass) {
         let mut state = self.lock();
         if let Some(link) = state.links.get_mut(&(to, class)) {
@@ -201,6 +202,7 @@ impl Links {
         }
     }
 
+    /// Drops a connection. Without its heartbeat connection, the peer counts as lost.
     pub(crate) fn disconnect(&self, to: u64, class: ChannelClass) {
         let mut state = self.lock();
         state.links.remove(&(to, class));
@@ -241,8 +243,8 @@ impl Links {
         self.lock().versions.insert(from, version);
     }
 
-    pub(crate) fn version(&self, of: u64) -> Option<String> {
-        self.lock().versions.get(&of).cloned()
+    pub(crate) fn version(&self, raft_id: u64) -> Option<String> {
+        self.lock().versions.get(&raft_id).cloned()
     }
 
     pub(crate) fn peer_status(&self, from: u64) -> Option<PeerStatus> {

@@ -34,7 +34,7 @@ pub struct RaftRpcService {
     pub(crate) raft: Raft,
     /// This manager's Raft id.
     pub(crate) me: u64,
-    /// The newest compatibility level that this build supports.
+    /// The newest feature level that this build supports.
     pub(crate) level: u32,
     pub(crate) disk: Arc<DiskMonitor>,
     pub(crate) snapshots: Arc<SnapshotStore>,
@@ -57,7 +57,9 @@ impl RaftRpcService {
     ) -> Result<AppendEntriesRequest<Types>, Status> {
         let request = message?;
         check_envelope(request.envelope.as_ref(), self.me)?;
-        if let (true, Some(full)) = (self.has_new_command(&request), self.disk.full()) {
+        if self.has_new_command(&request)
+            && let Some(full) = self.disk.full()
+        {
             // Only new commands are rejected. Heartbeats pass, so this manager keeps following and voting,
             // and catches up once it has space. A new leader's blank entry also passes and takes a few bytes
             // of the space reserved for a full disk, because reads cannot be served until it is committed.
@@ -196,7 +198,9 @@ impl RaftService for RaftRpcService {
             .await
             .map_err(stopped_error)?;
         // `Links` uses granted pre-votes to detect a rival candidate with a higher id.
-        if let (true, Some(envelope)) = (response.vote_granted, &request.get_ref().envelope) {
+        if response.vote_granted
+            && let Some(envelope) = &request.get_ref().envelope
+        {
             self.links.record_granted_pre_vote(envelope.from);
         }
         Ok(Response::new(vote_response_to_wire(&response)))
@@ -258,7 +262,9 @@ impl RaftService for RaftRpcService {
     ) -> RpcResult<wire::RaftTransferLeaderResponse> {
         check_envelope(request.get_ref().envelope.as_ref(), self.me)?;
         let transfer = transfer_from_wire(request.get_ref())?;
-        if let (true, Some(full)) = (*transfer.to_node_id() == self.me, self.disk.full()) {
+        if *transfer.to_node_id() == self.me
+            && let Some(full) = self.disk.full()
+        {
             let refused = format!(
                 "the disk of manager {} is full at {}",
                 self.me,

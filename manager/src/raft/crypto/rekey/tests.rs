@@ -8,7 +8,8 @@ use shoal_proto::unlock_key::UnlockKey;
 use crate::raft::tests::bed::TestGroup;
 use crate::raft::{Keyring, OpenError, SealError};
 
-fn lock(generation: u8) -> Autolock {
+/// Returns an enabled autolock setting, with a different unlock key for each generation.
+fn autolock(generation: u8) -> Autolock {
     Autolock {
         generation: generation.into(),
         key: Some(UnlockKey([generation; 32])),
@@ -18,7 +19,8 @@ fn lock(generation: u8) -> Autolock {
 /// Starts one manager with snapshots and more log entries than fit in one reseal batch.
 async fn with_history() -> TestGroup {
     let group = TestGroup::start(1, |config| {
-        (config.snapshot.entries, config.snapshot.kept) = (20, 40)
+        config.snapshot.entries = 20;
+        config.snapshot.kept = 40;
     })
     .await;
     for n in 0..70 {
@@ -27,6 +29,7 @@ async fn with_history() -> TestGroup {
     group
 }
 
+/// Restarts the manager with an unlock key, and returns the number of entries that it has applied.
 async fn restart(group: &mut TestGroup, unlock: Option<UnlockKey>) -> Result<usize, OpenError> {
     group.stop().await;
     group.hosts[0].config.unlock = unlock;
@@ -41,7 +44,7 @@ async fn rotation_during_writes_and_snapshots_loses_no_data() {
         for generation in 1..=12 {
             group.hosts[0]
                 .raft()
-                .rekey(&lock(generation), b"deposit")
+                .rekey(&autolock(generation), b"private keys")
                 .await
                 .unwrap();
         }
@@ -53,15 +56,15 @@ async fn rotation_during_writes_and_snapshots_loses_no_data() {
     };
     tokio::join!(rotating, writing);
     let written = group.converged().await.len();
-    for wrong in [None, lock(11).key] {
-        let error = restart(&mut group, wrong).await.unwrap_err();
+    for wrong_key in [None, autolock(11).key] {
+        let error = restart(&mut group, wrong_key).await.unwrap_err();
         assert!(matches!(error, OpenError::Seal(SealError::Locked)), "{error}");
     }
-    assert_eq!(restart(&mut group, lock(12).key).await.unwrap(), written);
-    let keyring = Keyring::open(&group.hosts[0].config.dir, lock(12).key).unwrap();
+    assert_eq!(restart(&mut group, autolock(12).key).await.unwrap(), written);
+    let keyring = Keyring::open(&group.hosts[0].config.dir, autolock(12).key).unwrap();
     assert_eq!(
         (keyring.locked_data(), keyring.is_rotating()),
-        (b"deposit".as_slice(), false)
+        (b"private keys".as_slice(), false)
     );
     group.stop().await;
 }
@@ -71,18 +74,20 @@ async fn finishes_an_interrupted_rotation_and_invalidates_the_old_key() {
     let mut group = with_history().await;
     let path = group.hosts[0].config.dir.join("key");
     let old_file = fs::read(&path).unwrap();
+    // Store a new key without resealing the log, as a crash during the rotation would.
     let inner = group.hosts[0].raft().inner.clone();
     inner
         .keyring
         .lock()
         .await
-        .rotate(&lock(1), b"", inner.log.sealer())
+        .rotate(&autolock(1), b"", inner.log.sealer())
         .unwrap();
     group.write("under the new key").await;
-    assert_eq!(restart(&mut group, lock(1).key).await.unwrap(), 71);
-    group.hosts[0].raft().rekey(&lock(2), b"").await.unwrap();
+    assert_eq!(restart(&mut group, autolock(1).key).await.unwrap(), 71);
+    group.hosts[0].raft().rekey(&autolock(2), b"").await.unwrap();
     assert!(!group.hosts[0].raft().inner.keyring.lock().await.is_rotating());
-    assert_eq!(restart(&mut group, lock(2).key).await.unwrap(), 71);
+    assert_eq!(restart(&mut group, autolock(2).key).await.unwrap(), 71);
+    // The old key file no longer opens the log.
     fs::write(&path, old_file).unwrap();
     let error = restart(&mut group, None).await.unwrap_err();
     assert!(error.to_string().contains("another key"), "{error}");
@@ -92,7 +97,7 @@ async fn finishes_an_interrupted_rotation_and_invalidates_the_old_key() {
 async fn only_a_newer_generation_disables_autolock() {
     let mut group = TestGroup::start(1, |_| {}).await;
     let host = &group.hosts[0];
-    host.raft().rekey(&lock(2), b"").await.unwrap();
+    host.raft().rekey(&autolock(2), b"").await.unwrap();
     for (generation, locked) in [(1, true), (3, false)] {
         host.raft()
             .rekey(

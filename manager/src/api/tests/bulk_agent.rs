@@ -1,0 +1,166 @@
+//! A fake agent that serves bulk requests about volumes, host paths, ports and images from an in-memory host.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use shoal_proto::wire;
+use shoal_proto::wire::bulk_down::Message as Down;
+use shoal_proto::wire::bulk_up::Message as Up;
+use shoal_proto::wire::dispatcher_client::DispatcherClient;
+use shoal_proto::wire::session_down::Message;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+use super::FakeAgent;
+
+/// The marker that ends a complete volume archive.
+pub(super) const ARCHIVE_END: &str = "END";
+
+/// The volumes of a fake host, by name. The names also stand for its existing paths, loaded images and ports
+/// in use. The data of a volume or image is kept in `mountpoint`. Removing a volume named `stuck` fails.
+type FakeDisk = Arc<Mutex<BTreeMap<String, wire::VolumeSeen>>>;
+
+pub(super) fn disk(names: &[&str]) -> FakeDisk {
+    let entry = |name: &&str| {
+        let volume = wire::VolumeSeen {
+            name: (*name).to_owned(),
+            driver: "local".to_owned(),
+            ..wire::VolumeSeen::default()
+        };
+        ((*name).to_owned(), volume)
+    };
+    Arc::new(Mutex::new(names.iter().map(entry).collect()))
+}
+
+/// Sends heartbeats until the session ends.
+pub(super) async fn send_heartbeats(mut client: DispatcherClient<Channel>, welcome: wire::Welcome) {
+    let request = wire::HeartbeatRequest {
+        session_id: welcome.session_id,
+        epoch: welcome.epoch,
+        applied_index: 0,
+    };
+    while client
+        .heartbeat(request.clone())
+        .await
+        .is_ok_and(|response| response.into_inner().known)
+    {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
+/// Runs a fake agent that opens each requested bulk connection and serves it from `disk`.
+pub(super) async fn run_fake_agent(mut agent: FakeAgent, disk: FakeDisk) {
+    tokio::spawn(send_heartbeats(agent.client.clone(), agent.welcome.clone()));
+    loop {
+        let down = agent.down.message().await.unwrap().unwrap();
+        if let Some(Message::OpenBulk(open)) = down.message {
+            tokio::spawn(serve_bulk(agent.client.clone(), open.bulk_id, disk.clone()));
+        }
+    }
+}
+
+async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: FakeDisk) {
+    let (up, outgoing) = mpsc::channel(16);
+    let send = async |message| {
+        up.send(wire::BulkUp {
+            message: Some(message),
+        })
+        .await
+        .unwrap()
+    };
+    send(Up::Attach(bulk_id)).await;
+    let down = client.bulk(ReceiverStream::new(outgoing)).await;
+    let mut down = down.unwrap().into_inner();
+    while let Ok(Some(command)) = down.message().await {
+        let request = command.request;
+        let mut error = String::new();
+        match command.message {
+            Some(Down::LookAtVolumes(_)) => {
+                let volumes = disk.lock().unwrap().values().cloned().collect();
+                send(Up::Volumes(wire::VolumeReport { request, volumes })).await;
+            }
+            Some(Down::RemoveVolume(args)) if args.name == "stuck" => "device busy".clone_into(&mut error),
+            Some(Down::RemoveVolume(args)) => drop(disk.lock().unwrap().remove(&args.name)),
+            Some(Down::SaveVolume(args)) => {
+                send(Up::Open(wire::PipeOpen { request })).await;
+                let bytes = disk.lock().unwrap()[&args.name].mountpoint.clone().into_bytes();
+                let piece = wire::Piece {
+                    request,
+                    stderr: false,
+                    bytes,
+                };
+                send(Up::Piece(piece)).await;
+            }
+            Some(Down::FillVolume(args)) => {
+                send(Up::Open(wire::PipeOpen { request })).await;
+                let mut files = String::new();
+                while let Some(Down::Input(bytes)) = down.message().await.unwrap().unwrap().message {
+                    files.push_str(std::str::from_utf8(&bytes).unwrap());
+                }
+                error = fill_volume(&disk, args, files);
+            }
+            Some(Down::LookForPaths(args)) => {
+                let contents = disk.lock().unwrap().clone();
+                let missing = args.paths.into_iter();
+                let missing = missing.filter(|path| !contents.contains_key(path)).collect();
+                send(Up::Paths(wire::PathsSeen { request, missing })).await;
+            }
+            Some(Down::LookForPorts(args)) => {
+                let taken = port_conflicts(&disk, &args);
+                send(Up::Ports(wire::PortsSeen { request, taken })).await;
+            }
+            Some(Down::LoadImage(args)) => {
+                send(Up::Open(wire::PipeOpen { request })).await;
+                load_image(&mut down, &disk, args.image).await;
+            }
+            other => panic!("unexpected request: {other:?}"),
+        }
+        send(Up::End(wire::BulkEnd { request, error })).await;
+    }
+}
+
+/// Restores a volume from `files`. Returns an error message, or an empty string on success.
+fn fill_volume(disk: &FakeDisk, args: wire::FillVolumeOnNode, files: String) -> String {
+    let mut disk = disk.lock().unwrap();
+    // An aborted upload ends its stream just like a complete one, so only the archive's own end marker shows
+    // that it is complete.
+    if !files.ends_with(ARCHIVE_END) {
+        return "archive is incomplete".to_owned();
+    }
+    if disk.contains_key(&args.name) && !args.replace {
+        return "volume is not empty".to_owned();
+    }
+    let volume = wire::VolumeSeen {
+        name: args.name.clone(),
+        driver: "local".to_owned(),
+        mountpoint: files,
+        ..wire::VolumeSeen::default()
+    };
+    disk.insert(args.name, volume);
+    String::new()
+}
+
+/// Returns a message for each requested port that is in use.
+fn port_conflicts(disk: &FakeDisk, args: &wire::LookForPorts) -> Vec<String> {
+    let contents = disk.lock().unwrap();
+    let ports = args.ports.iter().map(|port| port.published_port.to_string());
+    let taken = ports.filter(|port| contents.contains_key(port));
+    taken.map(|port| format!("port {port} is taken")).collect()
+}
+
+/// Stores an uploaded image. Reads no data if the image already exists.
+async fn load_image(down: &mut Streaming<wire::BulkDown>, disk: &FakeDisk, name: String) {
+    let exists = disk.lock().unwrap().contains_key(&name);
+    let mut archive = String::new();
+    while !exists && let Some(Down::Input(bytes)) = down.message().await.unwrap().unwrap().message {
+        archive.push_str(std::str::from_utf8(&bytes).unwrap());
+    }
+    let image = wire::VolumeSeen {
+        mountpoint: archive,
+        ..wire::VolumeSeen::default()
+    };
+    disk.lock().unwrap().entry(name).or_insert(image);
+}

@@ -1,0 +1,213 @@
+//! Tests of which node a certificate request gets, and of the requests that are rejected or warned about.
+
+use shoal_core::state::{Change, Group};
+use shoal_identity::{Role, Subject};
+use shoal_proto::digest::Digest;
+use shoal_proto::id::NodeId;
+use shoal_proto::object::cluster::Restore;
+use shoal_proto::object::node::{Node, NodeState};
+use shoal_proto::time::Timestamp;
+
+use super::{CaFixture, NOW, admission_request};
+use crate::ca::{AdmissionError, AdmissionRequest, Reconnection, admit};
+
+#[test]
+fn worker_token_with_a_manager_certificate_admits_a_worker() {
+    let mut fixture = CaFixture::new();
+    let manager = fixture.token(Role::Manager);
+    let previous = fixture
+        .admit(&admission_request(Some(manager), "manager key"), NOW)
+        .unwrap();
+    let worker = fixture.token(Role::Worker);
+    let request = AdmissionRequest {
+        caller: Some(previous),
+        ..admission_request(Some(worker), "agent key")
+    };
+    let admitted = fixture.admit(&request, NOW).unwrap();
+    assert_eq!(admitted.subject, Subject::Worker(previous.node().unwrap()));
+}
+
+#[test]
+fn retry_with_the_same_key_returns_the_same_node() {
+    let mut fixture = CaFixture::new();
+    let token = fixture.token(Role::Worker);
+    let first = fixture
+        .admit(&admission_request(Some(token.clone()), "a"), NOW)
+        .unwrap();
+    assert_eq!(
+        fixture
+            .admit(&admission_request(Some(token.clone()), "a"), NOW)
+            .unwrap(),
+        first
+    );
+    assert_ne!(
+        fixture.admit(&admission_request(Some(token), "b"), NOW).unwrap(),
+        first
+    );
+    assert_eq!(fixture.state.nodes().count(), 2);
+}
+
+#[test]
+fn only_a_managers_own_agent_joins_without_a_token() {
+    let mut fixture = CaFixture::new();
+    assert_eq!(
+        fixture.admit(&admission_request(None, "a"), NOW).unwrap_err(),
+        AdmissionError::TokenRequired
+    );
+    let manager = fixture.token(Role::Manager);
+    let manager = fixture
+        .admit(&admission_request(Some(manager), "m"), NOW)
+        .unwrap();
+    let agent = fixture
+        .admit(
+            &AdmissionRequest {
+                caller: Some(manager),
+                ..admission_request(None, "a")
+            },
+            NOW,
+        )
+        .unwrap();
+    assert_eq!(agent.subject, Subject::Worker(manager.node().unwrap()));
+    let from_agent = AdmissionRequest {
+        caller: Some(agent),
+        ..admission_request(None, "x")
+    };
+    assert_eq!(
+        fixture.admit(&from_agent, NOW).unwrap_err(),
+        AdmissionError::TokenRequired
+    );
+}
+
+#[test]
+fn warns_about_duplicate_hosts_and_clock_skew() {
+    let mut fixture = CaFixture::new();
+    let token = fixture.token(Role::Worker);
+    let machine = Some(Digest::of(b"machine"));
+    let first = AdmissionRequest {
+        machine,
+        ..admission_request(Some(token.clone()), "a")
+    };
+    let first = fixture.admit(&first, NOW).unwrap();
+    let twin = AdmissionRequest {
+        machine,
+        clock: NOW + 61_000,
+        ..admission_request(Some(token.clone()), "b")
+    };
+    let admission = admit(&fixture.state, &fixture.authority, &twin, &mut fixture.ids, NOW).unwrap();
+    let text = admission.warnings.join("\n");
+    assert!(
+        text.contains(&*first.subject.id()) && text.contains("hostname host"),
+        "{text}"
+    );
+    assert!(
+        text.contains("machine-id") && text.contains("61 s ahead"),
+        "{text}"
+    );
+    let far_behind = AdmissionRequest {
+        clock: Timestamp::from_ms(NOW.as_ms() - 2 * 3_600_000),
+        ..admission_request(Some(token), "c")
+    };
+    assert_eq!(
+        fixture.admit(&far_behind, NOW).unwrap_err(),
+        AdmissionError::ClockBehind { behind_s: 7_200 }
+    );
+}
+
+#[test]
+fn a_manager_below_the_clusters_level_is_refused_and_an_agent_is_not() {
+    let mut fixture = CaFixture::new();
+    fixture.change_cluster(|cluster| cluster.level = 2);
+    let old_request = |fixture: &CaFixture, role| AdmissionRequest {
+        level: 1,
+        ..admission_request(Some(fixture.token(role)), "old")
+    };
+    let error = fixture.admit(&old_request(&fixture, Role::Manager), NOW);
+    assert_eq!(error, Err(AdmissionError::ManagerTooOld { level: 2 }));
+    fixture.admit(&old_request(&fixture, Role::Worker), NOW).unwrap();
+}
+
+#[test]
+fn a_reconnecting_agent_keeps_its_node_and_cannot_take_another() {
+    let mut fixture = CaFixture::new();
+    let token = fixture.token(Role::Worker);
+    let known = fixture
+        .admit(&admission_request(Some(token.clone()), "known"), NOW)
+        .unwrap()
+        .node()
+        .unwrap();
+    let (joined_before_backup, joined_after_backup, removed) = (
+        NodeId::new(Timestamp::ZERO, 1),
+        NodeId::new(NOW + 5, 2),
+        NodeId::new(NOW + 5, 3),
+    );
+    let reconnect = |fixture: &mut CaFixture, node, key, has_manager| {
+        let request = AdmissionRequest {
+            reconnection: Some(Reconnection { node, has_manager }),
+            ..admission_request(Some(token.clone()), key)
+        };
+        fixture.admit(&request, NOW).map(|identity| identity.node())
+    };
+    // Without a restore, only a recorded node can reconnect, and only with its own key.
+    assert_eq!(reconnect(&mut fixture, known, "known", false), Ok(Some(known)));
+    assert_eq!(
+        reconnect(&mut fixture, known, "thief", false),
+        Err(AdmissionError::NotReconnectable(known))
+    );
+    assert_eq!(
+        reconnect(&mut fixture, known, "known", true),
+        Err(AdmissionError::FormerManager)
+    );
+    assert_eq!(
+        reconnect(&mut fixture, joined_after_backup, "later", false),
+        Err(AdmissionError::NotReconnectable(joined_after_backup))
+    );
+
+    // After a restore, so can a node that joined after the backup, unless it was removed.
+    fixture.change_cluster(|cluster| {
+        cluster.removed_nodes.push((removed, NOW));
+        cluster.restore = Some(Restore {
+            backup_at: NOW + 1,
+            restored_at: NOW + 9,
+            paused: true,
+        });
+    });
+    assert_eq!(
+        reconnect(&mut fixture, joined_after_backup, "later", false),
+        Ok(Some(joined_after_backup))
+    );
+    for node in [joined_before_backup, removed] {
+        assert_eq!(
+            reconnect(&mut fixture, node, "other", false),
+            Err(AdmissionError::NotReconnectable(node))
+        );
+    }
+}
+
+#[test]
+fn a_clone_of_a_live_node_gets_no_identity_until_it_has_its_own_machine_id() {
+    let mut fixture = CaFixture::new();
+    let token = fixture.token(Role::Manager);
+    let host = |key: &str, address: [u8; 4], machine: &[u8]| AdmissionRequest {
+        address: Some(address.into()),
+        machine: Some(Digest::of(machine)),
+        ..admission_request(Some(token.clone()), key)
+    };
+    fixture
+        .admit(&host("a", [10, 0, 0, 1], b"machine-1"), NOW)
+        .unwrap();
+    let mut original = Node::clone(fixture.state.nodes().next().unwrap());
+    original.status.state = NodeState::Ready;
+    let mut group = Group::new();
+    group.change(Change::NodeStatus {
+        node: original.id,
+        status: original.status.into(),
+    });
+    fixture.write(group);
+    let error = fixture
+        .admit(&host("b", [10, 0, 0, 2], b"machine-1"), NOW)
+        .unwrap_err();
+    assert!(matches!(error, AdmissionError::ClonedHost(_)), "{error}");
+    fixture
+        .admit(&host("b", [10, 0, 0, 2], b"machine-2"), NOW)
+        .unwrap();
+}

@@ -1,0 +1,73 @@
+//! Tests that membership follows a node's recorded key, across renewals and removal.
+
+use shoal_core::state::{Change, Group};
+use shoal_identity::{Identity, MembershipState, Role, Subject};
+use shoal_proto::digest::Digest;
+
+use super::{CaFixture, NOW, admission_request};
+use crate::ca::{AdmissionError, HeldCredentials, membership_state, renew};
+
+#[test]
+fn membership_follows_the_recorded_key() {
+    let mut fixture = CaFixture::new();
+    let token = fixture.token(Role::Manager);
+    let manager = fixture.admit(&admission_request(Some(token), "a"), NOW).unwrap();
+    let key = Digest::of(b"a");
+    assert_eq!(
+        membership_state(&fixture.state, &manager, &key),
+        MembershipState::Current
+    );
+    assert_eq!(
+        membership_state(&fixture.state, &manager, &Digest::of(b"b")),
+        MembershipState::Superseded
+    );
+    let node = fixture.state.node(manager.node().unwrap()).unwrap().clone();
+    // The manager's key is not valid for the worker identity of the same node.
+    let as_worker = Identity {
+        subject: Subject::Worker(node.id),
+        ..manager
+    };
+    assert_eq!(
+        membership_state(&fixture.state, &as_worker, &key),
+        MembershipState::Superseded
+    );
+    let mut group = Group::new();
+    group.delete(node.clone());
+    let mut cluster = fixture.cluster();
+    cluster.removed_nodes.push((node.id, NOW));
+    group.change(Change::Put(cluster.into()));
+    fixture.write(group);
+    assert_eq!(
+        membership_state(&fixture.state, &manager, &key),
+        MembershipState::Removed
+    );
+}
+
+#[test]
+fn renewal_writes_only_when_the_key_changes() {
+    let mut fixture = CaFixture::new();
+    let token = fixture.token(Role::Worker);
+    let worker = fixture.admit(&admission_request(Some(token), "a"), NOW).unwrap();
+    let held = |key: &[u8]| HeldCredentials {
+        key: Digest::of(key),
+        roots: None,
+        presented_key: Some(Digest::of(b"a")),
+    };
+    let same_key = renew(&fixture.state, &worker, held(b"a"), NOW, NOW).unwrap();
+    assert!(same_key.group.is_empty());
+    let new_key = renew(&fixture.state, &worker, held(b"b"), NOW, NOW).unwrap();
+    fixture.write(new_key.group);
+    let with_replaced_key = renew(&fixture.state, &worker, held(b"c"), NOW, NOW).unwrap_err();
+    assert_eq!(
+        with_replaced_key,
+        AdmissionError::StaleKey(worker.node().unwrap())
+    );
+    assert_eq!(
+        membership_state(&fixture.state, &worker, &Digest::of(b"b")),
+        MembershipState::Current
+    );
+    assert_eq!(
+        membership_state(&fixture.state, &worker, &Digest::of(b"a")),
+        MembershipState::Superseded
+    );
+}

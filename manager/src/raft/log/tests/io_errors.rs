@@ -1,0 +1,122 @@
+//! Tests of the log after a failed sync and on a full disk.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use super::*;
+
+/// Injects sync failures and disk-full errors on demand.
+#[derive(Debug, Default)]
+struct FaultyDisk {
+    sync_fails: AtomicBool,
+    syncs: AtomicU64,
+    /// Writes beyond this offset fail with a disk-full error.
+    capacity: AtomicU64,
+}
+
+impl FaultyDisk {
+    fn unlimited() -> Self {
+        FaultyDisk {
+            capacity: AtomicU64::new(u64::MAX),
+            ..FaultyDisk::default()
+        }
+    }
+}
+
+impl FaultInjector for FaultyDisk {
+    fn before_write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        if offset + data.len() as u64 > self.capacity.load(Ordering::SeqCst) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(())
+    }
+
+    fn before_set_len(&self, len: u64) -> io::Result<()> {
+        if len > self.capacity.load(Ordering::SeqCst) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(())
+    }
+
+    fn before_sync(&self) -> io::Result<()> {
+        self.syncs.fetch_add(1, Ordering::SeqCst);
+        if self.sync_fails.load(Ordering::SeqCst) {
+            return Err(io::Error::other("simulated sync failure"));
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn failed_sync_stops_writes_and_rewrites_the_log_at_startup() {
+    let dir = tempfile::tempdir().unwrap();
+    let faulty = Arc::new(FaultyDisk::unlimited());
+    let mut log = open_with(dir.path(), Some(faulty.clone())).unwrap();
+    log.save_vote(&Vote::new(1, RAFT_ID)).await.unwrap();
+    append(&mut log, vec![entry(1, 0, "kept")]).await.unwrap();
+    let inode = |dir: &Path| std::os::unix::fs::MetadataExt::ino(&fs::metadata(log_path(dir)).unwrap());
+    let old_inode = inode(dir.path());
+
+    faulty.sync_fails.store(true, Ordering::SeqCst);
+    assert!(
+        append(&mut log, vec![entry(1, 1, "not acknowledged")])
+            .await
+            .is_err()
+    );
+    let syncs = faulty.syncs.load(Ordering::SeqCst);
+    faulty.sync_fails.store(false, Ordering::SeqCst);
+    assert!(append(&mut log, vec![entry(1, 2, "too late")]).await.is_err());
+    assert!(log.save_vote(&Vote::new(2, RAFT_ID)).await.is_err());
+    log.close().await;
+    assert_eq!(
+        faulty.syncs.load(Ordering::SeqCst),
+        syncs,
+        "the file was synced again"
+    );
+    assert!(suspect_path(dir.path()).exists());
+
+    let mut log = open(dir.path()).unwrap();
+    assert_ne!(inode(dir.path()), old_inode, "the log file was not rewritten");
+    assert!(!suspect_path(dir.path()).exists());
+    assert_eq!(texts(&mut log).await[0], "kept");
+    assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(1, RAFT_ID)));
+    assert_eq!(log.raft_id(), RAFT_ID);
+    log.close().await;
+}
+
+#[tokio::test]
+async fn write_on_a_full_disk_uses_the_reserve() {
+    let dir = tempfile::tempdir().unwrap();
+    let faulty = Arc::new(FaultyDisk::unlimited());
+    let mut log = open_with(dir.path(), Some(faulty.clone())).unwrap();
+    append(&mut log, vec![entry(1, 0, "before")]).await.unwrap();
+    assert!(dir.path().join("reserve").exists());
+
+    let end = fs::metadata(log_path(dir.path())).unwrap().len();
+    faulty.capacity.store(end, Ordering::SeqCst);
+    let big = "x".repeat(200 * 1024);
+    let reserve = dir.path().join("reserve");
+    let disk = faulty.clone();
+    // Deleting the reserve frees space, as on a real disk.
+    let freeing = std::thread::spawn(move || {
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
+        while reserve.exists() && std::time::Instant::now() < deadline {
+            std::thread::yield_now();
+        }
+        disk.capacity.store(u64::MAX, Ordering::SeqCst);
+    });
+    let mut index = 1;
+    while dir.path().join("reserve").exists() && index < 60 {
+        append(&mut log, vec![entry(1, index, &format!("{index} {big}"))])
+            .await
+            .unwrap();
+        index += 1;
+    }
+    freeing.join().unwrap();
+    assert!(index < 60, "the log never ran out of disk space");
+    append(&mut log, vec![entry(1, index, "after")]).await.unwrap();
+    assert_eq!(texts(&mut log).await.len() as u64, index + 1);
+    log.close().await;
+    let mut log = open(dir.path()).unwrap();
+    assert_eq!(texts(&mut log).await.len() as u64, index + 1);
+    log.close().await;
+}
