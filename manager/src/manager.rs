@@ -352,7 +352,7 @@ impl Manager {
 
     /// Returns this manager's advertised `host:port`, as recorded in the state.
     #[must_use]
-    pub fn own_address(&self) -> Option<String> {
+    pub fn recorded_address(&self) -> Option<String> {
         let state = self.machine.state();
         let node = state.node(self.identity.node()?)?;
         node.plan.manager.as_ref().map(|manager| manager.addr.clone())

@@ -82,7 +82,7 @@ pub(crate) async fn check_membership(daemon: &Daemon, manager: &Manager) -> Opti
     if manager.raft.leadership().borrow().is_leader() {
         return None;
     }
-    let recorded_address = manager.own_address()?;
+    let recorded_address = manager.recorded_address()?;
     // With `--advertise`, resolve the flag again, because an interface may have a new address. `None` means
     // that no command overrides the flag.
     let advertise = match &daemon.args.advertise {
