@@ -296,8 +296,11 @@ impl Agent {
     fn handle_watcher_event(&mut self, watch_event: EngineObservation) {
         match watch_event {
             EngineObservation::Event(event) => {
-                let record = self.local.records.get(&event.task);
-                let has_job = record.is_some_and(|record| record.job.is_some());
+                let mut has_job = false;
+                if let Some(record) = self.local.records.get_mut(&event.task) {
+                    record.has_oom_event |= event.action == "oom";
+                    has_job = record.job.is_some();
+                }
                 // A job inspects its container when it finishes, so the events that it causes need no
                 // inspection.
                 if !(has_job && matches!(event.action.as_str(), "create" | "start")) {

@@ -93,6 +93,10 @@ pub struct TaskRecord {
     /// When the container was first seen to have been killed with SIGKILL.
     #[serde(skip)]
     pub killed_since: Option<Timestamp>,
+    /// Whether the Engine sent an `oom` event for the container. An event that follows the exit does not set the
+    /// container's own flag.
+    #[serde(skip)]
+    pub has_oom_event: bool,
 }
 
 /// The environment that a container ran in, used to detect host reboots and Engine restarts.
@@ -182,6 +186,7 @@ impl TaskRecord {
             not_before: None,
             warning: String::new(),
             killed_since: None,
+            has_oom_event: false,
         };
         record.advance(TaskState::Accepted, "", now);
         record

@@ -22,7 +22,7 @@ use crate::session::reporter::{EngineStatus, Report};
 use crate::task::assignments::{AssignedTask, UpdateKind};
 use crate::task::executor::ContentSource;
 use crate::task::store::StateStore;
-use crate::testing::{IMAGE, assigned, at, facts, task_id, update};
+use crate::testing::{IMAGE, assigned, at, task_id, test_node_info, update};
 
 /// The id that the fake Engine gives to the first container.
 const FIRST_CONTAINER: &str = "c0001";
@@ -66,7 +66,7 @@ fn start(dir: &tempfile::TempDir, engine: &FakeEngine) -> (AgentHandle, watch::S
         content: Arc::new(FakeContentSource(BTreeMap::from([secret()]))),
         files: SecretFiles::new(dir.path().join("secrets"), dir.path().join("configs")),
         store: StateStore::new(dir.path()),
-        node_info: facts(),
+        node_info: test_node_info(),
     };
     let saved = deps.store.load().expect("state");
     let (agent, handle) = Agent::new(deps, saved);
@@ -470,4 +470,27 @@ async fn an_undecodable_task_is_reported_as_rejected() {
     node.until_message(1, "unknown mount").await;
     node.until_state(2, TaskState::Running).await;
     assert_eq!(node.count("create"), 1);
+}
+
+#[tokio::test]
+async fn an_oom_event_after_the_exit_is_reported_as_its_cause() {
+    let mut node = TestNode::new();
+    let mut task = assigned(1, DesiredState::Running);
+    Arc::make_mut(&mut task.template).resources.limits.memory_bytes = 16 << 20;
+    node.assign(vec![task]);
+    node.until_state(1, TaskState::Running).await;
+    let container = node.engine.with(|core| core.containers().into_keys().next());
+    let container = container.expect("the task has a container");
+
+    // The fake Engine never sets the container's `oom_killed` flag.
+    node.engine.with(|core| core.exit(&container, 137));
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    node.engine.with(|core| core.emit_event(&container, "oom"));
+
+    node.until_state(1, TaskState::Failed).await;
+    let message = node.handle.state.borrow().records[&task_id(1)]
+        .status
+        .message
+        .clone();
+    assert_eq!(message, "killed: out of memory (its limit is 16 MiB)");
 }

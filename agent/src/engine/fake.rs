@@ -246,7 +246,8 @@ impl FakeCore {
         next.map_or(Ok(()), Err)
     }
 
-    fn emit_event(&mut self, container: &str, action: &str) {
+    /// Queues an Engine event, such as `die`, for a container.
+    pub fn emit_event(&mut self, container: &str, action: &str) {
         if let Some(entry) = self.containers.get(container) {
             self.changed.insert(container.to_owned());
             let event = EngineEvent {

@@ -14,6 +14,8 @@ use crate::task::assignments::AssignedTask;
 const SIGKILL_EXIT_CODE: i64 = 137;
 /// How long to wait after such an exit for a removal that may follow.
 const REMOVAL_WAIT_MS: u64 = 300;
+/// How long to wait instead if the container has a memory limit. A busy Engine sends `oom` after the exit.
+const OOM_EVENT_WAIT_MS: u64 = 1_000;
 
 impl TaskRecord {
     /// Records the container's id, ports, health and exit in the task's status.
@@ -118,26 +120,34 @@ impl TaskRecord {
                     (TaskState::Failed, external(Reason::HostRebooted))
                 } else if started_instance.is_some_and(|started_instance| started_instance != instance) {
                     (TaskState::Failed, external(Reason::EngineRestarted))
-                } else if self.awaits_removal(seen, env.now) {
+                } else if self.awaits_kill_cause(seen, env.now) {
                     return;
                 } else {
-                    classify_exit(seen)
+                    classify_exit(seen, self.is_oom_killed(seen))
                 }
             }
         };
         self.end(state, termination, env.now);
     }
 
-    /// Returns whether to postpone classifying a SIGKILL exit. `docker rm -f` kills the container before
-    /// removing it, and a removal is not the task's fault.
-    fn awaits_removal(&mut self, seen: &ObservedContainer, now: Timestamp) -> bool {
-        if seen.exit_code != Some(SIGKILL_EXIT_CODE) || seen.oom_killed {
+    const fn is_oom_killed(&self, seen: &ObservedContainer) -> bool {
+        seen.oom_killed || self.has_oom_event
+    }
+
+    /// Returns whether to postpone classifying a SIGKILL exit, because its cause may still be reported. It can be an
+    /// OOM kill, or `docker rm -f`, which kills the container before removing it and is not the task's fault.
+    fn awaits_kill_cause(&mut self, seen: &ObservedContainer, now: Timestamp) -> bool {
+        if seen.exit_code != Some(SIGKILL_EXIT_CODE) || self.is_oom_killed(seen) {
             return false;
         }
+        let wait_ms = match seen.memory_limit_bytes {
+            0 => REMOVAL_WAIT_MS,
+            _ => OOM_EVENT_WAIT_MS,
+        };
         let since = *self.killed_since.get_or_insert(now);
-        let expired = now.ms_since(since) >= REMOVAL_WAIT_MS;
+        let expired = now.ms_since(since) >= wait_ms;
         if !expired {
-            self.not_before = Some(since + REMOVAL_WAIT_MS);
+            self.not_before = Some(since + wait_ms);
         }
         !expired
     }

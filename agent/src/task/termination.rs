@@ -50,7 +50,7 @@ impl Termination {
 }
 
 /// Returns the terminal state and details of a container that exited without being stopped by the agent.
-pub(super) fn classify_exit(seen: &ObservedContainer) -> (TaskState, Termination) {
+pub(super) fn classify_exit(seen: &ObservedContainer, is_oom_killed: bool) -> (TaskState, Termination) {
     let code = seen.exit_code.unwrap_or(-1);
     if code == 0 && seen.error.is_empty() {
         let mut termination = Termination::exit(Some(0), "finished".to_owned());
@@ -61,16 +61,16 @@ pub(super) fn classify_exit(seen: &ObservedContainer) -> (TaskState, Termination
         return (TaskState::Complete, termination);
     }
     let message = if seen.error.is_empty() {
-        exit_message(seen, code)
+        exit_message(seen, code, is_oom_killed)
     } else {
         seen.error.clone()
     };
     (TaskState::Failed, Termination::exit(Some(code), message))
 }
 
-fn exit_message(seen: &ObservedContainer, code: i64) -> String {
+fn exit_message(seen: &ObservedContainer, code: i64, is_oom_killed: bool) -> String {
     let signal = u8::try_from(code - SIGNAL_BASE).ok().and_then(signal_name);
-    match (seen.oom_killed, signal) {
+    match (is_oom_killed, signal) {
         (true, Some("SIGKILL")) => format!("killed: out of memory ({})", memory_limit_message(seen)),
         (true, _) => format!(
             "task: non-zero exit ({code}) after one of its processes was killed: out of memory ({})",

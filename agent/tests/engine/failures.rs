@@ -94,7 +94,8 @@ fn reports_the_exit_code_signal_or_oom_kill() {
     assert_fails(node, "exec tail /dev/zero", small, (Failed, message));
     let message =
         "task: non-zero exit (4) after one of its processes was killed: out of memory (its limit is 16 MiB)";
-    assert_fails(node, "tail /dev/zero; exit 4", small, (Failed, message));
+    // The agent waits for a late `oom` event only after a SIGKILL exit, so this script must outlive the event.
+    assert_fails(node, "tail /dev/zero; sleep 2; exit 4", small, (Failed, message));
 }
 
 #[test]
