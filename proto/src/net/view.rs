@@ -188,7 +188,7 @@ pub enum EndpointState {
 }
 
 /// The difference between two views. Removals are explicit; an entry that is not mentioned stays unchanged.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct ViewChange {
     /// The node that the view is for.
     pub node: NodeId,
@@ -205,7 +205,8 @@ pub struct ViewChange {
 }
 
 /// The changes to one of a view's maps.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(bound = "K: Ord + Deserialize<'de>, V: Deserialize<'de>")]
 pub struct MapDiff<K, V> {
     /// The added or modified entries.
     pub changed: BTreeMap<K, V>,

@@ -31,9 +31,6 @@ mod task;
 mod usage;
 mod view;
 
-#[cfg(test)]
-mod arbitrary;
-
 use crate::digest::InvalidDigest;
 use crate::id::InvalidId;
 

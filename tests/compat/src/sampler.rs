@@ -1,10 +1,13 @@
-//! Generates fully populated values of any type, and records the type's stored layout.
+//! Generates values of any type, and records the type's stored layout.
 //!
 //! [`Sampler`] is a serde deserializer without input. It returns a non-default value for every call: options
 //! are `Some`, collections have one element, and each enum cycles through its variants. The calls themselves
 //! reveal the names, order and types of all fields and variants, which the sampler collects as a [`Schema`].
+//!
+//! [`Sampler::random`] also returns `None`, `false` and empty collections, for property tests.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use serde::de::value::Error;
 use serde::de::{
@@ -15,6 +18,10 @@ use serde::{Deserialize, Serialize};
 
 /// Structs and enums by their Rust path.
 pub type Schema = BTreeMap<String, Definition>;
+
+/// The values to choose from for fields that do not accept every value of their type. A key is `Type.field`, or
+/// `Enum::Variant.field`, with the field's serialized name.
+type ValidValues = BTreeMap<String, Vec<serde_json::Value>>;
 
 /// The layout of a struct or an enum.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -36,6 +43,9 @@ pub struct Sampler {
     next_variant: BTreeMap<String, usize>,
     member: &'static str,
     type_tokens: Vec<String>,
+    /// Whether options, booleans, lengths and variants are chosen at random.
+    is_random: bool,
+    valid_values: ValidValues,
 }
 
 impl Sampler {
@@ -49,15 +59,35 @@ impl Sampler {
             next_variant: BTreeMap::new(),
             member: "",
             type_tokens: Vec::new(),
+            is_random: false,
+            valid_values: ValidValues::new(),
         }
+    }
+
+    /// Creates a sampler whose values are random, and determined by `seed`. Fields that the API validates get their
+    /// values from `valid_values.json`.
+    pub fn random(seed: u64) -> Self {
+        let valid_values =
+            serde_json::from_str(include_str!("valid_values.json")).expect("the file is valid");
+        Self {
+            counter: seed,
+            is_random: true,
+            valid_values,
+            ..Self::new(1_000)
+        }
+    }
+
+    /// Returns the next value of `T`.
+    pub fn sample<T: DeserializeOwned>(&mut self) -> T {
+        let value = T::deserialize(&mut *self);
+        value.unwrap_or_else(|error| panic!("cannot sample field {}: {error}", self.member))
     }
 
     /// Returns values of `T` that together contain every variant of every enum in `T`.
     pub fn cover<T: DeserializeOwned>(&mut self) -> Vec<T> {
         let mut values = Vec::new();
         while values.is_empty() || self.has_unsampled_variant() {
-            let value = T::deserialize(&mut *self);
-            values.push(value.unwrap_or_else(|error| panic!("cannot sample field {}: {error}", self.member)));
+            values.push(self.sample());
         }
         values
     }
@@ -72,6 +102,25 @@ impl Sampler {
         self.type_tokens.push(token.to_owned());
         self.counter += 1;
         self.counter.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40
+    }
+
+    /// Returns a number below `count` if the sampler is random.
+    fn choose(&mut self, count: usize) -> Option<usize> {
+        if !self.is_random {
+            return None;
+        }
+        self.counter += 1;
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(self.counter);
+        Some(hash as usize % count)
+    }
+
+    /// Returns one of the listed values of `member`, if it has any.
+    fn choose_valid_value(&mut self, member: &Member) -> Option<serde_json::Value> {
+        let path = format!("{}.{}", member.owner, member.name);
+        let mut listed = self.valid_values.iter();
+        let (_, values) = listed.find(|(key, _)| path.ends_with(&format!("::{key}")))?;
+        let mut values = values.clone();
+        Some(values.swap_remove(self.choose(values.len())?))
     }
 
     fn define(&mut self, path: &str, name: &str, members: &[&str]) {
@@ -159,7 +208,7 @@ impl<'de> Deserializer<'de> for &mut Sampler {
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         self.draw("bool");
-        visitor.visit_bool(true)
+        visitor.visit_bool(self.choose(2) != Some(0))
     }
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -191,7 +240,10 @@ impl<'de> Deserializer<'de> for &mut Sampler {
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         self.draw("option");
-        visitor.visit_some(self)
+        match self.choose(2) {
+            Some(0) => visitor.visit_none(),
+            _ => visitor.visit_some(self),
+        }
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, Error> {
@@ -200,7 +252,8 @@ impl<'de> Deserializer<'de> for &mut Sampler {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         self.draw("seq");
-        visitor.visit_seq(Elements(self, 1))
+        let length = self.choose(3).unwrap_or(1);
+        visitor.visit_seq(Elements(self, length))
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Error> {
@@ -210,7 +263,8 @@ impl<'de> Deserializer<'de> for &mut Sampler {
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         self.draw("map");
-        visitor.visit_map(Elements(self, 1))
+        let length = self.choose(3).unwrap_or(1);
+        visitor.visit_map(Elements(self, length))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -230,8 +284,9 @@ impl<'de> Deserializer<'de> for &mut Sampler {
     ) -> Result<V::Value, Error> {
         let owner = path_of::<V::Value>();
         self.define(&owner, name, variants);
+        let chosen = self.choose(variants.len());
         let next = self.next_variant.entry(owner.clone()).or_default();
-        let position = *next % variants.len();
+        let position = chosen.unwrap_or(*next % variants.len());
         *next += 1;
         let member = Member {
             owner,
@@ -293,6 +348,9 @@ impl<'de> SeqAccess<'de> for Fields<'_> {
             position,
             name,
         };
+        if let Some(value) = self.sampler.choose_valid_value(&member) {
+            return seed.deserialize(value).map(Some).map_err(Error::custom);
+        }
         self.sampler
             .sample_member(&member, |sampler| seed.deserialize(sampler).map(Some))
     }

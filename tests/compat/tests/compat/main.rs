@@ -1,9 +1,11 @@
-//! Checks this build against the fixtures of every release in `releases/`.
+//! Checks this build against the fixtures of every release in `releases/`, and checks that the wire
+//! format loses no field.
 
 mod api;
 mod host;
 mod interface;
 mod layout;
+mod round_trip;
 mod stored;
 
 use std::path::{Path, PathBuf};
