@@ -9,6 +9,7 @@
 //! A follower sends its records to the leader through the `Audit` service. A record that cannot be replicated, for
 //! example without quorum, waits in a bounded queue in memory. The journal always gets it immediately.
 
+mod finish;
 mod record;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -30,6 +31,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
+use self::finish::finish_if_dropped;
 pub(crate) use self::record::object_of_action;
 use self::record::{journal, objects_of};
 use super::write::propose;
@@ -160,16 +162,14 @@ impl Auditor {
         }
         let auditor = Arc::clone(&self.0);
         // The change is committed even if the caller disconnects, so the journal must get its record in that case too.
-        let proposed = tokio::spawn(async move {
+        finish_if_dropped(async move {
             let reply = propose(&auditor.raft, &auditor.machine.state(), proposal).await?;
             if !reply.repeated && reply.results.iter().all(Result::is_ok) {
                 journal(&record);
             }
             Ok(reply)
-        });
-        proposed
-            .await
-            .map_err(|_| Status::unavailable("the manager is stopping"))?
+        })
+        .await
     }
 
     /// Records an action that writes no change, and waits briefly for the record to be replicated.
@@ -298,12 +298,15 @@ impl AccessObserver for Auditor {
             .operator
             .as_ref()
             .map_or(is_unnamed, |operator| is_use_due(operator, now));
-        if let (true, Some(identity), Some(key)) = (is_due, caller.identity(), caller.key) {
+        if is_due
+            && let Some(identity) = caller.identity()
+            && let Some(key) = caller.key
+        {
             let used = wire::OperatorUse {
                 operator_id: identity.subject.id().to_string(),
                 key: key.to_string(),
                 at_ms: now.as_ms(),
-                source: self.record(caller, "", "").source,
+                source: record::source(&self.0.machine.state(), self.0.node, caller),
             };
             self.queue().uses.insert(used.operator_id.clone(), used);
             self.0.queued.notify_one();

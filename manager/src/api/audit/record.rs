@@ -17,22 +17,26 @@ const TEXT_BYTES_MAX: usize = 512;
 /// Returns the record of a successful call that the manager on the node `local` handled.
 pub(super) fn new(state: &State, local: NodeId, caller: &Caller, action: &str, object: &str) -> AuditRecord {
     let operator = with_names(state, &actor_name(&caller.actor()));
-    let source = match caller.address {
-        Some(address) => address.ip().to_canonical().to_string(),
-        None => format!(
-            "socket:{}",
-            node_name(state, caller.forwarded_by.unwrap_or(local))
-        ),
-    };
     AuditRecord {
         at: system_now(),
         operator,
-        source,
+        source: source(state, local, caller),
         action: with_names(state, &truncate(action)),
         object: with_names(state, &truncate(object)),
         result: AuditResult::Ok,
         reason: String::new(),
         count: 1,
+    }
+}
+
+/// Returns the caller's IP address, or `socket:HOST` for the Unix socket of a manager.
+pub(super) fn source(state: &State, local: NodeId, caller: &Caller) -> String {
+    match caller.address {
+        Some(address) => address.ip().to_canonical().to_string(),
+        None => format!(
+            "socket:{}",
+            node_name(state, caller.forwarded_by.unwrap_or(local))
+        ),
     }
 }
 
