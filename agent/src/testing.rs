@@ -31,7 +31,7 @@ pub(crate) fn cluster() -> ClusterId {
 }
 
 /// Returns the ids and host properties of the test node.
-pub(crate) fn facts() -> NodeInfo {
+pub(crate) fn test_node_info() -> NodeInfo {
     NodeInfo {
         cluster: cluster(),
         node: NodeId::new(at(1), 1),
@@ -127,7 +127,7 @@ impl SimulatedNode {
         let plan = reconcile(&mut self.local, &env);
         for action in &plan.actions {
             let assigned = self.local.assignments.tasks.get(&action.task());
-            let mut node_info = facts();
+            let mut node_info = test_node_info();
             node_info.boot.clone_from(&self.boot);
             let container = assigned.map(|assigned| {
                 crate::engine::plan(assigned, &self.local.assignments.networks, &node_info).expect("plan")

@@ -78,7 +78,7 @@ impl InspectFormatArgs {
     fn render(&self, objects: Vec<Value>) -> anyhow::Result<String> {
         match &self.format {
             None if self.pretty => Ok(objects.iter().map(pretty::text).collect::<Vec<_>>().join("\n")),
-            None => Ok(inspect::print(objects)),
+            None => Ok(inspect::to_pretty_json(objects)),
             Some(format) => objects.iter().map(|object| format.line(object)).collect(),
         }
     }

@@ -10,8 +10,8 @@ use super::{assert_no_violations, root};
 const TABLE: &str = "manager/core/CONFORMANCE.md";
 const SCRIPTS: &str = "manager/core/tests/scripts";
 
-/// Requirement prefixes and the number of requirements with each. The first 281 describe Swarm's behaviour.
-/// The last three groups are its defects, its limits and the symptoms that its users report.
+/// Requirement prefixes and the number of requirements with each. All groups but the last three describe Swarm's
+/// behaviour. Those three are its defects, its limits and the symptoms that its users report.
 const GROUPS: [(&str, usize); 46] = [
     ("SCH", 46),
     ("CON", 3),
@@ -184,14 +184,11 @@ fn conformance_totals_match_the_rows() {
 }
 
 #[test]
-fn a_test_that_is_not_there_is_found() {
+fn detects_a_missing_test() {
     let root = root();
     assert!(exists(&root, "drain.script"));
     assert!(!exists(&root, "nothing.script"));
-    assert!(exists(
-        &root,
-        "tests/tidy/conformance.rs::a_test_that_is_not_there_is_found"
-    ));
+    assert!(exists(&root, "tests/tidy/conformance.rs::detects_a_missing_test"));
     assert!(!exists(&root, "tests/tidy/conformance.rs::exists"));
     assert!(!exists(&root, "tests/tidy/nowhere.rs::exists"));
     assert!(!exists(&root, "words"));

@@ -97,7 +97,7 @@ mod tests {
 
     use super::{CleanupResult, FORCED, GRACEFUL, LeaveTimeouts, leftovers_message};
     use crate::agent::AgentProgress;
-    use crate::testing::facts;
+    use crate::testing::test_node_info;
 
     fn progress(engine_reachable: bool, containers: usize) -> AgentProgress {
         AgentProgress {
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn the_leftovers_message_has_the_removal_commands() {
-        let cluster = facts().cluster;
+        let cluster = test_node_info().cluster;
         let unreachable = leftovers_message(&progress(false, 0), cluster);
         assert!(
             unreachable.contains("the Docker Engine is unreachable"),

@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{SessionContext, convert, exec, image, logs, status_error, usage, volume};
-use crate::network::port_taken;
+use crate::network::port_conflict;
 use crate::network::reconciler::desired::encrypted_mtu;
 use crate::network::repairs::Repair;
 use crate::network::wireguard::WireguardBackend;
@@ -232,7 +232,7 @@ async fn check_paths(out: &Responder, params: wire::LookForPaths) -> Result<()> 
 async fn check_ports(out: &Responder, params: wire::LookForPorts) -> Result<()> {
     let ports = params.ports.into_iter().map(IngressPort::try_from);
     let ports = ports.collect::<Result<Vec<_>, _>>()?;
-    let scan = tokio::task::spawn_blocking(move || ports.iter().filter_map(port_taken).collect());
+    let scan = tokio::task::spawn_blocking(move || ports.iter().filter_map(port_conflict).collect());
     let request = out.request;
     let taken = scan.await?;
     out.send(Up::Ports(wire::PortsSeen { request, taken })).await

@@ -266,7 +266,7 @@ mod tests {
     use shoal_proto::object::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
     use shoal_proto::wire;
 
-    use crate::testing::{assigned, facts};
+    use crate::testing::{assigned, test_node_info};
 
     #[test]
     fn one_undecodable_task_does_not_reject_the_others() {
@@ -288,7 +288,7 @@ mod tests {
         // A pull policy that this version does not know.
         newer.template.as_mut().unwrap().container.as_mut().unwrap().pull = 99;
         let update = super::decode_update(wire::Assignments {
-            cluster_id: facts().cluster.to_string(),
+            cluster_id: test_node_info().cluster.to_string(),
             tasks: vec![newer, assignment(2)],
             ..Default::default()
         });

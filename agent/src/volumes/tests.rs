@@ -19,7 +19,7 @@ use crate::engine::fake::{FakeCall, FakeCore, FakeEngine};
 use crate::engine::{
     ContainerPlan, Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, Networks, VolumePlan, plan,
 };
-use crate::testing::{IMAGE, assigned, cluster, facts};
+use crate::testing::{IMAGE, assigned, cluster, test_node_info};
 
 /// Returns the plan of a task container that mounts the volume `db`.
 fn plan_with_volume(n: u64) -> ContainerPlan {
@@ -37,7 +37,7 @@ fn plan_with_volume(n: u64) -> ContainerPlan {
             subpath: String::new(),
         },
     }];
-    plan(&task, &Networks::new(), &facts()).unwrap()
+    plan(&task, &Networks::new(), &test_node_info()).unwrap()
 }
 
 /// Returns an Engine whose volume `db` holds `files`.

@@ -176,7 +176,7 @@ impl Bed {
     /// Creates and starts a container, waits for it to exit and removes it. Returns its final state and its
     /// output.
     pub(crate) fn run(&self, assigned: &AssignedTask) -> (ObservedContainer, String) {
-        let container_plan = plan(assigned, &Networks::new(), &facts()).expect("plan");
+        let container_plan = plan(assigned, &Networks::new(), &test_node_info()).expect("plan");
         self.run_plan(&container_plan)
     }
 
@@ -248,7 +248,7 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Returns the ids and host properties of the test node `h1`.
-pub(crate) fn facts() -> NodeInfo {
+pub(crate) fn test_node_info() -> NodeInfo {
     NodeInfo {
         cluster: ClusterId::new(Timestamp::from_ms(1), 1),
         node: NodeId::new(Timestamp::from_ms(2), 2),

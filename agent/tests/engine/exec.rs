@@ -6,7 +6,7 @@ use shoal_agent::engine::{Engine, Networks, plan};
 use shoal_proto::spec::command::{AttachMode, CommandSpec, TerminalSize};
 use tokio::io::AsyncWriteExt as _;
 
-use crate::bed::{Bed, TIMEOUT, block_on, facts, shared, shell};
+use crate::bed::{Bed, TIMEOUT, block_on, shared, shell, test_node_info};
 
 /// A container that keeps running until it is removed.
 struct RunningContainer {
@@ -16,7 +16,7 @@ struct RunningContainer {
 
 impl RunningContainer {
     async fn new(bed: &'static Bed) -> Self {
-        let container_plan = plan(&shell("sleep 600"), &Networks::new(), &facts()).expect("plan");
+        let container_plan = plan(&shell("sleep 600"), &Networks::new(), &test_node_info()).expect("plan");
         let id = bed.engine.create(&container_plan).await.expect("create");
         bed.engine.start(&id).await.expect("start");
         Self { bed, id }

@@ -4,8 +4,8 @@ use shoal_proto::spec::container::HealthCheck;
 
 use shoal_agent::engine::{Engine as _, EngineError, Health, Networks, plan};
 
-use crate::bed::{block_on, facts, shared, shell_with};
-use crate::keys::strings;
+use crate::bed::{block_on, shared, shell_with, test_node_info};
+use crate::container_spec::strings;
 
 #[test]
 fn rejects_options_that_an_older_engine_lacks() {
@@ -19,7 +19,7 @@ fn rejects_options_that_an_older_engine_lacks() {
     let container_plan = plan(
         &shell_with("true", |t| t.container.health = Some(check)),
         &Networks::new(),
-        &facts(),
+        &test_node_info(),
     );
     let created = block_on(shared().engine.create(&container_plan.expect("plan")));
     // `start_interval` needs API 1.44.
@@ -47,7 +47,7 @@ fn reports_health_and_the_last_check_output() {
     let bed = shared();
     for (test, healthy) in [("true", true), ("echo broken; exit 3", false)] {
         let assigned = shell_with("sleep 60", |t| t.container.health = Some(check(test)));
-        let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+        let container_plan = plan(&assigned, &Networks::new(), &test_node_info()).expect("plan");
         block_on(async {
             let id = bed.engine.create(&container_plan).await.expect("create");
             bed.engine.start(&id).await.expect("start");
@@ -60,7 +60,7 @@ fn reports_health_and_the_last_check_output() {
                 }
                 other => panic!("{other:?}"),
             }
-            let listed = bed.engine.list(facts().cluster).await.expect("list");
+            let listed = bed.engine.list(test_node_info().cluster).await.expect("list");
             let summary = &listed
                 .iter()
                 .find(|container| container.id == id)
@@ -85,7 +85,7 @@ fn settled_health(image: &str, script: &str, check: Option<HealthCheck>) -> Opti
         image.clone_into(&mut t.container.image);
         t.container.health = check;
     });
-    let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+    let container_plan = plan(&assigned, &Networks::new(), &test_node_info()).expect("plan");
     block_on(async {
         let id = bed.engine.create(&container_plan).await.expect("create");
         bed.engine.start(&id).await.expect("start");

@@ -2,11 +2,11 @@
 //! lifecycles under the agent loop.
 
 mod bed;
+mod container_spec;
 mod exec;
 mod failures;
 mod health;
-mod keys;
-mod life;
+mod lifecycle;
 mod mounts;
 mod network;
 mod node;

@@ -5,8 +5,8 @@ use shoal_proto::spec::container::{Mount, MountKind};
 
 use shoal_agent::engine::{Engine as _, EngineError, Networks, plan};
 
-use crate::bed::{IMAGE, block_on, facts, shared, shell_with};
-use crate::keys::assert_output;
+use crate::bed::{IMAGE, block_on, shared, shell_with, test_node_info};
+use crate::container_spec::assert_output;
 
 #[test]
 fn a_read_only_root_with_a_tmpfs_in_it() {
@@ -56,7 +56,7 @@ fn bind_mount_can_be_read_only_or_create_its_source() {
     let missing = shell_with("true", |t| {
         t.container.mounts = vec![bind("/nowhere/at/all".as_ref(), "/x", false, false)]
     });
-    let container_plan = plan(&missing, &Networks::new(), &facts()).expect("plan");
+    let container_plan = plan(&missing, &Networks::new(), &test_node_info()).expect("plan");
     let error = block_on(bed.engine.create(&container_plan)).expect_err("a missing source is rejected");
     assert!(error.to_string().contains("/nowhere/at/all"), "{error}");
 }
@@ -144,7 +144,7 @@ fn a_bind_mounts_propagation_is_applied() {
     let wrong = shell_with("true", |t| {
         t.container.mounts = vec![bind(&source, "/p", "sideways")];
     });
-    let container_plan = plan(&wrong, &Networks::new(), &facts()).expect("plan");
+    let container_plan = plan(&wrong, &Networks::new(), &test_node_info()).expect("plan");
     let error = block_on(shared().engine.create(&container_plan)).expect_err("no such propagation");
     assert!(
         error
@@ -256,7 +256,7 @@ fn assert_mount_requires_api(minor_min: u32, mount: Mount, (script, expected): (
         assert_eq!(bed.run(&task).1.trim(), expected);
         return;
     }
-    let container_plan = plan(&task, &Networks::new(), &facts()).expect("plan");
+    let container_plan = plan(&task, &Networks::new(), &test_node_info()).expect("plan");
     let error =
         block_on(bed.engine.create(&container_plan)).expect_err("this Engine does not support the mount");
     assert!(

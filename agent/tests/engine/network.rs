@@ -11,7 +11,7 @@ use shoal_proto::object::network::{AddressBlock, Network, NetworkSpec, OPTION_IN
 use shoal_proto::object::service::{NetworkTarget, TaskNetwork};
 use shoal_proto::time::Timestamp;
 
-use crate::bed::{block_on, facts, shared, shell};
+use crate::bed::{block_on, shared, shell, test_node_info};
 
 /// Returns the network 10.N.0.0/20, in which this node has the address block 10.N.8.16/28. The block's first
 /// address is the node's gateway.
@@ -27,7 +27,7 @@ fn network(n: u8, name: &str) -> (NetworkId, Network) {
         subnet: format!("10.{n}.8.16/28").parse().expect("a block"),
         idle_since: None,
     };
-    network.blocks.insert(facts().node, block);
+    network.blocks.insert(test_node_info().node, block);
     (network.id, network)
 }
 
@@ -54,7 +54,7 @@ fn a_task_has_the_address_it_was_given_on_each_of_its_networks() {
     let networks: Networks = [front.clone(), back.clone()].into();
     let both = [front.clone(), back.clone()];
     let listen = "echo hello > /tmp/index.html; httpd -f -h /tmp -p 80";
-    let listening = plan(&task_on(listen, &both, 7), &networks, &facts()).expect("plan");
+    let listening = plan(&task_on(listen, &both, 7), &networks, &test_node_info()).expect("plan");
     let id = block_on(async {
         for network in &listening.networks {
             bed.engine.ensure_network(network).await.expect("network");
@@ -70,7 +70,7 @@ fn a_task_has_the_address_it_was_given_on_each_of_its_networks() {
     for (octet, attached) in [(91, &front), (92, &back)] {
         let script = format!("until wget -q -O - http://10.{octet}.0.7/; do sleep 0.1; done; ip route");
         let client_task = task_on(&script, std::slice::from_ref(attached), 9);
-        let (seen, output) = bed.run_plan(&plan(&client_task, &networks, &facts()).expect("plan"));
+        let (seen, output) = bed.run_plan(&plan(&client_task, &networks, &test_node_info()).expect("plan"));
         assert!(output.contains("hello"), "{output} {seen:?}");
         assert!(
             output.contains(&format!("default via 10.{octet}.8.16")),
@@ -86,7 +86,7 @@ fn a_task_has_the_address_it_was_given_on_each_of_its_networks() {
         .map(|(name, address)| format!("{name} {address}"))
         .collect();
     assert_eq!(actual, ["back 10.92.0.7", "front 10.91.0.7"]);
-    let seen = block_on(bed.engine.networks(facts().cluster)).expect("networks");
+    let seen = block_on(bed.engine.networks(test_node_info().cluster)).expect("networks");
     assert!(
         seen.iter()
             .any(|seen| seen.name == "front" && seen.network == front.0.to_string())
@@ -109,7 +109,7 @@ fn options_of_an_interface_reach_the_engine() {
         let mut client_task = task_on("ls /sys/class/net", std::slice::from_ref(&attached), 7);
         let options = [(option.to_owned(), "back0".to_owned())];
         Arc::make_mut(&mut client_task.template).networks[0].driver_options = options.into();
-        plan(&client_task, &networks, &facts()).expect("plan")
+        plan(&client_task, &networks, &test_node_info()).expect("plan")
     };
     let container_plan = plan_for("com.example.a");
     block_on(bed.engine.ensure_network(&container_plan.networks[0])).expect("network");
@@ -140,14 +140,14 @@ const SHOW_IPV6: &str = "ip -6 address show dev eth0 scope global; ip -6 route s
 #[test]
 fn a_task_has_ipv6_on_networks_that_have_it_and_nowhere_else() {
     let bed = shared();
-    let prefix = Ipv6Prefix::of_cluster(facts().cluster);
+    let prefix = Ipv6Prefix::of_cluster(test_node_info().cluster);
     let mut dual_stack = network(95, "dual-stack");
     dual_stack.1.spec.ipv6 = true;
     let ipv4_only = network(96, "ipv4-only");
     let plan_for = |attached: &(NetworkId, Network), last_octet| {
         let networks: Networks = [attached.clone()].into();
         let client_task = task_on(SHOW_IPV6, std::slice::from_ref(attached), last_octet);
-        plan(&client_task, &networks, &facts()).expect("plan")
+        plan(&client_task, &networks, &test_node_info()).expect("plan")
     };
     let (_, output) = bed.run_plan(&plan_for(&dual_stack, 7));
     let address = prefix.address([10, 95, 0, 7].into());
@@ -192,7 +192,7 @@ fn recreates_a_network_with_a_changed_block_unless_it_is_in_use() {
         let container_plan = plan(
             &task_on("exec sleep 600", &[(id, network.clone())], 7),
             &[(id, network.clone())].into(),
-            &facts(),
+            &test_node_info(),
         );
         container_plan.expect("plan")
     };
@@ -200,7 +200,7 @@ fn recreates_a_network_with_a_changed_block_unless_it_is_in_use() {
     let old_plan = plan_for(&moved);
     block_on(bed.engine.ensure_network(&old_plan.networks[0])).expect("made");
     assert!(ipam_config().contains("10.93.8.16/28"), "{}", ipam_config());
-    let block = moved.blocks.get_mut(&facts().node).expect("given");
+    let block = moved.blocks.get_mut(&test_node_info().node).expect("given");
     block.subnet = "10.93.8.32/28".parse().expect("a block");
     let new_plan = plan_for(&moved);
     block_on(bed.engine.ensure_network(&new_plan.networks[0])).expect("the network is recreated");
@@ -225,7 +225,7 @@ fn reuses_the_subnet_of_a_deleted_network_before_the_sweep() {
     let network_plan = |name: &str| {
         let network = network(98, name);
         let client_task = task_on("true", std::slice::from_ref(&network), 7);
-        let container_plan = plan(&client_task, &[network].into(), &facts()).expect("plan");
+        let container_plan = plan(&client_task, &[network].into(), &test_node_info()).expect("plan");
         container_plan.networks[0].clone()
     };
     block_on(bed.engine.ensure_network(&network_plan("before"))).expect("made");
@@ -243,7 +243,7 @@ fn does_not_adopt_a_foreign_network() {
     bed.docker(&["network", "create", "foreign"]);
     let cluster_network = network(94, "foreign");
     let assigned = task_on("true", std::slice::from_ref(&cluster_network), 7);
-    let container_plan = plan(&assigned, &[cluster_network].into(), &facts()).expect("plan");
+    let container_plan = plan(&assigned, &[cluster_network].into(), &test_node_info()).expect("plan");
     let error = block_on(bed.engine.ensure_network(&container_plan.networks[0]))
         .expect_err("the network does not belong to the cluster");
     assert!(matches!(error, EngineError::Conflict(_)), "{error}");
@@ -258,7 +258,7 @@ fn does_not_treat_a_name_as_an_id_prefix() {
     block_on(bed.engine.remove_network(name)).expect("removing a missing network succeeds");
     let cluster_network = network(89, name);
     let assigned = task_on("true", std::slice::from_ref(&cluster_network), 7);
-    let container_plan = plan(&assigned, &[cluster_network].into(), &facts()).expect("plan");
+    let container_plan = plan(&assigned, &[cluster_network].into(), &test_node_info()).expect("plan");
     block_on(bed.engine.ensure_network(&container_plan.networks[0])).expect("made");
     let names = bed.docker(&["network", "ls", "--format", "{{.Name}}"]);
     let exists = |name: &str| names.lines().any(|line| line == name);

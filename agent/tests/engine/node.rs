@@ -19,7 +19,7 @@ use shoal_proto::time::Timestamp;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use crate::bed::{Bed, TIMEOUT, facts};
+use crate::bed::{Bed, TIMEOUT, test_node_info};
 
 struct FakeContents(BTreeMap<VersionId, Vec<u8>>);
 
@@ -56,7 +56,7 @@ pub(crate) struct TestNode<'a> {
 impl<'a> TestNode<'a> {
     /// Starts an agent. `cluster_number` must be unique among the tests that share the Engine.
     pub(crate) fn new(bed: &'a Bed, cluster_number: u128) -> Self {
-        let mut node_info = facts();
+        let mut node_info = test_node_info();
         node_info.cluster = shoal_proto::id::ClusterId::new(Timestamp::from_ms(9), cluster_number);
         let dir = tempfile::Builder::new()
             .prefix("agent")

@@ -2,13 +2,14 @@
 
 use shoal_agent::engine::{Engine, Networks, plan};
 
-use crate::bed::{block_on, facts, shared, shell};
+use crate::bed::{block_on, shared, shell, test_node_info};
 
 #[test]
 fn reports_cpu_and_memory_usage_of_a_busy_container() {
     let bed = shared();
     block_on(async {
-        let container_plan = plan(&shell("while :; do :; done"), &Networks::new(), &facts()).expect("plan");
+        let container_plan =
+            plan(&shell("while :; do :; done"), &Networks::new(), &test_node_info()).expect("plan");
         let id = bed.engine.create(&container_plan).await.expect("create");
         bed.engine.start(&id).await.expect("start");
         let first = bed.engine.usage(&id).await.expect("usage");

@@ -10,7 +10,7 @@ use shoal_proto::id::ClusterId;
 use shoal_proto::time::Timestamp;
 use tokio::sync::mpsc;
 
-use crate::bed::{IMAGE, block_on, facts, shared};
+use crate::bed::{IMAGE, block_on, shared, test_node_info};
 
 /// Runs a shell script in a container that mounts `volume` at `/v`, and returns its output.
 fn run_in_volume(volume: &str, script: &str) -> String {
@@ -31,7 +31,13 @@ fn run_in_volume(volume: &str, script: &str) -> String {
 
 async fn take_backup(volume: &str, live: LiveBackup) -> Result<Vec<Bytes>, VolumeError> {
     let (sender, mut receiver) = mpsc::channel(1_000);
-    backup(&*shared().engine, facts().cluster, (volume, live), sender).await?;
+    backup(
+        &*shared().engine,
+        test_node_info().cluster,
+        (volume, live),
+        sender,
+    )
+    .await?;
     let mut chunks = Vec::new();
     while let Some(chunk) = receiver.recv().await {
         chunks.push(chunk);
@@ -48,7 +54,13 @@ async fn restore_from(volume: &str, replace: ReplacePolicy, chunks: &[Bytes]) ->
             .expect("the channel has capacity");
     }
     drop(sender);
-    restore(&*shared().engine, facts().cluster, (volume, replace), receiver).await
+    restore(
+        &*shared().engine,
+        test_node_info().cluster,
+        (volume, replace),
+        receiver,
+    )
+    .await
 }
 
 fn volume_names() -> String {
@@ -131,7 +143,7 @@ fn volume_in_use_blocks_removal_and_non_live_backup() {
         "sleep",
         "1000",
     ]);
-    let cluster = facts().cluster;
+    let cluster = test_node_info().cluster;
     block_on(async {
         let error = take_backup("in-use", LiveBackup::Forbidden)
             .await

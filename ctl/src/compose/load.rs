@@ -67,7 +67,7 @@ pub struct LoadOptions {
     /// The policy for unset variables.
     pub unset: UnsetPolicy,
     /// Whether `include:` may refer to files outside the project directory.
-    pub outside: ExternalIncludes,
+    pub external_includes: ExternalIncludes,
     /// Whether the images of services with `build:` will be built.
     pub images: ImageSource,
 }
@@ -165,7 +165,7 @@ fn load_into(options: &LoadOptions, report: &mut LoadReport) -> Option<LoadedSta
     // Merge all files into one tree.
     let mut state = LoadState::new(&mut report.sources, &mut report.findings);
     state.unset = options.unset;
-    state.external_includes = options.outside;
+    state.external_includes = options.external_includes;
     let inputs = find_inputs(options, &mut state);
     let MergedProject {
         tree,

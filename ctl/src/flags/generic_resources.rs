@@ -46,7 +46,7 @@ fn add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
 /// Removes the request for a kind. A trailing `=QUANTITY` is ignored.
 fn remove(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let name = text.split('=').next().unwrap_or_default();
-    let kind = generic::kind(name)?;
+    let kind = generic::parse_kind(name)?;
     let removed = spec.template.generic.remove(&kind);
     ensure!(removed.is_some(), "the service does not request {kind}");
     Ok(())

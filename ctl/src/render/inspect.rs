@@ -38,7 +38,7 @@ pub(crate) const REASONS: &[&str] = &[
 
 /// Formats objects as a pretty-printed JSON array, as Docker does.
 #[must_use]
-pub fn print(objects: Vec<Value>) -> String {
+pub fn to_pretty_json(objects: Vec<Value>) -> String {
     let text = serde_json::to_string_pretty(&Value::Array(objects)).expect("a JSON value serializes");
     format!("{text}\n")
 }

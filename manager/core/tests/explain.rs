@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use shoal_core::draft::Draft;
-use shoal_core::explain::remedy::{Remedy, SuggestedNode};
+use shoal_core::explain::remedy::{SuggestedChange, SuggestedNode};
 use shoal_core::explain::{ExplainContext, Fix};
 use shoal_core::ids::IdSource;
 use shoal_core::ops::service::revise;
@@ -247,14 +247,14 @@ fn state_with_fix(world: &World, task: TaskId, fix: &Fix) -> State {
     let service = |id| world.state.task(id).map(|task| task.plan.service);
     for change in &fix.changes {
         match change {
-            Remedy::Node(id, edit) => {
+            SuggestedChange::Node(id, edit) => {
                 let mut node = Node::clone(state.node(*id).expect("the node"));
                 edit.apply(&mut node.plan);
                 write(&mut state, now, |group| {
                     group.put(node);
                 });
             }
-            Remedy::Service(_, edit) => {
+            SuggestedChange::Service(_, edit) => {
                 let mut task = Task::clone(state.task(task).expect("the task"));
                 let mut revision = (**state.revision(task.plan.revision).expect("its revision")).clone();
                 let mut template = TaskTemplate::clone(&revision.template);
@@ -268,21 +268,23 @@ fn state_with_fix(world: &World, task: TaskId, fix: &Fix) -> State {
                     group.put(revision).put(task);
                 });
             }
-            Remedy::RecoverNode(node) => recover_node(&mut state, now, *node, |_| {}),
-            Remedy::InstallPlugin(node, name) => recover_node(&mut state, now, *node, |description| {
-                description.plugins.push(name.clone());
-            }),
+            SuggestedChange::RecoverNode(node) => recover_node(&mut state, now, *node, |_| {}),
+            SuggestedChange::InstallPlugin(node, name) => {
+                recover_node(&mut state, now, *node, |description| {
+                    description.plugins.push(name.clone());
+                })
+            }
             // Delete only other services' tasks. The service's own tasks still need their capacity.
-            Remedy::FreeCapacity(node, _) => {
+            SuggestedChange::FreeCapacity(node, _) => {
                 delete_tasks(&mut state, now, *node, |id| service(id) != service(task))
             }
-            Remedy::FreePort(node, _, holder) => {
+            SuggestedChange::FreePort(node, _, holder) => {
                 delete_tasks(&mut state, now, *node, |id| *holder == id);
             }
-            Remedy::FreeGenericResource(node, _, holders) => {
+            SuggestedChange::FreeGenericResource(node, _, holders) => {
                 delete_tasks(&mut state, now, *node, |id| holders.contains(&id));
             }
-            Remedy::NewNode(suggested) => add_suggested_node(&mut state, now, suggested),
+            SuggestedChange::NewNode(suggested) => add_suggested_node(&mut state, now, suggested),
         }
     }
     state

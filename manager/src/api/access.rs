@@ -107,7 +107,7 @@ impl Api {
         let state = self.state();
         if let Some(caller) = &intent.caller {
             self.authorize(&state, caller, &intent.cause.action, |permissions| {
-                permissions.check_needs(&format!("service {service}"), grants.clone())
+                permissions.check_grants(&format!("service {service}"), grants.clone())
             })?;
         }
         check_policy(&state, service, grants).map_err(from_rejection)

@@ -50,7 +50,7 @@ pub fn render(
     elections: u64,
 ) -> String {
     let mut page = Exposition::default();
-    let quorum = Quorum::of(managers);
+    let quorum = Quorum::from_reports(managers);
     page.family(
         "shoal_quorum",
         "Whether this manager can reach a quorum of managers with disk space.",

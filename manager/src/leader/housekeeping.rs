@@ -12,7 +12,7 @@ use std::time::Duration;
 use shoal_core::ids::IdSource;
 use shoal_core::ops::stack::outcome::reconcile_stack;
 use shoal_core::orchestrator::reaper::all_terminal;
-use shoal_core::scheduler::volumes::needed_on;
+use shoal_core::scheduler::volumes::needed_volumes_on;
 use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal, State};
 use shoal_proto::id::NodeId;
@@ -56,23 +56,20 @@ pub async fn run(
             () = stop.cancelled() => return,
         }
         applied.mark_unchanged();
-        let pause = match run_pass(&leader, &raft, &machine.state()).await {
-            Ok(()) => IDLE_INTERVAL,
-            Err(error) => {
-                // Log a persistent error only once.
-                if error != last_error {
-                    tracing::warn!(error, "housekeeping failed; retrying");
-                    last_error = error;
-                }
-                tokio::time::sleep(RETRY_DELAY).await;
-                continue;
+        if let Err(error) = run_pass(&leader, &raft, &machine.state()).await {
+            // Log a persistent error only once.
+            if error != last_error {
+                tracing::warn!(error, "housekeeping failed; retrying");
+                last_error = error;
             }
-        };
+            tokio::time::sleep(RETRY_DELAY).await;
+            continue;
+        }
         last_error.clear();
         tokio::time::sleep(MIN_INTERVAL).await;
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(IDLE_INTERVAL) => {}
             () = stop.cancelled() => return,
         }
     }
@@ -88,8 +85,12 @@ async fn run_pass(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Re
         .filter_map(|member| Some((member.node.parse().ok()?, member.raft_id)))
         .collect();
     for node in state.nodes() {
-        let member_id = raft_ids.get(&node.id).copied();
-        errors.extend(reconcile_node(leader, raft, state, node, member_id).await.err());
+        let raft_id_in_membership = raft_ids.get(&node.id).copied();
+        errors.extend(
+            reconcile_node(leader, raft, state, node, raft_id_in_membership)
+                .await
+                .err(),
+        );
     }
     if !state.is_paused() {
         errors.extend(reconcile_stacks(leader, raft, state).await.err());
@@ -102,30 +103,31 @@ async fn run_pass(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Re
     Err(with_names(state, &errors.join("; ")))
 }
 
-/// Demotes the node's manager if that is desired, and deletes a node that is being removed once it is
-/// drained. `member_id` is the node's Raft id according to the Raft group.
+/// Demotes a manager whose desired role is worker or that is about to be deleted, and then deletes a node that is
+/// being removed.
 async fn reconcile_node(
     leader: &LeaderHandle,
     raft: &RaftHandle,
     state: &State,
     node: &Arc<Node>,
-    member_id: Option<u64>,
+    raft_id_in_membership: Option<u64>,
 ) -> Result<(), String> {
     let raft_id = node
         .plan
         .manager
         .as_ref()
         .map(|manager| manager.raft_id)
-        .or(member_id);
+        .or(raft_id_in_membership);
     // A failed join can also leave a manager key without a Raft member.
-    if (raft_id.is_some() || node.plan.keys.manager.is_some())
-        && (node.plan.desired_role == NodeRole::Worker || is_drained(state, node))
-    {
+    let has_manager_state = raft_id.is_some() || node.plan.keys.manager.is_some();
+    let should_demote = node.plan.desired_role == NodeRole::Worker || is_ready_for_deletion(state, node);
+    if has_manager_state && should_demote {
         return demote(leader, raft, node, raft_id).await;
     }
-    if !is_drained(state, node) {
+    if !is_ready_for_deletion(state, node) {
         return Ok(());
     }
+    // Unless the node is down, the transaction fails if a task was placed on it in the meantime.
     let mut group = Group::new();
     if !is_lost(node) {
         group.guard(Guard::Unreferenced(ObjectKey::Node(node.id)));
@@ -134,7 +136,7 @@ async fn reconcile_node(
     propose(leader, raft, group, format!("node rm {}", node.name())).await
 }
 
-/// Advances a root CA rotation to its next stage once no node is pending.
+/// Advances a root CA rotation to its next stage once every node has completed the current one.
 async fn rotate_root(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
     let Some(next) = rotation::advance(state) else {
         return Ok(());
@@ -156,12 +158,12 @@ async fn reconcile_stacks(leader: &LeaderHandle, raft: &RaftHandle, state: &Stat
     Ok(())
 }
 
-/// Returns whether a node that is being removed can be deleted. A lost node's tasks are not waited for,
-/// because it will never report that they have stopped.
-fn is_drained(state: &State, node: &Node) -> bool {
+/// Returns whether a node is being removed, its tasks have stopped, and it holds no volume that a service still uses.
+/// A lost node's tasks are not waited for, because it will never report that they have stopped.
+fn is_ready_for_deletion(state: &State, node: &Node) -> bool {
     node.plan.removing_since.is_some()
         && (is_lost(node) || all_terminal(state.tasks_on_node(node.id)))
-        && needed_on(state, node.id).is_empty()
+        && needed_volumes_on(state, node.id).is_empty()
 }
 
 /// Removes the manager from Raft first and updates its node afterwards, so that every Raft member keeps the

@@ -30,9 +30,9 @@ pub struct AuditRecord {
 pub enum AuditResult {
     /// The change was committed, or the access was allowed.
     Ok,
-    /// The caller lacks the right.
+    /// The caller lacks the permission.
     Denied,
-    /// The caller has the right, but the cluster rejected the change.
+    /// The caller has the permission, but the cluster rejected the change.
     Failed,
 }
 

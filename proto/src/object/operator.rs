@@ -173,7 +173,7 @@ impl Operator {
 impl Rights {
     /// Returns the rights of `role`, without stack patterns or grants.
     #[must_use]
-    pub const fn of(role: OperatorRole) -> Self {
+    pub const fn for_role(role: OperatorRole) -> Self {
         Self {
             role,
             stacks: BTreeSet::new(),
@@ -326,18 +326,18 @@ mod tests {
         let scoped = deployer(&["shop*"], &[]);
         assert!(scoped.manages(Some("shop-eu")) && !scoped.manages(Some("billing")) && !scoped.manages(None));
         assert!(deployer(&[], &[]).manages(None));
-        assert!(!Rights::of(OperatorRole::Viewer).manages(Some("shop")));
+        assert!(!Rights::for_role(OperatorRole::Viewer).manages(Some("shop")));
     }
 
     #[test]
     fn every_reduction_of_rights_is_detected() {
         let ascending = [
-            Rights::of(OperatorRole::Viewer),
+            Rights::for_role(OperatorRole::Viewer),
             deployer(&["a"], &[]),
             deployer(&["a", "b"], &[]),
             deployer(&[], &[]),
             deployer(&[], &["network:proxy"]),
-            Rights::of(OperatorRole::Admin),
+            Rights::for_role(OperatorRole::Admin),
         ];
         for (rank, rights) in ascending.iter().enumerate() {
             for (other_rank, other) in ascending.iter().enumerate() {

@@ -163,7 +163,7 @@ impl EngineOptions {
 ///
 /// # Errors
 /// Returns a message with the expected format.
-pub fn cpuset(text: &str) -> Result<String, String> {
+pub fn validate_cpuset(text: &str) -> Result<String, String> {
     let parse_core = |text: &str| text.parse::<u16>().ok();
     let is_core_or_range = |part: &str| match part.split_once('-') {
         Some((first, last)) => match (parse_core(first), parse_core(last)) {
@@ -209,7 +209,7 @@ pub fn validate_device_rule(text: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// Fails if it is greater than 100.
-pub fn swappiness(value: u32) -> Result<u32, String> {
+pub fn validate_swappiness(value: u32) -> Result<u32, String> {
     validate_range(value, 0..=100)
 }
 
@@ -217,7 +217,7 @@ pub fn swappiness(value: u32) -> Result<u32, String> {
 ///
 /// # Errors
 /// Fails unless it is zero or from 10 to 1000.
-pub fn weight(value: u32) -> Result<u32, String> {
+pub fn validate_weight(value: u32) -> Result<u32, String> {
     if value == 0 {
         Ok(0)
     } else {
@@ -240,7 +240,7 @@ fn validate_range(value: u32, range: std::ops::RangeInclusive<u32>) -> Result<u3
 ///
 /// # Errors
 /// Fails if it has characters other than letters, digits, `-`, `_`, `.` and `/`.
-pub fn runtime(text: &str) -> Result<String, String> {
+pub fn validate_runtime(text: &str) -> Result<String, String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
     if text.chars().all(is_allowed) {
         return Ok(text.to_owned());
@@ -253,15 +253,18 @@ pub fn runtime(text: &str) -> Result<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{EngineOptions, NamespaceMode, cpuset, validate_device_rule};
+    use super::{EngineOptions, NamespaceMode, validate_cpuset, validate_device_rule};
 
     #[test]
     fn validates_cpusets_and_device_rules() {
         for valid in ["0", "0-3,5", "7,1"] {
-            assert_eq!(cpuset(valid).as_deref(), Ok(valid));
+            assert_eq!(validate_cpuset(valid).as_deref(), Ok(valid));
         }
         for invalid in ["", "a", "3-1", "0-", "1,,2", "-1"] {
-            assert!(cpuset(invalid).unwrap_err().contains("0-3,5"), "{invalid}");
+            assert!(
+                validate_cpuset(invalid).unwrap_err().contains("0-3,5"),
+                "{invalid}"
+            );
         }
         for valid in ["c 13:* rmw", "a *:* r", "b 8:0 w"] {
             assert_eq!(validate_device_rule(valid).as_deref(), Ok(valid));

@@ -180,7 +180,7 @@ impl Quantity {
 ///
 /// # Errors
 /// Fails if the kind is empty, too long or has an invalid character.
-pub fn kind(text: &str) -> Result<String, GenericResourceError> {
+pub fn parse_kind(text: &str) -> Result<String, GenericResourceError> {
     let text = text.trim();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
     if text.is_empty() || text.len() > NAME_LEN_MAX || !text.chars().all(is_allowed) {
@@ -202,7 +202,7 @@ pub fn parse(text: &str) -> Result<GenericResources, GenericResourceError> {
     for item in text.split(',').map(str::trim) {
         let value = match item.split_once('=') {
             Some((name, value)) => {
-                current_kind = Some(kind(name)?);
+                current_kind = Some(parse_kind(name)?);
                 value.trim()
             }
             None => item,
@@ -232,7 +232,7 @@ pub fn parse_request(text: &str) -> Result<(String, Quantity), GenericResourceEr
     let (name, value) = text
         .split_once('=')
         .ok_or_else(|| GenericResourceError::NoKind(text.to_owned()))?;
-    let kind = kind(name)?;
+    let kind = parse_kind(name)?;
     let quantity = match value.trim() {
         "all" => Quantity::All,
         // A negative number becomes zero, which validation rejects.

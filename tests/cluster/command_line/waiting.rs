@@ -4,7 +4,7 @@ use shoal_tests::bed::Result;
 use shoal_tests::cluster::Cluster;
 
 use super::expect_output;
-use crate::exit_code::{FAILURE, ROLLED_BACK, ROLLOUT_FAILED, SUCCESS};
+use crate::exit_code::{ROLLED_BACK, ROLLOUT_FAILED, SUCCESS};
 
 shoal_tests::scenarios!(
     one_node,

@@ -11,7 +11,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 use super::DockerEngine;
 use crate::engine::{ContainerPlan, Engine as _, Networks, RegistryCredentials, plan, support};
-use crate::testing::{assigned, cluster, facts};
+use crate::testing::{assigned, cluster, test_node_info};
 
 /// A substring of the request line, and the status and body of the response.
 type MockRoute = (&'static str, u16, Value);
@@ -87,7 +87,12 @@ async fn respond(stream: UnixStream, routes: &[MockRoute], recorded: &Mutex<Reco
 }
 
 fn container() -> ContainerPlan {
-    plan(&assigned(1, DesiredState::Running), &Networks::new(), &facts()).unwrap()
+    plan(
+        &assigned(1, DesiredState::Running),
+        &Networks::new(),
+        &test_node_info(),
+    )
+    .unwrap()
 }
 
 async fn auth_of_pull(username: &str, password: &str) -> Value {

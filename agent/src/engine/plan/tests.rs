@@ -11,7 +11,7 @@ use shoal_proto::spec::container::{ConfigUse, FileTarget, SecretUse};
 
 use super::{NetworkMode, NodeInfo, plan};
 use crate::network::ipv6::Ipv6State;
-use crate::testing::{assigned, at, facts};
+use crate::testing::{assigned, at, test_node_info};
 
 #[test]
 fn sets_name_and_labels_and_expands_placeholders() {
@@ -22,13 +22,16 @@ fn sets_name_and_labels_and_expands_placeholders() {
     container
         .labels
         .insert("com.docker.swarm.task.id".to_owned(), "forged".to_owned());
-    let planned = plan(&task, &BTreeMap::new(), &facts()).expect("plan");
+    let planned = plan(&task, &BTreeMap::new(), &test_node_info()).expect("plan");
     assert_eq!(planned.name, format!("stack_web.3.{}", task.task));
     assert_eq!(planned.spec.hostname.as_deref(), Some("h1-3"));
     assert_eq!(planned.spec.env, vec!["ME=stack_web"]);
     assert_eq!(planned.labels["com.docker.swarm.task.id"], task.task.to_string());
     assert_eq!(planned.labels["com.docker.stack.namespace"], "stack");
-    assert_eq!(planned.labels["io.shoal.cluster"], facts().cluster.to_string());
+    assert_eq!(
+        planned.labels["io.shoal.cluster"],
+        test_node_info().cluster.to_string()
+    );
     assert!(
         planned.log.options.contains_key("max-size"),
         "log size is limited by default"
@@ -56,7 +59,7 @@ fn networks_use_the_node_block_and_the_task_address() {
     };
     Arc::make_mut(&mut task.template).networks = vec![task_network];
     assert!(
-        plan(&task, &BTreeMap::new(), &facts()).is_err(),
+        plan(&task, &BTreeMap::new(), &test_node_info()).is_err(),
         "a reference to an unknown network is an error"
     );
 
@@ -73,10 +76,10 @@ fn networks_use_the_node_block_and_the_task_address() {
     };
     let mut network = Network::new(id, None, spec);
     network.subnet = Some(subnet);
-    network.blocks.insert(facts().node, block);
+    network.blocks.insert(test_node_info().node, block);
     let address = "10.128.0.7".parse().expect("an address");
     task.addresses.insert(id, address);
-    let planned = plan(&task, &BTreeMap::from([(id, network.clone())]), &facts()).expect("plan");
+    let planned = plan(&task, &BTreeMap::from([(id, network.clone())]), &test_node_info()).expect("plan");
     let NetworkMode::Bridges(bridges) = &planned.network_mode else {
         panic!("{:?}", planned.network_mode)
     };
@@ -96,13 +99,14 @@ fn networks_use_the_node_block_and_the_task_address() {
     // The MTU option must be a number.
     let options = &mut network.spec.driver_options;
     options.insert(super::OPTION_MTU.to_owned(), "1400".to_owned());
-    let planned = plan(&task, &BTreeMap::from([(id, network.clone())]), &facts()).expect("plan");
+    let planned = plan(&task, &BTreeMap::from([(id, network.clone())]), &test_node_info()).expect("plan");
     assert_eq!(planned.networks[0].mtu, Some(1_400));
     network
         .spec
         .driver_options
         .insert(super::OPTION_MTU.to_owned(), "big".to_owned());
-    let error = plan(&task, &BTreeMap::from([(id, network)]), &facts()).expect_err("the MTU is not a number");
+    let error = plan(&task, &BTreeMap::from([(id, network)]), &test_node_info())
+        .expect_err("the MTU is not a number");
     assert!(
         error.to_string().contains("mtu=big: expected a number"),
         "{error}"
@@ -130,8 +134,11 @@ fn a_task_has_an_ipv6_address_where_the_network_and_the_node_have_ipv6() {
     task.addresses.insert(id, address);
     let networks = BTreeMap::from([(id, network)]);
     let ipv6_settings = |ipv6, mtu| {
-        let facts = NodeInfo { ipv6, ..facts() };
-        let mut planned = plan(&task, &networks, &facts).expect("plan");
+        let node_info = NodeInfo {
+            ipv6,
+            ..test_node_info()
+        };
+        let mut planned = plan(&task, &networks, &node_info).expect("plan");
         planned.networks[0].mtu = Some(mtu);
         planned.disable_ipv6_below_min_mtu();
         let NetworkMode::Bridges(bridges) = &planned.network_mode else {
@@ -139,7 +146,7 @@ fn a_task_has_an_ipv6_address_where_the_network_and_the_node_have_ipv6() {
         };
         (planned.networks[0].prefix, bridges[0].ipv6_address)
     };
-    let prefix = Ipv6Prefix::of_cluster(facts().cluster);
+    let prefix = Ipv6Prefix::of_cluster(test_node_info().cluster);
     assert_eq!(
         ipv6_settings(Ipv6State::Enabled, 1_280),
         (Some(prefix), Some(prefix.address(address)))
@@ -178,7 +185,7 @@ fn secrets_and_configs_use_swarm_paths() {
         version: None,
         file: file(""),
     });
-    let planned = plan(&task, &BTreeMap::new(), &facts()).expect("plan");
+    let planned = plan(&task, &BTreeMap::new(), &test_node_info()).expect("plan");
     let paths: Vec<_> = planned
         .files
         .iter()

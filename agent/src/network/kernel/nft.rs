@@ -11,7 +11,7 @@ use super::nft_watch::NftPids;
 use crate::network::host::command::{self, CommandError};
 use crate::network::model::addressing::IpFamily;
 use crate::network::model::naming::{CT_TIMEOUT_NAME, TABLE};
-use crate::network::model::nft::{NftChange, ObservedRuleset, kind_text};
+use crate::network::model::nft::{NftChange, ObservedRuleset, format_set_type};
 use crate::network::model::{ConntrackTimeout, NetworkOp};
 use crate::network::nftables::script;
 
@@ -183,7 +183,7 @@ fn declared_type(set: &Value) -> String {
         Value::Array(flags) => flags.iter().any(|flag| flag == "interval"),
         flag => flag == "interval",
     };
-    kind_text(&data_type(&set["type"]), value.as_deref(), ranges)
+    format_set_type(&data_type(&set["type"]), value.as_deref(), ranges)
 }
 
 /// Returns the name of a key or value type. For a `typeof` declaration, nft 1.0 prints the resulting type and

@@ -8,7 +8,7 @@ use super::KernelError;
 use crate::network::model::Bridging;
 
 /// This sysctl affects the whole host, so the agent reads it but never writes it.
-const BRIDGING: &str = "net/bridge/bridge-nf-call-iptables";
+const BRIDGE_NF_CALL_IPTABLES: &str = "net/bridge/bridge-nf-call-iptables";
 
 fn file(path: &str) -> PathBuf {
     PathBuf::from("/proc/sys").join(path)
@@ -41,7 +41,7 @@ pub(super) fn value(path: &str) -> Option<String> {
 
 /// Returns whether bridged IP packets pass through netfilter's IP hooks.
 pub(super) fn bridging() -> Result<Bridging, KernelError> {
-    match read_one(BRIDGING)?.as_deref() {
+    match read_one(BRIDGE_NF_CALL_IPTABLES)?.as_deref() {
         // The sysctl is missing if `br_netfilter` is not loaded.
         None | Some("0") => Ok(Bridging::Plain),
         Some(_) => Ok(Bridging::Filtered),

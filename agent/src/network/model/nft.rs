@@ -211,7 +211,7 @@ impl SetType {
     /// Returns a canonical text for comparison with the output of `nft`.
     #[must_use]
     pub fn text(&self, family: IpFamily) -> String {
-        let text = kind_text(self.key, self.value, self.ranges);
+        let text = format_set_type(self.key, self.value, self.ranges);
         text.replace(ADDRESS, family.address_type())
     }
 
@@ -235,7 +235,7 @@ impl SetType {
 }
 
 /// Formats a set type in the canonical form of `SetType::text`.
-pub(crate) fn kind_text(key: &str, value: Option<&str>, ranges: bool) -> String {
+pub(crate) fn format_set_type(key: &str, value: Option<&str>, ranges: bool) -> String {
     let value = value.map(|value| format!(" : {value}")).unwrap_or_default();
     let ranges = if ranges { " ranges" } else { "" };
     format!("{key}{value}{ranges}")

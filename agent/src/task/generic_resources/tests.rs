@@ -9,7 +9,7 @@ use shoal_proto::spec::generic::{self, Quantity, ResourceRequest};
 use super::ResourceSources;
 use crate::engine::{ContainerPlan, Networks, plan};
 use crate::task::assignments::AssignedTask;
-use crate::testing::{assigned, facts};
+use crate::testing::{assigned, test_node_info};
 
 fn sources(dir: &Path, text: &str) -> ResourceSources {
     let file = dir.join("resources");
@@ -27,7 +27,7 @@ fn task_with_resources(allocated: &str) -> AssignedTask {
 }
 
 fn container_plan(sources: &ResourceSources, task: &AssignedTask) -> Result<ContainerPlan, String> {
-    let plan = plan(task, &Networks::new(), &facts()).unwrap();
+    let plan = plan(task, &Networks::new(), &test_node_info()).unwrap();
     sources.attach(task, plan).map_err(|error| error.to_string())
 }
 

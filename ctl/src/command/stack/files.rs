@@ -150,7 +150,7 @@ impl ComposeFileArgs {
             } else {
                 ImageSource::Registry
             },
-            outside: if self.include_outside {
+            external_includes: if self.include_outside {
                 ExternalIncludes::Allow
             } else {
                 ExternalIncludes::Deny

@@ -24,14 +24,14 @@ pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> E
         cgroup: cgroup.or(legacy_cgroup).unwrap_or_default(),
         cgroup_parent: reader.text(service, "cgroup_parent").unwrap_or_default(),
         cpuset: reader
-            .parse(service, "cpuset", engine::cpuset)
+            .parse(service, "cpuset", engine::validate_cpuset)
             .unwrap_or_default(),
         cpu_shares: reader.number(service, "cpu_shares").unwrap_or_default(),
         memory_swap_bytes: reader
             .parse(service, "memswap_limit", swap)
             .filter(|bytes| *bytes != 0),
         swappiness: reader.parse(service, "mem_swappiness", |text| {
-            engine::swappiness(number(text)?)
+            engine::validate_swappiness(number(text)?)
         }),
         oom_kill_disable: reader.is_true(service, "oom_kill_disable"),
         block_io: block_io(reader, service),
@@ -40,7 +40,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> E
         }),
         storage: reader.text_map(service, "storage_opt"),
         runtime: reader
-            .parse(service, "runtime", engine::runtime)
+            .parse(service, "runtime", engine::validate_runtime)
             .unwrap_or_default(),
         annotations: reader.text_map(service, "annotations"),
         // If `hostname` is set, `domainname` is read as part of the host name instead.
@@ -110,7 +110,7 @@ fn swap(text: &str) -> Result<i64, String> {
 /// Reads `blkio_config:`.
 fn block_io(reader: &mut ModelReader<'_>, service_section: &Section<'_, '_>) -> BlockIo {
     let io = &reader.section_or_empty(service_section, "blkio_config");
-    let weight = |text: &str| engine::weight(number(text)?);
+    let weight = |text: &str| engine::validate_weight(number(text)?);
     let bytes = |text: &str| crate::values::parse_bytes(text).map_err(|error| error.to_string());
     let count = |text: &str| {
         let number = text.parse::<u64>();

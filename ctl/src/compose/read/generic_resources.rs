@@ -138,7 +138,7 @@ fn add(
     requests: &mut ResourceRequests,
     (kind, request): Request,
 ) -> Option<()> {
-    let checked = generic::kind(&kind).and_then(|kind| request.quantity.validate(&kind).map(|()| kind));
+    let checked = generic::parse_kind(&kind).and_then(|kind| request.quantity.validate(&kind).map(|()| kind));
     let message = match checked {
         Ok(kind) if requests.contains_key(&kind) => format!("{kind} is requested twice; keep one entry"),
         Ok(kind) => {

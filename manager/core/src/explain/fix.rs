@@ -18,7 +18,7 @@ use shoal_proto::spec::resources::Resources;
 
 use super::generic;
 use super::placement::PlacementQuery;
-use super::remedy::{Fix, NodeEdit, Remedy, ServiceEdit, SuggestedNode};
+use super::remedy::{Fix, NodeEdit, ServiceEdit, SuggestedChange, SuggestedNode};
 use super::resource::{RESOURCE_KINDS, ResourceKind, Shortfall};
 use crate::scheduler::filter::VolumeBinding;
 use crate::scheduler::node_view::NodeView;
@@ -72,7 +72,7 @@ struct FixCandidate<'a> {
     node: NodeEdit,
     service: ServiceEdit,
     /// The changes on the node's host.
-    host: Vec<Remedy>,
+    host: Vec<SuggestedChange>,
     /// The obstacles that disappear once other tasks release the resources listed in `host`.
     released: Vec<Obstacle>,
     /// The sum of the weights of the changes.
@@ -89,14 +89,14 @@ pub(super) fn fixes(query: &PlacementQuery<'_>) -> Vec<Fix> {
         }
     }
     candidates.sort_by_cached_key(|fix| (fix.cost(), fix.view.node.name().into_owned(), fix.view.id()));
-    let mut verified: Vec<Vec<Remedy>> = Vec::new();
+    let mut verified: Vec<Vec<SuggestedChange>> = Vec::new();
     for candidate in candidates.iter().take(CANDIDATES_MAX) {
         let changes = candidate.changes();
         if verified.len() < FIXES_MAX && !verified.contains(&changes) && candidate.is_effective() {
             verified.push(changes);
         }
     }
-    verified.extend(new_node(query).map(|suggested| vec![Remedy::NewNode(suggested)]));
+    verified.extend(new_node(query).map(|suggested| vec![SuggestedChange::NewNode(suggested)]));
     let describe = |changes| Fix::new(query.ctx, query.template, changes);
     verified.into_iter().take(FIXES_MAX).map(describe).collect()
 }
@@ -148,7 +148,7 @@ impl<'a> FixCandidate<'a> {
                     .then_some(weight::UNDO_DRAIN)
             }
             Obstacle::NotReady => {
-                self.host.push(Remedy::RecoverNode(view.id()));
+                self.host.push(SuggestedChange::RecoverNode(view.id()));
                 Some(weight::RECOVER_NODE)
             }
             Obstacle::Constraint(text) => self.satisfy_constraint(text),
@@ -161,7 +161,8 @@ impl<'a> FixCandidate<'a> {
                 Some(weight::PLATFORM)
             }
             Obstacle::Plugin(name) => {
-                self.host.push(Remedy::InstallPlugin(view.id(), name.clone()));
+                self.host
+                    .push(SuggestedChange::InstallPlugin(view.id(), name.clone()));
                 Some(weight::PLUGIN)
             }
             Obstacle::Cpu { .. } | Obstacle::Memory { .. } | Obstacle::Pids { .. } => match self.target {
@@ -173,7 +174,8 @@ impl<'a> FixCandidate<'a> {
             }
             Obstacle::HostPort { port, holder } => {
                 let holder = holder.filter(|id| query.is_of_other_service(*id))?;
-                self.host.push(Remedy::FreePort(view.id(), *port, holder));
+                self.host
+                    .push(SuggestedChange::FreePort(view.id(), *port, holder));
                 self.released.push(obstacle.clone());
                 Some(weight::PORT)
             }
@@ -226,7 +228,7 @@ impl<'a> FixCandidate<'a> {
         if self
             .host
             .iter()
-            .any(|change| matches!(change, Remedy::FreeCapacity(..)))
+            .any(|change| matches!(change, SuggestedChange::FreeCapacity(..)))
         {
             return Some(0);
         }
@@ -242,7 +244,8 @@ impl<'a> FixCandidate<'a> {
             }
             *shortfall.kind.get_mut(&mut freed) = missing;
         }
-        self.host.push(Remedy::FreeCapacity(self.view.id(), freed));
+        self.host
+            .push(SuggestedChange::FreeCapacity(self.view.id(), freed));
         Some((weight::FREE_CAPACITY + severity(&shortfalls)?).min(weight::MAX_REPLICAS))
     }
 
@@ -275,7 +278,7 @@ impl<'a> FixCandidate<'a> {
     fn resolve_generic_shortage(&mut self, obstacle: &Obstacle, kind: &str) -> Option<u64> {
         if self.target == FixTarget::Host {
             let holders = generic::blocking_tasks(self.query, self.view, kind)?;
-            let change = Remedy::FreeGenericResource(self.view.id(), obstacle.clone(), holders);
+            let change = SuggestedChange::FreeGenericResource(self.view.id(), obstacle.clone(), holders);
             self.host.push(change);
             self.released.push(obstacle.clone());
             return Some(weight::FREE_CAPACITY);
@@ -293,13 +296,13 @@ impl<'a> FixCandidate<'a> {
     }
 
     /// Lists the candidate's changes: to the node, then to the service, then on the host.
-    fn changes(&self) -> Vec<Remedy> {
+    fn changes(&self) -> Vec<SuggestedChange> {
         let mut changes = Vec::new();
         if self.node != NodeEdit::default() {
-            changes.push(Remedy::Node(self.view.id(), self.node.clone()));
+            changes.push(SuggestedChange::Node(self.view.id(), self.node.clone()));
         }
         if self.service != ServiceEdit::default() {
-            changes.push(Remedy::Service(
+            changes.push(SuggestedChange::Service(
                 self.query.task.plan.service,
                 self.service.clone(),
             ));
@@ -315,8 +318,10 @@ impl<'a> FixCandidate<'a> {
         self.node.apply(&mut node.plan);
         for change in &self.host {
             match (change, &mut node.status.description) {
-                (Remedy::RecoverNode(_), _) => node.status.state = NodeState::Ready,
-                (Remedy::InstallPlugin(_, name), Some(description)) => description.plugins.push(name.clone()),
+                (SuggestedChange::RecoverNode(_), _) => node.status.state = NodeState::Ready,
+                (SuggestedChange::InstallPlugin(_, name), Some(description)) => {
+                    description.plugins.push(name.clone())
+                }
                 _ => {}
             }
         }

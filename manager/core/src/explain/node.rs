@@ -6,7 +6,7 @@ use shoal_proto::object::node::{Availability, Node, NodeState};
 use shoal_proto::object::task::Task;
 
 use super::placement::PlacementQuery;
-use super::remedy::{NodeEdit, Remedy};
+use super::remedy::{NodeEdit, SuggestedChange};
 use super::resource::RESOURCE_KINDS;
 use super::{ExplainContext, Explanation, Fix, Issue, LISTED_MAX, generic, task, timeline};
 use crate::scheduler::needs_node;
@@ -120,14 +120,14 @@ fn rejected_task_issue(ctx: &ExplainContext<'_>, id: NodeId, task: &Task) -> Opt
 fn fixes(ctx: &ExplainContext<'_>, node: &Node) -> Vec<Fix> {
     let mut fixes = Vec::new();
     if node.status.state != NodeState::Ready && node.status.description.is_some() {
-        fixes.push(Fix::from_node_change(ctx, Remedy::RecoverNode(node.id)));
+        fixes.push(Fix::from_node_change(ctx, SuggestedChange::RecoverNode(node.id)));
     }
     if node.plan.availability != Availability::Active && node.plan.removing_since.is_none() {
         let edit = NodeEdit {
             activate: true,
             ..NodeEdit::default()
         };
-        fixes.push(Fix::from_node_change(ctx, Remedy::Node(node.id, edit)));
+        fixes.push(Fix::from_node_change(ctx, SuggestedChange::Node(node.id, edit)));
     }
     fixes
 }

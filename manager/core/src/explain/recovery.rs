@@ -5,7 +5,7 @@ use shoal_proto::id::NodeId;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::task::Task;
 
-use super::remedy::Remedy;
+use super::remedy::SuggestedChange;
 use super::{ExplainContext, Explanation, Fix};
 use crate::ops::relocation::{suggest_destination, unpin_command};
 use crate::scheduler::volumes;
@@ -51,7 +51,7 @@ impl Explanation {
     /// also needs other changes on that node, the existing fixes already include the recovery and are kept
     /// instead.
     fn suggest_return(&mut self, ctx: &ExplainContext<'_>, node: NodeId, outcome: &str) {
-        let recover = Remedy::RecoverNode(node);
+        let recover = SuggestedChange::RecoverNode(node);
         let mut fix = Fix::from_node_change(ctx, recover.clone());
         self.fixes.retain(|other| *other != fix);
         if !self.fixes.iter().any(|other| other.changes.contains(&recover)) {

@@ -1,6 +1,6 @@
 //! Formats suggested fixes for the operator.
 //!
-//! A [`Fix`] is a list of changes, each a [`Remedy`], with one description and the CLI commands that make
+//! A [`Fix`] is a list of changes, each a [`SuggestedChange`], with one description and the CLI commands that make
 //! them. This module only describes changes. The `fix` module chooses those that unblock a pending task.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ use crate::text::{self, shell_quote};
 pub struct Fix {
     /// The changes, which must all be made. Empty for a fix that moves, restores or discards volumes: such a
     /// fix has only a description and commands (see the `recovery` module).
-    pub changes: Vec<Remedy>,
+    pub changes: Vec<SuggestedChange>,
     /// A description for the operator.
     pub description: String,
     /// The CLI commands for those changes that have one.
@@ -30,7 +30,7 @@ pub struct Fix {
 
 /// One change within a [`Fix`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Remedy {
+pub enum SuggestedChange {
     /// Change a node's availability or labels.
     Node(NodeId, NodeEdit),
     /// Change a service's template.
@@ -131,12 +131,16 @@ impl Instructions {
 
 impl Fix {
     /// Creates a fix from one change to a node, which needs no service template.
-    pub(super) fn from_node_change(ctx: &ExplainContext<'_>, change: Remedy) -> Self {
+    pub(super) fn from_node_change(ctx: &ExplainContext<'_>, change: SuggestedChange) -> Self {
         Self::new(ctx, &TaskTemplate::default(), vec![change])
     }
 
     /// Creates a fix from `changes`. `template` is the service's template before them.
-    pub(super) fn new(ctx: &ExplainContext<'_>, template: &TaskTemplate, changes: Vec<Remedy>) -> Self {
+    pub(super) fn new(
+        ctx: &ExplainContext<'_>,
+        template: &TaskTemplate,
+        changes: Vec<SuggestedChange>,
+    ) -> Self {
         let (mut steps, mut commands) = (Vec::new(), Vec::new());
         for change in &changes {
             let instructions = change.instructions(ctx, template);
@@ -151,7 +155,7 @@ impl Fix {
     }
 }
 
-impl Remedy {
+impl SuggestedChange {
     fn instructions(&self, ctx: &ExplainContext<'_>, template: &TaskTemplate) -> Instructions {
         let name = |node: &NodeId| ctx.node_name(*node);
         let mut command = None;

@@ -76,9 +76,9 @@ mod tests {
     #[test]
     fn detects_a_task_with_a_foreign_revision() {
         let mut fixture = Fixture::new();
-        let web = fixture.service("web", 1);
-        let other = fixture.service("other", 1);
-        fixture.task((web.0, other.1), 1, None, TaskState::Pending);
+        let (web, _) = fixture.service("web", 1);
+        let (_, other_revision) = fixture.service("other", 1);
+        fixture.task((web, other_revision), 1, None, TaskState::Pending);
         assert_eq!(fixture.violations(), ["revision"]);
     }
 

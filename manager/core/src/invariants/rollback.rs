@@ -22,7 +22,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             }
             continue;
         };
-        if is_rollback(new) && (old.direction, old.started_at) != (new.direction, new.started_at) {
+        let is_new_rollout = old.direction != new.direction || old.started_at != new.started_at;
+        if is_new_rollout && is_rollback(new) {
             check_rollback(transition, before, old, new, violations);
         }
     }
@@ -60,12 +61,13 @@ fn check_rollback(
             .retain(|attachment| attachment.network != ingress);
         Some(template)
     };
-    // The failed template is not a valid target. The update's starting revision is valid only if there is no
-    // other good revision.
+    // The expected target is the last good revision, or else the revision that the update started from. Either is
+    // skipped if it has the template that failed.
+    let failed_template = template_for(before.revision);
     let candidates = [before.good_revision, Some(old.from)].into_iter().flatten();
     let expected = candidates
         .map(template_for)
-        .find(|template| *template != template_for(before.revision));
+        .find(|template| *template != failed_template);
     if expected != Some(template_for(new.to)) {
         violations.push(format!(
             "service {id} was rolled back to a template other than its last good one"
@@ -114,35 +116,38 @@ mod tests {
     #[test]
     fn detects_a_rollback_against_the_policy() {
         let mut fixture = Fixture::new();
-        let web = fixture.service("web", 1);
-        let new = fixture.revision(web.0, 2, template_for(2));
-        fixture.begin_rollout(web.0, new);
-        fixture.edit_service(web.0, |service| {
-            service.revision = web.1;
+        let (web, web_revision) = fixture.service("web", 1);
+        let new = fixture.revision(web, 2, template_for(2));
+        fixture.begin_rollout(web, new);
+        fixture.edit_service(web, |service| {
+            service.revision = web_revision;
             let rollout = service.rollout.as_mut().unwrap();
             rollout.direction = RolloutDirection::Rollback;
-            (rollout.from, rollout.to) = (new, web.1);
+            (rollout.from, rollout.to) = (new, web_revision);
         });
         assert_eq!(fixture.violations(), ["rollback"]);
     }
 
     #[test]
     fn detects_a_rollback_that_skips_the_good_revision() {
-        // Revision 1 is good, the update to 2 never finished, and the update to 3 fails. Target 0 is revision
-        // 1, and target 1 is revision 2.
-        for (target_index, expected) in [(0, None), (1, Some("rollback"))] {
+        // Revision 1 is good, the update to 2 never finished, and the update to 3 fails.
+        for (skips_good_revision, expected) in [(false, None), (true, Some("rollback"))] {
             let mut fixture = Fixture::new();
-            let web = fixture.service("web", 1);
-            let unfinished = fixture.revision(web.0, 2, template_for(2));
-            let failing = fixture.revision(web.0, 3, template_for(3));
-            fixture.edit_service(web.0, |service| {
+            let (web, web_revision) = fixture.service("web", 1);
+            let unfinished = fixture.revision(web, 2, template_for(2));
+            let failing = fixture.revision(web, 3, template_for(3));
+            fixture.edit_service(web, |service| {
                 service.settings.update.failure_action = FailureAction::Rollback;
-                service.good_revision = Some(web.1);
+                service.good_revision = Some(web_revision);
             });
-            fixture.begin_rollout(web.0, unfinished);
-            fixture.begin_rollout(web.0, failing);
-            fixture.edit_service(web.0, |service| {
-                service.revision = [web.1, unfinished][target_index];
+            fixture.begin_rollout(web, unfinished);
+            fixture.begin_rollout(web, failing);
+            fixture.edit_service(web, |service| {
+                service.revision = if skips_good_revision {
+                    unfinished
+                } else {
+                    web_revision
+                };
                 let rollout = service.rollout.as_mut().unwrap();
                 rollout.direction = RolloutDirection::Rollback;
                 (rollout.from, rollout.to) = (failing, service.revision);

@@ -191,7 +191,7 @@ fn an_unschedulable_empty_slot_does_not_block_an_update() {
 #[test]
 fn a_cluster_spec_change_marks_every_service_dirty() {
     let mut fixture = Fixture::new();
-    let web = fixture.service("web", 1);
+    let (web, _) = fixture.service("web", 1);
     let mut leader = Leader::new(IdSource::from_seed(5));
     leader.mark_changes(&fixture.state);
     leader.dirty_services.clear();
@@ -199,7 +199,7 @@ fn a_cluster_spec_change_marks_every_service_dirty() {
     cluster.spec.task_history_limit = 1;
     fixture.put(cluster);
     leader.mark_changes(&fixture.state);
-    assert!(leader.dirty_services.contains(&web.0));
+    assert!(leader.dirty_services.contains(&web));
 }
 
 proptest! {

@@ -1,23 +1,25 @@
 //! Confines a deployer to its stacks.
 //!
-//! A deployer is an operator whose role is limited to the stacks that match its patterns. The API layer
-//! decides which methods a role may call. This module decides which objects a deployer may name in them, by
-//! two rules:
+//! An operator is a user of the API, with the role viewer, deployer or admin. A deployer is limited to the stacks
+//! that match its patterns. The API layer decides which methods a role may call. This module decides which objects a
+//! deployer may name in them, by two rules:
 //!
-//! 1. Every object has an owner: its stack, or the stack whose name is its prefix (see `owner`). A deployer
-//!    may manage an object only if the owner matches its stack patterns.
-//! 2. A service may use only its owner's networks, secrets, configs, volumes and names, and nothing of the host.
-//!    Each exception needs a grant (see `needs`). A deployer may change a service, or run a command in it,
-//!    only if it has the grants to create that service.
+//! 1. Every object has an owner: the stack that contains it, or else the stack that its name starts with (`shop` for
+//!    `shop_db`; see `owner`). A deployer may manage an object only if the owner matches its stack patterns.
+//! 2. A service may use only its owner's networks, secrets, configs, volumes and names. It has no host access, such as
+//!    bind mounts or privileged mode. Anything else requires a grant, which is a permission that an admin gives to one
+//!    operator (see `grants`). A deployer may change a service, or run a command in it, only if it has the grants to
+//!    create that service.
 //!
 //! [`Permissions::check_group`] applies both rules to the planned changes, not to the request. It therefore covers
 //! every method that writes, and denies the kinds of change that it does not know.
 
-mod needs;
+mod grants;
 mod owner;
 
 use std::sync::Arc;
 
+use shoal_proto::id::ServiceId;
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::grant::GrantKind;
 use shoal_proto::object::operator::{Operator, OperatorRole};
@@ -26,7 +28,7 @@ use shoal_proto::object::stack::{DeployState, Stack, StackFailureAction, StackRe
 use shoal_proto::object::update::RolloutState;
 use shoal_proto::spec::container::MountKind;
 
-pub use self::needs::name_pattern;
+pub use self::grants::name_pattern;
 use super::required_grant::RequiredGrant;
 use super::service::privilege::host_access;
 use super::stack::{history, outcome::last_good};
@@ -91,14 +93,15 @@ impl<'a> Permissions<'a> {
     /// confidential values.
     ///
     /// # Errors
-    /// Fails if the object has another owner, does not exist, or is a file of a service with host access.
+    /// Fails if the object has another owner, does not exist, or is a secret or config of a service with host
+    /// access that the operator lacks.
     pub fn check_managed(&self, key: &ObjectKey) -> Permitted {
         let object = self.object(key).ok_or_else(|| admin_only(key.to_string()))?;
         let description = describe(&object);
         self.check_owner(&description, self.owner_of(&object).as_deref())?;
-        self.check_needs(
+        self.check_grants(
             &description,
-            self.need_to_share(&object, None).into_iter().collect(),
+            self.grant_for_shared_object(&object, None).into_iter().collect(),
         )
     }
 
@@ -121,13 +124,13 @@ impl<'a> Permissions<'a> {
             .into_iter()
             .flatten()
             .filter_map(|id| self.object(&ObjectKey::Revision(id)));
-        let mut needs = needs::for_ingress_ports(service);
+        let mut required = grants::for_ingress_ports(service);
         for revision in revisions {
             if let Object::Revision(revision) = revision {
-                needs.extend(self.needs_of(service, &revision.template));
+                required.extend(self.grants_for_template(service, &revision.template));
             }
         }
-        self.check_service_needs(service, needs)
+        self.check_service_grants(service, required)
     }
 
     /// Checks that the operator may run a command in a task of `service` that was created from `template`.
@@ -136,11 +139,11 @@ impl<'a> Permissions<'a> {
     /// Fails like [`Self::check_service`], and for a privileged command without a grant.
     pub fn check_exec(&self, service: &Service, template: &TaskTemplate, is_privileged: bool) -> Permitted {
         self.check_service(service)?;
-        let mut needs = self.needs_of(service, template);
-        needs.extend(
+        let mut required = self.grants_for_template(service, template);
+        required.extend(
             is_privileged.then(|| RequiredGrant::new("--privileged", GrantKind::Option, "privileged")),
         );
-        self.check_service_needs(service, needs)
+        self.check_service_grants(service, required)
     }
 
     /// Checks that the operator may use the cluster's credentials for the registry of `image`, if it has any.
@@ -148,13 +151,13 @@ impl<'a> Permissions<'a> {
     /// # Errors
     /// Fails if the operator has no grant for that registry.
     pub fn check_image(&self, image: &str) -> Permitted {
-        self.check_needs(
+        self.check_grants(
             &format!("image {image}"),
-            self.registry_need(image).into_iter().collect(),
+            self.grant_for_registry(image).into_iter().collect(),
         )
     }
 
-    /// Checks that the operator may send nodes an image under this reference.
+    /// Checks that the operator may upload an image to nodes under this reference (`stack deploy --ship`).
     ///
     /// # Errors
     /// Fails unless the tag ends with an image id and only the operator's own services use it. Any other tag
@@ -183,7 +186,7 @@ impl<'a> Permissions<'a> {
                 // The service is deleted, but a stack's history retains the revision for a rollback.
                 (None, Some(stack)) => {
                     self.check_managed(&ObjectKey::Stack(stack)).is_ok()
-                        && !self.is_protected(&revision.template)
+                        && !self.has_ungranted_host_access(&revision.template)
                 }
                 (None, None) => true,
             }
@@ -213,14 +216,14 @@ impl<'a> Permissions<'a> {
     /// name.
     fn check_put(&self, object: &Object) -> Permitted {
         let key = object.key();
-        let mut needs = Vec::new();
+        let mut required = Vec::new();
         match object {
-            // A volume record only locates a volume that a checked template mounts.
+            // A volume record only stores the volume's node. Access is checked on the template that mounts it.
             Object::Volume(_) => return Ok(()),
             Object::Registry(registry) => {
-                let need =
+                let requirement =
                     RequiredGrant::new("the cluster's credentials", GrantKind::Registry, &registry.host);
-                return self.check_needs(&format!("registry {}", registry.host), vec![need]);
+                return self.check_grants(&format!("registry {}", registry.host), vec![requirement]);
             }
             Object::Revision(revision) => {
                 self.check_managed(&ObjectKey::Service(revision.service))?;
@@ -232,7 +235,7 @@ impl<'a> Permissions<'a> {
                 }
                 self.check_service(service)?;
             }
-            Object::Network(network) => needs.extend(self.needs_of_network(&network.spec)),
+            Object::Network(network) => required.extend(self.grants_for_network(&network.spec)),
             Object::Secret(_) | Object::Config(_) => {}
             Object::Stack(stack) => self.check_automatic_rollback(stack)?,
             Object::Cluster(_)
@@ -245,9 +248,9 @@ impl<'a> Permissions<'a> {
         }
         self.check_managed(&key)?;
         if self.state.object(&key).is_none() {
-            needs.extend(self.need_to_name(object));
+            required.extend(self.grant_for_name(object));
         }
-        self.check_needs(&describe(object), needs)
+        self.check_grants(&describe(object), required)
     }
 
     /// Checks that an automatic rollback of this deploy would not change a template with host access that the
@@ -262,31 +265,36 @@ impl<'a> Permissions<'a> {
         let (Some(newest), Some(target)) = (newest, target) else {
             return Ok(());
         };
-        let template =
-            |deploy: &StackRevision, id| match self.object(&ObjectKey::Revision(*deploy.services.get(id)?)) {
-                Some(Object::Revision(revision)) => Some(Arc::clone(&revision.template)),
-                _ => None,
-            };
         // For each service that the rollback would change, both the new and the old template count.
-        let ids = newest.services.keys().chain(target.services.keys());
-        let changed = ids
-            .map(|id| [template(newest, id), template(target, id)])
-            .filter(|[new, old]| new != old);
-        let needs = changed
-            .flatten()
-            .flatten()
-            .flat_map(|template| host_access(&template));
+        let mut required = Vec::new();
+        for service in newest.services.keys().chain(target.services.keys()) {
+            let (new, old) = (
+                self.template_in(newest, *service),
+                self.template_in(target, *service),
+            );
+            if new != old {
+                required.extend(new.iter().chain(&old).flat_map(|template| host_access(template)));
+            }
+        }
         let object = format!(
             "the automatic rollback of stack {} to revision {}",
             stack.name, target.number
         );
-        self.check_needs(&object, needs.collect())
+        self.check_grants(&object, required)
     }
 
-    fn check_service_needs(&self, service: &Service, needs: Vec<RequiredGrant>) -> Permitted {
+    /// Returns the template that a stack revision has for `service`.
+    fn template_in(&self, deploy: &StackRevision, service: ServiceId) -> Option<Arc<TaskTemplate>> {
+        match self.object(&ObjectKey::Revision(*deploy.services.get(&service)?))? {
+            Object::Revision(revision) => Some(Arc::clone(&revision.template)),
+            _ => None,
+        }
+    }
+
+    fn check_service_grants(&self, service: &Service, required: Vec<RequiredGrant>) -> Permitted {
         let object = format!("service {}", service.name);
         self.check_owner(&object, self.owner(service.stack, &service.name).as_deref())?;
-        self.check_needs(&object, needs)
+        self.check_grants(&object, required)
     }
 
     fn check_owner(&self, object: &str, owner: Option<&str>) -> Permitted {
@@ -315,14 +323,14 @@ impl<'a> Permissions<'a> {
     ///
     /// # Errors
     /// Fails with the command that gives the missing grants.
-    pub fn check_needs(&self, object: &str, mut needs: Vec<RequiredGrant>) -> Permitted {
-        needs.retain(|need| !self.operator.rights.is_granted(&need.grant));
-        needs.sort_by(|a, b| a.description.cmp(&b.description));
-        needs.dedup();
-        if needs.is_empty() {
+    pub fn check_grants(&self, object: &str, mut required: Vec<RequiredGrant>) -> Permitted {
+        required.retain(|requirement| !self.operator.rights.is_granted(&requirement.grant));
+        required.sort_by(|a, b| a.description.cmp(&b.description));
+        required.dedup();
+        if required.is_empty() {
             return Ok(());
         }
-        let (descriptions, flags) = RequiredGrant::describe_all(&needs);
+        let (descriptions, flags) = RequiredGrant::describe_all(&required);
         let name = self.operator.display_name();
         Err(Denial {
             object: object.to_owned(),

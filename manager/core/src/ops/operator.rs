@@ -50,7 +50,10 @@ pub fn add(
     settings: &OperatorUpdate,
     secret: Digest,
 ) -> Result<Group, PlanError> {
-    let blank = Operator::new(plan.ids.operator(plan.now), Rights::of(OperatorRole::Viewer));
+    let blank = Operator::new(
+        plan.ids.operator(plan.now),
+        Rights::for_role(OperatorRole::Viewer),
+    );
     let mut group = insertion_group(plan.state).ok_or_else(|| {
         ErrorKind::LimitExceeded.error(format!(
             "the cluster has reached its limit of {OPERATORS_MAX} operators: revoke the unused ones"
@@ -173,7 +176,7 @@ pub fn is_use_due(operator: &Operator, now: Timestamp) -> bool {
 pub fn record_use(state: &State, id: OperatorId, key: Digest, last_use: LastUse) -> Group {
     let (mut group, mut operator) = match (state.operator(id), insertion_group(state)) {
         (Some(stored), _) if is_use_due(stored, last_use.at) => (Group::new(), Operator::clone(stored)),
-        (None, Some(group)) => (group, Operator::new(id, Rights::of(OperatorRole::Admin))),
+        (None, Some(group)) => (group, Operator::new(id, Rights::for_role(OperatorRole::Admin))),
         _ => return Group::new(),
     };
     if operator.name.is_none() {
@@ -246,7 +249,7 @@ fn updated_operator(
 fn updated_rights(stored: &Rights, changes: &OperatorUpdate) -> Result<Rights, PlanError> {
     let invalid = |message: String| ErrorKind::Invalid.error(message);
     let mut rights = match changes.role {
-        Some(role) if role != stored.role => Rights::of(role),
+        Some(role) if role != stored.role => Rights::for_role(role),
         _ => stored.clone(),
     };
     if let Some(stacks) = &changes.stacks {
@@ -259,7 +262,7 @@ fn updated_rights(stored: &Rights, changes: &OperatorUpdate) -> Result<Rights, P
     }
     rights.grants.retain(|grant| !changes.grants_rm.contains(grant));
     rights.grants.extend(changes.grants_add.iter().cloned());
-    if rights.role != OperatorRole::Deployer && rights != Rights::of(rights.role) {
+    if rights.role != OperatorRole::Deployer && rights != Rights::for_role(rights.role) {
         return Err(invalid(format!(
             "--stack and --allow apply only to the deployer role, and the operator's role is {}",
             rights.role

@@ -4,7 +4,7 @@
 //! current state and yields one group of changes, so it commits atomically. Deployments and rollbacks also
 //! append a numbered revision to the stack's history.
 //!
-//! The leader continues from there, using only the replicated state. The `outcome` module records whether the
+//! The leader completes the operation, using only the replicated state. The `outcome` module records whether the
 //! newest revision converged or failed, and starts an automatic rollback if one is configured. It also
 //! deletes the members of a removed stack once they are unused.
 

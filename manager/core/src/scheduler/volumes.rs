@@ -96,7 +96,7 @@ pub fn volume_node_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Op
 /// Returns the volumes on a node that a replicated service or job still needs, mapped to the name of that
 /// service.
 #[must_use]
-pub fn needed_on(state: &State, node: NodeId) -> BTreeMap<&str, &str> {
+pub fn needed_volumes_on(state: &State, node: NodeId) -> BTreeMap<&str, &str> {
     let held: BTreeSet<&str> = state
         .volumes_on_node(node)
         .map(|volume| volume.name.as_str())

@@ -29,7 +29,7 @@ pub struct Quorum {
 impl Quorum {
     /// Counts the working and voting managers.
     #[must_use]
-    pub fn of(managers: &[ManagerReport]) -> Self {
+    pub fn from_reports(managers: &[ManagerReport]) -> Self {
         Self {
             working: managers
                 .iter()
@@ -83,7 +83,7 @@ impl StatusEvaluator<'_> {
             );
         }
         entries.sort_by_key(|entry| Reverse(entry.health.state));
-        let health = self.summarize(Quorum::of(managers), &entries);
+        let health = self.summarize(Quorum::from_reports(managers), &entries);
         entries.retain(|entry| entry.health.state.is_problem());
         ClusterHealth {
             health,

@@ -60,7 +60,7 @@ pub(super) async fn status(
             problems.into_iter().take(PROBLEMS_MAX).map(Into::into).collect(),
         )
     };
-    let tolerance = Quorum::of(&reports).tolerance();
+    let tolerance = Quorum::from_reports(&reports).tolerance();
     let state = &view.state;
     let running = state.tasks().filter(|task| is_running(state, task));
     let ready = state.nodes().filter(|node| node.status.state == NodeState::Ready);

@@ -438,7 +438,7 @@ async fn a_stream_on_a_follower_ends_when_rights_shrink_but_not_when_they_grow()
     leader.manager.stop().await;
 }
 
-async fn end_of<T>(mut stream: tonic::Streaming<T>) -> Result<(), Status> {
+async fn read_to_end<T>(mut stream: tonic::Streaming<T>) -> Result<(), Status> {
     let drain = async {
         while stream.message().await?.is_some() {}
         Ok(())

@@ -157,7 +157,7 @@ fn named_operator(role: Option<OperatorRole>, expires_at: Option<Timestamp>) -> 
     let (cluster, id) = (ClusterId::new(now, 1), OperatorId::new(now, 4));
     let record = role.map(|role| Operator {
         expires_at,
-        ..Operator::new(id, Rights::of(role))
+        ..Operator::new(id, Rights::for_role(role))
     });
     let subject = Subject::NamedOperator(id);
     Caller {

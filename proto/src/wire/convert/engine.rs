@@ -14,7 +14,7 @@ messages! {
         cpuset where optional_cpuset,
         memory_swap_bytes where if_set(|bytes| ensure(*bytes >= -1, || "must be at least -1 (unlimited)")),
         ipc, pid, uts, users, cgroup, cgroup_parent, cpu_shares,
-        swappiness where if_set(|percent| to_checked(engine::swappiness(*percent))),
+        swappiness where if_set(|percent| to_checked(engine::validate_swappiness(*percent))),
         oom_kill_disable, block_io, storage,
         runtime where runtime_name,
         annotations, domain_name,
@@ -36,15 +36,15 @@ fn optional_cpuset(cpuset: &str) -> Checked {
     if cpuset.is_empty() {
         return Ok(());
     }
-    to_checked(engine::cpuset(cpuset))
+    to_checked(engine::validate_cpuset(cpuset))
 }
 
 fn runtime_name(runtime: &str) -> Checked {
-    to_checked(engine::runtime(runtime))
+    to_checked(engine::validate_runtime(runtime))
 }
 
 fn io_weight(weight: &u32) -> Checked {
-    to_checked(engine::weight(*weight))
+    to_checked(engine::validate_weight(*weight))
 }
 
 fn device_weight(device: &wire::DeviceRate) -> Checked {

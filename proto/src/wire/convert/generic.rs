@@ -46,7 +46,7 @@ impl Convert<wire::GenericResources> for GenericResources {
                     return Err(InvalidField::new("names", problem));
                 }
             };
-            let kind = generic::kind(&entry.kind).in_field("kind")?;
+            let kind = generic::parse_kind(&entry.kind).in_field("kind")?;
             amount.validate(&kind)?;
             Ok((kind, amount))
         })
@@ -89,7 +89,7 @@ impl Convert<Vec<wire::GenericWish>> for ResourceRequests {
                 generic_wish::Quantity::All(_) => Quantity::All,
                 generic_wish::Quantity::These(names) => Quantity::Specific(names.values),
             };
-            let kind = generic::kind(&entry.kind).in_field("kind")?;
+            let kind = generic::parse_kind(&entry.kind).in_field("kind")?;
             quantity.validate(&kind)?;
             let request = ResourceRequest {
                 quantity,

@@ -8,11 +8,11 @@ use crate::compose::build::ImageSource;
 use crate::compose::load::state::ExternalIncludes;
 use crate::compose::{ComposeInput, LoadOptions, LoadReport, LoadedStack, load};
 
-fn load_in(folder: &Path, outside: ExternalIncludes) -> Result<LoadedStack, Box<LoadReport>> {
+fn load_in(folder: &Path, external_includes: ExternalIncludes) -> Result<LoadedStack, Box<LoadReport>> {
     load(&LoadOptions {
         files: vec![ComposeInput::File(folder.join("compose.yaml"))],
         stack_name: Some("st".to_owned()),
-        outside,
+        external_includes,
         ..LoadOptions::default()
     })
 }

@@ -58,7 +58,7 @@ impl TwoStacks {
         fixture.apply(group);
         let mut deployer = Operator::new(
             fixture.ids.operator(Timestamp::ZERO),
-            Rights::of(OperatorRole::Deployer),
+            Rights::for_role(OperatorRole::Deployer),
         );
         deployer.name = Some("ann".to_owned());
         deployer.rights.stacks.insert("shop".to_owned());

@@ -12,8 +12,10 @@ fn admits_another_after(edit: fn(&mut Operator)) -> bool {
     let mut fixture = Fixture::new();
     let operators: Vec<_> = (0..OPERATORS_MAX)
         .map(|_| {
-            let mut operator =
-                Operator::new(fixture.ids.operator(fixture.now), Rights::of(OperatorRole::Admin));
+            let mut operator = Operator::new(
+                fixture.ids.operator(fixture.now),
+                Rights::for_role(OperatorRole::Admin),
+            );
             edit(&mut operator);
             operator
         })

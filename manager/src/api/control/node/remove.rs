@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_core::ops::relocation;
-use shoal_core::scheduler::volumes::needed_on;
+use shoal_core::scheduler::volumes::needed_volumes_on;
 use shoal_core::state::predicates::is_lost;
 use shoal_core::state::{Group, State};
 use shoal_proto::id::NodeId;
@@ -39,7 +39,7 @@ pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
         }
         if request.force || is_lost(&node) {
             let mut done = force_remove(api, &intent, &node).await?;
-            done.warnings.extend(needed_on(&state, node.id).into_iter().map(|(volume, service)| {
+            done.warnings.extend(needed_volumes_on(&state, node.id).into_iter().map(|(volume, service)| {
                 format!("{service} cannot start without its volume {volume}; `shoal why {service}` shows how to restore it or start empty")
             }));
             return Ok(Response::new(done));
@@ -71,7 +71,7 @@ pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
 
 /// Rejects the removal if the node holds a volume that a service needs.
 fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
-    let needed = needed_on(state, node.id);
+    let needed = needed_volumes_on(state, node.id);
     if needed.is_empty() {
         return Ok(());
     }

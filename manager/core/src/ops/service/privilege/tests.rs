@@ -40,7 +40,7 @@ fn volume_with(options: &[(&str, &str)]) -> Vec<Mount> {
 
 /// Asserts that each change to a default template needs exactly the given grants, which are separated by
 /// spaces.
-fn assert_needs(cases: &[(&str, Change)]) {
+fn assert_requires(cases: &[(&str, Change)]) {
     for (expected, change) in cases {
         let mut template = TaskTemplate::default();
         change(&mut template);
@@ -59,7 +59,7 @@ fn assert_needs(cases: &[(&str, Change)]) {
 
 #[test]
 fn each_host_option_needs_its_grant() {
-    assert_needs(&[
+    assert_requires(&[
         ("option:privileged", |t| t.container.privileged = true),
         ("option:pid", |t| t.container.engine.pid = NamespaceMode::Host),
         ("option:ipc", |t| t.container.engine.ipc = IpcMode::Host),
@@ -127,7 +127,7 @@ fn each_host_option_needs_its_grant() {
 
 #[test]
 fn each_way_to_mount_the_host_needs_a_grant() {
-    assert_needs(&[
+    assert_requires(&[
         (
             "path-ro:/run/shoal/manager.sock path-ro:/var/lib/shoal/identity",
             |t| {
@@ -177,7 +177,7 @@ fn each_way_to_mount_the_host_needs_a_grant() {
 
 #[test]
 fn confined_options_need_no_grant() {
-    assert_needs(&[("", |t| {
+    assert_requires(&[("", |t| {
         t.container.mounts = volume_with(&[]);
         t.container.cap_add = vec!["NET_BIND_SERVICE".to_owned()];
         t.container.security_opt = vec!["no-new-privileges".to_owned()];

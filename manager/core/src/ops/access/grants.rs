@@ -1,7 +1,7 @@
 //! Lists the grants that a service or another object needs: one for each use of the host, of another stack, or
 //! of something that the whole cluster shares.
 //!
-//! A *need* is one such `RequiredGrant`. A function that returns `Option<RequiredGrant>` returns `None` if no
+//! A function that returns `Option<RequiredGrant>` returns `None` if no
 //! grant is needed.
 
 use shoal_proto::id::{NetworkId, ServiceId};
@@ -36,41 +36,45 @@ const CLUSTER_PORTS: [u16; 9] = [
 pub(super) fn for_ingress_ports(service: &Service) -> Vec<RequiredGrant> {
     let ports = service.settings.ingress_ports.iter();
     ports
-        .filter_map(|port| need_for_port(port.published_port))
+        .filter_map(|port| grant_for_port(port.published_port))
         .collect()
 }
 
-/// Returns the need for publishing a system port other than 80 and 443, or one of the cluster's own ports. A
+/// Returns the grant required for publishing a system port other than 80 and 443, or one of the cluster's own ports. A
 /// published port takes the traffic of any host process on that port, such as sshd.
-fn need_for_port(port: u16) -> Option<RequiredGrant> {
+fn grant_for_port(port: u16) -> Option<RequiredGrant> {
     let is_system_port = (1..1_024).contains(&port) && ![80, 443].contains(&port);
-    let need = || {
+    let requirement = || {
         RequiredGrant::new(
             format!("the published port {port}"),
             GrantKind::Port,
             &port.to_string(),
         )
     };
-    (is_system_port || CLUSTER_PORTS.contains(&port)).then(need)
+    (is_system_port || CLUSTER_PORTS.contains(&port)).then(requirement)
 }
 
 impl Permissions<'_> {
-    /// Returns the needs of a task of `service` with this template. Registry credentials are not among them,
+    /// Returns the grants required for a task of `service` with this template. Registry credentials are not among them,
     /// because a running task has no access to those.
-    pub(super) fn needs_of(&self, service: &Service, template: &TaskTemplate) -> Vec<RequiredGrant> {
+    pub(super) fn grants_for_template(
+        &self,
+        service: &Service,
+        template: &TaskTemplate,
+    ) -> Vec<RequiredGrant> {
         let owner = self.owner(service.stack, &service.name);
-        let mut needs = host_access(template);
-        needs.extend(
+        let mut required = host_access(template);
+        required.extend(
             template
                 .host_ports
                 .iter()
-                .filter_map(|port| need_for_port(port.published_port)),
+                .filter_map(|port| grant_for_port(port.published_port)),
         );
         let references = used_by(template).filter(|key| *key != ObjectKey::Network(ingress_network()));
         for object in references.filter_map(|key| self.object(&key)) {
             match self.owner_of(&object) {
-                other if other != owner => needs.extend(need_for(&object, &belonging_to(&other))),
-                _ => needs.extend(self.need_to_share(&object, Some(service.id))),
+                other if other != owner => required.extend(grant_for(&object, &belonging_to(&other))),
+                _ => required.extend(self.grant_for_shared_object(&object, Some(service.id))),
             }
         }
         let volumes = template
@@ -78,43 +82,43 @@ impl Permissions<'_> {
             .mounts
             .iter()
             .filter_map(|mount| mount.volume());
-        needs.extend(volumes.filter_map(|name| self.need_for_volume(service, &owner, name)));
+        required.extend(volumes.filter_map(|name| self.grant_for_volume(service, &owner, name)));
         for attachment in &template.networks {
             let names = attachment.aliases.iter().chain(&template.container.hostname);
-            needs.extend(names.filter_map(|name| self.need_for_dns_name(service, attachment, name)));
+            required.extend(names.filter_map(|name| self.grant_for_dns_name(service, attachment, name)));
         }
-        needs
+        required
     }
 
-    /// Returns the needs for a subnet outside the address pools, and for driver options other than encryption
+    /// Returns the grants required for a subnet outside the address pools, and for driver options other than encryption
     /// and MTU.
-    pub(super) fn needs_of_network(&self, spec: &NetworkSpec) -> Vec<RequiredGrant> {
+    pub(super) fn grants_for_network(&self, spec: &NetworkSpec) -> Vec<RequiredGrant> {
         // Every node routes the subnet to the network, so it could capture the traffic to an outside host.
         let is_pooled = |subnet: Subnet| {
             let mut pools = self.state.cluster_spec().address_pools.iter();
             pools.any(|pool| pool.contains(subnet.first()) && pool.contains(subnet.last()))
         };
-        let mut needs = Vec::new();
+        let mut required = Vec::new();
         if !spec.subnet.is_empty() && !spec.subnet.parse().is_ok_and(is_pooled) {
             let description = format!("the subnet {} outside the address pools", spec.subnet);
-            needs.push(RequiredGrant::new(description, GrantKind::Subnet, &spec.subnet));
+            required.push(RequiredGrant::new(description, GrantKind::Subnet, &spec.subnet));
         }
         if spec
             .driver_options
             .keys()
             .any(|key| ![ENCRYPTED_OPTION, OPTION_MTU].contains(&key.as_str()))
         {
-            needs.push(RequiredGrant::new(
+            required.push(RequiredGrant::new(
                 "driver_opts",
                 GrantKind::Option,
                 "driver_opts",
             ));
         }
-        needs
+        required
     }
 
-    /// Returns the need for using the cluster's credentials, if it has any for the registry of `image`.
-    pub(super) fn registry_need(&self, image: &str) -> Option<RequiredGrant> {
+    /// Returns the grant required for using the cluster's credentials, if it has any for the registry of `image`.
+    pub(super) fn grant_for_registry(&self, image: &str) -> Option<RequiredGrant> {
         let host = registry_of(image);
         self.object(&ObjectKey::Registry(host.to_owned()))?;
         Some(RequiredGrant::new(
@@ -124,8 +128,8 @@ impl Permissions<'_> {
         ))
     }
 
-    /// Returns the need for giving a new object a name that another stack would use.
-    pub(super) fn need_to_name(&self, object: &Object) -> Option<RequiredGrant> {
+    /// Returns the grant required for giving a new object a name that another stack would use.
+    pub(super) fn grant_for_name(&self, object: &Object) -> Option<RequiredGrant> {
         let name = name_of(object)?;
         let name_owner = self.owner_of_name(name);
         let is_free = match object {
@@ -137,8 +141,12 @@ impl Permissions<'_> {
         (!is_free).then(|| RequiredGrant::new(description(), GrantKind::Name, name))
     }
 
-    /// Returns the need for a secret or config that a service with host access, other than `user`, also uses.
-    pub(super) fn need_to_share(&self, object: &Object, user: Option<ServiceId>) -> Option<RequiredGrant> {
+    /// Returns the grant required for a secret or config that a service with host access, other than `user`, also uses.
+    pub(super) fn grant_for_shared_object(
+        &self,
+        object: &Object,
+        user: Option<ServiceId>,
+    ) -> Option<RequiredGrant> {
         if !matches!(object, Object::Secret(_) | Object::Config(_)) {
             return None;
         }
@@ -150,26 +158,27 @@ impl Permissions<'_> {
         });
         let mut protected = users.filter(|(service, template)| self.protects(service, template, &owner));
         let (service, _) = protected.next()?;
-        need_for(object, &shared_with(service))
+        grant_for(object, &shared_with(service))
     }
 
     /// Returns whether the template has host access that the operator lacks.
-    pub(super) fn is_protected(&self, template: &TaskTemplate) -> bool {
-        let mut needs = host_access(template).into_iter();
-        needs.any(|need| !self.operator.rights.is_granted(&need.grant))
+    pub(super) fn has_ungranted_host_access(&self, template: &TaskTemplate) -> bool {
+        let mut required = host_access(template).into_iter();
+        required.any(|requirement| !self.operator.rights.is_granted(&requirement.grant))
     }
 
     /// Returns whether the data of `owner` that this service uses needs a grant. An operator who can change
     /// the files of a service with host access, or read its secrets, may gain that access. A service of
     /// another stack, such as a backup agent, does not lock a stack out of its own data.
     fn protects(&self, service: &Service, template: &TaskTemplate, owner: &Owner) -> bool {
-        (owner.is_none() || self.owner(service.stack, &service.name) == *owner) && self.is_protected(template)
+        (owner.is_none() || self.owner(service.stack, &service.name) == *owner)
+            && self.has_ungranted_host_access(template)
     }
 
-    /// Returns the need for mounting a volume that belongs to another owner or is shared with a service with
+    /// Returns the grant required for mounting a volume that belongs to another owner or is shared with a service with
     /// host access. `written` is the volume's name in the template, with its placeholders.
-    fn need_for_volume(&self, service: &Service, owner: &Owner, written: &str) -> Option<RequiredGrant> {
-        let need = |name: &str, why: &str| {
+    fn grant_for_volume(&self, service: &Service, owner: &Owner, written: &str) -> Option<RequiredGrant> {
+        let requirement = |name: &str, why: &str| {
             Some(RequiredGrant::new(
                 format!("volume {name} (it {why})"),
                 GrantKind::Volume,
@@ -177,11 +186,11 @@ impl Permissions<'_> {
             ))
         };
         let Some(name) = name_pattern(written, &service.name) else {
-            return need(written, "is named by a label");
+            return requirement(written, "is named by a label");
         };
         let name_owner = self.owner_of_name(&name);
         if name_owner != *owner {
-            return need(&name, &belonging_to(&name_owner));
+            return requirement(&name, &belonging_to(&name_owner));
         }
         // The name itself is allowed. Check the other services that may mount the same volume.
         let may_be_equal = |other: &str| matches_pattern(other, &name) || matches_pattern(&name, other);
@@ -205,18 +214,18 @@ impl Permissions<'_> {
                 let has_claim =
                     |stack: &String| owner.is_none() || fold_name(&name).starts_with(&format!("{stack}_"));
                 if other_owner != *owner && other_owner.as_ref().is_some_and(has_claim) {
-                    return need(&name, &belonging_to(&other_owner));
+                    return requirement(&name, &belonging_to(&other_owner));
                 }
                 if self.protects(other, template, owner) {
-                    return need(&name, &shared_with(other));
+                    return requirement(&name, &shared_with(other));
                 }
                 None
             })
     }
 
-    /// Returns the need for an alias or host name that could capture the lookups of another stack on a
+    /// Returns the grant required for an alias or host name that could capture the lookups of another stack on a
     /// network that both use. `written` is the name in the template, with its placeholders.
-    fn need_for_dns_name(
+    fn grant_for_dns_name(
         &self,
         service: &Service,
         attachment: &TaskNetwork,
@@ -273,9 +282,9 @@ impl Permissions<'_> {
     }
 }
 
-/// Returns the need for using a network, secret or config. `why` completes the phrase "it ..." in the
+/// Returns the grant required for using a network, secret or config. `why` completes the phrase "it ..." in the
 /// description.
-fn need_for(object: &Object, why: &str) -> Option<RequiredGrant> {
+fn grant_for(object: &Object, why: &str) -> Option<RequiredGrant> {
     let kind = match object {
         Object::Network(_) => GrantKind::Network,
         Object::Secret(_) => GrantKind::Secret,

@@ -12,7 +12,7 @@ use serde_json::json;
 use shoal_agent::engine::{ContainerState, DeviceRequest, Engine as _, EngineError, Networks, plan};
 use shoal_agent::task::generic_resources::ResourceSources;
 
-use crate::bed::{block_on, facts, shared, shell, shell_with};
+use crate::bed::{block_on, shared, shell, shell_with, test_node_info};
 
 /// Runs `script` with a modified task template and asserts that its trimmed output equals `expected`.
 pub(crate) fn assert_output(script: &str, change: impl FnOnce(&mut TaskTemplate), expected: &str) {
@@ -116,7 +116,7 @@ fn stop_signal_and_grace() {
     {
         let bed = shared();
         block_on(async {
-            let spec = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+            let spec = plan(&assigned, &Networks::new(), &test_node_info()).expect("plan");
             let id = bed.engine.create(&spec).await.expect("create");
             bed.engine.start(&id).await.expect("start");
             while !bed.output(&id).await.contains("up") {
@@ -151,7 +151,7 @@ fn limits_of_memory_processor_and_processes() {
     assert_output(script, change, "67108864\n50000\n77");
     // Read the reservation from the Engine, because newer kernels accept the cgroup v1 soft limit but do not
     // store it.
-    let container_plan = plan(&shell_with("", change), &Networks::new(), &facts()).expect("plan");
+    let container_plan = plan(&shell_with("", change), &Networks::new(), &test_node_info()).expect("plan");
     let id = block_on(shared().engine.create(&container_plan)).expect("create");
     let reserved = shared().docker(&["inspect", "--format", "{{.HostConfig.MemoryReservation}}", &id]);
     assert_eq!(reserved, "33554432");
@@ -204,7 +204,7 @@ fn a_privileged_container_gets_the_hosts_capabilities() {
     let assigned = shell_with("mount -t tmpfs x /tmp && echo may mount", |t| {
         t.container.privileged = true
     });
-    let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+    let container_plan = plan(&assigned, &Networks::new(), &test_node_info()).expect("plan");
     let id = block_on(bed.engine.create(&container_plan)).expect("create");
     let last_capability = std::fs::read_to_string("/proc/sys/kernel/cap_last_cap")
         .expect("capabilities")
@@ -305,7 +305,7 @@ fn container_has_shoal_swarm_and_user_labels() {
     let assigned = shell_with("true", |t| {
         drop(t.container.labels.insert("mine".to_owned(), "1".to_owned()))
     });
-    let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+    let container_plan = plan(&assigned, &Networks::new(), &test_node_info()).expect("plan");
     let bed = shared();
     let id = block_on(bed.engine.create(&container_plan)).expect("create");
     let labels = bed.docker(&["inspect", "-f", "{{json .Config.Labels}}", &id]);
@@ -315,8 +315,8 @@ fn container_has_shoal_swarm_and_user_labels() {
         ("com.docker.swarm.service.name", "web".to_owned()),
         ("com.docker.swarm.task.id", assigned.task.to_string()),
         ("com.docker.swarm.task.name", assigned.task_name()),
-        ("com.docker.swarm.node.id", facts().node.to_string()),
-        ("io.shoal.cluster", facts().cluster.to_string()),
+        ("com.docker.swarm.node.id", test_node_info().node.to_string()),
+        ("io.shoal.cluster", test_node_info().cluster.to_string()),
         ("io.shoal.task", assigned.task.to_string()),
     ] {
         assert_eq!(labels[name], value, "{name}");
@@ -335,7 +335,7 @@ fn container_has_shoal_swarm_and_user_labels() {
 fn does_not_adopt_a_foreign_container_with_the_same_name() {
     let bed = shared();
     let assigned = shell("true");
-    let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+    let container_plan = plan(&assigned, &Networks::new(), &test_node_info()).expect("plan");
     let foreign = bed.docker(&["create", "--name", &container_plan.name, crate::bed::IMAGE]);
     let error = block_on(bed.engine.create(&container_plan)).expect_err("the name is taken");
     assert!(
@@ -349,7 +349,7 @@ fn does_not_adopt_a_foreign_container_with_the_same_name() {
 fn log_size_is_limited_by_default() {
     let bed = shared();
     let config = |assigned| {
-        let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+        let container_plan = plan(&assigned, &Networks::new(), &test_node_info()).expect("plan");
         let id = block_on(bed.engine.create(&container_plan)).expect("create");
         let text = bed.docker(&[
             "inspect",
@@ -415,7 +415,7 @@ fn ports_in_host_mode_are_published_by_the_engine() {
     let ports = vec![port(Protocol::Tcp, 80, 8_099), port(Protocol::Udp, 53, 0)];
     let serve = "echo published > /tmp/index.html; exec httpd -f -h /tmp -p 80";
     let assigned = shell_with(serve, |t| t.host_ports = ports);
-    let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+    let container_plan = plan(&assigned, &Networks::new(), &test_node_info()).expect("plan");
     let bed = shared();
     block_on(async {
         let id = bed.engine.create(&container_plan).await.expect("create");
@@ -453,7 +453,7 @@ fn engine_options_reach_the_engine() {
             t.resources.limits.memory_bytes = 64 << 20;
             change(&mut t.container.engine);
         });
-        let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+        let container_plan = plan(&assigned, &Networks::new(), &test_node_info()).expect("plan");
         let id = block_on(bed.engine.create(&container_plan)).expect("create");
         let text = bed.docker(&["inspect", "-f", "{{json .HostConfig}}", &id]);
         block_on(bed.engine.remove(&id)).expect("remove");
@@ -513,7 +513,7 @@ fn annotations_require_api_1_43() {
         let annotations = [("com.example.a".to_owned(), "1".to_owned())];
         t.container.engine.annotations = annotations.into();
     });
-    let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+    let container_plan = plan(&assigned, &Networks::new(), &test_node_info()).expect("plan");
     match block_on(bed.engine.create(&container_plan)) {
         Ok(id) => {
             let seen = bed.docker(&["inspect", "-f", "{{json .HostConfig.Annotations}}", &id]);
@@ -534,7 +534,7 @@ fn annotations_require_api_1_43() {
 fn a_runtime_that_the_engine_lacks_is_named() {
     let bed = shared();
     let assigned = shell_with("true", |t| t.container.engine.runtime = "runsc".to_owned());
-    let container_plan = plan(&assigned, &Networks::new(), &facts()).expect("plan");
+    let container_plan = plan(&assigned, &Networks::new(), &test_node_info()).expect("plan");
     let error = block_on(bed.engine.create(&container_plan))
         .expect_err("no such runtime")
         .to_string();
@@ -551,7 +551,7 @@ fn container_gets_only_its_allocated_gpu() {
     std::fs::write(&file, declarations).expect("written");
     let mut task = shell("[ -c /dev/second ] && [ ! -e /dev/first ] && echo $DOCKER_RESOURCE_GPU");
     task.generic_resources = generic::parse("gpu=GPU-2").expect("a valid GPU resource");
-    let container_plan = plan(&task, &Networks::new(), &facts()).expect("plan");
+    let container_plan = plan(&task, &Networks::new(), &test_node_info()).expect("plan");
     let container_plan = ResourceSources::with_file(file)
         .attach(&task, container_plan)
         .expect("the GPU is declared");
@@ -564,7 +564,7 @@ fn container_gets_only_its_allocated_gpu() {
 #[test]
 fn a_driver_that_the_engine_lacks_is_named() {
     let bed = shared();
-    let mut container_plan = plan(&shell("true"), &Networks::new(), &facts()).expect("plan");
+    let mut container_plan = plan(&shell("true"), &Networks::new(), &test_node_info()).expect("plan");
     container_plan.device_requests.push(DeviceRequest {
         driver: "shoal-test".to_owned(),
         ids: strings(&["GPU-1"]),
@@ -584,48 +584,51 @@ fn a_driver_that_the_engine_lacks_is_named() {
 /// Maps each field of the container spec to its test, as `file: test name prefix`. A field without a row
 /// fails `every_container_spec_field_has_a_test`.
 const FIELD_TESTS: &[(&str, &str)] = &[
-    ("hooks", "life: hooks_run_after_the_start"),
+    ("hooks", "lifecycle: hooks_run_after_the_start"),
     ("image", "pull: a_registry_with_passwords_gives"),
     ("image_digest", "pull: pulls_an_image_by_its_digest"),
     ("pull", "pull: does_not_pull_if_the_policy_is_never"),
-    ("entrypoint", "keys: command_entrypoint_and_arguments"),
-    ("command", "keys: command_entrypoint_and_arguments"),
-    ("env", "keys: environment_with_placeholders"),
-    ("labels", "keys: container_has_shoal_swarm_and_user_labels"),
-    ("hostname", "keys: hostname_directory_user"),
-    ("dir", "keys: hostname_directory_user"),
-    ("user", "keys: hostname_directory_user"),
-    ("groups", "keys: hostname_directory_user"),
-    ("tty", "keys: terminal_and_open_input"),
-    ("open_stdin", "keys: terminal_and_open_input"),
+    ("entrypoint", "container_spec: command_entrypoint_and_arguments"),
+    ("command", "container_spec: command_entrypoint_and_arguments"),
+    ("env", "container_spec: environment_with_placeholders"),
+    (
+        "labels",
+        "container_spec: container_has_shoal_swarm_and_user_labels",
+    ),
+    ("hostname", "container_spec: hostname_directory_user"),
+    ("dir", "container_spec: hostname_directory_user"),
+    ("user", "container_spec: hostname_directory_user"),
+    ("groups", "container_spec: hostname_directory_user"),
+    ("tty", "container_spec: terminal_and_open_input"),
+    ("open_stdin", "container_spec: terminal_and_open_input"),
     ("read_only", "mounts: a_read_only_root"),
-    ("init", "keys: an_init_reaps"),
-    ("stop_signal", "keys: stop_signal_and_grace"),
-    ("stop_grace_ms", "keys: stop_signal_and_grace"),
+    ("init", "container_spec: an_init_reaps"),
+    ("stop_signal", "container_spec: stop_signal_and_grace"),
+    ("stop_grace_ms", "container_spec: stop_signal_and_grace"),
     ("health", "health: failures_count_after"),
     ("mounts", "mounts: a_bind_mounts_propagation"),
-    ("secrets", "life: secrets_and_configs_are_seen"),
-    ("configs", "life: secrets_and_configs_are_seen"),
-    ("hosts", "keys: hosts_and_resolver"),
-    ("dns", "keys: hosts_and_resolver"),
-    ("cap_add", "keys: capabilities_privileges"),
-    ("cap_drop", "keys: capabilities_privileges"),
-    ("privileged", "keys: a_privileged_container"),
-    ("security_opt", "keys: capabilities_privileges"),
-    ("sysctls", "keys: ulimits_sysctls_devices"),
-    ("ulimits", "keys: ulimits_sysctls_devices"),
-    ("devices", "keys: ulimits_sysctls_devices"),
-    ("shm_bytes", "keys: ulimits_sysctls_devices"),
-    ("oom_score_adj", "keys: ulimits_sysctls_devices"),
-    ("engine", "keys: engine_options_reach_the_engine"),
+    ("secrets", "lifecycle: secrets_and_configs_are_seen"),
+    ("configs", "lifecycle: secrets_and_configs_are_seen"),
+    ("hosts", "container_spec: hosts_and_resolver"),
+    ("dns", "container_spec: hosts_and_resolver"),
+    ("cap_add", "container_spec: capabilities_privileges"),
+    ("cap_drop", "container_spec: capabilities_privileges"),
+    ("privileged", "container_spec: a_privileged_container"),
+    ("security_opt", "container_spec: capabilities_privileges"),
+    ("sysctls", "container_spec: ulimits_sysctls_devices"),
+    ("ulimits", "container_spec: ulimits_sysctls_devices"),
+    ("devices", "container_spec: ulimits_sysctls_devices"),
+    ("shm_bytes", "container_spec: ulimits_sysctls_devices"),
+    ("oom_score_adj", "container_spec: ulimits_sysctls_devices"),
+    ("engine", "container_spec: engine_options_reach_the_engine"),
 ];
 
 #[test]
 fn every_container_spec_field_has_a_test() {
     let sources = [
         ("health", include_str!("health.rs")),
-        ("keys", include_str!("keys.rs")),
-        ("life", include_str!("life.rs")),
+        ("container_spec", include_str!("container_spec.rs")),
+        ("lifecycle", include_str!("lifecycle.rs")),
         ("mounts", include_str!("mounts.rs")),
         ("pull", include_str!("pull.rs")),
     ];
