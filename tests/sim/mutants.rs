@@ -85,7 +85,7 @@ pub(crate) static MUTANTS: [Mutant; 16] = [
     Mutant {
         name: "a failed stack rolls back to its previous revision even if that failed",
         file: "manager/core/src/ops/stack/outcome.rs",
-        from: "revision.outcome.as_ref().is_none_or(good)",
+        from: "revision.outcome.as_ref().is_none_or(is_converged)",
         to: "true",
     },
     Mutant {
@@ -115,7 +115,7 @@ pub(crate) static MUTANTS: [Mutant; 16] = [
     Mutant {
         name: "a deploy waits for the global task of a dead node",
         file: "manager/core/src/ops/stack/progress.rs",
-        from: "(last.is_some() || has_lost_node)",
-        to: "(last.is_some() || (has_lost_node && false))",
+        from: "(exhausted_task.is_some() || has_lost_node)",
+        to: "(exhausted_task.is_some() || (has_lost_node && false))",
     },
 ];
