@@ -45,10 +45,11 @@ pub(crate) fn with_names(state: &State, text: &str) -> String {
         }
         Some(name_of(state, id)? + rest)
     };
-    let words = text.split_inclusive(' ');
-    words
-        .map(|word| replace_id(word).unwrap_or_else(|| word.to_owned()))
-        .collect()
+    let mut named = String::with_capacity(text.len());
+    for word in text.split_inclusive(' ') {
+        named += replace_id(word).as_deref().unwrap_or(word);
+    }
+    named
 }
 
 /// Returns the name of the object with this id, whatever its kind.

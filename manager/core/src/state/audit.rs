@@ -3,7 +3,12 @@
 //! Actions and rejected calls have separate limits, so rejections never displace actions. When a limit is
 //! reached, the oldest record of the caller with the most records is dropped. A caller that floods the log
 //! therefore displaces its own records before those of anyone else.
+//!
+//! The state is copied on write for each batch of log entries, and changing the per-caller queues copies several
+//! tree nodes. New records therefore wait in a linked list, which needs no copy, and move to the queues in batches.
+//! Readers see the log as if they had all moved.
 
+use std::iter::successors;
 use std::sync::Arc;
 
 use imbl::{OrdMap, Vector};
@@ -12,14 +17,27 @@ use shoal_proto::object::audit::{AuditRecord, AuditResult};
 
 use super::limit::{AUDIT_ACTIONS_MAX, AUDIT_REJECTIONS_MAX};
 
+/// Number of staged records that are moved to the queues together.
+const STAGED_MAX: usize = 128;
+
 /// The retained audit records.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct AuditLog {
     actions: RecordsByCaller,
     rejections: RecordsByCaller,
+    /// The newest record that is not in a queue yet.
+    staged: Option<Arc<StagedRecord>>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug)]
+struct StagedRecord {
+    record: Arc<AuditRecord>,
+    older: Option<Arc<StagedRecord>>,
+    /// The length of the list, including this record.
+    count: usize,
+}
+
+#[derive(Debug, Clone, Default)]
 struct RecordsByCaller {
     /// Each caller's records, oldest first.
     queues: OrdMap<String, Vector<Arc<AuditRecord>>>,
@@ -28,22 +46,44 @@ struct RecordsByCaller {
 
 impl AuditLog {
     pub(crate) fn append(&mut self, record: Arc<AuditRecord>) {
-        match record.result {
-            AuditResult::Ok => self.actions.append(record, AUDIT_ACTIONS_MAX),
-            AuditResult::Denied | AuditResult::Failed => self.rejections.append(record, AUDIT_REJECTIONS_MAX),
+        let older = self.staged.take();
+        let count = older.as_ref().map_or(0, |older| older.count) + 1;
+        self.staged = Some(Arc::new(StagedRecord { record, older, count }));
+        if count == STAGED_MAX {
+            self.move_staged_records();
+        }
+    }
+
+    fn move_staged_records(&mut self) {
+        let newest = self.staged.take();
+        let newest_first: Vec<_> = successors(newest.as_deref(), |staged| staged.older.as_deref()).collect();
+        for staged in newest_first.into_iter().rev() {
+            let record = Arc::clone(&staged.record);
+            match record.result {
+                AuditResult::Ok => self.actions.append(record, AUDIT_ACTIONS_MAX),
+                AuditResult::Denied | AuditResult::Failed => {
+                    self.rejections.append(record, AUDIT_REJECTIONS_MAX)
+                }
+            }
         }
     }
 
     /// Iterates over all records. Only the records of one caller are in order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<AuditRecord>> {
-        let queues = self
-            .actions
-            .queues
-            .values()
-            .chain(self.rejections.queues.values());
-        queues.flatten()
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Arc<AuditRecord>> + use<> {
+        let mut log = self.clone();
+        log.move_staged_records();
+        let queues = log.actions.queues.into_iter().chain(log.rejections.queues);
+        queues.flat_map(|(_, queue)| queue)
     }
 }
+
+impl PartialEq for AuditLog {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl Eq for AuditLog {}
 
 impl RecordsByCaller {
     fn append(&mut self, record: Arc<AuditRecord>, limit: usize) {
@@ -119,7 +159,7 @@ mod tests {
             log.append(record("ci", AuditResult::Ok, at));
         }
         assert_eq!(log.iter().count(), AUDIT_ACTIONS_MAX + AUDIT_REJECTIONS_MAX);
-        assert!(kept.iter().all(|kept| log.iter().any(|record| record == kept)));
+        assert!(kept.iter().all(|kept| log.iter().any(|record| record == *kept)));
         let oldest = log.iter().find(|record| record.operator == "ci").unwrap();
         assert_eq!(oldest.at.as_ms(), AUDIT_ACTIONS_MAX as u64 + 3);
     }

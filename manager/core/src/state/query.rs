@@ -350,7 +350,7 @@ impl State {
     }
 
     /// Returns the retained audit records, in no particular order.
-    pub fn audit_records(&self) -> impl Iterator<Item = &Arc<AuditRecord>> {
+    pub fn audit_records(&self) -> impl Iterator<Item = Arc<AuditRecord>> + use<> {
         self.audit.iter()
     }
 }

@@ -64,7 +64,7 @@ impl State {
                 .iter()
                 .map(|(request, record)| (request, record.clone()))
                 .collect(),
-            audit: self.audit.iter().cloned().collect(),
+            audit: self.audit.iter().collect(),
         };
         encode_to(&mut out, self.level(), &snapshot)
     }

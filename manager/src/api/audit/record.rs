@@ -1,5 +1,7 @@
 //! Builds audit records, and writes them to the journal.
 
+use std::borrow::Cow;
+
 use shoal_core::ops::access::describe;
 use shoal_core::state::{Change, Group, Object, State};
 use shoal_identity::Caller;
@@ -41,7 +43,7 @@ pub(super) fn source(state: &State, local: NodeId, caller: &Caller) -> String {
 }
 
 pub(super) fn rejected(record: AuditRecord, result: AuditResult, reason: &str) -> AuditRecord {
-    let reason = truncate(reason);
+    let reason = truncate(reason).into_owned();
     AuditRecord {
         result,
         reason,
@@ -126,9 +128,9 @@ pub(crate) fn object_of_action(action: &str) -> String {
     }
 }
 
-fn truncate(text: &str) -> String {
+fn truncate(text: &str) -> Cow<'_, str> {
     match text.len() > TEXT_BYTES_MAX {
-        true => format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]),
-        false => text.to_owned(),
+        true => format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]).into(),
+        false => text.into(),
     }
 }

@@ -32,7 +32,7 @@ pub(super) async fn list(
         0 => u64::MAX,
         ms => ms,
     };
-    let is_match = |record: &&Arc<AuditRecord>| {
+    let is_match = |record: &Arc<AuditRecord>| {
         (request.since_ms..=until_ms).contains(&record.at.as_ms())
             && filters.matches("operator", |name| name.eq_ignore_ascii_case(&record.operator))
             && filters.matches("source", |source| source == record.source)

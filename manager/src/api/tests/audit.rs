@@ -124,7 +124,7 @@ async fn a_follower_reports_its_denials_and_its_local_user() {
     let mut vic = named_operator(&follower, "vic", "viewer", &[]).await;
     vic.remove_stack(remove_request("shop")).await.unwrap_err();
     let machine = follower.manager.machine.clone();
-    let records = || machine.state().audit_records().cloned().collect::<Vec<_>>();
+    let records = || machine.state().audit_records().collect::<Vec<_>>();
     eventually("the denial is replicated", || {
         records().iter().any(|record| record.operator == "vic")
     })
