@@ -1,9 +1,11 @@
 //! Measures what roles and the audit log cost, beside a build that has neither.
 //!
-//! Both clusters run the writes of the `writes` benchmark over mTLS, in alternating rounds. The clients of this build
+//! Both clusters run the writes of the `writes` benchmark over mTLS, in short alternating rounds, so that changes in the
+//! machine's speed affect both alike. The clients of this build
 //! are a named admin, and those of the baseline use the shared token.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
@@ -13,7 +15,9 @@ use shoal_identity::PortableCredential;
 use shoal_tests::loopback::Process;
 
 use crate::managers::Managers;
-use crate::writes::{DURATION, shoal_rate};
+use crate::writes::shoal_rate;
+
+const ROUND: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub(crate) struct AccessArguments {
@@ -21,10 +25,10 @@ pub(crate) struct AccessArguments {
     #[arg(long)]
     baseline: PathBuf,
     /// Numbers of concurrent clients to measure
-    #[arg(long, value_delimiter = ',', default_value = "1,64")]
+    #[arg(long, value_delimiter = ',', default_value = "1,64,256")]
     clients: Vec<usize>,
     /// Number of rounds; the table shows the means
-    #[arg(long, default_value_t = 10)]
+    #[arg(long, default_value_t = 40)]
     rounds: u32,
 }
 
@@ -41,19 +45,19 @@ impl Contender {
         Ok(Self { managers, credential })
     }
 
-    /// Returns the number of writes in one round, and the CPU seconds that the three managers used for them.
-    async fn round(&self, clients: usize) -> Result<(f64, f64)> {
+    async fn connect(&self, clients: usize) -> Result<Vec<ClusterClient>> {
         let connect = |_| {
             ClusterClient::connect(
                 ConnectTarget::Credential(self.credential.clone()),
                 Freshness::Linearizable,
             )
         };
-        let clients = try_join_all((0..clients).map(connect)).await?;
-        let cpu_s = || self.managers.processes.iter().map(Process::cpu_s).sum::<f64>();
-        let before = cpu_s();
-        let writes = shoal_rate(clients).await? * DURATION.as_secs_f64();
-        Ok((writes, cpu_s() - before))
+        try_join_all((0..clients).map(connect)).await
+    }
+
+    /// Returns the CPU seconds that the three managers have used.
+    fn cpu_s(&self) -> f64 {
+        self.managers.processes.iter().map(Process::cpu_s).sum()
     }
 }
 
@@ -73,14 +77,20 @@ pub(crate) async fn measure(arguments: &AccessArguments) -> Result<()> {
     ];
     println!("clients  baseline per s  CPU µs  this build per s  CPU µs  ratio");
     for clients in &arguments.clients {
+        let mut connections = [
+            contenders[0].connect(*clients).await?,
+            contenders[1].connect(*clients).await?,
+        ];
         let mut totals = [(0.0, 0.0); 2];
         for _ in 0..arguments.rounds {
-            for (contender, total) in contenders.iter().zip(&mut totals) {
-                let (writes, cpu_s) = contender.round(*clients).await?;
-                *total = (total.0 + writes, total.1 + cpu_s);
+            for (index, contender) in contenders.iter().enumerate() {
+                let cpu_before = contender.cpu_s();
+                let (writes, cpu_s) = &mut totals[index];
+                *writes += shoal_rate(&mut connections[index], ROUND).await? * ROUND.as_secs_f64();
+                *cpu_s += contender.cpu_s() - cpu_before;
             }
         }
-        let seconds = f64::from(arguments.rounds) * DURATION.as_secs_f64();
+        let seconds = f64::from(arguments.rounds) * ROUND.as_secs_f64();
         let [(old_rate, old_cpu), (rate, cpu)] =
             totals.map(|(writes, cpu_s)| (writes / seconds, cpu_s * 1e6 / writes));
         println!(

@@ -16,7 +16,7 @@ use crate::etcd::Etcd;
 use crate::managers::{Managers, tempdir_on_disk};
 
 const VALUE_BYTES: usize = 256;
-pub(crate) const DURATION: Duration = Duration::from_secs(3);
+const DURATION: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(crate) struct WritesArguments {
@@ -39,13 +39,13 @@ pub(crate) async fn measure(arguments: &WritesArguments) -> Result<()> {
         };
         let (etcd, managers) = (Etcd::form(&wrapper)?, Managers::form(&wrapper).await?);
         for clients in &arguments.clients {
-            let connections = try_join_all((0..*clients).map(|_| etcd.client())).await?;
-            let etcd_rate = rate(connections, async |client, key, value| {
+            let mut connections = try_join_all((0..*clients).map(|_| etcd.client())).await?;
+            let etcd_rate = rate(&mut connections, DURATION, async |client, key, value| {
                 client.put(key, value).await
             })
             .await?;
-            let connections = try_join_all((0..*clients).map(|_| managers.client(0))).await?;
-            let shoal_rate = shoal_rate(connections).await?;
+            let mut connections = try_join_all((0..*clients).map(|_| managers.client(0))).await?;
+            let shoal_rate = shoal_rate(&mut connections, DURATION).await?;
             println!(
                 "{delay_ms:>11} ms  {clients:>7}  {etcd_rate:>10.0}  {shoal_rate:>11.0}  {:>5.2}",
                 shoal_rate / etcd_rate
@@ -55,9 +55,9 @@ pub(crate) async fn measure(arguments: &WritesArguments) -> Result<()> {
     Ok(())
 }
 
-/// Returns the total writes per second of Shoal's clients, over [`DURATION`].
-pub(crate) async fn shoal_rate(clients: Vec<ClusterClient>) -> Result<f64> {
-    rate(clients, async |client, host, password| {
+/// Returns the total writes per second of Shoal's clients.
+pub(crate) async fn shoal_rate(clients: &mut [ClusterClient], duration: Duration) -> Result<f64> {
+    rate(clients, duration, async |client, host, password| {
         let username = "load".to_owned();
         let credential = RegistryCredential {
             host,
@@ -82,13 +82,17 @@ fn build_slow_fsync(directory: &Path) -> Result<PathBuf> {
 }
 
 /// Returns the total writes per second of all clients.
-async fn rate<C>(clients: Vec<C>, write: impl AsyncFn(&mut C, String, String) -> Result<()>) -> Result<f64> {
+async fn rate<C>(
+    clients: &mut [C],
+    duration: Duration,
+    write: impl AsyncFn(&mut C, String, String) -> Result<()>,
+) -> Result<f64> {
     let (began, write) = (Instant::now(), &write);
-    let loops = clients.into_iter().enumerate().map(async |(number, mut client)| {
+    let loops = clients.iter_mut().enumerate().map(async |(number, client)| {
         let mut count = 0_u32;
-        while began.elapsed() < DURATION {
+        while began.elapsed() < duration {
             write(
-                &mut client,
+                client,
                 format!("key-{number}.example"),
                 format!("{count:0VALUE_BYTES$}"),
             )
