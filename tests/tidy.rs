@@ -31,17 +31,32 @@ const TOP_LEVEL: [&str; 10] = [
 ];
 
 /// Each crate's directory, and the workspace crates that it may depend on outside its tests.
-const DEPENDENCIES: [(&str, &[&str]); 7] = [
+const DEPENDENCIES: [(&str, &[&str]); 8] = [
     ("proto", &[]),
     ("proto/identity", &["shoal-proto"]),
     ("proto/daemon", &["shoal-proto", "shoal-identity"]),
     ("manager/core", &["shoal-proto"]),
+    ("manager/docker-api", &["shoal-proto"]),
     (
         "manager",
-        &["shoal-proto", "shoal-identity", "shoal-daemon", "shoal-core"],
+        &[
+            "shoal-proto",
+            "shoal-identity",
+            "shoal-daemon",
+            "shoal-core",
+            "shoal-docker-api",
+        ],
     ),
-    ("agent", &["shoal-proto", "shoal-identity", "shoal-daemon"]),
-    ("ctl", &["shoal-proto", "shoal-identity"]),
+    (
+        "agent",
+        &[
+            "shoal-proto",
+            "shoal-identity",
+            "shoal-daemon",
+            "shoal-docker-api",
+        ],
+    ),
+    ("ctl", &["shoal-proto", "shoal-identity", "shoal-docker-api"]),
 ];
 
 /// Crates that `shoal-core` must not depend on. It is pure logic, with no wire format, I/O or clock.
@@ -67,6 +82,7 @@ const RESTRICTED_NAMES: [(&str, &[&str]); 8] = [
             "proto/src",
             "proto/identity",
             "manager/src/api",
+            "manager/docker-api",
             "manager/src/raft/transport",
             // The daemons' local sockets, which serve `init`, `join` and `leave`.
             "proto/daemon/src/local",

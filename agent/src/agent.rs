@@ -26,6 +26,7 @@ use tokio::sync::{mpsc, watch};
 pub use self::handle::{AgentHandle, AgentProgress, ManagerCommand, Outbox};
 use crate::clock;
 use crate::daemon::shutdown::ShutdownProgress;
+use crate::docker_socket::DockerSockets;
 use crate::engine::watcher::{self, EngineObservation};
 use crate::engine::{Engine, ListedContainer, NodeInfo};
 use crate::network::default_route::refresh_default_routes;
@@ -58,6 +59,8 @@ pub struct AgentDeps {
     pub content: Arc<dyn ContentSource>,
     /// The directories that hold secret and config files.
     pub files: SecretFiles,
+    /// The Docker API sockets. If `None`, no task gets one.
+    pub docker_sockets: Option<DockerSockets>,
     /// Persists the agent's state across restarts.
     pub store: StateStore,
     /// The node's identity and host properties.
@@ -117,9 +120,7 @@ impl Agent {
             deps.store.sibling_path(wireguard::KEY_FILE),
             deps.node_info.ipv6,
         );
-        let (files, content) = (deps.files.clone(), Arc::clone(&deps.content));
-        let engine = Arc::clone(&deps.engine);
-        let executor = Executor::new(engine, network.reconciler(), files, content, events_tx);
+        let executor = Executor::new(&deps, network.reconciler(), events_tx);
         let outbox = Arc::new(Outbox::default());
         let (progress, progress_rx) = watch::channel(AgentProgress::default());
         let (saver, state) = watch::channel(Arc::new(saved.clone()));
@@ -385,11 +386,11 @@ impl Agent {
             .collect();
         self.report(unknown, env.instance.is_some());
         if env.instance.is_some() {
-            self.sweeper.sweep(
-                &tasks_needing_files(&self.local),
-                &self.local.assignments.networks,
-                now,
-            );
+            let live = tasks_needing_files(&self.local);
+            self.sweeper.sweep(&live, &self.local.assignments.networks, now);
+            if let Some(sockets) = &self.deps.docker_sockets {
+                sockets.reconcile(&live, &self.local);
+            }
         }
         self.publish_progress(env.instance.is_some());
         self.save();

@@ -20,6 +20,7 @@ pub mod shutdown;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use futures::FutureExt as _;
@@ -36,6 +37,7 @@ use shoal_daemon::local::{CommandReceiver, LocalService};
 use shoal_daemon::program::{Exit, FatalError, notify_ready};
 use shoal_daemon::socket::LocalSocket;
 use shoal_identity::{JoinOutcome, LiveCredentials, Membership};
+use shoal_proto::id::{ClusterId, NodeId};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -46,6 +48,7 @@ use self::config::RunArgs;
 use self::identity::{IdentityError, JoinResult};
 use self::leave::{CleanupResult, FORCED, GRACEFUL, LeaveTimeouts};
 use crate::agent::{Agent, AgentDeps, AgentHandle, ManagerCommand};
+use crate::docker_socket::{DockerSockets, Managers};
 use crate::engine::docker::DockerEngine;
 use crate::engine::{Engine, EngineError, NodeInfo, support};
 use crate::network::ipv6::Ipv6State;
@@ -379,6 +382,28 @@ impl Daemon {
         Ok(())
     }
 
+    fn node_info(&self, cluster: ClusterId, node: NodeId, epoch: u64) -> Result<NodeInfo, DaemonError> {
+        let boot = fs::read_to_string(BOOT_ID_FILE).map(|text| text.trim().to_owned());
+        Ok(NodeInfo {
+            cluster,
+            node,
+            epoch,
+            boot: boot.map_err(DataDirError::at(BOOT_ID_FILE.as_ref()))?,
+            hostname: self.identity_store.hostname.clone(),
+            os: std::env::consts::OS.to_owned(),
+            arch: std::env::consts::ARCH.to_owned(),
+            ipv6: Ipv6State::detect(),
+            resource_sources: ResourceSources::with_file(self.args.resources.clone()),
+        })
+    }
+
+    /// Serves the Docker API in the directory of the control socket.
+    fn start_docker_sockets(&self, managers: Managers) -> Result<DockerSockets, DaemonError> {
+        let run_dir = self.args.socket.socket.parent().unwrap_or(Path::new("."));
+        let engine_socket = self.args.engine.trim_start_matches("unix://").into();
+        Ok(DockerSockets::start(run_dir, engine_socket, managers).map_err(DataDirError::at(run_dir))?)
+    }
+
     /// Spawns the agent's event loop and the session with a manager.
     fn start(&self, member: Member) -> Result<ActiveMembership, DaemonError> {
         // Load the stored state and describe the host.
@@ -386,17 +411,13 @@ impl Daemon {
         let node = membership.node.ok_or(IdentityError::NoNode)?;
         let store = StateStore::new(&self.args.host.data_dir.join("agent"));
         let saved = store.load()?;
-        let boot = fs::read_to_string(BOOT_ID_FILE).map(|text| text.trim().to_owned());
-        let node_info = NodeInfo {
-            cluster: membership.cluster,
-            node,
-            epoch: saved.epoch,
-            boot: boot.map_err(DataDirError::at(BOOT_ID_FILE.as_ref()))?,
-            hostname: self.identity_store.hostname.clone(),
-            os: std::env::consts::OS.to_owned(),
-            arch: std::env::consts::ARCH.to_owned(),
-            ipv6: Ipv6State::detect(),
-            resource_sources: ResourceSources::with_file(self.args.resources.clone()),
+        let node_info = self.node_info(membership.cluster, node, saved.epoch)?;
+        let (session_status, session_status_rx) = watch::channel(SessionStatus::default());
+        let managers = Managers {
+            credentials: LiveCredentials::new(member.credentials),
+            addresses: Arc::new(Mutex::new(membership.managers.clone())),
+            session: session_status_rx.clone(),
+            identity_dir: self.identity_store.dir.clone(),
         };
 
         // Spawn the event loop.
@@ -410,6 +431,7 @@ impl Daemon {
             kernel: Arc::new(LinuxKernel::open()?),
             content: Arc::new(contents.clone()),
             files: self.files.clone(),
+            docker_sockets: Some(self.start_docker_sockets(managers.clone())?),
             store: store.clone(),
             node_info: node_info.clone(),
         };
@@ -418,16 +440,15 @@ impl Daemon {
         let agent = tokio::spawn(agent.run(stop_rx.clone()));
 
         // Spawn the session.
-        let (session_status, session_status_rx) = watch::channel(SessionStatus::default());
         let context = SessionContext {
-            credentials: LiveCredentials::new(member.credentials),
+            credentials: managers.credentials,
             identity_dir: self.identity_store.dir.clone(),
             machine: self.identity_store.machine,
             node_info,
             engine,
             agent: handle.clone(),
             advertise: self.advertise().unwrap_or_default(),
-            managers: Arc::new(Mutex::new(membership.managers.clone())),
+            managers: managers.addresses,
             contents,
             manager_socket: self.args.manager_socket.clone(),
             renew: Arc::default(),

@@ -4,6 +4,7 @@ pub mod agent;
 mod atomic_file;
 pub mod clock;
 pub mod daemon;
+pub mod docker_socket;
 pub mod engine;
 pub mod network;
 pub mod secrets;

@@ -13,7 +13,8 @@ use crate::command::service::ServiceCommand;
 use crate::command::stack::StackCommand;
 use crate::command::volume::VolumeCommand;
 use crate::command::{
-    audit, completion, context, events, exec, rebalance, registry, run, simulate, top, version, why,
+    audit, completion, context, docker_api, events, exec, rebalance, registry, run, simulate, top, version,
+    why,
 };
 use crate::exit::{Exit, usage_error};
 use crate::session::Session;
@@ -78,6 +79,9 @@ pub enum TopLevelCommand {
     /// Move running tasks to even out the load across nodes
     #[command(after_help = rebalance::HELP)]
     Rebalance(rebalance::RebalanceArgs),
+    /// Serve Docker's Swarm API on a local socket, for the docker CLI and other Docker clients
+    #[command(after_help = docker_api::HELP)]
+    DockerApi(docker_api::DockerApiArgs),
     /// Manage networks
     #[command(subcommand)]
     Network(NetworkCommand),
@@ -135,7 +139,10 @@ impl Cli {
     /// Returns whether the command handles interrupts itself, because it must clean up before it exits.
     #[must_use]
     pub const fn handles_interrupts(&self) -> bool {
-        matches!(self.command, TopLevelCommand::Run(_))
+        matches!(
+            self.command,
+            TopLevelCommand::Run(_) | TopLevelCommand::DockerApi(_)
+        )
     }
 
     /// Runs the command.
@@ -170,6 +177,7 @@ impl Cli {
             TopLevelCommand::Events(args) => events::run(&session, args).await,
             TopLevelCommand::Simulate(args) => simulate::run(&session, args).await,
             TopLevelCommand::Rebalance(args) => rebalance::run(&session, args).await,
+            TopLevelCommand::DockerApi(args) => docker_api::run(&session, args).await,
             TopLevelCommand::Network(command) => command.run(&session).await,
             TopLevelCommand::Secret(command) => command.run(&session, ContentKind::Secret).await,
             TopLevelCommand::Config(command) => command.run(&session, ContentKind::Config).await,

@@ -20,6 +20,7 @@ mod backup;
 mod connect;
 mod content;
 pub(crate) mod diagnosis;
+mod docker_api;
 mod events;
 pub(crate) mod exec;
 mod image;
@@ -250,6 +251,7 @@ fn remove_request(name_or_id: &str) -> wire::RemoveRequest {
     wire::RemoveRequest {
         request_id: crate::clock::request_id(),
         r#ref: name_or_id.to_owned(),
+        wait_for_tasks: false,
     }
 }
 

@@ -13,6 +13,7 @@ pub mod cluster;
 pub mod completion;
 pub mod content;
 pub mod context;
+pub mod docker_api;
 pub mod events;
 pub mod exec;
 mod images;

@@ -3,8 +3,8 @@
 //!
 //! ```text
 //! request -> authorization -> forward --(needs the leader)--> the leader's API
-//!                                |
-//!                                v
+//!                  ^             |
+//! Docker request -> docker       v
 //!                             handler -> read:  read barrier, then the local state
 //!                                     -> write: plan, propose to Raft, retry on conflict
 //! ```
@@ -30,6 +30,7 @@ mod blob;
 pub mod ca;
 pub(crate) mod control;
 mod dispatcher;
+pub(crate) mod docker;
 mod error;
 mod exec;
 mod filters;

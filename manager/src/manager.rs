@@ -25,8 +25,10 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Server;
+use tower::layer::util::{Identity as NoLayer, Stack};
 
 use crate::api::ca::{CaConfig, CaService};
+use crate::api::docker::DockerApiLayer;
 use crate::api::{Api, ApiConfig, Auditor, Forwarder};
 use crate::ca::{StateMembership, local_membership_state};
 use crate::daemon::autolock;
@@ -378,10 +380,9 @@ impl Manager {
     }
 }
 
-type AuthorizationStack = tower::layer::util::Stack<AuthorizationLayer, tower::layer::util::Identity>;
-type LayeredServer = Server<tower::layer::util::Stack<Forwarder, AuthorizationStack>>;
+type LayeredServer = Server<Stack<Forwarder, Stack<AuthorizationLayer, Stack<DockerApiLayer, NoLayer>>>>;
 
-/// Returns a server builder with the middleware stack: authorization first, then forwarding to the leader.
+/// Returns a server builder with the middleware stack: the Docker API, authorization, and forwarding to the leader.
 fn server_builder(
     authorization: &AuthorizationLayer,
     limits: AcceptLimits,
@@ -393,6 +394,7 @@ fn server_builder(
         .http2_max_header_list_size(HEADERS_MAX_BYTES)
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
+        .layer(DockerApiLayer)
         .layer(authorization.clone())
         .layer(forward)
 }

@@ -91,6 +91,7 @@ pub const ADDITIONS: &[Addition] = &[
     added(2, "Obstacle", "VolumeMoving", "`shoal volume move`"),
     added(2, "Proposal", "audit", "the audit log"),
     added(2, "Reason", "VolumeMoving", "`shoal volume move`"),
+    added(2, "TaskTemplate", "docker_api", "`x-shoal.docker_api`"),
     added(2, "Volume", "relocation", "`shoal volume move`"),
 ];
 

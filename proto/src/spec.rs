@@ -4,6 +4,7 @@ pub mod command;
 pub mod constraint;
 pub mod container;
 pub mod dependency;
+pub mod docker_api;
 pub mod engine;
 pub mod generic;
 pub mod hook;

@@ -13,11 +13,14 @@ mod convert;
 mod redact;
 pub mod schema;
 
-pub use convert::InvalidField;
+pub use convert::{InvalidField, labels};
 pub use generated::*;
 
 /// The request metadata in which a client announces the newest compatibility level that it supports.
 pub const LEVEL_METADATA: &str = "shoal-level";
+
+/// The request metadata with which an agent names the Docker API socket that received a call: `host`, or a task's id.
+pub const DOCKER_SOCKET_METADATA: &str = "shoal-docker-socket";
 
 /// The response metadata that is present while scheduling is paused after a restore.
 pub const PAUSED_METADATA: &str = "shoal-paused";

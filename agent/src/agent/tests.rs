@@ -61,6 +61,7 @@ fn secret() -> (VersionId, Vec<u8>) {
 /// Spawns an event loop. Returns its handle, its stop signal and its tokio task.
 fn start(dir: &tempfile::TempDir, engine: &FakeEngine) -> (AgentHandle, watch::Sender<bool>, JoinHandle<()>) {
     let deps = AgentDeps {
+        docker_sockets: None,
         engine: Arc::new(engine.clone()),
         kernel: Arc::new(FakeKernel::default()),
         content: Arc::new(FakeContentSource(BTreeMap::from([secret()]))),

@@ -10,7 +10,7 @@
 //! 2. Pull the images.
 //! 3. Wait for WireGuard if a network is encrypted.
 //! 4. Create the networks and volumes.
-//! 5. Write the secret and config files.
+//! 5. Write the secret and config files, and open the Docker API socket.
 //! 6. Create the container, then set the file owners that are given by name.
 
 mod files;
@@ -27,6 +27,8 @@ use shoal_proto::object::service::{HostPort, TaskTemplate};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 
+use crate::agent::AgentDeps;
+use crate::docker_socket::DockerSockets;
 use crate::engine::{
     ContainerPlan, ContainerState, Engine, EngineError, EngineResult, NodeInfo, ObservedContainer, plan,
 };
@@ -91,6 +93,7 @@ pub struct Executor {
     engine: Arc<dyn Engine>,
     network_reconciler: NetworkReconciler,
     files: SecretFiles,
+    docker_sockets: Option<DockerSockets>,
     content: Arc<dyn ContentSource>,
     events: mpsc::UnboundedSender<ExecutorEvent>,
     /// Limits the concurrent jobs to `JOBS_MAX`.
@@ -103,18 +106,17 @@ impl Executor {
     /// Creates an executor that sends its events to `events`.
     #[must_use]
     pub fn new(
-        engine: Arc<dyn Engine>,
+        deps: &AgentDeps,
         network_reconciler: NetworkReconciler,
-        files: SecretFiles,
-        content: Arc<dyn ContentSource>,
         events: mpsc::UnboundedSender<ExecutorEvent>,
     ) -> Self {
         let permits = Arc::new(Semaphore::new(JOBS_MAX));
         Self {
-            engine,
+            engine: Arc::clone(&deps.engine),
             network_reconciler,
-            files,
-            content,
+            files: deps.files.clone(),
+            docker_sockets: deps.docker_sockets.clone(),
+            content: Arc::clone(&deps.content),
             events,
             permits,
             running: Arc::default(),
@@ -268,6 +270,12 @@ impl Executor {
             self.engine.ensure_volume(volume).await?;
         }
         self.write_files(assigned, &mut plan).await?;
+        if let Some(sockets) = &self.docker_sockets {
+            let attached = sockets.attach(assigned.task, &assigned.template, &mut plan.spec.mounts);
+            attached.map_err(|error| {
+                EngineError::Rejected(format!("cannot open the Docker API socket: {error}"))
+            })?;
+        }
         let container = self.engine.create(&plan).await?;
         self.chown_named_owners(assigned, &plan, &container).await?;
         drop(permit);

@@ -87,6 +87,7 @@ impl<'a> TestNode<'a> {
             (version(2), b"conf=1\n".to_vec()),
         ];
         let deps = AgentDeps {
+            docker_sockets: None,
             kernel: Arc::new(FakeKernel::default()),
             engine: self.bed.engine.clone(),
             content: Arc::new(FakeContents(contents.into())),

@@ -116,6 +116,7 @@ impl ClusterClient {
         let request = wire::CreateContentRequest {
             request_id: request_id(),
             content: Some(spec.into()),
+            stack: String::new(),
         };
         match kind {
             ContentKind::Secret => self.call(request, async |c, r| c.create_secret(r).await).await,
@@ -166,6 +167,7 @@ impl ClusterClient {
         let request = wire::CreateNetworkRequest {
             request_id: request_id(),
             spec: Some(spec.into()),
+            stack: String::new(),
         };
         self.call(request, async |c, r| c.create_network(r).await).await
     }

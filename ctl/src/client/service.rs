@@ -115,6 +115,7 @@ impl ClusterClient {
                 spec,
                 credential: None,
                 dry_run,
+                stack: String::new(),
             };
             self.call(request, async |c, r| c.create_service(r).await).await?;
             return Ok(());
@@ -145,6 +146,7 @@ impl ClusterClient {
             spec: Some(spec.into()),
             credential: credential.map(Into::into),
             dry_run: false,
+            stack: String::new(),
         };
         self.call(request, async |c, r| c.create_service(r).await).await
     }

@@ -246,6 +246,7 @@ const KEYS: &[(&str, KeySupport)] = &[
         Supported,
     ),
     ("services.*.deploy.x-shoal", Supported),
+    ("services.*.deploy.x-shoal.drain", Supported),
     ("services.*.deploy.x-shoal.min_available", Supported),
     (
         "services.*.develop",
@@ -486,6 +487,8 @@ const KEYS: &[(&str, KeySupport)] = &[
         ),
     ),
     ("services.*.working_dir", Supported),
+    ("services.*.x-shoal", Supported),
+    ("services.*.x-shoal.docker_api", Supported),
     ("networks", Supported),
     ("volumes", Supported),
     ("volumes.*", Supported),

@@ -3,6 +3,7 @@
 use anyhow::{Context as _, bail};
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::spec::container::{ContainerSpec, Ulimit};
+use shoal_proto::spec::docker_api::DockerApi;
 
 use super::FlagAction::{Set, Switch, Unsupported};
 use super::{Flag, insert, parse_key_value, remove, remove_by, remove_key, set};
@@ -107,6 +108,15 @@ pub(super) static FLAGS: &[Flag] = &[
         Set(|s, v| {
             let score = v.parse::<i64>().context("expected a number from -1000 to 1000");
             set(&mut container(s).oom_score_adj, score)
+        }),
+    ),
+    Flag::new(
+        "docker-api",
+        "read-only",
+        "Access to Shoal's Docker API: read-only (on any node), off, or auto (by a socket mount on a manager)",
+        Set(|s, v| match v {
+            "auto" => set(&mut s.template.docker_api, anyhow::Ok(None)),
+            access => set(&mut s.template.docker_api, access.parse::<DockerApi>()),
         }),
     ),
     Flag::new(

@@ -209,9 +209,11 @@ impl SpecFields {
             log_driver,
             force_update,
             generic,
+            docker_api,
         } = template;
         self.effect = TaskImpact::ReplacesAll;
         container::add(self, container, names);
+        self.optional("x-shoal.docker_api", *docker_api);
         self.resources("deploy.resources.limits", &resources.limits);
         self.resources("deploy.resources.reservations", &resources.reservations);
         for (kind, request) in generic {

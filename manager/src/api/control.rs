@@ -19,6 +19,7 @@ mod config;
 mod content;
 mod handler;
 mod image;
+mod member;
 mod network;
 mod node;
 mod operator;

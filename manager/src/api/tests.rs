@@ -220,5 +220,6 @@ pub(super) fn create_request(number: u128, spec: wire::ServiceSpec) -> wire::Cre
         spec: Some(spec),
         credential: None,
         dry_run: false,
+        stack: String::new(),
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use shoal_core::state::State;
 use shoal_identity::{Identity, MembershipLookup, MembershipState, SignedAt, Subject};
 use shoal_proto::digest::Digest;
-use shoal_proto::id::OperatorId;
+use shoal_proto::id::{NodeId, OperatorId};
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::operator::Operator;
 
@@ -123,5 +123,9 @@ impl<F: Fn() -> Arc<State> + Send + Sync + 'static> MembershipLookup for StateMe
 
     fn operator(&self, id: OperatorId) -> Option<Arc<Operator>> {
         (self.0)().operator(id).cloned()
+    }
+
+    fn docker_socket(&self, node: NodeId, socket: &str) -> Option<Arc<Operator>> {
+        crate::api::docker::socket_operator(&(self.0)(), node, socket)
     }
 }

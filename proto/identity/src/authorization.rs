@@ -15,8 +15,9 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Either, ready};
 use shoal_proto::digest::Digest;
-use shoal_proto::id::OperatorId;
+use shoal_proto::id::{NodeId, OperatorId};
 use shoal_proto::object::operator::Operator;
+use shoal_proto::wire::DOCKER_SOCKET_METADATA;
 use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
@@ -26,7 +27,7 @@ use super::call_table::{AccessDenied, MembershipState, authorize};
 use super::caller::{Caller, ConnectionPeer, Principal, Validity};
 use super::forward::{FORWARDED_FOR, FORWARDED_USER, parse};
 use super::signed_at::SignedAt;
-use super::subject::{Identity, Role};
+use super::subject::{Identity, Role, Subject};
 
 /// Interval between the checks of an operator's running call.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,6 +41,11 @@ pub trait MembershipLookup: Send + Sync + 'static {
 
     /// Returns the record of an operator, if the state has one.
     fn operator(&self, _id: OperatorId) -> Option<Arc<Operator>> {
+        None
+    }
+
+    /// Returns the name and the rights of a Docker API socket on `node`, if it currently has any.
+    fn docker_socket(&self, _node: NodeId, _socket: &str) -> Option<Arc<Operator>> {
         None
     }
 }
@@ -102,14 +108,20 @@ where
             Ok(caller) => caller,
             Err(status) => return Either::Right(ready(Ok(status.into_http())).boxed()),
         };
+        if caller.role() == Some(Role::Worker) {
+            let socket = request.headers().get(DOCKER_SOCKET_METADATA);
+            caller.docker_socket = socket.map(|socket| socket.to_str().unwrap_or_default().into());
+        }
         if let Err(denied) = self.layer.authorize(request.uri().path(), &mut caller) {
             return Either::Right(self.layer.clone().reject(caller, denied, request).boxed());
         }
         request.extensions_mut().insert(caller.clone());
-        if caller.role() != Some(Role::Operator) {
+        if !caller.acts_as_operator() {
             return Either::Left(self.inner.call(request));
         }
-        if let Some(observer) = &self.layer.observer {
+        if let Some(observer) = &self.layer.observer
+            && caller.docker_socket.is_none()
+        {
             observer.on_operator_call(&caller);
         }
         let revoked = self.layer.clone().revocation_of(caller, request.uri().clone());
@@ -170,14 +182,17 @@ impl AuthorizationLayer {
     }
 
     fn look_up_operator(&self, caller: &mut Caller) {
-        let id = caller.identity().and_then(|identity| identity.subject.operator());
-        caller.operator = id.and_then(|id| self.members.operator(id));
+        let subject = caller.identity().map(|identity| identity.subject);
+        caller.operator = match (subject, &caller.docker_socket) {
+            (Some(Subject::Worker(node)), Some(socket)) => self.members.docker_socket(node, socket),
+            _ => subject.and_then(|subject| self.members.operator(subject.operator()?)),
+        };
     }
 
     async fn reject(self, caller: Caller, denied: AccessDenied, request: http::Request<Body>) -> Response {
         let (head, body) = request.into_parts();
         let mut call = DeniedCall::for_denial(&caller, head.uri.path(), denied);
-        if caller.role() == Some(Role::Operator) {
+        if caller.acts_as_operator() {
             call.read_object(head.uri.path(), body).await;
         }
         // A node that has just joined is briefly unknown to the followers.

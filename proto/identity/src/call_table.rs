@@ -137,8 +137,10 @@ pub const ACCESS_RULES: &[AccessRule] = &[
     operators("/shoal.v1.Control/ListRegistries", Viewer, "registry ls"),
     operators("/shoal.v1.Control/ListRevisions", Viewer, "service history"),
     operators("/shoal.v1.Control/ListSecrets", Viewer, "secret ls"),
+    operators("/shoal.v1.Control/ListServiceDetails", Viewer, "service ls"),
     operators("/shoal.v1.Control/ListServices", Viewer, "service ls"),
     operators("/shoal.v1.Control/ListStacks", Viewer, "stack ls"),
+    operators("/shoal.v1.Control/ListTaskDetails", Viewer, "service ps"),
     operators("/shoal.v1.Control/ListTaskPages", Viewer, "service ps"),
     operators("/shoal.v1.Control/ListTasks", Viewer, "service ps"),
     operators("/shoal.v1.Control/ListVolumes", Viewer, "volume ls"),
@@ -150,6 +152,8 @@ pub const ACCESS_RULES: &[AccessRule] = &[
     operators("/shoal.v1.Control/PurgeCluster", Admin, "cluster purge"),
     operators("/shoal.v1.Control/ReadServiceLogs", Deployer, "service logs"),
     operators("/shoal.v1.Control/Rebalance", Admin, "rebalance"),
+    operators("/shoal.v1.Control/RelabelConfig", Deployer, "config update"),
+    operators("/shoal.v1.Control/RelabelSecret", Deployer, "secret update"),
     operators("/shoal.v1.Control/RemoveConfig", Deployer, "config rm"),
     operators("/shoal.v1.Control/RemoveNetwork", Deployer, "network rm"),
     operators("/shoal.v1.Control/RemoveNode", Admin, "node rm"),
@@ -243,6 +247,11 @@ pub enum AccessDenied {
     /// The operator lost some of its rights while the call was running.
     #[error("its rights were reduced while the call was running; run the command again")]
     RightsReduced,
+    /// An agent forwarded the call from a Docker API socket that has no rights.
+    #[error(
+        "its Docker API socket needs a manager node, or a running task with `x-shoal.docker_api: read-only`"
+    )]
+    DockerSocket,
 }
 
 /// The status of a certificate's holder in the current cluster state.
@@ -293,6 +302,7 @@ pub fn authorize(
         Principal::Anonymous => Err(AccessDenied::Anonymous),
         Principal::Member(identity) => {
             let caller_kind = match identity.role() {
+                Role::Worker if caller.docker_socket.is_some() => AllowedCallers::OPERATOR,
                 Role::Worker => AllowedCallers::AGENT,
                 Role::Manager => AllowedCallers::MANAGER,
                 Role::Operator => AllowedCallers::OPERATOR,
@@ -312,10 +322,12 @@ pub fn authorize(
 }
 
 /// Checks the role and the expiry that the state records for an operator. A caller without a record is a node
-/// or an operator that joined with the shared token, and passes. A named operator must have a record.
+/// or an operator that joined with the shared token, and passes. A named operator and a Docker API socket
+/// must have a record.
 fn authorize_operator(rule: &AccessRule, caller: &Caller, subject: Subject) -> Result<(), AccessDenied> {
     match &caller.operator {
         _ if rule.allow.contains(AllowedCallers::ANYONE) => Ok(()),
+        None if caller.docker_socket.is_some() => Err(AccessDenied::DockerSocket),
         None if matches!(subject, Subject::NamedOperator(_)) => Err(AccessDenied::Unknown),
         None => Ok(()),
         Some(operator) if operator.expires_at.is_some_and(|at| at <= clock::now()) => {

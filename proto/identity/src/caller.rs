@@ -106,6 +106,9 @@ pub struct Caller {
     pub forwarded_by: Option<NodeId>,
     /// The user name of a caller on a Unix socket.
     pub unix_user: Option<Arc<str>>,
+    /// The Docker API socket on which an agent received the call. The agent then acts as an operator, with the
+    /// rights that the cluster state gives that socket.
+    pub docker_socket: Option<Arc<str>>,
     /// The operator's record in the cluster state. A named operator is allowed only if it has one.
     pub operator: Option<Arc<Operator>>,
 }
@@ -122,6 +125,7 @@ impl Caller {
             address: None,
             forwarded_by: None,
             unix_user: None,
+            docker_socket: None,
             operator: None,
         };
         match peer {
@@ -168,6 +172,12 @@ impl Caller {
         self.identity().map(Identity::role)
     }
 
+    /// Returns whether the caller is an operator, or an agent that acts for a Docker API socket.
+    #[must_use]
+    pub fn acts_as_operator(&self) -> bool {
+        self.role() == Some(Role::Operator) || self.docker_socket.is_some()
+    }
+
     /// Returns the caller's record if it is a viewer or a deployer. Every other caller of the `Control` service
     /// is an admin.
     #[must_use]
@@ -204,6 +214,7 @@ impl Caller {
     /// Returns the actor to record in the `cause` of objects that this request changes.
     #[must_use]
     pub fn actor(&self) -> Actor {
+        let operator_name = self.operator.as_ref().and_then(|operator| operator.name.clone());
         match &self.principal {
             Principal::Local { uid } => Actor::Operator(match (&self.unix_user, uid) {
                 (Some(user), _) => format!("local:{user}"),
@@ -213,10 +224,11 @@ impl Caller {
             Principal::Anonymous => Actor::Operator("anonymous".to_owned()),
             Principal::Member(identity) => match identity.subject {
                 Subject::Operator(id) | Subject::NamedOperator(id) => {
-                    let name = self.operator.as_ref().and_then(|operator| operator.name.clone());
-                    Actor::Operator(name.unwrap_or_else(|| id.to_string()))
+                    Actor::Operator(operator_name.unwrap_or_else(|| id.to_string()))
                 }
-                Subject::Worker(node) | Subject::Manager(node) => Actor::Node(node),
+                Subject::Worker(node) | Subject::Manager(node) => {
+                    operator_name.map_or(Actor::Node(node), Actor::Operator)
+                }
             },
         }
     }

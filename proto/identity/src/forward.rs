@@ -83,6 +83,7 @@ pub(super) fn parse(text: &str, cluster: ClusterId, forwarder: &Identity) -> Opt
         address,
         forwarded_by: forwarder.node(),
         unix_user: None,
+        docker_socket: None,
         operator: None,
     })
 }

@@ -388,6 +388,7 @@ fn member(ca: &TestCa, subject: Subject) -> Caller {
         address: Some("10.0.0.9:1234".parse().unwrap()),
         forwarded_by: None,
         unix_user: None,
+        docker_socket: None,
         operator: None,
     }
 }

@@ -16,11 +16,12 @@ pub const GRANTS_MAX: usize = 200;
 const NAME_BYTES_MAX: usize = 512;
 
 /// The Compose keys that an `option` grant can name.
-pub const OPTIONS: [&str; 15] = [
+pub const OPTIONS: [&str; 16] = [
     "annotations",
     "cgroup",
     "cgroup_parent",
     "device_cgroup_rules",
+    "docker_api",
     "driver",
     "driver_opts",
     "ipc",

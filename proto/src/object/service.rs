@@ -23,6 +23,7 @@ use crate::object::update::{Rollout, UpdatePolicy};
 use crate::spec::constraint::normalize_arch;
 use crate::spec::container::{ContainerSpec, LogDriver};
 use crate::spec::dependency::Dependency;
+use crate::spec::docker_api::DockerApi;
 use crate::spec::generic::ResourceRequests;
 use crate::spec::resources::ResourceSpec;
 use crate::time::Timestamp;
@@ -241,6 +242,9 @@ pub struct TaskTemplate {
     /// The generic resources, such as GPUs, that each task needs exclusively.
     #[serde(default)]
     pub generic: ResourceRequests,
+    /// The task's access to the Docker API, if it is not the default.
+    #[serde(default)]
+    pub docker_api: Option<DockerApi>,
 }
 
 /// The placement constraints and preferences of a task.

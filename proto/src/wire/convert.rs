@@ -31,8 +31,18 @@ mod task;
 mod usage;
 mod view;
 
+use std::collections::BTreeMap;
+
 use crate::digest::InvalidDigest;
 use crate::id::InvalidId;
+
+/// Validates the `labels` field of a request.
+///
+/// # Errors
+/// Fails if a key is empty, or a size limit is exceeded.
+pub fn labels(labels: BTreeMap<String, String>) -> Result<BTreeMap<String, String>, InvalidField> {
+    field::Convert::from_wire(labels, "labels")
+}
 
 /// An invalid value in an incoming message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -106,6 +106,7 @@ async fn start(
     let engine = Arc::new(FakeEngine::new(FakeCore::new(&[IMAGE])));
     let contents = ContentFetcher::default();
     let deps = AgentDeps {
+        docker_sockets: None,
         engine: engine.clone(),
         kernel: Arc::new(FakeKernel::default()),
         content: Arc::new(contents.clone()),

@@ -26,6 +26,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, serv
     settings.update = update_policy(reader, deploy, "update_config", &settings.mode);
     settings.rollback = update_policy(reader, deploy, "rollback_config", &settings.mode);
     let extension = reader.section_or_empty(deploy, "x-shoal");
+    settings.drain_ms = reader.duration_ms(&extension, "drain");
     settings.min_available = reader.number(&extension, "min_available").unwrap_or_default();
     if let Some(endpoint) = reader.parse_spanned(deploy, "endpoint_mode", values::parse_endpoint_mode) {
         settings.endpoint = endpoint.value;
@@ -40,6 +41,8 @@ pub(super) fn read(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, serv
     template.resources.reservations = read_resources(reader, &reservations);
     apply_legacy_limits(reader, section, &mut template.resources);
     template.generic = generic_resources::read(reader, section, &reservations);
+    let extension = reader.section_or_empty(section, "x-shoal");
+    template.docker_api = reader.parse(&extension, "docker_api", str::parse);
 }
 
 /// Reads `mode:` with the replica count and `max_concurrent:`, and reports those that the mode does not have.

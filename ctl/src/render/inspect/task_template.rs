@@ -45,6 +45,7 @@ pub(super) fn task(template: &TaskTemplate, settings: &ServiceSettings) -> Value
         "LogDriver": template.log_driver.as_ref().map(|l| json!({"Name": l.name, "Options": l.options})),
         "ForceUpdate": template.force_update,
         "Runtime": "container",
+        "DockerAPI": template.docker_api.map(|access| access.to_string()),
     })
 }
 

@@ -14,6 +14,7 @@
 //! [`Permissions::check_group`] applies both rules to the planned changes, not to the request. It therefore covers
 //! every method that writes, and denies the kinds of change that it does not know.
 
+mod docker_socket;
 mod grants;
 mod owner;
 
@@ -28,6 +29,7 @@ use shoal_proto::object::stack::{DeployState, Stack, StackFailureAction, StackRe
 use shoal_proto::object::update::RolloutState;
 use shoal_proto::spec::container::MountKind;
 
+pub use self::docker_socket::docker_socket_role;
 pub use self::grants::name_pattern;
 use super::required_grant::RequiredGrant;
 use super::service::privilege::host_access;

@@ -14,6 +14,7 @@ mod drift;
 #[cfg(test)]
 pub(super) mod fixture;
 pub mod history;
+pub mod membership;
 pub mod outcome;
 mod progress;
 pub mod remove;

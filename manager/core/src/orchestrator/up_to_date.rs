@@ -32,6 +32,7 @@ pub fn differs_only_in_placement(old: &TaskTemplate, new: &TaskTemplate) -> bool
         log_driver,
         force_update,
         generic,
+        docker_api,
     } = old;
     let other_fields_match = *force_update == new.force_update
         && *resources == new.resources
@@ -39,6 +40,7 @@ pub fn differs_only_in_placement(old: &TaskTemplate, new: &TaskTemplate) -> bool
         && *host_ports == new.host_ports
         && *log_driver == new.log_driver
         && *generic == new.generic
+        && *docker_api == new.docker_api
         && *container == new.container;
     other_fields_match && is_limit_not_lowered(placement, &new.placement)
 }

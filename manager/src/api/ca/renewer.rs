@@ -37,6 +37,7 @@ impl Renewer for CaService {
             address: None,
             forwarded_by: None,
             unix_user: None,
+            docker_socket: None,
             operator: None,
         };
         let request = wire::RenewCertificateRequest {

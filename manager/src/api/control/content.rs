@@ -1,10 +1,11 @@
-//! Handlers shared by secrets and configs: list, create from an uploaded blob, and remove if unused.
+//! Handlers shared by secrets and configs: list, create from an uploaded blob, relabel, and remove if unused.
 
 mod users;
 
 use std::sync::Arc;
 
 use shoal_core::ops::content::{BlobCheck, ContentId, put_new};
+use shoal_core::ops::stack::membership;
 use shoal_core::state::{Group, Guard};
 use shoal_proto::object::content::Content;
 use shoal_proto::object::stack::ContentSpec;
@@ -12,10 +13,12 @@ use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
 use self::users::users;
+use super::member;
 use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
 use crate::api::read::ReadView;
 use crate::api::redact::Redactor;
+use crate::api::write::check_version;
 use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, RpcResult, refs};
 
@@ -59,16 +62,48 @@ pub(super) async fn create<I: ContentId>(
         .content
         .ok_or_else(|| InvalidField::new("content", "is missing"))?;
     let spec = ContentSpec::try_from(spec).map_err(|error| error.within("content"))?;
+    member::validate_stack_name(&request.stack)?;
     let action = format!("{} create {}", I::NAME, spec.name);
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = api
         .write(&intent, |plan| {
             let mut group = Group::new();
-            put_new::<I>(&mut group, plan, (&spec, BlobCheck::Required), None).map_err(from_rejection)?;
+            let stack = membership::join(plan, &mut group, &request.stack);
+            put_new::<I>(&mut group, plan, (&spec, BlobCheck::Required), stack).map_err(from_rejection)?;
             Ok(group)
         })
         .await?;
     outcome.to_created(I::KIND).map(Response::new)
+}
+
+pub(super) async fn relabel<I: ContentId>(
+    api: &Api,
+    request: Request<wire::RelabelRequest>,
+) -> RpcResult<wire::Done> {
+    let (caller, request) = split_request(request)?;
+    let labels = wire::labels(request.labels)?;
+    let action = format!("{} update {}", I::NAME, request.r#ref);
+    let intent = WriteContext::new(&caller, &request.request_id, action)?;
+    let outcome = api
+        .write(&intent, |plan| {
+            let stored = refs::content::<I>(plan.state, &request.r#ref)?;
+            check_version(
+                &format!("{} {}", I::NAME, stored.name),
+                request.version,
+                stored.meta.version,
+            )?;
+            let mut group = Group::new();
+            if stored.labels != labels {
+                let labels = labels.clone();
+                group.put(I::object(Arc::new(Content {
+                    labels,
+                    ..Content::clone(&stored)
+                })));
+            }
+            Ok(group)
+        })
+        .await?;
+    Ok(Response::new(outcome.to_done()))
 }
 
 pub(super) async fn remove<I: ContentId>(
@@ -76,6 +111,11 @@ pub(super) async fn remove<I: ContentId>(
     request: Request<wire::RemoveRequest>,
 ) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
+    if request.wait_for_tasks
+        && let Ok(content) = refs::content::<I>(&api.state(), &request.r#ref)
+    {
+        member::wait_for_stopping_tasks(api, content.id.key()).await;
+    }
     let action = format!("{} rm {}", I::NAME, request.r#ref);
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = api

@@ -65,6 +65,7 @@ routes! {
     update_node(wire::UpdateNodeRequest) -> wire::Done = node::update;
     remove_node(wire::RemoveNodeRequest) -> wire::Done = remove::remove;
     list_services(wire::ListRequest) -> wire::ListServicesResponse = service::list;
+    list_service_details(wire::ListRequest) -> wire::ListServiceDetailsResponse = service::list_details;
     get_service(wire::GetRequest) -> wire::ServiceDetail = service::get;
     create_service(wire::CreateServiceRequest) -> wire::ServiceWritten = service::create;
     update_service(wire::UpdateServiceRequest) -> wire::ServiceWritten = service::update;
@@ -74,6 +75,7 @@ routes! {
     remove_service(wire::RemoveRequest) -> wire::Done = service::remove;
     list_revisions(wire::GetRequest) -> wire::ListRevisionsResponse = service::revisions;
     list_task_pages(wire::ListTasksRequest) -> Self::ListTaskPagesStream = task::list_pages;
+    list_task_details(wire::ListTasksRequest) -> wire::ListTaskDetailsResponse = task::list_details;
     list_tasks(wire::ListTasksRequest) -> wire::ListTasksResponse = task::list;
     get_task(wire::GetRequest) -> wire::TaskDetail = task::get;
     read_service_logs(wire::ReadServiceLogsRequest) -> Self::ReadServiceLogsStream = logs::read;
@@ -83,10 +85,12 @@ routes! {
     list_secrets(wire::ListRequest) -> wire::ListSecretsResponse = secret::list;
     get_secret(wire::GetRequest) -> wire::Secret = secret::get;
     create_secret(wire::CreateContentRequest) -> wire::Created = content::create::<SecretId>;
+    relabel_secret(wire::RelabelRequest) -> wire::Done = content::relabel::<SecretId>;
     remove_secret(wire::RemoveRequest) -> wire::Done = content::remove::<SecretId>;
     list_configs(wire::ListRequest) -> wire::ListConfigsResponse = config::list;
     get_config(wire::GetRequest) -> wire::ConfigDetail = config::get;
     create_config(wire::CreateContentRequest) -> wire::Created = content::create::<ConfigId>;
+    relabel_config(wire::RelabelRequest) -> wire::Done = content::relabel::<ConfigId>;
     remove_config(wire::RemoveRequest) -> wire::Done = content::remove::<ConfigId>;
     list_networks(wire::ListRequest) -> wire::ListNetworksResponse = network::list;
     get_network(wire::GetRequest) -> wire::Network = network::get;

@@ -14,6 +14,7 @@ use shoal_proto::wire;
 use tonic::{Request, Status};
 
 use self::diagnosis::query_network;
+use super::member;
 use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
 use crate::api::write::{WriteContext, split_request};
@@ -73,6 +74,7 @@ pub(super) async fn create(
 ) -> RpcResult<wire::Created> {
     let (caller, request) = split_request(request)?;
     let spec: NetworkSpec = required("spec", request.spec)?;
+    member::validate_stack_name(&request.stack)?;
     let action = format!("network create {}", spec.name);
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
     check_mtu(api, &[&spec]).await?;
@@ -80,7 +82,8 @@ pub(super) async fn create(
         .write(&intent, |plan| {
             let mut group = Group::new();
             let id = plan.ids.network(plan.now);
-            group.put(ops::network::create(plan.state, id, None, spec.clone()).map_err(from_rejection)?);
+            let stack = ops::stack::membership::join(plan, &mut group, &request.stack);
+            group.put(ops::network::create(plan.state, id, stack, spec.clone()).map_err(from_rejection)?);
             Ok(group)
         })
         .await?;
@@ -127,6 +130,11 @@ pub(super) async fn check_mtu(api: &Api, new_networks: &[&NetworkSpec]) -> Resul
 
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
+    if request.wait_for_tasks
+        && let Ok(network) = refs::network(&api.state(), &request.r#ref)
+    {
+        member::wait_for_stopping_tasks(api, ObjectKey::Network(network.id)).await;
+    }
     let action = format!("network rm {}", request.r#ref);
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = api

@@ -9,6 +9,7 @@ use shoal_core::ops::PlanContext;
 use shoal_core::ops::service::revise::{self, ReviseError, RollbackScope};
 use shoal_core::ops::service::rollout_action;
 use shoal_core::ops::service::{ServicePlan, admission_warnings};
+use shoal_core::ops::stack::membership;
 use shoal_core::state::{Group, ObjectKey, State};
 use shoal_proto::id::ServiceId;
 use shoal_proto::level;
@@ -18,8 +19,8 @@ use shoal_proto::object::update::RolloutAction;
 use shoal_proto::wire::{self, InvalidField};
 use tonic::{Request, Response, Status};
 
-use super::registry;
 use super::volume::discovery::{self, DiscoveredVolumes};
+use super::{member, registry};
 use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
 use crate::api::read::ReadView;
@@ -38,7 +39,28 @@ pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListRequest>,
 ) -> RpcResult<wire::ListServicesResponse> {
-    let request = request.into_inner();
+    let (view, services) = select(api, request.into_inner()).await?;
+    Ok(view.respond(wire::ListServicesResponse {
+        services: services.iter().map(|service| row(&view, service)).collect(),
+        index: view.index(),
+    }))
+}
+
+pub(super) async fn list_details(
+    api: &Api,
+    request: Request<wire::ListRequest>,
+) -> RpcResult<wire::ListServiceDetailsResponse> {
+    let redactor = Redactor::for_request(&request)?;
+    let (view, services) = select(api, request.into_inner()).await?;
+    let services = services
+        .iter()
+        .map(|service| detail(&view, &redactor, service))
+        .collect();
+    Ok(view.respond(wire::ListServiceDetailsResponse { services }))
+}
+
+/// Returns the view that was read and the services in it that match the request's filters.
+async fn select(api: &Api, request: wire::ListRequest) -> Result<(ReadView, Vec<Arc<Service>>), Status> {
     let filters = Filters::parse(&request.filters, &["id", "name", "label", "mode", "stack"])?;
     filters.validate_values("mode", &["replicated", "global", "replicated-job", "global-job"])?;
     let view = api.view(request.stale).await?;
@@ -52,16 +74,8 @@ pub(super) async fn list(
                 stack == refs::stack_name(&view.state, service.stack)
             })
     };
-    let services = view
-        .state
-        .services()
-        .filter(is_match)
-        .map(|service| row(&view, service))
-        .collect();
-    Ok(view.respond(wire::ListServicesResponse {
-        services,
-        index: view.index(),
-    }))
+    let services = view.state.services().filter(is_match).cloned().collect();
+    Ok((view, services))
 }
 
 const fn mode_name(mode: &SchedulingMode) -> &'static str {
@@ -108,18 +122,21 @@ pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcRes
     let request = request.into_inner();
     let view = api.view(request.stale).await?;
     let service = refs::service_or_removed(&view.state, &request.r#ref)?;
+    Ok(view.respond(detail(&view, &redactor, &service)))
+}
+
+fn detail(view: &ReadView, redactor: &Redactor, service: &Arc<Service>) -> wire::ServiceDetail {
     let revision = |id| {
         view.state
             .revision(id)
             .map(|revision| redactor.revision(&view.state, revision))
     };
-    let detail = wire::ServiceDetail {
-        row: Some(row(&view, &service)),
+    wire::ServiceDetail {
+        row: Some(row(view, service)),
         revision: revision(service.revision),
         previous_revision: service.previous_revision.and_then(revision),
         index: view.index(),
-    };
-    Ok(view.respond(detail))
+    }
 }
 
 pub(super) async fn revisions(
@@ -144,6 +161,7 @@ pub(super) async fn create(
 ) -> RpcResult<wire::ServiceWritten> {
     let (caller, request) = split_request(request)?;
     let spec: ServiceSpec = required("spec", request.spec)?;
+    member::validate_stack_name(&request.stack)?;
     let action = format!("service create {}", spec.name);
     let intent = WriteContext::new(&caller, &request.request_id, action)?.with_dry_run(request.dry_run);
     let writer = intent.writer();
@@ -154,9 +172,12 @@ pub(super) async fn create(
     };
     let outcome = api
         .write(&intent, |plan| {
+            let mut group = Group::new();
+            let stack = membership::join(plan, &mut group, &request.stack);
             let planned =
-                revise::create(&mut plan.revise_as(&writer), spec.clone(), None).map_err(from_rejection)?;
-            let mut group = planned.group;
+                revise::create(&mut plan.revise_as(&writer), spec.clone(), stack).map_err(from_rejection)?;
+            group.guards.extend(planned.group.guards);
+            group.changes.extend(planned.group.changes);
             volumes.adopt(plan, &mut group);
             registry::store_credential(&mut group, plan.state, request.credential.as_ref())?;
             Ok(group)

@@ -31,6 +31,7 @@ const FILTERS: &[&str] = &[
     "stack",
     "desired-state",
     "label",
+    "service-label",
     "up-to-date",
 ];
 
@@ -46,6 +47,25 @@ pub(super) async fn list(
 ) -> RpcResult<wire::ListTasksResponse> {
     let (view, tasks) = select(api, request.into_inner()).await?;
     Ok(view.respond(page(api, &view.state, &tasks)))
+}
+
+pub(super) async fn list_details(
+    api: &Api,
+    request: Request<wire::ListTasksRequest>,
+) -> RpcResult<wire::ListTaskDetailsResponse> {
+    let redactor = Redactor::for_request(&request)?;
+    let (view, tasks) = select(api, request.into_inner()).await?;
+    let state = &view.state;
+    let revisions: BTreeSet<_> = tasks.iter().map(|task| task.plan.revision).collect();
+    let templates = revisions.into_iter().filter_map(|id| {
+        let revision = state.revision(id)?;
+        let template = redactor.template(state, &ObjectKey::Service(revision.service), &revision.template);
+        Some((id.to_string(), template))
+    });
+    Ok(view.respond(wire::ListTaskDetailsResponse {
+        tasks: page(api, state, &tasks).tasks,
+        templates: templates.collect(),
+    }))
 }
 
 pub(super) async fn list_pages(
@@ -149,9 +169,11 @@ pub(crate) fn service_or_task(state: &State, reference: &str) -> Result<ServiceO
     }
 }
 
-/// The `service` and `node` filters, resolved to distinct ids. An empty set means that the filter is absent.
+/// The `service`, `service-label` and `node` filters, resolved to distinct ids.
 struct TaskSelector {
-    services: BTreeSet<ServiceId>,
+    /// `None` selects all services.
+    services: Option<BTreeSet<ServiceId>>,
+    /// An empty set selects all nodes.
     nodes: BTreeSet<NodeId>,
 }
 
@@ -159,17 +181,28 @@ impl TaskSelector {
     fn resolve(api: &Api, state: &State, filters: &Filters) -> Result<Self, Status> {
         let service = |name: &String| refs::service_or_removed(state, name).map(|service| service.id);
         let node = |name: &String| node::resolve(api, state, name).map(|node| node.id);
-        let (services, nodes) = (filters.values("service").iter(), filters.values("node").iter());
-        Ok(Self {
-            services: services.map(service).collect::<Result<_, _>>()?,
-            nodes: nodes.map(node).collect::<Result<_, _>>()?,
-        })
+        let named = filters.values("service").iter().map(service);
+        let named: BTreeSet<ServiceId> = named.collect::<Result<_, _>>()?;
+        let mut services = (!named.is_empty()).then_some(named);
+        if !filters.values("service-label").is_empty() {
+            let labelled = state.services().filter(|service| {
+                services.as_ref().is_none_or(|named| named.contains(&service.id))
+                    && filters.matches_labels("service-label", &service.settings.labels)
+            });
+            services = Some(labelled.map(|service| service.id).collect());
+        }
+        let nodes = filters
+            .values("node")
+            .iter()
+            .map(node)
+            .collect::<Result<_, _>>()?;
+        Ok(Self { services, nodes })
     }
 
     /// Returns a superset of the matching tasks, using the service or node index where possible.
     fn candidates<'a>(&'a self, state: &'a State) -> Box<dyn Iterator<Item = Arc<Task>> + 'a> {
         let Self { services, nodes } = self;
-        if !services.is_empty() {
+        if let Some(services) = services {
             Box::new(
                 services
                     .iter()
@@ -275,6 +308,7 @@ pub(crate) fn row(state: &State, task: &Arc<Task>, task_progress: &TaskProgress)
         up_to_date: is_up_to_date(state, task),
         unheard_names: unacked_node_names(state, task),
         unknown_since_ms: lost_since(state, task).map(|since| since.as_ms()),
+        of_job: service.is_some_and(|service| service.settings.mode.is_job()),
     }
 }
 

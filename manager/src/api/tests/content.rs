@@ -88,6 +88,7 @@ async fn only_a_node_that_uses_a_secret_can_fetch_it() {
     let secret = wire::CreateContentRequest {
         request_id: request_id(1),
         content: Some(content_spec("key", &digest)),
+        stack: String::new(),
     };
     control.create_secret(secret).await.unwrap();
     let written = control
@@ -123,6 +124,7 @@ async fn only_a_node_that_uses_a_secret_can_fetch_it() {
     let remove = wire::RemoveRequest {
         request_id: request_id(3),
         r#ref: "key".to_owned(),
+        wait_for_tasks: false,
     };
     let error = control.remove_secret(remove).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
@@ -142,6 +144,7 @@ async fn rejects_oversized_content() {
     let secret = wire::CreateContentRequest {
         request_id: request_id(1),
         content: Some(content_spec("big", &digest)),
+        stack: String::new(),
     };
     let error = control.create_secret(secret).await.unwrap_err();
     assert_eq!(error.code(), Code::ResourceExhausted);
@@ -210,6 +213,7 @@ async fn deploys_lists_and_removes_a_stack() {
     let remove = wire::RemoveRequest {
         request_id: request_id(3),
         r#ref: "shop".to_owned(),
+        wait_for_tasks: false,
     };
     control.remove_stack(remove).await.unwrap();
     let machine = fixture.manager.machine.clone();

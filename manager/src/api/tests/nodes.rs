@@ -231,6 +231,7 @@ async fn removal_drains_the_node_and_notifies_its_agent() {
     let remove = wire::RemoveRequest {
         request_id: request_id(3),
         r#ref: "web".to_owned(),
+        wait_for_tasks: false,
     };
     control.remove_service(remove).await.unwrap();
     agent.next_matching(match_stop_assignment).await;

@@ -81,6 +81,7 @@ pub(super) fn remove_request(name: &str) -> wire::RemoveRequest {
     wire::RemoveRequest {
         request_id: new_request_id(),
         r#ref: name.to_owned(),
+        wait_for_tasks: false,
     }
 }
 

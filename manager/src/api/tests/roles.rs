@@ -196,6 +196,7 @@ async fn try_all_changes(control: &mut Control, stack: &str) -> Vec<Result<(), t
             .create_network(wire::CreateNetworkRequest {
                 request_id: new_request_id(),
                 spec,
+                stack: String::new(),
             })
             .await
             .map(drop),
@@ -230,6 +231,7 @@ async fn a_deployer_manages_its_own_stacks_and_no_others() {
             .create_network(wire::CreateNetworkRequest {
                 request_id: new_request_id(),
                 spec,
+                stack: String::new(),
             })
             .await
             .unwrap();
@@ -321,6 +323,7 @@ async fn a_digest_does_not_let_a_deployer_copy_a_secret() {
     let copy = || wire::CreateContentRequest {
         request_id: new_request_id(),
         content: Some(content("shop_copy", &Digest::of(CANARY.as_bytes()).to_string())),
+        stack: String::new(),
     };
     assert_fails(
         ann.create_config(copy()).await,

@@ -167,6 +167,7 @@ async fn check_dry_run_validation(control: &mut ControlClient<Channel>) {
     let remove = wire::RemoveRequest {
         request_id: request_id(93),
         r#ref: created.id,
+        wait_for_tasks: false,
     };
     control.remove_service(remove).await.unwrap();
     let listed = control.list_services(wire::ListRequest::default()).await.unwrap();
@@ -225,6 +226,7 @@ async fn rejects_invalid_input_with_a_code_and_a_hint() {
 
 async fn check_ingress_network_is_protected(control: &mut ControlClient<Channel>) {
     let create = |name: &str| wire::CreateNetworkRequest {
+        stack: String::new(),
         request_id: request_id(94),
         spec: Some(wire::NetworkSpec {
             name: name.to_owned(),
@@ -237,6 +239,7 @@ async fn check_ingress_network_is_protected(control: &mut ControlClient<Channel>
     let remove = wire::RemoveRequest {
         request_id: request_id(95),
         r#ref: "ingress".to_owned(),
+        wait_for_tasks: false,
     };
     let error = control.remove_network(remove).await.unwrap_err();
     assert_eq!(error.code(), Code::FailedPrecondition);
@@ -252,6 +255,7 @@ async fn reports_ipv6_prefix_and_service_addresses() {
     let mut control = operator(&fixture).await;
     for (number, name, ipv6) in [(70, "dual", true), (71, "ipv4", false)] {
         let request = wire::CreateNetworkRequest {
+            stack: String::new(),
             request_id: request_id(number),
             spec: Some(wire::NetworkSpec {
                 name: name.to_owned(),

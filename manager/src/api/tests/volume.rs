@@ -193,6 +193,7 @@ async fn removes_only_unused_and_unambiguous_volumes() {
     let service = wire::RemoveRequest {
         request_id: request_id(7),
         r#ref: "web".to_owned(),
+        wait_for_tasks: false,
     };
     control.remove_service(service).await.unwrap();
     up.send(shutdown_report(task)).await.unwrap();

@@ -77,9 +77,10 @@ impl DeniedCall {
         let (code, label) = match denied {
             AccessDenied::Unlisted => (Code::PermissionDenied, "unlisted"),
             AccessDenied::Anonymous => (Code::Unauthenticated, "anonymous"),
-            AccessDenied::Role | AccessDenied::NeedsRole(_) | AccessDenied::RightsReduced => {
-                (Code::PermissionDenied, "role")
-            }
+            AccessDenied::Role
+            | AccessDenied::NeedsRole(_)
+            | AccessDenied::RightsReduced
+            | AccessDenied::DockerSocket => (Code::PermissionDenied, "role"),
             AccessDenied::Expired => (Code::Unauthenticated, "expired"),
             AccessDenied::AccessExpired => (Code::PermissionDenied, "access-expired"),
             AccessDenied::Unknown => (Code::Unavailable, "unknown"),
@@ -111,6 +112,13 @@ async fn first_message(mut body: Body) -> Option<Vec<u8>> {
 #[must_use]
 pub fn denial_message(caller: &Caller, action: &str, reason: &str) -> String {
     let caller = match (&caller.principal, &caller.operator) {
+        (_, Some(socket)) if caller.docker_socket.is_some() => {
+            format!(
+                "the Docker API socket of {} ({})",
+                socket.display_name(),
+                socket.rights.role
+            )
+        }
         (_, Some(operator)) => format!("operator {} ({})", operator.display_name(), operator.rights.role),
         (Principal::Member(identity), None) => format!("{} {}", identity.role(), identity.subject.id()),
         (Principal::Local { .. }, None) => "a local process".to_owned(),

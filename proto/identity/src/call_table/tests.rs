@@ -66,6 +66,7 @@ fn caller(kind: CallerKind, validity: Validity) -> Caller {
         address: None,
         forwarded_by: None,
         unix_user: None,
+        docker_socket: None,
         operator: None,
     }
 }

@@ -48,6 +48,7 @@ messages! {
     };
     TaskTemplate = TaskTemplate {
         container, resources, placement, networks, host_ports, log_driver, force_update, generic,
+        docker_api,
     };
     Placement = Placement {
         constraints, spread, max_replicas_per_node, platforms, max_skew,

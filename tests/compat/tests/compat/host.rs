@@ -197,6 +197,7 @@ async fn a_newer_feature_is_refused_until_the_upgrade_is_finished() -> Result<()
         spec: Some((&spec).into()),
         credential: None,
         dry_run,
+        stack: String::new(),
     };
     for dry_run in [true, false] {
         let refused = client.create_service(create(dry_run)).await.unwrap_err();

@@ -2,6 +2,7 @@
 //! format loses no field.
 
 mod api;
+mod docker_spec;
 mod host;
 mod interface;
 mod layout;

@@ -10,6 +10,7 @@ use shoal_proto::object::cluster::PrivilegedPolicy;
 use shoal_proto::object::grant::{Grant, GrantKind};
 use shoal_proto::object::service::{NetworkTarget, TaskTemplate};
 use shoal_proto::spec::container::{BindRecursion, Mount, MountKind};
+use shoal_proto::spec::docker_api::{DockerApi, is_engine_socket};
 use shoal_proto::spec::engine::{IpcMode, NamespaceMode};
 
 use super::error::ReviseError;
@@ -97,7 +98,11 @@ pub(crate) fn host_access(template: &TaskTemplate) -> Vec<RequiredGrant> {
             &device.host,
         )
     }));
-    needs.extend(container.mounts.iter().filter_map(mount_access));
+    // A read-only Docker API socket replaces any mount of the Engine's socket.
+    let is_replaced =
+        |mount: &Mount| template.docker_api == Some(DockerApi::ReadOnly) && is_engine_socket(mount);
+    let mounts = container.mounts.iter().filter(|mount| !is_replaced(mount));
+    needs.extend(mounts.filter_map(mount_access));
     needs
 }
 
@@ -140,6 +145,11 @@ fn host_options(template: &TaskTemplate) -> Vec<RequiredGrant> {
         (!engine.runtime.is_empty(), "runtime", ""),
         // runc turns some annotations into properties of a systemd unit on the host.
         (!engine.annotations.is_empty(), "annotations", ""),
+        (
+            template.docker_api == Some(DockerApi::ReadOnly),
+            "docker_api",
+            ": read-only",
+        ),
         (is_unconfined, "security_opt", ""),
         (!logs_locally, "logging", " with a remote driver"),
     ];

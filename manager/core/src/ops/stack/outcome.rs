@@ -33,7 +33,7 @@ pub fn reconcile_stack(
     now: Timestamp,
     stack: &Stack,
 ) -> Option<(Group, String)> {
-    if stack.removed_at.is_some() {
+    if stack.removed_at.is_some() || super::membership::is_abandoned(state, stack) {
         let group = clean_up(state, stack);
         return (!group.is_empty()).then(|| (group, format!("stack rm {}", stack.name)));
     }

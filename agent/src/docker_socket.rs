@@ -1,0 +1,212 @@
+//! The sockets on which the agent serves the Docker API.
+//!
+//! | socket | exists for | Swarm routes | other routes |
+//! | --- | --- | --- | --- |
+//! | `docker.sock`, next to the agent's own socket | root on the host | a manager, as admin | the Engine |
+//! | one per task | a task on a manager that mounts the Engine's socket | a manager, as admin | the Engine |
+//! | one per task | a task with `docker_api: read-only` | a manager, as viewer | refused |
+//!
+//! The agent only tells the manager which socket received a request. The manager derives the rights from the cluster
+//! state. A task's socket is a file in a directory of its own, and is bind-mounted in place of the Engine's socket.
+//! After a restart of the agent that file is dead, so [`remount`] puts a new one over it.
+
+mod engine;
+mod managers;
+mod merge;
+mod remount;
+mod router;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use shoal_docker_api::socket;
+use shoal_proto::id::TaskId;
+use shoal_proto::object::service::TaskTemplate;
+use shoal_proto::spec::container::{Mount, MountKind};
+use shoal_proto::spec::docker_api::{DockerApi, ENGINE_SOCKET, HOST_SOCKET_ID, is_engine_socket};
+use tokio::net::UnixListener;
+use tokio_util::task::AbortOnDropHandle;
+
+pub use self::managers::Managers;
+use self::router::Router;
+use crate::task::reconcile::LocalState;
+
+const HOST_SOCKET_MODE: u32 = 0o600;
+/// Any user in the container may connect. On the host, only root can enter the directory.
+const READ_ONLY_MODE: u32 = 0o666;
+
+/// The agent's Docker API sockets. They close when the last clone is dropped.
+#[derive(Clone)]
+pub struct DockerSockets(Arc<Shared>);
+
+struct Shared {
+    /// The directory that holds one directory per task.
+    task_root: PathBuf,
+    engine_socket: PathBuf,
+    managers: Managers,
+    /// The tasks that have a directory, each with its server. `None` if an earlier agent process created the socket.
+    tasks: Mutex<BTreeMap<TaskId, Option<AbortOnDropHandle<()>>>>,
+    _host_server: AbortOnDropHandle<()>,
+}
+
+impl DockerSockets {
+    /// Serves `docker.sock` in `run_dir`, and finds the task sockets of the previous agent process.
+    ///
+    /// # Errors
+    /// Fails if the socket cannot be bound.
+    pub fn start(run_dir: &Path, engine_socket: PathBuf, managers: Managers) -> io::Result<Self> {
+        let path = run_dir.join("docker.sock");
+        // The server of an earlier membership may not have closed the socket yet.
+        fs::remove_file(&path).ok();
+        let listener = socket::bind(&path, HOST_SOCKET_MODE)?;
+        let router = Router::new(HOST_SOCKET_ID, managers.clone(), Some(engine_socket.clone()));
+        let task_root = run_dir.join("docker");
+        let entries = fs::read_dir(&task_root).into_iter().flatten().flatten();
+        let inherited = entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, None)));
+        Ok(Self(Arc::new(Shared {
+            tasks: Mutex::new(inherited.collect()),
+            task_root,
+            engine_socket,
+            managers,
+            _host_server: spawn_server(listener, router),
+        })))
+    }
+
+    /// Opens the task's socket if it gets one, and changes `mounts` to put that in the container.
+    pub(crate) fn attach(
+        &self,
+        task: TaskId,
+        template: &TaskTemplate,
+        mounts: &mut Vec<Mount>,
+    ) -> io::Result<()> {
+        let gets_socket = match template.docker_api {
+            Some(DockerApi::ReadOnly) => true,
+            Some(DockerApi::Off) => false,
+            None => {
+                mounts.iter().any(is_engine_socket)
+                    && self.uses_default_engine()
+                    && self.0.managers.is_local()
+            }
+        };
+        if !gets_socket {
+            return Ok(());
+        }
+        let source = self.open(task, template, 0)?.to_string_lossy().into_owned();
+        let read_only = mounts
+            .iter()
+            .any(|mount| is_engine_socket(mount) && mount.read_only);
+        mounts.retain(|mount| !is_engine_socket(mount));
+        mounts.extend(destinations(template).into_iter().map(|destination| Mount {
+            destination: destination.to_owned(),
+            read_only,
+            kind: MountKind::Bind {
+                source: source.clone(),
+                propagation: String::new(),
+                create: false,
+                recursion: Default::default(),
+            },
+        }));
+        Ok(())
+    }
+
+    /// Deletes the sockets of tasks that are not in `live`, and reopens those of the previous agent process.
+    pub(crate) fn reconcile(&self, live: &BTreeSet<TaskId>, local: &LocalState) {
+        let mut inherited = Vec::new();
+        self.tasks().retain(|task, server| {
+            if !live.contains(task) {
+                // A leftover is harmless, and the next agent process tries again.
+                fs::remove_dir_all(self.directory(*task)).ok();
+                return false;
+            }
+            inherited.extend(server.is_none().then_some(*task));
+            true
+        });
+        for task in inherited {
+            let Some(template) = local
+                .records
+                .get(&task)
+                .and_then(|record| record.template.as_deref())
+            else {
+                continue;
+            };
+            let mut containers = local.containers.values();
+            let pid = containers
+                .find(|container| container.task == task)
+                .and_then(|container| container.pid);
+            if let Err(error) = self.reopen(task, template, pid) {
+                tracing::error!(%task, %error, "failed to restore the task's Docker socket; restart the task");
+            }
+        }
+    }
+
+    fn reopen(&self, task: TaskId, template: &TaskTemplate, pid: Option<u32>) -> io::Result<()> {
+        let Some(pid) = pid else {
+            // The container has not started, so it will mount the first file.
+            return self.open(task, template, 0).map(drop);
+        };
+        // The dead files must stay, because deleting one would detach the mounts on top of it.
+        let generation = fs::read_dir(self.directory(task))?.count();
+        let source = self.open(task, template, generation)?;
+        let mut destinations = destinations(template).into_iter();
+        destinations.try_for_each(|destination| remount::mount_in_container(pid, &source, destination))
+    }
+
+    /// Binds and serves the task's socket file number `generation`. Returns its path.
+    fn open(&self, task: TaskId, template: &TaskTemplate, generation: usize) -> io::Result<PathBuf> {
+        let directory = self.directory(task);
+        DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+        let path = directory.join(format!("{generation}.sock"));
+        // An earlier attempt to prepare the task may have bound the path.
+        fs::remove_file(&path).ok();
+        let (listener, engine_socket) = if template.docker_api == Some(DockerApi::ReadOnly) {
+            (socket::bind(&path, READ_ONLY_MODE)?, None)
+        } else {
+            // A container that is not root relies on the group of the Engine's socket.
+            let original = fs::metadata(&self.0.engine_socket)?;
+            let listener = socket::bind(&path, original.mode() & 0o777)?;
+            chown(&path, Some(original.uid()), Some(original.gid()))?;
+            (listener, Some(self.0.engine_socket.clone()))
+        };
+        let router = Router::new(&task.to_string(), self.0.managers.clone(), engine_socket);
+        self.tasks().insert(task, Some(spawn_server(listener, router)));
+        Ok(path)
+    }
+
+    /// Returns whether the agent's Engine is the one that a task reaches by mounting the usual path.
+    fn uses_default_engine(&self) -> bool {
+        fs::canonicalize(&self.0.engine_socket).ok() == fs::canonicalize(ENGINE_SOCKET).ok()
+    }
+
+    fn directory(&self, task: TaskId) -> PathBuf {
+        self.0.task_root.join(task.to_string())
+    }
+
+    fn tasks(&self) -> MutexGuard<'_, BTreeMap<TaskId, Option<AbortOnDropHandle<()>>>> {
+        self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the paths of the socket in the container: those at which it mounts the Engine's, or else the usual one.
+fn destinations(template: &TaskTemplate) -> Vec<&str> {
+    let mounts = template
+        .container
+        .mounts
+        .iter()
+        .filter(|mount| is_engine_socket(mount));
+    let paths: Vec<&str> = mounts.map(|mount| mount.destination.as_str()).collect();
+    if paths.is_empty() {
+        vec![ENGINE_SOCKET]
+    } else {
+        paths
+    }
+}
+
+fn spawn_server(listener: UnixListener, router: Router) -> AbortOnDropHandle<()> {
+    let router = Arc::new(router);
+    let handler = move |request| Arc::clone(&router).handle(request);
+    AbortOnDropHandle::new(tokio::spawn(socket::serve(listener, handler)))
+}

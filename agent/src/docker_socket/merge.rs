@@ -1,0 +1,161 @@
+//! The routes that combine the Engine's data with the cluster's, as dockerd does in Swarm mode.
+//!
+//! Local data stays available while the managers are not.
+
+mod events;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{HeaderValue, Method, Request, StatusCode};
+use http_body_util::{BodyExt as _, Full};
+use serde_json::{Value, json};
+use shoal_docker_api::forward::Forwarder;
+use shoal_docker_api::response::{self, ApiError, ApiResult, Response};
+use shoal_docker_api::{Query, read_body};
+use tonic::body::Body;
+
+use super::engine::pass_through;
+use crate::engine::LABEL_CLUSTER;
+
+/// The length of the abbreviated ids that the docker CLI prints.
+const SHORT_ID_LEN: usize = 12;
+
+/// The two sources of a combined response.
+pub(super) struct Merger<'a> {
+    pub(super) engine: &'a Path,
+    pub(super) forwarder: &'a Arc<Forwarder>,
+}
+
+impl Merger<'_> {
+    /// The Engine's response sets the API version, because a client uses one version for all routes.
+    pub(super) async fn ping(&self, head: Parts) -> Response {
+        let mut response = self.send_to_engine(&head).await;
+        if !response.status().is_success() {
+            return self.send_to_manager(&head).await;
+        }
+        response
+            .headers_mut()
+            .insert("swarm", HeaderValue::from_static("active/manager"));
+        response
+    }
+
+    pub(super) async fn info(&self, head: Parts) -> Response {
+        let (local, cluster) = self.fetch_both(&head).await;
+        let swarm = match cluster {
+            Ok(mut info) => info["Swarm"].take(),
+            Err(error) => json!({"LocalNodeState": "error", "Error": error.message}),
+        };
+        match local {
+            Ok(Value::Object(mut info)) => {
+                info.insert("Swarm".to_owned(), swarm);
+                response::json(&info)
+            }
+            _ => response::json(&json!({"Swarm": swarm, "Warnings": ["the Docker Engine does not respond"]})),
+        }
+    }
+
+    pub(super) async fn list_networks(&self, head: Parts) -> Response {
+        let networks = match self.fetch_both(&head).await {
+            (Ok(Value::Array(mut local)), Ok(Value::Array(cluster))) => {
+                local.retain(|network| !is_bridge_of_cluster_network(network));
+                local.extend(cluster);
+                Value::Array(local)
+            }
+            // A client that wants only cluster networks must not conclude that there are none.
+            (_, Err(error)) if head.uri.query().is_some_and(|query| query.contains("swarm")) => {
+                return error.into_response();
+            }
+            (Ok(networks), _) | (_, Ok(networks)) => networks,
+            (Err(error), _) => return error.into_response(),
+        };
+        response::json(&networks)
+    }
+
+    /// Inspects or removes a network of either kind.
+    pub(super) async fn one_network(&self, head: Parts, name_or_id: &str) -> Response {
+        if Query::parse(head.uri.query().unwrap_or_default()).get("scope") == Some("swarm") {
+            return self.send_to_manager(&head).await;
+        }
+        let mut inspection = head.clone();
+        inspection.method = Method::GET;
+        let local = read_json(self.send_to_engine(&inspection).await).await.ok();
+        let is_local = local.as_ref().is_some_and(|network| {
+            // The Engine also matches a short name as the prefix of an id.
+            let is_exact = network["Name"] == name_or_id || name_or_id.len() >= SHORT_ID_LEN;
+            is_exact && !is_bridge_of_cluster_network(network)
+        });
+        if is_local {
+            return self.send_to_engine(&head).await;
+        }
+        let response = self.send_to_manager(&head).await;
+        let Some(mut local) = local else {
+            return response;
+        };
+        if head.method == Method::DELETE {
+            return match response.status() {
+                StatusCode::NOT_FOUND => self.send_to_engine(&head).await,
+                _ => response,
+            };
+        }
+        let Ok(mut network) = read_json(response).await else {
+            return response::json(&local);
+        };
+        network["Containers"] = local["Containers"].take();
+        response::json(&network)
+    }
+
+    /// An overlay network belongs to the cluster, and any other to the Engine.
+    pub(super) async fn create_network(&self, request: Request<Body>) -> Response {
+        let (head, body) = request.into_parts();
+        let body = match read_body(body).await {
+            Ok(body) => body,
+            Err(error) => return error.into_response(),
+        };
+        let fields: serde_json::Map<String, Value> = serde_json::from_slice(&body).unwrap_or_default();
+        let has = |key: &str, value: &str| {
+            fields
+                .iter()
+                .any(|(k, v)| k.eq_ignore_ascii_case(key) && v == value)
+        };
+        if has("Driver", "overlay") || has("Scope", "swarm") {
+            return self.forwarder.send(&head, body).await;
+        }
+        pass_through(self.engine, Request::from_parts(head, Body::new(Full::new(body)))).await
+    }
+
+    async fn send_to_engine(&self, head: &Parts) -> Response {
+        pass_through(self.engine, Request::from_parts(head.clone(), Body::empty())).await
+    }
+
+    async fn send_to_manager(&self, head: &Parts) -> Response {
+        self.forwarder.send(head, Bytes::new()).await
+    }
+
+    /// Returns the JSON of the Engine and that of the cluster.
+    async fn fetch_both(&self, head: &Parts) -> (ApiResult<Value>, ApiResult<Value>) {
+        let local = async { read_json(self.send_to_engine(head).await).await };
+        let cluster = async { read_json(self.send_to_manager(head).await).await };
+        tokio::join!(local, cluster)
+    }
+}
+
+/// The agent creates one bridge network on the Engine for each cluster network that the node uses.
+fn is_bridge_of_cluster_network(network: &Value) -> bool {
+    network["Labels"].get(LABEL_CLUSTER).is_some()
+}
+
+async fn read_json(response: Response) -> ApiResult<Value> {
+    let status = response.status();
+    let body = response.into_body().collect().await?.to_bytes();
+    let json: Value = serde_json::from_slice(&body).unwrap_or_default();
+    if status.is_success() {
+        return Ok(json);
+    }
+    let message = json["message"]
+        .as_str()
+        .map_or_else(|| String::from_utf8_lossy(&body), Into::into);
+    Err(ApiError::new(status, message))
+}

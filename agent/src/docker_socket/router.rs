@@ -1,0 +1,82 @@
+//! Sends each request of a socket to a manager, to the Engine, or to both.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use http::{HeaderValue, Request};
+use shoal_docker_api::forward::Forwarder;
+use shoal_docker_api::response::{ApiError, Response};
+use shoal_docker_api::split_version;
+use tonic::body::Body;
+
+use super::engine::pass_through;
+use super::managers::Managers;
+use super::merge::Merger;
+
+/// The first path segments of the routes that only a manager serves.
+const SWARM_ROUTES: [&str; 6] = ["configs", "nodes", "secrets", "services", "swarm", "tasks"];
+
+/// The request handler of one socket.
+pub(super) struct Router {
+    managers: Managers,
+    forwarder: Arc<Forwarder>,
+    /// `None` for a read-only socket, which has no access to the Engine.
+    engine_socket: Option<PathBuf>,
+}
+
+impl Router {
+    /// `socket_id` identifies the socket to the manager.
+    pub(super) fn new(socket_id: &str, managers: Managers, engine_socket: Option<PathBuf>) -> Self {
+        let socket_id = HeaderValue::from_str(socket_id).expect("an id is ASCII");
+        let dialer = managers.clone();
+        let forwarder = Forwarder::new(Some(socket_id), move || dialer.clone().connect().boxed());
+        Self {
+            managers,
+            forwarder: Arc::new(forwarder),
+            engine_socket,
+        }
+    }
+
+    pub(super) async fn handle(self: Arc<Self>, request: Request<Body>) -> Response {
+        let path = split_version(request.uri().path()).1.to_owned();
+        let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
+        let is_swarm_route = segments.first().is_some_and(|first| SWARM_ROUTES.contains(first));
+        match &self.engine_socket {
+            None => self.forwarder.forward(request).await,
+            Some(engine) if self.managers.is_local() => match is_swarm_route {
+                true => self.forwarder.forward(request).await,
+                false => self.handle_shared_route(engine, &segments, request).await,
+            },
+            // Clients match the status code and the first sentence.
+            Some(_) if is_swarm_route => ApiError::unavailable(
+                "This node is not a swarm manager. Run the command on a Shoal manager, or use `shoal docker-api`",
+            )
+            .into_response(),
+            Some(engine) => pass_through(engine, request).await,
+        }
+    }
+
+    /// Handles a route that the Engine also has, on a manager.
+    async fn handle_shared_route(
+        &self,
+        engine: &Path,
+        segments: &[&str],
+        request: Request<Body>,
+    ) -> Response {
+        let merger = Merger {
+            engine,
+            forwarder: &self.forwarder,
+        };
+        let method = request.method().clone();
+        match (method.as_str(), segments) {
+            ("GET" | "HEAD", ["_ping"]) => merger.ping(request.into_parts().0).await,
+            ("GET", ["info"]) => merger.info(request.into_parts().0).await,
+            ("GET", ["events"]) => merger.events(request.into_parts().0).await,
+            ("GET", ["networks"]) => merger.list_networks(request.into_parts().0).await,
+            ("GET" | "DELETE", ["networks", name]) => merger.one_network(request.into_parts().0, name).await,
+            ("POST", ["networks", "create"]) => merger.create_network(request).await,
+            _ => pass_through(engine, request).await,
+        }
+    }
+}

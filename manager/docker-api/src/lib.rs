@@ -1,0 +1,29 @@
+//! Docker's Swarm API, as a client of Shoal's gRPC API.
+//!
+//! ```text
+//! docker CLI, Traefik, ... --HTTP/1.1, Unix socket--> agent or `shoal docker-api`      socket, forward
+//!                          --HTTP/2, mTLS-----------> manager: handle                  routes, spec
+//!                          --gRPC, in process-------> authorization, then the handlers cluster
+//! ```
+//!
+//! Only a manager translates. Each route makes ordinary gRPC calls as the original caller, so validation, roles and
+//! the audit log apply unchanged. This crate has no access to the cluster state.
+
+mod clock;
+mod cluster;
+mod filters;
+pub mod forward;
+mod json;
+mod request;
+pub mod response;
+mod routes;
+pub mod socket;
+pub mod spec;
+mod time;
+
+pub use cluster::Cluster;
+pub use request::{Query, read_body, split_version};
+pub use routes::handle;
+
+/// The path prefix of Docker API requests on a manager's gRPC port.
+pub const PATH_PREFIX: &str = "/docker";

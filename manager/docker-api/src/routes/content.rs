@@ -1,0 +1,210 @@
+//! `/secrets` and `/configs`. Docker sees only the current version of each.
+
+use data_encoding::BASE64;
+use http::StatusCode;
+use serde_json::{Value, json};
+use shoal_proto::digest::Digest;
+use shoal_proto::object::Meta;
+use shoal_proto::object::config::Config;
+use shoal_proto::object::content::{Content, ContentVersion};
+use shoal_proto::object::secret::Secret;
+use shoal_proto::wire;
+
+use super::{SwarmObject, stack_of};
+use crate::cluster::{Cluster, get_request, list_request, remove_request, request_id, rpc};
+use crate::filters::Filters;
+use crate::json::{StringMap, json_objects};
+use crate::request::ApiRequest;
+use crate::response::{self, ApiError, ApiResult, Response};
+use crate::spec::model::Driver;
+
+const TEMPLATE_DRIVER: &str = "golang";
+const UPLOAD_CHUNK_BYTES: usize = 64 << 10;
+
+json_objects! {
+    struct ContentSpec {
+        "Name" name: String,
+        "Labels" labels: Option<StringMap>,
+        /// The content, in base64.
+        "Data" data: String,
+        "Templating" templating: Driver,
+    }
+}
+
+/// Selects secrets or configs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ContentKind {
+    Secret,
+    Config,
+}
+
+/// A secret or a config.
+struct StoredContent {
+    id: String,
+    meta: Meta,
+    name: String,
+    labels: StringMap,
+    current: Option<ContentVersion>,
+    /// Empty for a secret, and for a config that the caller may not read.
+    data: Vec<u8>,
+}
+
+impl StoredContent {
+    fn new<I: ToString>(mut content: Content<I>, data: Vec<u8>) -> Self {
+        Self {
+            id: content.id.to_string(),
+            meta: content.meta,
+            name: content.name,
+            labels: content.labels,
+            current: content.versions.pop(),
+            data,
+        }
+    }
+
+    async fn fetch(cluster: &Cluster, kind: ContentKind, name_or_id: &str) -> ApiResult<Self> {
+        let request = get_request(name_or_id);
+        if kind == ContentKind::Secret {
+            let secret = Secret::try_from(rpc!(cluster, get_secret, request)?)?;
+            return Ok(Self::new(secret, Vec::new()));
+        }
+        let detail = rpc!(cluster, get_config, request)?;
+        Ok(Self::new(
+            Config::try_from(detail.config.unwrap_or_default())?,
+            detail.data,
+        ))
+    }
+
+    fn is_template(&self) -> bool {
+        self.current
+            .as_ref()
+            .is_some_and(|version| version.form.is_template())
+    }
+
+    fn into_json(self) -> SwarmObject<Value> {
+        let mut spec = ContentSpec::default();
+        if self.is_template() {
+            spec.templating.name = TEMPLATE_DRIVER.to_owned();
+        }
+        spec.name = self.name;
+        spec.labels = Some(self.labels);
+        spec.data = BASE64.encode(&self.data);
+        SwarmObject::new(self.id, &self.meta, json!({"Spec": spec}))
+    }
+}
+
+impl ContentSpec {
+    fn decode_data(&self) -> ApiResult<Vec<u8>> {
+        let data = BASE64.decode(self.data.as_bytes());
+        data.map_err(|error| ApiError::bad_request(format!("Data is not base64: {error}")))
+    }
+
+    fn is_template(&self) -> ApiResult<bool> {
+        match self.templating.name.as_str() {
+            "" => Ok(false),
+            TEMPLATE_DRIVER => Ok(true),
+            other => Err(ApiError::bad_request(format!(
+                "invalid templating driver {other:?}: Shoal supports {TEMPLATE_DRIVER}"
+            ))),
+        }
+    }
+}
+
+pub(super) async fn list(cluster: &Cluster, request: &ApiRequest, kind: ContentKind) -> ApiResult<Response> {
+    let filters = Filters::parse(&request.query, &["id", "name", "names", "label"])?;
+    let query = list_request(filters.to_grpc(&[("id", "id"), ("name", "name"), ("label", "label")]));
+    let mut contents = Vec::new();
+    if kind == ContentKind::Secret {
+        for secret in rpc!(cluster, list_secrets, query)?.secrets {
+            contents.push(StoredContent::new(Secret::try_from(secret)?, Vec::new()));
+        }
+    } else {
+        // Swarm's list includes the data, which gRPC returns only for one config at a time.
+        for config in rpc!(cluster, list_configs, query)?.configs {
+            match StoredContent::fetch(cluster, kind, &config.id).await {
+                Err(error) if error.status == StatusCode::NOT_FOUND => {}
+                fetched => contents.push(fetched?),
+            }
+        }
+    }
+    contents.retain(|content| filters.allows("names", &content.name));
+    let contents: Vec<_> = contents.into_iter().map(StoredContent::into_json).collect();
+    Ok(response::json(&contents))
+}
+
+pub(super) async fn inspect(cluster: &Cluster, kind: ContentKind, name_or_id: &str) -> ApiResult<Response> {
+    let content = StoredContent::fetch(cluster, kind, name_or_id).await?;
+    Ok(response::json(&content.into_json()))
+}
+
+pub(super) async fn create(
+    cluster: &Cluster,
+    request: &ApiRequest,
+    kind: ContentKind,
+) -> ApiResult<Response> {
+    let spec: ContentSpec = request.strict_json()?;
+    let template = spec.is_template()?;
+    let data = spec.decode_data()?;
+    let chunks = data.chunks(UPLOAD_CHUNK_BYTES).map(|chunk| wire::BlobChunk {
+        bytes: chunk.to_vec(),
+    });
+    let chunks: Vec<wire::BlobChunk> = chunks.collect();
+    let digest = rpc!(cluster, upload_blob, futures::stream::iter(chunks))?.digest;
+
+    let labels = spec.labels.unwrap_or_default();
+    let creation = wire::CreateContentRequest {
+        request_id: request_id(),
+        stack: stack_of(&labels),
+        content: Some(wire::ContentSpec {
+            name: spec.name,
+            labels,
+            digest,
+            template,
+        }),
+    };
+    let created = match kind {
+        ContentKind::Secret => rpc!(cluster, create_secret, creation)?,
+        ContentKind::Config => rpc!(cluster, create_config, creation)?,
+    };
+    Ok(response::json_with_status(
+        StatusCode::CREATED,
+        &json!({"ID": created.id}),
+    ))
+}
+
+/// As in Swarm, only the labels can change. `docker stack deploy` sends the unchanged data along with them.
+pub(super) async fn update(
+    cluster: &Cluster,
+    request: &ApiRequest,
+    kind: ContentKind,
+    name_or_id: &str,
+) -> ApiResult<Response> {
+    let spec: ContentSpec = request.strict_json()?;
+    let stored = StoredContent::fetch(cluster, kind, name_or_id).await?;
+    request.check_object_version(&stored.name, stored.meta.version)?;
+    let stored_digest = stored.current.as_ref().map(|version| version.digest);
+    let has_same_data = spec.data.is_empty() || stored_digest == Some(Digest::of(&spec.decode_data()?));
+    if spec.name != stored.name || !has_same_data || spec.is_template()? != stored.is_template() {
+        return Err(ApiError::bad_request(
+            "only updates to Labels are allowed: use a new name, or `shoal stack deploy`, which can change the content",
+        ));
+    }
+    let relabel = wire::RelabelRequest {
+        request_id: request_id(),
+        r#ref: stored.id,
+        version: stored.meta.version,
+        labels: spec.labels.unwrap_or_default(),
+    };
+    match kind {
+        ContentKind::Secret => rpc!(cluster, relabel_secret, relabel)?,
+        ContentKind::Config => rpc!(cluster, relabel_config, relabel)?,
+    };
+    Ok(response::empty(StatusCode::OK))
+}
+
+pub(super) async fn remove(cluster: &Cluster, kind: ContentKind, name_or_id: &str) -> ApiResult<Response> {
+    match kind {
+        ContentKind::Secret => rpc!(cluster, remove_secret, remove_request(name_or_id))?,
+        ContentKind::Config => rpc!(cluster, remove_config, remove_request(name_or_id))?,
+    };
+    Ok(response::empty(StatusCode::NO_CONTENT))
+}

@@ -1,0 +1,66 @@
+//! `/distribution`, which resolves an image tag to a digest, and the registry credentials of a request.
+
+use data_encoding::BASE64URL_NOPAD;
+use serde_json::json;
+use shoal_proto::wire;
+
+use crate::cluster::{Cluster, rpc};
+use crate::forward::REGISTRY_AUTH;
+use crate::json::{self, json_objects};
+use crate::request::ApiRequest;
+use crate::response::{self, ApiError, ApiResult, Response};
+
+json_objects! {
+    struct RegistryAuth {
+        "username" username: String,
+        "password" password: String,
+        "identitytoken" identity_token: String,
+        "registrytoken" registry_token: String,
+    }
+}
+
+pub(super) async fn inspect(cluster: &Cluster, request: &ApiRequest, image: &str) -> ApiResult<Response> {
+    let lookup = wire::ResolveImageRequest {
+        image: image.to_owned(),
+        credential: credential(request, image).unwrap_or_default(),
+    };
+    let resolved = rpc!(cluster, resolve_image, lookup)?;
+    if resolved.digest.is_empty() {
+        return Err(ApiError::not_found(resolved.warning));
+    }
+    let platforms = resolved.platforms.iter();
+    let platforms = platforms.map(|platform| json!({"architecture": platform.arch, "os": platform.os}));
+    Ok(response::json(&json!({
+        "Descriptor": {"digest": resolved.digest},
+        "Platforms": platforms.collect::<Vec<_>>(),
+    })))
+}
+
+/// Returns the credentials for the registry of `image`, or a warning if the request has some that are unusable.
+pub(super) fn credential(
+    request: &ApiRequest,
+    image: &str,
+) -> Result<Option<wire::RegistryCredential>, String> {
+    let Some(header) = request
+        .headers
+        .get(REGISTRY_AUTH)
+        .filter(|header| !header.is_empty())
+    else {
+        return Ok(None);
+    };
+    let encoded = header.to_str().unwrap_or_default().trim_end_matches('=');
+    let decoded = BASE64URL_NOPAD.decode(encoded.as_bytes()).unwrap_or_default();
+    let (auth, _) = json::parse::<RegistryAuth>(&decoded).map_err(|_| {
+        "X-Registry-Auth is not JSON in base64url, so the credentials were not stored".to_owned()
+    })?;
+    if !auth.identity_token.is_empty() || !auth.registry_token.is_empty() {
+        return Err(
+            "Shoal does not support identity tokens: log in with a user name and a password".to_owned(),
+        );
+    }
+    Ok((!auth.username.is_empty()).then(|| wire::RegistryCredential {
+        host: shoal_proto::object::registry::registry_of(image).to_owned(),
+        username: auth.username,
+        password: auth.password,
+    }))
+}

@@ -1,0 +1,163 @@
+//! `/services`.
+
+mod stored;
+
+use std::mem::discriminant;
+
+use http::StatusCode;
+use serde_json::json;
+use shoal_proto::object::service::ServiceSpec;
+use shoal_proto::wire;
+
+pub(super) use self::stored::{StoredService, rollout_state_name};
+use super::network::Networks;
+use super::{image, stack_of};
+use crate::cluster::{Cluster, list_request, remove_request, request_id, rpc};
+use crate::filters::Filters;
+use crate::request::ApiRequest;
+use crate::response::{self, ApiError, ApiResult, Response};
+use crate::spec::{self, RequestedSpec};
+
+pub(super) async fn list(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
+    let filters = Filters::parse(&request.query, &["id", "name", "label", "mode", "runtime"])?;
+    let query = filters.to_grpc(&[
+        ("id", "id"),
+        ("name", "name"),
+        ("label", "label"),
+        ("mode", "mode"),
+    ]);
+    let mut details = rpc!(cluster, list_service_details, list_request(query))?.services;
+    if !filters.allows("runtime", "container") {
+        details.clear();
+    }
+    let networks = Networks::fetch(cluster).await?;
+    let with_status = request.query.flag("status");
+    let mut services = Vec::with_capacity(details.len());
+    for detail in details {
+        let mut service = StoredService::from_detail(detail)?.to_json(&networks);
+        if !with_status {
+            service.fields.service_status = None;
+        }
+        services.push(service);
+    }
+    Ok(response::json(&services))
+}
+
+pub(super) async fn inspect(cluster: &Cluster, name_or_id: &str) -> ApiResult<Response> {
+    let stored = StoredService::fetch(cluster, name_or_id).await?;
+    let mut service = stored.to_json(&Networks::fetch(cluster).await?);
+    service.fields.service_status = None;
+    Ok(response::json(&service))
+}
+
+pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
+    let mut requested = spec::from_json(&request.body, None)?;
+    if requested.spec.name.is_empty() {
+        requested.spec.name = format!("service-{:08x}", rand::random::<u32>());
+    }
+    let creation = wire::CreateServiceRequest {
+        request_id: request_id(),
+        credential: credential(request, &mut requested),
+        spec: Some((&requested.spec).into()),
+        dry_run: false,
+        stack: stack_of(&requested.spec.settings.labels),
+    };
+    let created = rpc!(cluster, create_service, creation)?;
+    let body = json!({"ID": created.id, "Warnings": to_warnings(requested.warnings, created.warnings)});
+    Ok(response::json_with_status(StatusCode::CREATED, &body))
+}
+
+pub(super) async fn update(cluster: &Cluster, request: &ApiRequest, name_or_id: &str) -> ApiResult<Response> {
+    let stored = StoredService::fetch(cluster, name_or_id).await?;
+    let service = &stored.service;
+    request.check_object_version(&format!("service {}", service.name), service.meta.version)?;
+    let warnings = match request.query.get("rollback") {
+        None | Some("none") => {
+            let mut requested = spec::from_json(&request.body, Some(&stored.spec()))?;
+            let credential = credential(request, &mut requested);
+            let written = replace_spec(cluster, &stored, &requested.spec, credential).await?;
+            to_warnings(requested.warnings, written.warnings)
+        }
+        Some("previous") => to_warnings(Vec::new(), roll_back(cluster, &stored).await?.warnings),
+        Some(other) => {
+            return Err(ApiError::bad_request(format!(
+                "invalid rollback option {other:?}: expected previous"
+            )));
+        }
+    };
+    Ok(response::json(&json!({"Warnings": warnings})))
+}
+
+pub(super) async fn remove(cluster: &Cluster, name_or_id: &str) -> ApiResult<Response> {
+    rpc!(cluster, remove_service, remove_request(name_or_id))?;
+    Ok(response::empty(StatusCode::OK))
+}
+
+async fn replace_spec(
+    cluster: &Cluster,
+    stored: &StoredService,
+    spec: &ServiceSpec,
+    credential: Option<wire::RegistryCredential>,
+) -> ApiResult<wire::ServiceWritten> {
+    let service = &stored.service;
+    let update = wire::UpdateServiceRequest {
+        request_id: request_id(),
+        r#ref: service.id.to_string(),
+        version: service.meta.version,
+        spec: Some(spec.into()),
+        credential,
+        dry_run: false,
+    };
+    let changes_identity = spec.name != service.name
+        || discriminant(&spec.settings.mode) != discriminant(&service.settings.mode);
+    rpc!(cluster, update_service, update).map_err(|error| match error.status {
+        // Swarm's status code for a new name or mode.
+        StatusCode::BAD_REQUEST if changes_identity => {
+            ApiError::new(StatusCode::NOT_IMPLEMENTED, error.message)
+        }
+        _ => error,
+    })
+}
+
+/// Restores `PreviousSpec`.
+async fn roll_back(cluster: &Cluster, stored: &StoredService) -> ApiResult<wire::ServiceWritten> {
+    let service = &stored.service;
+    let undo = stored.undo_last_change();
+    match (undo.revision, undo.settings) {
+        (Some(revision), settings) => {
+            let rollback = wire::RollbackServiceRequest {
+                request_id: request_id(),
+                r#ref: service.id.to_string(),
+                version: service.meta.version,
+                to_revision: revision.number,
+                settings: settings.is_some(),
+            };
+            rpc!(cluster, rollback_service, rollback)
+        }
+        (None, Some(settings)) => {
+            let spec = ServiceSpec {
+                settings: settings.clone(),
+                ..stored.spec()
+            };
+            replace_spec(cluster, stored, &spec, None).await
+        }
+        (None, None) => Err(ApiError::bad_request(format!(
+            "service {} does not have a previous spec",
+            service.name
+        ))),
+    }
+}
+
+/// As in Swarm, unusable credentials cause a warning and do not fail the request.
+fn credential(request: &ApiRequest, requested: &mut RequestedSpec) -> Option<wire::RegistryCredential> {
+    let credential = image::credential(request, &requested.spec.template.container.image);
+    credential
+        .map_err(|warning| requested.warnings.push(warning))
+        .unwrap_or_default()
+}
+
+/// Swarm sends `null` if there are no warnings.
+fn to_warnings(mut of_translation: Vec<String>, of_manager: Vec<String>) -> Option<Vec<String>> {
+    of_translation.extend(of_manager);
+    (!of_translation.is_empty()).then_some(of_translation)
+}

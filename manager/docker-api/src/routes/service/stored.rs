@@ -1,0 +1,200 @@
+//! A stored service, and its JSON with `PreviousSpec` and `UpdateStatus`.
+//!
+//! Swarm keeps one previous spec, and every update replaces it. Shoal keeps the template and the settings apart, and
+//! changes each only when it differs. The times of those changes show which of the two the last update touched.
+
+use serde::Serialize;
+use serde_json::{Value, json};
+use shoal_proto::object::service::{Revision, Service, ServiceSettings, ServiceSpec};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
+use shoal_proto::time::Timestamp;
+use shoal_proto::wire;
+
+use crate::cluster::{Cluster, from_wire, get_request, rpc};
+use crate::json::json_objects;
+use crate::response::{ApiError, ApiResult};
+use crate::routes::SwarmObject;
+use crate::routes::network::Networks;
+use crate::spec::{model, write};
+use crate::time::rfc3339;
+
+/// A service with its current and its previous revision.
+pub(crate) struct StoredService {
+    pub(crate) service: Service,
+    pub(crate) revision: Revision,
+    previous_revision: Option<Revision>,
+    task_counts: ServiceStatus,
+}
+
+/// The values that the last update replaced. `None` stands for a part that it did not change.
+pub(super) struct Undo<'a> {
+    pub(super) revision: Option<&'a Revision>,
+    pub(super) settings: Option<&'a ServiceSettings>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ServiceJson {
+    spec: model::ServiceSpec,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous_spec: Option<model::ServiceSpec>,
+    endpoint: Endpoint,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    update_status: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) service_status: Option<ServiceStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    job_status: Option<Value>,
+}
+
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ServiceStatus {
+    running_tasks: u64,
+    desired_tasks: u64,
+    completed_tasks: u64,
+}
+
+json_objects! {
+    struct Endpoint {
+        "Spec" spec: model::EndpointSpec,
+        "Ports" ports: Vec<model::Port>,
+        "VirtualIPs" virtual_ips: Vec<VirtualIp>,
+    }
+
+    struct VirtualIp {
+        "NetworkID" network: String,
+        "Addr" address: String,
+    }
+}
+
+impl StoredService {
+    pub(crate) async fn fetch(cluster: &Cluster, name_or_id: &str) -> ApiResult<Self> {
+        let stored = Self::from_detail(rpc!(cluster, get_service, get_request(name_or_id))?)?;
+        // Shoal keeps a removed service until its tasks have stopped.
+        match stored.service.removed_at {
+            Some(_) => Err(ApiError::not_found(format!("service {name_or_id:?} not found"))),
+            None => Ok(stored),
+        }
+    }
+
+    pub(super) fn from_detail(detail: wire::ServiceDetail) -> ApiResult<Self> {
+        let row = detail.row.unwrap_or_default();
+        Ok(Self {
+            service: from_wire(row.service)?,
+            revision: from_wire(detail.revision)?,
+            previous_revision: detail.previous_revision.map(Revision::try_from).transpose()?,
+            task_counts: ServiceStatus {
+                running_tasks: row.running_tasks,
+                desired_tasks: row.desired_tasks,
+                completed_tasks: row.completed_tasks,
+            },
+        })
+    }
+
+    pub(super) fn spec(&self) -> ServiceSpec {
+        ServiceSpec {
+            name: self.service.name.clone(),
+            settings: self.service.settings.clone(),
+            template: self.revision.template.as_ref().clone(),
+        }
+    }
+
+    pub(super) fn undo_last_change(&self) -> Undo<'_> {
+        let template_changed_at = Some(self.revision.meta.created_at);
+        let settings_changed_at = self.settings_changed_at();
+        let (revision, settings) = (
+            self.previous_revision.as_ref(),
+            self.service.previous_settings.as_deref(),
+        );
+        Undo {
+            revision: revision.filter(|_| template_changed_at >= settings_changed_at),
+            settings: settings.filter(|_| settings_changed_at >= template_changed_at),
+        }
+    }
+
+    fn settings_changed_at(&self) -> Option<Timestamp> {
+        self.service.settings_changed_at.values().max().copied()
+    }
+
+    pub(super) fn to_json(&self, networks: &Networks) -> SwarmObject<ServiceJson> {
+        let service = &self.service;
+        let spec = write::service_spec(&service.name, &service.settings, &self.revision.template);
+        let virtual_ips = service.addresses.iter().filter_map(|&(network, address)| {
+            Some(VirtualIp {
+                network: network.to_string(),
+                address: networks.cidr(network, address)?,
+            })
+        });
+        let job_status = service.job.as_ref().map(|_| {
+            json!({
+                "JobIteration": {"Index": self.revision.number},
+                "LastExecution": rfc3339(self.revision.meta.created_at),
+            })
+        });
+        let fields = ServiceJson {
+            endpoint: Endpoint {
+                spec: spec.endpoint.clone(),
+                ports: spec.endpoint.ports.clone(),
+                virtual_ips: virtual_ips.collect(),
+            },
+            spec,
+            previous_spec: self.previous_spec(),
+            update_status: self.update_status(),
+            service_status: Some(self.task_counts),
+            job_status,
+        };
+        SwarmObject::new(service.id, &service.meta, fields)
+    }
+
+    fn previous_spec(&self) -> Option<model::ServiceSpec> {
+        let Undo { revision, settings } = self.undo_last_change();
+        (revision.is_some() || settings.is_some()).then(|| {
+            let template = &revision.unwrap_or(&self.revision).template;
+            write::service_spec(
+                &self.service.name,
+                settings.unwrap_or(&self.service.settings),
+                template,
+            )
+        })
+    }
+
+    fn update_status(&self) -> Option<Value> {
+        let rollout = self.service.rollout.as_ref()?;
+        // Swarm clears the status at each update. If a finished one stayed, `docker service scale` would not wait.
+        let is_outdated =
+            rollout.state == RolloutState::Completed && self.settings_changed_at() > rollout.ended_at;
+        if is_outdated || self.service.job.is_some() {
+            return None;
+        }
+        let message = match (&rollout.reason, rollout.direction, rollout.state) {
+            (_, RolloutDirection::Update, RolloutState::Completed) => "update completed".to_owned(),
+            (_, RolloutDirection::Rollback, RolloutState::Completed) => "rollback completed".to_owned(),
+            (Some(reason), ..) => reason.to_string(),
+            (None, ..) => "update in progress".to_owned(),
+        };
+        let mut status = json!({
+            "State": rollout_state_name(rollout),
+            "StartedAt": rfc3339(rollout.started_at),
+            "Message": message,
+        });
+        if let Some(ended_at) = rollout
+            .ended_at
+            .filter(|_| rollout.state == RolloutState::Completed)
+        {
+            status["CompletedAt"] = rfc3339(ended_at).into();
+        }
+        Some(status)
+    }
+}
+
+pub(crate) const fn rollout_state_name(rollout: &Rollout) -> &'static str {
+    match (rollout.direction, rollout.state) {
+        (RolloutDirection::Update, RolloutState::Running) => "updating",
+        (RolloutDirection::Update, RolloutState::Paused) => "paused",
+        (RolloutDirection::Update, RolloutState::Completed) => "completed",
+        (RolloutDirection::Rollback, RolloutState::Running) => "rollback_started",
+        (RolloutDirection::Rollback, RolloutState::Paused) => "rollback_paused",
+        (RolloutDirection::Rollback, RolloutState::Completed) => "rollback_completed",
+    }
+}

@@ -1,0 +1,41 @@
+//! Sends random requests to the route table, over a cluster in which no object exists.
+
+use futures::FutureExt as _;
+use http_body_util::{BodyExt as _, Full};
+use proptest::prelude::{Strategy, any, proptest};
+use proptest::sample::select;
+use serde_json::Value;
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::{Cluster, handle};
+
+fn target() -> impl Strategy<Value = String> {
+    let version = select(&["", "/v1.24", "/v1.56", "/v1.2", "/v99999999999.1", "/v."][..]);
+    let kind = select(
+        &[
+            "services", "tasks", "nodes", "secrets", "configs", "networks", "swarm", "events",
+        ][..],
+    );
+    let rest = "(/(create|update|logs|web|%00|%ff|\\.\\.)){0,2}";
+    let query = "((filters|since|version|tail|stdout)=(1|-1|x|%7B|%7B%22id%22:1%7D)&){0,3}";
+    (version, kind, rest, query)
+        .prop_map(|(version, kind, rest, query)| format!("/docker{version}/{kind}{rest}?{query}"))
+}
+
+proptest! {
+    #[test]
+    fn every_request_gets_a_message_and_no_server_error(
+        method in select(&["GET", "POST", "DELETE", "PUT"][..]),
+        target in target(),
+        body in proptest::prop_oneof![any::<Vec<u8>>(), "\\{(\"(Name|Data|Mode)\":(1|\"a\"|null|\\{\\}))?\\}".prop_map(Vec::from)],
+    ) {
+        let cluster = Cluster::new(None, |_| async { Ok(Status::not_found("not found").into_http()) }.boxed());
+        let body = Body::new(Full::new(bytes::Bytes::from(body)));
+        let request = http::Request::builder().method(method).uri(&target).body(body).unwrap();
+        let response = handle(cluster, request).now_or_never().unwrap();
+        assert!(response.status().is_client_error(), "{}", response.status());
+        let body = response.into_body().collect().now_or_never().unwrap().unwrap().to_bytes();
+        assert!(serde_json::from_slice::<Value>(&body).unwrap()["message"].is_string());
+    }
+}

@@ -1,0 +1,82 @@
+//! Applies a Docker client's changes to a stored spec, in a three-way merge.
+//!
+//! | spec | meaning |
+//! | --- | --- |
+//! | `stored` | the service as it is, with Shoal's own settings |
+//! | `shown` | `stored` after a round trip through Docker's form: the part that the client could see |
+//! | `requested` | what the client sent |
+//!
+//! Wherever `requested` equals `shown`, the stored value stays. A spec that is written back unchanged is therefore
+//! identical, and replaces no task. The merge works on the serialized values, so it needs no list of fields.
+
+use serde_json::{Map, Value};
+use shoal_proto::object::service::ServiceSpec;
+
+use crate::response::{ApiError, ApiResult};
+
+pub(super) fn apply_changes(
+    stored: &ServiceSpec,
+    shown: &ServiceSpec,
+    requested: &ServiceSpec,
+) -> ApiResult<ServiceSpec> {
+    let [stored, shown, requested] = [stored, shown, requested]
+        .map(|spec| serde_json::to_value(spec).expect("a spec has only string keys"));
+    serde_json::from_value(merge(&stored, &shown, requested)).map_err(|error| {
+        ApiError::bad_request(format!(
+            "cannot combine the change with the service's Shoal settings ({error}): use `shoal service update`"
+        ))
+    })
+}
+
+fn merge(stored: &Value, shown: &Value, requested: Value) -> Value {
+    match (stored, shown, requested) {
+        (_, _, requested) if requested == *shown => stored.clone(),
+        (Value::Object(stored), Value::Object(shown), Value::Object(requested)) => {
+            Value::Object(merge_objects(stored, shown, requested))
+        }
+        (Value::Array(stored), Value::Array(shown), Value::Array(requested)) => {
+            Value::Array(merge_lists(stored, shown, requested))
+        }
+        (_, _, requested) => requested,
+    }
+}
+
+fn merge_objects(
+    stored: &Map<String, Value>,
+    shown: &Map<String, Value>,
+    requested: Map<String, Value>,
+) -> Map<String, Value> {
+    let mut merged = stored.clone();
+    merged.retain(|key, _| !shown.contains_key(key));
+    for (key, requested) in requested {
+        let value = match (stored.get(&key), shown.get(&key)) {
+            (Some(stored), Some(shown)) => merge(stored, shown, requested),
+            _ => requested,
+        };
+        merged.insert(key, value);
+    }
+    merged
+}
+
+/// Entries are kept or replaced whole, because they have no key by which to pair a changed one with its original.
+fn merge_lists(stored: &[Value], shown: &[Value], mut requested: Vec<Value>) -> Vec<Value> {
+    let shows_every_entry = stored.len() == shown.len() && stored.iter().all(Value::is_object);
+    if !shows_every_entry {
+        let hidden = stored
+            .iter()
+            .filter(|entry| !shown.contains(entry) && !requested.contains(entry));
+        let hidden: Vec<Value> = hidden.cloned().collect();
+        requested.extend(hidden);
+        return requested;
+    }
+    // The docker CLI sorts mounts and ports in every update.
+    let is_reordered = requested.len() == shown.len() && shown.iter().all(|entry| requested.contains(entry));
+    if is_reordered {
+        return stored.to_vec();
+    }
+    let restore = |entry: Value| match shown.iter().position(|other| *other == entry) {
+        Some(index) => stored[index].clone(),
+        None => entry,
+    };
+    requested.into_iter().map(restore).collect()
+}

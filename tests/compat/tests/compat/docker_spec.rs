@@ -1,0 +1,123 @@
+//! Property tests of the Docker API's service spec, with random specs and randomly damaged JSON.
+
+use serde_json::{Value, json};
+use shoal_compat::sampler::Sampler;
+use shoal_docker_api::spec::{from_json, to_json};
+use shoal_proto::object::service::ServiceSpec;
+
+fn random_specs(count: usize) -> impl Iterator<Item = ServiceSpec> {
+    let mut sampler = Sampler::random(2);
+    (0..count).map(move |_| sampler.sample())
+}
+
+fn docker_json(spec: &ServiceSpec) -> Value {
+    serde_json::from_slice(&to_json(spec)).expect("the spec is JSON")
+}
+
+fn update(stored: &ServiceSpec, json: &Value) -> ServiceSpec {
+    let requested = from_json(json.to_string().as_bytes(), Some(stored)).expect("the spec is valid");
+    assert_eq!(requested.warnings, [""; 0]);
+    requested.spec
+}
+
+#[test]
+fn a_spec_that_is_written_back_is_unchanged() {
+    for stored in random_specs(200) {
+        assert_eq!(update(&stored, &docker_json(&stored)), stored);
+    }
+}
+
+#[test]
+fn an_update_changes_only_what_the_client_changed() {
+    for stored in random_specs(200) {
+        let mut json = docker_json(&stored);
+        json["Labels"]["added"] = json!("yes");
+        let container = &mut json["TaskTemplate"]["ContainerSpec"];
+        container["Args"] = json!(["serve"]);
+        // The docker CLI reorders mounts.
+        if let Some(mounts) = container["Mounts"].as_array_mut() {
+            mounts.reverse();
+        }
+        let mut expected = stored.clone();
+        expected
+            .settings
+            .labels
+            .insert("added".to_owned(), "yes".to_owned());
+        expected.template.container.command = Some(vec!["serve".to_owned()]);
+        assert_eq!(update(&stored, &json), expected);
+    }
+}
+
+#[test]
+fn a_created_service_shows_the_spec_that_was_sent() {
+    for spec in random_specs(200) {
+        let created = from_json(&to_json(&spec), None).expect("the spec is valid").spec;
+        let mut expected = docker_json(&spec);
+        let container = &mut expected["TaskTemplate"]["ContainerSpec"];
+        // The manager fills in these ids.
+        for (list, id) in [("Secrets", "SecretID"), ("Configs", "ConfigID")] {
+            let entries = container
+                .get_mut(list)
+                .and_then(Value::as_array_mut)
+                .into_iter()
+                .flatten();
+            entries
+                .filter_map(Value::as_object_mut)
+                .for_each(|entry| drop(entry.remove(id)));
+        }
+        assert_eq!(docker_json(&created), expected);
+    }
+}
+
+/// Returns the JSON pointer of every value in `value`.
+fn pointers(value: &Value, prefix: &str) -> Vec<String> {
+    let children: Vec<(String, &Value)> = match value {
+        Value::Object(entries) => entries.iter().map(|(key, child)| (key.clone(), child)).collect(),
+        Value::Array(items) => items
+            .iter()
+            .enumerate()
+            .map(|(index, child)| (index.to_string(), child))
+            .collect(),
+        _ => Vec::new(),
+    };
+    let nested = children
+        .iter()
+        .flat_map(|(key, child)| pointers(child, &format!("{prefix}/{key}")));
+    nested.chain([prefix.to_owned()]).collect()
+}
+
+#[test]
+fn any_value_in_any_place_is_accepted_or_a_bad_request() {
+    let replacements = [
+        json!(null),
+        json!(-1),
+        json!(1e300),
+        json!(u64::MAX),
+        json!("\u{0}"),
+        json!([{}]),
+        json!({"X": 1}),
+    ];
+    for (number, stored) in random_specs(14).enumerate() {
+        let original = docker_json(&stored);
+        for pointer in pointers(&original, "") {
+            let mut json = original.clone();
+            *json
+                .pointer_mut(&pointer)
+                .expect("the pointer is from this value") = replacements[number % replacements.len()].clone();
+            if let Err(error) = from_json(json.to_string().as_bytes(), Some(&stored)) {
+                assert_eq!(error.status.as_u16(), 400, "{pointer}: {error:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn an_unsupported_field_causes_a_warning() {
+    let body = json!({"TaskTemplate": {"ContainerSpec": {"Privileges": {"CredentialSpec": {"File": "x"}}}}});
+    let requested = from_json(body.to_string().as_bytes(), None).expect("the spec is valid");
+    let field = "TaskTemplate.ContainerSpec.Privileges.CredentialSpec";
+    assert_eq!(
+        requested.warnings,
+        [format!("Shoal does not support {field}, so it has no effect")]
+    );
+}
