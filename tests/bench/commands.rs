@@ -4,7 +4,7 @@
 use anyhow::Result;
 use shoal_tests::bed::Host;
 
-use crate::containers::{Selector, wait_for_count};
+use crate::containers::{Selector, TIMEOUT, wait_for_count};
 use crate::table::Measurement;
 use crate::workloads::{BenchTarget, measurement};
 
@@ -38,11 +38,48 @@ pub(crate) fn list(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
         host.sh(&target.orchestrator.deploy(FILE, stack))?;
     }
     let list = mean_ms(host, target.orchestrator.list())?;
+    let get_services = docker_get_ms(target, "/services")?;
     for stack in STACKS {
         host.sh(&target.orchestrator.remove_stack(stack))?;
     }
     let all = STACKS.len() * SERVICES;
-    Ok(vec![measurement(format!("list of {all} services (ms)"), list)])
+    Ok(vec![
+        measurement(format!("list of {all} services (ms)"), list),
+        measurement(format!("GET /services of {all} (ms)"), get_services),
+    ])
+}
+
+/// Times `GET /tasks` for 1,000 services with one task each. A constraint keeps the tasks pending, so that no
+/// container competes for the CPU.
+pub(crate) fn list_tasks(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
+    const SERVICES: usize = 1_000;
+    let host = target.leader()?;
+    let curl = format!("curl -sf --unix-socket {}", target.orchestrator.docker_socket());
+    let spec = r#"{"Name": "s'$n'", "TaskTemplate": {"ContainerSpec": {"Image": "shoal/idle:1"},
+        "Placement": {"Constraints": ["node.labels.absent==1"]}}}"#;
+    let for_each_service = |request: &str| {
+        let script = format!("for n in $(seq {SERVICES}); do {curl} {request} || exit; done >/dev/null");
+        host.exec_with_timeout(TIMEOUT, &script)?.ok()
+    };
+    for_each_service(&format!(
+        "-H 'Content-Type: application/json' -d '{spec}' http://api/services/create"
+    ))?;
+    let count = format!("test $({curl} http://api/tasks | grep -o ServiceID | wc -l) = {SERVICES}");
+    host.wait_sh("a task of every service", TIMEOUT, &count)?;
+    let get_tasks = docker_get_ms(target, "/tasks")?;
+    for_each_service("-X DELETE http://api/services/s$n")?;
+    Ok(vec![measurement(
+        format!("GET /tasks of {SERVICES} (ms)"),
+        get_tasks,
+    )])
+}
+
+fn docker_get_ms(target: &BenchTarget<'_>, path: &str) -> Result<f64> {
+    let socket = target.orchestrator.docker_socket();
+    mean_ms(
+        target.leader()?,
+        &format!("curl -sf --unix-socket {socket} http://api{path}"),
+    )
 }
 
 /// Times the redeploy of an unchanged stack with 20 running services.

@@ -86,6 +86,8 @@ pub(crate) trait Orchestrator {
     fn check(&self, file: &str) -> String;
     /// Command that lists all services.
     fn list(&self) -> &'static str;
+    /// Path of the socket that serves the Swarm API on a manager.
+    fn docker_socket(&self) -> &'static str;
     /// Command that commits a single write, by updating a service label.
     fn write(&self, service: &str) -> String;
     /// Returns whether the manager on `host` reports itself as the leader.

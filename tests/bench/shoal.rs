@@ -82,6 +82,10 @@ impl Orchestrator for Shoal {
         format!("shoal stack check -c {file}")
     }
 
+    fn docker_socket(&self) -> &'static str {
+        "/run/shoal/docker.sock"
+    }
+
     fn list(&self) -> &'static str {
         "shoal service ls"
     }

@@ -66,6 +66,10 @@ impl Orchestrator for Swarm {
         format!("docker stack config -c {file}")
     }
 
+    fn docker_socket(&self) -> &'static str {
+        "/var/run/docker.sock"
+    }
+
     fn list(&self) -> &'static str {
         "docker service ls"
     }

@@ -94,6 +94,7 @@ pub(crate) fn all() -> Vec<Workload> {
         workload("stack", stack),
         workload("command-alone", commands::help_and_check),
         workload("command-list", commands::list),
+        workload("command-tasks", commands::list_tasks),
         workload("command-again", commands::redeploy),
     ];
     all.extend(disruptive());

@@ -13,6 +13,7 @@ mod compat;
 mod context;
 mod deploys;
 mod dns;
+mod docker_api;
 mod doctor;
 mod dual_stack;
 mod encrypted;

@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -334,14 +335,19 @@ impl Host {
             .args(["LANG=C.UTF-8", "/bin/sh", "-c", command]))
     }
 
+    /// Returns the path by which the test machine reaches a file inside the running host.
+    pub fn outside_path(&self, path: &str) -> Result<PathBuf> {
+        Ok(self.layout.host_path(self.require_pid()?, path))
+    }
+
     /// Writes a file inside the running host.
     pub fn put(&self, path: &str, content: impl AsRef<[u8]>) -> Result<()> {
-        write(&self.layout.host_path(self.require_pid()?, path), content)
+        write(&self.outside_path(path)?, content)
     }
 
     /// Reads a file inside the running host.
     pub fn get(&self, path: &str) -> Result<String> {
-        read(&self.layout.host_path(self.require_pid()?, path))
+        read(&self.outside_path(path)?)
     }
 
     /// Copies a file in `/root` to the same path on another host.

@@ -1,0 +1,279 @@
+//! The sockets of hosts, tasks and workstations: what each reaches, with which rights, and through which outages.
+
+use shoal_tests::bed::{Host, Result};
+use shoal_tests::cluster::Cluster;
+
+use super::{HOST_SOCKET, TIMEOUT, WORKER, import_image, through_shoal};
+
+const MOUNT_SOCKET: &str = "--mount type=bind,src=/var/run/docker.sock,dst=/var/run/docker.sock";
+
+/// A task that has the docker CLI of its host.
+struct ClientTask<'a> {
+    host: &'a Host,
+    container: String,
+}
+
+impl<'a> ClientTask<'a> {
+    /// Creates a service with one such task on the host `number`.
+    fn start(cluster: &'a Cluster, name: &str, number: usize, flags: &str) -> Result<Self> {
+        let host = cluster.bed.host(number);
+        import_image(host, "docker-cli", "/usr/bin/docker".as_ref())?;
+        cluster.ok(&format!(
+            "service create --name {name} --no-resolve-image --constraint node.hostname==h{number} {flags} \
+             --stop-grace-period 0s --update-monitor 0s --entrypoint busybox docker-cli sleep 9999"
+        ))?;
+        let container = cluster.wait_running(name, 1, TIMEOUT)?.remove(0).container;
+        Ok(Self { host, container })
+    }
+
+    /// Returns the shell command that runs the task's docker CLI.
+    fn docker(&self, arguments: &str) -> String {
+        format!("docker exec -i {} /docker {arguments}", self.container)
+    }
+
+    fn succeeds(&self, arguments: &str) -> Result<String> {
+        self.host.sh(&self.docker(arguments))
+    }
+
+    fn assert_refused(&self, arguments: &str, reason: &str) -> Result<()> {
+        assert_contains(&self.host.expect_failure(&self.docker(arguments))?, reason);
+        Ok(())
+    }
+}
+
+#[track_caller]
+fn assert_contains(output: &str, expected: &str) {
+    assert!(output.contains(expected), "{expected:?} is not in:\n{output}");
+}
+
+/// Sends a request to the host's socket with curl, and returns the body followed by the status code.
+fn curl(host: &Host, arguments: &str, path: &str) -> Result<String> {
+    host.sh(&format!(
+        "curl -sg -w '%{{http_code}}' --unix-socket {HOST_SOCKET} {arguments} 'http://shoal{path}'"
+    ))
+}
+
+pub(super) fn the_host_socket_combines_engine_and_cluster(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    let docker = |script: &str| host.sh(&through_shoal(script));
+    assert_eq!(
+        host.sh(&format!("stat -c '%U %a' {HOST_SOCKET}"))?.trim(),
+        "root 600"
+    );
+    assert_eq!(
+        docker("docker info -f '{{.Name}} {{.Swarm.Nodes}} {{.Swarm.Managers}}'")?.trim(),
+        "h1 4 3"
+    );
+
+    // Streams and upgraded connections reach the Engine. The events come from both sides.
+    let events = docker(
+        "timeout 120 docker events -f event=create --format '{{.Type}} {{.Scope}}' >/root/events & sleep 1
+         echo piped | docker run --rm -i --entrypoint cat shoal/idle:1
+         printf 'FROM shoal/idle:1\\nRUN touch /built' | docker buildx build -q -t built - >/dev/null
+         docker network create -d overlay spanning >/dev/null && docker network create single >/dev/null
+         until grep -q 'network local' /root/events && grep -q swarm /root/events; do sleep 0.1; done; kill $!; cat /root/events",
+    )?;
+    for line in ["piped", "container local", "network swarm", "network local"] {
+        assert_contains(&events, line);
+    }
+    let networks = docker("docker network ls --format '{{.Name}} {{.Scope}}'")?;
+    for line in ["single local", "spanning swarm", "ingress swarm"] {
+        assert_contains(&networks, line);
+    }
+    docker("docker network rm single spanning && docker image inspect built")?;
+    assert_contains(
+        &host.expect_failure(&through_shoal("docker swarm init"))?,
+        "`shoal-manager init`",
+    );
+
+    // Bad requests get Docker's status codes.
+    host.sh("head -c 3000000 /dev/zero >/root/large")?;
+    for (arguments, path, expected) in [
+        ("-d '{'", "/services/create", "400"),
+        ("--data-binary @/root/large", "/services/create", "413"),
+        ("", r#"/tasks?filters={"zork":["1"]}"#, "400"),
+        ("", "/v1.23/services", "400"),
+        ("", "/services/nope", "404"),
+        (
+            "-d '{}'",
+            "/nodes/h1/update?version=0",
+            "update out of sequence\"}\n500",
+        ),
+    ] {
+        let response = curl(host, arguments, path)?;
+        assert!(response.ends_with(expected), "{path}: {response}");
+    }
+    let worker = cluster.bed.host(WORKER);
+    assert_contains(
+        &worker.expect_failure(&through_shoal("docker service ls"))?,
+        "not a swarm manager",
+    );
+    Ok(())
+}
+
+pub(super) fn a_task_on_a_manager_gets_the_api(cluster: &Cluster) -> Result<()> {
+    let task = ClientTask::start(cluster, "admin", 2, MOUNT_SOCKET)?;
+    task.succeeds("service create -d --name made --replicas 0 --no-resolve-image shoal/idle:1")?;
+    assert_contains(&cluster.ok("audit --object made")?, "task admin.1 (");
+
+    // The Engine's own routes still work.
+    task.host.sh(&format!(
+        "printf 'FROM shoal/idle:1\\nRUN touch /built' | {}",
+        task.docker("build -q -t built -")
+    ))?;
+    let nested = task.docker(&format!("exec -i {} busybox cat", task.container));
+    assert_eq!(task.host.sh(&format!("echo piped | {nested}"))?.trim(), "piped");
+
+    let opted_out = ClientTask::start(cluster, "plain", 2, &format!("{MOUNT_SOCKET} --docker-api off"))?;
+    opted_out.assert_refused("service ls", "docker swarm init")?;
+    let on_worker = ClientTask::start(cluster, "on-worker", WORKER, MOUNT_SOCKET)?;
+    on_worker.assert_refused("service ls", "docker swarm init")?;
+    cluster.ok("service rm admin made plain on-worker").map(drop)
+}
+
+pub(super) fn a_read_only_socket_works_on_a_worker(cluster: &Cluster) -> Result<()> {
+    let flags = format!("--docker-api read-only --user 1000 --read-only -e PASSWORD=hunter2 {MOUNT_SOCKET}");
+    let task = ClientTask::start(cluster, "viewer", WORKER, &flags)?;
+    let inspected = task.succeeds("service inspect viewer")?;
+    assert!(
+        inspected.contains("PASSWORD=<hidden") || inspected.contains("PASSWORD=\\u003chidden"),
+        "{inspected}"
+    );
+    task.assert_refused("service rm viewer", "the deployer role")?;
+    task.assert_refused("service logs viewer", "the deployer role")?;
+    task.assert_refused("ps", "only Shoal's Swarm API")?;
+    assert!(
+        !task
+            .host
+            .exec(&task.docker("swarm join-token -q manager"))?
+            .stdout
+            .contains("SHOAL")
+    );
+
+    // An update through the Docker API keeps the setting, and replaces no task.
+    cluster
+        .bed
+        .host(1)
+        .sh(&through_shoal("docker service update -d --label-add a=b viewer"))?;
+    assert_eq!(cluster.list("service history viewer")?.len(), 1);
+
+    // An agent that claims to be on a manager gets nothing with a worker's certificate.
+    task.host
+        .sh("cd /var/lib/shoal/identity && cp agent.crt manager.crt")?;
+    let response = curl(task.host, "", "/services");
+    task.host.sh("rm /var/lib/shoal/identity/manager.crt")?;
+    assert!(
+        response.as_ref().is_ok_and(|response| response.ends_with("403")),
+        "{response:?}"
+    );
+
+    cluster.ok("service rm viewer")?;
+    task.host
+        .wait_sh("no task socket", TIMEOUT, "test -z \"$(ls /run/shoal/docker)\"")
+        .map(drop)
+}
+
+pub(super) fn a_workstation_has_the_rights_of_its_context(cluster: &Cluster) -> Result<()> {
+    let token = cluster.ok("operator add ann --role deployer --stack 'shop*' --quiet")?;
+    let workstation = cluster.bed.host(WORKER);
+    let as_ann = "export SHOAL_CONFIG=/root/ann";
+    let manager = cluster.bed.host(1).address();
+    workstation.sh(&format!(
+        "{as_ann}; shoal context create prod --manager {manager} --token {token}"
+    ))?;
+    workstation.sh(
+        "systemd-run -u docker-api -E SHOAL_CONFIG=/root/ann -p StandardOutput=file:/root/ann.env \
+         shoal docker-api --socket /root/ann.sock",
+    )?;
+    workstation.wait_sh("the DOCKER_HOST line", TIMEOUT, "grep DOCKER_HOST /root/ann.env")?;
+    let docker = |arguments: &str| format!(". /root/ann.env; docker {arguments}");
+
+    workstation.put(
+        "/root/shop.yaml",
+        "version: '3.9'\nservices: {app: {image: 'shoal/idle:1', deploy: {replicas: 0}}}",
+    )?;
+    let deploy = |stack: &str| {
+        docker(&format!(
+            "stack deploy --resolve-image never -c /root/shop.yaml {stack}"
+        ))
+    };
+    workstation.sh(&deploy("shop"))?;
+    assert_contains(
+        &workstation.expect_failure(&deploy("billing"))?,
+        "denied to operator ann",
+    );
+    let viewer = format!("{as_ann}; shoal service update --docker-api read-only shop_app");
+    assert_contains(&workstation.expect_failure(&viewer)?, "option:docker_api");
+    workstation.sh(&docker("stack rm shop"))?;
+
+    let second =
+        workstation.expect_failure(&format!("{as_ann}; shoal docker-api --socket /root/ann.sock"))?;
+    assert_contains(&second, "--socket");
+    cluster.ok("operator revoke ann")?;
+    workstation.wait_sh(
+        "the revocation",
+        TIMEOUT,
+        &docker("service ls 2>&1 | grep revoked"),
+    )?;
+    workstation
+        .sh("systemctl stop docker-api && test ! -e /root/ann.sock")
+        .map(drop)
+}
+
+pub(super) fn sockets_survive_the_agent_and_the_leader(cluster: &Cluster) -> Result<()> {
+    let leader = cluster.leader()?;
+    let follower = leader % 3 + 1;
+    let admin = ClientTask::start(cluster, "admin", follower, MOUNT_SOCKET)?;
+    let viewer = ClientTask::start(cluster, "viewer", WORKER, "--docker-api read-only --read-only")?;
+    for task in [&admin, &viewer] {
+        for restart in [
+            "systemctl restart shoal-agent",
+            "systemctl stop shoal-agent; systemctl start shoal-agent",
+        ] {
+            task.host.sh(restart)?;
+            task.host
+                .wait_sh("the restored socket", TIMEOUT, &task.docker("service ls"))?;
+        }
+    }
+
+    let mut events = admin.host.spawn(&format!(
+        "{} >/root/events",
+        admin.docker("events -f type=config")
+    ))?;
+    cluster.bed.host(leader).power_off()?;
+    cluster.leader_excluding(leader)?;
+    admin.host.sh(&format!(
+        "echo text | {}",
+        admin.docker("config create after-failover -")
+    ))?;
+    assert_contains(&viewer.succeeds("config ls")?, "after-failover");
+    admin
+        .host
+        .wait_sh("the event", TIMEOUT, "grep after-failover /root/events")?;
+    events.kill().ok();
+    cluster.bed.host(leader).boot()?;
+    cluster.wait_ready(4)?;
+    cluster.ok("service rm admin viewer").map(drop)
+}
+
+pub(super) fn a_demoted_node_loses_its_rights(cluster: &Cluster) -> Result<()> {
+    let task = ClientTask::start(cluster, "admin", 3, MOUNT_SOCKET)?;
+    task.host.sh(&format!(
+        "systemd-run -u logs {}",
+        task.docker("service logs -f admin")
+    ))?;
+    cluster.bed.host(1).wait_sh(
+        "the open stream",
+        TIMEOUT,
+        "shoal audit | grep 'task admin.1.*service logs'",
+    )?;
+    cluster.bed.host(1).sh(&through_shoal("docker node demote h3"))?;
+    task.host
+        .wait_sh("the end of the stream", TIMEOUT, "! systemctl is-active logs")?;
+    task.host.wait_sh(
+        "the refusal",
+        TIMEOUT,
+        &format!("{} 2>&1 | grep 'not a swarm manager'", task.docker("service ls")),
+    )?;
+    task.succeeds("ps").map(drop)
+}
