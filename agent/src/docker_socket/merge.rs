@@ -104,6 +104,13 @@ impl Merger<'_> {
             return response::json(&local);
         };
         network["Containers"] = local["Containers"].take();
+        // Each node has a gateway of its own.
+        if let (Some(Value::Object(pool)), Some(gateway)) = (
+            network.pointer_mut("/IPAM/Config/0"),
+            local.pointer("/IPAM/Config/0/Gateway"),
+        ) {
+            pool.insert("Gateway".to_owned(), gateway.clone());
+        }
         response::json(&network)
     }
 
@@ -124,6 +131,20 @@ impl Merger<'_> {
             return self.forwarder.send(&head, body).await;
         }
         pass_through(self.engine, Request::from_parts(head, Body::new(Full::new(body)))).await
+    }
+
+    pub(super) async fn prune_networks(&self, head: Parts) -> Response {
+        let mut deleted = Vec::new();
+        let (local, cluster) = self.fetch_both(&head).await;
+        for report in [local, cluster] {
+            match report {
+                Ok(report) => {
+                    deleted.extend(report["NetworksDeleted"].as_array().cloned().unwrap_or_default())
+                }
+                Err(error) => return error.into_response(),
+            }
+        }
+        response::json(&json!({"NetworksDeleted": deleted}))
     }
 
     async fn send_to_engine(&self, head: &Parts) -> Response {

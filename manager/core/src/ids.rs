@@ -9,18 +9,18 @@ use shoal_proto::id::{
 };
 use shoal_proto::time::Timestamp;
 
-/// Range of the counter. It fills the first four of the 16 base-36 digits after the timestamp, and counts the
-/// ids generated in one millisecond.
-const COUNTER_RANGE: u64 = 36_u64.pow(4);
+/// Range of the counter, which counts the ids generated in one millisecond. It fills the first three of the 16
+/// base-36 digits after the timestamp. The docker CLI abbreviates an id to end there, so it must tell them apart.
+const COUNTER_RANGE: u64 = 36_u64.pow(3);
 
-/// Range of the random part. It fills the other twelve digits, which users see as the short id.
+/// Range of the random part. It fills the last twelve digits, which users see as the short id.
 const RANDOM_RANGE: u64 = 36_u64.pow(12);
 
 /// An id generator. Two sources with the same seed generate the same sequence.
 ///
 /// Ids that one source generates in the same millisecond sort in creation order, so tasks created together
-/// are adjacent in every table. Do not rely on this order. It does not hold between sources, beyond about a
-/// million ids in a millisecond, or when the clock goes backwards.
+/// are adjacent in every table. Do not rely on this order. It does not hold between sources, beyond 46,656
+/// ids in a millisecond, or when the clock goes backwards.
 #[derive(Debug)]
 pub struct IdSource {
     random: StdRng,
@@ -59,7 +59,7 @@ impl IdSource {
         let count = self.counter % COUNTER_RANGE;
         self.counter += 1;
         let random = self.random.random_range(0..RANDOM_RANGE);
-        u128::from(count) * u128::from(RANDOM_RANGE) + u128::from(random)
+        u128::from(count) * 36_u128.pow(13) + u128::from(random)
     }
 }
 
@@ -113,10 +113,11 @@ mod tests {
         for now in [7, 8].map(Timestamp::from_ms) {
             let generated: Vec<_> = (0..100).map(|_| ids.task(now)).collect();
             assert!(generated.is_sorted_by(|earlier, later| earlier < later));
-            // The counter is the four digits after the nine of the timestamp.
+            // The counter is the three digits after the nine of the timestamp.
+            assert_ne!(generated[0].text()[..12], generated[1].text()[..12]);
             assert_eq!(
-                &generated[0].text()[9..13],
-                "0000",
+                &generated[0].text()[9..12],
+                "000",
                 "the counter restarts every millisecond"
             );
         }

@@ -56,14 +56,11 @@ impl Filters {
         self.matches(key, |value| value == actual)
     }
 
-    /// Returns whether `labels` satisfies every `label` filter, each of which is `KEY` or `KEY=VALUE`.
+    /// Returns whether `labels` satisfies every `label` filter.
     pub(crate) fn allows_labels(&self, labels: &StringMap) -> bool {
         self.values("label")
             .iter()
-            .all(|filter| match filter.split_once('=') {
-                Some((key, value)) => labels.get(key).is_some_and(|actual| actual == value),
-                None => labels.contains_key(filter),
-            })
+            .all(|filter| has_label(labels, filter))
     }
 
     /// Converts filters to those of a gRPC list request. `keys` pairs each Docker key with its gRPC key.
@@ -74,6 +71,14 @@ impl Filters {
             filters.extend(values.map(|value| format!("{grpc_key}={value}")));
         }
         filters
+    }
+}
+
+/// `filter` is `KEY` or `KEY=VALUE`.
+pub(crate) fn has_label(labels: &StringMap, filter: &str) -> bool {
+    match filter.split_once('=') {
+        Some((key, value)) => labels.get(key).is_some_and(|actual| actual == value),
+        None => labels.contains_key(filter),
     }
 }
 

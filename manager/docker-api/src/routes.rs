@@ -24,6 +24,9 @@ use crate::request::{ApiRequest, VERSION_MAX, format_version};
 use crate::response::{ApiError, ApiResult, Response};
 use crate::time::rfc3339;
 
+/// Stands in for a value that the caller may not read.
+const HIDDEN: &str = "<hidden>";
+
 /// Handles one request of the Docker API.
 pub async fn handle(cluster: Cluster, request: http::Request<Body>) -> Response {
     let result = match ApiRequest::read(request).await {
@@ -74,6 +77,7 @@ async fn route(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
 
         ("GET", ["networks"]) => network::list(cluster, request).await,
         ("POST", ["networks", "create"]) => network::create(cluster, request).await,
+        ("POST", ["networks", "prune"]) => network::prune(cluster, request).await,
         ("GET", ["networks", id]) => network::inspect(cluster, request, id).await,
         ("DELETE", ["networks", id]) => network::remove(cluster, id).await,
 

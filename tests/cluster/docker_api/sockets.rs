@@ -111,6 +111,27 @@ pub(super) fn the_host_socket_combines_engine_and_cluster(cluster: &Cluster) -> 
     Ok(())
 }
 
+pub(super) fn stuck_clients_hold_up_nobody(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    // About 7 MB of logs, which is more than the buffers and flow-control windows on the way can hold.
+    cluster.ok("service create --name chatty --no-resolve-image --constraint node.hostname==h1 --update-monitor 0s \
+         --stop-grace-period 0s --entrypoint sh shoal/idle:1 -c 'for n in $(seq 500); do printf %014000d\\\\n $n; done; sleep 999'")?;
+    // Each client stops reading after its first byte.
+    let follow =
+        format!("curl -s --unix-socket {HOST_SOCKET} 'http://shoal/services/chatty/logs?stdout=1&follow=1'");
+    host.put(
+        "/root/stuck.sh",
+        format!("for n in 1 2 3 4; do {follow} | (head -c 1 >>/root/started; sleep 999) & done; wait"),
+    )?;
+    host.sh("systemd-run -u stuck sh /root/stuck.sh")?;
+    host.wait_sh("four open streams", TIMEOUT, "test $(wc -c </root/started) = 4")?;
+
+    let logs = host.sh(&through_shoal("docker service logs --raw chatty | wc -c"))?;
+    assert_eq!(logs.trim(), (500 * 14_001).to_string());
+    host.sh("systemctl stop stuck")?;
+    host.sh(&through_shoal("docker service rm chatty")).map(drop)
+}
+
 pub(super) fn a_task_on_a_manager_gets_the_api(cluster: &Cluster) -> Result<()> {
     let task = ClientTask::start(cluster, "admin", 2, MOUNT_SOCKET)?;
     task.succeeds("service create -d --name made --replicas 0 --no-resolve-image shoal/idle:1")?;
@@ -142,13 +163,7 @@ pub(super) fn a_read_only_socket_works_on_a_worker(cluster: &Cluster) -> Result<
     task.assert_refused("service rm viewer", "the deployer role")?;
     task.assert_refused("service logs viewer", "the deployer role")?;
     task.assert_refused("ps", "only Shoal's Swarm API")?;
-    assert!(
-        !task
-            .host
-            .exec(&task.docker("swarm join-token -q manager"))?
-            .stdout
-            .contains("SHOAL")
-    );
+    assert_eq!(task.succeeds("swarm join-token -q manager")?.trim(), "<hidden>");
 
     // An update through the Docker API keeps the setting, and replaces no task.
     cluster
@@ -236,6 +251,9 @@ pub(super) fn sockets_survive_the_agent_and_the_leader(cluster: &Cluster) -> Res
         }
     }
 
+    // The leader's host also runs a task, which dies with it.
+    admin.host.sh("echo hunter2 | shoal secret create key -")?;
+    ClientTask::start(cluster, "lost", leader, "--secret key")?;
     let mut events = admin.host.spawn(&format!(
         "{} >/root/events",
         admin.docker("events -f type=config")
@@ -251,6 +269,13 @@ pub(super) fn sockets_survive_the_agent_and_the_leader(cluster: &Cluster) -> Res
         .host
         .wait_sh("the event", TIMEOUT, "grep after-failover /root/events")?;
     events.kill().ok();
+    admin.host.wait_sh(
+        "the orphaned task",
+        TIMEOUT,
+        &admin.docker("service ps lost | grep 'Shutdown *Orphaned'"),
+    )?;
+    admin.succeeds("service rm lost")?;
+    admin.assert_refused("secret rm key", &format!("on node h{leader}, which is down"))?;
     cluster.bed.host(leader).boot()?;
     cluster.wait_ready(4)?;
     cluster.ok("service rm admin viewer").map(drop)

@@ -10,7 +10,7 @@ use shoal_proto::object::content::{Content, ContentVersion};
 use shoal_proto::object::secret::Secret;
 use shoal_proto::wire;
 
-use super::{SwarmObject, stack_of};
+use super::{HIDDEN, SwarmObject, stack_of};
 use crate::cluster::{Cluster, get_request, list_request, remove_request, request_id, rpc};
 use crate::filters::Filters;
 use crate::json::{StringMap, json_objects};
@@ -45,7 +45,7 @@ struct StoredContent {
     name: String,
     labels: StringMap,
     current: Option<ContentVersion>,
-    /// Empty for a secret, and for a config that the caller may not read.
+    /// Empty for a secret.
     data: Vec<u8>,
 }
 
@@ -68,9 +68,10 @@ impl StoredContent {
             return Ok(Self::new(secret, Vec::new()));
         }
         let detail = rpc!(cluster, get_config, request)?;
+        let data = if detail.hidden { HIDDEN.into() } else { detail.data };
         Ok(Self::new(
             Config::try_from(detail.config.unwrap_or_default())?,
-            detail.data,
+            data,
         ))
     }
 

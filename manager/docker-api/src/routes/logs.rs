@@ -12,10 +12,11 @@ use shoal_proto::wire;
 use tonic::Streaming;
 
 use super::service::StoredService;
+use crate::clock::now;
 use crate::cluster::{Cluster, from_wire, get_request, rpc};
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult, Response};
-use crate::time::rfc3339_nanos;
+use crate::time::{rfc3339_nanos, to_nanos};
 
 const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
@@ -33,7 +34,7 @@ struct LogReader {
     with_timestamps: bool,
     /// The details of each task by its id, if the request wants them.
     details: Option<BTreeMap<String, String>>,
-    /// The reasons why output is missing. They are sent last, because an error frame ends the client.
+    /// The reasons why the output of a whole node is missing. They are sent last, because an error frame ends the client.
     gaps: Vec<String>,
 }
 
@@ -122,8 +123,14 @@ impl LogReader {
     async fn next_frame(&mut self) -> Option<Bytes> {
         loop {
             match self.lines.as_mut()?.message().await {
-                Ok(Some(line)) if !line.missing.is_empty() => self.gaps.push(line.missing),
-                Ok(Some(line)) => {
+                Ok(Some(line)) if line.task_id.is_empty() => self.gaps.push(line.missing),
+                Ok(Some(mut line)) => {
+                    // A task without output, such as one that never started, is no reason for the client to fail.
+                    if !line.missing.is_empty() {
+                        line.line = std::mem::take(&mut line.missing).into_bytes();
+                        line.stderr = true;
+                        line.time_ns = to_nanos(now().as_ms());
+                    }
                     let stream = if line.stderr { STDERR } else { STDOUT };
                     if self.streams.contains(&stream) {
                         let payload = self.payload(line).await;

@@ -7,15 +7,17 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use shoal_proto::id::NetworkId;
 use shoal_proto::object::network::{Network, NetworkSpec, ingress_network};
+use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
 use super::stack_of;
+use crate::clock::now;
 use crate::cluster::{Cluster, get_request, list_request, remove_request, request_id, rpc};
-use crate::filters::Filters;
+use crate::filters::{Filters, has_label};
 use crate::json::{StringMap, json_objects};
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult, Response};
-use crate::time::rfc3339;
+use crate::time::{parse_unix, rfc3339, to_ms};
 
 /// Every cluster network spans the nodes, whichever driver it was created with.
 const DRIVER: &str = "overlay";
@@ -54,8 +56,12 @@ pub(super) struct Networks(BTreeMap<NetworkId, Network>);
 
 impl Networks {
     pub(super) async fn fetch(cluster: &Cluster) -> ApiResult<Self> {
+        Self::fetch_with(cluster, list_request(Vec::new())).await
+    }
+
+    async fn fetch_with(cluster: &Cluster, request: wire::ListRequest) -> ApiResult<Self> {
         let mut networks = BTreeMap::new();
-        for message in rpc!(cluster, list_networks, list_request(Vec::new()))?.networks {
+        for message in rpc!(cluster, list_networks, request)?.networks {
             let network = Network::try_from(message)?;
             networks.insert(network.id, network);
         }
@@ -86,7 +92,20 @@ pub(super) async fn list(cluster: &Cluster, request: &ApiRequest) -> ApiResult<R
             // A network has address blocks while it has tasks, and for a short time afterwards.
             && filters.matches("dangling", |value| ["true", "1"].contains(&value) == network.blocks.is_empty())
     };
-    let networks = Networks::fetch(cluster).await?;
+    let networks = match Networks::fetch(cluster).await {
+        // Networks still carry traffic without quorum, and the agent would otherwise list only the Engine's.
+        Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE => {
+            Networks::fetch_with(
+                cluster,
+                wire::ListRequest {
+                    filters: Vec::new(),
+                    stale: true,
+                },
+            )
+            .await?
+        }
+        fetched => fetched?,
+    };
     let matching: Vec<Value> = networks.iter().filter(is_match).map(to_json).collect();
     Ok(response::json(&matching))
 }
@@ -158,6 +177,57 @@ pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult
 pub(super) async fn remove(cluster: &Cluster, name_or_id: &str) -> ApiResult<Response> {
     rpc!(cluster, remove_network, remove_request(name_or_id))?;
     Ok(response::empty(StatusCode::NO_CONTENT))
+}
+
+/// Removes the networks that no service or node uses.
+pub(super) async fn prune(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
+    let filters = Filters::parse(&request.query, &["label", "label!", "until"])?;
+    let until = filters
+        .values("until")
+        .first()
+        .map(|text| parse_until(text))
+        .transpose()?;
+    let is_candidate = |network: &&Network| {
+        let labels = &network.spec.labels;
+        network.id != ingress_network()
+            && network.blocks.is_empty()
+            && until.is_none_or(|until| network.meta.created_at <= until)
+            && filters.allows_labels(labels)
+            && !filters
+                .values("label!")
+                .iter()
+                .any(|filter| has_label(labels, filter))
+    };
+    let mut deleted = Vec::new();
+    let networks = Networks::fetch(cluster).await?;
+    let candidates: Vec<&Network> = networks.iter().filter(is_candidate).collect();
+    for network in candidates {
+        let removal = wire::RemoveRequest {
+            wait_for_tasks: false,
+            ..remove_request(&network.id.text())
+        };
+        match rpc!(cluster, remove_network, removal) {
+            Ok(_) => deleted.push(&network.spec.name),
+            // A service without tasks uses the network, or it is already gone.
+            Err(error) if [StatusCode::BAD_REQUEST, StatusCode::NOT_FOUND].contains(&error.status) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(response::json(&json!({"NetworksDeleted": deleted})))
+}
+
+/// Parses an age such as `24h`, an RFC 3339 time, or Unix seconds.
+fn parse_until(text: &str) -> ApiResult<Timestamp> {
+    let from_age = |age: jiff::SignedDuration| now().as_ms().checked_sub(age.as_millis().try_into().ok()?);
+    let from_time = |time: jiff::Timestamp| time.as_millisecond().try_into().ok();
+    let ms = parse_unix(text).map(to_ms);
+    let ms = ms
+        .or_else(|| from_age(text.parse().ok()?))
+        .or_else(|| from_time(text.parse().ok()?));
+    let problem =
+        || format!("invalid filter until={text:?}: expected an age such as 24h, or an RFC 3339 time");
+    ms.map(Timestamp::from_ms)
+        .ok_or_else(|| ApiError::bad_request(problem()))
 }
 
 fn to_json(network: &Network) -> Value {

@@ -9,7 +9,7 @@ use shoal_proto::spec::container::LogDriver;
 use shoal_proto::wire;
 use shoal_proto::wire::autolock_request::Change as AutolockChange;
 
-use super::unknown_route;
+use super::{HIDDEN, unknown_route};
 use crate::cluster::{Cluster, from_wire, request_id, rpc};
 use crate::json::{StringMap, json_objects};
 use crate::request::ApiRequest;
@@ -33,7 +33,7 @@ json_objects! {
     }
 
     struct Orchestration {
-        "TaskHistoryRetentionLimit" task_history_limit: Option<u32>,
+        "TaskHistoryRetentionLimit" task_history_limit: Option<i64>,
     }
 
     struct Dispatcher {
@@ -66,7 +66,7 @@ pub(super) fn cluster_info(status: &wire::ClusterStatus) -> ApiResult<Value> {
         name: CLUSTER_NAME.to_owned(),
         labels: Some(StringMap::new()),
         orchestration: Orchestration {
-            task_history_limit: Some(spec.task_history_limit),
+            task_history_limit: Some(spec.task_history_limit.into()),
         },
         dispatcher: Dispatcher {
             heartbeat_period: to_nanos(spec.heartbeat_period_ms),
@@ -106,7 +106,7 @@ pub(super) fn cluster_info(status: &wire::ClusterStatus) -> ApiResult<Value> {
 /// Only an admin gets the join tokens. Clients also call this route just to test for a manager.
 pub(super) async fn inspect(cluster: &Cluster) -> ApiResult<Response> {
     let mut swarm = cluster_info(&status(cluster).await?)?;
-    swarm["JoinTokens"] = json!({"Worker": "", "Manager": ""});
+    swarm["JoinTokens"] = json!({"Worker": HIDDEN, "Manager": HIDDEN});
     if rpc!(cluster, who_am_i, wire::WhoAmIRequest {})?.role == OperatorRole::Admin.to_string() {
         for (key, role) in [("Worker", "worker"), ("Manager", "manager")] {
             swarm["JoinTokens"][key] = rpc!(cluster, get_join_token, token_request(role))?.token.into();
@@ -165,7 +165,9 @@ fn updated_spec(mut spec: ClusterSpec, requested: &SwarmSpec) -> ApiResult<Clust
         ));
     }
     if let Some(limit) = requested.orchestration.task_history_limit {
-        spec.task_history_limit = limit;
+        let problem =
+            || format!("invalid task history limit {limit}: Shoal cannot keep an unlimited history");
+        spec.task_history_limit = limit.try_into().map_err(|_| ApiError::bad_request(problem()))?;
     }
     if requested.dispatcher.heartbeat_period != 0 {
         spec.heartbeat_period_ms = to_ms(requested.dispatcher.heartbeat_period);

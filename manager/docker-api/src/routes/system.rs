@@ -56,10 +56,8 @@ pub(super) async fn info(cluster: &Cluster) -> ApiResult<Response> {
     let managers: Vec<_> = managers
         .map(|manager| json!({"NodeID": manager.node_id, "Addr": manager.addr}))
         .collect();
-    let error = match status.quorum_lost {
-        true => {
-            "the cluster has no leader, because too few managers are reachable; see `shoal --stale cluster status`"
-        }
+    let error = match status.quorum_lost || status.age_ms > 0 {
+        true => "this manager has no leader; see `shoal --stale cluster status`",
         false => "",
     };
     Ok(response::json(&json!({

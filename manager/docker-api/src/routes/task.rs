@@ -165,7 +165,7 @@ impl SharedJson {
             service: plan.service.to_string(),
             slot,
             node: plan.node.map(|node| node.to_string()),
-            desired_state: desired_state(&task).to_string(),
+            desired_state: desired_state(&task, &row).to_string(),
             networks_attachments: attachments.collect(),
             job_iteration: row.of_job.then_some(Version {
                 index: row.revision_number,
@@ -185,10 +185,11 @@ fn to_raw(value: &impl Serialize) -> Box<RawValue> {
 }
 
 /// A task counts as shutting down from the start of its connection drain. Proxies that poll this API thereby have
-/// the drain time to stop sending it requests.
-const fn desired_state(task: &Task) -> DesiredState {
+/// the drain time to stop sending it requests. As in Swarm, so does a task on a node that is down.
+const fn desired_state(task: &Task, row: &wire::TaskRow) -> DesiredState {
+    let is_leaving = task.plan.connection_drain.is_some() || row.unknown_since_ms.is_some();
     match task.plan.desired {
-        DesiredState::Running if task.plan.connection_drain.is_some() => DesiredState::Shutdown,
+        DesiredState::Running if is_leaving => DesiredState::Shutdown,
         desired => desired,
     }
 }

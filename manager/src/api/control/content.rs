@@ -114,7 +114,7 @@ pub(super) async fn remove<I: ContentId>(
     if request.wait_for_tasks
         && let Ok(content) = refs::content::<I>(&api.state(), &request.r#ref)
     {
-        member::wait_for_stopping_tasks(api, content.id.key()).await;
+        member::wait_for_stopping_tasks(api, content.id.key()).await?;
     }
     let action = format!("{} rm {}", I::NAME, request.r#ref);
     let intent = WriteContext::new(&caller, &request.request_id, action)?;

@@ -9,6 +9,7 @@ use shoal_proto::wire;
 use tonic::Status;
 
 use crate::api::Api;
+use crate::names::node_name;
 
 /// How long a removal waits for stopping tasks.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,16 +26,22 @@ pub(super) fn validate_stack_name(name: &str) -> Result<(), Status> {
     Ok(())
 }
 
-/// Waits while an object is in use by a task that no service needs any more. A task on a node that is down does not
-/// stop, so it ends the wait.
-pub(super) async fn wait_for_stopping_tasks(api: &Api, object: ObjectKey) {
-    let is_stopping = |state: &State| match state.referrer(&object) {
-        Some(ObjectKey::Task(id)) => state
-            .task(id)
-            .is_some_and(|task| lost_since(state, task).is_none()),
-        _ => false,
+/// Waits while an object is in use by a task that no service needs any more. Fails if the task's node is down,
+/// because the task then cannot stop.
+pub(super) async fn wait_for_stopping_tasks(api: &Api, object: ObjectKey) -> Result<(), Status> {
+    let outcome = |state: &State| {
+        let Some(ObjectKey::Task(id)) = state.referrer(&object) else {
+            return Some(Ok(()));
+        };
+        let task = state.task(id).filter(|task| lost_since(state, task).is_some())?;
+        let node = node_name(state, task.plan.node?);
+        Some(Err(Status::failed_precondition(format!(
+            "{object} is in use by task {id} on node {node}, which is down: start the node, or remove it with \
+             `shoal node rm --force {node}`"
+        ))))
     };
-    let stopped = api.wait_for(|state| (!is_stopping(state)).then_some(()));
-    // After the timeout, the removal fails and names the task.
-    tokio::time::timeout(STOP_TIMEOUT, stopped).await.ok();
+    // After the timeout, the removal itself fails and names the task.
+    tokio::time::timeout(STOP_TIMEOUT, api.wait_for(outcome))
+        .await
+        .unwrap_or(Ok(()))
 }

@@ -133,7 +133,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> 
     if request.wait_for_tasks
         && let Ok(network) = refs::network(&api.state(), &request.r#ref)
     {
-        member::wait_for_stopping_tasks(api, ObjectKey::Network(network.id)).await;
+        member::wait_for_stopping_tasks(api, ObjectKey::Network(network.id)).await?;
     }
     let action = format!("network rm {}", request.r#ref);
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
