@@ -20,8 +20,9 @@ use shoal_tests::cluster::Cluster;
 
 use self::sockets::{
     a_demoted_node_loses_its_rights, a_read_only_socket_works_on_a_worker, a_task_on_a_manager_gets_the_api,
-    a_workstation_has_the_rights_of_its_context, sockets_survive_the_agent_and_the_leader,
-    stuck_clients_hold_up_nobody, the_host_socket_combines_engine_and_cluster,
+    a_workstation_has_the_rights_of_its_context, credentials_of_the_docker_cli_reach_other_nodes,
+    sockets_survive_the_agent_and_the_leader, stuck_clients_hold_up_nobody,
+    the_host_socket_combines_engine_and_cluster,
 };
 use self::traefik::{traefik_2_finds_services_and_containers, traefik_3_runs_the_example};
 
@@ -39,6 +40,7 @@ shoal_tests::scenarios!(
         a_task_on_a_manager_gets_the_api,
         a_read_only_socket_works_on_a_worker,
         a_workstation_has_the_rights_of_its_context,
+        credentials_of_the_docker_cli_reach_other_nodes,
         traefik_2_finds_services_and_containers,
         traefik_3_runs_the_example,
         sockets_survive_the_agent_and_the_leader,

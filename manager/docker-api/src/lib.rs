@@ -14,6 +14,7 @@ mod cluster;
 mod filters;
 pub mod forward;
 mod json;
+mod list;
 mod request;
 pub mod response;
 mod routes;

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use futures::StreamExt as _;
 use shoal_core::seen::Seen;
 use shoal_core::state::State;
 use shoal_core::status;
@@ -10,7 +11,7 @@ use shoal_proto::object::cluster::Cluster;
 use shoal_proto::time::Timestamp;
 use tonic::{Response, Status};
 
-use super::{Api, error};
+use super::{Api, ResponseStream, error};
 use crate::ca::{AdmissionError, Authority};
 
 /// Response metadata key for the index of the state that the response was read from.
@@ -18,6 +19,9 @@ pub(crate) const INDEX_METADATA: &str = "shoal-index";
 /// Response metadata key for the age of a stale read: the milliseconds for which this manager has had no
 /// leader or a full disk. Zero means that the state is at most one election timeout behind.
 pub(crate) const AGE_METADATA: &str = "shoal-age-ms";
+
+/// Number of objects per page of a list that includes templates. Small pages stay in the CPU's cache.
+pub(crate) const DETAILS_PER_PAGE: usize = 50;
 
 /// A consistent snapshot of the state, for serving one request.
 pub(crate) struct ReadView {
@@ -82,6 +86,21 @@ impl ReadView {
             response.metadata_mut().insert(AGE_METADATA, age_ms.into());
         }
         response
+    }
+
+    /// Streams one message for each `page_size` of `items`. A page is built only when the client is ready for it.
+    pub(crate) fn respond_in_pages<I: Send + 'static, P: 'static>(
+        self,
+        items: Vec<I>,
+        page_size: usize,
+        to_page: impl Fn(&Self, &[I]) -> P + Send + 'static,
+    ) -> Response<ResponseStream<P>> {
+        self.respond(()).map(|()| {
+            let starts = (0..items.len()).step_by(page_size);
+            let pages = starts
+                .map(move |start| Ok(to_page(&self, &items[start..items.len().min(start + page_size)])));
+            futures::stream::iter(pages).boxed()
+        })
     }
 }
 

@@ -142,6 +142,9 @@ fn a_stack_of_the_docker_cli_is_adopted(cluster: &Cluster) -> Result<()> {
     ))?;
     let containers = cluster.wait_running("shop_app", 2, TIMEOUT)?;
     assert_eq!(cluster.list("stack ls")?[0]["Name"], "shop");
+    for command in ["ps", "services", "history", "wait"] {
+        cluster.ok(&format!("stack {command} shop"))?;
+    }
 
     host.sh("cd /root; shoal stack deploy --resolve-image never -c shop.yaml shop")?;
     assert_eq!(

@@ -39,6 +39,11 @@ run "docker node inspect self --format '{{json .Spec}} {{json .Description.Platf
 run "docker node ls -q --filter node.label=zone=a --filter role=manager"
 run "docker node ls -q --filter node.label=zone=b"
 
+run "docker swarm update --task-history-limit 3 --dispatcher-heartbeat 4s"
+run "docker info --format '{{json .Swarm.Cluster.Spec.Orchestration}} {{.Swarm.Cluster.Spec.Dispatcher.HeartbeatPeriod}}'"
+run "docker swarm join-token -q worker >token; docker swarm join-token -q --rotate worker | grep -cvFf token"
+run "docker swarm update --autolock >/dev/null; docker swarm unlock-key -q | grep -c KEY; docker swarm update --autolock=false"
+
 run "echo hunter2 | docker secret create --label tier=db key -"
 run "echo 'hello' | docker config create --template-driver golang motd -"
 run "docker secret inspect key --format '{{json .Spec}}'"

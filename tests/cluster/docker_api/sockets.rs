@@ -1,5 +1,6 @@
 //! The sockets of hosts, tasks and workstations: what each reaches, with which rights, and through which outages.
 
+use shoal_tests::bed::registry::{Access, PASSWORD, Registry, USER};
 use shoal_tests::bed::{Host, Result};
 use shoal_tests::cluster::Cluster;
 
@@ -233,6 +234,27 @@ pub(super) fn a_workstation_has_the_rights_of_its_context(cluster: &Cluster) -> 
     workstation
         .sh("systemctl stop docker-api && test ! -e /root/ann.sock")
         .map(drop)
+}
+
+pub(super) fn credentials_of_the_docker_cli_reach_other_nodes(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    let registry = Registry::start(&cluster.bed, 5000, Access::Password)?;
+    let image = registry.push(host, "shoal/idle:1")?;
+    // Unlike the host's socket, this one resolves the image through the manager.
+    host.sh("systemd-run -u docker-api shoal docker-api --socket /root/api.sock")?;
+    host.wait_sh("the socket", TIMEOUT, "test -S /root/api.sock")?;
+    host.sh(&format!(
+        "export DOCKER_CONFIG=/root/login; echo {PASSWORD} | docker login -u {USER} --password-stdin {}
+         docker -H unix:///root/api.sock service create -d --with-registry-auth --name private \
+         --constraint node.role==worker {image}",
+        registry.address()
+    ))?;
+    cluster.wait_running("private", 1, TIMEOUT)?;
+    assert_contains(
+        &host.sh(&through_shoal("docker service inspect private"))?,
+        "idle:1@sha256:",
+    );
+    cluster.ok("service rm private").map(drop)
 }
 
 pub(super) fn sockets_survive_the_agent_and_the_leader(cluster: &Cluster) -> Result<()> {

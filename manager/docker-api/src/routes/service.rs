@@ -14,6 +14,7 @@ use super::network::Networks;
 use super::{image, stack_of};
 use crate::cluster::{Cluster, list_request, remove_request, request_id, rpc};
 use crate::filters::Filters;
+use crate::list::json_array;
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult, Response};
 use crate::spec::{self, RequestedSpec};
@@ -26,21 +27,23 @@ pub(super) async fn list(cluster: &Cluster, request: &ApiRequest) -> ApiResult<R
         ("label", "label"),
         ("mode", "mode"),
     ]);
-    let mut details = rpc!(cluster, list_service_details, list_request(query))?.services;
-    if !filters.allows("runtime", "container") {
-        details.clear();
-    }
+    let pages = rpc!(cluster, list_service_details, list_request(query))?;
+    // Read after the services, so that it has all of their networks.
     let networks = Networks::fetch(cluster).await?;
-    let with_status = request.query.flag("status");
-    let mut services = Vec::with_capacity(details.len());
-    for detail in details {
-        let mut service = StoredService::from_detail(detail)?.to_json(&networks);
-        if !with_status {
-            service.fields.service_status = None;
-        }
-        services.push(service);
+    if !filters.allows("runtime", "container") {
+        return Ok(response::json(&[(); 0]));
     }
-    Ok(response::json(&services))
+    let with_status = request.query.flag("status");
+    Ok(json_array(pages, move |page, array| {
+        for detail in page.services {
+            let mut service = StoredService::from_detail(detail)?.to_json(&networks);
+            if !with_status {
+                service.fields.service_status = None;
+            }
+            array.push(&service);
+        }
+        Ok(())
+    }))
 }
 
 pub(super) async fn inspect(cluster: &Cluster, name_or_id: &str) -> ApiResult<Response> {

@@ -1,7 +1,9 @@
 //! `/tasks`.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
+use futures::StreamExt as _;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use shoal_proto::id::NetworkId;
@@ -14,6 +16,7 @@ use super::{SwarmObject, Version};
 use crate::cluster::{Cluster, from_wire, get_request, rpc};
 use crate::filters::Filters;
 use crate::json::{StringMap, is_zero, json_objects};
+use crate::list::json_array;
 use crate::request::ApiRequest;
 use crate::response::{self, ApiResult, Response};
 use crate::spec::{model, write};
@@ -75,12 +78,13 @@ json_objects! {
     }
 }
 
-/// The JSON that many tasks share, serialized once.
-struct SharedJson {
-    /// The task spec of each revision, by revision id.
-    specs: BTreeMap<String, Box<RawValue>>,
-    network_json: BTreeMap<NetworkId, Box<RawValue>>,
+/// The task spec of each revision, by revision id. Many tasks share one, so it is serialized once.
+type Specs = BTreeMap<String, Box<RawValue>>;
+
+/// The cluster's networks, each also serialized in the form in which a task lists it.
+struct TaskNetworks {
     networks: Networks,
+    json: BTreeMap<NetworkId, Box<RawValue>>,
 }
 
 pub(super) async fn list(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
@@ -99,19 +103,26 @@ pub(super) async fn list(cluster: &Cluster, request: &ApiRequest) -> ApiResult<R
         filters: filters.to_grpc(&GRPC_FILTERS),
         stale: false,
     };
-    let details = rpc!(cluster, list_task_details, query)?;
-    if details.tasks.is_empty() || !filters.allows("runtime", "container") {
+    let mut pages = rpc!(cluster, list_task_details, query)?;
+    let Some(first_page) = pages
+        .message()
+        .await?
+        .filter(|_| filters.allows("runtime", "container"))
+    else {
         return Ok(response::json(&[(); 0]));
-    }
-    let shared = SharedJson::new(cluster, details.templates).await?;
-    let mut tasks = Vec::with_capacity(details.tasks.len());
-    for row in details.tasks {
-        let task = shared.task(row)?;
-        if filters.allows("desired-state", &task.fields.desired_state) {
-            tasks.push(task);
+    };
+    let networks = TaskNetworks::fetch(cluster).await?;
+    let pages = futures::stream::iter([Ok(first_page)]).chain(pages);
+    Ok(json_array(pages, move |page, array| {
+        let specs = to_specs(page.templates)?;
+        for row in page.tasks {
+            let task = to_json(row, &specs, &networks)?;
+            if filters.allows("desired-state", &task.fields.desired_state) {
+                array.push(&task);
+            }
         }
-    }
-    Ok(response::json(&tasks))
+        Ok(())
+    }))
 }
 
 pub(super) async fn inspect(cluster: &Cluster, id: &str) -> ApiResult<Response> {
@@ -121,63 +132,76 @@ pub(super) async fn inspect(cluster: &Cluster, id: &str) -> ApiResult<Response> 
     let templates = detail
         .template
         .map(|template| (task.plan.revision.to_string(), template));
-    let shared = SharedJson::new(cluster, templates.into_iter().collect()).await?;
-    Ok(response::json(&shared.task(row)?))
+    let specs = to_specs(templates.into_iter().collect())?;
+    let networks = TaskNetworks::fetch(cluster).await?;
+    Ok(response::json(&to_json(row, &specs, &networks)?))
 }
 
-impl SharedJson {
-    async fn new(cluster: &Cluster, templates: BTreeMap<String, wire::TaskTemplate>) -> ApiResult<Self> {
+impl TaskNetworks {
+    async fn fetch(cluster: &Cluster) -> ApiResult<Self> {
         let networks = Networks::fetch(cluster).await?;
-        let network_json = networks
+        let json = networks
             .iter()
             .map(|network| (network.id, to_raw(&network::to_task_json(network))));
-        let mut specs = BTreeMap::new();
-        for (revision, template) in templates {
-            specs.insert(
-                revision,
-                to_raw(&write::task_spec(&TaskTemplate::try_from(template)?)),
-            );
-        }
         Ok(Self {
-            specs,
-            network_json: network_json.collect(),
+            json: json.collect(),
             networks,
         })
     }
 
-    fn task(&self, mut row: wire::TaskRow) -> ApiResult<SwarmObject<TaskJson<'_>>> {
-        let task: Task = from_wire(row.task.take())?;
-        let plan = &task.plan;
-        let attachments = plan.addresses.iter().filter_map(|&(network, address)| {
-            Some(Attachment {
-                network: self.network_json.get(&network)?,
-                addresses: [self.networks.cidr(network, address)?],
-            })
-        });
-        let slot = match plan.slot {
-            // Swarm numbers the slots of a job from zero.
-            SlotKey::Number(number) => number - u64::from(row.of_job),
-            SlotKey::Node(_) => 0,
-        };
-        let fields = TaskJson {
-            labels: StringMap::new(),
-            spec: self.specs.get(&*plan.revision.text()).map(Box::as_ref),
-            service: plan.service.to_string(),
-            slot,
-            node: plan.node.map(|node| node.to_string()),
-            desired_state: desired_state(&task, &row).to_string(),
-            networks_attachments: attachments.collect(),
-            job_iteration: row.of_job.then_some(Version {
-                index: row.revision_number,
-            }),
-            status: status(&task, row)?,
-        };
-        let mut object = SwarmObject::new(task.id, &task.meta, fields);
-        // In Swarm, a change of the status is a change of the task.
-        object.version.index += task.status.version;
-        object.updated_at = rfc3339(task.meta.updated_at.max(task.status.since));
-        Ok(object)
+    fn attachment(&self, network: NetworkId, address: Ipv4Addr) -> Option<Attachment<'_>> {
+        Some(Attachment {
+            network: self.json.get(&network)?,
+            addresses: [self.networks.cidr(network, address)?],
+        })
     }
+}
+
+fn to_specs(templates: BTreeMap<String, wire::TaskTemplate>) -> ApiResult<Specs> {
+    let mut specs = Specs::new();
+    for (revision, template) in templates {
+        specs.insert(
+            revision,
+            to_raw(&write::task_spec(&TaskTemplate::try_from(template)?)),
+        );
+    }
+    Ok(specs)
+}
+
+fn to_json<'a>(
+    mut row: wire::TaskRow,
+    specs: &'a Specs,
+    networks: &'a TaskNetworks,
+) -> ApiResult<SwarmObject<TaskJson<'a>>> {
+    let task: Task = from_wire(row.task.take())?;
+    let plan = &task.plan;
+    let attachments = plan
+        .addresses
+        .iter()
+        .filter_map(|&(network, address)| networks.attachment(network, address));
+    let slot = match plan.slot {
+        // Swarm numbers the slots of a job from zero.
+        SlotKey::Number(number) => number - u64::from(row.of_job),
+        SlotKey::Node(_) => 0,
+    };
+    let fields = TaskJson {
+        labels: StringMap::new(),
+        spec: specs.get(&*plan.revision.text()).map(Box::as_ref),
+        service: plan.service.to_string(),
+        slot,
+        node: plan.node.map(|node| node.to_string()),
+        desired_state: desired_state(&task, &row).to_string(),
+        networks_attachments: attachments.collect(),
+        job_iteration: row.of_job.then_some(Version {
+            index: row.revision_number,
+        }),
+        status: status(&task, row)?,
+    };
+    let mut object = SwarmObject::new(task.id, &task.meta, fields);
+    // In Swarm, a change of the status is a change of the task.
+    object.version.index += task.status.version;
+    object.updated_at = rfc3339(task.meta.updated_at.max(task.status.since));
+    Ok(object)
 }
 
 fn to_raw(value: &impl Serialize) -> Box<RawValue> {

@@ -18,7 +18,7 @@ use tonic::{Code, Request, Status};
 
 use super::node;
 use crate::api::filters::Filters;
-use crate::api::read::ReadView;
+use crate::api::read::{DETAILS_PER_PAGE, ReadView};
 use crate::api::redact::Redactor;
 use crate::api::{Api, ResponseStream, RpcResult, refs};
 use crate::names::{node_name, task_name};
@@ -52,20 +52,26 @@ pub(super) async fn list(
 pub(super) async fn list_details(
     api: &Api,
     request: Request<wire::ListTasksRequest>,
-) -> RpcResult<wire::ListTaskDetailsResponse> {
+) -> RpcResult<ResponseStream<wire::ListTaskDetailsResponse>> {
     let redactor = Redactor::for_request(&request)?;
     let (view, tasks) = select(api, request.into_inner()).await?;
-    let state = &view.state;
-    let revisions: BTreeSet<_> = tasks.iter().map(|task| task.plan.revision).collect();
-    let templates = revisions.into_iter().filter_map(|id| {
-        let revision = state.revision(id)?;
-        let template = redactor.template(state, &ObjectKey::Service(revision.service), &revision.template);
-        Some((id.to_string(), template))
-    });
-    Ok(view.respond(wire::ListTaskDetailsResponse {
-        tasks: page(api, state, &tasks).tasks,
-        templates: templates.collect(),
-    }))
+    let api = api.clone();
+    Ok(
+        view.respond_in_pages(tasks, DETAILS_PER_PAGE, move |view, tasks| {
+            let state = &view.state;
+            let revisions: BTreeSet<_> = tasks.iter().map(|task| task.plan.revision).collect();
+            let templates = revisions.into_iter().filter_map(|id| {
+                let revision = state.revision(id)?;
+                let template =
+                    redactor.template(state, &ObjectKey::Service(revision.service), &revision.template);
+                Some((id.to_string(), template))
+            });
+            wire::ListTaskDetailsResponse {
+                tasks: page(&api, state, tasks).tasks,
+                templates: templates.collect(),
+            }
+        }),
+    )
 }
 
 pub(super) async fn list_pages(
@@ -73,16 +79,10 @@ pub(super) async fn list_pages(
     request: Request<wire::ListTasksRequest>,
 ) -> RpcResult<ResponseStream<wire::ListTasksResponse>> {
     let (view, tasks) = select(api, request.into_inner()).await?;
-    let (api, state) = (api.clone(), Arc::clone(&view.state));
-    let starts = (0..tasks.len()).step_by(PAGE_TASKS);
-    let pages = starts.map(move |start| {
-        Ok(page(
-            &api,
-            &state,
-            &tasks[start..tasks.len().min(start + PAGE_TASKS)],
-        ))
-    });
-    Ok(view.respond(Box::pin(futures::stream::iter(pages))))
+    let api = api.clone();
+    Ok(view.respond_in_pages(tasks, PAGE_TASKS, move |view, tasks| {
+        page(&api, &view.state, tasks)
+    }))
 }
 
 /// Builds one response with a row for each of `tasks`.

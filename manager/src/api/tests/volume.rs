@@ -97,9 +97,9 @@ async fn list_merges_node_and_cluster_volumes_and_names_unreachable_nodes() {
     let rows: Vec<_> = listing.volumes.iter().map(summarize).collect();
     assert_eq!(
         rows,
-        [("unmanaged", "host1", false, true), ("db", "host1", true, false)]
+        [("db", "host1", true, false), ("unmanaged", "host1", false, true)]
     );
-    assert_eq!(listing.volumes[1].service_name, "web");
+    assert_eq!(listing.volumes[0].service_name, "web");
     assert!(listing.silent.is_empty(), "{:?}", listing.silent);
 
     // Once the agent is gone, only the cluster's record remains.
