@@ -222,6 +222,7 @@ const CREATE_FLAGS: &[Row] = &[
     ),
     ("replicas", "1", Stored("/Spec/Mode/Replicated/Replicas", "1")),
     ("min-available", "1", Stored("/Spec/MinAvailable", "1")),
+    ("docker-api", "off", Stored("/Spec/TaskTemplate/DockerAPI", "off")),
     (
         "depends-on",
         "base:healthy",
