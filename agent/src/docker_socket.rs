@@ -8,7 +8,7 @@
 //!
 //! The agent only tells the manager which socket received a request. The manager derives the rights from the cluster
 //! state. A task's socket is a file in a directory of its own, and is bind-mounted in place of the Engine's socket.
-//! After a restart of the agent that file is dead, so [`remount`] puts a new one over it.
+//! After a restart of the agent that file is dead, so `remount` puts a new one over it.
 
 mod engine;
 mod managers;

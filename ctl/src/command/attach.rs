@@ -68,7 +68,10 @@ pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Res
         let mut cluster = session.cluster().await?;
         let stack = cluster.stack(&args.stack).await?;
         let Some(revision) = latest_deploy(&stack) else {
-            anyhow::bail!("stack {} has no deploy to wait for", stack.name);
+            anyhow::bail!(
+                "stack {} has no deploy to wait for; wait for its services with `shoal service wait`",
+                stack.name
+            );
         };
         let state = revision.outcome.as_ref().map(|outcome| outcome.state);
         let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;

@@ -142,9 +142,17 @@ fn a_stack_of_the_docker_cli_is_adopted(cluster: &Cluster) -> Result<()> {
     ))?;
     let containers = cluster.wait_running("shop_app", 2, TIMEOUT)?;
     assert_eq!(cluster.list("stack ls")?[0]["Name"], "shop");
-    for command in ["ps", "services", "history", "wait"] {
+    for command in ["ps", "services", "history"] {
         cluster.ok(&format!("stack {command} shop"))?;
     }
+    // The docker CLI records no revision, so there is no deploy whose result `stack wait` could report.
+    let refusal = cluster.shoal("stack wait shop")?;
+    let text = refusal.text();
+    assert!(
+        !refusal.success() && text.contains("shoal service wait"),
+        "{text}"
+    );
+    cluster.ok("service wait shop_app")?;
 
     host.sh("cd /root; shoal stack deploy --resolve-image never -c shop.yaml shop")?;
     assert_eq!(

@@ -11,8 +11,7 @@ use super::limit::{ENTRY_BYTES_MAX, PROPOSAL_GROUPS_MAX, TRANSACTION_OBJECTS_MAX
 const GROUPS_BYTES_MAX: usize = ENTRY_BYTES_MAX - 64 * 1024;
 
 impl Proposal {
-    /// Splits `groups` into as many proposals as the limits require, preserving their order. The leader
-    /// writes each step this way.
+    /// Splits `groups` into as many proposals as the limits require, preserving their order.
     ///
     /// # Errors
     /// Fails if a single group exceeds a limit.
