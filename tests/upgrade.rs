@@ -50,7 +50,7 @@ services:
 ";
 
 #[test]
-fn a_cluster_of_the_first_release_upgrades_without_downtime() -> Result<()> {
+fn upgrades_from_the_first_release_without_downtime() -> Result<()> {
     let cluster = old_cluster()?;
     let before = containers(&cluster);
     let stop = AtomicBool::new(false);

@@ -21,7 +21,7 @@ shoal_tests::scenarios!(
     cluster_with_vm,
     [
         limits_apply_under_cgroup_v2_and_top_reports_them,
-        a_cgroup_parent_that_is_no_slice_is_named,
+        reports_a_cgroup_parent_that_is_not_a_slice,
         kernel_and_userspace_wireguard_interoperate,
         cluster_traffic_passes_ufw,
         cluster_traffic_passes_firewalld,
@@ -130,7 +130,7 @@ fn limits_apply_under_cgroup_v2_and_top_reports_them(Fixture { vm, cluster }: &F
     cluster.ok("service rm limited hog").map(drop)
 }
 
-fn a_cgroup_parent_that_is_no_slice_is_named(Fixture { cluster, .. }: &Fixture) -> Result<()> {
+fn reports_a_cgroup_parent_that_is_not_a_slice(Fixture { cluster, .. }: &Fixture) -> Result<()> {
     let stack = "services:\n  a:\n    image: shoal/idle:1\n    cgroup_parent: /mine\n    \
                  deploy: {placement: {constraints: [node.hostname == vm]}}\n";
     cluster.bed.host(1).put("/root/parent.yaml", stack)?;

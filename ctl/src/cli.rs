@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subcommand_without_its_group_gets_a_tip() {
+    fn suggests_the_group_of_a_bare_subcommand() {
         let error = <Cli as clap::Parser>::try_parse_from(["shoal", "scale", "web=2"]).unwrap_err();
         let message = Cli::suggest_group(error).to_string();
         assert!(message.contains("'service scale'"), "{message}");

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn the_chosen_context_is_current_until_it_is_removed() {
+    fn lists_and_removes_the_current_context() {
         let dir = tempfile::tempdir().unwrap();
         let contexts = ContextStore::in_dir(dir.path());
         std::fs::create_dir_all(contexts.folder("prod").unwrap().path()).unwrap();

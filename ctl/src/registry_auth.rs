@@ -305,13 +305,13 @@ mod tests {
     }
 
     #[test]
-    fn a_store_needs_no_entry_in_auths() {
+    fn uses_the_credential_store_without_an_auths_entry() {
         let result = login(r#"{"credsStore": "store"}"#, "docker.io");
         assert_eq!(result.unwrap(), "store:https://index.docker.io/v1/");
     }
 
     #[test]
-    fn an_empty_configuration_has_no_credentials() {
+    fn empty_config_has_no_credentials() {
         for config in ["", "{}", r#"{"auths": null}"#, r#"{"credsStore": "empty"}"#] {
             assert_eq!(login(config, "r.example"), None, "{config}");
         }

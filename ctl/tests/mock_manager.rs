@@ -354,7 +354,7 @@ async fn file_options_require_a_compose_file() {
 }
 
 #[tokio::test]
-async fn a_timeout_names_the_task_and_its_node_with_one_lookup() {
+async fn timeout_names_the_task_and_its_node_with_one_lookup() {
     // The task is pending because node h3 is down. Its reason holds only the id of the node.
     let mut node = Node {
         id: NodeId::new(Timestamp::ZERO, 7),

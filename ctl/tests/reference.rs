@@ -29,7 +29,7 @@ fn sections(command: &Command, name: &str) -> String {
 }
 
 #[test]
-fn the_command_reference_is_up_to_date() {
+fn command_reference_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/guide/commands.md");
     let expected = INTRODUCTION.to_owned() + &sections(&Cli::command(), "shoal");
     if std::env::var_os("SHOAL_WRITE_WANTED").is_some() {

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_gives_the_same_state_replies_and_events_as_single_entries() {
+    fn batch_apply_matches_applying_entries_one_by_one() {
         let (single, batched) = (StateMachine::new(), StateMachine::new());
         let (back, front) = (network_entry("back"), network_entry("front"));
         let replies = [single.apply(5, &back).unwrap(), single.apply(7, &front).unwrap()];

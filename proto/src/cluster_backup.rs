@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_or_altered_backup_is_refused() {
+    fn rejects_a_truncated_or_altered_backup() {
         let identity = Identity::generate();
         let backup = encrypt_to(&identity, 1);
         // The last chunk is the rest of the plaintext and a 16-byte tag. Without it the file ends at a chunk
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_from_a_newer_release_names_that_release() {
+    fn newer_backup_error_names_the_required_release() {
         let identity = Identity::generate();
         let error = open(&encrypt_to(&identity, level::CURRENT + 1), Some(&identity), "").unwrap_err();
         assert!(error.to_string().contains("install 9.0.0 or newer"), "{error}");

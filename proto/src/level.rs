@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unused_field_is_omitted_below_its_level_and_reads_back_as_its_default() {
+    fn omits_an_unused_field_below_its_level_and_decodes_its_default() {
         let template = TaskTemplate::default();
         let (old, new) = (
             bytes_at(FIRST, &template).unwrap(),
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_used_field_is_refused_below_its_level() {
+    fn rejects_a_used_field_below_its_level() {
         let mut template = TaskTemplate::default();
         template.container.engine.domain_name = "example.com".to_owned();
         let error = bytes_at(FIRST, &template).unwrap_err().to_string();
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nested_variant_is_refused_below_its_level() {
+    fn rejects_a_nested_variant_below_its_level() {
         let reason = Reason::NoSuitableNode(vec![(Obstacle::AgentTooOld { level: 2 }, 1)]);
         assert_eq!(missing_at(FIRST, &reason).unwrap().member, "AgentTooOld");
         assert_eq!(missing_at(FIRST, &Reason::Updated), None);

@@ -19,9 +19,9 @@ shoal_tests::scenarios!(
     notes,
     cluster_with_a_row,
     [
-        the_row_survives_a_rolling_update,
-        the_row_survives_an_engine_upgrade,
-        the_row_survives_a_reboot,
+        database_survives_a_rolling_update,
+        database_survives_an_engine_upgrade,
+        database_survives_a_reboot,
     ]
 );
 
@@ -39,7 +39,7 @@ fn cluster_with_a_row() -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn the_row_survives_a_rolling_update(cluster: &Cluster) -> Result<()> {
+fn database_survives_a_rolling_update(cluster: &Cluster) -> Result<()> {
     let database = cluster.running("notes_db");
     deploy(cluster, 2)?;
     wait_served_by_all_nodes(cluster, 2, NOTE)?;
@@ -51,7 +51,7 @@ fn the_row_survives_a_rolling_update(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn the_row_survives_an_engine_upgrade(cluster: &Cluster) -> Result<()> {
+fn database_survives_an_engine_upgrade(cluster: &Cluster) -> Result<()> {
     let (host, version) = (cluster.bed.host(1), deployed_version(cluster)?);
     host.upgrade_engine()?;
     assert!(
@@ -61,7 +61,7 @@ fn the_row_survives_an_engine_upgrade(cluster: &Cluster) -> Result<()> {
     wait_served_by_all_nodes(cluster, version, NOTE)
 }
 
-fn the_row_survives_a_reboot(cluster: &Cluster) -> Result<()> {
+fn database_survives_a_reboot(cluster: &Cluster) -> Result<()> {
     let (host, version) = (cluster.bed.host(1), deployed_version(cluster)?);
     host.reboot_cleanly()?;
     wait_served_by_all_nodes(cluster, version, NOTE)?;
@@ -79,7 +79,7 @@ fn the_row_survives_a_reboot(cluster: &Cluster) -> Result<()> {
 /// h1 to h3 are managers, and of those only h1 runs tasks. h4 is a worker that survives, and h5 is the
 /// replacement host.
 #[test]
-fn the_row_survives_the_loss_of_all_managers() -> Result<()> {
+fn database_is_restored_after_the_loss_of_all_managers() -> Result<()> {
     let apps = rootfs::build("apps")?.join("apps");
     let cluster = Cluster::form_with(Bed::new(5)?, 3, 1)?;
     let [first, survivor, replacement] = [1, 4, 5].map(|number| cluster.bed.host(number));

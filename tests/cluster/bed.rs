@@ -38,7 +38,7 @@ fn hosts_are_separate_and_reach_each_other() -> Result<()> {
 }
 
 #[test]
-fn a_power_cut_kills_processes_and_keeps_the_disk() -> Result<()> {
+fn power_cut_kills_processes_and_keeps_the_disk() -> Result<()> {
     let bed = Bed::new(1)?;
     let host = bed.host(1);
     image::load(bed.hosts())?;
@@ -86,7 +86,7 @@ fn containers_outlive_a_killed_engine_with_live_restore() -> Result<()> {
 }
 
 #[test]
-fn the_third_web_image_fails_its_health_check() -> Result<()> {
+fn web_image_3_fails_its_health_check() -> Result<()> {
     let bed = Bed::new(1)?;
     let host = bed.host(1);
     image::load(bed.hosts())?;
@@ -151,7 +151,7 @@ fn beds_run_side_by_side_and_leave_nothing_behind() -> Result<()> {
 }
 
 #[test]
-fn a_private_registry_rejects_anonymous_pulls() -> Result<()> {
+fn private_registry_rejects_anonymous_pulls() -> Result<()> {
     let bed = Bed::new(2)?;
     let (first, second) = (bed.host(1), bed.host(2));
     image::load(&bed.hosts()[..1])?;

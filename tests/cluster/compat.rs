@@ -67,7 +67,7 @@ fn types_of(file: &str, text: &str) -> Types {
 }
 
 #[test]
-fn the_json_keys_and_metrics_of_releases_remain() -> Result<()> {
+fn keeps_released_json_keys_and_metrics() -> Result<()> {
     let compat = Path::new(env!("CARGO_MANIFEST_DIR")).join("compat");
     let bed = Bed::with_engines(&[Engine::V20])?;
     image::load(bed.hosts())?;

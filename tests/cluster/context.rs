@@ -42,7 +42,7 @@ fn assert_rejected(out: &Output, code: i32, message: &str) {
 }
 
 #[test]
-fn a_context_survives_the_loss_of_its_first_manager() -> Result<()> {
+fn context_survives_the_loss_of_its_first_manager() -> Result<()> {
     let cluster = cluster_and_workstation(3, 1)?;
     let (first, client) = (cluster.bed.host(1), workstation(&cluster));
     let token = operator_token(&cluster)?;
@@ -174,7 +174,7 @@ fn context_errors_name_their_cause() -> Result<()> {
 }
 
 #[test]
-fn an_uninitialised_or_stopped_manager_is_reported() -> Result<()> {
+fn reports_an_uninitialised_or_stopped_manager() -> Result<()> {
     let bed = Bed::new(1)?;
     let host = bed.host(1);
     package::install(host, "")?.ok()?;

@@ -14,16 +14,16 @@ shoal_tests::scenarios!(
     files,
     cluster,
     [
-        an_unset_variable_does_not_blank_a_running_password,
-        a_renamed_service_waits_for_the_old_writer_of_its_volume,
-        changed_volume_options_are_refused,
-        a_port_moves_from_host_mode_to_ingress,
+        rejects_an_unset_variable_that_would_blank_a_running_value,
+        renamed_service_waits_for_the_old_task_to_release_its_volume,
+        rejects_changed_volume_options,
+        moves_a_port_from_host_mode_to_ingress,
         two_services_swap_their_ports,
         one_of_three_concurrent_first_deploys_wins,
-        a_pruned_network_is_recreated,
+        recreates_a_pruned_network,
         dependents_stop_first,
-        an_archive_without_data_replaces_nothing,
-        a_directory_is_shipped_and_its_change_rolls_the_service,
+        restore_rejects_an_archive_without_data_and_keeps_the_volume,
+        ships_a_directory_and_updates_the_service_when_it_changes,
         templates_and_hostnames_work_on_every_node,
         container_output_is_escaped_and_not_truncated,
         compose_accepts_the_output_of_stack_config,
@@ -54,7 +54,7 @@ pub(crate) fn run(cluster: &Cluster, stack: &str, line: &str) -> Result<Output> 
     cluster.bed.host(1).exec_with_timeout(TIMEOUT, &script)
 }
 
-fn an_unset_variable_does_not_blank_a_running_password(cluster: &Cluster) -> Result<()> {
+fn rejects_an_unset_variable_that_would_blank_a_running_value(cluster: &Cluster) -> Result<()> {
     write(
         cluster,
         "unset",
@@ -87,7 +87,7 @@ configs: {login: {content: 'password=${LOGIN}'}}",
     run(cluster, "unset", "deploy --allow-unset")?.ok().map(drop)
 }
 
-fn a_renamed_service_waits_for_the_old_writer_of_its_volume(cluster: &Cluster) -> Result<()> {
+fn renamed_service_waits_for_the_old_task_to_release_its_volume(cluster: &Cluster) -> Result<()> {
     let file = |name: &str| {
         format!("
 services:
@@ -109,7 +109,7 @@ volumes: {{data: {{}}}}")
     Ok(())
 }
 
-fn changed_volume_options_are_refused(cluster: &Cluster) -> Result<()> {
+fn rejects_changed_volume_options(cluster: &Cluster) -> Result<()> {
     cluster.bed.host(2).sh("mkdir /var/lib/one /var/lib/two")?;
     write(
         cluster,
@@ -127,7 +127,7 @@ volumes: {data: {driver_opts: {type: none, o: bind, device: '/var/lib/${DIR}'}}}
     Ok(())
 }
 
-fn a_port_moves_from_host_mode_to_ingress(cluster: &Cluster) -> Result<()> {
+fn moves_a_port_from_host_mode_to_ingress(cluster: &Cluster) -> Result<()> {
     write(
         cluster,
         "port",
@@ -184,7 +184,7 @@ fn one_of_three_concurrent_first_deploys_wins(cluster: &Cluster) -> Result<()> {
     cluster.wait_running("race_app", 1, TIMEOUT).map(drop)
 }
 
-fn a_pruned_network_is_recreated(cluster: &Cluster) -> Result<()> {
+fn recreates_a_pruned_network(cluster: &Cluster) -> Result<()> {
     write(cluster, "cron", "
 services: {job: {image: 'shoal/idle:1', command: [sleep, '2'], deploy: {QUICK, ON_H2, restart_policy: {delay: 10s}}}}")?;
     run(cluster, "cron", "deploy --detach")?.ok()?;
@@ -226,7 +226,7 @@ volumes: {out: {}}")?;
     Ok(())
 }
 
-fn an_archive_without_data_replaces_nothing(cluster: &Cluster) -> Result<()> {
+fn restore_rejects_an_archive_without_data_and_keeps_the_volume(cluster: &Cluster) -> Result<()> {
     let manager = cluster.bed.host(1);
     manager.sh("docker volume create kept && echo precious >/var/lib/docker/volumes/kept/_data/file")?;
     manager.put("/root/other.tar.gz", archive_of_another_directory(cluster)?)?;
@@ -255,7 +255,7 @@ fn archive_of_another_directory(cluster: &Cluster) -> Result<Vec<u8>> {
     Ok([archive.as_slice(), &sum.finish()].concat())
 }
 
-fn a_directory_is_shipped_and_its_change_rolls_the_service(cluster: &Cluster) -> Result<()> {
+fn ships_a_directory_and_updates_the_service_when_it_changes(cluster: &Cluster) -> Result<()> {
     write(
         cluster,
         "dir",

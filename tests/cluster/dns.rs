@@ -116,8 +116,8 @@ shoal_tests::scenarios!(
     [
         containers_find_services_by_name,
         scaling_updates_dns_on_every_node,
-        a_stack_has_short_names,
-        a_standalone_container_resolves_names,
+        short_names_resolve_within_a_stack,
+        standalone_container_resolves_names,
         names_resolve_behind_a_firewall,
         external_names_resolve_while_the_agent_is_stopped,
     ]
@@ -211,7 +211,7 @@ fn scaling_updates_dns_on_every_node(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_stack_has_short_names(cluster: &Cluster) -> Result<()> {
+fn short_names_resolve_within_a_stack(cluster: &Cluster) -> Result<()> {
     let file = "services:\n  db: {image: \"shoal/idle:1\", deploy: {replicas: 2}, networks: {default: {aliases: [store]}}}\n  \
                 api: {image: \"shoal/idle:1\", deploy: {mode: global}}\n";
     cluster.bed.host(1).put("/tmp/shop.yaml", file)?;
@@ -227,7 +227,7 @@ fn a_stack_has_short_names(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_standalone_container_resolves_names(cluster: &Cluster) -> Result<()> {
+fn standalone_container_resolves_names(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
     let virtual_ip = resolve(host, ("client", "web"), 1)?;
     let run = host.docker_run_prefix("front")? + " shoal/idle:1 nslookup -type=a";

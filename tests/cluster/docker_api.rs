@@ -19,10 +19,10 @@ use shoal_tests::bed::{Bed, Engine, Host, Result, image};
 use shoal_tests::cluster::Cluster;
 
 use self::sockets::{
-    a_demoted_node_loses_its_rights, a_read_only_socket_works_on_a_worker, a_task_on_a_manager_gets_the_api,
-    a_workstation_has_the_rights_of_its_context, credentials_of_the_docker_cli_reach_other_nodes,
-    sockets_survive_the_agent_and_the_leader, stuck_clients_hold_up_nobody,
-    the_host_socket_combines_engine_and_cluster,
+    demotion_revokes_swarm_api_access, docker_cli_registry_credentials_reach_other_nodes,
+    host_socket_serves_the_engine_and_swarm_apis, read_only_socket_works_on_a_worker,
+    sockets_survive_agent_restart_and_leader_failover, stalled_log_clients_do_not_block_other_clients,
+    task_on_a_manager_can_use_the_swarm_api, workstation_socket_has_the_rights_of_its_context,
 };
 use self::traefik::{traefik_2_finds_services_and_containers, traefik_3_runs_the_example};
 
@@ -35,16 +35,16 @@ shoal_tests::scenarios!(
     four_nodes,
     cluster,
     [
-        the_host_socket_combines_engine_and_cluster,
-        stuck_clients_hold_up_nobody,
-        a_task_on_a_manager_gets_the_api,
-        a_read_only_socket_works_on_a_worker,
-        a_workstation_has_the_rights_of_its_context,
-        credentials_of_the_docker_cli_reach_other_nodes,
+        host_socket_serves_the_engine_and_swarm_apis,
+        stalled_log_clients_do_not_block_other_clients,
+        task_on_a_manager_can_use_the_swarm_api,
+        read_only_socket_works_on_a_worker,
+        workstation_socket_has_the_rights_of_its_context,
+        docker_cli_registry_credentials_reach_other_nodes,
         traefik_2_finds_services_and_containers,
         traefik_3_runs_the_example,
-        sockets_survive_the_agent_and_the_leader,
-        a_demoted_node_loses_its_rights,
+        sockets_survive_agent_restart_and_leader_failover,
+        demotion_revokes_swarm_api_access,
     ]
 );
 

@@ -20,10 +20,10 @@ shoal_tests::scenarios!(
     three_nodes,
     cluster,
     [
-        a_blocked_tunnel_port_is_reported,
-        a_low_path_mtu_is_reported,
+        reports_a_blocked_tunnel_port,
+        reports_a_low_path_mtu,
         agent_repairs_are_reported,
-        a_hung_agent_is_reported,
+        reports_a_hung_agent,
         traffic_recovers_after_reboot_upgrade_and_address_change,
     ]
 );
@@ -97,7 +97,7 @@ fn wait_healthy_on_all_paths(cluster: &Cluster, third_address: &str) -> Result<(
     Ok(())
 }
 
-fn a_blocked_tunnel_port_is_reported(cluster: &Cluster) -> Result<()> {
+fn reports_a_blocked_tunnel_port(cluster: &Cluster) -> Result<()> {
     let (h1_address, h2_address) = (cluster.bed.host(1).address(), cluster.bed.host(2).address());
     // At the switch, drop the VXLAN packets between h1 and h2.
     let block_tunnel_port = format!(
@@ -130,7 +130,7 @@ fn a_blocked_tunnel_port_is_reported(cluster: &Cluster) -> Result<()> {
     wait_healthy(cluster)
 }
 
-fn a_low_path_mtu_is_reported(cluster: &Cluster) -> Result<()> {
+fn reports_a_low_path_mtu(cluster: &Cluster) -> Result<()> {
     // Lower the MTU of host 3's switch port. The host's own interface is unchanged.
     cluster.bed.at_switch("ip link set h3 mtu 1300")?.ok()?;
     wait_doctor(cluster, "a report of dropped large packets", |text| {
@@ -167,7 +167,7 @@ fn agent_repairs_are_reported(cluster: &Cluster) -> Result<()> {
     wait_healthy(cluster)
 }
 
-fn a_hung_agent_is_reported(cluster: &Cluster) -> Result<()> {
+fn reports_a_hung_agent(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
     host.kill("shoal-agent", "STOP")?;
     wait_doctor(cluster, "a report of the unresponsive agent", |text| {

@@ -130,10 +130,10 @@ shoal_tests::scenarios!(
         names_have_ipv6_addresses,
         every_task_is_reachable,
         networks_are_isolated,
-        the_routing_mesh_works_over_ipv6,
-        the_guides_table_restricts_a_port_in_both_families,
+        routing_mesh_works_over_ipv6,
+        documented_nftables_rules_restrict_a_port_on_ipv4_and_ipv6,
         tasks_without_a_network_respond_over_ipv6,
-        a_port_can_be_published_in_one_address_family,
+        publishes_a_port_in_one_address_family,
     ]
 );
 
@@ -146,7 +146,7 @@ fn cluster() -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn the_guides_table_restricts_a_port_in_both_families(cluster: &Cluster) -> Result<()> {
+fn documented_nftables_rules_restrict_a_port_on_ipv4_and_ipv6(cluster: &Cluster) -> Result<()> {
     let (entry, allowed, blocked) = (
         cluster.bed.host(1),
         cluster.bed.host(EXTERNAL_HOST),
@@ -278,7 +278,7 @@ fn networks_are_isolated(cluster: &Cluster) -> Result<()> {
 
 /// Every node serves the published port on its IPv6 address, all tasks respond, and they see the client's
 /// address.
-fn the_routing_mesh_works_over_ipv6(cluster: &Cluster) -> Result<()> {
+fn routing_mesh_works_over_ipv6(cluster: &Cluster) -> Result<()> {
     let from = format!(" from {} ", cluster.bed.host(EXTERNAL_HOST).ipv6_address());
     for host in HOSTS {
         let entry = cluster.bed.host(host).ipv6_address();
@@ -317,7 +317,7 @@ fn tasks_without_a_network_respond_over_ipv6(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_port_can_be_published_in_one_address_family(cluster: &Cluster) -> Result<()> {
+fn publishes_a_port_in_one_address_family(cluster: &Cluster) -> Result<()> {
     let ports = "-p 0.0.0.0:8001:9000 -p [::]:8002:9000";
     cluster.ok(&format!(
         "service create --name one-family --mode global --no-resolve-image {ports} shoal/traffic:1"
@@ -362,7 +362,7 @@ fn a_port_can_be_published_in_one_address_family(cluster: &Cluster) -> Result<()
 }
 
 #[test]
-fn a_host_without_ipv6_uses_ipv4_and_reports_it() -> Result<()> {
+fn host_without_ipv6_falls_back_to_ipv4_and_reports_it() -> Result<()> {
     let bed = Bed::new(2)?;
     image::load(bed.hosts())?;
     let disable_ipv6 = "sysctl -q -w net.ipv6.conf.all.disable_ipv6=1";

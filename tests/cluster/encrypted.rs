@@ -102,14 +102,14 @@ shoal_tests::scenarios!(
     three_nodes,
     cluster,
     [
-        the_routing_mesh_preserves_the_client_address,
-        the_wireguard_implementation_is_reported,
+        routing_mesh_preserves_the_client_address,
+        reports_kernel_or_userspace_wireguard,
         captured_traffic_is_encrypted,
         plaintext_is_neither_sent_nor_accepted,
         traffic_survives_agent_and_tunnel_faults,
-        a_port_conflict_is_reported,
-        a_new_key_reaches_the_peers,
-        a_removed_node_is_cut_off,
+        reports_a_wireguard_port_conflict,
+        peers_accept_a_rotated_key,
+        removed_node_loses_network_access,
     ]
 );
 
@@ -132,7 +132,7 @@ fn cluster() -> Result<Cluster> {
 
 /// Tasks see an external client's address, including the two of three that are reached through the encrypted
 /// tunnel.
-fn the_routing_mesh_preserves_the_client_address(cluster: &Cluster) -> Result<()> {
+fn routing_mesh_preserves_the_client_address(cluster: &Cluster) -> Result<()> {
     let traffic = image::traffic()?;
     let entry = cluster.bed.host(1).address();
     let command = format!(
@@ -160,7 +160,7 @@ fn the_routing_mesh_preserves_the_client_address(cluster: &Cluster) -> Result<()
     Ok(())
 }
 
-fn the_wireguard_implementation_is_reported(cluster: &Cluster) -> Result<()> {
+fn reports_kernel_or_userspace_wireguard(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     let implementation =
         host.sh("ip -d link show shlwg | grep -q wireguard && echo kernel || echo userspace")?;
@@ -295,7 +295,7 @@ fn wait_for_output(cluster: &Cluster, arguments: &str, expected: &str) -> Result
 
 /// If the WireGuard port is in use, the task status and the doctor report it, and new tasks wait until
 /// encryption works.
-fn a_port_conflict_is_reported(cluster: &Cluster) -> Result<()> {
+fn reports_a_wireguard_port_conflict(cluster: &Cluster) -> Result<()> {
     let (host, traffic) = (cluster.bed.host(2), image::traffic()?);
     host.sh("systemctl stop shoal-agent")?;
     host.sh(KILL_WIREGUARD)?;
@@ -329,7 +329,7 @@ fn a_port_conflict_is_reported(cluster: &Cluster) -> Result<()> {
 }
 
 /// When a node generates a new key, its peers accept the new key and drop the old one.
-fn a_new_key_reaches_the_peers(cluster: &Cluster) -> Result<()> {
+fn peers_accept_a_rotated_key(cluster: &Cluster) -> Result<()> {
     let key = |host: usize| cluster.bed.host(host).sh("wg show shlwg public-key");
     let old_key = key(2)?;
     cluster.bed.host(2).sh("rm /var/lib/shoal/agent/tunnel.keys")?;
@@ -350,7 +350,7 @@ fn a_new_key_reaches_the_peers(cluster: &Cluster) -> Result<()> {
 }
 
 /// A removed node may still have its key, but the other nodes no longer accept it.
-fn a_removed_node_is_cut_off(cluster: &Cluster) -> Result<()> {
+fn removed_node_loses_network_access(cluster: &Cluster) -> Result<()> {
     let (host, to) = (cluster.bed.host(3), address(cluster, 1, "web", "sealed")?);
     let flags = format!("--udp {to}:9000 --count 5 --wait 400");
     assert_eq!(responders(&send_requests(cluster, (3, "web"), &flags)?).len(), 1);

@@ -78,14 +78,14 @@ shoal_tests::scenarios!(
     six_nodes,
     cluster_with_the_stack,
     [
-        the_stack_is_deployed_as_specified,
+        deploys_the_stack_as_specified,
         why_and_simulate_explain_placement,
-        an_update_survives_a_leader_failover,
-        a_bad_image_is_rolled_back_automatically,
-        a_worker_is_lost_and_comes_back,
+        update_survives_a_leader_failover,
+        rolls_back_an_unhealthy_image_automatically,
+        worker_loss_reschedules_only_tasks_without_volumes,
         rebalance_refills_a_drained_worker,
-        a_job_runs_once_on_every_worker,
-        the_stack_is_removed,
+        global_job_runs_once_on_every_worker,
+        stack_rm_stops_all_tasks,
     ]
 );
 
@@ -100,7 +100,7 @@ fn cluster_with_the_stack() -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn the_stack_is_removed(cluster: &Cluster) -> Result<()> {
+fn stack_rm_stops_all_tasks(cluster: &Cluster) -> Result<()> {
     cluster.ok("stack rm job")?;
     for service in ["job_web", "job_db", "job_nginx"] {
         cluster.wait_running(service, 0, TIMEOUT)?;
@@ -114,7 +114,7 @@ fn scale_to_six(cluster: &Cluster) -> Result<String> {
     Ok(cluster.wait_running("job_web", 6, TIMEOUT)?.remove(0).image)
 }
 
-fn the_stack_is_deployed_as_specified(cluster: &Cluster) -> Result<()> {
+fn deploys_the_stack_as_specified(cluster: &Cluster) -> Result<()> {
     let web = cluster.wait_running("job_web", 3, TIMEOUT)?;
     assert_eq!(
         web.iter().map(|task| task.host).collect::<Vec<_>>(),
@@ -169,7 +169,7 @@ fn why_and_simulate_explain_placement(cluster: &Cluster) -> Result<()> {
 }
 
 /// Kills the leader during a rolling update to the second image. The update must complete.
-fn an_update_survives_a_leader_failover(cluster: &Cluster) -> Result<()> {
+fn update_survives_a_leader_failover(cluster: &Cluster) -> Result<()> {
     let db = cluster.wait_running("job_db", 1, TIMEOUT)?;
     cluster
         .bed
@@ -197,7 +197,7 @@ fn an_update_survives_a_leader_failover(cluster: &Cluster) -> Result<()> {
 }
 
 /// `shoal/web:3` fails its health check, so the deploy rolls back to the previous image.
-fn a_bad_image_is_rolled_back_automatically(cluster: &Cluster) -> Result<()> {
+fn rolls_back_an_unhealthy_image_automatically(cluster: &Cluster) -> Result<()> {
     let previous = cluster.wait_running("job_web", 3, TIMEOUT)?.remove(0).image;
     let out = cluster.bed.host(1).exec_with_timeout(TIMEOUT, &deploy(3))?;
     assert_eq!(out.code, Some(ROLLED_BACK), "{}", out.text());
@@ -205,7 +205,7 @@ fn a_bad_image_is_rolled_back_automatically(cluster: &Cluster) -> Result<()> {
 }
 
 /// `web` is rescheduled on the other workers. `db` waits for the node with its volume, and keeps its data.
-fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
+fn worker_loss_reschedules_only_tasks_without_volumes(cluster: &Cluster) -> Result<()> {
     let image = scale_to_six(cluster)?;
     cluster.bed.host(4).unplug()?;
     wait_for("web to be replaced on two workers", TIMEOUT, || {
@@ -281,7 +281,7 @@ fn rebalance_refills_a_drained_worker(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_job_runs_once_on_every_worker(cluster: &Cluster) -> Result<()> {
+fn global_job_runs_once_on_every_worker(cluster: &Cluster) -> Result<()> {
     let create = "shoal service create --name sweep --mode global-job --constraint node.role==worker --no-resolve-image \
                   --entrypoint true shoal/idle:1";
     cluster.bed.host(1).exec_with_timeout(TIMEOUT, create)?.ok()?;

@@ -63,7 +63,7 @@ fn without_live_restore_tasks_are_replaced_and_not_counted_as_failed() -> Result
 }
 
 #[test]
-fn a_hung_engine_marks_its_node_down_after_a_grace_period() -> Result<()> {
+fn hung_engine_marks_its_node_down_after_a_grace_period() -> Result<()> {
     let cluster = Cluster::new(2, 1)?;
     cluster.ok("service create --name web --replicas 2 --no-resolve-image shoal/web:1")?;
     let before = cluster.wait_running("web", 2, TIMEOUT)?;
@@ -99,7 +99,7 @@ fn a_hung_engine_marks_its_node_down_after_a_grace_period() -> Result<()> {
 }
 
 #[test]
-fn a_private_image_is_pulled_with_stored_credentials() -> Result<()> {
+fn pulls_a_private_image_with_stored_credentials() -> Result<()> {
     let cluster = Cluster::new(2, 1)?;
     let registry = Registry::start(&cluster.bed, 5000, Access::Password)?;
     let image = registry.push(cluster.bed.host(1), "shoal/idle:1")?;

@@ -74,7 +74,7 @@ fn firewalld_passes_cluster_traffic_and_is_left_clean() -> Result<()> {
 }
 
 #[test]
-fn a_flushed_ruleset_names_the_remedy_and_purge_leaves_no_bridge() -> Result<()> {
+fn reports_a_flushed_ruleset_and_purge_leaves_no_bridge() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     // This flushes the whole ruleset, including the Engine's chains.
@@ -93,7 +93,7 @@ fn a_flushed_ruleset_names_the_remedy_and_purge_leaves_no_bridge() -> Result<()>
 }
 
 #[test]
-fn a_node_is_flagged_while_nft_fails() -> Result<()> {
+fn reports_a_network_problem_while_nft_fails() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     let marked = "shoal node ls | grep 'ready (network problem)'";

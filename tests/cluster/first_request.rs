@@ -98,8 +98,8 @@ shoal_tests::scenarios!(
     cluster,
     [
         names_resolve_while_the_agent_restarts,
-        the_first_request_succeeds_with_bridge_netfilter,
-        the_first_request_succeeds_without_bridge_netfilter,
+        first_request_succeeds_with_bridge_netfilter,
+        first_request_succeeds_without_bridge_netfilter,
     ]
 );
 
@@ -111,16 +111,16 @@ fn cluster() -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn the_first_request_succeeds_with_bridge_netfilter(cluster: &Cluster) -> Result<()> {
-    the_first_request_succeeds(cluster, "1", "hairpin_mode")
+fn first_request_succeeds_with_bridge_netfilter(cluster: &Cluster) -> Result<()> {
+    check_first_requests(cluster, "1", "hairpin_mode")
 }
 
-fn the_first_request_succeeds_without_bridge_netfilter(cluster: &Cluster) -> Result<()> {
-    the_first_request_succeeds(cluster, "0", "isolated")
+fn first_request_succeeds_without_bridge_netfilter(cluster: &Cluster) -> Result<()> {
+    check_first_requests(cluster, "0", "isolated")
 }
 
 /// `port_flag` is the flag that the agent sets on bridge ports for this value of [`BRIDGE_NETFILTER`].
-fn the_first_request_succeeds(cluster: &Cluster, bridge_netfilter: &str, port_flag: &str) -> Result<()> {
+fn check_first_requests(cluster: &Cluster, bridge_netfilter: &str, port_flag: &str) -> Result<()> {
     let host = cluster.bed.host(2);
     // The agent reads the sysctl during a full reconcile, which a restart triggers.
     host.sh(&format!(

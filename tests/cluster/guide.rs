@@ -10,7 +10,7 @@ use shoal_tests::guide::{page, run_page};
 shoal_tests::scenarios!(
     pages,
     cluster,
-    [the_first_stack_page_works, the_networks_page_works]
+    [first_stack_page_commands_succeed, networks_page_commands_succeed]
 );
 
 /// One manager is enough for these long pages, and each idle manager costs CPU time.
@@ -18,16 +18,16 @@ fn cluster() -> Result<Cluster> {
     Cluster::new(3, 1)
 }
 
-fn the_first_stack_page_works(cluster: &Cluster) -> Result<()> {
+fn first_stack_page_commands_succeed(cluster: &Cluster) -> Result<()> {
     run_page(&cluster.bed, "first-stack.md")
 }
 
-fn the_networks_page_works(cluster: &Cluster) -> Result<()> {
+fn networks_page_commands_succeed(cluster: &Cluster) -> Result<()> {
     run_page(&cluster.bed, "networks.md")
 }
 
 #[test]
-fn the_install_and_operations_pages_work() -> Result<()> {
+fn install_and_operations_page_commands_succeed() -> Result<()> {
     let bed = Bed::new(3)?;
     image::load(bed.hosts())?;
     let cluster = Cluster::from_guide(bed)?;

@@ -35,7 +35,7 @@ fn deploy_build(
 }
 
 #[test]
-fn a_build_shipped_from_the_containerd_store_replaces_tasks_only_if_it_changed() -> Result<()> {
+fn build_shipped_from_the_containerd_store_replaces_tasks_only_if_changed() -> Result<()> {
     let cluster = cluster_with_engines(&[Engine::V28, Engine::V20])?;
     let deploy = |version| deploy_build(&cluster, "web", version, "shoal stack deploy --build --ship");
     let first = deploy(1)?;
@@ -46,7 +46,7 @@ fn a_build_shipped_from_the_containerd_store_replaces_tasks_only_if_it_changed()
 }
 
 #[test]
-fn an_unchanged_build_pushed_with_a_credential_store_keeps_its_tasks() -> Result<()> {
+fn unchanged_build_pushed_with_a_credential_store_keeps_its_tasks() -> Result<()> {
     let cluster = cluster_with_engines(&[Engine::V28])?;
     let registry = Registry::start(&cluster.bed, 5000, Access::Password)?;
     let host = cluster.bed.host(1);
@@ -66,7 +66,7 @@ fn an_unchanged_build_pushed_with_a_credential_store_keeps_its_tasks() -> Result
 }
 
 #[test]
-fn a_created_host_path_is_readable_despite_the_units_umask() -> Result<()> {
+fn created_host_path_is_readable_despite_the_unit_umask() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     let compose = "

@@ -184,7 +184,7 @@ fn wait_both_tasks_respond(host: &Host, command: &str) -> Result<()> {
 }
 
 #[test]
-fn a_port_conflict_names_the_process_and_resolves() -> Result<()> {
+fn port_conflict_names_the_process_and_clears_once_the_port_is_free() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     let mut holders = [8000, 8001].map(|port| {

@@ -84,7 +84,7 @@ fn install_and_uninstall_are_repeatable_and_leave_containers_alone() -> Result<(
 }
 
 #[test]
-fn an_upgrade_prints_both_versions_and_no_first_steps() -> Result<()> {
+fn upgrade_prints_both_versions_and_no_setup_instructions() -> Result<()> {
     let bed = Bed::new(1)?;
     let host = bed.host(1);
     host.put("/usr/local/bin/shoal", "#!/bin/sh\necho shoal 0.0.9\n")?;
@@ -100,7 +100,7 @@ fn an_upgrade_prints_both_versions_and_no_first_steps() -> Result<()> {
 }
 
 #[test]
-fn a_data_directory_under_usr_stays_writable_in_the_sandbox() -> Result<()> {
+fn data_directory_under_usr_is_writable_in_the_sandbox() -> Result<()> {
     let bed = Bed::new(1)?;
     let host = bed.host(1);
     host.put("/etc/shoal/manager.env", "SHOAL_DATA_DIR=/usr/local/var/shoal\n")?;
@@ -152,7 +152,7 @@ fn with_engine_starts_an_engine_that_is_stopped() -> Result<()> {
 /// Hosts have no internet access, so the binaries come from the package and `cargo build` is a stub.
 /// Everything else is real.
 #[test]
-fn the_quickstart_serves_its_stack_on_a_minimal_debian() -> Result<()> {
+fn quickstart_serves_its_stack_on_a_minimal_debian() -> Result<()> {
     let bed = Bed::with_engines(&[Engine::Absent])?;
     let host = bed.host(1);
     package::unpack(host)?;

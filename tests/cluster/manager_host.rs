@@ -42,7 +42,7 @@ fn membership_changes_work_when_every_data_directory_is_a_mount_point() -> Resul
 }
 
 #[test]
-fn the_sandboxed_manager_uses_the_data_directory_from_its_environment_file() -> Result<()> {
+fn sandboxed_manager_uses_the_data_directory_from_its_environment_file() -> Result<()> {
     let bed = Bed::new(1)?;
     let host = bed.host(1);
     // Another user's private home directory is the location that a sandbox is most likely to block.
@@ -80,7 +80,7 @@ fn the_sandboxed_manager_uses_the_data_directory_from_its_environment_file() -> 
 }
 
 #[test]
-fn the_journal_filters_the_logs_of_both_daemons_by_priority() -> Result<()> {
+fn journal_filters_daemon_logs_by_priority() -> Result<()> {
     let bed = Bed::new(1)?;
     let host = bed.host(1);
     package::install(host, "")?.ok()?;

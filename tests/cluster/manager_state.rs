@@ -162,8 +162,8 @@ shoal_tests::scenarios!(
     disk_faults,
     cluster_on_small_disks,
     [
-        a_full_disk_blocks_only_writes,
-        a_corrupt_log_is_rejected_with_remedies,
+        full_disk_blocks_only_writes,
+        rejects_a_corrupt_log_and_prints_remedies,
     ]
 );
 
@@ -178,7 +178,7 @@ fn cluster_on_small_disks() -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn a_full_disk_blocks_only_writes(cluster: &Cluster) -> Result<()> {
+fn full_disk_blocks_only_writes(cluster: &Cluster) -> Result<()> {
     let tasks = cluster.wait_running("web", 3, TIMEOUT)?;
 
     let full = cluster.leader()?;
@@ -300,7 +300,7 @@ fn assert_rejected(out: &Output, expected: &[&str]) {
 
 /// The manager logs the corruption, exits without a restart loop, and leaves the file unchanged. The first
 /// remedy that it prints works.
-fn a_corrupt_log_is_rejected_with_remedies(cluster: &Cluster) -> Result<()> {
+fn rejects_a_corrupt_log_and_prints_remedies(cluster: &Cluster) -> Result<()> {
     let tasks = cluster.wait_running("web", 3, TIMEOUT)?;
     cluster.ok("config create before-damage /etc/hostname")?;
     let leader = cluster.bed.host(cluster.leader()?);

@@ -29,7 +29,7 @@ fn init_and_join_are_idempotent() -> Result<()> {
 }
 
 #[test]
-fn a_token_of_another_cluster_is_rejected() -> Result<()> {
+fn rejects_a_token_of_another_cluster() -> Result<()> {
     let other_cluster = Cluster::new(1, 1)?;
     let cluster = Cluster::new(1, 1)?;
     let other_token = other_cluster.ok("cluster join-token worker --quiet")?;
@@ -137,7 +137,7 @@ fn wait_rejected(host: &Host) -> Result<String> {
 }
 
 #[test]
-fn a_forcibly_removed_node_cleans_up_and_cannot_return() -> Result<()> {
+fn force_removed_node_cleans_up_and_cannot_reconnect() -> Result<()> {
     let cluster = Cluster::new(3, 1)?;
     let third = cluster.bed.host(3);
     cluster.bed.host(1).sh("echo hush | shoal secret create word -")?;
@@ -176,7 +176,7 @@ fn a_forcibly_removed_node_cleans_up_and_cannot_return() -> Result<()> {
 }
 
 #[test]
-fn a_removal_drains_first_and_revokes_at_once() -> Result<()> {
+fn node_removal_drains_tasks_and_revokes_the_certificate() -> Result<()> {
     let cluster = Cluster::new(2, 1)?;
     let second = cluster.bed.host(2);
     cluster.bed.host(1).sh("echo hush | shoal secret create word -")?;
@@ -223,7 +223,7 @@ fn a_removal_drains_first_and_revokes_at_once() -> Result<()> {
 }
 
 #[test]
-fn a_node_that_leaves_cleans_up_and_can_rejoin() -> Result<()> {
+fn leaving_node_cleans_up_and_can_rejoin() -> Result<()> {
     let cluster = Cluster::new(2, 1)?;
     let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
     first.sh("echo hush | shoal secret create word - && shoal network create net")?;
@@ -337,7 +337,7 @@ fn join_command(cluster: &Cluster, role: &str) -> Result<String> {
 }
 
 #[test]
-fn an_unreachable_manager_is_reported_with_the_reason() -> Result<()> {
+fn join_reports_why_a_manager_is_unreachable() -> Result<()> {
     let bed = Bed::new(2)?;
     let cluster = Cluster::form_with(bed, 1, 1)?;
     let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
@@ -377,7 +377,7 @@ fn an_unreachable_manager_is_reported_with_the_reason() -> Result<()> {
 }
 
 #[test]
-fn a_cloned_host_joins_after_the_printed_remedy() -> Result<()> {
+fn cloned_host_joins_after_the_suggested_command() -> Result<()> {
     let options = Options {
         machine_id: Some("5b".repeat(16)),
         ..Options::default()
@@ -412,7 +412,7 @@ fn a_cloned_host_joins_after_the_printed_remedy() -> Result<()> {
 }
 
 #[test]
-fn a_copied_identity_is_rejected_with_both_addresses() -> Result<()> {
+fn rejects_a_copied_identity_and_logs_both_addresses() -> Result<()> {
     let options = Options {
         machine_id: Some("5b".repeat(16)),
         ..Options::default()

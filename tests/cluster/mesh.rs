@@ -150,11 +150,11 @@ shoal_tests::scenarios!(
     [
         published_ports_reach_tasks_on_any_network,
         internal_networks_have_no_outbound_access,
-        a_changed_default_route_is_reported,
-        an_update_may_change_the_networks,
-        a_port_bound_to_an_address_listens_only_there,
+        reports_a_changed_default_route,
+        published_port_stays_up_while_an_update_changes_networks,
+        port_with_a_host_ip_listens_only_on_that_address,
         port_ranges_are_published,
-        a_udp_client_can_switch_nodes,
+        udp_client_can_switch_nodes,
         prefer_local_routes_to_local_tasks_first,
     ]
 );
@@ -240,7 +240,7 @@ fn internal_networks_have_no_outbound_access(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_changed_default_route_is_reported(cluster: &Cluster) -> Result<()> {
+fn reports_a_changed_default_route(cluster: &Cluster) -> Result<()> {
     let host = host_running(cluster, "alpha-omega")?;
     let id = container(host, "alpha-omega")?;
     let wait_reported = |message: &'static str| {
@@ -263,7 +263,7 @@ fn a_changed_default_route_is_reported(cluster: &Cluster) -> Result<()> {
 }
 
 /// The old tasks keep serving until the new ones do, although they share no network.
-fn an_update_may_change_the_networks(cluster: &Cluster) -> Result<()> {
+fn published_port_stays_up_while_an_update_changes_networks(cluster: &Cluster) -> Result<()> {
     create(
         cluster,
         "moves",
@@ -301,7 +301,7 @@ fn an_update_may_change_the_networks(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_port_bound_to_an_address_listens_only_there(cluster: &Cluster) -> Result<()> {
+fn port_with_a_host_ip_listens_only_on_that_address(cluster: &Cluster) -> Result<()> {
     let bound_host = cluster.bed.host(2);
     let file = format!(
         "services:\n  web:\n    image: shoal/traffic:1\n    networks: [default]\n    \
@@ -353,7 +353,7 @@ fn a_port_bound_to_an_address_listens_only_there(cluster: &Cluster) -> Result<()
 
 /// Like UDP behind a load balancer, datagrams from one source port reach the same task through different
 /// nodes. Each response must return through the node that the request entered by.
-fn a_udp_client_can_switch_nodes(cluster: &Cluster) -> Result<()> {
+fn udp_client_can_switch_nodes(cluster: &Cluster) -> Result<()> {
     let (external, traffic) = (cluster.bed.host(EXTERNAL_HOST), image::traffic()?);
     cluster.ok(
         "service create --name far --constraint node.hostname==h3 --network alpha --no-resolve-image -p 9400:9000 -p \

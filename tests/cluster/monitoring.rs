@@ -13,7 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(240);
 const RELEASED: &str = "shoal_connections_turned_away|shoal_agent_";
 
 #[test]
-fn the_service_down_alert_fires_and_resolves() -> Result<()> {
+fn service_down_alert_fires_and_resolves() -> Result<()> {
     let apps = rootfs::build("apps")?.join("apps");
     let cluster = Cluster::new(2, 1)?;
     let (manager, worker) = (cluster.bed.host(1), cluster.bed.host(2));

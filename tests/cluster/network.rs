@@ -79,8 +79,8 @@ shoal_tests::scenarios!(
         every_task_is_reachable,
         networks_are_isolated,
         network_options_reach_each_engine,
-        the_routing_mesh_works_on_every_node,
-        a_standalone_container_reaches_services,
+        routing_mesh_works_on_every_node,
+        standalone_container_reaches_services,
         broken_networking_is_repaired,
         connections_to_removed_tasks_do_not_hang,
     ]
@@ -187,7 +187,7 @@ fn wait_routes_to_all(host: &Host, target: &str) -> Result<()> {
 
 /// Every node serves the published port on its address and on 127.0.0.1, all tasks respond, and they see an
 /// external client's address.
-fn the_routing_mesh_works_on_every_node(cluster: &Cluster) -> Result<()> {
+fn routing_mesh_works_on_every_node(cluster: &Cluster) -> Result<()> {
     let traffic = image::traffic()?;
     let traffic = traffic.display();
     for (client, entry) in [
@@ -230,7 +230,7 @@ fn the_routing_mesh_works_on_every_node(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_standalone_container_reaches_services(cluster: &Cluster) -> Result<()> {
+fn standalone_container_reaches_services(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
     let run = host.docker_run_prefix("front")? + " shoal/traffic:1";
     let text = host.sh(&format!(

@@ -9,7 +9,7 @@ use shoal_tests::cluster::{Cluster, ids};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_service_survives_daemon_restarts() -> Result<()> {
+fn service_survives_daemon_restarts() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     cluster.ok("service create --name web --replicas 2 --no-resolve-image -p 8000:8000 shoal/web:1")?;
@@ -58,7 +58,7 @@ fn a_service_survives_daemon_restarts() -> Result<()> {
 }
 
 #[test]
-fn a_removed_container_is_replaced_and_unmanaged_ones_are_kept() -> Result<()> {
+fn replaces_a_removed_container_and_keeps_unmanaged_ones() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     host.sh("docker run --detach --name mine shoal/idle:1")?;

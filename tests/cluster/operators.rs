@@ -15,11 +15,11 @@ shoal_tests::scenarios!(
     access,
     cluster,
     [
-        a_deployer_needs_one_grant_for_a_shared_network,
-        a_pipeline_ships_an_image_with_only_its_credential,
-        the_allow_list_is_the_only_way_to_the_host,
-        a_revocation_ends_open_streams,
-        the_journal_records_calls_without_quorum,
+        deployer_needs_a_grant_for_a_shared_network,
+        ci_credential_ships_an_image_without_a_context,
+        host_access_requires_an_allow_list_entry,
+        revocation_ends_open_streams,
+        journal_records_calls_without_quorum,
     ]
 );
 
@@ -49,7 +49,7 @@ fn run_as(cluster: &Cluster, name: &str, line: &str) -> Result<Output> {
     cluster.bed.host(1).exec_with_timeout(TIMEOUT, &script)
 }
 
-fn a_deployer_needs_one_grant_for_a_shared_network(cluster: &Cluster) -> Result<()> {
+fn deployer_needs_a_grant_for_a_shared_network(cluster: &Cluster) -> Result<()> {
     cluster.ok("network create proxy")?;
     add_operator(cluster, "ann", "--role deployer --stack 'shop*' --expires 90d")?;
     let file = "
@@ -147,7 +147,7 @@ fn check_viewer(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_pipeline_ships_an_image_with_only_its_credential(cluster: &Cluster) -> Result<()> {
+fn ci_credential_ships_an_image_without_a_context(cluster: &Cluster) -> Result<()> {
     let credential = cluster.ok("operator add ci --role deployer --stack app --credential --quiet")?;
     for (version, host) in cluster.bed.hosts()[..2].iter().enumerate() {
         host.sh("mkdir -p /root/app")?;
@@ -199,7 +199,7 @@ fn a_pipeline_ships_an_image_with_only_its_credential(cluster: &Cluster) -> Resu
     cluster.ok("stack rm app").map(drop)
 }
 
-fn the_allow_list_is_the_only_way_to_the_host(cluster: &Cluster) -> Result<()> {
+fn host_access_requires_an_allow_list_entry(cluster: &Cluster) -> Result<()> {
     add_operator(cluster, "dan", "--role deployer")?;
     cluster.ok("cluster update --privileged refuse")?;
     let create = |path: &str| {
@@ -245,7 +245,7 @@ fn the_allow_list_is_the_only_way_to_the_host(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_revocation_ends_open_streams(cluster: &Cluster) -> Result<()> {
+fn revocation_ends_open_streams(cluster: &Cluster) -> Result<()> {
     add_operator(cluster, "eve", "--role admin")?;
     cluster.ok("service create --name vault --no-resolve-image shoal/idle:1")?;
     let host = cluster.bed.host(1);
@@ -287,7 +287,7 @@ fn a_revocation_ends_open_streams(cluster: &Cluster) -> Result<()> {
     cluster.ok("service rm vault").map(drop)
 }
 
-fn the_journal_records_calls_without_quorum(cluster: &Cluster) -> Result<()> {
+fn journal_records_calls_without_quorum(cluster: &Cluster) -> Result<()> {
     add_operator(cluster, "bob", "--role viewer")?;
     let first = cluster.bed.host(1);
     first.sh("echo hunter2 | shoal secret create key - && shoal secret rm key")?;

@@ -102,12 +102,12 @@ shoal_tests::scenarios!(
     three,
     three_managers,
     [
-        a_full_disk_takes_a_node_out_of_scheduling,
-        a_leader_with_a_blocked_port_steps_down_and_is_reported,
-        a_lone_manager_reports_the_loss_of_quorum,
-        a_stack_is_removed_while_its_node_is_dead,
-        a_manager_at_a_new_address_is_repaired_by_the_printed_command,
-        a_node_with_a_volume_is_retired_as_advised_and_joins_again,
+        node_with_a_full_disk_gets_no_tasks,
+        leader_with_a_blocked_port_steps_down_and_is_reported,
+        remaining_manager_reports_quorum_loss,
+        removes_a_stack_while_a_node_is_down,
+        suggested_command_repairs_a_manager_after_an_address_change,
+        node_with_a_volume_is_removed_with_the_suggested_command_and_rejoins,
     ]
 );
 
@@ -123,7 +123,7 @@ fn wait_healthy(cluster: &Cluster) -> Result<()> {
         .map(drop)
 }
 
-fn a_full_disk_takes_a_node_out_of_scheduling(cluster: &Cluster) -> Result<()> {
+fn node_with_a_full_disk_gets_no_tasks(cluster: &Cluster) -> Result<()> {
     let (manager, full) = (cluster.bed.host(1), cluster.bed.host(3));
     let directory = "/var/lib/shoal/agent";
     // Move the agent's data to a small tmpfs, and fill it.
@@ -152,7 +152,7 @@ fn a_full_disk_takes_a_node_out_of_scheduling(cluster: &Cluster) -> Result<()> {
     wait_healthy(cluster)
 }
 
-fn a_leader_with_a_blocked_port_steps_down_and_is_reported(cluster: &Cluster) -> Result<()> {
+fn leader_with_a_blocked_port_steps_down_and_is_reported(cluster: &Cluster) -> Result<()> {
     let blocked = cluster.bed.host(cluster.leader()?);
     let other = cluster.bed.host(blocked.number() % 3 + 1);
     blocked.sh("nft 'add table inet block; add chain inet block in { type filter hook input priority -10; }; add rule inet block in iif != lo tcp dport 4600 drop'")?;
@@ -170,7 +170,7 @@ fn a_leader_with_a_blocked_port_steps_down_and_is_reported(cluster: &Cluster) ->
     wait_healthy(cluster)
 }
 
-fn a_lone_manager_reports_the_loss_of_quorum(cluster: &Cluster) -> Result<()> {
+fn remaining_manager_reports_quorum_loss(cluster: &Cluster) -> Result<()> {
     let (survivor, others) = (cluster.bed.host(1), &cluster.bed.hosts()[1..]);
     others
         .iter()
@@ -207,7 +207,7 @@ fn a_lone_manager_reports_the_loss_of_quorum(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_stack_is_removed_while_its_node_is_dead(cluster: &Cluster) -> Result<()> {
+fn removes_a_stack_while_a_node_is_down(cluster: &Cluster) -> Result<()> {
     let (manager, dead) = (cluster.bed.host(1), cluster.bed.host(3));
     manager.put(
         "/root/gone.yaml",
@@ -224,7 +224,7 @@ fn a_stack_is_removed_while_its_node_is_dead(cluster: &Cluster) -> Result<()> {
     cluster.wait_running("gone_global", 0, TIMEOUT).map(drop)
 }
 
-fn a_manager_at_a_new_address_is_repaired_by_the_printed_command(cluster: &Cluster) -> Result<()> {
+fn suggested_command_repairs_a_manager_after_an_address_change(cluster: &Cluster) -> Result<()> {
     let (manager, moved) = (cluster.bed.host(1), cluster.bed.host(2));
     let (old, gateway) = (moved.address(), cluster.bed.switch_address());
     moved.sh(&format!("ip addr del {old}/24 dev eth0 && ip addr add 10.99.0.52/24 dev eth0 && ip route replace default via {gateway}"))?;
@@ -238,7 +238,7 @@ fn a_manager_at_a_new_address_is_repaired_by_the_printed_command(cluster: &Clust
     wait_healthy(cluster)
 }
 
-fn a_node_with_a_volume_is_retired_as_advised_and_joins_again(cluster: &Cluster) -> Result<()> {
+fn node_with_a_volume_is_removed_with_the_suggested_command_and_rejoins(cluster: &Cluster) -> Result<()> {
     let (manager, retired) = (cluster.bed.host(1), cluster.bed.host(3));
     // A client may demote the manager that it is connected to.
     let token = cluster.ok("cluster join-token operator --quiet")?;

@@ -49,7 +49,7 @@ fn assert_warning(host: &Host, message: &str) -> Result<()> {
 }
 
 #[test]
-fn an_unusable_engine_is_refused() -> Result<()> {
+fn rejects_an_unusable_engine() -> Result<()> {
     let bed = supported_host()?;
     let host = bed.host(1);
     host.sh("systemctl stop docker.socket docker")?;
@@ -77,7 +77,7 @@ fn an_unusable_engine_is_refused() -> Result<()> {
 }
 
 #[test]
-fn an_old_glibc_is_refused_before_the_engine_is_installed() -> Result<()> {
+fn rejects_an_old_glibc_before_installing_the_engine() -> Result<()> {
     let bed = Bed::with_engines(&[Engine::Absent])?;
     let host = bed.host(1);
     package::unpack(host)?;
@@ -89,7 +89,7 @@ fn an_old_glibc_is_refused_before_the_engine_is_installed() -> Result<()> {
 }
 
 #[test]
-fn a_port_conflict_names_the_process() -> Result<()> {
+fn port_conflict_names_the_process() -> Result<()> {
     let bed = supported_host()?;
     let host = bed.host(1);
     image::load(bed.hosts())?;
@@ -121,7 +121,7 @@ fn a_port_conflict_names_the_process() -> Result<()> {
 }
 
 #[test]
-fn an_untested_distribution_and_an_unsynchronised_clock_get_warnings() -> Result<()> {
+fn warns_about_an_untested_distribution_and_an_unsynchronised_clock() -> Result<()> {
     let bed = supported_host()?;
     let host = bed.host(1);
     put_program(host, "timedatectl", "#!/bin/sh\necho no\n")?;
@@ -154,7 +154,7 @@ fn missing_kernel_features_and_a_missing_nft_are_refused() -> Result<()> {
 }
 
 #[test]
-fn a_wrong_clock_architecture_user_or_machine_id_is_refused() -> Result<()> {
+fn rejects_a_wrong_clock_architecture_user_or_machine_id() -> Result<()> {
     let bed = supported_host()?;
     let host = bed.host(1);
     // Date the package 25 hours in the future.

@@ -25,10 +25,10 @@ shoal_tests::scenarios!(
     after_later_changes: LostCluster,
     lost_cluster,
     [
-        bad_input_changes_nothing,
-        agents_keep_their_containers_and_the_differences_are_listed,
-        a_second_restore_of_the_same_file_takes_over,
-        a_manager_of_the_lost_cluster_returns_without_harm,
+        failed_restore_leaves_the_host_unchanged,
+        restore_keeps_containers_and_lists_differences_from_the_backup,
+        agents_accept_a_second_restore_of_the_same_backup,
+        returning_old_manager_does_not_disrupt_the_restored_cluster,
         resumed_tasks_wait_for_held_and_missing_volumes,
     ]
 );
@@ -128,7 +128,7 @@ impl LostCluster {
     }
 }
 
-fn bad_input_changes_nothing(lost: &LostCluster) -> Result<()> {
+fn failed_restore_leaves_the_host_unchanged(lost: &LostCluster) -> Result<()> {
     let spare = lost.spare()?;
     spare.sh("echo wrong >wrong; head -c -20 cluster.age >truncated.age
          cp cluster.age altered.age; printf xxxx | dd of=altered.age bs=1 seek=900 conv=notrunc")?;
@@ -167,7 +167,7 @@ fn bad_input_changes_nothing(lost: &LostCluster) -> Result<()> {
     Ok(())
 }
 
-fn agents_keep_their_containers_and_the_differences_are_listed(lost: &LostCluster) -> Result<()> {
+fn restore_keeps_containers_and_lists_differences_from_the_backup(lost: &LostCluster) -> Result<()> {
     lost.restore()?;
     for difference in [
         "h1 .*has not reconnected",
@@ -206,7 +206,7 @@ fn agents_keep_their_containers_and_the_differences_are_listed(lost: &LostCluste
     Ok(())
 }
 
-fn a_second_restore_of_the_same_file_takes_over(lost: &LostCluster) -> Result<()> {
+fn agents_accept_a_second_restore_of_the_same_backup(lost: &LostCluster) -> Result<()> {
     lost.restore()?;
     // Advance the first restored cluster beyond the backup, as real use would.
     lost.cluster
@@ -225,7 +225,7 @@ fn a_second_restore_of_the_same_file_takes_over(lost: &LostCluster) -> Result<()
     Ok(())
 }
 
-fn a_manager_of_the_lost_cluster_returns_without_harm(lost: &LostCluster) -> Result<()> {
+fn returning_old_manager_does_not_disrupt_the_restored_cluster(lost: &LostCluster) -> Result<()> {
     let reconnect = lost.restore()?;
     let old = lost.cluster.bed.host(1);
     old.boot()?;

@@ -52,7 +52,7 @@ fn assert_reboot_stops_and_replaces_recorder(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn a_reboot_waits_for_a_task_beyond_the_units_stop_timeout() -> Result<()> {
+fn reboot_waits_for_a_task_beyond_the_unit_stop_timeout() -> Result<()> {
     let cluster = cluster_with_recorder(12)?;
     cluster.bed.host(1).sh(
         "mkdir /run/systemd/system/shoal-agent.service.d && cd /run/systemd/system/shoal-agent.service.d && \
@@ -76,7 +76,7 @@ fn without_a_manager_a_task_survives_an_agent_stop_and_is_stopped_by_a_reboot() 
 }
 
 #[test]
-fn a_node_that_shuts_down_is_down_and_out_of_traffic_before_its_task_stops() -> Result<()> {
+fn shutdown_marks_the_node_down_and_drains_traffic_before_stopping_tasks() -> Result<()> {
     let cluster = Cluster::new(2, 1)?;
     let (manager, worker) = (cluster.bed.host(1), cluster.bed.host(2));
     // The hook blocks the shutdown until the test creates the file. Meanwhile the task keeps serving and the

@@ -78,8 +78,8 @@ shoal_tests::scenarios!(
         built_images_are_shipped_to_every_node,
         dns_round_robin_follows_scaling,
         prometheus_discovers_global_exporters,
-        a_gpu_task_gets_its_device,
-        a_canary_gets_its_share_of_requests,
+        gpu_task_gets_its_device,
+        canary_gets_its_share_of_requests,
         blue_green_switches_without_failed_requests,
     ]
 );
@@ -309,7 +309,7 @@ fn prometheus_discovers_global_exporters(cluster: &Cluster) -> Result<()> {
 }
 
 /// The task is scheduled on the only node that advertises a GPU, and gets the device.
-fn a_gpu_task_gets_its_device(cluster: &Cluster) -> Result<()> {
+fn gpu_task_gets_its_device(cluster: &Cluster) -> Result<()> {
     let gpu_host = cluster.bed.host(3);
     gpu_host.put("/etc/shoal/resources", "gpu=GPU-1 /dev/null:/dev/nvidia0\n")?;
     let is_advertised = "shoal node ls | grep h3 | grep -q gpu=1";
@@ -356,7 +356,7 @@ fn count_by_version(cluster: &Cluster, requests: u32) -> Result<BTreeMap<String,
 
 /// One of four tasks is the canary and gets a quarter of the requests. After its promotion, the new version
 /// gets all of them.
-fn a_canary_gets_its_share_of_requests(cluster: &Cluster) -> Result<()> {
+fn canary_gets_its_share_of_requests(cluster: &Cluster) -> Result<()> {
     let blocks = blocks(&page("releases.md"));
     run_block(cluster, &blocks[DEPLOY_CANARY])?;
     let shares = count_by_version(cluster, REQUESTS)?;

@@ -11,7 +11,7 @@ use shoal_tests::cluster::Cluster;
 const TIMEOUT: Duration = Duration::from_secs(150);
 
 #[test]
-fn a_swarm_on_the_same_hosts_keeps_working() -> Result<()> {
+fn coexists_with_a_swarm_on_the_same_hosts() -> Result<()> {
     let bed = Bed::new(2)?;
     image::load(bed.hosts())?;
     start_swarm(&bed)?;

@@ -13,7 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const BURN_S: u64 = 30;
 
 #[test]
-fn a_leader_failover_restarts_no_task() -> Result<()> {
+fn leader_failover_restarts_no_task() -> Result<()> {
     let cluster = Cluster::new(3, 3)?;
     cluster.ok("service create --name web --replicas 3 --no-resolve-image -p 8000:8000 shoal/web:1")?;
     let before = cluster.wait_running("web", 3, TIMEOUT)?;
@@ -75,7 +75,7 @@ fn assert_job_completes(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn the_cluster_recovers_from_a_total_power_cut() -> Result<()> {
+fn cluster_recovers_from_a_total_power_cut() -> Result<()> {
     let cluster = Cluster::new(3, 3)?;
     cluster.ok("service create --name web --replicas 4 --no-resolve-image shoal/web:1")?;
     cluster.wait_running("web", 4, TIMEOUT)?;
@@ -104,7 +104,7 @@ fn node_states(cluster: &Cluster) -> Result<Vec<String>> {
 }
 
 #[test]
-fn an_overloaded_node_is_not_declared_down() -> Result<()> {
+fn overloaded_node_is_not_marked_down() -> Result<()> {
     let seconds = std::env::var("SHOAL_BURN_S")
         .ok()
         .and_then(|s| s.parse().ok())
@@ -141,7 +141,7 @@ fn an_overloaded_node_is_not_declared_down() -> Result<()> {
 }
 
 #[test]
-fn a_shorter_heartbeat_applies_without_marking_nodes_down() -> Result<()> {
+fn shorter_heartbeat_applies_without_marking_nodes_down() -> Result<()> {
     let cluster = Cluster::new(3, 1)?;
     let states = node_states(&cluster)?;
     let out = cluster.ok("cluster update --dispatcher-heartbeat 300ms --heartbeat-misses 6")?;
@@ -176,7 +176,7 @@ fn a_shorter_heartbeat_applies_without_marking_nodes_down() -> Result<()> {
 }
 
 #[test]
-fn the_cluster_survives_daemon_crashes_and_rolling_reboots() -> Result<()> {
+fn cluster_survives_daemon_crashes_and_rolling_reboots() -> Result<()> {
     let cluster = Cluster::new(3, 3)?;
     cluster.ok("service create --name web --replicas 3 --no-resolve-image shoal/web:1")?;
     let before = cluster.wait_running("web", 3, TIMEOUT)?;
@@ -207,7 +207,7 @@ fn the_cluster_survives_daemon_crashes_and_rolling_reboots() -> Result<()> {
 }
 
 #[test]
-fn a_lost_host_is_replaced_and_its_return_leaves_no_duplicate() -> Result<()> {
+fn reschedules_after_node_loss_and_stops_the_duplicate_on_return() -> Result<()> {
     let cluster = Cluster::new(3, 1)?;
     cluster.ok("service create --name web --replicas 3 --no-resolve-image shoal/web:1")?;
     cluster.wait_running("web", 3, TIMEOUT)?;
@@ -226,7 +226,7 @@ fn a_lost_host_is_replaced_and_its_return_leaves_no_duplicate() -> Result<()> {
 /// An unplugged leader neither responds nor resets connections, so they only time out after ten seconds. A
 /// pending write must be retried at the new leader before that.
 #[test]
-fn a_write_to_an_unplugged_leader_is_retried_at_the_new_one() -> Result<()> {
+fn retries_a_write_at_the_new_leader_after_a_partition() -> Result<()> {
     const BELOW_CONNECTION_TIMEOUT: Duration = Duration::from_secs(8);
     let cluster = Cluster::new(3, 3)?;
     let leader = cluster.leader()?;
@@ -249,7 +249,7 @@ fn a_write_to_an_unplugged_leader_is_retried_at_the_new_one() -> Result<()> {
 }
 
 #[test]
-fn a_demotion_that_would_lose_quorum_is_rejected() -> Result<()> {
+fn rejects_a_demotion_that_would_lose_quorum() -> Result<()> {
     let cluster = Cluster::new(3, 3)?;
     cluster.bed.host(3).sh("systemctl stop shoal-manager")?;
     let refused = cluster.bed.host(1).wait_sh(

@@ -11,11 +11,11 @@ shoal_tests::scenarios!(
     moves,
     cluster,
     [
-        a_volume_moves_with_its_service_and_the_source_stays,
-        a_move_survives_its_command_and_its_manager,
-        a_cancelled_move_leaves_the_volume_on_its_source,
-        a_driver_backed_volume_is_refused,
-        a_move_to_a_node_that_dies_is_rolled_back,
+        moves_a_volume_with_its_service_and_keeps_the_source,
+        move_survives_client_and_manager_crashes,
+        cancelled_move_leaves_the_volume_on_its_source,
+        rejects_moving_a_driver_backed_volume,
+        rolls_back_a_move_when_the_destination_dies,
     ]
 );
 
@@ -66,7 +66,7 @@ fn has_volume(cluster: &Cluster, host: usize, name: &str) -> bool {
         .is_ok_and(|volume| volume["Name"] == name)
 }
 
-fn a_volume_moves_with_its_service_and_the_source_stays(cluster: &Cluster) -> Result<()> {
+fn moves_a_volume_with_its_service_and_keeps_the_source(cluster: &Cluster) -> Result<()> {
     create(cluster, "plain", "shoal/idle:1")?;
     cluster.ok("volume move --to h3 plain")?;
     assert_eq!(
@@ -92,7 +92,7 @@ fn a_volume_moves_with_its_service_and_the_source_stays(cluster: &Cluster) -> Re
     Ok(())
 }
 
-fn a_move_survives_its_command_and_its_manager(cluster: &Cluster) -> Result<()> {
+fn move_survives_client_and_manager_crashes(cluster: &Cluster) -> Result<()> {
     create(cluster, "interrupted", SLOW_TO_STOP)?;
     let manager = cluster.bed.host(1);
     let command = "shoal volume move --to h3 --remove-source interrupted";
@@ -107,7 +107,7 @@ fn a_move_survives_its_command_and_its_manager(cluster: &Cluster) -> Result<()> 
     Ok(())
 }
 
-fn a_cancelled_move_leaves_the_volume_on_its_source(cluster: &Cluster) -> Result<()> {
+fn cancelled_move_leaves_the_volume_on_its_source(cluster: &Cluster) -> Result<()> {
     create(cluster, "cancelled", SLOW_TO_STOP)?;
     cluster.ok("volume move --detach --to h3 cancelled")?;
     cluster.ok("volume move --cancel cancelled")?;
@@ -116,7 +116,7 @@ fn a_cancelled_move_leaves_the_volume_on_its_source(cluster: &Cluster) -> Result
     Ok(())
 }
 
-fn a_driver_backed_volume_is_refused(cluster: &Cluster) -> Result<()> {
+fn rejects_moving_a_driver_backed_volume(cluster: &Cluster) -> Result<()> {
     cluster
         .bed
         .host(2)
@@ -129,7 +129,7 @@ fn a_driver_backed_volume_is_refused(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_move_to_a_node_that_dies_is_rolled_back(cluster: &Cluster) -> Result<()> {
+fn rolls_back_a_move_when_the_destination_dies(cluster: &Cluster) -> Result<()> {
     create(cluster, "stranded", SLOW_TO_STOP)?;
     cluster.ok("volume move --detach --remove-source --to h3 stranded")?;
     cluster.bed.host(3).power_off()?;

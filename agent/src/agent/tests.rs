@@ -155,7 +155,7 @@ impl TestNode {
 }
 
 #[tokio::test]
-async fn a_task_survives_an_agent_restart_and_stops_on_request() {
+async fn task_survives_an_agent_restart_and_stops_on_request() {
     let mut node = TestNode::new();
     node.assign(vec![assigned(1, DesiredState::Running)]);
     node.until_state(1, TaskState::Running).await;
@@ -171,7 +171,7 @@ async fn a_task_survives_an_agent_restart_and_stops_on_request() {
 }
 
 #[tokio::test]
-async fn an_assigned_task_has_a_name_and_any_other_its_id() {
+async fn task_name_falls_back_to_the_id_when_unassigned() {
     let mut node = TestNode::new();
     node.assign(vec![assigned(1, DesiredState::Running)]);
     node.until_state(1, TaskState::Running).await;
@@ -183,7 +183,7 @@ async fn an_assigned_task_has_a_name_and_any_other_its_id() {
 }
 
 #[tokio::test]
-async fn an_exit_is_seen_through_the_event_stream() {
+async fn detects_an_exit_from_the_event_stream() {
     let mut node = TestNode::new();
     node.assign(vec![assigned(1, DesiredState::Running)]);
     node.until_state(1, TaskState::Running).await;
@@ -192,7 +192,7 @@ async fn an_exit_is_seen_through_the_event_stream() {
 }
 
 #[tokio::test]
-async fn an_unreachable_engine_is_reported_and_fails_no_task() {
+async fn reports_an_unreachable_engine_without_failing_tasks() {
     let mut node = TestNode::new();
     node.assign(vec![assigned(1, DesiredState::Running)]);
     node.until_state(1, TaskState::Running).await;
@@ -225,7 +225,7 @@ fn file_of_current_user() -> FileTarget {
 }
 
 #[tokio::test]
-async fn a_secret_file_is_deleted_when_its_task_stops() {
+async fn deletes_secret_files_when_the_task_stops() {
     let mut node = TestNode::new();
     let (version, bytes) = secret();
     let mut task = assigned(1, DesiredState::Running);
@@ -255,7 +255,7 @@ async fn a_secret_file_is_deleted_when_its_task_stops() {
 }
 
 #[tokio::test]
-async fn an_invalid_secret_template_rejects_the_task() {
+async fn rejects_a_task_with_an_invalid_secret_template() {
     let mut node = TestNode::new();
     let (version, bytes) = secret();
     let mut task = assigned(1, DesiredState::Running);
@@ -275,7 +275,7 @@ async fn an_invalid_secret_template_rejects_the_task() {
 }
 
 #[tokio::test]
-async fn a_task_waits_for_unavailable_content() {
+async fn task_waits_for_an_unavailable_secret() {
     let mut node = TestNode::new();
     let mut task = assigned(1, DesiredState::Running);
     let file = file_of_current_user();
@@ -341,7 +341,7 @@ async fn assert_graceful_removal(commands: Vec<ManagerCommand>) {
 }
 
 #[tokio::test]
-async fn a_forced_leave_skips_pre_stop_hooks_and_the_grace_period() {
+async fn forced_leave_skips_pre_stop_hooks_and_the_grace_period() {
     let (hook_runs, grace_ms) = remove_slow_task(vec![ManagerCommand::RemoveAll { forced: true }]).await;
     assert_eq!(hook_runs, 0);
     assert!(grace_ms.is_some_and(|ms| ms <= 10_000), "{grace_ms:?}");
@@ -353,7 +353,7 @@ async fn leaving_runs_pre_stop_hooks_and_keeps_the_grace_period() {
 }
 
 #[tokio::test]
-async fn a_removal_runs_pre_stop_hooks_and_keeps_the_grace_period() {
+async fn task_removal_runs_pre_stop_hooks_and_keeps_the_grace_period() {
     let mut removal = update(2, Vec::new());
     removal.kind = UpdateKind::Incremental;
     removal.removed = vec![task_id(1)];
@@ -361,13 +361,13 @@ async fn a_removal_runs_pre_stop_hooks_and_keeps_the_grace_period() {
 }
 
 #[tokio::test]
-async fn the_removal_of_an_unassigned_task_runs_pre_stop_hooks_and_keeps_the_grace_period() {
+async fn unassigned_task_removal_runs_pre_stop_hooks_and_keeps_the_grace_period() {
     let unassign = ManagerCommand::Update(Box::new(update(2, Vec::new())));
     assert_graceful_removal(vec![unassign, ManagerCommand::Remove(task_id(1))]).await;
 }
 
 #[tokio::test]
-async fn a_host_shutdown_without_a_manager_stops_all_tasks_and_stores_their_status() {
+async fn host_shutdown_without_a_manager_stops_tasks_and_persists_their_status() {
     let mut node = TestNode::new();
     node.assign(vec![
         assigned(1, DesiredState::Running),
@@ -386,7 +386,7 @@ async fn a_host_shutdown_without_a_manager_stops_all_tasks_and_stores_their_stat
 }
 
 #[tokio::test]
-async fn an_incremental_update_removes_the_listed_tasks() {
+async fn incremental_update_removes_the_listed_tasks() {
     let mut node = TestNode::new();
     node.assign(vec![
         assigned(1, DesiredState::Running),
@@ -449,7 +449,7 @@ async fn no_task_starts_on_a_volume_that_an_unassigned_container_holds() {
 }
 
 #[tokio::test]
-async fn a_required_volume_is_not_created_empty() {
+async fn does_not_create_a_missing_required_volume() {
     let mut node = TestNode::new();
     let mut task = with_volume(1);
     task.required_volumes = vec!["data".to_owned()];
@@ -461,7 +461,7 @@ async fn a_required_volume_is_not_created_empty() {
 }
 
 #[tokio::test]
-async fn an_undecodable_task_is_reported_as_rejected() {
+async fn rejects_an_undecodable_task_and_runs_the_others() {
     let mut node = TestNode::new();
     node.assign(vec![
         AssignedTask::undecodable(task_id(1), "unknown mount"),
@@ -474,7 +474,7 @@ async fn an_undecodable_task_is_reported_as_rejected() {
 }
 
 #[tokio::test]
-async fn an_oom_event_after_the_exit_is_reported_as_its_cause() {
+async fn reports_an_oom_kill_when_its_event_follows_the_exit() {
     let mut node = TestNode::new();
     let mut task = assigned(1, DesiredState::Running);
     Arc::make_mut(&mut task.template).resources.limits.memory_bytes = 16 << 20;

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_wait_ends_when_the_cleanup_is_complete() {
+    async fn wait_returns_when_cleanup_completes() {
         let (sender, receiver) = watch::channel(progress(true, 1));
         let wait = tokio::spawn(GRACEFUL.wait(receiver));
         tokio::task::yield_now().await;
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leftovers_message_has_the_removal_commands() {
+    fn leftovers_message_includes_the_removal_commands() {
         let cluster = test_node_info().cluster;
         let unreachable = leftovers_message(&progress(false, 0), cluster);
         assert!(

@@ -279,7 +279,7 @@ mod tests {
     use crate::network::model::nft::NftChange;
 
     #[tokio::test]
-    async fn a_rejected_table_does_not_block_the_other_family() {
+    async fn rejected_ipv6_ruleset_does_not_block_ipv4() {
         let kernel = FakeKernel::default();
         kernel.fail_ops(&["Ruleset(V6"]);
         let ops =

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_shutdown_is_reported_in_every_session_while_the_engine_still_responds() {
+    fn resends_host_shutdown_in_every_session_despite_a_responsive_engine() {
         let mut reporter = Reporter::default();
         let shutdown = Report::Engine(EngineStatus::HostShutdown);
         reporter.record_engine(EngineStatus::HostShutdown);

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_keeps_running_while_draining_and_its_stop_is_not_counted() {
+    fn task_runs_while_draining_and_its_stop_counts_as_no_failure() {
         let mut node = node_with_running_task();
         enter_phase(&mut node, ShutdownPhase::Draining);
         assert_eq!(node.status(1).state, TaskState::Running);
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clean_exit_during_shutdown_does_not_complete_the_task() {
+    fn clean_exit_during_shutdown_does_not_complete_the_task() {
         let mut node = node_with_running_task();
         let container = node.container_of(1);
         node.engine.exit(&container, 0);

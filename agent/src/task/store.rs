@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_rises_only_for_a_task_that_an_older_agent_would_misread() {
+    fn raises_the_format_version_only_when_a_newer_field_is_used() {
         let dir = tempfile::tempdir().unwrap();
         let format_of = |saved: &PersistedState| {
             StateStore::new(dir.path()).save(saved).unwrap();

@@ -25,7 +25,7 @@ fn run_task(node: &mut SimulatedNode, n: u64) {
 }
 
 #[test]
-fn a_task_goes_from_accepted_to_running_and_is_not_touched_again() {
+fn starts_a_task_with_two_engine_calls_and_then_stays_idle() {
     let mut node = SimulatedNode::new();
     run_task(&mut node, 1);
     let calls = node.engine.calls.clone();
@@ -46,7 +46,7 @@ fn desired_ready_prepares_but_does_not_start() {
 }
 
 #[test]
-fn a_health_check_decides_when_a_task_runs_and_ends_it_when_it_fails() {
+fn task_is_running_once_healthy_and_fails_once_unhealthy() {
     let mut node = SimulatedNode::new();
     let mut task = assigned(1, DesiredState::Running);
     let template = Arc::make_mut(&mut task.template);
@@ -136,7 +136,7 @@ fn missing_image_rejects_the_task_with_the_registry_error() {
 }
 
 #[test]
-fn an_exit_ends_the_task_with_its_code() {
+fn exit_code_determines_complete_or_failed() {
     for (code, state) in [(0, TaskState::Complete), (3, TaskState::Failed)] {
         let mut node = SimulatedNode::new();
         run_task(&mut node, 1);
@@ -244,7 +244,7 @@ fn unresponsive_engine_fails_no_task_and_calls_are_retried() {
 }
 
 #[test]
-fn a_lost_create_reply_makes_no_second_container() {
+fn lost_create_response_does_not_duplicate_the_container() {
     let mut node = SimulatedNode::new();
     node.engine.fail(
         FakeCall::CreateResponse,

@@ -31,7 +31,7 @@ pub(crate) fn strings(list: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn command_entrypoint_and_arguments() {
+fn applies_entrypoint_and_command() {
     assert_output("", |t| t.container.command = None, "image command");
     assert_output(
         "",
@@ -46,7 +46,7 @@ fn command_entrypoint_and_arguments() {
 }
 
 #[test]
-fn environment_with_placeholders_and_removals() {
+fn expands_and_unsets_environment_variables() {
     let env = |t: &mut TaskTemplate| {
         t.container.env = strings(&[
             "A=1=2",
@@ -59,7 +59,7 @@ fn environment_with_placeholders_and_removals() {
 }
 
 #[test]
-fn hostname_directory_user_and_groups() {
+fn applies_hostname_workdir_user_and_groups() {
     assert_output(
         "hostname",
         |t| t.container.hostname = Some("{{.Node.Hostname}}-{{.Task.Slot}}".to_owned()),
@@ -76,7 +76,7 @@ fn hostname_directory_user_and_groups() {
 }
 
 #[test]
-fn terminal_and_open_input() {
+fn applies_tty_and_open_stdin() {
     assert_output(
         "tty; [ -t 1 ] && echo terminal",
         |t| t.container.tty = true,
@@ -93,7 +93,7 @@ fn terminal_and_open_input() {
 }
 
 #[test]
-fn an_init_reaps_and_is_process_one() {
+fn init_option_runs_docker_init_as_pid_1() {
     assert_output(
         "cat /proc/1/comm; true",
         |t| t.container.init = Some(true),
@@ -103,7 +103,7 @@ fn an_init_reaps_and_is_process_one() {
 }
 
 #[test]
-fn stop_signal_and_grace() {
+fn applies_stop_signal_and_grace_period() {
     let script = "trap 'echo got usr1; exit 7' USR1; echo up; while :; do sleep 0.1; done";
     let graceful = shell_with(script, |t| {
         t.container.stop_signal = Some("SIGUSR1".to_owned());
@@ -137,7 +137,7 @@ fn stop_signal_and_grace() {
 }
 
 #[test]
-fn limits_of_memory_processor_and_processes() {
+fn applies_memory_cpu_and_pid_limits() {
     let change = |t: &mut TaskTemplate| {
         t.resources.limits.memory_bytes = 64 << 20;
         t.resources.limits.nano_cpus = 500_000_000;
@@ -162,7 +162,7 @@ fn limits_of_memory_processor_and_processes() {
 }
 
 #[test]
-fn capabilities_privileges_and_security() {
+fn applies_capabilities_and_security_options() {
     let effective_capabilities = "grep CapEff /proc/self/status | cut -f2";
     assert_output(
         effective_capabilities,
@@ -199,7 +199,7 @@ fn capabilities_privileges_and_security() {
 }
 
 #[test]
-fn a_privileged_container_gets_the_hosts_capabilities() {
+fn privileged_container_gets_the_host_capabilities() {
     let bed = shared();
     let assigned = shell_with("mount -t tmpfs x /tmp && echo may mount", |t| {
         t.container.privileged = true
@@ -231,7 +231,7 @@ fn a_privileged_container_gets_the_hosts_capabilities() {
 }
 
 #[test]
-fn ulimits_sysctls_devices_shm_and_oom_score() {
+fn applies_ulimits_sysctls_devices_shm_and_oom_score() {
     let limit = Ulimit {
         name: "nofile".to_owned(),
         soft: 1000,
@@ -284,7 +284,7 @@ fn ulimits_sysctls_devices_shm_and_oom_score() {
 }
 
 #[test]
-fn hosts_and_resolver() {
+fn applies_extra_hosts_and_dns_config() {
     let hosts = |t: &mut TaskTemplate| t.container.hosts = strings(&["10.1.2.3 alpha beta"]);
     assert_output("grep -c -E '10.1.2.3.*(alpha|beta)' /etc/hosts", hosts, "2");
     let dns = DnsConfig {
@@ -386,7 +386,7 @@ fn log_size_is_limited_by_default() {
 }
 
 #[test]
-fn networks_of_the_host_and_none() {
+fn applies_host_and_none_network_modes() {
     let attach_to = |network| {
         move |t: &mut TaskTemplate| {
             t.networks = vec![TaskNetwork {
@@ -531,7 +531,7 @@ fn annotations_require_api_1_43() {
 
 /// The Engine rejects a runtime that the node does not have, and its error becomes the task's message.
 #[test]
-fn a_runtime_that_the_engine_lacks_is_named() {
+fn error_names_a_missing_runtime() {
     let bed = shared();
     let assigned = shell_with("true", |t| t.container.engine.runtime = "runsc".to_owned());
     let container_plan = plan(&assigned, &Networks::new(), &test_node_info()).expect("plan");
@@ -562,7 +562,7 @@ fn container_gets_only_its_allocated_gpu() {
 /// The tests have no real GPU. The Engine's error about the missing driver proves that the device request was
 /// sent.
 #[test]
-fn a_driver_that_the_engine_lacks_is_named() {
+fn error_names_a_missing_device_driver() {
     let bed = shared();
     let mut container_plan = plan(&shell("true"), &Networks::new(), &test_node_info()).expect("plan");
     container_plan.device_requests.push(DeviceRequest {
@@ -585,41 +585,86 @@ fn a_driver_that_the_engine_lacks_is_named() {
 /// fails `every_container_spec_field_has_a_test`.
 const FIELD_TESTS: &[(&str, &str)] = &[
     ("hooks", "lifecycle: hooks_run_after_the_start"),
-    ("image", "pull: a_registry_with_passwords_gives"),
+    ("image", "pull: private_registry_requires_valid_credentials"),
     ("image_digest", "pull: pulls_an_image_by_its_digest"),
     ("pull", "pull: does_not_pull_if_the_policy_is_never"),
-    ("entrypoint", "container_spec: command_entrypoint_and_arguments"),
-    ("command", "container_spec: command_entrypoint_and_arguments"),
-    ("env", "container_spec: environment_with_placeholders"),
+    ("entrypoint", "container_spec: applies_entrypoint_and_command"),
+    ("command", "container_spec: applies_entrypoint_and_command"),
+    ("env", "container_spec: expands_and_unsets_environment_variables"),
     (
         "labels",
         "container_spec: container_has_shoal_swarm_and_user_labels",
     ),
-    ("hostname", "container_spec: hostname_directory_user"),
-    ("dir", "container_spec: hostname_directory_user"),
-    ("user", "container_spec: hostname_directory_user"),
-    ("groups", "container_spec: hostname_directory_user"),
-    ("tty", "container_spec: terminal_and_open_input"),
-    ("open_stdin", "container_spec: terminal_and_open_input"),
-    ("read_only", "mounts: a_read_only_root"),
-    ("init", "container_spec: an_init_reaps"),
-    ("stop_signal", "container_spec: stop_signal_and_grace"),
-    ("stop_grace_ms", "container_spec: stop_signal_and_grace"),
+    (
+        "hostname",
+        "container_spec: applies_hostname_workdir_user_and_groups",
+    ),
+    ("dir", "container_spec: applies_hostname_workdir_user_and_groups"),
+    ("user", "container_spec: applies_hostname_workdir_user_and_groups"),
+    (
+        "groups",
+        "container_spec: applies_hostname_workdir_user_and_groups",
+    ),
+    ("tty", "container_spec: applies_tty_and_open_stdin"),
+    ("open_stdin", "container_spec: applies_tty_and_open_stdin"),
+    ("read_only", "mounts: tmpfs_is_writable_on_a_read_only_root"),
+    ("init", "container_spec: init_option_runs_docker_init_as_pid_1"),
+    (
+        "stop_signal",
+        "container_spec: applies_stop_signal_and_grace_period",
+    ),
+    (
+        "stop_grace_ms",
+        "container_spec: applies_stop_signal_and_grace_period",
+    ),
     ("health", "health: failures_count_after"),
-    ("mounts", "mounts: a_bind_mounts_propagation"),
-    ("secrets", "lifecycle: secrets_and_configs_are_seen"),
-    ("configs", "lifecycle: secrets_and_configs_are_seen"),
-    ("hosts", "container_spec: hosts_and_resolver"),
-    ("dns", "container_spec: hosts_and_resolver"),
-    ("cap_add", "container_spec: capabilities_privileges"),
-    ("cap_drop", "container_spec: capabilities_privileges"),
-    ("privileged", "container_spec: a_privileged_container"),
-    ("security_opt", "container_spec: capabilities_privileges"),
-    ("sysctls", "container_spec: ulimits_sysctls_devices"),
-    ("ulimits", "container_spec: ulimits_sysctls_devices"),
-    ("devices", "container_spec: ulimits_sysctls_devices"),
-    ("shm_bytes", "container_spec: ulimits_sysctls_devices"),
-    ("oom_score_adj", "container_spec: ulimits_sysctls_devices"),
+    ("mounts", "mounts: applies_bind_mount_propagation"),
+    (
+        "secrets",
+        "lifecycle: mounts_secrets_and_configs_and_removes_them_with_the_task",
+    ),
+    (
+        "configs",
+        "lifecycle: mounts_secrets_and_configs_and_removes_them_with_the_task",
+    ),
+    ("hosts", "container_spec: applies_extra_hosts_and_dns_config"),
+    ("dns", "container_spec: applies_extra_hosts_and_dns_config"),
+    (
+        "cap_add",
+        "container_spec: applies_capabilities_and_security_options",
+    ),
+    (
+        "cap_drop",
+        "container_spec: applies_capabilities_and_security_options",
+    ),
+    (
+        "privileged",
+        "container_spec: privileged_container_gets_the_host_capabilities",
+    ),
+    (
+        "security_opt",
+        "container_spec: applies_capabilities_and_security_options",
+    ),
+    (
+        "sysctls",
+        "container_spec: applies_ulimits_sysctls_devices_shm_and_oom_score",
+    ),
+    (
+        "ulimits",
+        "container_spec: applies_ulimits_sysctls_devices_shm_and_oom_score",
+    ),
+    (
+        "devices",
+        "container_spec: applies_ulimits_sysctls_devices_shm_and_oom_score",
+    ),
+    (
+        "shm_bytes",
+        "container_spec: applies_ulimits_sysctls_devices_shm_and_oom_score",
+    ),
+    (
+        "oom_score_adj",
+        "container_spec: applies_ulimits_sysctls_devices_shm_and_oom_score",
+    ),
     ("engine", "container_spec: engine_options_reach_the_engine"),
 ];
 

@@ -59,7 +59,7 @@ fn bind(source: &str) -> MountKind {
 }
 
 #[test]
-fn a_command_that_cannot_run_is_named() {
+fn error_names_a_command_that_cannot_run() {
     let mut node = TestNode::new(shared(), 100);
     let mut assert_fails =
         |command, message| assert_fails(&mut node, "", with_command(command), (Failed, message));

@@ -113,7 +113,7 @@ fn failed_pull_rejects_the_task_with_the_registry_error() {
 }
 
 #[test]
-fn secrets_and_configs_are_seen_and_removed_with_the_task() {
+fn mounts_secrets_and_configs_and_removes_them_with_the_task() {
     let mut node = TestNode::new(shared(), 5);
     let file = |path: &str, uid: &str, gid: &str, mode| FileTarget {
         path: path.to_owned(),
@@ -194,7 +194,7 @@ fn engine_restart_is_not_the_tasks_fault() {
 }
 
 #[test]
-fn an_engine_with_live_restore_restarts_unnoticed() {
+fn task_survives_an_engine_restart_with_live_restore() {
     let bed = Bed::new(&["--live-restore"]);
     let mut node = TestNode::new(&bed, 7);
     let task = shell("sleep 600");

@@ -9,7 +9,7 @@ use crate::bed::{IMAGE, block_on, shared, shell_with, test_node_info};
 use crate::container_spec::assert_output;
 
 #[test]
-fn a_read_only_root_with_a_tmpfs_in_it() {
+fn tmpfs_is_writable_on_a_read_only_root() {
     let change = |t: &mut TaskTemplate| {
         t.container.read_only = true;
         t.container.mounts = vec![Mount {
@@ -126,7 +126,7 @@ fn bind(source: &str, destination: &str, propagation: &str) -> Mount {
 }
 
 #[test]
-fn a_bind_mounts_propagation_is_applied() {
+fn applies_bind_mount_propagation() {
     // The test bed mounts this directory with shared propagation.
     let source = shared().dir.join("shared").to_string_lossy().into_owned();
     for (propagation, expected) in [
@@ -196,7 +196,7 @@ fn driver_options_apply_to_named_and_anonymous_volumes() {
 }
 
 #[test]
-fn a_volume_may_be_read_only() {
+fn mounts_a_volume_read_only() {
     let mut mount = volume(|kind| {
         if let MountKind::Volume { name, .. } = kind {
             "read-only-data".clone_into(name);
@@ -281,7 +281,7 @@ fn tmpfs_without_options_uses_the_engine_defaults() {
 }
 
 #[test]
-fn tmpfs_with_an_owner_and_exec() {
+fn applies_tmpfs_owner_and_exec_options() {
     let mount = Mount {
         destination: "/data".to_owned(),
         read_only: false,

@@ -48,7 +48,7 @@ fn task_on(script: &str, attached: &[(NetworkId, Network)], last_octet: u8) -> A
 }
 
 #[test]
-fn a_task_has_the_address_it_was_given_on_each_of_its_networks() {
+fn task_gets_its_allocated_address_on_each_network() {
     let bed = shared();
     let (front, back) = (network(91, "front"), network(92, "back"));
     let networks: Networks = [front.clone(), back.clone()].into();
@@ -138,7 +138,7 @@ fn options_of_an_interface_reach_the_engine() {
 const SHOW_IPV6: &str = "ip -6 address show dev eth0 scope global; ip -6 route show default; echo end";
 
 #[test]
-fn a_task_has_ipv6_on_networks_that_have_it_and_nowhere_else() {
+fn task_gets_ipv6_only_on_dual_stack_networks() {
     let bed = shared();
     let prefix = Ipv6Prefix::of_cluster(test_node_info().cluster);
     let mut dual_stack = network(95, "dual-stack");

@@ -93,7 +93,7 @@ fn assert_pull_fails(node: &mut TestNode<'_>, task: &AssignedTask, message: &str
 }
 
 #[test]
-fn a_registry_with_passwords_gives_access_only_with_valid_credentials() {
+fn private_registry_requires_valid_credentials() {
     let mut node = TestNode::new(registry(), 110);
     let node = &mut node;
     assert_pull_fails(node, &task("1", None), "no basic auth credentials");

@@ -382,7 +382,7 @@ fn leaving_removes_all_ipv6_state() {
 }
 
 #[test]
-fn the_first_container_of_a_bridge_is_reached_at_once() {
+fn adds_a_link_local_address_to_the_bridge_immediately() {
     // Neighbour solicitations need a link-local address on the bridge, and the kernel takes seconds to create
     // one itself.
     in_new_namespace(async || {

@@ -56,7 +56,7 @@ fn assert_rules_are_removed(node: &NetNamespace) {
 }
 
 #[test]
-fn a_network_from_an_older_engine_works_under_engine_28() {
+fn network_from_an_older_engine_works_under_engine_28() {
     let bed = bed("engine28");
     bed.nodes.iter().for_each(install_firewall);
     assert_eq!(sync_all_firewalls(&bed), Vec::<String>::new());
@@ -122,7 +122,7 @@ fn docker_user_rules_restrict_published_ports_on_both_nodes() {
 }
 
 #[test]
-fn a_docker_user_rule_that_breaks_the_overlay_is_reported() {
+fn reports_a_docker_user_rule_that_breaks_the_overlay() {
     let bed = bed("docker-user-overlay");
     bed.nodes.iter().for_each(install_firewall);
     bed.nodes[1].run("iptables-nft -I DOCKER-USER ! -s 192.0.2.2 -j DROP");
@@ -133,7 +133,7 @@ fn a_docker_user_rule_that_breaks_the_overlay_is_reported() {
 }
 
 #[test]
-fn a_table_that_another_program_owns_is_reported_in_one_line() {
+fn reports_a_table_owned_by_another_program_in_one_line() {
     let node = NetNamespace::new();
     let table = "add table inet wall { flags owner; }; \
                  add chain inet wall input { type filter hook input priority 0; policy drop; }";

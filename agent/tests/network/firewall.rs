@@ -284,7 +284,7 @@ fn works_with_firewalld() {
 }
 
 #[test]
-fn a_host_without_a_firewall_stays_as_it_is() {
+fn leaves_a_host_without_a_firewall_unchanged() {
     in_new_namespace(async || {
         host();
         let (list_legacy_tables, list_nft_rules) = (

@@ -24,7 +24,7 @@ const PUBLISHED: &str = "10.99.0.11:8001";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_node_behind_one_to_one_nat_joins_the_overlay() {
+fn node_behind_one_to_one_nat_joins_the_overlay() {
     let bed = Bed::new("nat", Bridging::Plain);
     // The switch translates between the second node's address and this public address.
     let public = [10, 99, 0, 112].into();
@@ -77,7 +77,7 @@ const DOWNGRADE: &str = "set -e
     nft 'insert rule ip shoal guard ct direction reply meta mark set ct mark & 0x7fff0000'";
 
 #[test]
-fn an_upgrade_replaces_the_old_marks_and_keeps_connections_open() {
+fn upgrade_replaces_old_marks_and_keeps_connections_open() {
     let mut bed = Bed::new("upgrade", Bridging::Plain);
     bed.tasks.clear();
     bed.settle(&READY);
@@ -109,7 +109,7 @@ fn an_upgrade_replaces_the_old_marks_and_keeps_connections_open() {
 }
 
 #[test]
-fn a_leftover_bridge_is_deleted_when_its_subnet_is_reused_or_the_node_leaves() {
+fn deletes_a_leftover_bridge_on_subnet_reuse_or_leave() {
     in_new_namespace(async || {
         for (bridge, gateway) in [("shlstale", "10.128.128.16/16"), ("shlidle", "10.129.0.1/16")] {
             run(&format!(

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_attempt_can_still_win() {
+    async fn slow_attempt_succeeds_after_the_others_fail() {
         let outcome = dial_first(addresses(&["slow", "refusing"]), ATTEMPT_DELAY, fake_dial).await;
         assert_eq!(outcome, Ok(("slow".to_owned(), 7)));
     }

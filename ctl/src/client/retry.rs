@@ -116,7 +116,7 @@ mod tests {
     use super::describe_request;
 
     #[test]
-    fn a_slow_call_is_named_by_its_request() {
+    fn describes_a_call_by_its_request_type() {
         assert_eq!(describe_request("shoal::RemoveVolumeRequest"), "remove volume");
         assert_eq!(describe_request("ListRequest"), "respond");
     }

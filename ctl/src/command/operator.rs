@@ -260,7 +260,7 @@ mod tests {
     use crate::cli::Cli;
 
     #[test]
-    fn an_expiry_is_a_positive_duration_or_never() {
+    fn parses_expiry_as_a_positive_duration_or_never() {
         assert_eq!(
             ["90d", "1h30m", "never"].map(parse_expiry),
             [Ok(90 * 86_400_000), Ok(5_400_000), Ok(0)]

@@ -323,7 +323,7 @@ mod tests {
     use super::{InterruptListener, strip_service_settings};
 
     #[test]
-    fn a_job_does_not_inherit_service_hooks() {
+    fn job_does_not_inherit_service_hooks() {
         let mut template = TaskTemplate::default();
         template.container.image = "nginx".to_owned();
         let mut job = template.clone();
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_signal_during_job_creation_is_not_lost() {
+    async fn delivers_a_signal_received_during_job_creation() {
         let mut interruption = InterruptListener::listen().unwrap();
         kill_process(getpid(), Signal::TERM).unwrap();
         // Stands in for the time that creating the job takes.

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_in_all_their_forms() {
+    fn parses_every_port_form() {
         let cases = [
             ("80", ("", "", "80", "tcp")),
             ("8080:80", ("", "8080", "80", "tcp")),
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_with_either_separator() {
+    fn parses_hosts_with_either_separator() {
         assert_eq!(host("db:10.0.0.9"), Some(("db", "10.0.0.9")));
         assert_eq!(host("v6=::1"), Some(("v6", "::1")));
         assert_eq!(host("six:[::1]"), Some(("six", "::1")));
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn security_options_with_either_separator() {
+    fn parses_security_options_with_either_separator() {
         assert_eq!(security("label:type:x"), ("label", "type:x"));
         assert_eq!(security("no-new-privileges"), ("no-new-privileges", ""));
         assert_eq!(seccomp_profile("seccomp:a=b.json"), None);
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn mounts_and_devices() {
+    fn parses_mounts_and_devices() {
         assert_eq!(mount("/a").unwrap().source, None);
         assert_eq!(mount("v:/a:ro,z").unwrap().options, ["ro", "z"]);
         assert_eq!(mount("a:b:c:d"), None);

@@ -233,7 +233,7 @@ fn publish_accepts_host_ip_and_prefer_local() {
 }
 
 #[test]
-fn an_env_file_sets_its_lines_and_skips_comments() {
+fn reads_an_env_file_and_skips_comments() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "# colours\nCOLOR=blue\n\nSIZE=big\n").unwrap();
     let spec = parse_flags(FlagScope::Create, &["--env-file", file.path().to_str().unwrap()]).unwrap();

@@ -121,7 +121,7 @@ fn lists_each_changed_field_with_its_effect() {
 }
 
 #[test]
-fn settings_alone_change_in_place() {
+fn shows_a_settings_change_as_in_place() {
     let mut after = web();
     after.settings.labels.insert("team".to_owned(), "a".to_owned());
     after.settings.ingress_ports = vec![IngressPort {
@@ -324,7 +324,7 @@ fn notes_predicted_placement_and_pending_tasks() {
 }
 
 #[test]
-fn nothing_to_do_is_one_line() {
+fn prints_one_line_for_an_unchanged_stack() {
     let unchanged = change("unchanged", None, None);
     let text = render::plan::text(&from_deployment(&deployed(vec![unchanged], SpecNames::default())));
     assert_eq!(text, "1 unchanged\n");

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_guide_lists_every_old_name() {
+    fn guide_lists_every_legacy_name() {
         let guide = include_str!("../../../deploy/guide/output.md");
         let keys = KEYS.iter().map(|(_, key, old)| (key, old));
         for (current, old) in keys.chain(VALUES.iter().map(|(_, value, old)| (value, old))) {

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_one_protocol_is_not_shown_for_the_other() {
+    fn formats_tcp_and_udp_ports_separately() {
         assert_eq!(dns(53, &[(53, 53), (53, 32768)]), "*:53->53/tcp,*:32768->53/udp");
     }
 

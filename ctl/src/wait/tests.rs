@@ -104,7 +104,7 @@ fn waits_for_blocked_services_until_a_failure() {
 }
 
 #[test]
-fn a_crash_loop_ends_the_wait_only_when_the_other_services_have_settled() {
+fn crash_loop_ends_the_wait_only_after_other_services_settle() {
     let mut waiting = waiting(&[
         ProgressState::InProgress,
         ProgressState::InProgress,

@@ -425,7 +425,7 @@ fn check_healed(world: &mut World) {
 
 /// Regression test from the property below: the update advances in the same transaction as the scale-down.
 #[test]
-fn scale_down_during_an_update_step() {
+fn converges_after_a_scale_down_during_an_update_step() {
     let params = UpdateParams {
         parallelism: 0,
         delay_ms: 0,
@@ -466,7 +466,7 @@ proptest! {
         ..ProptestConfig::default()
     })]
     #[test]
-    fn the_cluster_heals_from_everything(seed in any::<u64>(), events in prop::collection::vec(event(), 1..40)) {
+    fn cluster_converges_after_any_event_sequence(seed in any::<u64>(), events in prop::collection::vec(event(), 1..40)) {
         assert_heals_after(seed, &events);
     }
 }

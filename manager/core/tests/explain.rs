@@ -425,7 +425,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_task_can_be_placed_after_any_one_of_its_fixes(
+    fn each_suggested_fix_makes_the_task_schedulable(
         seed in any::<u64>(),
         hosts in prop::collection::vec(host(), 1..6),
         services in prop::collection::vec(service_params(), 1..6),

@@ -181,7 +181,7 @@ proptest! {
 
     /// The invariants cover capacity and constraints. This test checks that no node fits any pending task.
     #[test]
-    fn a_task_waits_only_where_no_node_can_take_it(
+    fn task_is_pending_only_if_no_node_fits(
         seed in any::<u64>(),
         nodes in prop::collection::vec(host(), 1..8),
         services in prop::collection::vec(service_params(), 1..6),
@@ -279,7 +279,7 @@ proptest! {
     }
 
     #[test]
-    fn an_update_keeps_its_bounds_at_every_moment(rollout in update()) {
+    fn update_never_exceeds_its_parallelism(rollout in update()) {
         let mut world = start_update(&rollout, None);
         // The fewest and the most tasks that were running after any log entry.
         let extremes = Rc::new(RefCell::new((usize::MAX, 0_usize)));
@@ -308,7 +308,7 @@ proptest! {
 
     /// The outcome of an update, successful or not, does not depend on when the leader changes.
     #[test]
-    fn a_leader_change_at_any_step_changes_nothing(rollout in update(), fails in 0_u8..4, action in 0_u8..3) {
+    fn update_outcome_is_independent_of_leader_failover(rollout in update(), fails in 0_u8..4, action in 0_u8..3) {
         let behavior = match fails {
             0 => Some(ImageBehavior::Crash),
             1 => Some(ImageBehavior::PullFails),

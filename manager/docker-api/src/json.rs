@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_type_is_reported_with_its_path() {
+    fn type_error_includes_the_json_path() {
         let error = parse::<Sample>(br#"{"Items": [{"Name": 1}]}"#).unwrap_err();
         assert!(
             error.message.starts_with("invalid JSON in Items[0].Name: "),

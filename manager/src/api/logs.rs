@@ -427,7 +427,7 @@ mod tests {
     use crate::tests::fixture::TestManager;
 
     #[tokio::test]
-    async fn a_poll_drops_the_read_state_of_deleted_tasks() {
+    async fn poll_drops_the_read_state_of_deleted_tasks() {
         let fixture = TestManager::init().await;
         let manager = &fixture.manager;
         let api = Api::new(ApiConfig {

@@ -405,7 +405,7 @@ async fn demoted_manager_can_rejoin_immediately() {
 }
 
 #[tokio::test]
-async fn a_request_with_an_unknown_field_is_refused() {
+async fn rejects_a_request_with_an_unknown_field() {
     /// A `ListRequest` from a newer release, with a field that this release does not know.
     #[derive(Clone, PartialEq, prost::Message)]
     struct NewerRequest {
@@ -433,7 +433,7 @@ async fn a_request_with_an_unknown_field_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_restores_on_another_host_paused_and_survives_a_restart() {
+async fn backup_restores_paused_on_another_host_and_survives_a_restart() {
     let lost = TestManager::init().await;
     let temp_dir = tempfile::tempdir().unwrap();
     let state = lost.manager.machine.state();
@@ -471,7 +471,7 @@ async fn a_backup_restores_on_another_host_paused_and_survives_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_invalid_advertise_address_is_not_a_raft_failure() {
+async fn reports_an_invalid_advertise_address_instead_of_a_raft_failure() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut args = args(&temp_dir);
     let daemon = TestDaemon::start(&args);

@@ -109,7 +109,7 @@ async fn expired_certificate_can_only_renew() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_expired_certificate_with_another_key_is_not_renewed() {
+async fn does_not_renew_an_expired_certificate_with_an_unrecorded_key() {
     let fixture = TestManager::init().await;
     let worker = fixture
         .join(&fixture.token(Role::Worker), Role::Worker)
@@ -158,7 +158,7 @@ async fn removed_node_is_rejected_on_its_next_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_manager_joins_the_group_and_leaves_it_again() {
+async fn second_manager_joins_and_leaves_the_raft_group() {
     let first = TestManager::init().await;
     let second = first.add_manager("second").await;
     assert_eq!(first.manager.raft.members().voters.len(), 2);
@@ -279,7 +279,7 @@ async fn restart_keeps_identity_and_state() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_agent_of_a_managers_host_is_the_same_node() {
+async fn agent_and_manager_on_one_host_share_a_node_id() {
     let fixture = TestManager::init().await;
     let address = fixture.address.to_string();
     let manager_credentials = fixture.manager.live_credentials.clone();

@@ -236,7 +236,7 @@ mod tests {
     use crate::raft::{DiskReserve, Keyring};
 
     #[tokio::test]
-    async fn a_slow_build_does_not_replace_a_newer_installed_snapshot() {
+    async fn slow_build_does_not_replace_a_newer_installed_snapshot() {
         let dir = tempfile::tempdir().unwrap();
         let sealer = Arc::new(Keyring::open(dir.path(), None).unwrap().sealer());
         let snapshots = Arc::new(SnapshotStore::open(&dir.path().join("snapshots"), sealer).unwrap());

@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wipe_keeps_the_directory_and_lost_and_found() {
+    fn wipe_keeps_the_directory_and_lost_and_found() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path();
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wipe_follows_a_link_to_the_directory_but_no_link_inside_it() {
+    fn wipe_follows_only_the_top_level_symlink() {
         let root = tempfile::tempdir().unwrap();
         let [link, disk, other] = ["manager", "disk", "other"].map(|name| root.path().join(name));
         for dir in [&disk, &other] {
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_only_directory_points_to_the_sandbox_setting() {
+    fn read_only_error_suggests_the_systemd_sandbox_setting() {
         let error = DataDirError::at(Path::new("/usr/shoal"))(io::ErrorKind::ReadOnlyFilesystem.into());
         assert!(error.to_string().contains("ReadWritePaths="), "{error}");
     }

@@ -64,7 +64,7 @@ mod tests {
     use super::Exposition;
 
     #[test]
-    fn a_label_value_cannot_forge_a_sample() {
+    fn escapes_label_values() {
         let mut page = Exposition::default();
         page.family("a_total", "Help.")
             .sample(&[("node", "h\"} 1\nb\\"), ("x", "")], 2);

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirected_stream_is_not_the_journal() {
+    fn does_not_mistake_a_redirected_stream_for_the_journal() {
         let (journal, redirected) = (tempfile::tempfile().unwrap(), tempfile::tempfile().unwrap());
         let metadata = journal.metadata().unwrap();
         let variable = format!("{}:{}", metadata.dev(), metadata.ino());

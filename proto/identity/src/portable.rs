@@ -100,7 +100,7 @@ mod tests {
     use crate::{LiveCredentials, Subject};
 
     #[test]
-    fn a_credential_survives_line_breaks_but_not_truncation() {
+    fn parsing_accepts_line_breaks_and_rejects_truncation() {
         let subject = Subject::NamedOperator(OperatorId::new(Timestamp::from_ms(1), 1));
         let credential = PortableCredential {
             credentials: LiveCredentials::new(TestCa::new(1).issue(subject)),

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_has_no_address_where_the_subnet_is_too_small() {
+    fn number_beyond_the_subnet_has_no_address() {
         let subnet = "10.255.0.0/29".parse().unwrap();
         let address = |number| OverlayNumber::new(number).unwrap().address_in(subnet);
         assert_eq!(address(6), Some([10, 255, 0, 6].into()));

@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_matches_the_whole_name() {
+    fn pattern_matches_the_whole_name() {
         for (pattern, name, expected) in [
             ("shop", "SHOP", true),
             ("shop", "shop2", false),
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_covers_only_itself() {
+    fn path_grant_does_not_cover_subpaths() {
         let granted = grant("path:/srv/shop/");
         for (needed, expected) in [
             ("path://srv/./shop", true),
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_grant_gets_the_expected_form() {
+    fn invalid_grant_error_shows_the_expected_form() {
         for (text, expected) in [
             ("proxy", "expected KIND:NAME"),
             ("netwrok:proxy", "did you mean network"),
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn the_flag_is_safe_to_paste_into_a_shell() {
+    fn to_flag_quotes_shell_metacharacters() {
         assert_eq!(grant("network:proxy").to_flag(), "--allow network:proxy");
         assert_eq!(grant("path:/a b'$(c)").to_flag(), r"--allow 'path:/a b'\''$(c)'");
     }

@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_field_is_refused_in_a_request_and_ignored_in_a_response() {
+    fn rejects_unknown_fields_in_requests_but_not_in_responses() {
         // Field 2 is the spec, and it contains field 15 with the value 1.
         let error = decode::<wire::CreateServiceRequest>(&[0x12, 2, 0x78, 1]).unwrap_err();
         assert!(error.message().contains("the field spec.15"), "{error}");
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_field_counts_only_when_it_is_set() {
+    fn detects_a_newer_field_only_when_set() {
         assert_eq!(newer_field(&template("web", ""), 1), None);
         assert_eq!(newer_field(&template("web", "example.com"), 2), None);
         let found = newer_field(&template("web", "example.com"), 1).unwrap();
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_client_keeps_newer_fields_and_a_new_client_can_clear_them() {
+    fn old_client_preserves_newer_fields_and_new_client_can_clear_them() {
         let stored = template("web:1", "example.com");
         let update =
             |domain_name, level| keep_newer_fields(&stored, template("web:2", domain_name), level).unwrap();
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_field_in_a_list_is_not_dropped_silently() {
+    fn rejects_an_update_that_drops_a_newer_field_in_a_list() {
         let stack = |domain_name| wire::StackSpec {
             services: vec![wire::ServiceSpec {
                 template: Some(template("web", domain_name)),

@@ -12,7 +12,7 @@ shoal_tests::scenarios!(
     two_nodes,
     cluster,
     [
-        a_volume_survives_backup_and_restore,
+        volume_survives_backup_and_restore,
         exec_works_in_a_task_on_another_node,
         stored_credentials_are_used_after_a_reschedule,
     ]
@@ -26,7 +26,7 @@ fn cluster() -> Result<Cluster> {
 const VOLUME_STACK: &str =
     "services:\n  db:\n    image: shoal/idle:1\n    volumes: ['data:/data']\nvolumes: {data: {}}\n";
 
-fn a_volume_survives_backup_and_restore(cluster: &Cluster) -> Result<()> {
+fn volume_survives_backup_and_restore(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     host.put("/root/blog.yaml", VOLUME_STACK)?;
     let deploy = "stack deploy --resolve-image never -c /root/blog.yaml blog";

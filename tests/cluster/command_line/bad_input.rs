@@ -24,7 +24,7 @@ shoal_tests::scenarios!(
         missing_images_are_reported,
         port_conflicts_are_reported,
         updates_can_be_paused_resumed_and_aborted,
-        every_exit_code,
+        commands_return_their_documented_exit_codes,
     ]
 );
 
@@ -409,7 +409,7 @@ fn updates_can_be_paused_resumed_and_aborted(cluster: &Cluster) -> Result<()> {
 
 /// Scripts depend on these exit codes. `daily_use.rs` covers `STALE_PLAN`, and `operators.rs` covers
 /// `DENIED`.
-fn every_exit_code(cluster: &Cluster) -> Result<()> {
+fn commands_return_their_documented_exit_codes(cluster: &Cluster) -> Result<()> {
     // `shoal/web:3` fails its health check.
     let update_to_unhealthy = |action: &str| {
         format!(

@@ -13,7 +13,7 @@ shoal_tests::scenarios!(
         everyday_stack_commands_work,
         logs_can_be_followed_and_filtered,
         run_passes_on_output_and_exit_code,
-        an_interrupted_update_continues,
+        update_continues_after_the_client_is_interrupted,
     ]
 );
 
@@ -227,7 +227,7 @@ fn run_passes_on_output_and_exit_code(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn an_interrupted_update_continues(cluster: &Cluster) -> Result<()> {
+fn update_continues_after_the_client_is_interrupted(cluster: &Cluster) -> Result<()> {
     cluster
         .ok("service create --name web --replicas 3 --no-resolve-image --update-monitor 1s shoal/web:1")?;
     let update = "shoal service update --no-resolve-image --image shoal/web:2 web";

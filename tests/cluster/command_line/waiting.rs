@@ -12,7 +12,7 @@ shoal_tests::scenarios!(
     [
         progress_is_live_on_a_terminal_and_line_based_otherwise,
         services_start_in_dependency_order,
-        a_failure_shows_its_reason_and_log_tail,
+        task_failure_shows_its_reason_and_log_tail,
     ]
 );
 
@@ -157,7 +157,7 @@ fn services_start_in_dependency_order(cluster: &Cluster) -> Result<()> {
     cluster.ok("stack rm shop").map(drop)
 }
 
-fn a_failure_shows_its_reason_and_log_tail(cluster: &Cluster) -> Result<()> {
+fn task_failure_shows_its_reason_and_log_tail(cluster: &Cluster) -> Result<()> {
     // With a health check, the task does not count as running until the check has passed.
     let create = "shoal service create --name bad --restart-max-attempts 1 --restart-delay 100ms --no-resolve-image \
                   --health-cmd true --health-interval 5s shoal/idle:1 sh -c 'echo out of cheese; exit 3'";

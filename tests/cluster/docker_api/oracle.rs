@@ -15,9 +15,9 @@ shoal_tests::scenarios!(
     beside_swarm,
     after_the_session,
     [
-        the_docker_cli_prints_what_it_prints_on_swarm,
-        prometheus_discovers_the_same_labels,
-        a_stack_of_the_docker_cli_is_adopted,
+        docker_cli_output_matches_swarm,
+        prometheus_discovery_labels_match_swarm,
+        adopts_a_stack_deployed_by_the_docker_cli,
     ]
 );
 
@@ -47,7 +47,7 @@ fn socket_of(host: &Host) -> &'static str {
     }
 }
 
-fn the_docker_cli_prints_what_it_prints_on_swarm(cluster: &Cluster) -> Result<()> {
+fn docker_cli_output_matches_swarm(cluster: &Cluster) -> Result<()> {
     let shoal = cluster.bed.host(1);
     let transcript = shoal.get("/root/transcript")?;
     assert!(
@@ -60,7 +60,7 @@ fn the_docker_cli_prints_what_it_prints_on_swarm(cluster: &Cluster) -> Result<()
     Ok(())
 }
 
-fn prometheus_discovers_the_same_labels(cluster: &Cluster) -> Result<()> {
+fn prometheus_discovery_labels_match_swarm(cluster: &Cluster) -> Result<()> {
     let on_shoal = discovered_targets(cluster.bed.host(1))?;
     let on_swarm = discovered_targets(cluster.bed.host(2))?;
     let only_shoal: Vec<_> = on_shoal.difference(&on_swarm).collect();
@@ -133,7 +133,7 @@ fn label_lines(labels: &Value) -> Vec<String> {
     labels.as_object().into_iter().flatten().map(to_line).collect()
 }
 
-fn a_stack_of_the_docker_cli_is_adopted(cluster: &Cluster) -> Result<()> {
+fn adopts_a_stack_deployed_by_the_docker_cli(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     // The session removed this stack, and with its last member it leaves the list.
     host.wait_sh("no stack", TIMEOUT, "test -z \"$(shoal stack ls -q)\"")?;

@@ -54,7 +54,7 @@ fn curl(host: &Host, arguments: &str, path: &str) -> Result<String> {
     ))
 }
 
-pub(super) fn the_host_socket_combines_engine_and_cluster(cluster: &Cluster) -> Result<()> {
+pub(super) fn host_socket_serves_the_engine_and_swarm_apis(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     let docker = |script: &str| host.sh(&through_shoal(script));
     assert_eq!(
@@ -112,7 +112,7 @@ pub(super) fn the_host_socket_combines_engine_and_cluster(cluster: &Cluster) -> 
     Ok(())
 }
 
-pub(super) fn stuck_clients_hold_up_nobody(cluster: &Cluster) -> Result<()> {
+pub(super) fn stalled_log_clients_do_not_block_other_clients(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     // About 7 MB of logs, which is more than the buffers and flow-control windows on the way can hold.
     cluster.ok("service create --name chatty --no-resolve-image --constraint node.hostname==h1 --update-monitor 0s \
@@ -133,7 +133,7 @@ pub(super) fn stuck_clients_hold_up_nobody(cluster: &Cluster) -> Result<()> {
     host.sh(&through_shoal("docker service rm chatty")).map(drop)
 }
 
-pub(super) fn a_task_on_a_manager_gets_the_api(cluster: &Cluster) -> Result<()> {
+pub(super) fn task_on_a_manager_can_use_the_swarm_api(cluster: &Cluster) -> Result<()> {
     let task = ClientTask::start(cluster, "admin", 2, MOUNT_SOCKET)?;
     task.succeeds("service create -d --name made --replicas 0 --no-resolve-image shoal/idle:1")?;
     assert_contains(&cluster.ok("audit --object made")?, "task admin.1 (");
@@ -153,7 +153,7 @@ pub(super) fn a_task_on_a_manager_gets_the_api(cluster: &Cluster) -> Result<()> 
     cluster.ok("service rm admin made plain on-worker").map(drop)
 }
 
-pub(super) fn a_read_only_socket_works_on_a_worker(cluster: &Cluster) -> Result<()> {
+pub(super) fn read_only_socket_works_on_a_worker(cluster: &Cluster) -> Result<()> {
     let flags = format!("--docker-api read-only --user 1000 --read-only -e PASSWORD=hunter2 {MOUNT_SOCKET}");
     let task = ClientTask::start(cluster, "viewer", WORKER, &flags)?;
     let inspected = task.succeeds("service inspect viewer")?;
@@ -189,7 +189,7 @@ pub(super) fn a_read_only_socket_works_on_a_worker(cluster: &Cluster) -> Result<
         .map(drop)
 }
 
-pub(super) fn a_workstation_has_the_rights_of_its_context(cluster: &Cluster) -> Result<()> {
+pub(super) fn workstation_socket_has_the_rights_of_its_context(cluster: &Cluster) -> Result<()> {
     let token = cluster.ok("operator add ann --role deployer --stack 'shop*' --quiet")?;
     let workstation = cluster.bed.host(WORKER);
     let as_ann = "export SHOAL_CONFIG=/root/ann";
@@ -236,7 +236,7 @@ pub(super) fn a_workstation_has_the_rights_of_its_context(cluster: &Cluster) -> 
         .map(drop)
 }
 
-pub(super) fn credentials_of_the_docker_cli_reach_other_nodes(cluster: &Cluster) -> Result<()> {
+pub(super) fn docker_cli_registry_credentials_reach_other_nodes(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     let registry = Registry::start(&cluster.bed, 5000, Access::Password)?;
     let image = registry.push(host, "shoal/idle:1")?;
@@ -257,7 +257,7 @@ pub(super) fn credentials_of_the_docker_cli_reach_other_nodes(cluster: &Cluster)
     cluster.ok("service rm private").map(drop)
 }
 
-pub(super) fn sockets_survive_the_agent_and_the_leader(cluster: &Cluster) -> Result<()> {
+pub(super) fn sockets_survive_agent_restart_and_leader_failover(cluster: &Cluster) -> Result<()> {
     let leader = cluster.leader()?;
     let follower = leader % 3 + 1;
     let admin = ClientTask::start(cluster, "admin", follower, MOUNT_SOCKET)?;
@@ -303,7 +303,7 @@ pub(super) fn sockets_survive_the_agent_and_the_leader(cluster: &Cluster) -> Res
     cluster.ok("service rm admin viewer").map(drop)
 }
 
-pub(super) fn a_demoted_node_loses_its_rights(cluster: &Cluster) -> Result<()> {
+pub(super) fn demotion_revokes_swarm_api_access(cluster: &Cluster) -> Result<()> {
     let task = ClientTask::start(cluster, "admin", 3, MOUNT_SOCKET)?;
     task.host.sh(&format!(
         "systemd-run -u logs {}",

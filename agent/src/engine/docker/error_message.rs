@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flushed_ruleset_gets_the_command_that_restores_it() {
+    fn missing_iptables_chain_error_suggests_an_engine_restart() {
         for cause in [
             "Chain 'DOCKER' does not exist",
             "No chain/target/match by that name.",

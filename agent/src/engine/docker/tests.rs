@@ -117,14 +117,14 @@ async fn passwords_reach_the_engine_in_base64url() {
 }
 
 #[tokio::test]
-async fn an_identity_token_is_not_sent_as_a_password() {
+async fn does_not_send_an_identity_token_as_a_password() {
     let auth = auth_of_pull("<token>", "made-up").await;
     assert_eq!(auth["identitytoken"], "made-up");
     assert!(auth["username"].is_null() && auth["password"].is_null(), "{auth}");
 }
 
 #[tokio::test]
-async fn a_volume_whose_plugin_returns_a_status_can_be_read() {
+async fn reads_a_volume_with_a_plugin_status_field() {
     let volume = json!({
         "Name": "db", "Driver": "mock", "Mountpoint": "/mock/db", "Scope": "local", "Labels": null, "Options": null,
         "Status": {"size": "10G"},
@@ -137,7 +137,7 @@ async fn a_volume_whose_plugin_returns_a_status_can_be_read() {
 }
 
 #[tokio::test]
-async fn the_engines_default_log_driver_is_kept_and_json_file_is_limited() {
+async fn keeps_the_default_log_driver_and_limits_json_file_size() {
     let limits = |size| json!({"Type": "json-file", "Config": {"max-size": size, "max-file": "3"}});
     for (default, size, expected) in [
         ("json-file", None, limits("10m")),
@@ -180,7 +180,7 @@ async fn create_host_path_accepts_an_existing_file() {
 }
 
 #[tokio::test]
-async fn a_cgroup_parent_that_the_systemd_driver_rejects_is_named() {
+async fn explains_a_cgroup_parent_rejected_by_the_systemd_driver() {
     let message = "cgroup-parent for systemd cgroup should be a valid slice named as \"xxx.slice\"";
     let engine = MockEngine::start(vec![("/containers/create", 400, json!({"message": message}))]);
     let mut plan = container();
@@ -193,7 +193,7 @@ async fn a_cgroup_parent_that_the_systemd_driver_rejects_is_named() {
 }
 
 #[tokio::test]
-async fn a_rootless_or_old_engine_is_unsupported_and_the_error_has_a_remedy() {
+async fn rejects_a_rootless_or_old_engine_with_a_remedy() {
     let rootless = json!({"SecurityOptions": ["name=seccomp,profile=builtin", "name=rootless"]});
     let old = json!({"Version": "19.03.15", "ApiVersion": "1.40"});
     for (route, expected) in [

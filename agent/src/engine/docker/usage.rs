@@ -65,7 +65,7 @@ mod tests {
     use super::working_set_bytes;
 
     #[test]
-    fn the_inactive_file_cache_is_not_counted() {
+    fn working_set_excludes_the_inactive_file_cache() {
         let memory = |name: &str| ContainerMemoryStats {
             usage: Some(1_000),
             stats: Some(HashMap::from([(name.to_owned(), 300)])),

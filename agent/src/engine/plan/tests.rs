@@ -39,7 +39,7 @@ fn sets_name_and_labels_and_expands_placeholders() {
 }
 
 #[test]
-fn a_digest_replaces_the_tag() {
+fn digest_replaces_the_image_tag() {
     let mut task = assigned(1, DesiredState::Running);
     let container = &mut Arc::make_mut(&mut task.template).container;
     container.image = "r.example:5000/web:2".to_owned();
@@ -114,7 +114,7 @@ fn networks_use_the_node_block_and_the_task_address() {
 }
 
 #[test]
-fn a_task_has_an_ipv6_address_where_the_network_and_the_node_have_ipv6() {
+fn assigns_ipv6_only_if_the_node_and_mtu_support_it() {
     let mut task = assigned(2, DesiredState::Running);
     let id = NetworkId::new(at(4), 4);
     let task_network = TaskNetwork {

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_is_reported_only_if_all_its_matches_hold() {
+    fn reports_a_drop_rule_only_if_all_conditions_match() {
         let prefix = json!({ "prefix": { "addr": "10.99.0.0", "len": 24 } });
         let ports = json!({ "set": [99, { "range": [4_780, 4_790] }] });
         let left = json!({ "ct": { "key": "state" } });

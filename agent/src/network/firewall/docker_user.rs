@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_drops_overlay_traffic_is_reported() {
+    fn reports_a_rule_that_drops_overlay_traffic() {
         for rule in [
             "-j DROP",
             "! -s 192.0.2.2/32 -j DROP",
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_spares_the_overlay_or_is_not_understood_is_not_reported() {
+    fn ignores_harmless_and_unsupported_rules() {
         let cases: [&[&str]; 8] = [
             &["-i eth0 ! -s 192.0.2.2/32 -j DROP"],
             &["! -i shl+ -j deny"],

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_created_once_replaced_on_change_and_removed() {
+    fn creates_replaces_and_removes_the_isolation_table() {
         let ipv4_block = |text: &str| FamilyAddressing::V4.block(text.parse().unwrap());
         let blocks = BTreeSet::from([ipv4_block("10.1.0.0/20")]);
         let created = commands(&listing(&[]), Some(&blocks));

@@ -238,7 +238,7 @@ mod tests {
     use crate::network::model::nft::{POOL, SetType};
 
     #[test]
-    fn a_pool_has_the_same_type_in_nft_1_0_and_1_1() {
+    fn parses_the_pool_type_of_nft_1_0_and_1_1() {
         let expression = json!({ "typeof": { "numgen": { "mode": "inc", "mod": 2, "offset": 0 } } });
         for key in [json!("integer"), expression] {
             for family in IpFamily::ALL {
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_flag_is_parsed_from_an_array_or_a_string() {
+    fn parses_a_flag_from_an_array_or_a_string() {
         for flags in [json!(["interval"]), json!("interval")] {
             let set = json!({ "type": ["ifname", "ipv4_addr"], "flags": flags });
             assert_eq!(

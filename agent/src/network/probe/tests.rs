@@ -139,7 +139,7 @@ async fn reports_a_port_in_use() {
 }
 
 #[test]
-fn many_peers_take_turns() {
+fn probes_each_peer_once_across_rounds() {
     let peer_count = u64::try_from(PEERS_PER_ROUND_MAX).expect("small") * 2 + 1;
     let peers = ProbeTargets {
         nodes: (1..=peer_count).map(|n| (id(n), peer(1))).collect(),

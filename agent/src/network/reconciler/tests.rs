@@ -161,7 +161,7 @@ async fn repairs_drift_after_a_kernel_event() {
 }
 
 #[tokio::test]
-async fn a_repair_that_never_settles_is_reported_as_a_bug_in_shoal() {
+async fn reports_a_non_converging_repair_as_a_bug() {
     let mut scenario = ReconcilerScenario::with_resync_interval(5);
     scenario.settle(&with_tasks(4)).await;
     scenario.kernel.misread(Some(|observed| {

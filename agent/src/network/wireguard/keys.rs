@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_keeps_the_advertised_key() {
+    fn failed_write_keeps_the_advertised_key() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keys");
         let mut ring = Keyring::open(path.clone(), BEGIN).unwrap();

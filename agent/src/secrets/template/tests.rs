@@ -81,7 +81,7 @@ fn renders_env_placeholders_labels_and_configs() {
 }
 
 #[test]
-fn a_config_that_includes_a_secret_is_stored_as_a_secret() {
+fn treats_a_config_that_includes_a_secret_as_a_secret() {
     let rendered = render_file(
         FileKind::Config,
         "password={{secret \"key\"}} {{secret \"/run/secrets/key\"}}",

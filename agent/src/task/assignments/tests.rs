@@ -19,7 +19,7 @@ fn with_two_tasks() -> Assignments {
 }
 
 #[test]
-fn an_older_set_changes_nothing() {
+fn ignores_a_stale_assignment_set() {
     let mut set = with_two_tasks();
     let before = set.clone();
     let mut older = update(9, vec![]);
@@ -29,7 +29,7 @@ fn an_older_set_changes_nothing() {
 }
 
 #[test]
-fn a_later_incarnation_wins_and_does_not_remove_omitted_tasks() {
+fn accepts_a_later_incarnation_without_removing_omitted_tasks() {
     let mut set = with_two_tasks();
     let mut restored = update(0, vec![assigned(1, DesiredState::Running)]);
     restored.index = AssignmentVersion {
@@ -45,7 +45,7 @@ fn a_later_incarnation_wins_and_does_not_remove_omitted_tasks() {
 }
 
 #[test]
-fn a_set_from_another_cluster_is_rejected() {
+fn rejects_assignments_from_another_cluster() {
     let mut set = with_two_tasks();
     let mut foreign = update(11, vec![]);
     foreign.cluster = Some(ClusterId::new(at(9), 9));
@@ -54,7 +54,7 @@ fn a_set_from_another_cluster_is_rejected() {
 }
 
 #[test]
-fn an_incremental_update_adds_changes_and_removes_tasks() {
+fn incremental_update_adds_changes_and_removes_tasks() {
     let mut set = with_two_tasks();
     let mut step = update(
         11,
@@ -78,7 +78,7 @@ fn an_incremental_update_adds_changes_and_removes_tasks() {
 }
 
 #[test]
-fn the_network_view_accepts_complete_and_incremental_updates() {
+fn applies_complete_and_incremental_network_view_updates() {
     let node = |number: u16| NodeId::new(at(1), number.into());
     let peer = |number: u16| Peer {
         key: None,

@@ -31,7 +31,7 @@ mod tests {
     use super::{MIB, explain_start};
 
     #[test]
-    fn a_low_limit_is_blamed_only_if_the_init_process_died() {
+    fn blames_a_low_memory_limit_only_if_the_init_process_died() {
         let died = "cannot start a stopped process: unknown";
         let message = explain_start(died, 6 * MIB).unwrap();
         assert!(message.contains("memory limit of 6 MiB is too low"), "{message}");

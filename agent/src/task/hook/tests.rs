@@ -58,7 +58,7 @@ async fn post_start_hooks_run_in_order_until_one_fails() {
 }
 
 #[tokio::test]
-async fn a_hook_failure_is_ignored_if_the_container_exited() {
+async fn ignores_a_hook_failure_if_the_container_exited() {
     let task = start_task();
     task.engine.with(|core| core.exit(&task.container, 1));
     let result = post_start(&task.dyn_engine, &task.container, &hooks(&["exit 137"])).await;

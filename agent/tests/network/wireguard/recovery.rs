@@ -92,7 +92,7 @@ fn recreates_a_deleted_device_on_the_same_port() {
 }
 
 #[test]
-fn a_repair_of_the_wireguard_device_is_reported() {
+fn reports_a_repair_of_the_wireguard_device() {
     let bed = Bed::new("reported", Bridging::Plain);
     let _guard = WireguardGuard(&bed);
     let repaired = |before: Option<WireguardConfig>| {

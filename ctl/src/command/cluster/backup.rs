@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_incomplete_backup_leaves_the_previous_file() {
+    async fn incomplete_backup_keeps_the_previous_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("cluster.age");
         std::fs::write(&path, "previous").unwrap();

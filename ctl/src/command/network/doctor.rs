@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_matrix_shows_times_losses_and_findings() {
+    fn prints_latency_packet_loss_repairs_and_findings() {
         let mut diagnosis = NetworkDiagnosis {
             nodes: vec![node(1, 2), node(2, 20)],
             findings: Vec::new(),

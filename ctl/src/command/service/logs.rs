@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_the_colour_of_its_task() {
+    fn colours_lines_by_task() {
         let output = printed("", &[("a", "1", false), ("b", "2", false), ("a", "3", false)]);
         let colour = |line: &str| line.split_once('m').map(|(code, _)| code.to_owned());
         let colours: Vec<_> = output.lines().map(colour).collect();

@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_change_to_the_same_service_supersedes_a_deploy() {
+    fn later_change_to_the_same_service_supersedes_a_deploy() {
         let stack = stack(&[("ann", [1, 1]), ("ann", [2, 1]), ("bob", [2, 2]), ("eve", [3, 2])]);
         let error_at = |deployed: &DeployResult, newest: usize| {
             let mut stack = stack.clone();
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_failure_does_not_fail_a_converged_deploy() {
+    fn earlier_failure_does_not_fail_a_converged_deploy() {
         let failed = |exit| downgrade_failure(Err(ExitError::with(exit, "shop_worker: exit code 1")));
         assert_eq!(failed(Exit::RolloutFailed).unwrap(), Exit::Success);
         assert_eq!(
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_name_unfinished_deploys_plainly() {
+    fn formats_deploy_states_for_tables() {
         let label = |state: DeployState| current_value("Outcome", &state.to_string());
         assert_eq!(label(DeployState::InProgress), "in progress");
         assert_eq!(label(DeployState::RollingBack), "rolling back");

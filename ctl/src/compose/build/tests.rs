@@ -21,7 +21,7 @@ fn load_with_builds(text: &str) -> Result<LoadedStack, Vec<String>> {
 }
 
 #[test]
-fn an_image_is_built_for_the_platform_of_its_service() {
+fn builds_an_image_for_the_service_platform() {
     let loaded = load_with_builds("services: {web: {build: ., platform: linux/arm64/v8}}").unwrap();
     let build = &loaded.builds["st_web"];
     assert_eq!(build.options, ["--platform", "linux/arm64/v8"]);

@@ -93,7 +93,7 @@ fn assert_loads_or_fails_cleanly(files: &[&str]) {
 }
 
 #[test]
-fn the_large_file_loads() {
+fn loads_the_large_sample_file() {
     let loaded = load_text(&[LARGE]).unwrap_or_else(|report| {
         panic!(
             "{}",
@@ -337,19 +337,19 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn cutting_and_pasting_never_panics(from in 0..LARGE.len(), length in 0..80_usize, to in 0..LARGE.len()) {
+    fn never_panics_on_a_spliced_file(from in 0..LARGE.len(), length in 0..80_usize, to in 0..LARGE.len()) {
         let cut: String = LARGE.chars().skip(from).take(length).collect();
         let text: String = LARGE.chars().take(to).chain(cut.chars()).chain(LARGE.chars().skip(to)).collect();
         assert_loads_or_fails_cleanly(&[&text]);
     }
 
     #[test]
-    fn bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn never_panics_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         assert_loads_or_fails_cleanly(&[&String::from_utf8_lossy(&bytes)]);
     }
 
     #[test]
-    fn a_value_of_any_shape_at_any_key_never_panics(
+    fn never_panics_on_any_value_at_any_key(
         key in prop::sample::select(crate::compose::keys::all().map(|(pattern, _)| pattern).collect::<Vec<_>>()),
         value in prop::sample::select(vec![
             "", "~", "x", "1", "-1", "true", "[]", "{}", "[x]", "[[x]]", "{a: b}", "[{a: b}]", "'a:b:c:d'", "0x1F",

@@ -145,7 +145,7 @@ fn converges_when_only_desired_tasks_run() {
 }
 
 #[test]
-fn a_running_task_counts_only_when_the_managers_report_its_slot_as_updated() {
+fn converges_only_after_the_manager_reports_the_slot_updated() {
     let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
     let mut row = service(1, None);
     row.status.health =
@@ -156,7 +156,7 @@ fn a_running_task_counts_only_when_the_managers_report_its_slot_as_updated() {
 }
 
 #[test]
-fn a_task_on_a_node_that_is_down_neither_counts_nor_delays_the_wait() {
+fn ignores_tasks_on_a_down_node() {
     let on_down_node = |revision_number, desired| TaskRow {
         unknown_since: Some(Timestamp::ZERO),
         ..task(0, 2, revision_number, desired, TaskState::Running)
@@ -269,14 +269,14 @@ fn old_task_counts_when_its_replacement_failed() {
 }
 
 #[test]
-fn a_task_of_an_older_revision_does_not_count() {
+fn does_not_count_a_task_of_an_older_revision() {
     let tasks = [task(1, 1, OLD, DesiredState::Running, TaskState::Running)];
     let progress = for_service(&service(1, None), &tasks);
     assert_eq!((progress.done, progress.state), (0, ProgressState::InProgress));
 }
 
 #[test]
-fn a_running_rollout_is_never_done_even_if_all_tasks_run() {
+fn running_rollout_is_in_progress_even_if_all_tasks_run() {
     let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
     let row = service(1, Some((RolloutDirection::Update, RolloutState::Running)));
     assert_eq!(for_service(&row, &tasks).state, ProgressState::InProgress);
@@ -299,7 +299,7 @@ fn pause_and_rollback_include_the_reason() {
 }
 
 #[test]
-fn a_service_with_a_paused_update_can_be_stopped() {
+fn stop_converges_despite_a_paused_update() {
     let paused = service(0, Some((RolloutDirection::Update, RolloutState::Paused)));
     let stopping = task(1, 1, OLD, DesiredState::Shutdown, TaskState::Running);
     assert_eq!(for_service(&paused, &[stopping]).state, ProgressState::InProgress);
@@ -413,7 +413,7 @@ fn reports_a_blocking_dependency() {
 }
 
 #[test]
-fn a_note_that_repeats_the_state_is_omitted() {
+fn omits_a_note_that_repeats_the_state() {
     let slot = super::SlotStatus {
         slot: "web.1".to_owned(),
         state: TaskState::Running,
@@ -426,7 +426,7 @@ fn a_note_that_repeats_the_state_is_omitted() {
 }
 
 #[test]
-fn a_removal_does_not_list_a_task_that_never_got_a_node() {
+fn removal_counts_an_unscheduled_task_as_stopped() {
     let mut pending = task(1, 1, NEW, DesiredState::Running, TaskState::Pending);
     pending.task.plan.node = None;
     let progress = super::for_removal("1", &[pending]).unwrap();

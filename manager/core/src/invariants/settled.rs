@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prepared_task_may_wait_for_a_predecessor_with_a_reason() {
+    fn ready_task_may_wait_for_a_predecessor_only_with_a_reason() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);

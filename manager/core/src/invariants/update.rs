@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_that_was_empty_before_the_update_is_not_counted() {
+    fn ignores_a_slot_that_was_empty_before_the_update() {
         assert!(update_both_slots(Some(Reason::RestartNotRequired)).is_empty());
     }
 }

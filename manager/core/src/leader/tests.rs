@@ -132,7 +132,7 @@ fn awaits_acks_while_a_task_drains() {
 }
 
 #[test]
-fn a_repeated_report_marks_no_service_dirty() {
+fn repeated_report_marks_no_service_dirty() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
@@ -161,7 +161,7 @@ fn run_until_idle(fixture: &mut Fixture, leader: &mut Leader) {
 }
 
 #[test]
-fn an_unschedulable_empty_slot_does_not_block_an_update() {
+fn unschedulable_empty_slot_does_not_block_an_update() {
     let mut fixture = Fixture::new();
     fixture.node();
     // The node has capacity for one task.
@@ -189,7 +189,7 @@ fn an_unschedulable_empty_slot_does_not_block_an_update() {
 }
 
 #[test]
-fn a_cluster_spec_change_marks_every_service_dirty() {
+fn cluster_spec_change_marks_every_service_dirty() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
     let mut leader = Leader::new(IdSource::from_seed(5));
@@ -268,7 +268,7 @@ fn nothing_is_scheduled_during_the_pause_after_a_restore() {
 }
 
 #[test]
-fn a_task_is_placed_only_on_an_agent_that_understands_its_spec() {
+fn places_a_task_only_on_an_agent_with_the_required_feature_level() {
     let mut fixture = Fixture::new();
     let mut leader = Leader::new(IdSource::from_seed(7));
     let node = fixture.node();

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_node_does_not_keep_the_others_from_being_drained() {
+    fn down_node_does_not_block_draining_another_node() {
         let (mut fixture, [lost, drained, _], tasks) = global_service();
         let mut status = fixture.state.node(lost).unwrap().status.clone();
         status.state = NodeState::Down;
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_needed_task_stops_draining() {
+    fn cancels_a_connection_drain_when_min_available_needs_the_task() {
         let (mut fixture, [_, drained, _], tasks) = global_service();
         let since = fixture.now;
         fixture.edit_task(tasks[1], |task| {

@@ -4,7 +4,7 @@ use super::{EngineHealth, Seen, SeenError, SessionState, TaskProgress};
 use crate::fixture::Fixture;
 
 #[test]
-fn a_new_session_makes_the_old_one_stale() {
+fn new_session_invalidates_the_old_one() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let mut seen = Seen::new(fixture.now);

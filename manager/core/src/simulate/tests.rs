@@ -114,7 +114,7 @@ fn combined_events_leave_less_capacity() {
 }
 
 #[test]
-fn a_global_task_of_a_drained_node_stops_and_one_of_a_lost_node_waits() {
+fn global_task_stops_on_drain_and_waits_on_node_loss() {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node()];
     let log = fixture.service_with("log", SchedulingMode::Global, TaskTemplate::default());

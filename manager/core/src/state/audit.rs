@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_displaces_only_the_oldest_records_of_its_own_caller_and_kind() {
+    fn flood_evicts_only_the_oldest_records_of_its_caller_and_kind() {
         let mut log = AuditLog::default();
         let kept = [
             record("ann", AuditResult::Ok, 0),
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rejection_that_is_sent_twice_is_stored_once() {
+    fn stores_a_duplicate_rejection_once() {
         let mut log = AuditLog::default();
         for at_ms in [1, 2, 1, 2] {
             log.append(record("ann", AuditResult::Denied, at_ms));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_stored_only_with_its_change_and_survives_a_snapshot() {
+    fn record_commits_only_with_its_change_and_survives_a_snapshot() {
         let mut fixture = Fixture::new();
         for (guard, expected) in [
             (Guard::Absent(ObjectKey::Cluster), 0),

@@ -29,7 +29,7 @@ fn managers(working: usize, voters: usize) -> Vec<ManagerReport> {
 }
 
 #[test]
-fn a_lost_node_takes_its_volume_bound_service_down_and_degrades_the_others() {
+fn node_loss_takes_down_a_volume_bound_service_and_degrades_others() {
     let mut fixture = Fixture::new();
     let mut leader = Leader::new(IdSource::from_seed(2));
     let lost = fixture.node();
@@ -71,7 +71,7 @@ fn a_lost_node_takes_its_volume_bound_service_down_and_degrades_the_others() {
 }
 
 #[test]
-fn a_crash_loop_is_down_until_a_task_keeps_running() {
+fn crash_looping_service_is_down_until_a_task_stays_running() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
@@ -114,7 +114,7 @@ fn paused_update_is_reported_although_every_task_runs() {
 }
 
 #[test]
-fn a_running_task_that_fails_its_health_check_has_not_converged() {
+fn service_with_an_unhealthy_task_is_not_converged() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
@@ -155,7 +155,7 @@ fn without_a_quorum_the_cluster_is_down_and_everything_else_is_unknown() {
 }
 
 #[test]
-fn a_node_with_a_full_disk_is_degraded_and_gets_no_tasks() {
+fn node_with_a_full_disk_is_degraded_and_gets_no_tasks() {
     let mut fixture = Fixture::new();
     let (full, other) = (fixture.node(), fixture.node());
     let mut report = fixture.state.node(full).unwrap().status.clone();
@@ -176,7 +176,7 @@ fn a_node_with_a_full_disk_is_degraded_and_gets_no_tasks() {
 }
 
 #[test]
-fn a_node_is_unknown_until_it_connects_to_a_new_leader() {
+fn node_is_unknown_until_it_connects_to_a_new_leader() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let health = |seen: &Seen| {

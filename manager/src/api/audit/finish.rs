@@ -37,7 +37,7 @@ mod tests {
     use super::finish_if_dropped;
 
     #[tokio::test]
-    async fn the_future_finishes_after_its_caller_is_dropped() {
+    async fn future_finishes_after_its_caller_is_dropped() {
         let (finished, has_finished) = oneshot::channel();
         let call = finish_if_dropped(async move {
             tokio::task::yield_now().await;

@@ -352,7 +352,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_timed_out_request_is_cancelled_and_frees_its_slot() {
+    async fn cancels_a_timed_out_request_and_frees_its_slot() {
         let (bulk, node) = (BulkConnections::default(), NodeId::new(Timestamp::ZERO, 1));
         let (down, mut agent) = mpsc::channel(REQUEST_BUFFER);
         let connection = BulkConnection {

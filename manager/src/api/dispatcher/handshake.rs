@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn an_advertised_address_may_have_a_port() {
+    fn parses_an_advertised_address_with_or_without_a_port() {
         assert_eq!(parse_ip("10.0.0.1:7").unwrap(), parse_ip("10.0.0.1").unwrap());
         assert!(
             parse_ip("host")

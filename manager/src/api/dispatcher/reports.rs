@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_report_supersedes_a_queued_ready_report() {
+    fn running_report_supersedes_a_queued_ready_report() {
         let mut pending = vec![report(1, TaskState::Ready), report(1, TaskState::Running)];
         let states: Vec<_> = next_batch(&mut pending)
             .values()

@@ -97,7 +97,7 @@ async fn changes_disclosures_and_rejections_are_recorded_once() {
 }
 
 #[tokio::test]
-async fn a_repeated_request_that_discloses_a_token_is_recorded() {
+async fn records_a_retried_request_that_discloses_a_token() {
     let fixture = TestManager::init().await;
     let mut ann = named_operator(&fixture, "ann", "admin", &[]).await;
     let rotation = wire::GetJoinTokenRequest {
@@ -118,7 +118,7 @@ async fn a_repeated_request_that_discloses_a_token_is_recorded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_reports_its_denials_and_its_local_user() {
+async fn records_denials_and_local_callers_on_a_follower() {
     let leader = TestManager::init().await;
     let follower = leader.add_manager("second").await;
     let mut vic = named_operator(&follower, "vic", "viewer", &[]).await;
@@ -152,7 +152,7 @@ async fn a_follower_reports_its_denials_and_its_local_user() {
 }
 
 #[tokio::test]
-async fn a_flood_of_denials_is_counted_in_few_records() {
+async fn aggregates_a_flood_of_denials() {
     const CALLS: u64 = 500;
     let fixture = TestManager::init().await;
     let mut vic = named_operator(&fixture, "vic", "viewer", &[]).await;

@@ -136,7 +136,7 @@ impl TwoAgents {
 }
 
 #[tokio::test]
-async fn a_node_cannot_act_for_another_node() {
+async fn node_cannot_act_for_another_node() {
     let mut agents = TwoAgents::start().await;
     for row in ACCESS_RULES
         .iter()

@@ -443,7 +443,7 @@ async fn repeated_failures_are_shown_as_a_crash_loop() {
 }
 
 #[tokio::test]
-async fn a_quorum_error_names_the_managers() {
+async fn quorum_error_names_the_managers() {
     let first = TestManager::init().await;
     let (second, third) = (
         first.add_manager("second").await,
@@ -465,7 +465,7 @@ async fn a_quorum_error_names_the_managers() {
 }
 
 #[tokio::test]
-async fn a_rejected_certificate_request_reveals_no_names() {
+async fn rejected_certificate_request_reveals_no_node_names() {
     let fixture = TestManager::init().await;
     let node = fixture.manager.identity.node().unwrap();
     let mut request = wire::IssueCertificateRequest {

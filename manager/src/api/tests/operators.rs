@@ -122,7 +122,7 @@ async fn edit_record(fixture: &TestManager, edit: impl FnOnce(&mut Group, Operat
 }
 
 #[tokio::test]
-async fn a_token_admits_one_key_and_a_new_token_replaces_it() {
+async fn operator_token_admits_one_key_and_its_replacement_revokes_that_key() {
     let fixture = TestManager::init().await;
     let request = add_request("ann", "viewer", &[]);
     let token = add_operator(&fixture, request.clone()).await.unwrap();
@@ -202,7 +202,7 @@ async fn invalid_operators_are_rejected() {
 }
 
 #[tokio::test]
-async fn a_named_operator_is_denied_once_it_expires_or_is_unknown() {
+async fn denies_an_expired_or_unknown_named_operator() {
     let fixture = TestManager::init().await;
     let mut ann = named_operator(&fixture, "ann", "admin", &[]).await;
     let expires_at = Some(Timestamp::from_ms(1));
@@ -234,7 +234,7 @@ async fn a_named_operator_is_denied_once_it_expires_or_is_unknown() {
 }
 
 #[tokio::test]
-async fn an_existing_context_is_listed_from_its_first_use_and_can_be_named() {
+async fn legacy_context_is_listed_on_first_use_and_can_be_named() {
     let fixture = TestManager::init().await;
     let mut admin = local_admin(&fixture).await;
     // At level 1, as in release 0.1.0, a context leaves no record.
@@ -350,7 +350,7 @@ async fn only_the_local_socket_removes_the_last_admin() {
 }
 
 #[tokio::test]
-async fn a_ca_rotation_keeps_only_its_callers_certificate() {
+async fn ca_rotation_revokes_all_operators_but_the_caller() {
     let fixture = TestManager::init().await;
     let (mut ann, mut bob) = (
         named_operator(&fixture, "ann", "admin", &[]).await,
@@ -392,7 +392,7 @@ async fn a_ca_rotation_keeps_only_its_callers_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_on_a_follower_ends_when_rights_shrink_but_not_when_they_grow() {
+async fn follower_ends_a_stream_only_when_rights_are_reduced() {
     let leader = TestManager::init().await;
     let follower = leader.add_manager("second").await;
     let mut admin = local_admin(&leader).await;

@@ -11,7 +11,7 @@ use crate::raft::tests::bed::TEST_TIMEOUT;
 use crate::tests::fixture::TestManager;
 
 #[tokio::test]
-async fn the_pages_of_a_task_list_add_up_to_the_unpaged_list() {
+async fn task_pages_add_up_to_the_unpaged_list() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     // A page holds 500 tasks.

@@ -218,7 +218,7 @@ async fn try_all_changes(control: &mut Control, stack: &str) -> Vec<Result<(), t
 }
 
 #[tokio::test]
-async fn a_deployer_manages_its_own_stacks_and_no_others() {
+async fn deployer_can_modify_only_its_own_stacks() {
     let fixture = TestManager::init().await;
     let mut admin = local_admin(&fixture).await;
     deploy_shop_and_billing(&mut admin).await;
@@ -279,7 +279,7 @@ async fn a_deployer_manages_its_own_stacks_and_no_others() {
 }
 
 #[tokio::test]
-async fn an_existing_volume_that_binds_the_host_needs_its_grant() {
+async fn existing_volume_that_binds_a_host_path_needs_a_grant() {
     let fixture = TestManager::init().await;
     let volumes = disk(&["web_host"]);
     let options = [("type", "none"), ("o", "bind"), ("device", "/")];
@@ -316,7 +316,7 @@ async fn an_existing_volume_that_binds_the_host_needs_its_grant() {
 }
 
 #[tokio::test]
-async fn a_digest_does_not_let_a_deployer_copy_a_secret() {
+async fn deployer_cannot_copy_a_secret_by_its_digest() {
     let fixture = TestManager::init().await;
     deploy_shop_and_billing(&mut local_admin(&fixture).await).await;
     let mut ann = named_operator(&fixture, "ann", "deployer", &["shop"]).await;
@@ -336,7 +336,7 @@ async fn a_digest_does_not_let_a_deployer_copy_a_secret() {
 }
 
 #[tokio::test]
-async fn registry_credentials_and_foreign_tags_are_out_of_reach() {
+async fn deployer_cannot_use_stored_credentials_or_overwrite_shared_image_tags() {
     let fixture = TestManager::init().await;
     let agent = FakeAgent::join(&fixture, "host1").await;
     let mut ann = named_operator(&fixture, "ann", "deployer", &["shop"]).await;

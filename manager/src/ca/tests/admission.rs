@@ -114,7 +114,7 @@ fn warns_about_duplicate_hosts_and_clock_skew() {
 }
 
 #[test]
-fn a_manager_below_the_clusters_level_is_refused_and_an_agent_is_not() {
+fn rejects_a_manager_but_not_an_agent_below_the_cluster_level() {
     let mut fixture = CaFixture::new();
     fixture.change_cluster(|cluster| cluster.level = 2);
     let old_request = |fixture: &CaFixture, role| AdmissionRequest {
@@ -127,7 +127,7 @@ fn a_manager_below_the_clusters_level_is_refused_and_an_agent_is_not() {
 }
 
 #[test]
-fn a_reconnecting_agent_keeps_its_node_and_cannot_take_another() {
+fn reconnecting_agent_keeps_its_node_id_and_cannot_take_another() {
     let mut fixture = CaFixture::new();
     let token = fixture.token(Role::Worker);
     let known = fixture
@@ -184,7 +184,7 @@ fn a_reconnecting_agent_keeps_its_node_and_cannot_take_another() {
 }
 
 #[test]
-fn a_clone_of_a_live_node_gets_no_identity_until_it_has_its_own_machine_id() {
+fn rejects_a_clone_of_a_live_node_until_its_machine_id_changes() {
     let mut fixture = CaFixture::new();
     let token = fixture.token(Role::Manager);
     let host = |key: &str, address: [u8; 4], machine: &[u8]| AdmissionRequest {

@@ -61,7 +61,7 @@ fn rejects_a_token_of_another_cluster() {
 }
 
 #[test]
-fn a_one_use_token_admits_one_key_and_the_same_key_again() {
+fn one_use_token_admits_one_key_and_allows_its_retry() {
     let mut fixture = CaFixture::new();
     let (token, stored) = one_use_token(&fixture.authority, Role::Manager, None, NOW + DAY_MS);
     fixture.change_cluster(|cluster| cluster.one_use_tokens.push(stored));
@@ -129,7 +129,7 @@ fn one_use_tokens_are_bounded() {
 }
 
 #[test]
-fn a_repeated_request_gets_the_same_one_use_token() {
+fn retried_request_gets_the_same_one_use_token() {
     let fixture = CaFixture::new();
     let request = |number: u128| RequestId::new(NOW, number);
     let token = |number| token_for_request(&fixture.authority, Role::Worker, request(number));
@@ -157,7 +157,7 @@ fn expired_token_error_includes_its_age() {
 }
 
 #[test]
-fn a_promotion_token_is_for_its_node_only() {
+fn promotion_token_is_valid_only_for_its_node() {
     let mut fixture = CaFixture::new();
     let worker = fixture.token(Role::Worker);
     let intended = fixture

@@ -101,7 +101,7 @@ async fn acknowledged_writes_survive_a_restart() {
 }
 
 #[tokio::test]
-async fn a_log_in_use_is_not_opened_twice() {
+async fn rejects_opening_a_log_that_is_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path()).unwrap();
     let error = open(dir.path()).err().unwrap();

@@ -78,7 +78,7 @@ async fn reaches_a_manager_at_its_new_address() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leadership_is_transferred_on_request() {
+async fn transfers_leadership_on_request() {
     let mut group = TestGroup::start(3, default_config).await;
     group.write("one").await;
     let old = group.leader().await;

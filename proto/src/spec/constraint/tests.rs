@@ -56,7 +56,7 @@ fn matches_addresses_and_cidr_blocks() {
 }
 
 #[test]
-fn a_missing_label_is_never_equal() {
+fn missing_label_matches_only_not_equal() {
     assert!(!satisfied("node.labels.gone==x"));
     assert!(satisfied("node.labels.gone!=x"));
 }

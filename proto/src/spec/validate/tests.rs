@@ -54,7 +54,7 @@ fn mount(destination: &str, kind: MountKind) -> Mount {
 }
 
 #[test]
-fn an_ordinary_service_is_accepted() {
+fn accepts_a_valid_service() {
     assert_eq!(validate(&spec()), Ok(()));
 }
 
@@ -117,7 +117,7 @@ fn rejects_max_attempts_above_the_slot_history() {
 }
 
 #[test]
-fn a_rollback_cannot_roll_back() {
+fn rejects_rollback_as_the_rollback_failure_action() {
     let message = validation_error(|spec| spec.settings.rollback.failure_action = FailureAction::Rollback);
     assert!(message.contains("pause or continue"));
 }
@@ -143,7 +143,7 @@ fn rejects_invalid_placement() {
 }
 
 #[test]
-fn a_reservation_is_at_most_the_limit() {
+fn rejects_a_reservation_above_the_limit_and_a_tiny_limit() {
     let message = validation_error(|spec| {
         spec.template.resources.limits.memory_bytes = 64 << 20;
         spec.template.resources.reservations.memory_bytes = 65 << 20;
@@ -250,7 +250,7 @@ fn rejects_invalid_ports() {
 }
 
 #[test]
-fn a_port_is_published_twice_only_on_separate_addresses() {
+fn allows_a_duplicate_port_only_on_separate_addresses() {
     // Publishes port 80 on each of the given addresses. An empty string stands for all addresses.
     let check = |ingress_ips: &[&str], host_ips: &[&str]| {
         let mut spec = spec();

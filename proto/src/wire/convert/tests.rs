@@ -26,7 +26,7 @@ fn container(spec: &mut wire::ServiceSpec) -> &mut wire::ContainerSpec {
 }
 
 #[test]
-fn a_relative_mount_destination_is_refused_with_its_path() {
+fn rejects_a_relative_mount_destination_with_its_field_path() {
     let text = conversion_error(|spec| {
         let tmpfs = wire::mount::Kind::Tmpfs(wire::TmpfsMount::default());
         let destination = "data".to_owned();
@@ -52,7 +52,7 @@ fn rejects_a_mount_without_a_kind() {
 }
 
 #[test]
-fn an_enum_value_of_a_newer_version_is_refused() {
+fn rejects_an_unknown_enum_value() {
     let text = conversion_error(|spec| container(spec).pull = 77);
     assert!(
         text.starts_with("template.container.pull: unknown value 77"),
@@ -72,7 +72,7 @@ fn rejects_invalid_service_names() {
 }
 
 #[test]
-fn a_service_without_an_image_is_refused() {
+fn rejects_a_service_without_an_image() {
     let text = conversion_error(|spec| container(spec).image.clear());
     assert!(text.starts_with("template.container.image: "), "{text}");
 }
@@ -92,7 +92,7 @@ fn rejects_container_ports_out_of_range() {
 }
 
 #[test]
-fn a_rollback_that_would_roll_back_is_refused() {
+fn rejects_rollback_as_the_rollback_failure_action() {
     let text = conversion_error(|spec| {
         let rollback = spec.settings.as_mut().unwrap().rollback.as_mut().unwrap();
         rollback.failure_action = wire::FailureAction::Rollback.into();
@@ -156,7 +156,7 @@ fn omitted_address_settings_get_defaults() {
 }
 
 #[test]
-fn a_peer_may_have_any_hostname_that_a_node_may_have() {
+fn accepts_any_node_hostname_as_a_peer_name() {
     let convert = |name: &str| {
         <(crate::id::NodeId, crate::net::view::Peer)>::try_from(wire::Peer {
             node: crate::id::NodeId::new(crate::time::Timestamp::from_ms(1), 1).to_string(),

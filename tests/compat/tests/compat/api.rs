@@ -58,7 +58,7 @@ fn declarations(pool: &DescriptorPool) -> Vec<String> {
 }
 
 #[test]
-fn the_methods_fields_and_values_of_releases_remain() -> Result<()> {
+fn keeps_released_methods_fields_and_enum_values() -> Result<()> {
     for release in &RELEASES {
         let (old, new) = schemas(release)?;
         let current = declarations(&new);
@@ -74,7 +74,7 @@ fn the_methods_fields_and_values_of_releases_remain() -> Result<()> {
 }
 
 #[test]
-fn a_field_added_to_a_released_message_has_its_level() -> Result<()> {
+fn field_added_to_a_released_message_declares_its_level() -> Result<()> {
     for release in &RELEASES {
         let (old, new) = schemas(release)?;
         let option = new

@@ -21,14 +21,14 @@ fn update(stored: &ServiceSpec, json: &Value) -> ServiceSpec {
 }
 
 #[test]
-fn a_spec_that_is_written_back_is_unchanged() {
+fn spec_round_trips_through_docker_json() {
     for stored in random_specs(200) {
         assert_eq!(update(&stored, &docker_json(&stored)), stored);
     }
 }
 
 #[test]
-fn an_update_changes_only_what_the_client_changed() {
+fn update_changes_only_the_edited_fields() {
     for stored in random_specs(200) {
         let mut json = docker_json(&stored);
         json["Labels"]["added"] = json!("yes");
@@ -49,7 +49,7 @@ fn an_update_changes_only_what_the_client_changed() {
 }
 
 #[test]
-fn a_created_service_shows_the_spec_that_was_sent() {
+fn created_service_returns_the_submitted_spec() {
     for spec in random_specs(200) {
         let created = from_json(&to_json(&spec), None).expect("the spec is valid").spec;
         let mut expected = docker_json(&spec);
@@ -87,7 +87,7 @@ fn pointers(value: &Value, prefix: &str) -> Vec<String> {
 }
 
 #[test]
-fn any_value_in_any_place_is_accepted_or_a_bad_request() {
+fn malformed_field_is_accepted_or_returns_400() {
     let replacements = [
         json!(null),
         json!(-1),
@@ -112,7 +112,7 @@ fn any_value_in_any_place_is_accepted_or_a_bad_request() {
 }
 
 #[test]
-fn an_unsupported_field_causes_a_warning() {
+fn warns_about_an_unsupported_field() {
     let body = json!({"TaskTemplate": {"ContainerSpec": {"Privileges": {"CredentialSpec": {"File": "x"}}}}});
     let requested = from_json(body.to_string().as_bytes(), None).expect("the spec is valid");
     let field = "TaskTemplate.ContainerSpec.Privileges.CredentialSpec";

@@ -44,7 +44,7 @@ fn unpack(release: &Release) -> Result<TempDir> {
 }
 
 #[tokio::test]
-async fn a_plain_manager_directory_holds_the_same_state() -> Result<()> {
+async fn opens_a_released_manager_directory() -> Result<()> {
     for release in &RELEASES {
         let host = unpack(release)?;
         let data = host.path().join("plain");
@@ -68,7 +68,7 @@ async fn a_plain_manager_directory_holds_the_same_state() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_autolocked_manager_directory_opens_only_with_its_key() -> Result<()> {
+async fn opens_a_released_autolocked_directory_only_with_its_key() -> Result<()> {
     for release in &RELEASES {
         let host = unpack(release)?;
         let data = host.path().join("locked");
@@ -93,7 +93,7 @@ async fn an_autolocked_manager_directory_opens_only_with_its_key() -> Result<()>
 }
 
 #[test]
-fn an_agent_store_holds_the_same_tasks() -> Result<()> {
+fn released_agent_store_round_trips() -> Result<()> {
     for release in &RELEASES {
         let host = unpack(release)?;
         let directory = host.path().join("plain/agent");
@@ -118,7 +118,7 @@ fn an_agent_store_holds_the_same_tasks() -> Result<()> {
 }
 
 #[test]
-fn a_context_holds_its_manager_and_its_certificate() -> Result<()> {
+fn reads_a_released_context() -> Result<()> {
     for release in &RELEASES {
         let host = unpack(release)?;
         let contexts = shoal_ctl::context::ContextStore::in_dir(&host.path().join("contexts"));
@@ -133,7 +133,7 @@ fn a_context_holds_its_manager_and_its_certificate() -> Result<()> {
 }
 
 #[test]
-fn a_volume_archive_passes_its_checksum_and_holds_its_file() -> Result<()> {
+fn verifies_and_unpacks_a_released_volume_archive() -> Result<()> {
     for release in &RELEASES {
         let host = unpack(release)?;
         let archive = host.path().join("volume.tar.gz");
@@ -177,7 +177,7 @@ async fn start_manager(host: &Path, stop: CancellationToken) -> Result<ControlCl
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_newer_feature_is_refused_until_the_upgrade_is_finished() -> Result<()> {
+async fn rejects_a_newer_feature_until_the_upgrade_is_finished() -> Result<()> {
     let host = unpack(&RELEASES[0])?;
     let stop = CancellationToken::new();
     let _stop_at_the_end = stop.clone().drop_guard();

@@ -4,7 +4,7 @@
 use crate::RELEASES;
 
 #[test]
-fn the_command_lines_and_compose_keys_of_releases_remain() {
+fn keeps_released_command_lines_and_compose_keys() {
     let current = shoal_compat::interface::facts();
     for release in &RELEASES {
         let facts = String::from_utf8(release.bytes("interface.txt")).unwrap();

@@ -106,7 +106,7 @@ fn every_addition_names_exactly_one_type_and_its_member() {
 }
 
 #[test]
-fn the_comparison_finds_each_kind_of_change() {
+fn comparison_detects_added_moved_renamed_and_retyped_members() {
     let changed = |change: fn(&mut Vec<(String, Option<String>)>)| {
         let mut new = stored_types(&RELEASES[0]);
         change(&mut new.schema.get_mut("shoal_proto::task::Leaving").unwrap().members);

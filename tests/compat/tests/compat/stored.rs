@@ -36,7 +36,7 @@ fn log_entries_keep_their_values_and_their_bytes() -> Result<()> {
 }
 
 #[test]
-fn the_log_replays_to_the_same_results_and_state() -> Result<()> {
+fn released_log_replays_to_the_same_results_and_state() -> Result<()> {
     for release in &RELEASES {
         let log: Log = fixtures::read(&release.path("log.msgpack.gz"))?;
         let mut state = State::default();
@@ -51,7 +51,7 @@ fn the_log_replays_to_the_same_results_and_state() -> Result<()> {
 }
 
 #[test]
-fn a_snapshot_keeps_its_values_and_its_bytes() -> Result<()> {
+fn released_snapshot_round_trips() -> Result<()> {
     for release in &RELEASES {
         let snapshot: Snapshot = fixtures::read(&release.path("snapshot.msgpack.gz"))?;
         let state = State::from_snapshot(&snapshot.bytes)?;

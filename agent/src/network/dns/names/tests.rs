@@ -486,7 +486,7 @@ fn refuses_clients_outside_cluster_networks() {
 }
 
 #[test]
-fn an_internal_network_forwards_no_query() {
+fn does_not_forward_queries_from_an_internal_network() {
     let mut view = shop();
     for name in ["example.com", "8.8.8.8.in-addr.arpa"] {
         assert_eq!(

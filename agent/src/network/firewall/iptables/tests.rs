@@ -22,7 +22,7 @@ fn script(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_table_that_drops_nothing_is_left_alone() {
+fn skips_a_table_that_accepts_input_and_forward() {
     let open = ":INPUT ACCEPT [0:0]\n:FORWARD ACCEPT [0:0]\n:OUTPUT DROP [0:0]\n";
     let plan = IptablesTable::parse(open).plan_filter(Some(&allow_rules()), IPTABLES);
     assert!(plan.script.is_none() && plan.installed.is_empty());
@@ -96,7 +96,7 @@ fn rules_of_release_0_1_0_are_kept() {
 }
 
 #[test]
-fn the_forward_jump_goes_into_docker_user() {
+fn inserts_the_forward_jump_into_docker_user() {
     let docker = ":INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n:DOCKER-USER - [0:0]\n-A FORWARD -j DOCKER-USER\n\
         -A FORWARD -j DOCKER-ISOLATION-STAGE-1\n-A DOCKER-USER -j RETURN\n";
     let lines = script(docker);
@@ -109,7 +109,7 @@ fn the_forward_jump_goes_into_docker_user() {
 }
 
 #[test]
-fn the_forward_jumps_follow_the_rules_of_the_operator() {
+fn places_forward_jumps_after_operator_rules() {
     let jump = "-m comment --comment shoal -j SHOAL-FORWARD";
     let restricted = format!(
         "-A FORWARD -j DOCKER-USER\n-A FORWARD -j DOCKER-FORWARD\n-A DOCKER-USER {jump}\n\
@@ -126,7 +126,7 @@ fn the_forward_jumps_follow_the_rules_of_the_operator() {
 }
 
 #[test]
-fn a_raw_table_that_iptables_cannot_list_is_left_alone() {
+fn skips_an_incompatible_raw_table() {
     let script = |saved| {
         IptablesTable::parse(saved)
             .plan_raw(Some(&allow_rules()), IPTABLES)

@@ -41,7 +41,7 @@ fn finds_foreign_ip_filter_chains() {
 }
 
 #[test]
-fn an_ipv6_table_gets_rules_only_with_a_dual_stack_network() {
+fn adds_ip6_rules_only_with_a_dual_stack_network() {
     let mut ipv6_chain = base("input", "drop");
     ipv6_chain.table.0 = "ip6".to_owned();
     let plan = |base: &ForeignBaseChain, allow_rules: &AllowRules| {
@@ -76,7 +76,7 @@ fn an_ipv6_table_gets_rules_only_with_a_dual_stack_network() {
 }
 
 #[test]
-fn a_chain_gets_rules_if_a_reachable_rule_drops() {
+fn adds_rules_only_if_a_drop_rule_is_reachable() {
     let jump = rule("filter", 1, json!({ "jump": { "target": "zones" } }));
     let jump_back = rule("zones", 2, json!({ "goto": { "target": "filter" } }));
     let accept = rule("filter", 3, json!({ "accept": null }));
@@ -181,7 +181,7 @@ fn only_dnat_and_reply_traffic_is_forwarded_from_outside() {
 }
 
 #[test]
-fn a_drop_policy_at_an_unmanaged_hook_is_reported() {
+fn reports_a_drop_policy_at_an_unmanaged_hook() {
     let problem = base("prerouting", "drop").problem().expect("a problem");
     assert!(
         problem.contains("chain inet firewalld filter has a drop policy")

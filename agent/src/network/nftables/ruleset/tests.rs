@@ -24,7 +24,7 @@ fn with_service() -> View {
 }
 
 #[test]
-fn a_service_without_ready_tasks_is_refused_and_not_balanced() {
+fn refuses_connections_to_a_service_without_ready_tasks() {
     let mut cluster = with_service();
     put_task(&mut cluster, (1, 1, 1, 1), EndpointState::NotReady);
     let table = build(&cluster, FamilyAddressing::V4);
@@ -35,7 +35,7 @@ fn a_service_without_ready_tasks_is_refused_and_not_balanced() {
 }
 
 #[test]
-fn a_ready_task_is_behind_the_virtual_ip_and_the_port() {
+fn routes_virtual_ip_and_published_port_to_a_ready_task() {
     let mut cluster = with_service();
     put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
     let table = build(&cluster, FamilyAddressing::V4);
@@ -89,7 +89,7 @@ fn prefer_local_falls_back_to_remote_tasks() {
 }
 
 #[test]
-fn a_port_on_one_address_is_open_there_only() {
+fn opens_a_port_only_on_its_ipv4_host_address() {
     let mut cluster = with_service();
     put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
     service_mut(&mut cluster, 1).ports[0].host_ip = Some([127, 0, 0, 1].into());
@@ -146,7 +146,7 @@ fn ipv6_table(cluster: &View) -> Ruleset {
 }
 
 #[test]
-fn a_dual_network_has_the_same_table_in_ipv6() {
+fn ipv6_table_mirrors_ipv4_on_a_dual_stack_network() {
     let mut cluster = with_service();
     put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
     enable_ipv6(&mut cluster, 1);
@@ -209,7 +209,7 @@ fn ipv6_port_needs_a_dual_stack_default_route() {
 }
 
 #[test]
-fn a_port_on_an_ipv6_address_is_open_there_only() {
+fn opens_a_port_only_on_its_ipv6_host_address() {
     let mut cluster = with_service();
     put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
     enable_ipv6(&mut cluster, 1);

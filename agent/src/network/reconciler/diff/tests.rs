@@ -72,7 +72,7 @@ proptest! {
 }
 
 #[test]
-fn a_new_remote_task_adds_one_route_one_element_and_one_rule() {
+fn new_remote_task_adds_one_route_and_two_nftables_changes() {
     let mut cluster_view = view(3, 2);
     virtual_ip(&mut cluster_view, 1, 1);
     for t in 1..=5 {
@@ -90,7 +90,7 @@ fn a_new_remote_task_adds_one_route_one_element_and_one_rule() {
 }
 
 #[test]
-fn a_new_dual_stack_task_changes_both_families_and_adds_a_proxy() {
+fn new_dual_stack_task_updates_both_families_and_adds_a_proxy() {
     let mut cluster_view = view(3, 2);
     virtual_ip(&mut cluster_view, 1, 1);
     for t in 1..=5 {
@@ -150,7 +150,7 @@ fn accept_ra_is_set_before_forwarding() {
 }
 
 #[test]
-fn a_tunnel_below_the_ipv6_mtu_carries_only_ipv4() {
+fn disables_ipv6_on_a_tunnel_below_the_minimum_mtu() {
     let mut cluster_view = view(2, 1);
     enable_ipv6(&mut cluster_view, 1);
     let local = HostNetwork {
@@ -189,7 +189,7 @@ fn removing_a_backend_moves_only_one_other() {
 }
 
 #[test]
-fn a_misconfigured_device_is_recreated_with_its_routes() {
+fn recreates_a_misconfigured_device_with_its_routes() {
     let mut cluster_view = view(2, 1);
     put_task(&mut cluster_view, (1, 1, 1, 2), EndpointState::Ready);
     let (kernel, wanted) = converged(&cluster_view);
@@ -211,7 +211,7 @@ fn a_misconfigured_device_is_recreated_with_its_routes() {
 }
 
 #[test]
-fn a_node_without_an_overlay_number_has_no_state() {
+fn desired_state_is_empty_without_an_overlay_number() {
     let mut cluster_view = view(2, 1);
     cluster_view.node = node(9);
     assert_eq!(

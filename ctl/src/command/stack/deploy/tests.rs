@@ -59,7 +59,7 @@ fn goal_of(action: &str, before: Option<&Service>, after: Option<&Service>) -> G
 }
 
 #[test]
-fn a_repeated_deploy_waits_for_an_unfinished_update() {
+fn repeated_deploy_waits_for_an_unfinished_update() {
     let with_rollout = |direction, state| service(2, Some((direction, state)));
     let redeploy_goal = |before: &Service| goal_of("unchanged", Some(before), Some(before));
     for state in [RolloutState::Running, RolloutState::Paused] {

@@ -38,7 +38,7 @@ fn operators_distinguish_set_empty_and_unset() {
 }
 
 #[test]
-fn the_operator_is_the_first_after_the_name() {
+fn uses_the_first_operator_after_the_variable_name() {
     assert_eq!(
         error_message("${NOPE:?must-be-set}"),
         "required variable NOPE is missing: must-be-set"

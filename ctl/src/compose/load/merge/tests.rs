@@ -172,7 +172,7 @@ fn changing_the_log_driver_drops_its_options() {
 }
 
 #[test]
-fn a_disabled_health_check_drops_the_test_and_a_test_enables_it_again() {
+fn healthcheck_disable_and_test_override_each_other() {
     assert_eq!(
         merge_web(
             "healthcheck: {test: [CMD, a], retries: 2}",

@@ -141,7 +141,7 @@ fn suggests_a_missing_space_after_a_colon() {
 }
 
 #[test]
-fn a_variable_in_a_flow_list_without_quotes_is_explained() {
+fn suggests_quotes_for_a_variable_in_a_flow_list() {
     let message = only_error("a: [x, B=${X:-2}]\n");
     assert!(message.contains("needs quotes"), "{message}");
     let (_, messages) = read("a: [x, \"B=${X:-2}\"]\n");

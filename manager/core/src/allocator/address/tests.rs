@@ -108,7 +108,7 @@ fn full_quarantine_drops_the_oldest_entries() {
 }
 
 #[test]
-fn a_service_has_a_virtual_ip_on_each_network_and_keeps_it() {
+fn allocates_a_stable_virtual_ip_on_each_network() {
     let mut fixture = Fixture::new();
     let front = fixture.network("front", "10.1.0.0/26");
     fixture.now = fixture.now + 1;
@@ -153,7 +153,7 @@ fn guard_rejects_a_duplicate_address() {
 }
 
 #[test]
-fn the_index_of_addresses_is_the_same_after_a_snapshot() {
+fn address_index_survives_a_snapshot() {
     let mut fixture = Fixture::new();
     let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/26"));
     let web = fixture.service_on("web", 2, &[network]);

@@ -25,7 +25,7 @@ fn one_step_allocates_distinct_addresses_and_writes_the_network_once() {
 }
 
 #[test]
-fn a_task_gets_an_address_on_each_of_its_networks_or_on_none() {
+fn allocates_on_all_task_networks_or_none() {
     let mut fixture = Fixture::new();
     let (node, narrow) = (fixture.node(), fixture.network("narrow", "10.1.0.0/26"));
     fixture.now = fixture.now + 1;

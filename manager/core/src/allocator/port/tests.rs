@@ -34,7 +34,7 @@ fn automatic_ports_ascend_and_skip_used_ports() {
 }
 
 #[test]
-fn an_automatic_port_stays_when_the_service_changes() {
+fn keeps_an_automatic_port_across_updates() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
     let before = [port(30_007, 80)];
@@ -55,7 +55,7 @@ fn keeps_several_automatic_ports_for_one_container_port() {
 }
 
 #[test]
-fn a_port_of_another_service_is_refused_with_its_name() {
+fn port_conflict_names_the_other_service() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
     fixture.edit_service(web, |web| web.settings.ingress_ports = vec![port(8080, 80)]);
@@ -85,7 +85,7 @@ fn rejects_a_duplicate_port_only_for_the_same_protocol() {
 }
 
 #[test]
-fn a_removed_service_releases_its_port_at_once() {
+fn releases_the_port_of_a_removed_service_immediately() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
     let now = fixture.now;

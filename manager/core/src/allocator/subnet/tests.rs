@@ -119,7 +119,7 @@ fn rejects_an_invalid_subnet_with_a_hint() {
 }
 
 #[test]
-fn a_gateway_outside_of_the_subnet_is_refused() {
+fn rejects_a_gateway_outside_the_subnet() {
     let fixture = Fixture::new();
     let spec_with = |subnet: &str, gateway: &str| NetworkSpec {
         gateway: gateway.to_owned(),

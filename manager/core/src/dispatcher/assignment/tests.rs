@@ -83,7 +83,7 @@ fn template(fixture: &mut Fixture) -> (TaskTemplate, VersionId) {
 }
 
 #[test]
-fn a_node_gets_only_its_own_tasks_with_their_dependencies() {
+fn assigns_a_node_only_its_own_tasks_and_their_dependencies() {
     let mut fixture = Fixture::new();
     let (node, other) = (fixture.node(), fixture.node());
     let (template, version) = template(&mut fixture);
@@ -104,7 +104,7 @@ fn a_node_gets_only_its_own_tasks_with_their_dependencies() {
 }
 
 #[test]
-fn a_terminal_task_stays_in_the_set_without_its_secrets() {
+fn terminal_task_stays_assigned_without_its_secrets() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let (template, version) = template(&mut fixture);
@@ -118,7 +118,7 @@ fn a_terminal_task_stays_in_the_set_without_its_secrets() {
 }
 
 #[test]
-fn a_status_report_does_not_change_the_assignment() {
+fn status_report_does_not_change_the_assignment() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);

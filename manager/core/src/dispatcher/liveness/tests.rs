@@ -33,7 +33,7 @@ fn check(fixture: &mut Fixture, seen: &Seen, node: NodeId) -> (NodeState, Option
 }
 
 #[test]
-fn a_node_is_down_after_three_missing_heartbeats_and_ready_with_the_next_one() {
+fn node_is_down_after_three_missed_heartbeats_and_ready_after_the_next() {
     let (mut fixture, node, mut seen) = one_node();
     let session = session(&mut fixture);
     seen.session_opened(node, session, 1, fixture.now);
@@ -53,7 +53,7 @@ fn a_node_is_down_after_three_missing_heartbeats_and_ready_with_the_next_one() {
 }
 
 #[test]
-fn a_host_that_shuts_down_is_down_despite_heartbeats_until_its_next_session() {
+fn host_shutdown_marks_the_node_down_until_its_next_session() {
     let (mut fixture, node, mut seen) = one_node();
     let first = session(&mut fixture);
     seen.session_opened(node, first, 1, fixture.now);
@@ -69,7 +69,7 @@ fn a_host_that_shuts_down_is_down_despite_heartbeats_until_its_next_session() {
 }
 
 #[test]
-fn a_closed_session_is_not_a_lost_node() {
+fn closed_session_does_not_mark_the_node_down() {
     let (mut fixture, node, mut seen) = one_node();
     let session = session(&mut fixture);
     seen.session_opened(node, session, 1, fixture.now);
@@ -79,7 +79,7 @@ fn a_closed_session_is_not_a_lost_node() {
 }
 
 #[test]
-fn a_new_leader_grants_every_node_a_fresh_and_longer_deadline() {
+fn new_leader_restarts_and_doubles_heartbeat_deadlines() {
     let (mut fixture, node, _) = one_node();
     fixture.now = fixture.now + 1_000_000;
     let seen = Seen::new(fixture.now);
@@ -93,7 +93,7 @@ fn a_new_leader_grants_every_node_a_fresh_and_longer_deadline() {
 }
 
 #[test]
-fn a_host_with_an_unreachable_manager_times_out_sooner() {
+fn node_with_an_unreachable_manager_times_out_sooner() {
     let (mut fixture, node, mut seen) = one_node();
     seen.set_unreachable_managers(vec![node]);
     // The shorter deadline is 2.5 heartbeat periods.
@@ -104,7 +104,7 @@ fn a_host_with_an_unreachable_manager_times_out_sooner() {
 }
 
 #[test]
-fn a_new_leader_waits_while_other_agents_keep_arriving() {
+fn new_leader_extends_deadlines_while_agents_connect() {
     let (mut fixture, node, mut seen) = one_node();
     let (other, session) = (NodeId::new(fixture.now, 7), SessionId::new(fixture.now, 7));
     // A first session shortly before the deadline of 12 s extends it to two periods from now.
@@ -119,7 +119,7 @@ fn a_new_leader_waits_while_other_agents_keep_arriving() {
 }
 
 #[test]
-fn a_node_that_never_connected_stays_unknown() {
+fn node_that_never_connected_stays_unknown() {
     let (mut fixture, node, seen) = one_node();
     let mut status = fixture.state.node(node).unwrap().status.clone();
     status.state = NodeState::Unknown;
@@ -132,7 +132,7 @@ fn a_node_that_never_connected_stays_unknown() {
 }
 
 #[test]
-fn an_unresponsive_engine_is_down_after_its_grace_period_until_it_responds() {
+fn unresponsive_engine_is_down_after_the_grace_period_until_it_responds() {
     let (mut fixture, node, mut seen) = one_node();
     let session = session(&mut fixture);
     seen.session_opened(node, session, 1, fixture.now);
@@ -175,7 +175,7 @@ fn waits_until_a_new_session_is_committed() {
 }
 
 #[test]
-fn a_new_session_updates_the_epoch_and_description() {
+fn new_session_updates_the_epoch_and_description() {
     let (mut fixture, node, _) = one_node();
     let description = NodeDescription {
         hostname: "new".to_owned(),
@@ -220,7 +220,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_node_is_judged_by_its_own_heartbeats(cases in prop::collection::vec(0_u8..4, 1..12)) {
+    fn liveness_depends_only_on_each_nodes_own_heartbeats(cases in prop::collection::vec(0_u8..4, 1..12)) {
         let mut fixture = Fixture::new();
         let (mut seen, mut expected) = (Seen::new(fixture.now), BTreeMap::new());
         for case in cases {

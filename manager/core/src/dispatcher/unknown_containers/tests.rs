@@ -42,7 +42,7 @@ fn removes_deleted_and_foreign_tasks_and_keeps_assigned_ones() {
 }
 
 #[test]
-fn a_state_that_is_older_than_the_agent_or_the_task_removes_nothing() {
+fn keeps_containers_if_the_state_is_older_than_the_agent_or_task() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let unknown = fixture.ids.task(fixture.now);

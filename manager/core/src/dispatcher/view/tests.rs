@@ -77,7 +77,7 @@ fn ready(view: &View, task: TaskId) -> Option<bool> {
 }
 
 #[test]
-fn a_view_contains_only_attached_networks() {
+fn view_contains_only_attached_networks() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
     let (net, other) = (
@@ -112,7 +112,7 @@ fn a_view_contains_only_attached_networks() {
 }
 
 #[test]
-fn a_service_is_known_on_its_networks_before_it_has_a_task() {
+fn view_includes_services_without_tasks() {
     let mut fixture = Fixture::new();
     let here = node(&mut fixture);
     let net = fixture.network("net", "10.1.0.0/24");
@@ -136,7 +136,7 @@ fn a_service_is_known_on_its_networks_before_it_has_a_task() {
 }
 
 #[test]
-fn an_endpoint_is_ready_while_its_task_runs_on_a_live_node() {
+fn endpoint_is_ready_only_while_its_task_runs_on_a_live_node() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
     let net = fixture.network("net", "10.1.0.0/24");
@@ -236,7 +236,7 @@ fn old_and_new_tasks_serve_published_ports_during_a_network_change() {
 }
 
 #[test]
-fn the_ingress_network_has_no_dns_names() {
+fn ingress_network_has_no_dns_names() {
     let mut fixture = Fixture::new();
     let here = node(&mut fixture);
     let spec = NetworkSpec {
@@ -373,7 +373,7 @@ fn network_events_affect_only_attached_nodes() {
 }
 
 #[test]
-fn one_endpoint_that_changes_is_one_item_of_the_change() {
+fn diff_contains_only_the_changed_endpoint() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
     let net = fixture.network("net", "10.1.0.0/24");
@@ -411,7 +411,7 @@ fn new_ipv6_addresses_change_only_that_peer() {
 }
 
 #[test]
-fn a_new_wireguard_key_changes_only_that_peer() {
+fn new_wireguard_key_changes_only_that_peer() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
     let net = fixture.network_with("net", "10.1.0.0/24", |spec| {

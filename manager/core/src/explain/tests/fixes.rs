@@ -35,7 +35,7 @@ fn prefers_activating_a_paused_node_to_a_drained_one() {
 }
 
 #[test]
-fn labels_of_several_constraints_are_one_command() {
+fn combines_label_fixes_into_one_command() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     fixture.edit_node(node, |node| {
@@ -302,7 +302,7 @@ fn volume_restricts_fixes_to_its_node() {
 }
 
 #[test]
-fn a_smaller_reservation_places_every_pending_replica() {
+fn suggests_a_reservation_that_fits_every_pending_replica() {
     let mut fixture = Fixture::new();
     node_with_reservation(&mut fixture, 6);
     let mut template = TaskTemplate::default();

@@ -47,7 +47,7 @@ fn descriptions(explanation: &Explanation) -> Vec<&str> {
 }
 
 #[test]
-fn a_task_on_a_down_node_is_unknown_in_every_explanation() {
+fn task_on_a_down_node_is_unknown_in_every_explanation() {
     let mut fixture = Fixture::new();
     let (data_node, db, task) = lost_volume(&mut fixture, true);
     let reason = "its volume data is on node n1, which is down";
@@ -67,7 +67,7 @@ fn a_task_on_a_down_node_is_unknown_in_every_explanation() {
 }
 
 #[test]
-fn a_task_on_a_removed_node_is_unknown() {
+fn task_on_a_removed_node_is_unknown() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = service(&mut fixture, "web", |_| {});
@@ -85,7 +85,7 @@ fn a_task_on_a_removed_node_is_unknown() {
 }
 
 #[test]
-fn a_job_task_on_a_down_node_does_not_count_as_running() {
+fn job_task_on_a_down_node_does_not_count_as_running() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let mode = SchedulingMode::ReplicatedJob {
@@ -132,7 +132,7 @@ fn bringing_the_node_back_is_the_first_fix_for_a_lost_volume() {
 }
 
 #[test]
-fn an_issue_uses_node_names_and_does_not_repeat_its_state() {
+fn issue_uses_node_names_and_does_not_repeat_its_state() {
     let mut fixture = Fixture::new();
     let (data_node, db, _) = lost_volume(&mut fixture, false);
     fixture.settle(&mut crate::leader::Leader::new(IdSource::from_seed(2)));

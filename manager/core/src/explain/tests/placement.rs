@@ -79,7 +79,7 @@ fn schedulable_task_names_its_node() {
 }
 
 #[test]
-fn the_value_of_a_label_that_does_not_match_is_shown() {
+fn shows_the_value_of_a_mismatched_label() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     fixture.edit_node(node, |node| {

@@ -159,7 +159,7 @@ const NEEDS: [(&str, Edit); 19] = [
 ];
 
 #[test]
-fn each_reach_beyond_the_stack_is_denied_until_the_printed_grant_is_given() {
+fn denies_access_outside_the_stack_until_the_suggested_grant_is_added() {
     for (grant, change) in NEEDS {
         let mut stacks = TwoStacks::new();
         let grant: shoal_proto::object::grant::Grant = grant.parse().unwrap();
@@ -212,7 +212,7 @@ fn only_matching_stacks_may_be_created() {
 }
 
 #[test]
-fn a_service_with_host_access_and_its_data_are_out_of_reach() {
+fn deployer_cannot_modify_a_privileged_service_or_mount_its_data() {
     let mut stacks = TwoStacks::new();
     stacks.deploy_as_admin(|spec| {
         web(spec).container.privileged = true;
@@ -250,7 +250,7 @@ fn a_service_with_host_access_and_its_data_are_out_of_reach() {
 }
 
 #[test]
-fn the_files_of_a_service_with_host_access_cannot_be_read() {
+fn deployer_cannot_read_configs_of_a_privileged_service() {
     let mut stacks = TwoStacks::new();
     let config = stacks
         .fixture
@@ -264,7 +264,7 @@ fn the_files_of_a_service_with_host_access_cannot_be_read() {
 }
 
 #[test]
-fn an_automatic_rollback_cannot_restore_host_access() {
+fn automatic_rollback_cannot_restore_host_access() {
     let mut stacks = TwoStacks::new();
     let image = "agent:1-aaaaaaaaaaaa";
     stacks.deploy_as_admin(|spec| {
@@ -309,7 +309,7 @@ fn exec_depends_on_the_template_that_the_task_runs() {
 }
 
 #[test]
-fn a_shipped_image_needs_a_tag_that_no_other_stack_can_use() {
+fn shipped_image_needs_a_tag_that_no_other_stack_can_use() {
     let mut stacks = TwoStacks::new();
     stacks.deploy_as_admin(|spec| web(spec).container.image = "shop:1-aaaaaaaaaaaa".to_owned());
     for (image, is_allowed) in [

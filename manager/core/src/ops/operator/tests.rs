@@ -38,7 +38,7 @@ fn admits_another_after(edit: fn(&mut Operator)) -> bool {
 }
 
 #[test]
-fn a_record_is_dropped_only_if_that_changes_nobodys_access() {
+fn evicts_an_operator_record_only_if_access_is_unaffected() {
     assert!(admits_another_after(|unnamed| unnamed.used_shared_token = true));
     assert!(admits_another_after(
         |revoked| revoked.revoked_at = Some(revoked.id.created_at())

@@ -47,7 +47,7 @@ fn three_nodes() -> (Fixture, [NodeId; 3]) {
 }
 
 #[test]
-fn a_new_node_gets_its_share_of_each_service_and_nothing_else_moves() {
+fn moves_only_enough_tasks_to_balance_a_new_node() {
     let (mut fixture, [a, b, _]) = three_nodes();
     let web = fixture.service("web", 6);
     add_running_tasks(&mut fixture, web, &[(a, 3), (b, 3)]);

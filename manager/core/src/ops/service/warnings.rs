@@ -94,7 +94,7 @@ mod tests {
     use crate::fixture::Fixture;
 
     #[test]
-    fn a_cgroup_parent_that_is_not_a_slice_gets_a_warning() {
+    fn warns_about_a_cgroup_parent_that_is_not_a_slice() {
         let warnings = |parent: &str| {
             let mut template = TaskTemplate::default();
             template.container.engine.cgroup_parent = parent.to_owned();

@@ -65,7 +65,7 @@ fn policy(delay_ms: u64) -> RestartPolicy {
 }
 
 #[test]
-fn the_delay_doubles_from_the_third_failure_on_up_to_five_minutes() {
+fn delay_doubles_from_the_third_failure_up_to_five_minutes() {
     let expected = [
         5_000, 5_000, 10_000, 20_000, 40_000, 80_000, 160_000, 300_000, 300_000,
     ];
@@ -85,7 +85,7 @@ fn no_backoff_with_max_attempts() {
 }
 
 #[test]
-fn a_stable_run_or_successful_exit_resets_the_backoff() {
+fn stable_run_or_successful_exit_resets_the_backoff() {
     for (last, streak_continues) in [
         (ended(TaskState::Failed, 100_000, Some(59_999)), true),
         (ended(TaskState::Failed, 100_000, Some(60_000)), false),

@@ -167,7 +167,7 @@ fn new_revision_resets_attempts() {
 }
 
 #[test]
-fn the_delay_counts_from_the_end_of_the_last_task() {
+fn restart_delay_counts_from_the_end_of_the_last_task() {
     let policy = RestartPolicy {
         delay_ms: 5_000,
         ..RestartPolicy::default()

@@ -213,7 +213,7 @@ fn groups_are_atomic_and_independent() {
 }
 
 #[test]
-fn a_proposal_changes_an_object_at_most_once() {
+fn rejects_two_changes_to_one_object_in_a_proposal() {
     let mut fixture = Fixture::new();
     let put_twice = |group: &mut Group| {
         group
@@ -360,7 +360,7 @@ fn idempotency_records_expire_by_age_and_count() {
 }
 
 #[test]
-fn the_newest_stored_time_never_goes_back() {
+fn newest_stored_time_never_decreases() {
     let mut fixture = Fixture::new();
     let newest = fixture.state.newest_time();
     fixture.now = shoal_proto::time::Timestamp::from_ms(5);
@@ -392,7 +392,7 @@ fn indexes_follow_a_task_from_node_to_removal() {
 }
 
 #[test]
-fn a_proposal_over_a_limit_names_the_limit() {
+fn oversized_proposal_error_names_the_limit() {
     let fixture = Fixture::new();
     let mut group = Group::new();
     for number in 0..=crate::state::limit::TRANSACTION_OBJECTS_MAX {

@@ -43,7 +43,7 @@ fn stored() -> TaskTemplate {
 }
 
 #[test]
-fn a_template_of_an_older_version_keeps_its_digest() {
+fn template_from_an_older_version_keeps_its_digest() {
     assert_eq!(
         template_digest(&stored()).to_string(),
         DIGEST,

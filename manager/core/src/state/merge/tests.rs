@@ -21,7 +21,7 @@ fn report_never_moves_a_task_backwards() {
 }
 
 #[test]
-fn a_report_of_an_older_epoch_or_of_another_node_is_ignored() {
+fn ignores_a_report_from_an_older_epoch_or_another_node() {
     let mut fixture = Fixture::new();
     let (node, other) = (fixture.node(), fixture.node());
     let web = fixture.service("web", 1);
@@ -103,7 +103,7 @@ fn stale_plan_does_not_undo_a_report() {
 }
 
 #[test]
-fn managers_end_a_task_whose_agent_is_gone() {
+fn manager_can_mark_a_task_orphaned_and_the_state_is_final() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);

@@ -120,7 +120,7 @@ fn rotated_secret_is_released_after_rollout_and_task_exit() {
 }
 
 #[test]
-fn a_node_is_referred_to_by_tasks_that_have_not_ended() {
+fn only_non_terminal_tasks_reference_their_node() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
     let web = fixture.service("web", 1);
@@ -142,7 +142,7 @@ fn a_node_is_referred_to_by_tasks_that_have_not_ended() {
 }
 
 #[test]
-fn a_volume_is_held_by_the_task_that_mounts_it() {
+fn task_references_the_volume_it_mounts() {
     let mut fixture = Fixture::new();
     let container = ContainerSpec {
         mounts: vec![volume_mount("data")],

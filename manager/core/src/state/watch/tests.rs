@@ -28,7 +28,7 @@ fn ring_with_three_events(events_max: usize) -> (EventRing, u64) {
 }
 
 #[test]
-fn a_watcher_gets_everything_after_its_index_in_order() {
+fn returns_events_after_the_index_in_order() {
     let (ring, start_index) = ring_with_three_events(10);
     let WatchResult::Events { upto, events } = ring.since(start_index + 1, &WatchFilter::default()) else {
         panic!("the ring should still contain the index");

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reminder_names_old_and_unreachable_managers() {
+    fn reminder_names_outdated_and_unreachable_managers() {
         let upgraded = |name, reachable| manager(name, level::VERSION, level::CURRENT, reachable);
         let text = reminder(
             &State::default(),

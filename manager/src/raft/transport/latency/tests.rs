@@ -22,7 +22,7 @@ async fn read(group: &TestGroup) {
 }
 
 #[test]
-fn a_peer_is_slow_only_while_all_recent_samples_are() {
+fn peer_is_slow_only_if_all_recent_samples_exceed_the_limit() {
     let (round_trips, peer) = (RoundTrips::default(), RaftMember::default());
     round_trips.record(&peer, MAX_ROUND_TRIP);
     for _ in 0..SAMPLES {
@@ -37,7 +37,7 @@ fn a_peer_is_slow_only_while_all_recent_samples_are() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn managers_at_the_limit_join_read_and_fail_over() {
+async fn join_read_and_failover_work_at_the_latency_limit() {
     let mut group = TestGroup::start(2, |_| {}).await;
     group.set_round_trip(MAX_ROUND_TRIP);
     let third = TestManager::new("third", &group.faults, |_| {}).await;
@@ -57,7 +57,7 @@ async fn managers_at_the_limit_join_read_and_fail_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_over_the_limit_fails_with_the_round_trip_and_the_limit() {
+async fn read_error_names_the_slow_peer_and_the_latency_limit() {
     let mut group = TestGroup::start(2, |_| {}).await;
     let leader = group.leader().await;
     let (raft, follower) = (group.hosts[leader].raft(), group.hosts[1 - leader].manager());
@@ -75,7 +75,7 @@ async fn a_read_over_the_limit_fails_with_the_round_trip_and_the_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manager_over_the_limit_does_not_become_a_voter() {
+async fn rejects_a_new_voter_above_the_latency_limit() {
     let mut group = TestGroup::start(1, |_| {}).await;
     group.set_round_trip(OVER_THE_LIMIT);
     let distant = TestManager::new("distant", &group.faults, |_| {}).await;
@@ -93,7 +93,7 @@ async fn a_manager_over_the_limit_does_not_become_a_voter() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pre_vote_is_abandoned_only_for_a_concurrent_one_with_a_higher_id() {
+async fn abandons_a_pre_vote_only_for_a_concurrent_one_with_a_higher_id() {
     let mut group = TestGroup::start(1, |_| {}).await;
     let links = &group.hosts[0].raft().inner.links;
     let sent = tokio::time::Instant::now();

@@ -321,7 +321,7 @@ fn incremental_assignments_match_recomputation() {
 }
 
 #[test]
-fn the_views_of_all_nodes_share_one_map_of_peers() {
+fn all_views_share_one_peer_map() {
     let mut chaos = Chaos::new(1);
     let mut incremental = view_for(&chaos.fixture.state, chaos.nodes[0]);
     chaos.edit_node_status(|node| node.status.addr = Some(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))));

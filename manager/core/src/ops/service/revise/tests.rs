@@ -52,7 +52,7 @@ fn names_are_unique_ignoring_case() {
 }
 
 #[test]
-fn a_setting_remembers_its_last_writer_and_makes_no_revision() {
+fn settings_change_records_its_writer_and_creates_no_revision() {
     let mut fixture = Fixture::new();
     let before = create_web(&mut fixture);
     let (after, effect) = submit(&mut fixture, "bob", |request| scale(request, before.id, 5)).unwrap();

@@ -31,7 +31,7 @@ fn creates_a_stack_and_resolves_its_references_atomically() {
 }
 
 #[test]
-fn an_unchanged_file_changes_nothing() {
+fn redeploying_an_unchanged_file_writes_nothing() {
     let (mut fixture, spec) = fixture_with_shop();
     let index = fixture.state.index();
     let changes = fixture.deploy(&spec, Prune::Services).unwrap();

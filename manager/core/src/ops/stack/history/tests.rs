@@ -41,7 +41,7 @@ fn prunes_old_revisions_and_orphaned_service_revisions() {
 }
 
 #[test]
-fn the_history_of_a_large_stack_is_bounded_by_its_bytes() {
+fn limits_the_history_of_a_large_stack_by_size() {
     let (mut fixture, mut spec) = fixture_with_shop();
     let extra_services = (0..490).map(|number| service(&format!("shop_s{number}"), "nginx:1"));
     spec.services.extend(extra_services);
