@@ -17,7 +17,7 @@ const NOTE: &str = "written-once";
 
 shoal_tests::scenarios!(
     notes,
-    cluster_with_a_row,
+    cluster_with_stored_note,
     [
         database_survives_a_rolling_update,
         database_survives_an_engine_upgrade,
@@ -26,7 +26,7 @@ shoal_tests::scenarios!(
 );
 
 /// Deploys version 1 of the stack, and stores [`NOTE`] in its database.
-fn cluster_with_a_row() -> Result<Cluster> {
+fn cluster_with_stored_note() -> Result<Cluster> {
     let apps = rootfs::build("apps")?.join("apps");
     let cluster = Cluster::from_guide(Bed::with_engines(&[Engine::V26, Engine::V28, Engine::V20])?)?;
     cluster.bed.on_all(|host| build_images(host, &apps))?;

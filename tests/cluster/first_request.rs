@@ -23,7 +23,7 @@ const WAIT_MS: u64 = 900;
 /// The sysctl that passes bridged packets through netfilter.
 const BRIDGE_NETFILTER: &str = "net.bridge.bridge-nf-call-iptables";
 
-fn calls() -> usize {
+fn containers_per_target() -> usize {
     let text = std::env::var("SHOAL_FIRST_CALLS").ok();
     text.map_or(CALLS, |text| text.parse().expect("SHOAL_FIRST_CALLS is a number"))
 }
@@ -131,14 +131,14 @@ fn check_first_requests(cluster: &Cluster, bridge_netfilter: &str, port_flag: &s
     // Replace the tasks, because they have neighbour entries from the previous setting.
     cluster.ok("service update --force --no-resolve-image web")?;
     let targets = targets(cluster, host)?;
-    let failed_calls = failed_requests(host, &targets, calls())?;
+    let failed_calls = failed_requests(host, &targets, containers_per_target())?;
     assert!(failed_calls.is_empty(), "{failed_calls:#?}");
 
     // Repeat while the agent restarts every two seconds.
     let mut restarts = host.spawn(
         "rm -f /tmp/stop-restarts; while [ ! -e /tmp/stop-restarts ]; do systemctl restart shoal-agent; sleep 2; done",
     )?;
-    let failed_calls = failed_requests(host, &targets, calls());
+    let failed_calls = failed_requests(host, &targets, containers_per_target());
     host.sh("touch /tmp/stop-restarts")?;
     restarts.wait().expect("the restart loop exits");
     let failed_calls = failed_calls?;

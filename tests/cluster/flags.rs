@@ -555,7 +555,7 @@ fn create_flags_take_effect(cluster: &Cluster) -> Result<()> {
         "service create --name rich {} --no-resolve-image shoal/web:1",
         quote_flags(CREATE_FLAGS)
     ))?;
-    check(cluster, "rich", CREATE_FLAGS)?;
+    assert_flag_effects(cluster, "rich", CREATE_FLAGS)?;
     cluster.ok("service rm rich").map(drop)
 }
 
@@ -564,12 +564,12 @@ fn update_flags_take_effect(cluster: &Cluster) -> Result<()> {
         "service create --name plain {} --no-resolve-image shoal/web:1",
         quote_flags(CONFLICTING_FLAGS)
     ))?;
-    check(cluster, "plain", CONFLICTING_FLAGS)?;
+    assert_flag_effects(cluster, "plain", CONFLICTING_FLAGS)?;
     cluster.ok(&format!(
         "service update --no-resolve-image {} plain",
         quote_flags(UPDATE_FLAGS)
     ))?;
-    check(cluster, "plain", UPDATE_FLAGS)?;
+    assert_flag_effects(cluster, "plain", UPDATE_FLAGS)?;
 
     // Each `-rm` flag undoes its `-add` flag.
     let before = inspect(cluster, "plain")?;
@@ -635,7 +635,7 @@ fn quote_flags(rows: &[Row]) -> String {
 }
 
 /// Asserts that the service's only task meets the expectation of every row.
-fn check(cluster: &Cluster, service: &str, rows: &[Row]) -> Result<()> {
+fn assert_flag_effects(cluster: &Cluster, service: &str, rows: &[Row]) -> Result<()> {
     let host = cluster.bed.host(1);
     let running = cluster.wait_running(service, 1, TIMEOUT)?;
     let stored = inspect(cluster, service)?;

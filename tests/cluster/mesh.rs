@@ -121,7 +121,7 @@ fn cluster() -> Result<Cluster> {
         cluster.ok(&format!("network create {network}"))?;
     }
     for (name, networks, port) in SERVICES {
-        create(
+        create_traffic_service(
             &cluster,
             name,
             &networks,
@@ -132,7 +132,7 @@ fn cluster() -> Result<Cluster> {
 }
 
 /// Creates a `shoal/traffic` service with two tasks on different nodes.
-fn create(cluster: &Cluster, name: &str, networks: &[&str], flags: &str) -> Result<()> {
+fn create_traffic_service(cluster: &Cluster, name: &str, networks: &[&str], flags: &str) -> Result<()> {
     let networks = networks.iter().fold(String::new(), |mut text, network| {
         write!(text, "--network {network} ").expect("writing to a String cannot fail");
         text
@@ -264,7 +264,7 @@ fn reports_a_changed_default_route(cluster: &Cluster) -> Result<()> {
 
 /// The old tasks keep serving until the new ones do, although they share no network.
 fn published_port_stays_up_while_an_update_changes_networks(cluster: &Cluster) -> Result<()> {
-    create(
+    create_traffic_service(
         cluster,
         "moves",
         &["alpha"],
@@ -412,7 +412,7 @@ fn port_ranges_are_published(cluster: &Cluster) -> Result<()> {
 /// stopping one, routes to all tasks. No request fails during the switch.
 fn prefer_local_routes_to_local_tasks_first(cluster: &Cluster) -> Result<()> {
     let near = "--publish published=9300,target=9000,prefer=local";
-    create(cluster, "near", &["alpha"], near)?;
+    create_traffic_service(cluster, "near", &["alpha"], near)?;
     let external = cluster.bed.host(EXTERNAL_HOST);
     let nodes = &cluster.bed.hosts()[..EXTERNAL_HOST - 1];
     let count_responders = |entry: &Host| {

@@ -88,7 +88,7 @@ fn lost_cluster() -> Result<LostCluster> {
 
 impl LostCluster {
     /// Returns the host to restore on, after making its manager leave any previous cluster.
-    fn spare(&self) -> Result<&Host> {
+    fn reset_spare_host(&self) -> Result<&Host> {
         let spare = self.cluster.bed.host(4);
         spare.sh("shoal-manager status | grep -q waiting || shoal-manager leave --force")?;
         Ok(spare)
@@ -96,7 +96,7 @@ impl LostCluster {
 
     /// Restores the backup and reconnects h2 and h3. Returns the reconnect command.
     fn restore(&self) -> Result<String> {
-        let output = self.spare()?.exec(&format!("{RESTORE} cluster.age"))?;
+        let output = self.reset_spare_host()?.exec(&format!("{RESTORE} cluster.age"))?;
         assert!(
             output.stderr.contains("shoal cluster ca --rotate"),
             "{}",
@@ -129,7 +129,7 @@ impl LostCluster {
 }
 
 fn failed_restore_leaves_the_host_unchanged(lost: &LostCluster) -> Result<()> {
-    let spare = lost.spare()?;
+    let spare = lost.reset_spare_host()?;
     spare.sh("echo wrong >wrong; head -c -20 cluster.age >truncated.age
          cp cluster.age altered.age; printf xxxx | dd of=altered.age bs=1 seek=900 conv=notrunc")?;
     // The daemon has its own mount namespace, so it needs a restart to see the small disk.

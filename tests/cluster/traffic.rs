@@ -110,7 +110,7 @@ fn no_request_fails_while_services_are_updated_and_the_entry_node_is_drained() -
     cluster.ok("node update --availability drain h2")?;
     eprintln!("at {:?}: h2 was drained", started.elapsed());
     let result = finish_all(&cluster, clients)?;
-    let (requests, failed) = sum(&result);
+    let (requests, failed) = total_requests_and_failures(&result);
     eprintln!("{requests} requests in {:?}, {failed} failed", started.elapsed());
     if failed > 0 {
         let report: String = result.iter().map(|result| result.report.as_str()).collect();
@@ -397,7 +397,7 @@ fn finish_all(cluster: &Cluster, all: Vec<Clients>) -> Result<Vec<TrafficResult>
 }
 
 /// Returns the total numbers of requests and of failed requests.
-fn sum(result: &[TrafficResult]) -> (u64, u64) {
+fn total_requests_and_failures(result: &[TrafficResult]) -> (u64, u64) {
     let requests = result.iter().map(|result| result.requests).sum();
     (requests, result.iter().map(|result| result.failed).sum())
 }

@@ -25,7 +25,7 @@ fn cluster() -> Result<Cluster> {
 
 /// Creates a service on h2 with a volume of the same name, writes a file, and then removes the placement
 /// constraint. Also checks that the volume cannot move while the constraint holds.
-fn create(cluster: &Cluster, name: &str, options: &str) -> Result<()> {
+fn create_service_with_volume(cluster: &Cluster, name: &str, options: &str) -> Result<()> {
     cluster.ok(&format!(
         "service create --name {name} --no-resolve-image --update-monitor 0s --constraint node.hostname==h2 \
          --mount source={name},target=/data {options}"
@@ -67,7 +67,7 @@ fn has_volume(cluster: &Cluster, host: usize, name: &str) -> bool {
 }
 
 fn moves_a_volume_with_its_service_and_keeps_the_source(cluster: &Cluster) -> Result<()> {
-    create(cluster, "plain", "shoal/idle:1")?;
+    create_service_with_volume(cluster, "plain", "shoal/idle:1")?;
     cluster.ok("volume move --to h3 plain")?;
     assert_eq!(
         cluster.running("plain").len(),
@@ -93,7 +93,7 @@ fn moves_a_volume_with_its_service_and_keeps_the_source(cluster: &Cluster) -> Re
 }
 
 fn move_survives_client_and_manager_crashes(cluster: &Cluster) -> Result<()> {
-    create(cluster, "interrupted", SLOW_TO_STOP)?;
+    create_service_with_volume(cluster, "interrupted", SLOW_TO_STOP)?;
     let manager = cluster.bed.host(1);
     let command = "shoal volume move --to h3 --remove-source interrupted";
     // Kill the command once the move has begun, and then the manager. Repeating the command waits for the
@@ -108,7 +108,7 @@ fn move_survives_client_and_manager_crashes(cluster: &Cluster) -> Result<()> {
 }
 
 fn cancelled_move_leaves_the_volume_on_its_source(cluster: &Cluster) -> Result<()> {
-    create(cluster, "cancelled", SLOW_TO_STOP)?;
+    create_service_with_volume(cluster, "cancelled", SLOW_TO_STOP)?;
     cluster.ok("volume move --detach --to h3 cancelled")?;
     cluster.ok("volume move --cancel cancelled")?;
     assert_serves_on(cluster, "cancelled", 2)?;
@@ -130,7 +130,7 @@ fn rejects_moving_a_driver_backed_volume(cluster: &Cluster) -> Result<()> {
 }
 
 fn rolls_back_a_move_when_the_destination_dies(cluster: &Cluster) -> Result<()> {
-    create(cluster, "stranded", SLOW_TO_STOP)?;
+    create_service_with_volume(cluster, "stranded", SLOW_TO_STOP)?;
     cluster.ok("volume move --detach --remove-source --to h3 stranded")?;
     cluster.bed.host(3).power_off()?;
     wait_for("the move to fail", TIMEOUT, || {

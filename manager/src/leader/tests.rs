@@ -29,7 +29,7 @@ impl Dial for NoPeers {
     }
 }
 
-async fn start_single_node(dir: &std::path::Path) -> (Arc<StateMachine>, RaftHandle) {
+async fn start_single_manager(dir: &std::path::Path) -> (Arc<StateMachine>, RaftHandle) {
     let machine = Arc::new(StateMachine::new());
     let raft = raft::start(RaftConfig::new(dir), machine.clone(), Arc::new(NoPeers))
         .await
@@ -38,7 +38,7 @@ async fn start_single_node(dir: &std::path::Path) -> (Arc<StateMachine>, RaftHan
     (machine, raft)
 }
 
-fn network(number: u64) -> Network {
+fn numbered_network(number: u64) -> Network {
     let id = NetworkId::new(Timestamp::from_ms(1), number.into());
     let spec = NetworkSpec {
         name: format!("net{number}"),
@@ -49,14 +49,14 @@ fn network(number: u64) -> Network {
 
 /// Returns a reconciler that creates one network per step until there are ten. It relies on each step seeing
 /// the previous step's write.
-fn ten_networks(steps: Arc<AtomicU64>) -> ReconcileFn {
+fn create_ten_networks(steps: Arc<AtomicU64>) -> ReconcileFn {
     Box::new(move |state, _, _| {
         steps.fetch_add(1, Ordering::SeqCst);
         let existing = state.networks().count() as u64;
         let mut step = ReconcileStep::default();
         if existing < 10 {
             let mut group = Group::new();
-            group.put(network(existing));
+            group.put(numbered_network(existing));
             step.push(group);
         }
         step
@@ -66,14 +66,14 @@ fn ten_networks(steps: Arc<AtomicU64>) -> ReconcileFn {
 #[tokio::test]
 async fn runs_one_step_at_a_time_until_converged() {
     let dir = tempfile::tempdir().unwrap();
-    let (machine, raft) = start_single_node(dir.path()).await;
+    let (machine, raft) = start_single_manager(dir.path()).await;
     let (handle, stop) = (LeaderHandle::new(machine.clone()), CancellationToken::new());
     let steps = Arc::new(AtomicU64::new(0));
-    let counted = steps.clone();
-    let running = tokio::spawn(run(
+    let step_counter = steps.clone();
+    let leader_loop = tokio::spawn(run(
         handle.clone(),
         raft.clone(),
-        StepRunner::new(TEST_TIMEOUT, move || ten_networks(counted.clone())),
+        StepRunner::new(TEST_TIMEOUT, move || create_ten_networks(step_counter.clone())),
         stop.clone(),
     ));
     let mut applied = machine.applied();
@@ -84,14 +84,14 @@ async fn runs_one_step_at_a_time_until_converged() {
         .unwrap();
     assert!(handle.watch_term().borrow().is_some());
     assert!(handle.with_seen(|_, now| now).unwrap() >= machine.state().newest_time());
-    let conflicts = machine
+    let rewritten = machine
         .state()
         .networks()
         .filter(|network| network.meta.version != 1)
         .count();
-    assert_eq!(conflicts, 0, "with one step in flight, no step uses stale state");
+    assert_eq!(rewritten, 0, "with one step in flight, no step uses stale state");
     stop.cancel();
-    running.await.unwrap();
+    leader_loop.await.unwrap();
     assert!(
         handle.with_seen(|_, now| now).is_none(),
         "the observed state is dropped with the leadership"
@@ -102,29 +102,29 @@ async fn runs_one_step_at_a_time_until_converged() {
 #[tokio::test]
 async fn resyncs_after_a_step_panics() {
     let dir = tempfile::tempdir().unwrap();
-    let (machine, raft) = start_single_node(dir.path()).await;
+    let (machine, raft) = start_single_manager(dir.path()).await;
     let (handle, stop) = (LeaderHandle::new(machine.clone()), CancellationToken::new());
-    let created = AtomicU64::new(0);
+    let reconcilers_built = AtomicU64::new(0);
     let runner = StepRunner::new(TEST_TIMEOUT, move || {
-        match created.fetch_add(1, Ordering::SeqCst) {
+        match reconcilers_built.fetch_add(1, Ordering::SeqCst) {
             0 => Box::new(|_, _, _| panic!("simulated reconciler bug")),
-            _ => ten_networks(Arc::default()),
+            _ => create_ten_networks(Arc::default()),
         }
     });
-    let running = tokio::spawn(run(handle, raft.clone(), runner, stop.clone()));
+    let leader_loop = tokio::spawn(run(handle, raft.clone(), runner, stop.clone()));
     eventually("all ten networks exist", || {
         machine.state().networks().count() == 10
     })
     .await;
     stop.cancel();
-    running.await.unwrap();
+    leader_loop.await.unwrap();
     raft.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transfers_leadership_when_a_step_hangs() {
     let mut group = bed::TestGroup::start(3, |_| {}).await;
-    let stuck = group.leader().await;
+    let stuck_leader = group.leader().await;
     let stop = CancellationToken::new();
     let stop_on_drop = stop.clone().drop_guard();
     let unblock = stop.clone();
@@ -137,15 +137,20 @@ async fn transfers_leadership_when_a_step_hangs() {
         })
     });
     let handle = LeaderHandle::new(Arc::new(StateMachine::new()));
-    let running = tokio::spawn(run(handle, group.hosts[stuck].raft().clone(), runner, stop));
-    let another_leads = || {
+    let leader_loop = tokio::spawn(run(
+        handle,
+        group.hosts[stuck_leader].raft().clone(),
+        runner,
+        stop,
+    ));
+    let has_new_leader = || {
         group
             .running()
-            .any(|host| host != stuck && group.leadership(host).is_ready_leader())
+            .any(|host| host != stuck_leader && group.leadership(host).is_ready_leader())
     };
-    eventually("another manager is the leader", another_leads).await;
+    eventually("another manager is the leader", has_new_leader).await;
     drop(stop_on_drop);
-    running.await.unwrap();
+    leader_loop.await.unwrap();
     group.stop().await;
 }
 
@@ -170,7 +175,7 @@ fn splits_a_large_step_into_ordered_chunks() {
     let groups: Vec<Group> = (0..600)
         .map(|number| {
             let mut group = Group::new();
-            group.put(network(number));
+            group.put(numbered_network(number));
             group
         })
         .collect();

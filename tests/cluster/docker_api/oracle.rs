@@ -12,8 +12,8 @@ use super::{HOST_SOCKET, TIMEOUT, put_file, through_shoal};
 const SESSION_TIMEOUT: Duration = Duration::from_secs(900);
 
 shoal_tests::scenarios!(
-    beside_swarm,
-    after_the_session,
+    compared_with_swarm,
+    shoal_and_swarm_after_cli_session,
     [
         docker_cli_output_matches_swarm,
         prometheus_discovery_labels_match_swarm,
@@ -22,7 +22,7 @@ shoal_tests::scenarios!(
 );
 
 /// Runs `session.sh` on both hosts. It leaves its transcript in `/root/transcript`, and the service `web` running.
-fn after_the_session() -> Result<Cluster> {
+fn shoal_and_swarm_after_cli_session() -> Result<Cluster> {
     let bed = Bed::with_engines(&[Engine::V28, Engine::V28])?;
     image::load(bed.hosts())?;
     package::install_shared(bed.host(1))?;
@@ -32,14 +32,14 @@ fn after_the_session() -> Result<Cluster> {
         put_file(host, "session.sh")?;
         let session = format!(
             "DOCKER_HOST=unix://{} sh /root/session.sh >/root/transcript",
-            socket_of(host)
+            api_socket(host)
         );
         host.exec_with_timeout(SESSION_TIMEOUT, &session)?.ok().map(drop)
     })?;
     Ok(cluster)
 }
 
-fn socket_of(host: &Host) -> &'static str {
+fn api_socket(host: &Host) -> &'static str {
     if host.number() == 1 {
         HOST_SOCKET
     } else {
@@ -61,10 +61,10 @@ fn docker_cli_output_matches_swarm(cluster: &Cluster) -> Result<()> {
 }
 
 fn prometheus_discovery_labels_match_swarm(cluster: &Cluster) -> Result<()> {
-    let on_shoal = discovered_targets(cluster.bed.host(1))?;
-    let on_swarm = discovered_targets(cluster.bed.host(2))?;
-    let only_shoal: Vec<_> = on_shoal.difference(&on_swarm).collect();
-    let only_swarm: Vec<_> = on_swarm.difference(&on_shoal).collect();
+    let shoal_labels = discovered_labels(cluster.bed.host(1))?;
+    let swarm_labels = discovered_labels(cluster.bed.host(2))?;
+    let only_shoal: Vec<_> = shoal_labels.difference(&swarm_labels).collect();
+    let only_swarm: Vec<_> = swarm_labels.difference(&shoal_labels).collect();
     assert!(
         only_shoal.is_empty() && only_swarm.is_empty(),
         "Shoal: {only_shoal:#?}\nSwarm: {only_swarm:#?}"
@@ -73,9 +73,9 @@ fn prometheus_discovery_labels_match_swarm(cluster: &Cluster) -> Result<()> {
 }
 
 /// Runs Prometheus with all three roles, and returns a `ROLE NAME=VALUE` line for each label that it discovers.
-fn discovered_targets(host: &Host) -> Result<BTreeSet<String>> {
+fn discovered_labels(host: &Host) -> Result<BTreeSet<String>> {
     const ROLES: [&str; 3] = ["nodes", "services", "tasks"];
-    let socket = socket_of(host);
+    let socket = api_socket(host);
     let jobs = ROLES.map(|role| {
         format!(
             "- {{job_name: {role}, relabel_configs: [{{action: drop}}], \
@@ -99,7 +99,7 @@ fn discovered_targets(host: &Host) -> Result<BTreeSet<String>> {
         let targets: Value = serde_json::from_str(&targets).map_err(|error| error.to_string())?;
         let dropped = targets["data"]["droppedTargets"].as_array().into_iter().flatten();
         let lines: BTreeSet<String> = dropped
-            .flat_map(|target| label_lines(&target["discoveredLabels"]))
+            .flat_map(|target| comparable_labels(&target["discoveredLabels"]))
             .collect();
         let has_role = |role: &&str| lines.iter().any(|line| line.starts_with(role));
         ROLES
@@ -112,8 +112,8 @@ fn discovered_targets(host: &Host) -> Result<BTreeSet<String>> {
 
 /// Omits the values that are specific to a cluster, and the targets that only one of the two has: those of tasks that
 /// have ended, and those on the ingress network.
-fn label_lines(labels: &Value) -> Vec<String> {
-    const SPECIFIC_SUFFIXES: [&str; 4] = ["_id", "_address", "__address__", "_hostname"];
+fn comparable_labels(labels: &Value) -> Vec<String> {
+    const CLUSTER_SPECIFIC_SUFFIXES: [&str; 4] = ["_id", "_address", "__address__", "_hostname"];
     let label = |name: &str| labels[format!("__meta_dockerswarm_{name}")].as_str();
     if label("task_desired_state").is_some_and(|state| state != "running")
         || label("network_ingress") == Some("true")
@@ -121,9 +121,11 @@ fn label_lines(labels: &Value) -> Vec<String> {
         return Vec::new();
     }
     let to_line = |(name, value): (&String, &Value)| {
-        let is_specific =
-            name.ends_with("_slot") || SPECIFIC_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
-        let value = if is_specific && value != "" {
+        let is_cluster_specific = name.ends_with("_slot")
+            || CLUSTER_SPECIFIC_SUFFIXES
+                .iter()
+                .any(|suffix| name.ends_with(suffix));
+        let value = if is_cluster_specific && value != "" {
             &Value::Null
         } else {
             value
@@ -146,10 +148,10 @@ fn adopts_a_stack_deployed_by_the_docker_cli(cluster: &Cluster) -> Result<()> {
         cluster.ok(&format!("stack {command} shop"))?;
     }
     // The docker CLI records no revision, so there is no deploy whose result `stack wait` could report.
-    let refusal = cluster.shoal("stack wait shop")?;
-    let text = refusal.text();
+    let stack_wait = cluster.shoal("stack wait shop")?;
+    let text = stack_wait.text();
     assert!(
-        !refusal.success() && text.contains("shoal service wait"),
+        !stack_wait.success() && text.contains("shoal service wait"),
         "{text}"
     );
     cluster.ok("service wait shop_app")?;

@@ -33,7 +33,7 @@ fn nodes_by_load(nodes: &NodeCache, service: ServiceId, template: &TaskTemplate)
 }
 
 /// Returns, for each node, its task counts (all services and `service`), its failures and its free resources.
-fn summary(
+fn summarize_nodes(
     nodes: &NodeCache,
     service: ServiceId,
     fixture: &Fixture,
@@ -41,12 +41,12 @@ fn summary(
     // The digest that the fixture gives to revision 1.
     let digest = Digest::of(&1_u64.to_be_bytes());
     let views = nodes.iter();
-    let summary = views.map(|view| {
+    let summaries = views.map(|view| {
         let failures = view.failure_penalty(service, digest, fixture.now);
         let replicas = [view.total_replicas(), view.replicas(service)];
         (view.id(), replicas, failures, view.free(None))
     });
-    summary.collect()
+    summaries.collect()
 }
 
 /// Simulates the agents: moves every assigned task to its desired state.
@@ -179,13 +179,13 @@ fn unschedulable_empty_slot_does_not_block_an_update() {
     fail_task(&mut fixture, 0);
     run_until_idle(&mut fixture, &mut leader);
     "app:2".clone_into(&mut template.container.image);
-    let newer = fixture.revision(web, 2, template);
-    fixture.begin_rollout(web, newer);
+    let new_revision = fixture.revision(web, 2, template);
+    fixture.begin_rollout(web, new_revision);
     run_until_idle(&mut fixture, &mut leader);
     let tasks = fixture.state.tasks();
     let running = tasks.filter(|task| task.status.state == TaskState::Running);
     let revisions: Vec<_> = running.map(|task| task.plan.revision).collect();
-    assert_eq!(revisions, [newer]);
+    assert_eq!(revisions, [new_revision]);
 }
 
 #[test]
@@ -233,10 +233,10 @@ proptest! {
             }
             fixture.groups(groups);
             leader.mark_changes(&fixture.state);
-            let fresh = NodeCache::new(&fixture.state);
-            prop_assert_eq!(summary(&leader.nodes, web, &fixture), summary(&fresh, web, &fixture));
+            let rebuilt = NodeCache::new(&fixture.state);
+            prop_assert_eq!(summarize_nodes(&leader.nodes, web, &fixture), summarize_nodes(&rebuilt, web, &fixture));
             for template in [&template, &TaskTemplate::default()] {
-                prop_assert_eq!(nodes_by_load(&leader.nodes, web, template), nodes_by_load(&fresh, web, template));
+                prop_assert_eq!(nodes_by_load(&leader.nodes, web, template), nodes_by_load(&rebuilt, web, template));
             }
         }
     }

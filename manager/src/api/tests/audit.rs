@@ -4,12 +4,12 @@ use shoal_identity::Role;
 use shoal_proto::wire;
 
 use super::operators::{Control, local_admin, named_operator, new_request_id, remove_request};
-use super::roles::deploy_request;
+use super::roles::deploy_request_with_password;
 use crate::raft::tests::bed::eventually;
 use crate::tests::fixture::TestManager;
 
 /// Returns the matching records as `RESULT | ACTION | OBJECT`. Also checks that they do not contain the
-/// password that `deploy_request` puts into a stack.
+/// password that `deploy_request_with_password` puts into a stack.
 async fn audit_lines(admin: &mut Control, filter: &str) -> Vec<String> {
     let request = wire::ListAuditRecordsRequest {
         filters: vec![filter.to_owned()],
@@ -31,7 +31,7 @@ async fn audit_lines(admin: &mut Control, filter: &str) -> Vec<String> {
 async fn changes_disclosures_and_rejections_are_recorded_once() {
     let fixture = TestManager::init().await;
     let mut ann = named_operator(&fixture, "ann", "admin", &[]).await;
-    let deploy = deploy_request("shop");
+    let deploy = deploy_request_with_password("shop");
     for _attempt in 0..2 {
         ann.deploy_stack(deploy.clone()).await.unwrap();
     }

@@ -2,8 +2,8 @@
 //! the lines by timestamp.
 
 use shoal_proto::wire;
-use shoal_proto::wire::bulk_down::Message as Down;
-use shoal_proto::wire::bulk_up::Message as Up;
+use shoal_proto::wire::bulk_down::Message as ManagerMessage;
+use shoal_proto::wire::bulk_up::Message as AgentMessage;
 use shoal_proto::wire::control_client::ControlClient;
 use shoal_proto::wire::dispatcher_client::DispatcherClient;
 use shoal_proto::wire::session_down::Message;
@@ -31,12 +31,12 @@ enum AfterLines {
 type LogResponder = fn(&wire::ReadLogs) -> (Vec<(u64, String)>, AfterLines);
 
 /// Runs a fake agent that reports its assigned tasks as running and serves log requests with `responder`.
-async fn run_agent(mut agent: FakeAgent, responder: LogResponder) {
+async fn run_logging_agent(mut agent: FakeAgent, responder: LogResponder) {
     tokio::spawn(send_heartbeats(agent.client.clone(), agent.welcome.clone()));
     while let Ok(Some(down)) = agent.down.message().await {
         match down.message {
             Some(Message::OpenBulk(open)) => {
-                tokio::spawn(serve_bulk(agent.client.clone(), open.bulk_id, responder));
+                tokio::spawn(serve_log_request(agent.client.clone(), open.bulk_id, responder));
             }
             Some(Message::Assignments(set)) => {
                 for assignment in set.tasks {
@@ -50,46 +50,52 @@ async fn run_agent(mut agent: FakeAgent, responder: LogResponder) {
     }
 }
 
-async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, responder: LogResponder) {
-    let (up, outgoing) = mpsc::channel(16);
+async fn serve_log_request(mut client: DispatcherClient<Channel>, bulk_id: u64, responder: LogResponder) {
+    let (to_manager, outgoing) = mpsc::channel(16);
     let send = async |message| {
-        let up = up.send(wire::BulkUp {
+        let sent = to_manager.send(wire::BulkUp {
             message: Some(message),
         });
-        up.await.is_ok()
+        sent.await.is_ok()
     };
-    send(Up::Attach(bulk_id)).await;
-    let down = client.bulk(ReceiverStream::new(outgoing)).await;
-    let mut down = down.unwrap().into_inner();
-    let command = down.message().await.unwrap().unwrap();
-    let request = command.request;
-    let Some(Down::Logs(log_request)) = command.message else {
+    send(AgentMessage::Attach(bulk_id)).await;
+    let response = client.bulk(ReceiverStream::new(outgoing)).await;
+    let mut from_manager = response.unwrap().into_inner();
+    let command = from_manager.message().await.unwrap().unwrap();
+    let request_number = command.request;
+    let Some(ManagerMessage::Logs(log_request)) = command.message else {
         panic!("expected a log request");
     };
-    send(Up::Open(wire::PipeOpen { request })).await;
+    send(AgentMessage::Open(wire::PipeOpen {
+        request: request_number,
+    }))
+    .await;
     let (lines, after_lines) = responder(&log_request);
     for (time_ns, line) in lines {
         let line = wire::LogLine {
-            request,
+            request: request_number,
             task_id: log_request.task_ids[0].clone(),
             time_ns,
             line: line.into_bytes(),
             ..wire::LogLine::default()
         };
-        if !send(Up::Log(line)).await {
+        if !send(AgentMessage::Log(line)).await {
             return;
         }
     }
-    let error = String::new();
     if matches!(after_lines, AfterLines::End) {
-        send(Up::End(wire::BulkEnd { request, error })).await;
+        send(AgentMessage::End(wire::BulkEnd {
+            request: request_number,
+            error: String::new(),
+        }))
+        .await;
     }
     if matches!(after_lines, AfterLines::Disconnect) {
-        drop(up);
+        drop(to_manager);
     }
     // Wait for the manager to close the stream. Dropping this end first would discard lines that are still in
     // flight.
-    while let Ok(Some(_)) = down.message().await {}
+    while let Ok(Some(_)) = from_manager.message().await {}
 }
 
 fn timed_lines(lines: &[(u64, &str)]) -> Vec<(u64, String)> {
@@ -147,7 +153,7 @@ async fn next_line(lines: &mut Streaming<wire::LogLine>) -> Option<String> {
     })
 }
 
-async fn all_lines(mut lines: Streaming<wire::LogLine>) -> Vec<String> {
+async fn collect_lines(mut lines: Streaming<wire::LogLine>) -> Vec<String> {
     let mut all = Vec::new();
     while let Some(line) = next_line(&mut lines).await {
         all.push(line);
@@ -168,7 +174,10 @@ async fn merges_the_logs_of_several_nodes_by_time() {
         }),
     ];
     for (name, responder) in responders {
-        tokio::spawn(run_agent(FakeAgent::join(&fixture, name).await, responder));
+        tokio::spawn(run_logging_agent(
+            FakeAgent::join(&fixture, name).await,
+            responder,
+        ));
     }
     let mut spec = web_spec();
     let mode = wire::mode::Kind::Global(wire::Nothing {});
@@ -176,7 +185,7 @@ async fn merges_the_logs_of_several_nodes_by_time() {
     control.create_service(create_request(1, spec)).await.unwrap();
     wait_for_running_tasks(&mut control, 2).await;
     let lines = read_logs(&mut control, &["web"], wire::LogOptions::default()).await;
-    assert_eq!(all_lines(lines).await.concat(), "abcdef");
+    assert_eq!(collect_lines(lines).await.concat(), "abcdef");
     fixture.manager.stop().await;
 }
 
@@ -189,7 +198,10 @@ async fn reads_several_services_with_one_request_per_node() {
         let lines = (0..6_000).map(|time| (time, log_request.task_ids.len().to_string()));
         (lines.collect(), AfterLines::End)
     };
-    tokio::spawn(run_agent(FakeAgent::join(&fixture, "host1").await, responder));
+    tokio::spawn(run_logging_agent(
+        FakeAgent::join(&fixture, "host1").await,
+        responder,
+    ));
     for (number, name) in [(1, "web"), (2, "api")] {
         let spec = wire::ServiceSpec {
             name: name.to_owned(),
@@ -202,7 +214,7 @@ async fn reads_several_services_with_one_request_per_node() {
     }
     wait_for_running_tasks(&mut control, 2).await;
     let lines = read_logs(&mut control, &["web", "api"], wire::LogOptions::default()).await;
-    let lines = all_lines(lines).await;
+    let lines = collect_lines(lines).await;
     assert_eq!(lines.len(), 6_000, "{:?}", lines.last());
     assert!(
         lines.iter().all(|line| line == "2"),
@@ -219,13 +231,16 @@ async fn follow_picks_up_new_tasks() {
         let lines = log_request.task_ids.iter().map(|task| (1, task.clone()));
         (lines.collect(), AfterLines::StayOpen)
     };
-    tokio::spawn(run_agent(FakeAgent::join(&fixture, "host1").await, responder));
+    tokio::spawn(run_logging_agent(
+        FakeAgent::join(&fixture, "host1").await,
+        responder,
+    ));
     control
         .create_service(create_request(1, web_spec()))
         .await
         .unwrap();
     let mut lines = read_logs(&mut control, &["web"], FOLLOW).await;
-    let first = next_line(&mut lines).await.unwrap();
+    let first_task = next_line(&mut lines).await.unwrap();
     let scale = wire::Scale {
         r#ref: "web".to_owned(),
         replicas: 2,
@@ -235,14 +250,14 @@ async fn follow_picks_up_new_tasks() {
         scales: vec![scale],
     };
     control.scale_services(scale).await.unwrap();
-    let second = next_line(&mut lines).await.unwrap();
+    let second_task = next_line(&mut lines).await.unwrap();
     let listed = control.list_tasks(wire::ListTasksRequest::default()).await;
     let tasks = listed.unwrap().into_inner().tasks;
-    let mut known: Vec<String> = tasks.into_iter().map(|row| row.task.unwrap().id).collect();
-    known.sort();
-    let mut received = vec![first, second];
+    let mut listed_ids: Vec<String> = tasks.into_iter().map(|row| row.task.unwrap().id).collect();
+    listed_ids.sort();
+    let mut received = vec![first_task, second_task];
     received.sort();
-    assert_eq!(received, known);
+    assert_eq!(received, listed_ids);
     fixture.manager.stop().await;
 }
 
@@ -255,11 +270,11 @@ async fn follow_waits_for_the_container() {
         .create_service(create_request(1, web_spec()))
         .await
         .unwrap();
-    let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
+    let task_id = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
     let mut service_lines = read_logs(&mut control, &["web"], FOLLOW).await;
     let mut task_lines = read_logs(&mut control, &["web.1"], FOLLOW).await;
-    agent.report(&task, wire::TaskState::Running).await;
-    tokio::spawn(run_agent(agent, |_| {
+    agent.report(&task_id, wire::TaskState::Running).await;
+    tokio::spawn(run_logging_agent(agent, |_| {
         (timed_lines(&[(1, "hello")]), AfterLines::End)
     }));
     assert_eq!(next_line(&mut service_lines).await.as_deref(), Some("hello"));
@@ -280,7 +295,10 @@ async fn follow_resumes_after_a_node_reconnects() {
         0 => (timed_lines(&[(6, "a"), (7, "b")]), AfterLines::Disconnect),
         since => (vec![(since, format!("from {since}"))], AfterLines::StayOpen),
     };
-    tokio::spawn(run_agent(FakeAgent::join(&fixture, "host1").await, responder));
+    tokio::spawn(run_logging_agent(
+        FakeAgent::join(&fixture, "host1").await,
+        responder,
+    ));
     control
         .create_service(create_request(1, web_spec()))
         .await
@@ -288,10 +306,11 @@ async fn follow_resumes_after_a_node_reconnects() {
     let mut lines = read_logs(&mut control, &["web"], FOLLOW).await;
     assert_eq!(next_line(&mut lines).await.as_deref(), Some("a"));
     assert_eq!(next_line(&mut lines).await.as_deref(), Some("b"));
-    let lost = next_line(&mut lines).await.unwrap();
+    let disconnect_notice = next_line(&mut lines).await.unwrap();
     assert!(
-        lost.contains("on node host1 is incomplete") && lost.ends_with("it resumes when the node responds"),
-        "{lost}"
+        disconnect_notice.contains("on node host1 is incomplete")
+            && disconnect_notice.ends_with("it resumes when the node responds"),
+        "{disconnect_notice}"
     );
     assert_eq!(next_line(&mut lines).await.as_deref(), Some("from 8"));
     fixture.manager.stop().await;
@@ -306,12 +325,12 @@ async fn reports_an_unreachable_node() {
         .create_service(create_request(1, web_spec()))
         .await
         .unwrap();
-    let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
-    agent.report(&task, wire::TaskState::Running).await;
+    let task_id = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
+    agent.report(&task_id, wire::TaskState::Running).await;
     wait_for_running_tasks(&mut control, 1).await;
     drop(agent);
     let lines = read_logs(&mut control, &["web"], wire::LogOptions::default()).await;
-    let output = all_lines(lines).await;
+    let output = collect_lines(lines).await;
     assert_eq!(output.len(), 1, "{output:?}");
     assert!(
         output[0].contains("the output of task web.1 on node host1 is missing: node host1 "),
@@ -321,7 +340,7 @@ async fn reports_an_unreachable_node() {
 }
 
 #[tokio::test]
-async fn suggests_a_similar_service_name() {
+async fn unknown_service_error_suggests_a_similar_name() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     control

@@ -14,16 +14,16 @@ use super::{FakeAgent, create_request, web_spec};
 use crate::tests::fixture::TestManager;
 
 /// A confidential value. The tests search the responses for it.
-const CANARY: &str = "hunter2";
+const SECRET_VALUE: &str = "hunter2";
 
-async fn upload(control: &mut Control, content: &str) -> String {
+async fn upload_data(control: &mut Control, content: &str) -> String {
     let chunks = futures::stream::iter([wire::BlobChunk {
         bytes: content.into(),
     }]);
     control.upload_blob(chunks).await.unwrap().into_inner().digest
 }
 
-fn content(name: &str, digest: &str) -> wire::ContentSpec {
+fn content_spec(name: &str, digest: &str) -> wire::ContentSpec {
     wire::ContentSpec {
         name: name.to_owned(),
         digest: digest.to_owned(),
@@ -31,15 +31,15 @@ fn content(name: &str, digest: &str) -> wire::ContentSpec {
     }
 }
 
-/// Returns the deploy of a stack with `CANARY` in its environment and its log options.
-pub(super) fn deploy_request(stack: &str) -> wire::DeployStackRequest {
+/// Returns the deploy of a stack with `SECRET_VALUE` in its environment and its log options.
+pub(super) fn deploy_request_with_password(stack: &str) -> wire::DeployStackRequest {
     let mut web = web_spec();
     web.name = format!("{stack}_web");
     let template = web.template.as_mut().unwrap();
-    template.container.as_mut().unwrap().env = vec![format!("PASSWORD={CANARY}")];
+    template.container.as_mut().unwrap().env = vec![format!("PASSWORD={SECRET_VALUE}")];
     template.log_driver = Some(wire::LogDriver {
         name: "json-file".to_owned(),
-        options: [("tag".to_owned(), CANARY.to_owned())].into(),
+        options: [("tag".to_owned(), SECRET_VALUE.to_owned())].into(),
     });
     wire::DeployStackRequest {
         request_id: new_request_id(),
@@ -52,21 +52,21 @@ pub(super) fn deploy_request(stack: &str) -> wire::DeployStackRequest {
     }
 }
 
-/// Deploys `shop` and `billing`, each with `CANARY` in a secret and a config too.
+/// Deploys `shop` and `billing`, each with `SECRET_VALUE` in a secret and a config too.
 async fn deploy_shop_and_billing(admin: &mut Control) {
-    let digest = upload(admin, CANARY).await;
+    let digest = upload_data(admin, SECRET_VALUE).await;
     for stack in ["shop", "billing"] {
-        let mut request = deploy_request(stack);
+        let mut request = deploy_request_with_password(stack);
         let spec = request.spec.as_mut().unwrap();
-        spec.secrets.push(content(&format!("{stack}_key"), &digest));
-        spec.configs.push(content(&format!("{stack}_conf"), &digest));
+        spec.secrets.push(content_spec(&format!("{stack}_key"), &digest));
+        spec.configs.push(content_spec(&format!("{stack}_conf"), &digest));
         admin.deploy_stack(request).await.unwrap();
     }
 }
 
 /// Returns the text of every response that can contain the stack's confidential values or their digests.
-async fn read_stack(control: &mut Control, stack: &str) -> Vec<String> {
-    let get = |suffix: &str| wire::GetRequest {
+async fn sensitive_responses(control: &mut Control, stack: &str) -> Vec<String> {
+    let get_request = |suffix: &str| wire::GetRequest {
         r#ref: format!("{stack}{suffix}"),
         stale: false,
     };
@@ -78,12 +78,16 @@ async fn read_stack(control: &mut Control, stack: &str) -> Vec<String> {
         r#ref: stack.to_owned(),
         ..Default::default()
     };
-    let service = control.get_service(get("_web")).await.unwrap().into_inner();
-    let id = service.row.clone().unwrap().service.unwrap().id;
+    let service = control
+        .get_service(get_request("_web"))
+        .await
+        .unwrap()
+        .into_inner();
+    let service_id = service.row.clone().unwrap().service.unwrap().id;
     let watch = wire::WatchRequest {
         oldest: true,
         kinds: vec!["revision".to_owned()],
-        service_ids: vec![id],
+        service_ids: vec![service_id],
         ..Default::default()
     };
     let mut events = control.watch(watch).await.unwrap().into_inner();
@@ -91,21 +95,25 @@ async fn read_stack(control: &mut Control, stack: &str) -> Vec<String> {
     while !matches!(event, Some(wire::watch_event::What::Revision(_))) {
         event = events.message().await.unwrap().unwrap().what;
     }
-    let config = control.get_config(get("_conf")).await.unwrap().into_inner();
+    let config = control
+        .get_config(get_request("_conf"))
+        .await
+        .unwrap()
+        .into_inner();
     vec![
         format!("{service:?}"),
         format!("{event:?}"),
         format!("{:?} {}", config.config, String::from_utf8_lossy(&config.data)),
-        format!("{:?}", control.list_revisions(get("_web")).await.unwrap()),
-        format!("{:?}", control.get_task(get("_web.1")).await.unwrap()),
+        format!("{:?}", control.list_revisions(get_request("_web")).await.unwrap()),
+        format!("{:?}", control.get_task(get_request("_web.1")).await.unwrap()),
         format!("{:?}", control.get_stack_revision(revision).await.unwrap()),
-        format!("{:?}", control.get_secret(get("_key")).await.unwrap()),
+        format!("{:?}", control.get_secret(get_request("_key")).await.unwrap()),
         format!("{:?}", control.list_secrets(list.clone()).await.unwrap()),
         format!("{:?}", control.list_configs(list).await.unwrap()),
     ]
 }
 
-async fn wait_for_tasks(fixture: &TestManager) {
+async fn wait_for_both_tasks(fixture: &TestManager) {
     let machine = &fixture.manager.machine;
     machine
         .applied()
@@ -118,24 +126,24 @@ async fn wait_for_tasks(fixture: &TestManager) {
 async fn confidential_values_are_visible_only_within_a_deployers_stacks() {
     let fixture = TestManager::init().await;
     deploy_shop_and_billing(&mut local_admin(&fixture).await).await;
-    wait_for_tasks(&fixture).await;
+    wait_for_both_tasks(&fixture).await;
     let state = fixture.manager.machine.state();
     let template_digest = state.revisions().next().unwrap().digest;
-    let secrets = [
-        CANARY.to_owned(),
-        Digest::of(CANARY.as_bytes()).to_string(),
+    let confidential_values = [
+        SECRET_VALUE.to_owned(),
+        Digest::of(SECRET_VALUE.as_bytes()).to_string(),
         template_digest.to_string(),
     ];
     let mut viewer = named_operator(&fixture, "vic", "viewer", &[]).await;
     let mut deployer = named_operator(&fixture, "ann", "deployer", &["shop"]).await;
     for (responses, is_visible) in [
-        (read_stack(&mut deployer, "shop").await, true),
-        (read_stack(&mut deployer, "billing").await, false),
-        (read_stack(&mut viewer, "shop").await, false),
+        (sensitive_responses(&mut deployer, "shop").await, true),
+        (sensitive_responses(&mut deployer, "billing").await, false),
+        (sensitive_responses(&mut viewer, "shop").await, false),
     ] {
         for response in responses {
             assert_eq!(
-                secrets.iter().any(|secret| response.contains(secret)),
+                confidential_values.iter().any(|value| response.contains(value)),
                 is_visible,
                 "{response}"
             );
@@ -145,7 +153,7 @@ async fn confidential_values_are_visible_only_within_a_deployers_stacks() {
 }
 
 /// Makes every call that changes a stack or reads its logs, and returns the results.
-async fn try_all_changes(control: &mut Control, stack: &str) -> Vec<Result<(), tonic::Status>> {
+async fn call_all_deployer_methods(control: &mut Control, stack: &str) -> Vec<Result<(), tonic::Status>> {
     let web = format!("{stack}_web");
     let scale = |replicas| wire::ScaleServicesRequest {
         request_id: new_request_id(),
@@ -182,7 +190,7 @@ async fn try_all_changes(control: &mut Control, stack: &str) -> Vec<Result<(), t
         control
             .deploy_stack(wire::DeployStackRequest {
                 dry_run: true,
-                ..deploy_request(stack)
+                ..deploy_request_with_password(stack)
             })
             .await
             .map(drop),
@@ -236,22 +244,28 @@ async fn deployer_can_modify_only_its_own_stacks() {
             .await
             .unwrap();
     }
-    let mut ann = named_operator(&fixture, "ann", "deployer", &["sh*"]).await;
-    for result in try_all_changes(&mut ann, "billing").await {
+    let mut deployer = named_operator(&fixture, "ann", "deployer", &["sh*"]).await;
+    for result in call_all_deployer_methods(&mut deployer, "billing").await {
         assert_fails(
             result,
             Code::PermissionDenied,
             &["operator ann (deployer)", "deployer role for stack billing"],
         );
     }
-    for result in try_all_changes(&mut named_operator(&fixture, "vic", "viewer", &[]).await, "shop").await {
+    for result in
+        call_all_deployer_methods(&mut named_operator(&fixture, "vic", "viewer", &[]).await, "shop").await
+    {
         assert_fails(
             result,
             Code::PermissionDenied,
             &["shop", "operator vic (viewer)", "needs the deployer role"],
         );
     }
-    for (position, result) in try_all_changes(&mut ann, "shop").await.into_iter().enumerate() {
+    for (position, result) in call_all_deployer_methods(&mut deployer, "shop")
+        .await
+        .into_iter()
+        .enumerate()
+    {
         assert!(result.is_ok(), "call {position}: {result:?}");
     }
     let create = wire::CreateServiceRequest {
@@ -260,16 +274,16 @@ async fn deployer_can_modify_only_its_own_stacks() {
         ..Default::default()
     };
     assert_fails(
-        ann.create_service(create.clone()).await,
+        deployer.create_service(create.clone()).await,
         Code::PermissionDenied,
         &["in no stack"],
     );
     // An empty list of stacks lifts the restriction.
-    let all_stacks = update_request("ann", |request| {
+    let allow_all_stacks = update_request("ann", |request| {
         request.stacks = Some(wire::StringList::default())
     });
-    admin.update_operator(all_stacks).await.unwrap();
-    ann.create_service(create).await.unwrap();
+    admin.update_operator(allow_all_stacks).await.unwrap();
+    deployer.create_service(create).await.unwrap();
     let state = fixture.manager.machine.state();
     assert_eq!(
         state.service_named("web").unwrap().setting_writers["replicas"],
@@ -287,9 +301,11 @@ async fn existing_volume_that_binds_a_host_path_needs_a_grant() {
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
         .into();
     tokio::spawn(run_fake_agent(FakeAgent::join(&fixture, "host1").await, volumes));
-    let mut ann = named_operator(&fixture, "ann", "deployer", &[]).await;
+    let mut deployer = named_operator(&fixture, "ann", "deployer", &[]).await;
     for name in ["web_host", "{{.Service.Name}}_host"] {
-        let denied = ann.create_service(create_request(1, web_with_volume(name))).await;
+        let denied = deployer
+            .create_service(create_request(1, web_with_volume(name)))
+            .await;
         assert_fails(
             denied,
             Code::PermissionDenied,
@@ -299,17 +315,18 @@ async fn existing_volume_that_binds_a_host_path_needs_a_grant() {
     fixture
         .change_cluster(|cluster| cluster.spec.privileged = PrivilegedPolicy::Refuse)
         .await;
-    let refused = local_admin(&fixture)
+    let admin_result = local_admin(&fixture)
         .await
         .create_service(create_request(1, web_with_volume("web_host")))
         .await;
     assert!(
-        refused
+        admin_result
             .unwrap_err()
             .message()
             .contains("cluster update --allow path:/")
     );
-    ann.create_service(create_request(1, web_with_volume("web_data")))
+    deployer
+        .create_service(create_request(1, web_with_volume("web_data")))
         .await
         .unwrap();
     fixture.manager.stop().await;
@@ -319,19 +336,22 @@ async fn existing_volume_that_binds_a_host_path_needs_a_grant() {
 async fn deployer_cannot_copy_a_secret_by_its_digest() {
     let fixture = TestManager::init().await;
     deploy_shop_and_billing(&mut local_admin(&fixture).await).await;
-    let mut ann = named_operator(&fixture, "ann", "deployer", &["shop"]).await;
-    let copy = || wire::CreateContentRequest {
+    let mut deployer = named_operator(&fixture, "ann", "deployer", &["shop"]).await;
+    let copy_request = || wire::CreateContentRequest {
         request_id: new_request_id(),
-        content: Some(content("shop_copy", &Digest::of(CANARY.as_bytes()).to_string())),
+        content: Some(content_spec(
+            "shop_copy",
+            &Digest::of(SECRET_VALUE.as_bytes()).to_string(),
+        )),
         stack: String::new(),
     };
     assert_fails(
-        ann.create_config(copy()).await,
+        deployer.create_config(copy_request()).await,
         Code::FailedPrecondition,
         &["has not been uploaded"],
     );
-    upload(&mut ann, CANARY).await;
-    ann.create_config(copy()).await.unwrap();
+    upload_data(&mut deployer, SECRET_VALUE).await;
+    deployer.create_config(copy_request()).await.unwrap();
     fixture.manager.stop().await;
 }
 
@@ -339,7 +359,7 @@ async fn deployer_cannot_copy_a_secret_by_its_digest() {
 async fn deployer_cannot_use_stored_credentials_or_overwrite_shared_image_tags() {
     let fixture = TestManager::init().await;
     let agent = FakeAgent::join(&fixture, "host1").await;
-    let mut ann = named_operator(&fixture, "ann", "deployer", &["shop"]).await;
+    let mut deployer = named_operator(&fixture, "ann", "deployer", &["shop"]).await;
     let credential = |password: &str| wire::RegistryCredential {
         host: "private.example".to_owned(),
         username: "me".to_owned(),
@@ -351,9 +371,9 @@ async fn deployer_cannot_use_stored_credentials_or_overwrite_shared_image_tags()
     };
     local_admin(&fixture).await.login_registry(login).await.unwrap();
     let image = "private.example/app:1".to_owned();
-    let overwrite = wire::DeployStackRequest {
+    let overwrite_credential = wire::DeployStackRequest {
         credentials: vec![credential("new")],
-        ..deploy_request("shop")
+        ..deploy_request_with_password("shop")
     };
     let inspect = wire::InspectImageRequest {
         image: image.clone(),
@@ -361,14 +381,15 @@ async fn deployer_cannot_use_stored_credentials_or_overwrite_shared_image_tags()
         credential: None,
     };
     for result in [
-        ann.deploy_stack(overwrite).await.map(drop),
-        ann.inspect_image(inspect).await.map(drop),
-        ann.resolve_image(wire::ResolveImageRequest {
-            image,
-            credential: None,
-        })
-        .await
-        .map(drop),
+        deployer.deploy_stack(overwrite_credential).await.map(drop),
+        deployer.inspect_image(inspect).await.map(drop),
+        deployer
+            .resolve_image(wire::ResolveImageRequest {
+                image,
+                credential: None,
+            })
+            .await
+            .map(drop),
     ] {
         assert_fails(
             result,
