@@ -1,9 +1,9 @@
-//! Docker's Swarm API, with real and unmodified clients.
+//! Tests Shoal's implementation of Docker's Swarm API with real, unmodified clients.
 //!
 //! | module | subject |
 //! | --- | --- |
-//! | `oracle` | the same session and the same Prometheus on a real Swarm and on Shoal |
-//! | `sockets` | the sockets of hosts, tasks and workstations, and their rights |
+//! | `oracle` | docker CLI output and Prometheus discovery, compared with a real Swarm |
+//! | `sockets` | the API sockets for hosts, tasks and workstations, and their permissions |
 //! | `traefik` | Traefik's Swarm and Docker providers |
 //! | `python` | docker-py and Ansible |
 
@@ -28,7 +28,7 @@ use self::traefik::{traefik_2_finds_services_and_containers, traefik_3_runs_the_
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 const HOST_SOCKET: &str = "/run/shoal/docker.sock";
-/// The only host of [`cluster`] that is no manager.
+/// The only host of [`cluster`] that is not a manager.
 const WORKER: usize = 4;
 
 shoal_tests::scenarios!(

@@ -1,4 +1,8 @@
-//! Tests of the leader loop on a real Raft log.
+//! Tests the leader loop, which repeatedly runs a reconcile step and commits the step's changes through Raft.
+//!
+//! The tests use a real Raft log in a temporary directory. They replace the core's reconciler with a stub
+//! that creates networks, panics or hangs, and so cover only the loop: step ordering, failure recovery,
+//! wake-ups and proposal size. `manager/core/src/leader/tests.rs` covers the real reconciler.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,6 +21,7 @@ use crate::raft::tests::bed::{self, TEST_TIMEOUT, eventually};
 use crate::raft::{self, Dial, DialError, RaftConfig, RaftHandle, RaftMember, RaftRuntime};
 use crate::state_machine::StateMachine;
 
+/// A Raft dialer for a single-manager cluster. Every connection attempt fails.
 struct NoPeers;
 
 #[async_trait::async_trait]
@@ -29,6 +34,7 @@ impl Dial for NoPeers {
     }
 }
 
+/// Starts a one-member Raft group with its log in `dir`, and returns its state machine and Raft handle.
 async fn start_single_manager(dir: &std::path::Path) -> (Arc<StateMachine>, RaftHandle) {
     let machine = Arc::new(StateMachine::new());
     let raft = raft::start(RaftConfig::new(dir), machine.clone(), Arc::new(NoPeers))
@@ -38,6 +44,7 @@ async fn start_single_manager(dir: &std::path::Path) -> (Arc<StateMachine>, Raft
     (machine, raft)
 }
 
+/// Returns the network `netNUMBER`. The tests use networks as arbitrary objects to write.
 fn numbered_network(number: u64) -> Network {
     let id = NetworkId::new(Timestamp::from_ms(1), number.into());
     let spec = NetworkSpec {
@@ -47,8 +54,9 @@ fn numbered_network(number: u64) -> Network {
     Network::new(id, None, spec)
 }
 
-/// Returns a reconciler that creates one network per step until there are ten. It relies on each step seeing
-/// the previous step's write.
+/// Returns a stub reconciler that creates one network per step until there are ten, and counts its calls in
+/// `steps`. It numbers each network by the current count, so a step that reads stale state writes the same
+/// network twice.
 fn create_ten_networks(steps: Arc<AtomicU64>) -> ReconcileFn {
     Box::new(move |state, _, _| {
         steps.fetch_add(1, Ordering::SeqCst);
@@ -82,8 +90,12 @@ async fn runs_one_step_at_a_time_until_converged() {
         .await
         .unwrap()
         .unwrap();
+
+    // While the loop runs, the handle has a term, and cluster time is not behind the stored state.
     assert!(handle.watch_term().borrow().is_some());
     assert!(handle.with_seen(|_, now| now).unwrap() >= machine.state().newest_time());
+
+    // A network that was written twice would have a version above 1.
     let rewritten = machine
         .state()
         .networks()
@@ -104,6 +116,8 @@ async fn resyncs_after_a_step_panics() {
     let dir = tempfile::tempdir().unwrap();
     let (machine, raft) = start_single_manager(dir.path()).await;
     let (handle, stop) = (LeaderHandle::new(machine.clone()), CancellationToken::new());
+
+    // The first reconciler panics. The loop must discard it and build a second one, which works.
     let reconcilers_built = AtomicU64::new(0);
     let runner = StepRunner::new(TEST_TIMEOUT, move || {
         match reconcilers_built.fetch_add(1, Ordering::SeqCst) {
@@ -128,7 +142,7 @@ async fn transfers_leadership_when_a_step_hangs() {
     let stop = CancellationToken::new();
     let stop_on_drop = stop.clone().drop_guard();
     let unblock = stop.clone();
-    // Each step blocks until the test ends.
+    // Each step blocks until the test ends, and so exceeds the watchdog deadline of 100 ms.
     let runner = StepRunner::new(Duration::from_millis(100), move || {
         let unblock = unblock.clone();
         Box::new(move |_, _, _| {
@@ -154,10 +168,14 @@ async fn transfers_leadership_when_a_step_hangs() {
     group.stop().await;
 }
 
+/// An ack is a node's confirmation that it has applied its assignments. It wakes the idle loop only if the
+/// last step set `awaits_acks`.
 #[tokio::test]
 async fn ack_wakes_the_loop_only_if_awaited() {
     let machine = Arc::new(StateMachine::new());
     let (handle, mut applied) = (LeaderHandle::new(machine.clone()), machine.applied());
+
+    // The ack stays pending until a wait consumes it, so one is enough for both cases.
     handle.notify_ack();
     for awaits_acks in [false, true] {
         let step = ReconcileStep {
@@ -172,6 +190,7 @@ async fn ack_wakes_the_loop_only_if_awaited() {
 
 #[test]
 fn splits_a_large_step_into_ordered_chunks() {
+    // A group is an atomic set of changes, and a chunk is one Raft proposal of at most 250 changes.
     let groups: Vec<Group> = (0..600)
         .map(|number| {
             let mut group = Group::new();
@@ -185,6 +204,7 @@ fn splits_a_large_step_into_ordered_chunks() {
     assert!(chunks(Vec::new()).is_empty());
 }
 
+/// Raft has its own Tokio runtime, so a busy API cannot delay it. The test's runtime stands in for the API's.
 #[tokio::test]
 async fn raft_commits_while_the_runtime_of_the_api_is_blocked() {
     let dir = tempfile::tempdir().unwrap();

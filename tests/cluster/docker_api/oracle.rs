@@ -1,4 +1,11 @@
-//! Runs the same clients against a real Swarm on h2 and against Shoal on h1, and compares their results.
+//! Differential tests of Shoal's Docker API, with a real Swarm as the reference (the test oracle).
+//!
+//! Host h1 runs a one-node Shoal cluster, and h2 a one-node Swarm. The setup runs the same docker CLI script,
+//! `session.sh`, on both. The tests then check that:
+//!
+//! - the docker CLI printed the same output on both hosts;
+//! - Prometheus's Swarm service discovery finds the same labels on both hosts;
+//! - the `shoal` CLI can take over a stack that `docker stack deploy` created. This test uses only h1.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,7 +16,12 @@ use shoal_tests::cluster::Cluster;
 
 use super::{HOST_SOCKET, TIMEOUT, put_file, through_shoal};
 
+/// Timeout for one run of `session.sh`.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(900);
+/// The number of the host that runs Shoal.
+const SHOAL_HOST: usize = 1;
+/// The number of the host that runs Swarm.
+const SWARM_HOST: usize = 2;
 
 shoal_tests::scenarios!(
     compared_with_swarm,
@@ -21,13 +33,14 @@ shoal_tests::scenarios!(
     ]
 );
 
-/// Runs `session.sh` on both hosts. It leaves its transcript in `/root/transcript`, and the service `web` running.
+/// Starts Shoal and Swarm, and runs `session.sh` against each. On each host, the script leaves its normalised
+/// output in `/root/transcript`, the Compose file `/root/shop.yaml`, and the service `web` running.
 fn shoal_and_swarm_after_cli_session() -> Result<Cluster> {
     let bed = Bed::with_engines(&[Engine::V28, Engine::V28])?;
     image::load(bed.hosts())?;
-    package::install_shared(bed.host(1))?;
+    package::install_shared(bed.host(SHOAL_HOST))?;
     let cluster = Cluster::from_installed(bed, 1, 1)?;
-    swarm::init(cluster.bed.host(2))?;
+    swarm::init(cluster.bed.host(SWARM_HOST))?;
     cluster.bed.on_all(|host| {
         put_file(host, "session.sh")?;
         let session = format!(
@@ -39,30 +52,38 @@ fn shoal_and_swarm_after_cli_session() -> Result<Cluster> {
     Ok(cluster)
 }
 
+/// Returns the path of the socket that serves the Swarm API on `host`: Shoal's own, or the Engine's.
 fn api_socket(host: &Host) -> &'static str {
-    if host.number() == 1 {
+    if host.number() == SHOAL_HOST {
         HOST_SOCKET
     } else {
         "/var/run/docker.sock"
     }
 }
 
+/// The two transcripts of `session.sh` are identical. The script masks ids, times and hostnames.
 fn docker_cli_output_matches_swarm(cluster: &Cluster) -> Result<()> {
-    let shoal = cluster.bed.host(1);
+    let shoal = cluster.bed.host(SHOAL_HOST);
     let transcript = shoal.get("/root/transcript")?;
+
+    // Guard against a script that failed in the same way on both hosts.
     assert!(
         transcript.contains("web replicated 2/2 shoal/web:1 *:8080->8000/tcp"),
         "{transcript}"
     );
-    shoal.put("/root/swarm", cluster.bed.host(2).get("/root/transcript")?)?;
+    shoal.put(
+        "/root/swarm",
+        cluster.bed.host(SWARM_HOST).get("/root/transcript")?,
+    )?;
     let diff = shoal.exec("diff -u /root/swarm /root/transcript")?;
     assert_eq!(diff.code, Some(0), "{}", diff.stdout);
     Ok(())
 }
 
+/// Prometheus's `dockerswarm_sd_configs` yields the same target labels on Shoal as on Swarm.
 fn prometheus_discovery_labels_match_swarm(cluster: &Cluster) -> Result<()> {
-    let shoal_labels = discovered_labels(cluster.bed.host(1))?;
-    let swarm_labels = discovered_labels(cluster.bed.host(2))?;
+    let shoal_labels = discovered_labels(cluster.bed.host(SHOAL_HOST))?;
+    let swarm_labels = discovered_labels(cluster.bed.host(SWARM_HOST))?;
     let only_shoal: Vec<_> = shoal_labels.difference(&swarm_labels).collect();
     let only_swarm: Vec<_> = swarm_labels.difference(&shoal_labels).collect();
     assert!(
@@ -72,10 +93,13 @@ fn prometheus_discovery_labels_match_swarm(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Runs Prometheus with all three roles, and returns a `ROLE NAME=VALUE` line for each label that it discovers.
+/// Starts Prometheus on `host` with one job for each Swarm discovery role (nodes, services and tasks).
+/// Returns a `ROLE NAME=VALUE` line for each label of the discovered targets.
 fn discovered_labels(host: &Host) -> Result<BTreeSet<String>> {
     const ROLES: [&str; 3] = ["nodes", "services", "tasks"];
     let socket = api_socket(host);
+
+    // Each job drops all its targets, so Prometheus scrapes nothing and lists them under `droppedTargets`.
     let jobs = ROLES.map(|role| {
         format!(
             "- {{job_name: {role}, relabel_configs: [{{action: drop}}], \
@@ -110,8 +134,11 @@ fn discovered_labels(host: &Host) -> Result<BTreeSet<String>> {
     })
 }
 
-/// Omits the values that are specific to a cluster, and the targets that only one of the two has: those of tasks that
-/// have ended, and those on the ingress network.
+/// Formats one target's labels as `ROLE NAME=VALUE` lines that can be compared between clusters.
+///
+/// Ids, addresses, hostnames and slot numbers differ between clusters, so their values become `null` unless
+/// they are empty. Returns no lines for a stopped task or a target on the ingress network, because only one
+/// of the two clusters may list those.
 fn comparable_labels(labels: &Value) -> Vec<String> {
     const CLUSTER_SPECIFIC_SUFFIXES: [&str; 4] = ["_id", "_address", "__address__", "_hostname"];
     let label = |name: &str| labels[format!("__meta_dockerswarm_{name}")].as_str();
@@ -135,9 +162,11 @@ fn comparable_labels(labels: &Value) -> Vec<String> {
     labels.as_object().into_iter().flatten().map(to_line).collect()
 }
 
+/// The `shoal stack` commands work on a stack that `docker stack deploy` created, and redeploying the same
+/// file with `shoal` replaces no task.
 fn adopts_a_stack_deployed_by_the_docker_cli(cluster: &Cluster) -> Result<()> {
-    let host = cluster.bed.host(1);
-    // The session removed this stack, and with its last member it leaves the list.
+    let host = cluster.bed.host(SHOAL_HOST);
+    // `session.sh` removed the stack `shop`. It stays listed until its last object is deleted.
     host.wait_sh("no stack", TIMEOUT, "test -z \"$(shoal stack ls -q)\"")?;
     host.sh(&through_shoal(
         "cd /root; docker stack deploy -d --resolve-image never -c shop.yaml shop",
@@ -156,12 +185,15 @@ fn adopts_a_stack_deployed_by_the_docker_cli(cluster: &Cluster) -> Result<()> {
     );
     cluster.ok("service wait shop_app")?;
 
+    // Redeploy the same file with `shoal`. The containers must stay the same.
     host.sh("cd /root; shoal stack deploy --resolve-image never -c shop.yaml shop")?;
     assert_eq!(
         cluster.running("shop_app"),
         containers,
         "the adoption replaced tasks"
     );
+
+    // Removing the stack also deletes the secret that the docker CLI created.
     cluster.ok("stack rm shop")?;
     assert_eq!(
         host.sh(&through_shoal("docker secret ls -q -f name=shop"))?

@@ -1,4 +1,5 @@
-//! docker-py and Ansible's `community.docker`, from PyPI. They run on the test machine, against the socket of h1.
+//! Tests Shoal's Docker API with docker-py and Ansible's `community.docker`, both from PyPI. They run on the
+//! test machine and connect to the socket of h1.
 
 use std::process::Command;
 

@@ -1,4 +1,5 @@
-//! The sockets of hosts, tasks and workstations: what each reaches, with which rights, and through which outages.
+//! Tests the Docker API sockets that Shoal provides on hosts, inside tasks and on workstations: the routes
+//! that each serves, its permissions, and its recovery from agent restarts and leader failover.
 
 use shoal_tests::bed::registry::{Access, PASSWORD, Registry, USER};
 use shoal_tests::bed::{Host, Result};
@@ -8,7 +9,7 @@ use super::{HOST_SOCKET, TIMEOUT, WORKER, import_image, through_shoal};
 
 const MOUNT_SOCKET: &str = "--mount type=bind,src=/var/run/docker.sock,dst=/var/run/docker.sock";
 
-/// A task that has the docker CLI of its host.
+/// A task that acts as an API client, using its host's docker CLI binary.
 struct ClientTask<'a> {
     host: &'a Host,
     container: String,
@@ -66,7 +67,8 @@ pub(super) fn host_socket_serves_the_engine_and_swarm_apis(cluster: &Cluster) ->
         "h1 4 3"
     );
 
-    // Streams and upgraded connections reach the Engine. The events come from both sides.
+    // Streams and upgraded connections are proxied to the Engine. The event stream merges the Engine's events
+    // with the cluster's.
     let events = docker(
         "timeout 120 docker events -f event=create --format '{{.Type}} {{.Scope}}' >/root/events & sleep 1
          echo piped | docker run --rm -i --entrypoint cat shoal/idle:1
@@ -173,7 +175,7 @@ pub(super) fn read_only_socket_works_on_a_worker(cluster: &Cluster) -> Result<()
         .sh(&through_shoal("docker service update -d --label-add a=b viewer"))?;
     assert_eq!(cluster.list("service history viewer")?.len(), 1);
 
-    // An agent that claims to be on a manager gets nothing with a worker's certificate.
+    // Copying a worker's certificate to `manager.crt` does not give its agent a manager's access.
     task.host
         .sh("cd /var/lib/shoal/identity && cp agent.crt manager.crt")?;
     let response = curl(task.host, "", "/services");

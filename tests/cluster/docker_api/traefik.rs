@@ -1,4 +1,4 @@
-//! Traefik 2 and 3 from conda-forge.
+//! Tests service discovery by unmodified Traefik 2 and 3 (from conda-forge) through Shoal's Docker API.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -33,7 +33,8 @@ fn wait_for_backends(cluster: &Cluster, port: u16, name: &str, tasks: usize) -> 
     })
 }
 
-/// Both Traefiks have a file from Swarm, which mounts the Engine's socket on a manager.
+/// Runs Traefik's Swarm and Docker providers from a Compose file written for Swarm. The file mounts the
+/// Engine's socket on a manager.
 pub(super) fn traefik_2_finds_services_and_containers(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     import_traefik(host, 2)?;

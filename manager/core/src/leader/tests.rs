@@ -1,4 +1,9 @@
-//! Tests of the leader's steps, and that its caches always match the state.
+//! Tests `Leader`, the reconciler that computes the next changes from the cluster state.
+//!
+//! The tests run without Raft or agents. They call `Leader::step` on an in-memory `Fixture`, apply the
+//! returned changes, and simulate the agents' status reports. They cover which services are marked dirty (due
+//! for reconciliation), when scheduling is held back, and that the incrementally updated node cache matches
+//! the state.
 
 use proptest::prelude::*;
 use shoal_proto::digest::Digest;
@@ -32,19 +37,26 @@ fn nodes_by_load(nodes: &NodeCache, service: ServiceId, template: &TaskTemplate)
     }
 }
 
-/// Returns, for each node, its task counts (all services and `service`), its failures and its free resources.
-fn summarize_nodes(
-    nodes: &NodeCache,
-    service: ServiceId,
-    fixture: &Fixture,
-) -> Vec<(NodeId, [u32; 2], usize, Resources)> {
+/// The cached values of one node that the scheduler uses to place a service's tasks.
+#[derive(Debug, PartialEq)]
+struct NodeSummary {
+    node: NodeId,
+    total_replicas: u32,
+    service_replicas: u32,
+    failure_penalty: usize,
+    free: Resources,
+}
+
+/// Returns the summary of each node in the cache, for comparing two caches.
+fn summarize_nodes(nodes: &NodeCache, service: ServiceId, fixture: &Fixture) -> Vec<NodeSummary> {
     // The digest that the fixture gives to revision 1.
     let digest = Digest::of(&1_u64.to_be_bytes());
-    let views = nodes.iter();
-    let summaries = views.map(|view| {
-        let failures = view.failure_penalty(service, digest, fixture.now);
-        let replicas = [view.total_replicas(), view.replicas(service)];
-        (view.id(), replicas, failures, view.free(None))
+    let summaries = nodes.iter().map(|view| NodeSummary {
+        node: view.id(),
+        total_replicas: view.total_replicas(),
+        service_replicas: view.replicas(service),
+        failure_penalty: view.failure_penalty(service, digest, fixture.now),
+        free: view.free(None),
     });
     summaries.collect()
 }
@@ -105,13 +117,15 @@ fn settle(leader: &mut Leader, fixture: &mut Fixture, seen: &Seen) -> ReconcileS
     panic!("the leader did not settle");
 }
 
+/// Before a task stops, it is removed from load balancing. The leader sets `awaits_acks` until the nodes have
+/// acknowledged that removal.
 #[test]
 fn awaits_acks_while_a_task_drains() {
     let mut fixture = Fixture::new();
     let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/24"));
-    let web = fixture.service_on("web", 2, &[network]);
+    let (web, revision) = fixture.service_on("web", 2, &[network]);
     for (slot, address) in [(1, [10_u8, 1, 0, 1]), (2, [10, 1, 0, 2])] {
-        let task = fixture.task_with(web, slot, Some(node), |task| {
+        let task = fixture.task_with((web, revision), slot, Some(node), |task| {
             task.plan.addresses = vec![(network, address.into())];
         });
         fixture.report(task, node, TaskState::Running, 1);
@@ -122,7 +136,7 @@ fn awaits_acks_while_a_task_drains() {
     seen.session_opened(node, session, 1, fixture.now);
     assert!(!settle(&mut leader, &mut fixture, &seen).awaits_acks);
     // Scaling down drains a task, until the node acknowledges the index in a heartbeat.
-    fixture.edit_service(web.0, |web| {
+    fixture.edit_service(web, |web| {
         web.settings.mode = SchedulingMode::Replicated { replicas: 1 }
     });
     assert!(settle(&mut leader, &mut fixture, &seen).awaits_acks);
@@ -135,19 +149,23 @@ fn awaits_acks_while_a_task_drains() {
 fn repeated_report_marks_no_service_dirty() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
-    let web = fixture.service("web", 1);
-    let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
+    let (web, revision) = fixture.service("web", 1);
+    let task = fixture.task((web, revision), 1, Some(node), TaskState::Assigned);
     fixture.report(task, node, TaskState::Running, 1);
     let mut leader = Leader::new(IdSource::from_seed(5));
     leader.mark_changes(&fixture.state);
     leader.dirty_services.clear();
+
+    // The agent reconnects (session epoch 2) and reports the same state again.
     fixture.report(task, node, TaskState::Running, 2);
     assert_eq!(fixture.get_task(task).status.epoch, 2);
     leader.mark_changes(&fixture.state);
     assert!(leader.dirty_services.is_empty());
+
+    // A new state does mark the service dirty.
     fixture.report(task, node, TaskState::Failed, 2);
     leader.mark_changes(&fixture.state);
-    assert!(leader.dirty_services.contains(&web.0));
+    assert!(leader.dirty_services.contains(&web));
 }
 
 /// Runs the leader and the agents until they are idle, without advancing the clock.
@@ -205,6 +223,8 @@ fn cluster_spec_change_marks_every_service_dirty() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
+    /// Applies random scale, task failure, drain and agent events. After each one, the leader's node cache
+    /// must equal a cache that is rebuilt from the state.
     #[test]
     fn node_cache_matches_the_state(events in prop::collection::vec((0_u8..8, 0_usize..8), 1..60)) {
         let mut fixture = Fixture::new();

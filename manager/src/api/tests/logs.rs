@@ -1,5 +1,11 @@
-//! Tests of service logs: each node streams its tasks' output over its own connection, and the manager merges
-//! the lines by timestamp.
+//! Tests `ReadServiceLogs`, the API behind `shoal service logs`.
+//!
+//! Container logs are stored on the nodes. To read them, the manager requests a bulk connection from each
+//! node's agent: a gRPC stream for large transfers, separate from the agent's session. It sends a log request
+//! on each connection, and merges the returned lines by timestamp.
+//!
+//! The tests run a real manager with fake agents. A `LogResponder` defines the lines that an agent returns,
+//! and whether it then ends the stream, keeps it open or disconnects.
 
 use shoal_proto::wire;
 use shoal_proto::wire::bulk_down::Message as ManagerMessage;
@@ -27,7 +33,8 @@ enum AfterLines {
     Disconnect,
 }
 
-/// Produces a fake agent's response to a log request: timestamped lines, and the action after them.
+/// Produces a fake agent's response to a log request: its lines as `(timestamp in ns, text)`, and the agent's
+/// behaviour after sending them.
 type LogResponder = fn(&wire::ReadLogs) -> (Vec<(u64, String)>, AfterLines);
 
 /// Runs a fake agent that reports its assigned tasks as running and serves log requests with `responder`.
@@ -50,6 +57,8 @@ async fn run_logging_agent(mut agent: FakeAgent, responder: LogResponder) {
     }
 }
 
+/// Opens the bulk connection `bulk_id`, and responds to one log request with the lines from `responder`. All
+/// lines are attributed to the request's first task.
 async fn serve_log_request(mut client: DispatcherClient<Channel>, bulk_id: u64, responder: LogResponder) {
     let (to_manager, outgoing) = mpsc::channel(16);
     let send = async |message| {
@@ -98,6 +107,7 @@ async fn serve_log_request(mut client: DispatcherClient<Channel>, bulk_id: u64, 
     while let Ok(Some(_)) = from_manager.message().await {}
 }
 
+/// Converts `(timestamp in ns, text)` literals to the owned lines that a `LogResponder` returns.
 fn timed_lines(lines: &[(u64, &str)]) -> Vec<(u64, String)> {
     lines
         .iter()
@@ -122,6 +132,7 @@ async fn wait_for_running_tasks(control: &mut ControlClient<Channel>, count: usi
     tokio::time::timeout(TEST_TIMEOUT, all_running).await.unwrap();
 }
 
+/// Opens the merged log stream of the named services or tasks, as a client does.
 async fn read_logs(
     control: &mut ControlClient<Channel>,
     services: &[&str],
@@ -135,6 +146,7 @@ async fn read_logs(
     control.read_service_logs(request).await.unwrap().into_inner()
 }
 
+/// The options of `shoal service logs --follow`.
 const FOLLOW: wire::LogOptions = wire::LogOptions {
     follow: true,
     tail: None,
@@ -142,7 +154,8 @@ const FOLLOW: wire::LogOptions = wire::LogOptions {
     until_ns: 0,
 };
 
-/// Returns the next log line or missing-output notice.
+/// Returns the text of the next log line, or the manager's notice that some output is missing. Returns `None`
+/// at the end of the stream.
 async fn next_line(lines: &mut Streaming<wire::LogLine>) -> Option<String> {
     let next = tokio::time::timeout(TEST_TIMEOUT, lines.message()).await;
     let line = next.expect("a line").unwrap()?;
@@ -153,6 +166,7 @@ async fn next_line(lines: &mut Streaming<wire::LogLine>) -> Option<String> {
     })
 }
 
+/// Reads the stream to its end, and returns all lines and notices.
 async fn collect_lines(mut lines: Streaming<wire::LogLine>) -> Vec<String> {
     let mut all = Vec::new();
     while let Some(line) = next_line(&mut lines).await {
@@ -179,6 +193,8 @@ async fn merges_the_logs_of_several_nodes_by_time() {
             responder,
         ));
     }
+
+    // A global service runs one task on each of the two nodes.
     let mut spec = web_spec();
     let mode = wire::mode::Kind::Global(wire::Nothing {});
     spec.settings.as_mut().unwrap().mode = Some(wire::Mode { kind: Some(mode) });
@@ -228,6 +244,7 @@ async fn follow_picks_up_new_tasks() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let responder: LogResponder = |log_request| {
+        // Each task logs its own id.
         let lines = log_request.task_ids.iter().map(|task| (1, task.clone()));
         (lines.collect(), AfterLines::StayOpen)
     };
@@ -241,6 +258,8 @@ async fn follow_picks_up_new_tasks() {
         .unwrap();
     let mut lines = read_logs(&mut control, &["web"], FOLLOW).await;
     let first_task = next_line(&mut lines).await.unwrap();
+
+    // Add a second task while the stream is open.
     let scale = wire::Scale {
         r#ref: "web".to_owned(),
         replicas: 2,
@@ -271,6 +290,8 @@ async fn follow_waits_for_the_container() {
         .await
         .unwrap();
     let task_id = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
+
+    // Open both streams while the task is assigned but has no container yet.
     let mut service_lines = read_logs(&mut control, &["web"], FOLLOW).await;
     let mut task_lines = read_logs(&mut control, &["web.1"], FOLLOW).await;
     agent.report(&task_id, wire::TaskState::Running).await;
@@ -291,6 +312,8 @@ async fn follow_waits_for_the_container() {
 async fn follow_resumes_after_a_node_reconnects() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
+
+    // The agent disconnects after its first response. Its second response echoes the requested start time.
     let responder: LogResponder = |log_request| match log_request.options.unwrap().since_ns {
         0 => (timed_lines(&[(6, "a"), (7, "b")]), AfterLines::Disconnect),
         since => (vec![(since, format!("from {since}"))], AfterLines::StayOpen),
@@ -312,6 +335,8 @@ async fn follow_resumes_after_a_node_reconnects() {
             && disconnect_notice.ends_with("it resumes when the node responds"),
         "{disconnect_notice}"
     );
+
+    // The manager resumes 1 ns after the last line that it received, so no line is repeated.
     assert_eq!(next_line(&mut lines).await.as_deref(), Some("from 8"));
     fixture.manager.stop().await;
 }
@@ -328,6 +353,8 @@ async fn reports_an_unreachable_node() {
     let task_id = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
     agent.report(&task_id, wire::TaskState::Running).await;
     wait_for_running_tasks(&mut control, 1).await;
+
+    // Close the agent's session. The stream then contains only a notice about the missing output.
     drop(agent);
     let lines = read_logs(&mut control, &["web"], wire::LogOptions::default()).await;
     let output = collect_lines(lines).await;

@@ -1,4 +1,14 @@
-//! Tests of what viewers and deployers can see and do through the API.
+//! Tests role-based access control in the gRPC API.
+//!
+//! An operator is an API user with one of three roles:
+//!
+//! - an admin may call every method;
+//! - a deployer may change the stacks that match its name patterns, and needs an explicit grant to use
+//!   anything outside them, such as a host path or a stored registry credential;
+//! - a viewer has read-only access, with confidential values redacted.
+//!
+//! Each test starts a real manager and sets it up as an admin through the local socket. It then sends
+//! requests over TLS as the deployer `ann` or the viewer `vic`.
 
 use shoal_proto::digest::Digest;
 use shoal_proto::object::cluster::PrivilegedPolicy;
@@ -13,9 +23,11 @@ use super::volume::web_with_volume;
 use super::{FakeAgent, create_request, web_spec};
 use crate::tests::fixture::TestManager;
 
-/// A confidential value. The tests search the responses for it.
+/// The value that the test stacks store in every confidential field. Finding it in a response shows that the
+/// field was not redacted.
 const SECRET_VALUE: &str = "hunter2";
 
+/// Uploads the data of a secret or config, and returns its digest.
 async fn upload_data(control: &mut Control, content: &str) -> String {
     let chunks = futures::stream::iter([wire::BlobChunk {
         bytes: content.into(),
@@ -23,6 +35,7 @@ async fn upload_data(control: &mut Control, content: &str) -> String {
     control.upload_blob(chunks).await.unwrap().into_inner().digest
 }
 
+/// Returns the spec of a secret or config whose data is the uploaded blob `digest`.
 fn content_spec(name: &str, digest: &str) -> wire::ContentSpec {
     wire::ContentSpec {
         name: name.to_owned(),
@@ -31,7 +44,8 @@ fn content_spec(name: &str, digest: &str) -> wire::ContentSpec {
     }
 }
 
-/// Returns the deploy of a stack with `SECRET_VALUE` in its environment and its log options.
+/// Returns a request that deploys `stack` with one service, `STACK_web`. The service has `SECRET_VALUE` in
+/// its environment and its log options.
 pub(super) fn deploy_request_with_password(stack: &str) -> wire::DeployStackRequest {
     let mut web = web_spec();
     web.name = format!("{stack}_web");
@@ -52,7 +66,8 @@ pub(super) fn deploy_request_with_password(stack: &str) -> wire::DeployStackRequ
     }
 }
 
-/// Deploys `shop` and `billing`, each with `SECRET_VALUE` in a secret and a config too.
+/// Deploys the stacks `shop` and `billing`. Each has the service `STACK_web`, the secret `STACK_key` and the
+/// config `STACK_conf`, and all three contain `SECRET_VALUE`.
 async fn deploy_shop_and_billing(admin: &mut Control) {
     let digest = upload_data(admin, SECRET_VALUE).await;
     for stack in ["shop", "billing"] {
@@ -64,7 +79,8 @@ async fn deploy_shop_and_billing(admin: &mut Control) {
     }
 }
 
-/// Returns the text of every response that can contain the stack's confidential values or their digests.
+/// Calls each read method whose response can contain the stack's confidential values or their digests.
+/// Returns the responses as debug text.
 async fn sensitive_responses(control: &mut Control, stack: &str) -> Vec<String> {
     let get_request = |suffix: &str| wire::GetRequest {
         r#ref: format!("{stack}{suffix}"),
@@ -90,6 +106,8 @@ async fn sensitive_responses(control: &mut Control, stack: &str) -> Vec<String> 
         service_ids: vec![service_id],
         ..Default::default()
     };
+
+    // Replay the event history up to the first revision of the service.
     let mut events = control.watch(watch).await.unwrap().into_inner();
     let mut event = None;
     while !matches!(event, Some(wire::watch_event::What::Revision(_))) {
@@ -113,6 +131,7 @@ async fn sensitive_responses(control: &mut Control, stack: &str) -> Vec<String> 
     ]
 }
 
+/// Waits until the leader has created the tasks of `shop_web` and `billing_web`.
 async fn wait_for_both_tasks(fixture: &TestManager) {
     let machine = &fixture.manager.machine;
     machine
@@ -128,6 +147,8 @@ async fn confidential_values_are_visible_only_within_a_deployers_stacks() {
     deploy_shop_and_billing(&mut local_admin(&fixture).await).await;
     wait_for_both_tasks(&fixture).await;
     let state = fixture.manager.machine.state();
+
+    // Digests are confidential too, because they allow offline guessing of a weak password.
     let template_digest = state.revisions().next().unwrap().digest;
     let confidential_values = [
         SECRET_VALUE.to_owned(),
@@ -152,7 +173,8 @@ async fn confidential_values_are_visible_only_within_a_deployers_stacks() {
     fixture.manager.stop().await;
 }
 
-/// Makes every call that changes a stack or reads its logs, and returns the results.
+/// Calls each method that changes `stack` or reads its logs, and returns the results in call order. If the
+/// calls are allowed, the last one removes the stack.
 async fn call_all_deployer_methods(control: &mut Control, stack: &str) -> Vec<Result<(), tonic::Status>> {
     let web = format!("{stack}_web");
     let scale = |replicas| wire::ScaleServicesRequest {
@@ -186,7 +208,7 @@ async fn call_all_deployer_methods(control: &mut Control, stack: &str) -> Vec<Re
         ..Default::default()
     });
     vec![
-        // The first three change nothing.
+        // The first three calls change no state, but still need the deployer role.
         control
             .deploy_stack(wire::DeployStackRequest {
                 dry_run: true,
@@ -245,6 +267,8 @@ async fn deployer_can_modify_only_its_own_stacks() {
             .unwrap();
     }
     let mut deployer = named_operator(&fixture, "ann", "deployer", &["sh*"]).await;
+
+    // The pattern `sh*` does not match `billing`.
     for result in call_all_deployer_methods(&mut deployer, "billing").await {
         assert_fails(
             result,
@@ -252,15 +276,18 @@ async fn deployer_can_modify_only_its_own_stacks() {
             &["operator ann (deployer)", "deployer role for stack billing"],
         );
     }
-    for result in
-        call_all_deployer_methods(&mut named_operator(&fixture, "vic", "viewer", &[]).await, "shop").await
-    {
+
+    // A viewer cannot change any stack.
+    let mut viewer = named_operator(&fixture, "vic", "viewer", &[]).await;
+    for result in call_all_deployer_methods(&mut viewer, "shop").await {
         assert_fails(
             result,
             Code::PermissionDenied,
             &["shop", "operator vic (viewer)", "needs the deployer role"],
         );
     }
+
+    // The pattern matches `shop`, so every call succeeds.
     for (position, result) in call_all_deployer_methods(&mut deployer, "shop")
         .await
         .into_iter()
@@ -268,6 +295,8 @@ async fn deployer_can_modify_only_its_own_stacks() {
     {
         assert!(result.is_ok(), "call {position}: {result:?}");
     }
+
+    // A deployer that is limited to some stacks cannot create a standalone service.
     let create = wire::CreateServiceRequest {
         request_id: new_request_id(),
         spec: Some(web_spec()),
@@ -278,6 +307,7 @@ async fn deployer_can_modify_only_its_own_stacks() {
         Code::PermissionDenied,
         &["in no stack"],
     );
+
     // An empty list of stacks lifts the restriction.
     let allow_all_stacks = update_request("ann", |request| {
         request.stacks = Some(wire::StringList::default())
@@ -292,6 +322,8 @@ async fn deployer_can_modify_only_its_own_stacks() {
     fixture.manager.stop().await;
 }
 
+/// A local volume with `o=bind,device=/` exposes the host's root directory. Mounting it by name must need the
+/// same grant as a bind mount of `/`.
 #[tokio::test]
 async fn existing_volume_that_binds_a_host_path_needs_a_grant() {
     let fixture = TestManager::init().await;
@@ -302,6 +334,8 @@ async fn existing_volume_that_binds_a_host_path_needs_a_grant() {
         .into();
     tokio::spawn(run_fake_agent(FakeAgent::join(&fixture, "host1").await, volumes));
     let mut deployer = named_operator(&fixture, "ann", "deployer", &[]).await;
+
+    // The second name is a template that expands to the first.
     for name in ["web_host", "{{.Service.Name}}_host"] {
         let denied = deployer
             .create_service(create_request(1, web_with_volume(name)))
@@ -312,6 +346,8 @@ async fn existing_volume_that_binds_a_host_path_needs_a_grant() {
             &["existing volume web_host", "--allow path:/"],
         );
     }
+
+    // When the cluster policy forbids host access, an admin is rejected too.
     fixture
         .change_cluster(|cluster| cluster.spec.privileged = PrivilegedPolicy::Refuse)
         .await;
@@ -325,6 +361,8 @@ async fn existing_volume_that_binds_a_host_path_needs_a_grant() {
             .message()
             .contains("cluster update --allow path:/")
     );
+
+    // An ordinary volume needs no grant.
     deployer
         .create_service(create_request(1, web_with_volume("web_data")))
         .await
@@ -332,6 +370,8 @@ async fn existing_volume_that_binds_a_host_path_needs_a_grant() {
     fixture.manager.stop().await;
 }
 
+/// Secrets and configs refer to their data by digest, and a config's data is readable. A deployer that knows
+/// the digest of a secret must therefore upload the data itself before it can create a config from it.
 #[tokio::test]
 async fn deployer_cannot_copy_a_secret_by_its_digest() {
     let fixture = TestManager::init().await;
@@ -371,6 +411,8 @@ async fn deployer_cannot_use_stored_credentials_or_overwrite_shared_image_tags()
     };
     local_admin(&fixture).await.login_registry(login).await.unwrap();
     let image = "private.example/app:1".to_owned();
+
+    // Replacing the stored credential, or using it to pull or resolve an image, needs a registry grant.
     let overwrite_credential = wire::DeployStackRequest {
         credentials: vec![credential("new")],
         ..deploy_request_with_password("shop")
@@ -397,6 +439,8 @@ async fn deployer_cannot_use_stored_credentials_or_overwrite_shared_image_tags()
             &["--allow registry:private.example"],
         );
     }
+
+    // Only an admin may load an image onto a node under a tag that other stacks could use.
     let start = wire::SendImageStart {
         image: "postgres:16".to_owned(),
         node: agent.node,
