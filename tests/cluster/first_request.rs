@@ -23,6 +23,7 @@ const WAIT_MS: u64 = 900;
 /// The sysctl that passes bridged packets through netfilter.
 const BRIDGE_NETFILTER: &str = "net.bridge.bridge-nf-call-iptables";
 
+/// Returns the number of client containers to start for each target.
 fn containers_per_target() -> usize {
     let text = std::env::var("SHOAL_FIRST_CALLS").ok();
     text.map_or(CALLS, |text| text.parse().expect("SHOAL_FIRST_CALLS is a number"))
@@ -119,7 +120,8 @@ fn first_request_succeeds_without_bridge_netfilter(cluster: &Cluster) -> Result<
     check_first_requests(cluster, "0", "isolated")
 }
 
-/// `port_flag` is the flag that the agent sets on bridge ports for this value of [`BRIDGE_NETFILTER`].
+/// Sets the [`BRIDGE_NETFILTER`] sysctl, and checks that every new container's first request succeeds.
+/// `port_flag` is the flag that the agent sets on bridge ports for that sysctl value.
 fn check_first_requests(cluster: &Cluster, bridge_netfilter: &str, port_flag: &str) -> Result<()> {
     let host = cluster.bed.host(2);
     // The agent reads the sysctl during a full reconcile, which a restart triggers.

@@ -59,7 +59,7 @@ fn every_command_in_the_migration_table_exists() -> Result<()> {
     assert!(rows.len() > 30, "{} rows", rows.len());
     for row in rows {
         let shoal_column = row.split('|').nth(2).expect("a second column");
-        // Every second piece is between backticks.
+        // After splitting at backticks, every second part is inline code.
         for command in shoal_column.split('`').skip(1).step_by(2) {
             let is_subcommand = |token: &&str| {
                 token.chars().all(|c| c.is_ascii_lowercase() || c == '-') && !token.starts_with('-')

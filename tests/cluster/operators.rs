@@ -23,7 +23,7 @@ shoal_tests::scenarios!(
     ]
 );
 
-/// Both Engine versions receive shipped images, and their archives differ.
+/// Creates a cluster with mixed Engine versions, because their image archive formats differ.
 fn cluster() -> Result<Cluster> {
     let bed = Bed::with_engines(&[Engine::V20, Engine::V28, Engine::V20])?;
     image::load(bed.hosts())?;
@@ -114,7 +114,7 @@ networks: {proxy: {external: true}}
     Ok(())
 }
 
-/// Checks what a viewer sees of the stack `shop`, whose second revision changed a password.
+/// Checks a viewer's access to the stack `shop`, whose second revision changed a password.
 fn check_viewer(cluster: &Cluster) -> Result<()> {
     add_operator(cluster, "vic", "--role viewer")?;
     let as_vic = |line: &str| run_as(cluster, "vic", line);

@@ -59,6 +59,7 @@ pub(super) async fn operator(fixture: &TestManager) -> ControlClient<Channel> {
     ControlClient::new(channel(fixture, &credentials).await)
 }
 
+/// Opens a TLS connection to the manager with the given client credentials.
 pub(super) async fn channel(fixture: &TestManager, credentials: &shoal_identity::Credentials) -> Channel {
     let live = LiveCredentials::new(clone_credentials(credentials));
     let expected_peer = ExpectedPeer::manager(fixture.cluster().id);
@@ -180,6 +181,7 @@ impl FakeAgent {
         .await
     }
 
+    /// Sends a status report for a task on the session.
     pub(super) async fn report(&self, task: &str, state: wire::TaskState) {
         let status = wire::TaskStatus {
             state: state.into(),
@@ -202,6 +204,7 @@ impl FakeAgent {
     }
 }
 
+/// Returns the spec of the service `web`: one nginx replica with default settings.
 pub(super) fn web_spec() -> wire::ServiceSpec {
     let mut template = TaskTemplate::default();
     template.container.image = "nginx:1.27".to_owned();

@@ -41,6 +41,7 @@ pub(crate) struct TestManager {
     _commands: CommandReceiver,
 }
 
+/// Returns a loopback address with a port that is currently unused.
 pub(crate) fn free_address() -> SocketAddr {
     std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()
@@ -184,6 +185,7 @@ impl TestManager {
         Authority::from_state(&self.cluster().ca).unwrap()
     }
 
+    /// Returns the cluster's reusable join token for `role`.
     pub(crate) fn token(&self, role: Role) -> JoinToken {
         reusable_token(&self.authority(), &self.cluster(), role)
     }
@@ -199,6 +201,7 @@ impl TestManager {
             .unwrap();
     }
 
+    /// Edits the cluster object through Raft, bypassing the API.
     pub(crate) async fn change_cluster(&self, change: impl FnOnce(&mut Cluster)) {
         let mut cluster = self.cluster();
         change(&mut cluster);
@@ -207,6 +210,7 @@ impl TestManager {
         self.write(group).await;
     }
 
+    /// Edits a node object through Raft, bypassing the API.
     pub(crate) async fn edit_node(&self, id: NodeId, change: impl FnOnce(&mut Node)) {
         let mut node = Node::clone(self.manager.machine.state().node(id).unwrap());
         change(&mut node);

@@ -1,4 +1,5 @@
-//! Tests of what the audit log records, on the leader and on a follower.
+//! Tests the audit log on the leader and on a follower: records of changes, token disclosures and denied
+//! requests.
 
 use shoal_identity::Role;
 use shoal_proto::wire;

@@ -1,4 +1,5 @@
-//! A fake agent that serves bulk requests about volumes, host paths, ports and images from an in-memory host.
+//! A fake agent that serves volume, host path, port and image requests from an in-memory host. The manager
+//! sends these requests on a bulk connection: a gRPC stream that is separate from the agent's session.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -23,6 +24,7 @@ pub(super) const ARCHIVE_END: &str = "END";
 /// in use. The data of a volume or image is kept in `mountpoint`. Removing a volume named `stuck` fails.
 type FakeDisk = Arc<Mutex<BTreeMap<String, wire::VolumeSeen>>>;
 
+/// Returns a fake host with an empty local volume for each of `names`.
 pub(super) fn disk(names: &[&str]) -> FakeDisk {
     let entry = |name: &&str| {
         let volume = wire::VolumeSeen {
@@ -62,6 +64,7 @@ pub(super) async fn run_fake_agent(mut agent: FakeAgent, disk: FakeDisk) {
     }
 }
 
+/// Opens the bulk connection `bulk_id`, and responds to the manager's requests from `disk`.
 async fn serve_bulk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: FakeDisk) {
     let (up, outgoing) = mpsc::channel(16);
     let send = async |message| {

@@ -1,4 +1,5 @@
-//! Tests of which node a certificate request gets, and of the requests that are rejected or warned about.
+//! Tests the admission of certificate requests: the node identity that each request gets, and the rejections
+//! and warnings.
 
 use shoal_core::state::{Change, Group};
 use shoal_identity::{Role, Subject};

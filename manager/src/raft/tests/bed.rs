@@ -435,7 +435,7 @@ pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() ->
     }
 }
 
-/// Returns whether its disk is full, for each other voter that has responded to this manager.
+/// Returns the disk-full flag of each other voter that has responded to this manager.
 pub(crate) fn disk_reports(raft: &RaftHandle) -> Vec<bool> {
     let voters = raft.members().voters.into_iter();
     let statuses = voters.filter_map(|voter| raft.inner.links.peer_status(voter.raft_id));
