@@ -2,7 +2,7 @@
 //!
 //! An operator is an API user with one of three roles:
 //!
-//! - an admin may call every method;
+//! - an admin may read and change every object;
 //! - a deployer may change the stacks that match its name patterns, and needs an explicit grant to use
 //!   anything outside them, such as a host path or a stored registry credential;
 //! - a viewer has read-only access, with confidential values redacted.
