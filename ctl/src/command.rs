@@ -24,6 +24,7 @@ pub mod operator;
 mod output_file;
 pub mod rebalance;
 pub mod registry;
+pub mod release;
 pub mod run;
 pub mod service;
 pub mod simulate;

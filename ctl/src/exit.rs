@@ -8,6 +8,8 @@ use std::process::ExitCode;
 pub enum Exit {
     /// The command succeeded.
     Success,
+    /// A release reached a manual pause as planned. The exit code is that of success.
+    AwaitingPromotion,
     /// The request was rejected, or failed before making any change.
     Failure,
     /// Invalid arguments or an invalid file.
@@ -39,7 +41,7 @@ impl Exit {
     #[must_use]
     pub const fn code(self) -> u8 {
         match self {
-            Self::Success => 0,
+            Self::Success | Self::AwaitingPromotion => 0,
             Self::Failure => 1,
             Self::Usage => 2,
             Self::RolledBack => 3,

@@ -15,6 +15,7 @@ mod mounts;
 mod network;
 mod placement;
 mod policy;
+mod release;
 #[cfg(test)]
 mod tests;
 
@@ -129,6 +130,7 @@ fn all_flags() -> impl Iterator<Item = Flag> {
         placement::FLAGS,
         generic_resources::FLAGS,
         policy::FLAGS,
+        release::FLAGS,
     ];
     tables.into_iter().flatten().flat_map(|flag| {
         let for_update = |name| Flag::update(name, flag.example, flag.help, flag.action);

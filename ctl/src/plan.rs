@@ -9,6 +9,7 @@
 
 mod container;
 mod fields;
+mod release;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,6 +45,8 @@ pub enum ChangeKind {
     InPlace,
     /// The service's tasks are replaced by a rolling update.
     Rolled,
+    /// The service's tasks are replaced by a canary or blue-green release.
+    Released,
     /// The secret or config gets a new version.
     NewVersion,
     /// The object is removed.
@@ -73,6 +76,7 @@ impl ChangeKind {
             Self::Created => "created",
             Self::InPlace => "changed in place",
             Self::Rolled => "rolling update",
+            Self::Released => "release",
             Self::NewVersion => "new version",
             Self::Removed => "removed",
             Self::Unchanged => "unchanged",
@@ -94,6 +98,7 @@ pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
             "unchanged" => ChangeKind::Unchanged,
             RELABELLED => ChangeKind::InPlace,
             _ if change.kind != "service" => ChangeKind::NewVersion,
+            _ if change.starts_release => ChangeKind::Released,
             _ if change.replaces_tasks => ChangeKind::Rolled,
             _ => ChangeKind::InPlace,
         };
@@ -147,6 +152,9 @@ fn notes(change: &StackChange) -> Vec<String> {
     }
     if let Some((before, after)) = &change.digests {
         notes.push(format!("image {before} → {after}"));
+    }
+    if let Some(spec) = change.after.as_ref().filter(|_| change.starts_release) {
+        notes.extend(release::notes(&spec.settings));
     }
     if !change.placements.is_empty() {
         let placements = change.placements.iter().map(|(node, tasks)| match tasks {

@@ -4,11 +4,13 @@
 use std::fmt::Write as _;
 use std::ops::RangeInclusive;
 
+use shoal_proto::object::release::Strategy;
 use shoal_proto::object::service::{
     EndpointMode, HostPort, IngressPort, NetworkTarget, Protocol, RestartCondition, SchedulingMode,
 };
 use shoal_proto::object::update::{FailureAction, UpdateOrder};
 use shoal_proto::spec::container::BindRecursion;
+use shoal_proto::spec::release::validate_weight;
 
 /// The default mode of secret and config files: world-readable, as in Swarm.
 pub(crate) const DEFAULT_FILE_MODE: u32 = 0o444;
@@ -338,6 +340,40 @@ pub(crate) fn split_command(text: &str) -> Result<Vec<String>, String> {
     Ok(pairs
         .map(|(a, b)| a.chars().zip(b.chars()).map(restore).collect())
         .collect())
+}
+
+/// Parses an update strategy. `rolling` gives `None`.
+///
+/// # Errors
+/// Fails for an unknown name.
+pub fn parse_strategy(text: &str) -> Result<Option<Strategy>, String> {
+    (text != "rolling").then(|| text.parse()).transpose()
+}
+
+/// Parses the pause of a release step, in milliseconds. `manual` gives `None`.
+///
+/// # Errors
+/// Fails if the text is neither `manual` nor a duration.
+pub fn parse_pause_ms(text: &str) -> Result<Option<u64>, String> {
+    let duration = (text != "manual").then(|| parse_duration_ms(text)).transpose();
+    duration.map_err(|_| format!("invalid pause {text:?}; expected manual, or a duration such as 2m"))
+}
+
+/// Parses the weight of a canary step, such as `5` or `5%`. It must exceed `previous`.
+///
+/// # Errors
+/// Fails if the weight is not a whole percentage above `previous`.
+pub fn parse_weight(text: &str, previous: u32) -> Result<u32, String> {
+    let weight = text.strip_suffix('%').unwrap_or(text).parse();
+    let weight =
+        weight.map_err(|_| format!("invalid weight {text:?}; expected a whole percentage from 1 to 100"))?;
+    validate_weight(previous, weight).map_err(|error| error.to_string())
+}
+
+/// Returns the arguments that run `command` in the container's shell.
+#[must_use]
+pub fn shell_command(command: &str) -> Vec<String> {
+    ["/bin/sh", "-c", command].map(str::to_owned).to_vec()
 }
 
 #[cfg(test)]

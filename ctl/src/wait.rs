@@ -25,7 +25,7 @@ pub use args::WaitArgs;
 pub use report::CrashLoop;
 use tokio::time::Instant;
 
-use self::progress::{Progress, ProgressState, TaskFailure};
+use self::progress::{Progress, ProgressState, ReleaseStatus, TaskFailure};
 use self::stall::StallDetector;
 use crate::client::{ChangeWatcher, ClusterClient};
 use crate::exit::{Exit, ExitError};
@@ -82,7 +82,7 @@ pub async fn all(
 ) -> anyhow::Result<Exit> {
     let label = success_label(&goals);
     let exit = until_complete(cluster, goals, args, async |_| false).await?;
-    args.print_done(label);
+    args.print_done(label.filter(|_| exit == Exit::Success));
     Ok(exit)
 }
 
@@ -181,6 +181,8 @@ where
 enum WaitOutcome {
     /// Every goal was reached.
     Done,
+    /// Releases wait at a manual pause, and nothing has failed. Holds the instructions for the operator.
+    AwaitingPromotion(BTreeSet<String>),
     /// An update was rolled back, and nothing else failed.
     RolledBack(String),
     /// A service failed or is paused, or others are blocked after a rollback.
@@ -279,7 +281,9 @@ impl WaitState {
         self.warn_of_down_nodes(&snapshots);
         if snapshots != self.snapshots {
             self.snapshots = snapshots;
-            if self.stall_detector.record(&self.snapshots) {
+            let is_counting_down =
+                |progress: &Progress| progress.release.as_ref().is_some_and(ReleaseStatus::is_timed);
+            if self.stall_detector.record(&self.snapshots) || self.snapshots.iter().any(is_counting_down) {
                 self.last_progress_at = Instant::now();
                 self.printed_still_waiting = false;
             }
@@ -364,10 +368,12 @@ impl WaitState {
             return timed_out();
         }
         let (mut failed, mut rolled_back, mut blocked) = (Vec::new(), Vec::new(), Vec::new());
+        let mut promotions = BTreeSet::new();
         for progress in &self.snapshots {
             let name = &progress.name;
             match &progress.state {
                 ProgressState::Paused(reason) => failed.push(format!("{name} is paused: {reason}")),
+                ProgressState::AwaitingPromotion(commands) => drop(promotions.insert(commands.clone())),
                 ProgressState::Failed(reason) => failed.push(format!("{name}: {reason}")),
                 ProgressState::RolledBack(reason)
                     if self.goals.get(&progress.id) == Some(&Goal::Converged) =>
@@ -379,7 +385,9 @@ impl WaitState {
             }
         }
         if failed.is_empty() && rolled_back.is_empty() {
-            return if blocked.is_empty() {
+            return if !promotions.is_empty() {
+                Some(WaitOutcome::AwaitingPromotion(promotions))
+            } else if blocked.is_empty() {
                 Some(WaitOutcome::Done)
             } else {
                 timed_out()
@@ -424,7 +432,9 @@ impl WaitState {
         let has_failed = |progress: &&Progress| match progress.state {
             ProgressState::Paused(_) | ProgressState::Failed(_) | ProgressState::RolledBack(_) => true,
             ProgressState::InProgress => progress.is_crashing,
-            ProgressState::Converged | ProgressState::Blocked(_) => false,
+            ProgressState::Converged | ProgressState::Blocked(_) | ProgressState::AwaitingPromotion(_) => {
+                false
+            }
         };
         self.snapshots
             .iter()

@@ -49,6 +49,8 @@ const fn added(level: u32, owner: &'static str, member: &'static str, feature: &
     }
 }
 
+const RELEASES: &str = "a canary or blue-green strategy";
+
 /// Every addition to a stored type. The names are the serialized ones, which differ from the Rust names where
 /// a type has `#[serde(rename)]`.
 pub const ADDITIONS: &[Addition] = &[
@@ -69,6 +71,7 @@ pub const ADDITIONS: &[Addition] = &[
         "`--resolve-images always`",
     ),
     added(2, "ClusterSpec", "prune_images", "`--prune-images`"),
+    added(2, "Endpoint", "is_preview", RELEASES),
     added(2, "Endpoint", "names", "a task's own DNS names"),
     added(
         2,
@@ -76,6 +79,7 @@ pub const ADDITIONS: &[Addition] = &[
         "domain_name",
         "`domainname` without `hostname`",
     ),
+    added(2, "IngressPort", "preview", RELEASES),
     added(2, "Kind", "Operator", "a named operator"),
     added(2, "NodeDescription", "full_disk", "a node's full disk"),
     added(2, "NodeDescription", "level", "an agent's level"),
@@ -90,8 +94,14 @@ pub const ADDITIONS: &[Addition] = &[
     added(2, "Obstacle", "AgentTooOld", "placement by an agent's level"),
     added(2, "Obstacle", "VolumeMoving", "`shoal volume move`"),
     added(2, "Proposal", "audit", "the audit log"),
+    added(2, "Reason", "ReleaseFailed", RELEASES),
     added(2, "Reason", "VolumeMoving", "`shoal volume move`"),
+    added(2, "Service", "live_set", RELEASES),
+    added(2, "Service", "release", RELEASES),
+    added(2, "ServiceSettings", "release", RELEASES),
+    added(2, "TaskPlan", "replica_set", RELEASES),
     added(2, "TaskTemplate", "docker_api", "`x-shoal.docker_api`"),
+    added(2, "ViewService", "preview", RELEASES),
     added(2, "Volume", "relocation", "`shoal volume move`"),
 ];
 

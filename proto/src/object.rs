@@ -13,6 +13,7 @@ pub mod node;
 pub mod operator;
 pub mod reason;
 pub mod registry;
+pub mod release;
 pub mod secret;
 pub mod service;
 pub mod stack;

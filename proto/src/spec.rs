@@ -9,5 +9,6 @@ pub mod engine;
 pub mod generic;
 pub mod hook;
 pub mod placeholder;
+pub mod release;
 pub mod resources;
 pub mod validate;

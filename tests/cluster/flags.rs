@@ -490,8 +490,20 @@ const REMOVE_FLAGS: &[(&str, &str)] = &[
     ("depends-on-rm", "base"),
 ];
 
-/// Flags that other tests cover: one applies only to jobs, and the other needs a newer Engine.
-const TESTED_SEPARATELY: &[&str] = &["max-concurrent", "health-start-interval"];
+/// Flags that other tests cover: one applies only to jobs, one needs a newer Engine, and `strategies` has the rest.
+const TESTED_SEPARATELY: &[&str] = &[
+    "max-concurrent",
+    "health-start-interval",
+    "update-strategy",
+    "update-steps",
+    "update-promote-after",
+    "update-keep-old",
+    "update-preview-ports",
+    "update-check",
+    "update-check-image",
+    "update-check-interval",
+    "update-check-timeout",
+];
 
 #[test]
 fn every_flag_has_a_row() {

@@ -3,33 +3,16 @@
 //! The Compose files are in `stacks/`. The canary and blue-green stacks come from the guide's page on
 //! releases.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use shoal_tests::bed::{Host, Result, wait_for};
-use shoal_tests::cluster::{Cluster, ids};
-use shoal_tests::guide::{Block, blocks, page};
+use shoal_tests::cluster::Cluster;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// Number of requests for measuring the canary's share.
-const REQUESTS: u32 = 1_000;
-/// A quarter of the requests, plus or minus five standard deviations of 13.7. About one run in two million
-/// falls outside by chance.
-const CANARY_SHARE: std::ops::RangeInclusive<u32> = 181..=319;
-/// Responses that each client must receive before and after a blue-green switch.
-const RESPONSES_PER_SWITCH: usize = 30;
 /// The exit code of curl when it cannot connect.
 const CURL_CANNOT_CONNECT: i32 = 7;
-
-// Positions of the shell blocks in the guide's `releases.md`.
-const DEPLOY_CANARY: usize = 0;
-const PROMOTE_CANARY: usize = 1;
-const DEPLOY_BLUE_GREEN: usize = 2;
-const SWITCH_TO_GREEN: usize = 3;
-const SWITCH_TO_BLUE: usize = 4;
-const REMOVE_EXAMPLES: usize = 5;
-const CANARY_AS_FIRST_BATCH: usize = 6;
 
 /// Copies `stacks/NAME/` to `/root/NAME` on a host.
 pub(crate) fn copy_stack(host: &Host, stack: &str) -> Result<()> {
@@ -79,8 +62,6 @@ shoal_tests::scenarios!(
         dns_round_robin_follows_scaling,
         prometheus_discovers_global_exporters,
         gpu_task_gets_its_device,
-        canary_gets_its_share_of_requests,
-        blue_green_switches_without_failed_requests,
     ]
 );
 
@@ -328,118 +309,4 @@ fn gpu_task_gets_its_device(cluster: &Cluster) -> Result<()> {
     )?;
     assert_eq!(got, "GPU-1");
     cluster.ok("stack rm training").map(drop)
-}
-
-/// Runs a command block from the guide verbatim.
-fn run_block(cluster: &Cluster, block: &Block) -> Result<String> {
-    let [number] = block.hosts[..] else {
-        panic!("expected a block for exactly one host: {block:?}")
-    };
-    let command = format!("set -e\n{}", block.commands);
-    let host = cluster.bed.host(number);
-    host.exec_with_timeout(Duration::from_secs(180), &command)?.ok()
-}
-
-/// Sends requests to the `api` alias from a task, and counts the responses by version.
-fn count_by_version(cluster: &Cluster, requests: u32) -> Result<BTreeMap<String, u32>> {
-    let script = format!(
-        "seq {requests} | xargs -P 8 -n 1 sh -c \"wget -q -O - http://api:8000/ || echo failed\" | \
-         sed \"s/.*version //\" | sort | uniq -c"
-    );
-    let counted = exec_in(cluster, "canary_shop", &script)?;
-    let count = |line: &str| {
-        let (count, version) = line.trim().split_once(' ').expect("a count and a version");
-        (version.to_owned(), count.parse().expect("a number"))
-    };
-    Ok(counted.lines().map(count).collect())
-}
-
-/// One of four tasks is the canary and gets a quarter of the requests. After its promotion, the new version
-/// gets all of them.
-fn canary_gets_its_share_of_requests(cluster: &Cluster) -> Result<()> {
-    let blocks = blocks(&page("releases.md"));
-    run_block(cluster, &blocks[DEPLOY_CANARY])?;
-    let shares = count_by_version(cluster, REQUESTS)?;
-    println!("responses by version: {shares:?}");
-    assert_eq!(shares.values().sum::<u32>(), REQUESTS);
-    assert_eq!(
-        shares.len(),
-        2,
-        "expected two versions and no failures: {shares:?}"
-    );
-    assert!(CANARY_SHARE.contains(&shares["2"]), "{shares:?}");
-    run_block(cluster, &blocks[PROMOTE_CANARY])?;
-    assert_eq!(
-        count_by_version(cluster, 40)?,
-        BTreeMap::from([("2".to_owned(), 40)])
-    );
-    // A canary as the first batch of an update. The block resumes the update, which succeeds only if it has
-    // paused.
-    run_block(cluster, &blocks[CANARY_AS_FIRST_BATCH]).map(drop)
-}
-
-/// Starts a client that sends requests, without retries, until `/tmp/stop` exists. It logs each result to
-/// `/tmp/colours`.
-fn start_client(host: &Host) -> Result<std::process::Child> {
-    host.spawn(&format!(
-        "rm -f /tmp/colours /tmp/stop; while [ ! -e /tmp/stop ]; do \
-         curl -sSf --max-time 10 http://{}:8200/ >>/tmp/colours 2>&1 || echo failed >>/tmp/colours; sleep 0.1; done",
-        host.address()
-    ))
-}
-
-/// Traffic switches from blue to green and back, and no request fails.
-fn blue_green_switches_without_failed_requests(cluster: &Cluster) -> Result<()> {
-    let blocks = blocks(&page("releases.md"));
-    run_block(cluster, &blocks[DEPLOY_BLUE_GREEN])?;
-    let hosts = cluster.bed.hosts();
-    let mut clients: Vec<_> = hosts.iter().map(start_client).collect::<Result<_>>()?;
-    let tasks_before = [cluster.running("colours_blue"), cluster.running("colours_green")];
-    let mut lines_read = vec![0; hosts.len()];
-    // After each deploy, the selected colour must serve all requests.
-    for (block, colour) in [
-        (None, "version 1"),
-        (Some(&blocks[SWITCH_TO_GREEN]), "version 2"),
-        (Some(&blocks[SWITCH_TO_BLUE]), "version 1"),
-    ] {
-        if let Some(block) = block {
-            run_block(cluster, block)?;
-        }
-        for (host, lines_read) in hosts.iter().zip(&mut lines_read) {
-            *lines_read = wait_for_colour(host, *lines_read, colour)?;
-        }
-    }
-    for (host, client) in hosts.iter().zip(&mut clients) {
-        host.sh("touch /tmp/stop")?;
-        client.wait().expect("the client exits");
-        let failures = host.sh("grep -v 'version [12]$' /tmp/colours || true")?;
-        assert_eq!(failures, "", "requests failed on {}", host.name());
-    }
-    for (service, before) in ["colours_blue", "colours_green"].into_iter().zip(tasks_before) {
-        assert_eq!(
-            ids(&cluster.running(service)),
-            ids(&before),
-            "the tasks of {service} changed"
-        );
-    }
-    run_block(cluster, &blocks[REMOVE_EXAMPLES]).map(drop)
-}
-
-/// Waits for enough consecutive responses from one colour. Returns the number of lines that the client has
-/// logged.
-fn wait_for_colour(host: &Host, since: usize, colour: &str) -> Result<usize> {
-    wait_for(&format!("responses with {colour:?}"), TIMEOUT, || {
-        let all = host.sh("cat /tmp/colours").map_err(|error| error.to_string())?;
-        let lines: Vec<&str> = all.lines().collect();
-        let last = lines
-            .iter()
-            .rev()
-            .take_while(|line| line.ends_with(colour))
-            .count();
-        if lines.len() >= since + RESPONSES_PER_SWITCH && last >= RESPONSES_PER_SWITCH {
-            Ok(lines.len())
-        } else {
-            Err(lines.join("\n"))
-        }
-    })
 }

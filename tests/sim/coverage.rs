@@ -12,6 +12,7 @@ use shoal_proto::id::TaskId;
 use shoal_proto::object::job::{JobState, JobStatus};
 use shoal_proto::object::node::NodeState;
 use shoal_proto::object::reason::Reason;
+use shoal_proto::object::release::ReleasePhase;
 use shoal_proto::object::service::{Service, Slot};
 use shoal_proto::object::task::Task;
 use shoal_proto::object::update::{Approval, FailureAction, Rollout, RolloutDirection, RolloutState};
@@ -112,6 +113,13 @@ described_enum! {
         ProgressDeadlineMissed = "failures: no progress in time",
         RolloutWaits = "rollout: waiting for a task to be scheduled",
         RolloutStopsFirst = "rollout: start-first that stops first",
+        ReleaseStep = "release: step begun",
+        ReleaseStepRestarted = "release: step restarted",
+        ReleaseCheckPassed = "release: check passed",
+        ReleasePromoted = "release: promoted",
+        ReleaseFailed = "release: aborted by a failure",
+        ReleaseSuperseded = "release: superseded",
+        ReleaseSwitchedBack = "release: switched back",
         JobRerun = "job: rerun",
         JobComplete = "job: complete",
         JobFailed = "job: failed",
@@ -252,6 +260,7 @@ impl Coverage {
     }
 
     fn count_service(&mut self, before: &Service, after: &Service) {
+        self.count_some(classify_release(before, after));
         if let (Some(before), Some(after)) = (&before.job, &after.job) {
             self.count_some(classify_job(before, after));
         }
@@ -294,6 +303,28 @@ fn classify_node(before: NodeState, after: NodeState) -> Option<CoveragePoint> {
         NodeState::Down => Some(CoveragePoint::NodeDown),
         NodeState::EngineDown => Some(CoveragePoint::NodeEngineDown),
         NodeState::Unknown => None,
+    }
+}
+
+/// Classifies a change of a canary or blue-green release.
+fn classify_release(before: &Service, after: &Service) -> Option<CoveragePoint> {
+    let (old, rollout) = (before.release.as_deref()?, after.rollout.as_ref()?);
+    if before.revision != after.revision {
+        return match (&rollout.reason, rollout.direction) {
+            _ if before.live_set != after.live_set => Some(CoveragePoint::ReleaseSwitchedBack),
+            (Some(Reason::ReleaseFailed(_)), _) => Some(CoveragePoint::ReleaseFailed),
+            (_, RolloutDirection::Update) => Some(CoveragePoint::ReleaseSuperseded),
+            (_, RolloutDirection::Rollback) => None,
+        };
+    }
+    let new = after.release.as_deref()?;
+    match new.phase {
+        _ if new.check_passed_at > old.check_passed_at => Some(CoveragePoint::ReleaseCheckPassed),
+        _ if new.phase == old.phase => None,
+        ReleasePhase::Starting => (new.step == old.step).then_some(CoveragePoint::ReleaseStepRestarted),
+        ReleasePhase::Observing => Some(CoveragePoint::ReleaseStep),
+        ReleasePhase::Ready => None,
+        ReleasePhase::Promoted => Some(CoveragePoint::ReleasePromoted),
     }
 }
 
@@ -395,6 +426,7 @@ fn classify_pending_reason(reason: &Reason) -> Option<CoveragePoint> {
         | Reason::ServiceRemoved
         | Reason::Superseded(_)
         | Reason::TooManyFailures { .. }
+        | Reason::ReleaseFailed(_)
         | Reason::Operator(_)
         | Reason::Other(_)
         | Reason::VolumeMoving(_)
@@ -424,6 +456,7 @@ fn classify_stop_reason(reason: &Reason) -> Option<CoveragePoint> {
         Reason::NoSuitableNode(_)
         | Reason::RestartDelay { .. }
         | Reason::TooManyFailures { .. }
+        | Reason::ReleaseFailed(_)
         | Reason::Operator(_)
         | Reason::Other(_)
         | Reason::VolumeMoving(_)

@@ -10,6 +10,7 @@ use shoal_agent::task::{JobOutcome, TaskAction};
 use shoal_core::state::{Applied, Object};
 use shoal_proto::id::TaskId;
 use shoal_proto::object::task::{Fault, Task, TaskState};
+use shoal_proto::spec::container::ContainerSpec;
 
 use crate::world::World;
 
@@ -50,6 +51,11 @@ impl GroundTruth {
     }
 }
 
+/// Returns whether a container has a health check. That of a release's check task is disabled.
+pub(crate) fn has_health_check(spec: &ContainerSpec) -> bool {
+    spec.health.as_ref().is_some_and(|health| health.test != ["NONE"])
+}
+
 impl World {
     /// Checks the task status changes of an entry against the containers' actual history.
     pub(crate) fn check_reported_statuses(&self, applied: &Applied) {
@@ -65,12 +71,12 @@ impl World {
         if before.status.state < TaskState::Running && after.status.state == TaskState::Running {
             let template = self.committed_state().template_of(after);
             let container = template.map(|template| &template.container);
-            let has_health_check = container.is_some_and(|container| container.health.is_some());
+            let is_checked = container.is_some_and(has_health_check);
             let has_hooks = container.is_some_and(|container| !container.hooks.post_start.is_empty());
             if !truth.started.contains(&id) {
                 self.fail(&format!("task {id} is reported as running but was never started"));
             }
-            if has_health_check && !truth.healthy.contains(&id) {
+            if is_checked && !truth.healthy.contains(&id) {
                 self.fail(&format!("task {id} is reported as running but was never healthy"));
             }
             if has_hooks && !truth.hooks_done.contains(&id) {

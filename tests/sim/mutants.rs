@@ -15,7 +15,7 @@ pub(crate) struct Mutant {
 }
 
 /// All mutants. A mutant's number is its index.
-pub(crate) static MUTANTS: [Mutant; 16] = [
+pub(crate) static MUTANTS: [Mutant; 20] = [
     Mutant {
         name: "a guard is not checked",
         file: "manager/core/src/state/apply.rs",
@@ -117,5 +117,29 @@ pub(crate) static MUTANTS: [Mutant; 16] = [
         file: "manager/core/src/ops/stack/progress.rs",
         from: "(exhausted_task.is_some() || has_lost_node)",
         to: "(exhausted_task.is_some() || (has_lost_node && false))",
+    },
+    Mutant {
+        name: "a release shifts traffic before its tasks run",
+        file: "manager/core/src/orchestrator/release/sets.rs",
+        from: "count_serving(state, service, TaskRole::Preview) >= new_set_size(service)",
+        to: "count_serving(state, service, TaskRole::Preview) + 1 >= new_set_size(service)",
+    },
+    Mutant {
+        name: "a release step ignores its pause",
+        file: "manager/core/src/orchestrator/release.rs",
+        from: "matches!(self.rollout.approval, Approval::Approved(_))",
+        to: "true",
+    },
+    Mutant {
+        name: "a release restarts live tasks with the new revision",
+        file: "manager/core/src/orchestrator/context.rs",
+        from: "state.revision(rollout.from)?",
+        to: "state.revision(rollout.to)?",
+    },
+    Mutant {
+        name: "a retired replica set is stopped without draining",
+        file: "manager/core/src/orchestrator/release/sets.rs",
+        from: "draft.advance_drain(task.id)",
+        to: "true",
     },
 ];

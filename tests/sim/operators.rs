@@ -169,7 +169,7 @@ impl World {
             order: spec.settings.update.order,
             pause_after: self
                 .pick(&[PauseAfter::FirstBatch, PauseAfter::EachBatch])
-                .filter(|_| self.chance(20))
+                .filter(|_| self.chance(20) && spec.settings.release.is_none())
                 .unwrap_or_default(),
             ..self.random_update_policy()
         };
@@ -259,6 +259,14 @@ impl World {
             // After the fault phase no operator approves a batch or fixes a broken rollback target.
             let policy = &mut spec.settings.update;
             policy.pause_after = PauseAfter::Never;
+            for step in spec
+                .settings
+                .release
+                .iter_mut()
+                .flat_map(|release| &mut release.steps)
+            {
+                step.pause_ms.get_or_insert(0);
+            }
             if !spec.settings.mode.is_job() {
                 policy.failure_action = FailureAction::Continue;
             }

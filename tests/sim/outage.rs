@@ -5,6 +5,7 @@ use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
 use shoal_core::ops::stack::{RequestMode, StackCaller};
 use shoal_core::status::StatusEvaluator;
 use shoal_proto::object::Cause;
+use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
 use shoal_proto::object::stack::{DeployState, StackSpec};
 
@@ -87,8 +88,8 @@ impl World {
         ));
     }
 
-    /// Compares each service's reported number of running tasks with its containers on powered hosts, using
-    /// `agree`.
+    /// Compares each service's reported number of running tasks with the containers of its live set on powered
+    /// hosts, using `agree`.
     fn check_counts(&self, agree: fn(usize, usize) -> bool) {
         let state = self.committed_state();
         let status = StatusEvaluator::new(state, state.newest_time());
@@ -104,7 +105,9 @@ impl World {
             let reported = status.service(service);
             let actual = running
                 .iter()
-                .filter(|task| task.plan.service == service.id)
+                .filter(|task| {
+                    task.plan.service == service.id && service.role_of(&task.plan) == TaskRole::Live
+                })
                 .count();
             if !agree(reported.running as usize, actual) {
                 self.fail(&format!(

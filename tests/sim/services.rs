@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use shoal_proto::object::release::{ReleasePolicy, ReleaseStep, Strategy};
 use shoal_proto::object::service::{
     HostPort, IngressPort, Placement, Protocol, RestartCondition, RestartPolicy, SchedulingMode,
     ServiceSettings, ServiceSpec, TaskTemplate,
@@ -35,7 +36,7 @@ struct ServicePreset {
 
 /// The names are arbitrary, and the function in each row gives the service its feature. `transient.rs` relies
 /// on the health check of `entry` and the hook of `steady`.
-static SERVICES: [ServicePreset; 15] = [
+static SERVICES: [ServicePreset; 17] = [
     preset("plain", replicated(4), stops_first),
     preset("eager", replicated(4), starts_first),
     preset("store", replicated(2), has_a_volume),
@@ -45,6 +46,8 @@ static SERVICES: [ServicePreset; 15] = [
     preset("even", replicated(6), is_evenly_spread),
     preset("steady", replicated(4), has_min_available),
     preset("later", replicated(2), |spec| depends_on(spec, "plain")),
+    preset("canary", replicated(3), is_a_canary),
+    preset("colours", replicated(2), is_blue_green),
     preset("everywhere", SchedulingMode::Global, |_| {}),
     preset("somewhere", SchedulingMode::Global, avoids_a_zone),
     preset("entry", SchedulingMode::Global, is_published),
@@ -139,7 +142,24 @@ fn is_published(spec: &mut ServiceSpec) {
         published_port: 0,
         host_ip: None,
         prefer: None,
+        preview: false,
     }];
+}
+
+fn is_a_canary(spec: &mut ServiceSpec) {
+    is_published(spec);
+    let step = |weight, pause_ms| ReleaseStep { weight, pause_ms };
+    spec.settings.release = Some(Box::new(ReleasePolicy {
+        steps: vec![step(10, Some(1_000)), step(60, None)],
+        ..ReleasePolicy::new(Strategy::Canary)
+    }));
+}
+
+fn is_blue_green(spec: &mut ServiceSpec) {
+    let mut policy = ReleasePolicy::new(Strategy::BlueGreen);
+    policy.steps[0].pause_ms = Some(1_000);
+    policy.keep_old_ms = 15_000;
+    spec.settings.release = Some(Box::new(policy));
 }
 
 fn volume(name: &str) -> Mount {
@@ -188,8 +208,12 @@ impl World {
     /// Returns random service specs for one deploy of the stack.
     pub(crate) fn stack_services(&mut self) -> Vec<ServiceSpec> {
         let count = STACK_SERVICES.len() - usize::from(self.chance(50));
+        let switches_as_one = self.chance(35);
         let build_spec = |preset| {
             let mut spec = self.random_spec(preset);
+            if switches_as_one {
+                is_blue_green(&mut spec);
+            }
             if self.chance(15) {
                 BAD_IMAGE.clone_into(&mut spec.template.container.image);
             }

@@ -16,6 +16,7 @@ use shoal_proto::id::RevisionId;
 use shoal_proto::object::Cause;
 use shoal_proto::object::network::NetworkSpec;
 use shoal_proto::object::reason::Reason;
+use shoal_proto::object::release::ReleaseCheck;
 use shoal_proto::object::service::Service;
 use shoal_proto::object::stack::{DeployState, Stack, StackFailureAction, StackRevision, StackSpec};
 use shoal_proto::object::task::TaskState;
@@ -25,6 +26,7 @@ use crate::content::network_attachment;
 use crate::coverage::CoveragePoint;
 use crate::managers::Origin;
 use crate::params::STACK_ACTION_MS;
+use crate::services::JOB_IMAGE;
 use crate::world::{Event, Faults, World};
 
 const STACK: &str = "shop";
@@ -77,6 +79,12 @@ impl World {
         // The third service is present only in some deploys.
         if let [_, _, service] = &mut services[..] {
             service.template.networks.push(network_attachment(NETWORK));
+            if let Some(policy) = &mut service.settings.release {
+                policy.check = Some(ReleaseCheck {
+                    image: Some(JOB_IMAGE.to_owned()),
+                    ..ReleaseCheck::new(vec!["test".to_owned()])
+                });
+            }
         }
         StackSpec {
             name: STACK.to_owned(),

@@ -7,6 +7,7 @@ use shoal_agent::task::{JobOutcome, TaskAction};
 
 use crate::agents::AgentEvent;
 use crate::coverage::CoveragePoint;
+use crate::ground_truth::has_health_check;
 use crate::services::{BAD_IMAGE, JOB_IMAGE};
 use crate::world::{Event, World};
 
@@ -120,7 +121,7 @@ impl World {
         let Some(plan) = host.engine.plan_of(container) else {
             return;
         };
-        let (generation, has_health_check) = (host.generation, plan.spec.health.is_some());
+        let (generation, is_checked) = (host.generation, has_health_check(&plan.spec));
         let (is_job, is_bad) = (plan.image == JOB_IMAGE, plan.image == BAD_IMAGE);
         let container = || container.to_owned();
         if is_job {
@@ -130,7 +131,7 @@ impl World {
             let end = AgentEvent::Exit(container(), code);
             self.schedule_after(duration_ms, Event::Agent(agent, generation, end));
         }
-        let next = match (is_bad, has_health_check) {
+        let next = match (is_bad, is_checked) {
             (true, _) => AgentEvent::Exit(container(), 1),
             (false, true) if self.is_failing(TransientFailure::Checks) => AgentEvent::Unhealthy(container()),
             (false, true) => AgentEvent::Healthy(container()),
@@ -145,8 +146,11 @@ impl World {
         let running = self.agents[agent].running().into_values().flatten();
         let mut running: Vec<String> = running.collect();
         let engine = &self.agents[agent].engine;
-        let has_health_check =
-            |id: &String| engine.plan_of(id).is_some_and(|plan| plan.spec.health.is_some());
+        let has_health_check = |id: &String| {
+            engine
+                .plan_of(id)
+                .is_some_and(|plan| has_health_check(&plan.spec))
+        };
         running.retain(has_health_check);
         let Some(container) = running.pop() else {
             return;

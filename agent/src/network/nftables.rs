@@ -1,6 +1,7 @@
 //! Shoal's nftables tables. `ruleset` builds the desired table from a view, `diff` compares it with the
 //! observed one, and `script` renders the changes for `nft`. Does no I/O.
 
+mod balance;
 mod chains;
 pub(super) mod diff;
 pub mod ruleset;

@@ -94,6 +94,7 @@ pub(super) fn service_mut(view: &mut View, s: u8) -> &mut ViewService {
         aliases: BTreeMap::new(),
         addresses: BTreeMap::new(),
         ports: Vec::new(),
+        preview: None,
     })
 }
 
@@ -125,6 +126,7 @@ pub(super) fn put_task(view: &mut View, (t, s, n, k): (u8, u8, u8, u8), state: E
         addresses: BTreeMap::new(),
         aliases: BTreeMap::new(),
         mesh: None,
+        is_preview: false,
         state,
     };
     let endpoint = view.endpoints.entry(task(t.into())).or_insert(new);
@@ -143,6 +145,7 @@ pub(super) fn port(published_port: u16) -> IngressPort {
         host_ip: None,
         container_port: 80,
         prefer: None,
+        preview: false,
     }
 }
 

@@ -91,6 +91,7 @@ pub(crate) fn published_service(
         published_port: *published_port,
         host_ip: host_ip.map(Into::into),
         prefer: None,
+        preview: false,
     });
     ViewService {
         name: address.to_string(),
@@ -98,6 +99,7 @@ pub(crate) fn published_service(
         aliases: BTreeMap::new(),
         addresses: BTreeMap::from([(network, address)]),
         ports: ports.collect(),
+        preview: None,
     }
 }
 
@@ -112,6 +114,7 @@ pub(crate) fn endpoint(service: ServiceId, network: NetworkId, address: Ipv4Addr
         aliases: BTreeMap::new(),
         mesh: Some(network),
         state: EndpointState::Ready,
+        is_preview: false,
     }
 }
 

@@ -1,6 +1,7 @@
 //! RPCs for services, tasks and logs.
 
 use futures::{Stream, StreamExt as _};
+use shoal_proto::object::release::ReleaseAction;
 use shoal_proto::object::service::{Platform, Revision, ServiceSpec};
 use shoal_proto::object::update::RolloutAction;
 use shoal_proto::wire;
@@ -47,6 +48,15 @@ pub struct ImageLookup {
     pub platforms: Vec<Platform>,
     /// Why the lookup failed. Empty if it succeeded.
     pub failure: String,
+}
+
+/// The service or the stack whose releases a command controls, by name or id.
+#[derive(Debug, Clone, Copy)]
+pub enum ReleaseTarget<'a> {
+    /// One service, and those that switch together with it.
+    Service(&'a str),
+    /// All services of a stack.
+    Stack(&'a str),
 }
 
 impl ClusterClient {
@@ -223,6 +233,34 @@ impl ClusterClient {
             steering: wire::Steering::from(action).into(),
         };
         self.call(request, async |c, r| c.steer_service(r).await).await
+    }
+
+    /// Promotes or aborts the releases of a service or a stack. Returns the ids of the services that changed.
+    ///
+    /// # Errors
+    /// Fails if no release allows the action.
+    pub async fn control_release(
+        &mut self,
+        target: ReleaseTarget<'_>,
+        action: ReleaseAction,
+    ) -> anyhow::Result<Vec<String>> {
+        let (ReleaseTarget::Service(name) | ReleaseTarget::Stack(name)) = target;
+        let request = wire::ControlReleaseRequest {
+            request_id: request_id(),
+            r#ref: name.to_owned(),
+            action: wire::ReleaseAction::from(action).into(),
+        };
+        let response = match target {
+            ReleaseTarget::Service(_) => {
+                self.call(request, async |c, r| c.control_service_release(r).await)
+                    .await
+            }
+            ReleaseTarget::Stack(_) => {
+                self.call(request, async |c, r| c.control_stack_release(r).await)
+                    .await
+            }
+        };
+        Ok(response?.services)
     }
 
     /// Removes a service.

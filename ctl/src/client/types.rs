@@ -10,9 +10,11 @@ use shoal_proto::object::content::{Content, ContentVersion};
 use shoal_proto::object::health::{Health, Problem, ServiceHealth};
 use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
+use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{HostPort, Revision, Service, SlotKey};
 use shoal_proto::object::stack::Stack;
 use shoal_proto::object::task::Task;
+use shoal_proto::object::update::{Approval, RolloutState};
 use shoal_proto::spec::resources::Resources;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
@@ -119,6 +121,8 @@ pub struct ServiceRow {
     pub ipv6_addresses: BTreeMap<String, String>,
     /// The service's health and update progress.
     pub status: ServiceHealth,
+    /// The time left in a release's timed pause, or until its old tasks are stopped.
+    pub release_left_ms: Option<u64>,
 }
 
 /// A service with its desired and previous revisions.
@@ -157,6 +161,23 @@ pub struct TaskRow {
     pub progress: String,
     /// The host ports of the task's template.
     pub host_ports: Vec<HostPort>,
+    /// The task's part in a canary or blue-green release.
+    pub role: TaskRole,
+}
+
+impl ServiceRow {
+    /// Describes the service's release with its step, weight and time left, if it has one.
+    #[must_use]
+    pub fn release_status(&self) -> Option<String> {
+        let status = self.service.release.as_ref()?.describe(self.release_left_ms);
+        Some(match self.service.rollout.as_ref() {
+            Some(rollout) if rollout.approval == Approval::Pending => {
+                format!("{status}, waiting for promotion")
+            }
+            Some(rollout) if rollout.state == RolloutState::Paused => format!("{status}, paused"),
+            _ => status,
+        })
+    }
 }
 
 impl TaskRow {
@@ -164,7 +185,7 @@ impl TaskRow {
     #[must_use]
     pub fn name(&self) -> String {
         match self.task.plan.slot {
-            SlotKey::Number(number) => format!("{}.{number}", self.service),
+            slot @ SlotKey::Number(_) => format!("{}.{slot}", self.service),
             SlotKey::Node(_) => format!("{}.{}", self.service, self.node),
         }
     }
@@ -329,11 +350,13 @@ pub(super) fn service_row(row: wire::ServiceRow) -> anyhow::Result<ServiceRow> {
         stack: row.stack_name,
         ipv6_addresses: row.ipv6_addresses,
         status: row.status.unwrap_or_default().into(),
+        release_left_ms: row.release_left_ms,
     })
 }
 
 pub(super) fn task_row(row: wire::TaskRow) -> anyhow::Result<TaskRow> {
     Ok(TaskRow {
+        role: row.role().into(),
         task: decode_required(row.task, "task")?,
         service: row.service_name,
         node: row.node_name,

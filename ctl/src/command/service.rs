@@ -7,6 +7,8 @@ pub mod update;
 use clap::{Args, Subcommand};
 
 use super::{InspectFormatArgs, attach, for_each, inspect_each, task, warn};
+use crate::client::ReleaseTarget;
+use crate::command::release;
 use crate::exit::{Exit, usage_error};
 use crate::render::inspect;
 use crate::render::output::ListArgs;
@@ -51,6 +53,28 @@ pub enum ServiceCommand {
     /// Roll a service back to an earlier revision
     #[command(after_help = "Example:\n  shoal service rollback --to 3 web")]
     Rollback(update::ServiceRollbackArgs),
+    /// Move a service's canary or blue-green release past the current step, and wait for the result
+    #[command(
+        after_help = "The blue-green services of a stack are promoted together.\n\nExamples:\n  shoal service promote web\n  shoal service promote --full web"
+    )]
+    Promote {
+        #[command(flatten)]
+        /// Promotion and wait flags.
+        args: release::PromoteArgs,
+        /// Service name, ID or unique prefix
+        service: String,
+    },
+    /// Abort a service's canary or blue-green release, and return all traffic to the old tasks
+    #[command(
+        after_help = "The blue-green services of a stack are aborted together.\n\nExample:\n  shoal service abort web"
+    )]
+    Abort {
+        #[command(flatten)]
+        /// Wait flags.
+        wait: WaitArgs,
+        /// Service name, ID or unique prefix
+        service: String,
+    },
     /// Wait for the latest change to one or more services, and exit with its exit code
     #[command(
         after_help = "Example:\n  shoal service update --detach --image nginx:1.28 web\n  shoal service wait web"
@@ -105,6 +129,12 @@ impl ServiceCommand {
             Self::Update(args) => args.wait.run(update::update(session, *args)).await,
             Self::Rollback(args) => args.wait.run(update::rollback(session, args)).await,
             Self::Wait(args) => attach::services(session, args).await,
+            Self::Promote { args, service } => {
+                release::promote(session, ReleaseTarget::Service(&service), args).await
+            }
+            Self::Abort { wait, service } => {
+                release::abort(session, ReleaseTarget::Service(&service), wait).await
+            }
             Self::Logs(args) => logs::run(session, args).await,
             Self::Rm(args) => args.wait.run(remove(session, args)).await,
             Self::History(args) => list::history(session, args).await,

@@ -22,13 +22,16 @@ use super::service::list::print_services;
 use super::service::logs;
 use super::timeout::WithTimeout;
 use super::{attach, task};
+use crate::client::ReleaseTarget;
 use crate::client::{StackRow, StackRunState};
+use crate::command::release;
 use crate::exit::Exit;
 use crate::render::inspect;
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::{ListArgs, ListItem, print_list};
 use crate::render::table::natural_cmp;
 use crate::session::Session;
+use crate::wait::WaitArgs;
 
 /// Subcommands of `shoal stack`.
 #[derive(Debug, Subcommand)]
@@ -75,6 +78,24 @@ pub enum StackCommand {
     /// Roll a stack back to an earlier revision and wait for the result
     #[command(after_help = "Example:\n  shoal stack rollback --to 3 shop")]
     Rollback(history::StackRollbackArgs),
+    /// Move a stack's canary and blue-green releases past the current step, and wait for the result
+    #[command(after_help = "Examples:\n  shoal stack promote shop\n  shoal stack promote --full shop")]
+    Promote {
+        #[command(flatten)]
+        /// Promotion and wait flags.
+        args: release::PromoteArgs,
+        /// Stack name
+        stack: String,
+    },
+    /// Abort a stack's canary and blue-green releases, and return all traffic to the old tasks
+    #[command(after_help = "Example:\n  shoal stack abort shop")]
+    Abort {
+        #[command(flatten)]
+        /// Wait flags.
+        wait: WaitArgs,
+        /// Stack name
+        stack: String,
+    },
     /// Fetch the logs of a stack's tasks, in time order
     #[command(after_help = "Example:\n  shoal stack logs -f --tail 20 shop web api")]
     Logs(logs::StackLogsArgs),
@@ -123,6 +144,10 @@ impl StackCommand {
             Self::Inspect(args) => history::inspect(session, args).await,
             Self::Diff(args) => diff::run(session, *args).await,
             Self::Rollback(args) => history::rollback(session, args).await,
+            Self::Promote { args, stack } => {
+                release::promote(session, ReleaseTarget::Stack(&stack), args).await
+            }
+            Self::Abort { wait, stack } => release::abort(session, ReleaseTarget::Stack(&stack), wait).await,
             Self::Logs(args) => logs::stack(session, args).await,
             Self::Restart(args) => restart::run(session, args, None).await,
             Self::Stop(args) => restart::run(session, args, Some(StackRunState::Stopped)).await,

@@ -3,10 +3,13 @@
 //! Tasks are grouped by slot. A slot is one replica of a service, which successive tasks fill.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 
 use clap::Args;
 use serde_json::{Value, json};
+use shoal_proto::id::ServiceId;
 use shoal_proto::object::reason::short_id;
+use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::TaskState;
 
@@ -85,6 +88,8 @@ struct SortableRow {
     /// Identifies and orders the task's slot: by replica number, or by node name in a global service.
     slot: (u64, String, SlotKey),
     item: ListItem,
+    /// The task's service, if the task is part of a canary or blue-green release.
+    releasing: Option<ServiceId>,
 }
 
 pub(crate) async fn service_ps(session: &Session, args: ServicePsArgs) -> anyhow::Result<Exit> {
@@ -122,6 +127,8 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
             SlotKey::Node(_) => (0, row.node),
         };
         SortableRow {
+            releasing: matches!(row.role, TaskRole::Preview | TaskRole::Standby)
+                .then_some(row.task.plan.service),
             service: row.service,
             slot: (number, node, row.task.plan.slot),
             item,
@@ -146,6 +153,7 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
             older.item.cells[NAME_COLUMN].insert_str(0, " \\_ ");
         }
     }
+    let releasing: BTreeSet<ServiceId> = rows.iter().filter_map(|row| row.releasing).collect();
     let mut items: Vec<ListItem> = rows.into_iter().map(|row| row.item).collect();
     // Replace the node ids in errors with names before the errors are truncated.
     for ListItem { cells, data, .. } in &mut items {
@@ -156,7 +164,18 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
         }
         cluster.name_nodes_at(data, &["/Error", "/Replaces/Reason"]).await;
     }
-    print_list(&list.print, &HEADERS, items)
+    let exit = print_list(&list.print, &HEADERS, items)?;
+    if !list.print.quiet && !needs_json && !releasing.is_empty() {
+        for row in cluster
+            .services(releasing.iter().map(|id| format!("id={id}")).collect())
+            .await?
+        {
+            if let Some(release) = row.release_status() {
+                anstream::eprintln!("{}: {release}", row.service.name);
+            }
+        }
+    }
+    Ok(exit)
 }
 
 fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {
@@ -176,7 +195,12 @@ fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {
         row.name(),
         row.image.clone(),
         row.node.clone(),
-        task.plan.desired.to_string(),
+        match row.role {
+            TaskRole::Preview | TaskRole::Standby if task.plan.desired.wants_to_run() => {
+                format!("{} ({})", task.plan.desired, row.role)
+            }
+            _ => task.plan.desired.to_string(),
+        },
         match row.unknown_since {
             Some(since) => format!("unknown, was {} {}", task.status.state, time_ago(since)),
             None => format!("{state} {}", time_ago(task.status.since)),
@@ -202,6 +226,7 @@ fn to_json(row: &TaskRow) -> Value {
         "UnackedNodes": row.unacked_nodes,
         "Replaces": task.plan.replaces().map(|(t, why)| json!({"ID": t.to_string(), "Reason": why.to_string()})),
         "Revision": row.revision,
+        "Role": row.role.to_string(),
         "ExitCode": task.status.exit_code,
         "ContainerID": task.status.container,
         "Ports": ports::host(&row.host_ports, &task.status.host_ports),

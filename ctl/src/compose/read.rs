@@ -20,6 +20,7 @@ mod network;
 mod port;
 mod pull;
 mod reference;
+mod release;
 mod security;
 mod service;
 

@@ -159,7 +159,7 @@ fn port_range(text: &str) -> anyhow::Result<RangeInclusive<u16>> {
 }
 
 /// Applies `--publish` in the short syntax (`8080:80`) or the long one (`published=8080,target=80`).
-fn publish_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
+pub(super) fn publish_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     if !text.contains('=') {
         return publish(spec, &short_syntax::port(text), "ingress", None);
     }
@@ -211,6 +211,7 @@ fn publish(
             published_port,
             host_ip,
             prefer,
+            preview: false,
         };
         match mode {
             "ingress" => spec.settings.ingress_ports.push(port),

@@ -31,6 +31,13 @@ fn parse_flags(scope: FlagScope, args: &[&str]) -> anyhow::Result<ServiceSpec> {
 fn prerequisites(name: &str) -> Vec<&'static str> {
     match name {
         "log-opt" => vec!["--log-driver", "json-file"],
+        "update-steps" => vec!["--update-strategy", "canary"],
+        "update-promote-after" | "update-keep-old" | "update-preview-ports" | "update-check" => {
+            vec!["--update-strategy", "blue-green"]
+        }
+        _ if name.starts_with("update-check-") => {
+            vec!["--update-strategy", "blue-green", "--update-check", "true"]
+        }
         "max-concurrent" => vec!["--mode", "replicated-job"],
         _ => Vec::new(),
     }

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use shoal_proto::object::release::{ReleaseCheck, ReleasePolicy, ReleaseStep, Strategy};
 use shoal_proto::object::service::{
     EndpointMode, HostPort, IngressPort, NetworkTarget, Placement, Platform, RestartCondition, RestartPolicy,
     RoutingPreference, SchedulingMode, ServiceSettings, ServiceSpec, TaskNetwork, TaskTemplate,
@@ -118,11 +119,13 @@ impl SpecFields {
             drain_ms,
             depends_on,
             min_available,
+            release,
         } = settings;
         self.mode(mode);
         self.map("deploy.labels", labels);
         self.policy("deploy.update_config", update);
         self.policy("deploy.rollback_config", rollback);
+        release.iter().for_each(|release| self.release(release));
         self.restart(restart);
         match endpoint {
             EndpointMode::Vip => self.scalar("deploy.endpoint_mode", "vip"),
@@ -178,6 +181,40 @@ impl SpecFields {
         let deadline = format!("{field}.x-shoal.progress_deadline");
         self.scalar(&deadline, format_duration(*progress_deadline_ms));
         self.scalar(&format!("{field}.x-shoal.pause_after"), pause_after.as_str());
+    }
+
+    fn release(&mut self, policy: &ReleasePolicy) {
+        let ReleasePolicy {
+            strategy,
+            steps,
+            check,
+            keep_old_ms,
+        } = policy;
+        let field = |key: &str| format!("deploy.update_config.x-shoal.{key}");
+        let pause = |step: &ReleaseStep| step.pause_ms.map_or("manual".to_owned(), format_duration);
+        self.scalar(&field("strategy"), strategy);
+        match strategy {
+            Strategy::Canary => {
+                let steps = steps
+                    .iter()
+                    .map(|step| format!("{}:{}", step.weight, pause(step)));
+                self.scalar(&field("steps"), steps.collect::<Vec<_>>().join(","));
+            }
+            Strategy::BlueGreen => self.optional(&field("promote_after"), steps.first().map(pause)),
+        }
+        self.scalar(&field("keep_old"), format_duration(*keep_old_ms));
+        if let Some(ReleaseCheck {
+            command,
+            image,
+            interval_ms,
+            timeout_ms,
+        }) = check
+        {
+            self.scalar(&field("check.command"), shell_words::join(command));
+            self.optional(&field("check.image"), image.as_ref());
+            self.scalar(&field("check.interval"), format_duration(*interval_ms));
+            self.scalar(&field("check.timeout"), format_duration(*timeout_ms));
+        }
     }
 
     fn restart(&mut self, restart: &RestartPolicy) {
@@ -316,6 +353,7 @@ fn format_ingress_port(port: &IngressPort) -> String {
     let IngressPort {
         name,
         prefer,
+        preview,
         protocol: _,
         container_port: _,
         published_port: _,
@@ -324,6 +362,9 @@ fn format_ingress_port(port: &IngressPort) -> String {
     let mut text = format_port(&to_host_port(port));
     if *prefer == Some(RoutingPreference::Local) {
         text.push_str(" preferring local tasks");
+    }
+    if *preview {
+        text.push_str(" for the preview");
     }
     if !name.is_empty() {
         text.push_str(&format!(" ({name})"));

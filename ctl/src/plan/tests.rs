@@ -131,6 +131,7 @@ fn shows_a_settings_change_as_in_place() {
         published_port: 8000,
         host_ip: None,
         prefer: None,
+        preview: false,
     }];
     let expected = "~ service shop_web: changed in place\n    \
                   deploy.labels.team: added a\n    \

@@ -279,6 +279,24 @@ fn service_events(before: &Service, after: &Service) -> Vec<Event> {
         let reason = suffix(": ", &text_or_empty(rollout.reason.as_ref()));
         events.push(event(&name, format!("{name}{reason}")));
     }
+    let stage = |service: &Service| {
+        service
+            .release
+            .as_ref()
+            .map(|release| (release.since, release.phase))
+    };
+    if let Some(release) = after.release.as_ref().filter(|_| stage(before) != stage(after)) {
+        let deadline = release.deadline(after.settings.update.monitor_ms);
+        let name = if release.is_promoted() {
+            "promoted"
+        } else {
+            "release step"
+        };
+        events.push(event(
+            name,
+            release.describe(deadline.map(|at| at.ms_since(release.since))),
+        ));
+    }
     events
 }
 

@@ -1,6 +1,7 @@
 //! JSON for the `inspect` commands. Uses Docker's field names, so that scripts written for Swarm keep
 //! working.
 
+pub mod release;
 mod task_template;
 
 use std::collections::BTreeMap;
@@ -119,6 +120,7 @@ pub fn service(detail: &ServiceDetail) -> Value {
             "PreviousSpec": detail.previous.as_ref().map(|p| json!({"TaskTemplate": template::task(&p.template, settings)})),
             "Endpoint": {"Spec": {"Mode": endpoint(settings)}, "Ports": template::ports(&detail.revision.template, settings), "VirtualIPs": virtual_ips},
             "UpdateStatus": service.rollout.as_ref().map(rollout),
+            "Release": service.release.as_ref().map(|state| release::status(state, detail.row.release_left_ms)),
             "WaitsFor": service.waits_for.iter().map(dependency).collect::<Vec<_>>(),
             "ServiceStatus": {"RunningTasks": detail.row.running, "DesiredTasks": detail.row.desired, "CompletedTasks": detail.row.completed},
             "Revision": {"ID": detail.revision.id.to_string(), "Number": detail.revision.number, "Digest": detail.revision.digest.to_string()},
@@ -172,6 +174,7 @@ fn service_spec(name: &str, task: &TaskTemplate, settings: &ServiceSettings) -> 
         "Mode": mode(&settings.mode),
         "UpdateConfig": policy(&settings.update),
         "RollbackConfig": policy(&settings.rollback),
+        "ReleaseConfig": settings.release.as_deref().map(release::policy),
         "EndpointSpec": {"Mode": endpoint(settings), "Ports": template::ports(task, settings)},
     })
 }

@@ -35,7 +35,7 @@ const fn sign(change_kind: ChangeKind) -> char {
     match change_kind {
         ChangeKind::Created => '+',
         ChangeKind::Removed => '-',
-        ChangeKind::InPlace | ChangeKind::Rolled | ChangeKind::NewVersion => '~',
+        ChangeKind::InPlace | ChangeKind::Rolled | ChangeKind::Released | ChangeKind::NewVersion => '~',
         ChangeKind::Unchanged => '=',
     }
 }
@@ -58,7 +58,9 @@ fn line(field: &FieldChange, change_kind: ChangeKind) -> String {
         (None, None) => name.clone(),
     };
     match (change_kind, field.effect) {
-        (ChangeKind::Rolled, TaskImpact::ReplacesAll) => format!("{text} (replaces tasks)"),
+        (ChangeKind::Rolled | ChangeKind::Released, TaskImpact::ReplacesAll) => {
+            format!("{text} (replaces tasks)")
+        }
         (ChangeKind::Rolled, TaskImpact::ReplacesMisplaced) => {
             format!("{text} (replaces tasks that no longer fit)")
         }
@@ -71,6 +73,7 @@ fn summary(changes: &[PlannedChange]) -> String {
     let order = [
         ChangeKind::Created,
         ChangeKind::Rolled,
+        ChangeKind::Released,
         ChangeKind::InPlace,
         ChangeKind::NewVersion,
         ChangeKind::Removed,
@@ -78,7 +81,10 @@ fn summary(changes: &[PlannedChange]) -> String {
     ];
     let part = |kind: ChangeKind| {
         let count = changes.iter().filter(|change| change.change_kind == kind).count();
-        let is_noun = matches!(kind, ChangeKind::Rolled | ChangeKind::NewVersion);
+        let is_noun = matches!(
+            kind,
+            ChangeKind::Rolled | ChangeKind::Released | ChangeKind::NewVersion
+        );
         let plural = if is_noun && count > 1 { "s" } else { "" };
         (count > 0).then(|| format!("{count} {}{plural}", kind.as_str()))
     };

@@ -18,8 +18,9 @@ fn address(host_ip: Option<IpAddr>) -> String {
 pub fn ingress(ports: &[IngressPort]) -> String {
     let show = |p: &IngressPort| {
         let bind_address = address(p.host_ip);
+        let preview = if p.preview { " (preview)" } else { "" };
         format!(
-            "{bind_address}:{}->{}/{}",
+            "{bind_address}:{}->{}/{}{preview}",
             p.published_port, p.container_port, p.protocol
         )
     };

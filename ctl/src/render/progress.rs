@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use self::layout::{Screen, lines};
 use crate::clock;
+use crate::render::inspect;
 use crate::render::legacy::{Output, with_old_keys};
 use crate::render::output::print_line;
 use crate::render::table::local_time;
@@ -58,7 +59,7 @@ pub struct ProgressDisplay {
 /// identical failures.
 #[derive(Debug, Default)]
 struct PrintedLines {
-    /// The slot count as displayed, such as `2/3 running`.
+    /// The slot count as displayed, such as `2/3 running`, and the step of a release.
     count: String,
     /// The slot summaries of each printed line.
     lines: BTreeSet<Vec<String>>,
@@ -67,7 +68,8 @@ struct PrintedLines {
 impl PrintedLines {
     /// Returns true if the line for `progress` is new. A tick of a countdown does not make it new.
     fn record(&mut self, progress: &Progress) -> bool {
-        let count = progress.count_text();
+        let step = progress.release.as_ref().map(|release| release.state.to_string());
+        let count = progress.count_text() + &step.unwrap_or_default();
         if count != self.count || self.lines.len() >= MAX_LINES {
             self.count = count;
             self.lines.clear();
@@ -187,6 +189,7 @@ fn to_json(progress: &Progress) -> Value {
         "Total": progress.total,
         "Phase": progress.phase.as_str(),
         "MonitorMs": progress.monitor_ms,
+        "Release": progress.release.as_ref().map(|release| inspect::release::status(&release.state, release.left_ms)),
         "Slots": progress.slots.iter().map(slot).collect::<Vec<_>>(),
     });
     with_old_keys(Output::Progress, object)

@@ -107,5 +107,9 @@ pub(super) fn outcome_json(result: &anyhow::Result<Exit>, is_detached: bool) -> 
         Ok(exit) => (*exit, String::new()),
         Err(error) => (exit::from_error(error), format!("{error:#}")),
     };
-    json!({"Type": "outcome", "ExitCode": exit.code(), "Message": message})
+    let mut outcome = json!({"Type": "outcome", "ExitCode": exit.code(), "Message": message});
+    if exit == Exit::AwaitingPromotion {
+        outcome["State"] = "awaiting-promotion".into();
+    }
+    outcome
 }

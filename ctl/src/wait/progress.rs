@@ -6,17 +6,21 @@
 //! state.
 
 mod job;
+mod release;
 mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::object::reason::Reason;
+use shoal_proto::object::release::{CHECK_SLOT, TaskRole};
 use shoal_proto::object::service::SlotKey;
 use shoal_proto::object::task::{DesiredState, TaskState};
 use shoal_proto::object::update::{RolloutDirection, RolloutState};
 
 use crate::client::{ServiceRow, TaskRow};
 use crate::render::{escape, text_or_empty};
+
+pub use release::ReleaseStatus;
 
 /// A snapshot of the progress of one service or draining node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -47,6 +51,8 @@ pub struct Progress {
     pub decision: Option<String>,
     /// The nodes that are down and have unfinished tasks of the service. Those tasks neither count nor delay the wait.
     pub down_nodes: BTreeSet<String>,
+    /// The canary or blue-green release, until it is promoted.
+    pub release: Option<ReleaseStatus>,
 }
 
 /// The state that the slots must reach.
@@ -129,7 +135,9 @@ pub enum ProgressState {
     Paused(String),
     /// Tasks failed and will not be retried.
     Failed(String),
-    /// The service is waiting for a dependency.
+    /// A release is at a manual pause. Holds the commands that promote and abort it.
+    AwaitingPromotion(String),
+    /// The service is waiting for a dependency, or for the services that it switches with.
     Blocked(String),
 }
 
@@ -155,6 +163,13 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     if let Some(job) = &row.service.job {
         return job::for_job(row, job, tasks);
     }
+    if let Some(release) = row.service.unpromoted_release() {
+        return release::for_release(row, release, tasks);
+    }
+    let failed = release::failed_check(row, tasks).or_else(|| relevant_failure(row, tasks));
+    // The old tasks of a promoted release keep running after the update is complete.
+    let is_replica = |row: &&TaskRow| row.role != TaskRole::Standby && row.task.plan.slot != CHECK_SLOT;
+    let tasks: &[TaskRow] = &Vec::from_iter(tasks.iter().filter(is_replica).cloned());
     let newest = newest_per_slot(tasks);
     let is_ready = |t: &&TaskRow| t.up_to_date && (is_settled(t) || is_between_runs(t, tasks));
     let ready: Vec<&TaskRow> = newest.values().copied().filter(is_ready).collect();
@@ -186,7 +201,8 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
         slots,
         monitor_ms: monitor_ms.filter(|_| state == ProgressState::InProgress),
         state,
-        failed: relevant_failure(row, tasks),
+        failed,
+        release: None,
         is_crashing: row.status.crashing > 0 && rollout.is_none(),
         decision: decision(row),
         down_nodes: down_nodes(tasks.iter()),
@@ -504,7 +520,7 @@ fn final_stop_reason(row: &TaskRow) -> Option<&Reason> {
 pub(crate) fn slot_status(row: &TaskRow) -> SlotStatus {
     let task = &row.task;
     let slot = match task.plan.slot {
-        SlotKey::Number(number) => format!("{}.{number}", row.service),
+        SlotKey::Number(_) => row.name(),
         SlotKey::Node(_) => format!("{} on {}", row.service, row.node),
     };
     let note = note(row);

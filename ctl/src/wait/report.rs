@@ -1,5 +1,6 @@
 //! Reports failed tasks during a wait, and converts the outcome of the wait into an exit code.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -10,7 +11,7 @@ use crate::exit::{Exit, ExitError};
 use crate::render::escape;
 use crate::render::progress::ProgressDisplay;
 use crate::values::format_duration;
-use crate::wait::progress::{Progress, TaskFailure};
+use crate::wait::progress::{Progress, ProgressState, TaskFailure};
 
 /// Number of log lines printed for a failed task.
 const LOG_LINES: u64 = 20;
@@ -80,6 +81,23 @@ async fn print_failure(cluster: &mut ClusterClient, display: &ProgressDisplay, f
     }
 }
 
+/// Prints the releases that wait for promotion, and the commands that end the wait. Also prints in quiet mode,
+/// because the exit code does not show that the change is unfinished.
+fn print_manual_pause(snapshots: &[Progress], instructions: &BTreeSet<String>) {
+    for progress in snapshots {
+        match (&progress.release, &progress.state) {
+            (Some(release), ProgressState::AwaitingPromotion(_)) => {
+                anstream::eprintln!("{}: {}", progress.name, release.text);
+            }
+            (_, ProgressState::Blocked(blocker)) => anstream::eprintln!("{} {blocker}", progress.name),
+            _ => {}
+        }
+    }
+    for text in instructions {
+        anstream::eprintln!("{text}");
+    }
+}
+
 /// Stops the display, prints any remaining failures, and converts the outcome into the result of the command.
 pub(super) async fn finish(
     cluster: &mut ClusterClient,
@@ -115,6 +133,10 @@ pub(super) async fn finish(
     let continues = format!("the operation continues in the background{hint}");
     let (exit, message) = match outcome {
         WaitOutcome::Done => return Ok(Exit::Success),
+        WaitOutcome::AwaitingPromotion(instructions) => {
+            print_manual_pause(&waiting.snapshots, &instructions);
+            return Ok(Exit::AwaitingPromotion);
+        }
         WaitOutcome::Crashing(reason) => {
             return Err(ExitError::with(Exit::RolloutFailed, reason).context(CrashLoop));
         }

@@ -40,6 +40,12 @@ fn state_key(services: &[Progress]) -> String {
         } = progress;
         let state = std::mem::discriminant(&progress.state);
         out.push_str(&format!("{name} {done}/{total} {state:?} {monitor_ms:?};"));
+        out.extend(
+            progress
+                .release
+                .iter()
+                .map(|release| format!("{};", release.state)),
+        );
         for slot in &progress.slots {
             let is_agent_progress = slot.is_live && !slot.note.starts_with(CRASH_LOOP_PREFIX);
             let message = if is_agent_progress { slot.note.as_str() } else { "" };

@@ -10,7 +10,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
+use shoal_proto::id::{NodeId, RevisionId, ServiceId, StackId, TaskId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Revision, Service, Slot, SlotKey};
@@ -54,6 +54,8 @@ pub struct Draft<'a> {
     pub(super) slots: BTreeMap<(ServiceId, SlotKey), Slot>,
     pub(super) services: BTreeMap<ServiceId, Service>,
     pub(crate) revisions: BTreeMap<RevisionId, Arc<Revision>>,
+    /// The stacks whose changed services must commit together.
+    pub(super) atomic_stacks: BTreeSet<StackId>,
     /// The volumes created in this step, by name and node, each with the slot whose group writes it.
     pub(super) volumes: BTreeMap<(String, NodeId), (Volume, SlotKey)>,
     /// The objects that this step deletes.
@@ -115,6 +117,8 @@ impl EvictionBudget {
 pub struct NewTask {
     /// The service that owns the task.
     pub service: ServiceId,
+    /// The replica set that the task joins.
+    pub replica_set: u64,
     /// The slot that the task fills.
     pub slot: SlotKey,
     /// The revision that provides the task's template.
@@ -142,6 +146,7 @@ impl<'a> Draft<'a> {
             slots: BTreeMap::new(),
             services: BTreeMap::new(),
             revisions: BTreeMap::new(),
+            atomic_stacks: BTreeSet::new(),
             volumes: BTreeMap::new(),
             deleted: BTreeSet::new(),
             placed: Vec::new(),
@@ -170,6 +175,14 @@ impl<'a> Draft<'a> {
     /// Requests another reconcile no later than `at`.
     pub fn wake_by(&mut self, at: Timestamp) {
         self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
+    }
+
+    /// Returns whether the time `at` has come. If not, requests another reconcile at that time.
+    pub fn is_due(&mut self, at: Timestamp) -> bool {
+        if at > self.now {
+            self.wake_by(at);
+        }
+        at <= self.now
     }
 
     /// Returns and clears the earliest requested wake-up time.
@@ -288,6 +301,7 @@ impl<'a> Draft<'a> {
         let plan = TaskPlan {
             replaces: new.replaces.map(Box::new),
             start_after: new.start_after.map(Box::new),
+            replica_set: new.replica_set,
             ..TaskPlan::new(new.service, new.slot, new.revision, new.desired)
         };
         let status = TaskStatus {

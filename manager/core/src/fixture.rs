@@ -319,6 +319,8 @@ impl Fixture {
             addresses: Vec::new(),
             job: None,
             waits_for: Vec::new(),
+            live_set: 0,
+            release: None,
         });
         (id, revision)
     }

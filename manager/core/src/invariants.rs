@@ -28,6 +28,7 @@ mod monitor;
 mod monotonic;
 mod placement;
 mod reference;
+mod release;
 mod revision;
 mod rollback;
 mod rules;
@@ -93,7 +94,7 @@ type TransitionCheck = fn(&Transition<'_>, &mut Vec<String>);
 
 /// Checked after every entry. In all three tables, a row is the invariant's number, the check's name and the
 /// check.
-const ENTRY_CHECKS: [(u8, &str, TransitionCheck); 18] = [
+const ENTRY_CHECKS: [(u8, &str, TransitionCheck); 19] = [
     (5, "version", version::check),
     (9, "slot", slot::check),
     (10, "monotonic", monotonic::check),
@@ -111,6 +112,7 @@ const ENTRY_CHECKS: [(u8, &str, TransitionCheck); 18] = [
     (33, "reference", reference::check),
     (34, "unique", unique::check),
     (34, "address", address::check),
+    (36, "switch", release::check_switch),
     (0, "settings", settings::check),
 ];
 
@@ -118,16 +120,17 @@ const ENTRY_CHECKS: [(u8, &str, TransitionCheck); 18] = [
 type SettledCheck = fn(&State, &mut Vec<String>);
 
 /// Checked once the faults have stopped and the cluster has settled.
-const SETTLED_CHECKS: [(u8, &str, SettledCheck); 5] = [
+const SETTLED_CHECKS: [(u8, &str, SettledCheck); 6] = [
     (16, "settled", settled::check_converged),
     (18, "settled", settled::check_history_limit),
     (23, "feasible", feasible::check_unschedulable),
     (29, "settled", settled::check_one_task_per_slot),
     (30, "settled", settled::check_drained_nodes),
+    (36, "settled", release::check_settled),
 ];
 
 /// Checked for each leader step, against the state that the leader read.
-const DECISION_CHECKS: [(u8, &str, TransitionCheck); 9] = [
+const DECISION_CHECKS: [(u8, &str, TransitionCheck); 10] = [
     (20, "volume", volume::check),
     (20, "skew", spread::check_skew),
     (21, "even", spread::check_even),
@@ -137,6 +140,7 @@ const DECISION_CHECKS: [(u8, &str, TransitionCheck); 9] = [
     (30, "surge", stop_order::check_surge),
     (17, "job", job::check),
     (35, "traffic", traffic::check),
+    (36, "release", release::check_decisions),
 ];
 
 /// Returns the invariants that one log entry violates.

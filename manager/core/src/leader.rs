@@ -64,7 +64,7 @@ pub struct Leader {
     retried_all_at: Timestamp,
     /// When each service must be reconciled again, even if nothing changes.
     service_timers: BTreeMap<ServiceId, Timestamp>,
-    /// Services that wait for dependencies. They become dirty whenever any service does.
+    /// Services that wait for dependencies, or may wait for other services of a release. They become dirty whenever any service does.
     dependent_services: BTreeSet<ServiceId>,
     /// The scheduler's view of each node.
     nodes: NodeCache,
@@ -231,7 +231,9 @@ impl Leader {
         for (old, new) in state.services_since(&older) {
             let id = old.or(new).map(|service| service.id);
             self.dirty_services.extend(id);
-            if new.is_some_and(|service| !service.waits_for.is_empty()) {
+            if new.is_some_and(|service| {
+                !service.waits_for.is_empty() || service.unpromoted_release().is_some()
+            }) {
                 self.dependent_services.extend(id);
             } else if let Some(id) = id {
                 self.dependent_services.remove(&id);

@@ -162,6 +162,7 @@ impl From<ReviseError> for PlanError {
             | ReviseError::NoPreviousRevision(_)
             | ReviseError::SameTemplate { .. }
             | ReviseError::RolloutAction(_)
+            | ReviseError::Release(_)
             | ReviseError::NotReplicated(_) => ErrorKind::FailedPrecondition,
         };
         kind.error(error.to_string())

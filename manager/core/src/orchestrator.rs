@@ -13,6 +13,8 @@
 //!   |
 //! replicated, global, job    choose the slots to keep, create and remove
 //!   |
+//! release                    run a canary or blue-green release, and its tasks outside the live set
+//!   |
 //! update                     choose the outdated slots to replace now (not for jobs)
 //!   |
 //! slot_reconciler            create, start and stop the tasks of each slot
@@ -35,6 +37,7 @@ pub mod job;
 mod min_available;
 pub mod moves;
 pub mod reaper;
+pub mod release;
 mod replicated;
 pub mod restart;
 pub mod slot;
@@ -111,10 +114,12 @@ fn reconcile_live(
     tasks: &[&Arc<Task>],
 ) -> BTreeSet<SlotKey> {
     let state = draft.state;
-    let Some(scope) = ServiceContext::new(state, service) else {
+    // A release may have switched this service together with another one, earlier in this step.
+    let is_unchanged = !draft.services.contains_key(&service.id);
+    let Some(scope) = ServiceContext::for_live_set(state, service).filter(|_| is_unchanged) else {
         return state.slots_of(service.id).map(|slot| slot.key).collect();
     };
-    let mut slots = slot::classify_slots(&scope, tasks);
+    let mut slots = slot::classify_slots(&scope, &slot::live_tasks(service, tasks));
     if let Some(updated) = depends::remove_met(state, service, draft.now) {
         // A dependency was met. Reconcile the tasks in the next step, against the updated service.
         draft.put_service(updated);
@@ -136,6 +141,9 @@ fn reconcile_live(
         .chain(&desired_slots.create)
         .copied()
         .collect();
+    if release::reconcile(draft, &scope, &desired_keys, tasks) {
+        return desired_keys;
+    }
     // Stop the tasks of surplus slots.
     for (key, surplus) in &desired_slots.surplus {
         let is_recreated = desired_keys.contains(key);

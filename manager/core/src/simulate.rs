@@ -11,6 +11,7 @@
 mod cluster;
 mod compare;
 mod placement;
+mod release;
 pub mod spare;
 
 use std::collections::BTreeSet;
@@ -23,6 +24,7 @@ use crate::ids::IdSource;
 use crate::state::State;
 use cluster::DryRunCluster;
 pub use placement::{PlacementPreview, preview_placement};
+pub use release::validate_capacity;
 
 /// Maximum number of leader steps in one simulation.
 pub const STEPS_MAX: usize = 5_000;

@@ -37,7 +37,7 @@ pub(crate) fn service_name(state: &State, id: ServiceId) -> String {
 pub(crate) fn slot_name(state: &State, service: ServiceId, slot: SlotKey) -> String {
     let service = service_name(state, service);
     match slot {
-        SlotKey::Number(number) => format!("{service}.{number}"),
+        SlotKey::Number(_) => format!("{service}.{slot}"),
         SlotKey::Node(node) => format!("{service}.{}", node_name(state, node)),
     }
 }

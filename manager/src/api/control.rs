@@ -25,6 +25,7 @@ mod node;
 mod operator;
 mod rebalance;
 mod registry;
+mod release;
 mod secret;
 mod service;
 mod simulate;

@@ -10,6 +10,7 @@ use shoal_core::state::State;
 use shoal_proto::object::audit::AuditResult;
 use shoal_proto::object::grant::GrantKind;
 use shoal_proto::object::node::Node;
+use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::spec::command::{AttachMode, CommandSpec, TerminalSize};
 use shoal_proto::wire::{self, InvalidField, bulk_down, bulk_up, exec_down, exec_up};
@@ -134,13 +135,20 @@ fn check_policy(state: &State, command: &CommandSpec) -> Result<(), Status> {
 }
 
 /// Resolves a reference to a live task. For a service, prefers running tasks, and among those the lowest
-/// slot.
+/// slot of the live replica set.
 fn resolve_task(state: &State, reference: &str) -> Result<Arc<Task>, Status> {
     match service_or_task(state, reference)? {
         ServiceOrTask::Service(service) => {
             let live = state.tasks_of_service(service.id).filter(|task| is_live(task));
-            let first =
-                live.min_by_key(|task| (!is_running(task), task.plan.slot, std::cmp::Reverse(task.id)));
+            let first = live.min_by_key(|task| {
+                let is_serving = service.role_of(&task.plan) == TaskRole::Live;
+                (
+                    !is_running(task),
+                    !is_serving,
+                    task.plan.slot,
+                    std::cmp::Reverse(task.id),
+                )
+            });
             first.cloned().ok_or_else(|| {
                 Status::failed_precondition(format!(
                     "service {} has no running task: run `shoal why {}` for details",

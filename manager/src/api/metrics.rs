@@ -146,6 +146,7 @@ struct ServiceSample<'a> {
     stack: String,
     status: ServiceStatus,
     restarts: u64,
+    release_left_ms: Option<u64>,
 }
 
 impl ServiceSample<'_> {
@@ -199,6 +200,7 @@ fn write_services(page: &mut Exposition, state: &State, status: &StatusEvaluator
             stack: refs::stack_name(state, service.stack),
             status: status.service(service),
             restarts: state.slots_of(service.id).map(|slot| slot.attempts_total).sum(),
+            release_left_ms: status.release_left_ms(service),
         })
         .collect();
     for (family, help, count) in counts {
@@ -224,4 +226,32 @@ fn write_services(page: &mut Exposition, state: &State, status: &StatusEvaluator
             1,
         )
     });
+    write_releases(page, &samples);
+}
+
+/// Writes the series of the services that have a canary or blue-green release.
+fn write_releases(page: &mut Exposition, samples: &[ServiceSample<'_>]) {
+    let gauges: [MetricFamily<ServiceSample<'_>, Option<u64>>; 3] = [
+        (
+            "shoal_release_step",
+            "The step of a canary or blue-green release, counted from 1.",
+            |sample| Some(u64::from(sample.service.release.as_ref()?.step) + 1),
+        ),
+        (
+            "shoal_release_weight_percent",
+            "The share of new connections that a release's new tasks get.",
+            |sample| Some(sample.service.release.as_ref()?.weight.into()),
+        ),
+        (
+            "shoal_release_remaining_seconds",
+            "Time left in a release's timed pause, or until its old tasks are stopped.",
+            |sample| Some(sample.release_left_ms?.div_ceil(1_000)),
+        ),
+    ];
+    for (family, help, gauge) in gauges {
+        page.family(family, help);
+        for (sample, value) in samples.iter().filter_map(|sample| Some((sample, gauge(sample)?))) {
+            page.sample(&sample.labels(), value);
+        }
+    }
 }

@@ -109,6 +109,16 @@ pub const ACCESS_RULES: &[AccessRule] = &[
     operators("/shoal.v1.Control/Autolock", Admin, "cluster unlock-key"),
     operators("/shoal.v1.Control/BackupCluster", Admin, "cluster backup"),
     operators("/shoal.v1.Control/BackupVolume", Admin, "volume backup"),
+    operators(
+        "/shoal.v1.Control/ControlServiceRelease",
+        Deployer,
+        "service promote or abort",
+    ),
+    operators(
+        "/shoal.v1.Control/ControlStackRelease",
+        Deployer,
+        "stack promote or abort",
+    ),
     operators("/shoal.v1.Control/CreateConfig", Deployer, "config create"),
     operators("/shoal.v1.Control/CreateNetwork", Deployer, "network create"),
     operators("/shoal.v1.Control/CreateSecret", Deployer, "secret create"),

@@ -11,7 +11,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
-use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
+use crate::id::{NetworkId, NodeId, ServiceId, StackId, TaskId};
 use crate::net::ipv6_prefix::Ipv6Prefix;
 use crate::net::overlay::OverlayNumber;
 use crate::net::subnet::Subnet;
@@ -138,7 +138,6 @@ pub enum Isolation {
 
 /// A service in a network view.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Service")]
 pub struct ViewService {
     /// The service's name.
     pub name: String,
@@ -151,6 +150,19 @@ pub struct ViewService {
     pub aliases: BTreeMap<NetworkId, Vec<String>>,
     /// The ports published on every node.
     pub ports: Vec<IngressPort>,
+    /// The routing of a release that is not promoted yet.
+    #[serde(default)]
+    pub preview: Option<Preview>,
+}
+
+/// The connections that go to a service's preview endpoints, besides those to its preview ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Preview {
+    /// The percentage of new connections to the virtual IPs and the published ports.
+    pub weight: u32,
+    /// The stack of a blue-green service. Preview endpoints of services with the same value reach each other,
+    /// and not the live endpoints.
+    pub stack: Option<StackId>,
 }
 
 /// A task in a network view.
@@ -175,6 +187,9 @@ pub struct Endpoint {
     /// The DNS names that resolve only to this task: its hostname and its short container ID.
     #[serde(default)]
     pub names: Vec<String>,
+    /// Whether the task belongs to the new set of a release that is not promoted yet, or checks that set.
+    #[serde(default)]
+    pub is_preview: bool,
 }
 
 /// Whether an endpoint receives new connections.

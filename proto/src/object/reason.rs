@@ -102,6 +102,8 @@ pub enum Reason {
     },
     /// The task stops so that the volume with this name can move to another node.
     VolumeMoving(String),
+    /// The leader aborted a canary or blue-green release because of this failure.
+    ReleaseFailed(String),
 }
 
 /// One half of a network's subnet.
@@ -293,6 +295,12 @@ const fn condition_phrase(condition: Condition) -> &'static str {
 }
 
 impl Reason {
+    /// Returns whether failures paused or rolled back a rollout, as opposed to an operator.
+    #[must_use]
+    pub const fn is_rollout_failure(&self) -> bool {
+        matches!(self, Self::TooManyFailures { .. } | Self::ReleaseFailed(_))
+    }
+
     /// Formats the reason with node names. `node_name` returns `None` for an unknown node, which is then
     /// shown by its id, as `Display` shows every node.
     pub fn describe(&self, node_name: impl Fn(NodeId) -> Option<String>) -> String {
@@ -352,6 +360,7 @@ impl fmt::Display for Reason {
             Self::ScaledDown => write!(f, "service was scaled down"),
             Self::ServiceRemoved => write!(f, "service was removed"),
             Self::VolumeMoving(volume) => write!(f, "stopped to move volume {volume}"),
+            Self::ReleaseFailed(failure) => write!(f, "the release failed: {failure}"),
             Self::Superseded(task) => write!(f, "superseded by task {}", short_id(*task)),
             Self::TooManyFailures { failed, total, last } => {
                 write!(f, "{failed} of {total} slots failed: {last}")

@@ -19,6 +19,7 @@ use crate::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId};
 use crate::object::Meta;
 use crate::object::job::JobStatus;
 use crate::object::reason::Reason;
+use crate::object::release::{CHECK_SLOT, Release, ReleasePolicy};
 use crate::object::update::{Rollout, UpdatePolicy};
 use crate::spec::constraint::normalize_arch;
 use crate::spec::container::{ContainerSpec, LogDriver};
@@ -69,6 +70,9 @@ pub struct ServiceSettings {
     /// cannot run alongside it.
     #[serde(default)]
     pub min_available: u64,
+    /// The canary or blue-green policy. `None` means rolling updates.
+    #[serde(default)]
+    pub release: Option<Box<ReleasePolicy>>,
 }
 
 /// The default connection drain time, in milliseconds.
@@ -208,6 +212,9 @@ pub struct IngressPort {
     /// all ready tasks.
     #[serde(default)]
     pub prefer: Option<RoutingPreference>,
+    /// Whether the port leads to the new tasks during a release. At other times it leads to the live ones.
+    #[serde(default)]
+    pub preview: bool,
 }
 
 /// The transport protocol of a published port.
@@ -385,6 +392,12 @@ pub struct Service {
     /// no entry.
     #[serde(default)]
     pub settings_changed_at: BTreeMap<String, Timestamp>,
+    /// The replica set that serves the traffic. Only a canary or blue-green release changes it.
+    #[serde(default)]
+    pub live_set: u64,
+    /// The state of a canary or blue-green release, from its start until its old set is stopped.
+    #[serde(default)]
+    pub release: Option<Box<Release>>,
 }
 
 /// One immutable revision of a service's template.
@@ -461,6 +474,7 @@ pub const SLOT_ATTEMPTS_MAX: usize = 100;
 impl fmt::Display for SlotKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            &CHECK_SLOT => f.write_str("check"),
             Self::Number(number) => write!(f, "{number}"),
             Self::Node(node) => write!(f, "{node}"),
         }

@@ -75,7 +75,10 @@ pub struct TaskPlan {
     /// The destination of a move that an operator requested. The task keeps running until a replacement runs
     /// there. Cleared if the move is impossible.
     #[serde(default)]
-    pub moves_to: Option<NodeId>,
+    pub moves_to: Option<Box<NodeId>>,
+    /// The replica set that the task belongs to. Immutable. See [`crate::object::release`].
+    #[serde(default)]
+    pub replica_set: u64,
 }
 
 /// The progress of removing a task from load balancing.
@@ -113,6 +116,7 @@ impl TaskPlan {
             connection_drain: None,
             generic_resources: GenericResources::new(),
             moves_to: None,
+            replica_set: 0,
         }
     }
 

@@ -145,6 +145,38 @@ pub struct Mount {
     pub kind: MountKind,
 }
 
+/// File system types with which a `local` volume mounts remote storage. Such volumes do not pin a task.
+const REMOTE_FS_TYPES: [&str; 8] = [
+    "nfs",
+    "nfs4",
+    "cifs",
+    "smb3",
+    "ceph",
+    "glusterfs",
+    "fuse.sshfs",
+    "9p",
+];
+
+impl Mount {
+    /// Returns the volume's name if this is a named volume that stores its data on the task's node.
+    #[must_use]
+    pub fn local_volume(&self) -> Option<&str> {
+        let MountKind::Volume {
+            name,
+            driver,
+            driver_options,
+            ..
+        } = &self.kind
+        else {
+            return None;
+        };
+        let local = driver.is_empty() || driver == "local";
+        let fs_type = driver_options.get("type");
+        let remote = fs_type.is_some_and(|kind| REMOTE_FS_TYPES.contains(&kind.as_str()));
+        (local && !remote && !name.is_empty()).then_some(name.as_str())
+    }
+}
+
 impl Mount {
     /// Returns the volume name if this mounts a named volume.
     #[must_use]

@@ -16,6 +16,7 @@ use crate::spec::container::{ContainerSpec, FileTarget, MountKind};
 
 use crate::spec::constraint::{self, ConstraintError, SpreadError};
 use crate::spec::placeholder::{UnknownPlaceholder, parse_segments};
+use crate::spec::release::{self, ReleaseError};
 
 /// Maximum delay or window in any policy: 365 days.
 pub const WAIT_MAX_MS: u64 = 365 * 24 * 3_600 * 1_000;
@@ -84,6 +85,9 @@ pub enum SpecError {
     /// The failure action of the rollback policy is `rollback`.
     #[error("failure action rollback is not valid for a rollback: choose pause or continue")]
     RollbackOfRollback,
+    /// The service cannot have its canary or blue-green policy.
+    #[error(transparent)]
+    Release(#[from] ReleaseError),
     /// A placement constraint cannot be parsed.
     #[error(transparent)]
     Constraint(#[from] ConstraintError),
@@ -171,6 +175,7 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
         return Err(SpecError::NoImage(spec.name.clone()));
     }
     check_settings(&spec.settings)?;
+    release::validate(spec)?;
     let policies = [&spec.settings.update, &spec.settings.rollback];
     if spec.settings.mode.is_job()
         && policies

@@ -25,6 +25,7 @@ mod network;
 mod node;
 mod probe;
 mod reason;
+mod release;
 mod service;
 mod stack;
 mod task;

@@ -8,14 +8,19 @@
 //! | --- | --- |
 //! | `SERVICE` | The virtual IP, or all ready tasks in DNS round-robin mode |
 //! | `tasks.SERVICE` | All ready tasks |
+//! | `preview.SERVICE` | The ready new tasks of a canary or blue-green release, or else all ready tasks |
 //! | `SERVICE.SLOT`, `SERVICE.NODE` | The task in that slot, or the global service's task on that node |
 //! | `SERVICE.SLOT.TASK`, `SERVICE.NODE.TASK` | That task |
 //! | A hostname or short container id | The tasks with that name |
+//!
+//! During a release the other names select live tasks. For a new task of a blue-green stack, they select that
+//! stack's new tasks.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
+use shoal_proto::object::release::PREVIEW_LABEL;
 use shoal_proto::object::service::EndpointMode;
 
 use super::table::{DnsClient, NameTable, Zone, ZoneService, ZoneTask};
@@ -76,6 +81,8 @@ enum TaskSelector {
     Service,
     /// All ready tasks.
     Tasks,
+    /// The ready new tasks of a release, or all ready tasks outside one.
+    Preview,
     /// The task in a slot.
     Slot(u64),
     /// A global service's task on a node.
@@ -89,6 +96,7 @@ struct ServiceMatch<'a> {
     services: Vec<&'a ZoneService>,
     /// The alias that matched, or `None` if the service name did.
     alias: Option<&'a str>,
+    client: &'a DnsClient,
 }
 
 impl ClusterNames {
@@ -132,13 +140,14 @@ impl ClusterNames {
             let client = DnsClient {
                 zones: vec![*zone],
                 service: client.service.clone(),
+                preview_stack: client.preview_stack,
             };
             self.lookup(&client, name.strip_suffix('.')?, question.kind)
         })
     }
 
-    /// Looks up tasks by hostname or short container id. Ready tasks hide the others, so that a name moves to
-    /// a replacement task.
+    /// Looks up tasks by hostname or short container id. Tasks of the client's replica set hide the others. Among
+    /// those, ready tasks hide the rest, so that a name moves to a replacement task.
     fn lookup_host(&self, client: &DnsClient, name: &str, kind: QueryType) -> Option<Answer> {
         let (zone, tasks) = self
             .zones(client)
@@ -151,10 +160,16 @@ impl ClusterNames {
             ))
         };
         let members: Vec<(&ZoneService, &ZoneTask)> = tasks.iter().filter_map(member).collect();
-        let any_ready = members.iter().any(|(_, member)| member.is_ready());
-        let selected = members.into_iter().filter(|(_, member)| {
-            member.is_ready() == any_ready && (kind != QueryType::Aaaa || member.has_ipv6)
-        });
+        let rank = |(service, member): &(&ZoneService, &ZoneTask)| {
+            (
+                member.is_preview == service.shows_preview_to(client),
+                member.is_ready(),
+            )
+        };
+        let best = members.iter().map(rank).max();
+        let selected = members
+            .into_iter()
+            .filter(|found| Some(rank(found)) == best && (kind != QueryType::Aaaa || found.1.has_ipv6));
         let addresses = selected.filter_map(|(service, member)| service.address_for(member.address, kind));
         Some(Answer::Addresses(addresses.collect()))
     }
@@ -170,6 +185,7 @@ impl ClusterNames {
         Some(Arc::new(DnsClient {
             zones: vec![index],
             service: None,
+            preview_stack: None,
         }))
     }
 
@@ -204,7 +220,7 @@ impl ClusterNames {
                 return Some(Answer::Weighted(matched.weights(kind)));
             }
             let services = matched.services.iter();
-            let found = services.flat_map(|service| service.records(pattern.selector, matched.alias, kind));
+            let found = services.flat_map(|service| service.records(pattern.selector, &matched, kind));
             Some(Answer::Addresses(found.collect()))
         })
     }
@@ -228,6 +244,7 @@ impl ClusterNames {
             return Some(ServiceMatch {
                 services,
                 alias: None,
+                client,
             });
         }
         let aliased = |zone: &'a Zone| {
@@ -242,6 +259,7 @@ impl ClusterNames {
         Some(ServiceMatch {
             services,
             alias: Some(name),
+            client,
         })
     }
 }
@@ -261,10 +279,10 @@ impl ServiceMatch<'_> {
         let mut weights = Vec::new();
         for service in &self.services {
             let count = match service.mode {
-                EndpointMode::Vip => service.addresses(TaskSelector::Tasks, self.alias, kind).len(),
+                EndpointMode::Vip => service.addresses(TaskSelector::Tasks, self, kind).len(),
                 EndpointMode::DnsRoundRobin => 1,
             };
-            let records = service.records(TaskSelector::Service, self.alias, kind);
+            let records = service.records(TaskSelector::Service, self, kind);
             weights.extend(records.into_iter().map(|address| (address, count)));
         }
         if weights.iter().all(|(_, count)| *count == 0) {
@@ -277,6 +295,12 @@ impl ServiceMatch<'_> {
 }
 
 impl ZoneService {
+    /// Returns whether the client reaches the service's new tasks instead of the live ones.
+    fn shows_preview_to(&self, client: &DnsClient) -> bool {
+        client.preview_stack.is_some()
+            && client.preview_stack == self.preview.and_then(|preview| preview.stack)
+    }
+
     /// Converts an address to the requested record type, if the network supports that type.
     fn address_for(&self, address: Ipv4Addr, kind: QueryType) -> Option<IpAddr> {
         match kind {
@@ -287,19 +311,29 @@ impl ZoneService {
     }
 
     /// Returns the selected addresses as records of the requested type.
-    fn records(&self, selector: TaskSelector, alias: Option<&str>, kind: QueryType) -> Vec<IpAddr> {
-        let addresses = self.addresses(selector, alias, kind).into_iter();
+    fn records(&self, selector: TaskSelector, matched: &ServiceMatch<'_>, kind: QueryType) -> Vec<IpAddr> {
+        let addresses = self.addresses(selector, matched, kind).into_iter();
         addresses.filter_map(|ip| self.address_for(ip, kind)).collect()
     }
 
     /// Returns the IPv4 form of the selected addresses. `AAAA` queries skip tasks on hosts without IPv6.
-    fn addresses(&self, selector: TaskSelector, alias: Option<&str>, kind: QueryType) -> Vec<Ipv4Addr> {
+    fn addresses(
+        &self,
+        selector: TaskSelector,
+        matched: &ServiceMatch<'_>,
+        kind: QueryType,
+    ) -> Vec<Ipv4Addr> {
         let has_family = |member: &&ZoneTask| kind != QueryType::Aaaa || member.has_ipv6;
         let members = self.members.iter().filter(has_family);
-        let members = members.filter(|member| member.matches_alias(alias));
+        let is_in_set = |member: &ZoneTask| match selector {
+            TaskSelector::Task(_) => true,
+            TaskSelector::Preview => member.is_preview == self.preview.is_some(),
+            _ => member.is_preview == self.shows_preview_to(matched.client),
+        };
+        let members = members.filter(|member| member.matches_alias(matched.alias) && is_in_set(member));
         match selector {
             TaskSelector::Service if self.mode == EndpointMode::Vip => self.virtual_ip.into_iter().collect(),
-            TaskSelector::Service | TaskSelector::Tasks => {
+            TaskSelector::Service | TaskSelector::Tasks | TaskSelector::Preview => {
                 let ready = members.filter(|member| member.is_ready());
                 ready.map(|member| member.address).collect()
             }
@@ -358,6 +392,9 @@ fn filter_own_stack<'a>(client: &str, alias: &str, services: &[&'a ZoneService])
 fn name_patterns(name: &str) -> impl Iterator<Item = NamePattern<'_>> {
     let pattern = |base, selector| NamePattern { base, selector };
     let tasks = name.strip_prefix("tasks.");
+    let preview = name
+        .strip_prefix(PREVIEW_LABEL)
+        .and_then(|rest| rest.strip_prefix('.'));
     let (base, last) = name.rsplit_once('.').unwrap_or((name, ""));
     let task = || {
         // Task names have the form `SERVICE.SLOT.TASK` or `SERVICE.NODE.TASK`.
@@ -369,6 +406,7 @@ fn name_patterns(name: &str) -> impl Iterator<Item = NamePattern<'_>> {
     [
         Some(pattern(name, TaskSelector::Service)),
         tasks.map(|base| pattern(base, TaskSelector::Tasks)),
+        preview.map(|base| pattern(base, TaskSelector::Preview)),
         parse_slot(last).map(|slot| pattern(base, TaskSelector::Slot(slot))),
         last.parse()
             .ok()

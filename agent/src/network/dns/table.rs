@@ -5,12 +5,14 @@ use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
+use shoal_proto::id::{NetworkId, NodeId, ServiceId, StackId, TaskId};
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::service::EndpointMode;
 
-use crate::network::model::view::{Endpoint, EndpointState, Isolation, View, has_ipv6};
+use crate::network::model::view::{
+    Endpoint, EndpointState, Isolation, Preview, View, has_ipv6, preview_stack,
+};
 
 /// All lookup tables for one view.
 #[derive(Debug, Default)]
@@ -28,6 +30,8 @@ pub(super) struct DnsClient {
     pub(super) zones: Vec<usize>,
     /// Lowercase name of the client's service, or `None` for a standalone container.
     pub(super) service: Option<String>,
+    /// The blue-green stack whose new tasks the client resolves instead of the live ones.
+    pub(super) preview_stack: Option<StackId>,
 }
 
 /// The DNS records of one network.
@@ -67,6 +71,8 @@ pub(super) struct ZoneService {
     pub(super) virtual_ip: Option<Ipv4Addr>,
     /// The network's IPv6 prefix, or `None` if it is IPv4-only.
     pub(super) prefix: Option<Ipv6Prefix>,
+    /// The routing of a release that is not promoted yet.
+    pub(super) preview: Option<Preview>,
     /// Tasks sorted by id, so the newest is last.
     pub(super) members: Vec<ZoneTask>,
 }
@@ -79,6 +85,8 @@ pub(super) struct ZoneTask {
     pub(super) node: NodeId,
     pub(super) address: Ipv4Addr,
     pub(super) state: EndpointState,
+    /// Whether the task is a new task of a release that is not promoted yet.
+    pub(super) is_preview: bool,
     /// Whether the task's host has IPv6.
     pub(super) has_ipv6: bool,
     /// Lowercase aliases.
@@ -145,6 +153,7 @@ impl NameTable {
             let client = Arc::new(DnsClient {
                 zones,
                 service: service.map(|service| service.name.to_lowercase()),
+                preview_stack: preview_stack(view, endpoint),
             });
             let addresses = endpoint.addresses.values();
             self.clients
@@ -175,6 +184,7 @@ impl Zone {
                 mode: service.mode,
                 virtual_ip,
                 prefix: self.prefix,
+                preview: service.preview,
                 members: Vec::new(),
             };
             if let Some(address) = virtual_ip {
@@ -212,6 +222,7 @@ impl Zone {
             node: endpoint.node,
             address,
             state: endpoint.state,
+            is_preview: endpoint.is_preview,
             has_ipv6,
             aliases: aliases.clone(),
         });

@@ -70,6 +70,7 @@ pub(super) fn add_service(view: &mut View, s: u8, name: &str, networks: &[(u8, &
             .collect(),
         aliases: networks.iter().map(aliases).collect(),
         ports: Vec::new(),
+        preview: None,
     };
     view.services.insert(service(s), added);
 }
@@ -102,6 +103,7 @@ pub(super) fn add_task(view: &mut View, t: u16, s: u8, slot: Option<u64>) {
         addresses: addresses.collect(),
         aliases: view_service.aliases.clone(),
         mesh: None,
+        is_preview: false,
         state: EndpointState::Ready,
     };
     view.endpoints.insert(task(t), added);

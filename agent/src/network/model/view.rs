@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
+use shoal_proto::id::{NetworkId, NodeId, ServiceId, StackId, TaskId};
 pub use shoal_proto::net::view::{
-    Endpoint, EndpointState, ExternalAccess, Isolation, Overlay, Peer, TrafficEncryption, View, ViewNetwork,
-    ViewService,
+    Endpoint, EndpointState, ExternalAccess, Isolation, Overlay, Peer, Preview, TrafficEncryption, View,
+    ViewNetwork, ViewService,
 };
 
 use super::TunnelKind;
@@ -109,6 +109,17 @@ pub fn has_ipv6(view: &View, node: NodeId) -> bool {
 pub fn local_endpoints(view: &View) -> impl Iterator<Item = (TaskId, &Endpoint)> {
     let endpoints = view.endpoints.iter().map(|(id, endpoint)| (*id, endpoint));
     endpoints.filter(|(_, endpoint)| endpoint.node == view.node)
+}
+
+/// Returns the stack whose new tasks this endpoint reaches instead of the live ones. That is its own stack, if it is
+/// a new task or a check of a blue-green release.
+#[must_use]
+pub fn preview_stack(view: &View, endpoint: &Endpoint) -> Option<StackId> {
+    let service = view
+        .services
+        .get(&endpoint.service)
+        .filter(|_| endpoint.is_preview)?;
+    service.preview?.stack
 }
 
 /// Returns a copy of the view in which local tasks that accept no connections are marked not ready. This

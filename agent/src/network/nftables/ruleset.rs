@@ -1,21 +1,18 @@
 //! Builds the desired nftables table from a view, without running `nft`.
 //!
-//! The static chains match packets against sets and maps, which hold the cluster state. Each virtual IP and
-//! published port with ready tasks also gets a chain with one DNAT rule, which picks a random address from a
-//! pool.
+//! The static chains match packets against sets and maps, which hold the cluster state. `balance` adds the chains
+//! that send connections to tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 
-use shoal_proto::id::{NetworkId, ServiceId};
-use shoal_proto::object::service::{IngressPort, RoutingPreference};
-
+use super::balance::{self, bound_to, key, published_ports, virtual_ips};
 use super::chains;
 use crate::network::model::ConntrackTimeout;
-use crate::network::model::addressing::{FamilyAddressing, IpFamily};
+use crate::network::model::addressing::FamilyAddressing;
 use crate::network::model::naming;
-use crate::network::model::nft::{NftChain, Ruleset, SetType};
-use crate::network::model::view::{self, EndpointState, ExternalAccess, Isolation, TrafficEncryption, View};
+use crate::network::model::nft::{Ruleset, SetType};
+use crate::network::model::view::{self, ExternalAccess, Isolation, TrafficEncryption, View};
 
 /// `@subnets`: the subnets of the networks and of the overlay. `@sealed`: those of the encrypted networks.
 const SUBNETS: SetType = SetType::ranges("address");
@@ -64,7 +61,6 @@ const INITIALLY_EMPTY: [(&str, SetType); 5] = [
 /// Builds the desired table for one IP family.
 #[must_use]
 pub fn build(view: &View, addressing: FamilyAddressing) -> Ruleset {
-    let pools = pools(view, addressing);
     let family = addressing.family();
     let mut ruleset = Ruleset {
         family,
@@ -76,68 +72,8 @@ pub fn build(view: &View, addressing: FamilyAddressing) -> Ruleset {
     add_sets(&mut ruleset, view, addressing);
     add_bridge_sets(&mut ruleset, view, addressing);
 
-    // Add a pool and a DNAT chain for each virtual IP with ready tasks.
-    for (service, network, address) in virtual_ips(view) {
-        let Some(members) = pools.get(&(service, network)) else {
-            continue;
-        };
-        let name = pool_name(service, network);
-        // The chain for `pool-SERVICE-NETWORK` is `vip-SERVICE-NETWORK`.
-        let chain = name.replacen("pool", "vip", 1);
-        let address = addressing.address(address).to_string();
-        ruleset.add_element("balanced", address, Some(goto(&chain)));
-        let dnat = dnat_chain(family, &name, members.len(), "@transports", None);
-        ruleset.chains.insert(chain, dnat);
-        ruleset.pools.insert(name, members.clone());
-    }
-
-    // Do the same for each published port.
-    let backends = port_backends(view, addressing);
-    for (service, port) in published_ports(view, family) {
-        let Some(ready) = backends.get(&service) else {
-            continue;
-        };
-        // `nft` rejects names that start with a digit.
-        let (name, members) = match port.prefer {
-            Some(RoutingPreference::Local) if !ready.local.is_empty() => {
-                (format!("near-{service}"), &ready.local)
-            }
-            _ => (mesh_pool_name(service, ready, &pools), &ready.all),
-        };
-        let set = bound_to(port).map_or("open", |_| "open_at");
-        let chain = format!("port-{}", key(port).replace(" . ", "-").replace(':', "_"));
-        ruleset.add_element(set, key(port), Some(goto(&chain)));
-        let protocol = port.protocol.to_string();
-        let dnat = dnat_chain(family, &name, members.len(), &protocol, Some(port.container_port));
-        ruleset.chains.insert(chain, dnat);
-        ruleset.pools.insert(name, members.clone());
-    }
+    balance::add_chains(&mut ruleset, view, addressing);
     ruleset
-}
-
-fn virtual_ips(view: &View) -> impl Iterator<Item = (ServiceId, NetworkId, Ipv4Addr)> {
-    view.services.iter().flat_map(|(id, service)| {
-        let addresses = service.addresses.iter();
-        addresses.map(|(network, address)| (*id, *network, *address))
-    })
-}
-
-/// Returns the ports that this node publishes in an IP family.
-pub(super) fn published_ports(
-    view: &View,
-    family: IpFamily,
-) -> impl Iterator<Item = (ServiceId, &IngressPort)> {
-    let ports = view
-        .services
-        .iter()
-        .flat_map(|(id, service)| service.ports.iter().map(move |port| (*id, port)));
-    let in_family = move |host_ip: IpAddr| IpFamily::from_address(host_ip) == family;
-    ports.filter(move |(_, port)| port.published_port != 0 && port.host_ip.is_none_or(in_family))
-}
-
-/// Returns the address that a port is bound to, or `None` if it uses all addresses.
-fn bound_to(port: &IngressPort) -> Option<IpAddr> {
-    port.host_ip.filter(|host_ip| !host_ip.is_unspecified())
 }
 
 impl Ruleset {
@@ -167,88 +103,7 @@ impl Ruleset {
     }
 }
 
-type PoolMembers = BTreeMap<(ServiceId, NetworkId), BTreeSet<IpAddr>>;
-
-/// Returns the addresses of the ready tasks, by service and network. Services without ready tasks are
-/// omitted.
-fn pools(view: &View, addressing: FamilyAddressing) -> PoolMembers {
-    let mut pools = PoolMembers::new();
-    let ready = view.endpoints.values();
-    for endpoint in ready.filter(|endpoint| endpoint.state == EndpointState::Ready) {
-        for (network, address) in &endpoint.addresses {
-            let members = pools.entry((endpoint.service, *network)).or_default();
-            members.insert(addressing.address(*address));
-        }
-    }
-    pools
-}
-
-/// The ready tasks behind a service's published ports.
-#[derive(Default)]
-struct PortBackends {
-    all: BTreeSet<IpAddr>,
-    /// The tasks on this node.
-    local: BTreeSet<IpAddr>,
-    /// The network of one of the tasks. All tasks share it, except during an update that changes it.
-    network: Option<NetworkId>,
-}
-
-/// Collects each ready task's address on the network that has its default route. That network can differ
-/// between tasks during an update.
-fn port_backends(view: &View, addressing: FamilyAddressing) -> BTreeMap<ServiceId, PortBackends> {
-    let mut backends = BTreeMap::<ServiceId, PortBackends>::new();
-    let ready = view.endpoints.values();
-    for endpoint in ready.filter(|endpoint| endpoint.state == EndpointState::Ready) {
-        if let Some(address) = endpoint.mesh.and_then(|mesh| endpoint.addresses.get(&mesh)) {
-            let ready = backends.entry(endpoint.service).or_default();
-            ready.network = endpoint.mesh;
-            ready.all.insert(addressing.address(*address));
-            if endpoint.node == view.node {
-                ready.local.insert(addressing.address(*address));
-            }
-        }
-    }
-    backends
-}
-
-fn pool_name(service: ServiceId, network: NetworkId) -> String {
-    // `nft` rejects names that start with a digit.
-    format!("pool-{service}-{network}")
-}
-
-/// Returns the pool name for a service's published ports. It reuses the virtual IP's pool if the members are
-/// equal, because the kernel looks up sets with a linear search.
-fn mesh_pool_name(service: ServiceId, ready: &PortBackends, pools: &PoolMembers) -> String {
-    let is_same = |network: &NetworkId| pools.get(&(service, *network)) == Some(&ready.all);
-    match ready.network.filter(is_same) {
-        Some(network) => pool_name(service, network),
-        None => format!("mesh-{service}"),
-    }
-}
-
-fn goto(chain: &str) -> String {
-    format!("goto {chain}")
-}
-
-/// Builds a chain with one rule, which DNATs new connections to a random pool member and optionally to
-/// another port. Only the member count in the rule ever changes.
-///
-/// Several protocols must be given as a named set. For each anonymous set, the kernel searches all sets of
-/// the table for a free name.
-fn dnat_chain(family: IpFamily, pool: &str, members: usize, protocols: &str, port: Option<u16>) -> NftChain {
-    let port = port.map(|port| format!(" : {port}")).unwrap_or_default();
-    let to = format!("numgen random mod {members} map @{pool}{port}");
-    let ip = family.nft_keyword();
-    NftChain::new(None, vec![format!("meta l4proto {protocols} dnat {ip} to {to}")])
-}
-
-/// Returns a port's set key, such as `tcp . 80`, or `10.0.0.1 . tcp . 80` if it is bound to one address.
-fn key(port: &IngressPort) -> String {
-    let key = format!("{} . {}", port.protocol, port.published_port);
-    bound_to(port).map_or(key.clone(), |address| format!("{address} . {key}"))
-}
-
-/// Adds the sets that follow directly from the view. `build` adds the elements for services with ready tasks.
+/// Adds the sets that follow directly from the view. `balance` adds the elements for services with ready tasks.
 fn add_sets(table: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
     let address = |ip| addressing.address(ip);
     let block = |subnet| addressing.block(subnet);

@@ -66,6 +66,7 @@ fn large_view() -> ViewChange {
     let networks = [1, 2].map(|n| NetworkId::new(Timestamp::from_ms(2), n));
     for n in 0..ENDPOINTS {
         let endpoint = Endpoint {
+            is_preview: false,
             names: Vec::new(),
             service: ServiceId::new(Timestamp::from_ms(3), (n / 10).into()),
             slot: Some(u64::from(n % 10)),

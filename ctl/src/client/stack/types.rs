@@ -58,6 +58,8 @@ pub struct StackChange {
     pub after: Option<ServiceSpec>,
     /// Dry run only: whether the service's tasks would be replaced.
     pub replaces_tasks: bool,
+    /// Whether a canary or blue-green release would replace them. Set only in a dry run.
+    pub starts_release: bool,
     /// Who scaled the service since the last deploy, if that replica count is kept.
     pub scaled_by: Option<String>,
     /// Manually changed settings that the deploy resets to the file's values, each with who changed it and
@@ -127,6 +129,7 @@ fn decode_change(change: wire::StackChange) -> anyhow::Result<StackChange> {
         before: change.before.map(decode).transpose()?,
         after: change.after.map(decode).transpose()?,
         replaces_tasks: change.rolls,
+        starts_release: change.starts_release,
         scaled_by: change.scaled_by,
         reset_settings: change.set_back.into_iter().map(by_name).collect(),
         digests: change.digest.map(|digest| (digest.before, digest.after)),

@@ -79,12 +79,16 @@ fn list_item(row: &ServiceRow) -> ListItem {
             "Labels": service.settings.labels,
             "Health": inspect::health(&row.status.health),
             "Update": update_status(row),
+            "Release": service.release.as_ref().map(|release| inspect::release::status(release, row.release_left_ms)),
         }),
     }
 }
 
 /// Formats the state of the last update. Returns an empty string if it completed.
 fn update_status(row: &ServiceRow) -> String {
+    if let Some(release) = row.release_status() {
+        return release;
+    }
     let Some(rollout) = &row.service.rollout else {
         return String::new();
     };
@@ -101,9 +105,22 @@ fn update_status(row: &ServiceRow) -> String {
 
 pub(super) async fn history(session: &Session, args: ServiceHistoryArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    let current = cluster.service(&args.service).await?.row.service.revision;
+    let row = cluster.service(&args.service).await?.row;
+    let old_set = row
+        .service
+        .release
+        .as_ref()
+        .and(row.service.rollout.as_ref())
+        .map(|rollout| rollout.from);
     let item = |revision: &Revision| {
-        let is_current = revision.id == current;
+        let is_current = revision.id == row.service.revision;
+        let state = match row.release_status() {
+            Some(release) if is_current => format!("current: {release}"),
+            None if is_current => "current".to_owned(),
+            _ if old_set != Some(revision.id) => String::new(),
+            _ if row.service.unpromoted_release().is_some() => "live".to_owned(),
+            _ => "standby".to_owned(),
+        };
         let author = inspect::actor(&revision.meta.cause.actor);
         let image = revision.template.container.image.clone();
         ListItem {
@@ -113,7 +130,7 @@ pub(super) async fn history(session: &Session, args: ServiceHistoryArgs) -> anyh
                 time_ago(revision.meta.created_at),
                 author.clone(),
                 image.clone(),
-                if is_current { "current" } else { "" }.to_owned(),
+                state.clone(),
             ],
             data: json!({
                 "ID": revision.id.to_string(),
@@ -123,6 +140,7 @@ pub(super) async fn history(session: &Session, args: ServiceHistoryArgs) -> anyh
                 "Image": image,
                 "Digest": revision.template.container.image_digest,
                 "Current": is_current,
+                "State": state,
             }),
         }
     };

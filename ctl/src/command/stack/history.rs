@@ -61,6 +61,11 @@ pub struct StackRollbackArgs {
 pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let stack = cluster.stack(&args.stack).await?;
+    let services = cluster.services(vec![format!("stack={}", stack.name)]).await?;
+    let releases = services
+        .iter()
+        .filter_map(|row| Some(format!("{}: {}", row.service.name, row.release_status()?)));
+    let releases: Vec<String> = releases.collect();
     let mut items = Vec::new();
     for revision in stack.revisions.iter().rev() {
         let action = revision.restores.map(|number| format!("rollback to {number}"));
@@ -86,7 +91,10 @@ pub(super) async fn history(session: &Session, args: StackHistoryArgs) -> anyhow
                 revision.services.len().to_string(),
                 action.unwrap_or_else(|| "deployed".to_owned()),
                 if is_current { "current" } else { "" }.to_owned(),
-                status,
+                match is_current && !releases.is_empty() {
+                    true => format!("{status} ({})", releases.join("; ")),
+                    false => status,
+                },
                 failure,
             ],
             data: with_old_keys(Output::Stack, data),

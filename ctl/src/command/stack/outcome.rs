@@ -34,7 +34,7 @@ pub(crate) async fn wait_and_report(
 ) -> anyhow::Result<Exit> {
     let label = wait::success_label(&goals);
     let exit = wait_for_outcome(cluster, deployed, goals, wait).await?;
-    wait.print_done(label);
+    wait.print_done(label.filter(|_| exit == Exit::Success));
     Ok(exit)
 }
 
@@ -65,7 +65,7 @@ async fn resolve_outcome(
     let failed = matches!(exit, Exit::RolloutFailed | Exit::RolledBack | Exit::Failure);
     // The managers keep restarting a crashing task, so its deploy never gets an outcome.
     let keeps_crashing = observed.as_ref().is_err_and(anyhow::Error::is::<CrashLoop>);
-    if keeps_crashing || (!failed && exit != Exit::Success) {
+    if keeps_crashing || (!failed && !matches!(exit, Exit::Success | Exit::AwaitingPromotion)) {
         return observed;
     }
     let mut changes = ChangeWatcher::new(Vec::new());

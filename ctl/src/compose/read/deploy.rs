@@ -9,7 +9,7 @@ use shoal_proto::object::update::{FailureAction, UpdatePolicy};
 use shoal_proto::spec::constraint;
 use shoal_proto::spec::resources::{ResourceSpec, Resources};
 
-use super::{ModelReader, Section, generic_resources};
+use super::{ModelReader, Section, generic_resources, release};
 use crate::compose::finding::Finding;
 use crate::compose::model::{Service, Spanned};
 use crate::values;
@@ -43,6 +43,7 @@ pub(super) fn read(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, serv
     template.generic = generic_resources::read(reader, section, &reservations);
     let extension = reader.section_or_empty(section, "x-shoal");
     template.docker_api = reader.parse(&extension, "docker_api", str::parse);
+    release::read(reader, deploy, service);
 }
 
 /// Reads `mode:` with the replica count and `max_concurrent:`, and reports those that the mode does not have.

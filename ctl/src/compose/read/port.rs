@@ -22,9 +22,10 @@ struct RawPort {
     prefer: Option<RoutingPreference>,
 }
 
-pub(super) fn read(reader: &mut ModelReader<'_>, service: &Section<'_, '_>) -> Vec<Spanned<Port>> {
+/// Reads the list of ports at `key`.
+pub(super) fn read(reader: &mut ModelReader<'_>, parent: &Section<'_, '_>, key: &str) -> Vec<Spanned<Port>> {
     let mut out = Vec::new();
-    let Some((node, list_path)) = service.get("ports") else {
+    let Some((node, list_path)) = parent.get(key) else {
         return out;
     };
     for (index, item) in reader.items(node, list_path).iter().enumerate() {
@@ -130,6 +131,7 @@ fn expand(raw: &RawPort) -> Result<Vec<Port>, String> {
             published_port,
             host_ip,
             prefer: raw.prefer,
+            preview: false,
         },
     };
     let pairs = published.into_iter().zip(targets.into_iter().cycle());

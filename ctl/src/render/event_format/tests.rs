@@ -21,6 +21,7 @@ fn task(state: TaskState) -> TaskRow {
     );
     let plan = TaskPlan::new(service, SlotKey::Number(2), revision, DesiredState::Running);
     TaskRow {
+        role: Default::default(),
         task: Task {
             id: TaskId::new(Timestamp::ZERO, 1),
             meta: Meta::default(),

@@ -53,7 +53,8 @@ pub(super) fn task(template: &TaskTemplate, settings: &ServiceSettings) -> Value
 pub(super) fn ports(template: &TaskTemplate, settings: &ServiceSettings) -> Vec<Value> {
     let ingress = settings.ingress_ports.iter().map(|p| {
         json!({"Name": p.name, "Protocol": p.protocol.to_string(), "TargetPort": p.container_port, "PublishedPort": p.published_port,
-            "PublishMode": "ingress", "HostIP": p.host_ip, "PreferLocal": p.prefer == Some(RoutingPreference::Local)})
+            "PublishMode": "ingress", "HostIP": p.host_ip, "PreferLocal": p.prefer == Some(RoutingPreference::Local),
+            "Preview": p.preview})
     });
     let host = template.host_ports.iter().map(|p| {
         json!({"Protocol": p.protocol.to_string(), "TargetPort": p.container_port, "PublishedPort": p.published_port,

@@ -83,7 +83,7 @@ fn lines_at_level(services: &[Progress], detail: DetailLevel) -> Vec<String> {
     let (name_width, count_width) = (name_width.unwrap_or(0), count_width.unwrap_or(0));
     let header = |progress: &Progress| {
         let countdown = progress
-            .monitor_countdown()
+            .stage()
             .map_or_else(String::new, |text| format!("  {text}"));
         format!(
             "{:<name_width$}  {:<count_width$}{countdown}",

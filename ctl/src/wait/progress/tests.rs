@@ -51,6 +51,7 @@ fn service(replicas: u64, rollout: Option<(RolloutDirection, RolloutState)>) -> 
         stack: String::new(),
         ipv6_addresses: Default::default(),
         status: Default::default(),
+        release_left_ms: None,
     }
 }
 
@@ -123,6 +124,7 @@ fn task(id: u128, slot: u64, revision_number: u128, desired: DesiredState, state
         unacked_nodes: Vec::new(),
         unknown_since: None,
         progress: String::new(),
+        role: Default::default(),
         host_ports: Vec::new(),
     }
 }

@@ -99,18 +99,21 @@ impl Progress {
         notes.chain(state).chain(failure).chain(&mut self.decision)
     }
 
-    /// Formats the remaining monitor period, if any.
+    /// Formats the step of a release or the remaining monitor period, if there is either.
     #[must_use]
-    pub fn monitor_countdown(&self) -> Option<String> {
+    pub fn stage(&self) -> Option<String> {
+        if let Some(release) = &self.release {
+            return Some(release.text.clone());
+        }
         let seconds = self.monitor_ms?.div_ceil(1_000);
         Some(format!("monitoring for failures, {seconds} s left"))
     }
 
-    /// Formats one line with the slot count, the monitor countdown and up to three unsettled slots.
+    /// Formats one line with the slot count, the stage and up to three unsettled slots.
     #[must_use]
     pub fn summary(&self) -> String {
         let mut parts = vec![self.count_text()];
-        parts.extend(self.monitor_countdown());
+        parts.extend(self.stage());
         parts.extend(self.slot_summaries());
         format!("{}: {}", self.title(), parts.join("; "))
     }

@@ -19,9 +19,10 @@ use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
 use shoal_proto::net::overlay::{OVERLAY_PORT, OVERLAY_VNI};
 use shoal_proto::net::subnet::Subnet;
 use shoal_proto::net::view::{
-    self, Endpoint, EndpointState, ExternalAccess, Isolation, Overlay, TrafficEncryption, View,
+    self, Endpoint, EndpointState, ExternalAccess, Isolation, Overlay, Preview, TrafficEncryption, View,
 };
 use shoal_proto::object::network::{Network, default_route_network, ingress_network};
+use shoal_proto::object::release::{Strategy, TaskRole};
 use shoal_proto::object::service::{EndpointMode, NetworkTarget, Service, SlotKey, TaskTemplate};
 use shoal_proto::object::task::Task;
 use shoal_proto::spec::placeholder::{Segment, parse_segments};
@@ -94,6 +95,22 @@ fn overlay(state: &State) -> Overlay {
         port: OVERLAY_PORT,
         prefix: state.prefix(),
     }
+}
+
+/// Returns the routing of the service's release, until it is promoted.
+fn preview_of(service: &Service) -> Option<Preview> {
+    service.unpromoted_release().map(|release| Preview {
+        weight: release.weight,
+        stack: service
+            .stack
+            .filter(|_| release.policy.strategy == Strategy::BlueGreen),
+    })
+}
+
+/// Returns the live replica set and the one in preview. Together they decide which tasks receive connections.
+fn routed_sets(service: &Service) -> (u64, Option<u64>) {
+    let preview = service.unpromoted_release().map(|release| release.other_set);
+    (service.live_set, preview)
 }
 
 /// Returns the routing mesh network of each endpoint that has one, with duplicates.
@@ -239,6 +256,7 @@ impl<'a> ViewBuilder<'a> {
                 .map(|template| self.aliases(template))
                 .unwrap_or_default(),
             ports,
+            preview: preview_of(service),
         }
     }
 
@@ -277,8 +295,11 @@ impl<'a> ViewBuilder<'a> {
             return None;
         }
         let node_is_up = self.state.node(node).is_some_and(|node| !is_lost(node));
+        let role = self.state.service(task.plan.service)?.role_of(&task.plan);
+        let is_routed = matches!(role, TaskRole::Live | TaskRole::Preview);
         Some(Endpoint {
             service: task.plan.service,
+            is_preview: matches!(role, TaskRole::Preview | TaskRole::Check),
             slot: match task.plan.slot {
                 SlotKey::Number(number) => Some(number),
                 SlotKey::Node(_) => None,
@@ -294,7 +315,7 @@ impl<'a> ViewBuilder<'a> {
             ),
             mesh: mesh.filter(|network| addresses.contains_key(network)),
             addresses,
-            state: if node_is_up && accepts_connections(task) {
+            state: if node_is_up && is_routed && accepts_connections(task) {
                 EndpointState::Ready
             } else {
                 EndpointState::NotReady
@@ -430,7 +451,8 @@ pub(super) fn may_change_views(event: &StateEvent) -> bool {
         (Some(Object::Service(before)), Some(Object::Service(after))) => {
             let view_fields = |service: &Service| {
                 let removed = service.removed_at.is_some();
-                (service.revision, removed, service.settings.endpoint)
+                let routing = (routed_sets(service), preview_of(service));
+                (service.revision, removed, service.settings.endpoint, routing)
             };
             view_fields(before) != view_fields(after)
                 || before.settings.ingress_ports != after.settings.ingress_ports

@@ -3,6 +3,7 @@
 //! Each slot gets its own group, so a conflict in one slot does not affect the others. Each group is guarded
 //! by the objects that its decisions depended on.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_proto::id::ServiceId;
@@ -161,10 +162,14 @@ impl Draft<'_> {
         })
     }
 
-    /// Returns one group per changed service, including its new revisions.
+    /// Returns one group per changed service, including its new revisions. The services of a stack in
+    /// `atomic_stacks` share a group.
     fn service_changes(&self) -> impl Iterator<Item = Group> {
-        self.services.values().map(|service| {
-            let mut group = Group::new();
+        let mut groups: BTreeMap<ObjectKey, Group> = BTreeMap::new();
+        for service in self.services.values() {
+            let stack = service.stack.filter(|stack| self.atomic_stacks.contains(stack));
+            let key = stack.map_or(ObjectKey::Service(service.id), ObjectKey::Stack);
+            let group = groups.entry(key).or_default();
             for revision in self
                 .revisions
                 .values()
@@ -173,8 +178,8 @@ impl Draft<'_> {
                 group.put(revision.clone());
             }
             group.put(service.clone());
-            group
-        })
+        }
+        groups.into_values()
     }
 }
 

@@ -111,7 +111,7 @@ impl<'a> PlacementQuery<'a> {
             binding: volumes::binding(&draft, template, task),
             predecessor: ReservationReuse::for_task(&draft, template, task).old(),
             pending_count: pending.count().max(1) as u64,
-            replacements: PendingReplacements::for_service(&draft, service, &[]),
+            replacements: PendingReplacements::for_set_of(&draft, task, &[]),
             previous_node: replacements::vacated_node(&draft, task),
         };
         // Add the replica counts for `max_skew`, which need the other fields.

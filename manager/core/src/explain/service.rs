@@ -5,6 +5,7 @@ use std::sync::Arc;
 use shoal_proto::id::ServiceId;
 use shoal_proto::object::health::{Health, HealthState};
 use shoal_proto::object::node::Node;
+use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::{SchedulingMode, Service, SlotKey};
 use shoal_proto::object::task::TaskState;
 use shoal_proto::object::update::{Rollout, RolloutState};
@@ -14,6 +15,7 @@ use crate::orchestrator::context::{ServiceContext, TaskNodeState};
 use crate::orchestrator::restart;
 use crate::orchestrator::slot::{self, SlotTasks};
 use crate::scheduler::{filter, needs_node};
+use crate::state::predicates::is_starting;
 use crate::status::ServiceStatus;
 use crate::text;
 
@@ -43,6 +45,7 @@ impl ExplainContext<'_> {
                 .iter()
                 .map(|rollout| describe_rollout(self, rollout)),
         );
+        facts.extend(self.status().describe_release(service));
         facts.extend(
             service
                 .job
@@ -54,7 +57,7 @@ impl ExplainContext<'_> {
         }
 
         // List the issues, and explain the placement of the oldest pending task.
-        if let Some(service_ctx) = ServiceContext::new(self.state, service) {
+        if let Some(service_ctx) = ServiceContext::for_live_set(self.state, service) {
             explanation.set_issues(issues(self, &service_ctx));
         }
         let pending = self.state.tasks_of_service(id).filter(|task| needs_node(task));
@@ -120,7 +123,8 @@ fn describe_rollout(ctx: &ExplainContext<'_>, rollout: &Rollout) -> String {
 /// Returns an issue for each slot that is not in its desired state, and for tasks that were not created.
 fn issues(ctx: &ExplainContext<'_>, service_ctx: &ServiceContext<'_>) -> Vec<Issue> {
     let service = service_ctx.service;
-    let slots = slot::classify_slots(service_ctx, &slot::tasks_by_slot(service_ctx.state, service.id));
+    let tasks = slot::tasks_by_slot(service_ctx.state, service.id);
+    let slots = slot::classify_slots(service_ctx, &slot::live_tasks(service, &tasks));
     let is_job = service.settings.mode.is_job();
     let relevant = slots
         .values()
@@ -128,6 +132,12 @@ fn issues(ctx: &ExplainContext<'_>, service_ctx: &ServiceContext<'_>) -> Vec<Iss
     let mut issues: Vec<Issue> = relevant
         .filter_map(|slot| slot_issue(ctx, service_ctx, slot))
         .collect();
+    let starting_previews = tasks.iter().filter(|task| {
+        service.role_of(&task.plan) == TaskRole::Preview
+            && task.plan.desired.wants_to_run()
+            && is_starting(task)
+    });
+    issues.extend(starting_previews.map(|task| task::issue(ctx, task)));
     match service.settings.mode {
         SchedulingMode::Replicated { replicas } if replicas > slots.len() as u64 => {
             let missing = text::count(replicas - slots.len() as u64, "more task");

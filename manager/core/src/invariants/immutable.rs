@@ -1,6 +1,6 @@
 //! Invariant 11: immutable fields never change.
 //!
-//! These are a task's service, slot, revision and predecessor; its node, addresses and generic resources once
+//! These are a task's service, slot, revision, replica set and predecessor; its node, addresses and generic resources once
 //! it is assigned; all of a revision; a network's stack, subnet and spec; a service's name and kind of mode;
 //! and a node's overlay number.
 
@@ -26,9 +26,14 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
         if before.node.is_some() && before.generic_resources != plan.generic_resources {
             violations.push(format!("task {} changed its generic resources", after.id));
         }
-        let identity = |plan: &shoal_proto::object::task::TaskPlan| (plan.service, plan.slot, plan.revision);
+        let identity = |plan: &shoal_proto::object::task::TaskPlan| {
+            (plan.service, plan.slot, plan.revision, plan.replica_set)
+        };
         if identity(before) != identity(plan) {
-            violations.push(format!("task {} changed its service, slot or revision", after.id));
+            violations.push(format!(
+                "task {} changed its service, slot, revision or replica set",
+                after.id
+            ));
         }
         if before.replaces != plan.replaces {
             violations.push(format!("task {} changed its predecessor", after.id));

@@ -13,7 +13,7 @@ use shoal_proto::object::task::{Fault, Task, TaskState};
 use shoal_proto::object::update::{Rollout, RolloutState};
 use shoal_proto::time::Timestamp;
 
-use super::rules::{digest, is_stop_requested, policy, replaces, running_rollout};
+use super::rules::{digest, is_live, is_stop_requested, policy, replaces, running_rollout};
 use super::{Transition, changed_services, changed_slots, changed_tasks};
 use crate::orchestrator::up_to_date::differs_only_in_placement;
 use crate::state::State;
@@ -56,8 +56,10 @@ fn check_completed(state: &State, service: &Service, rollout: &Rollout, violatio
         // `None` compares below any time, so a slot that never failed gives `false`.
         let failed = slot.and_then(|slot| slot.update_failed_at) >= Some(rollout.started_at);
         let belongs_to_rollout = is_created_by(state, rollout, task) || predates_resume(state, rollout, task);
-        let applies =
-            is_monitored(task) && belongs_to_rollout && !failed && is_node_stable(state, task, ended_at);
+        let applies = is_monitored(state, task)
+            && belongs_to_rollout
+            && !failed
+            && is_node_stable(state, task, ended_at);
         let Some(since) = task.status.running_since.filter(|_| applies) else {
             continue;
         };
@@ -70,9 +72,9 @@ fn check_completed(state: &State, service: &Service, rollout: &Rollout, violatio
     }
 }
 
-/// Returns whether `task` is monitored. Draining and stopping tasks are not.
-fn is_monitored(task: &Task) -> bool {
-    task.plan.desired.wants_to_run() && task.plan.connection_drain.is_none()
+/// Returns whether `task` is monitored. Draining and stopping tasks are not, nor are those outside the live set.
+fn is_monitored(state: &State, task: &Task) -> bool {
+    is_live(state, task) && task.plan.desired.wants_to_run() && task.plan.connection_drain.is_none()
 }
 
 /// Checks that every task ran a revision for the monitor period before that revision was marked good.
@@ -82,7 +84,8 @@ fn check_good(state: &State, service: &Service, violations: &mut Vec<String>) {
         None => service.settings.update.monitor_ms,
     };
     let decided_at = service.meta.updated_at;
-    let existed = |task: &&std::sync::Arc<Task>| is_monitored(task) && task.meta.created_at < decided_at;
+    let existed =
+        |task: &&std::sync::Arc<Task>| is_monitored(state, task) && task.meta.created_at < decided_at;
     for task in state.tasks_of_service(service.id).filter(existed) {
         let monitored = task
             .status

@@ -48,7 +48,7 @@ fn check_uses(state: &State, changed: &Object, violations: &mut Vec<String>) {
         }
     };
     match changed.service() {
-        Some(service) => state.revisions_of(service).for_each(check),
+        Some(service) => state.all_revisions_of(service).for_each(check),
         None => state.revisions().for_each(check),
     }
 }

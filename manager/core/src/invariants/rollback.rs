@@ -23,7 +23,8 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             continue;
         };
         let is_new_rollout = old.direction != new.direction || old.started_at != new.started_at;
-        if is_new_rollout && is_rollback(new) {
+        // Invariant 36 covers the abort of a canary or blue-green release.
+        if is_new_rollout && is_rollback(new) && before.release.is_none() {
             check_rollback(transition, before, old, new, violations);
         }
     }

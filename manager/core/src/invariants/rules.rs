@@ -4,7 +4,7 @@
 use shoal_proto::digest::Digest;
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::node::{Availability, Node, NodeState};
-use shoal_proto::object::service::{Service, TaskTemplate};
+use shoal_proto::object::service::{Service, SlotKey, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, Task};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState, UpdatePolicy};
 use shoal_proto::spec::constraint::parse;
@@ -64,4 +64,15 @@ pub(super) fn policy<'s>(service: &'s Service, rollout: &Rollout) -> &'s UpdateP
         RolloutDirection::Update => &service.settings.update,
         RolloutDirection::Rollback => &service.settings.rollback,
     }
+}
+
+/// Returns whether a task is a replica in its service's live set.
+pub(super) fn is_live(state: &State, task: &Task) -> bool {
+    let service = state.service(task.plan.service);
+    service.is_none_or(|service| replica_set(task) == (service.live_set, false))
+}
+
+/// Returns a task's replica set, and whether the task is that set's check.
+pub(super) fn replica_set(task: &Task) -> (u64, bool) {
+    (task.plan.replica_set, task.plan.slot == SlotKey::Number(0))
 }

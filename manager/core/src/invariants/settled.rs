@@ -12,7 +12,7 @@ use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::object::update::RolloutState;
 
 use super::job::is_completion_record;
-use super::rules::{digest, is_available, meets_constraints, replaces, running_rollout};
+use super::rules::{digest, is_available, is_live, meets_constraints, replaces, running_rollout};
 use crate::state::State;
 
 /// Invariants 16 and 23: each desired slot runs or has a stored reason.
@@ -89,7 +89,7 @@ fn filled_slots(state: &State, service: &Service) -> usize {
     let mut slots = BTreeMap::<SlotKey, bool>::new();
     for task in state
         .tasks_of_service(service.id)
-        .filter(|task| task.plan.desired.wants_to_run())
+        .filter(|task| task.plan.desired.wants_to_run() && is_live(state, task))
     {
         *slots.entry(task.plan.slot).or_default() |= is_running_or_explained(state, task);
     }
@@ -153,11 +153,11 @@ pub(super) fn check_one_task_per_slot(state: &State, violations: &mut Vec<String
     };
     for task in state.tasks().filter(occupies_slot) {
         tasks_by_slot
-            .entry((task.plan.service, task.plan.slot))
+            .entry((task.plan.service, task.plan.slot, task.plan.replica_set))
             .or_default()
             .push(task.id);
     }
-    for ((service, slot), tasks) in tasks_by_slot {
+    for ((service, slot, _), tasks) in tasks_by_slot {
         if tasks.len() > 1 {
             violations.push(format!(
                 "slot {slot} of service {service} has more than one active task: {tasks:?}"

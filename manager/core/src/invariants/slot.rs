@@ -1,4 +1,5 @@
-//! Invariant 9: a slot has at most one task that should run, plus at most one replacement for it.
+//! Invariant 9: in each replica set, a slot has at most one task that should run, plus at most one replacement
+//! for it.
 //!
 //! Both may run at once only if the update order is start-first, if the old task must leave its node and the
 //! two share no writable data, or if the old task's node is down. This is checked when the replacement is
@@ -26,11 +27,11 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     // Only a task that starts to occupy its slot can exceed the limit.
     let entering = changed_tasks(transition)
         .filter(|(before, after)| is_active(after) && !before.is_some_and(is_active));
-    let slots: BTreeSet<(ServiceId, SlotKey)> = entering
-        .map(|(_, task)| (task.plan.service, task.plan.slot))
+    let slots: BTreeSet<(ServiceId, SlotKey, u64)> = entering
+        .map(|(_, task)| (task.plan.service, task.plan.slot, task.plan.replica_set))
         .collect();
-    for (service, slot) in slots {
-        check_slot(transition.after, service, slot, violations);
+    for (service, slot, set) in slots {
+        check_slot(transition.after, service, slot, set, violations);
     }
     for (before, after) in changed_tasks(transition) {
         if is_promoted(before, after)
@@ -45,8 +46,10 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
 }
 
 /// Checks that a slot has at most two active tasks, and that one of two replaces the other.
-fn check_slot(state: &State, service: ServiceId, slot: SlotKey, violations: &mut Vec<String>) {
-    let tasks = state.tasks_of_slot(service, slot).filter(|task| is_active(task));
+fn check_slot(state: &State, service: ServiceId, slot: SlotKey, set: u64, violations: &mut Vec<String>) {
+    let tasks = state
+        .tasks_of_slot(service, slot)
+        .filter(|task| is_active(task) && task.plan.replica_set == set);
     let active: Vec<&Task> = tasks.map(AsRef::as_ref).collect();
     if active.len() > 2 {
         violations.push(format!(

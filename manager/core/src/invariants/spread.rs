@@ -13,6 +13,7 @@ use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::spec::constraint;
 
 use super::feasible::{is_eligible, is_feasible};
+use super::rules::{is_active, replica_set};
 use super::{Transition, newly_placed};
 use crate::scheduler::spread::label_value;
 use crate::state::State;
@@ -29,7 +30,7 @@ pub(super) fn check_skew(transition: &Transition<'_>, violations: &mut Vec<Strin
         let zone_of = |node: NodeId| Some(label_value(&spread_key, transition.before.node(node)?));
         // The pairs of slot and zone, before and after the step.
         let [before, after] = [transition.before, transition.after].map(|state| {
-            let slots = slot_nodes(state, tasks[0].plan.service).into_iter();
+            let slots = slot_nodes(state, tasks[0]).into_iter();
             let slot_zones = slots.filter_map(|(slot, node)| Some((slot, zone_of(node)?)));
             slot_zones.collect::<BTreeSet<_>>()
         });
@@ -70,7 +71,7 @@ pub(super) fn check_even(transition: &Transition<'_>, violations: &mut Vec<Strin
             Some(spread_key) => label_value(spread_key, node).to_owned(),
             None => node.id.to_string(),
         };
-        let unreplaced_counts = unreplaced_counts(after, service);
+        let unreplaced_counts = unreplaced_counts(after, tasks[0]);
         let mut counts = BTreeMap::<String, u64>::new();
         for node in before.nodes() {
             *counts.entry(domain(node)).or_default() +=
@@ -124,14 +125,15 @@ fn is_placed_by_spread(task: &Task) -> bool {
     matches!(task.plan.slot, SlotKey::Number(_)) && !pinned && task.plan.inherits_from.is_none()
 }
 
-fn active_tasks(state: &State, service: ServiceId) -> impl Iterator<Item = &Arc<Task>> {
-    let tasks = state.tasks_of_service(service);
-    tasks.filter(|task| task.plan.desired.wants_to_run() && !task.status.state.is_terminal())
+/// Returns the active tasks in the replica set of `member`.
+fn active_tasks<'a>(state: &'a State, member: &'a Task) -> impl Iterator<Item = &'a Arc<Task>> {
+    let tasks = state.tasks_of_service(member.plan.service);
+    tasks.filter(|task| is_active(task) && replica_set(task) == replica_set(member))
 }
 
 /// Returns the node of the newest assigned task in each slot.
-fn slot_nodes(state: &State, service: ServiceId) -> BTreeMap<SlotKey, NodeId> {
-    let placed = || active_tasks(state, service).filter(|task| task.plan.node.is_some());
+fn slot_nodes(state: &State, member: &Task) -> BTreeMap<SlotKey, NodeId> {
+    let placed = || active_tasks(state, member).filter(|task| task.plan.node.is_some());
     let replaced: BTreeSet<TaskId> = placed().filter_map(|task| predecessor(task)).collect();
     let newest = placed().filter(|task| !replaced.contains(&task.id));
     newest
@@ -140,12 +142,12 @@ fn slot_nodes(state: &State, service: ServiceId) -> BTreeMap<SlotKey, NodeId> {
 }
 
 /// Counts, per node, the tasks that have no replacement, assigned or not.
-fn unreplaced_counts(state: &State, service: ServiceId) -> BTreeMap<NodeId, u64> {
-    let replaced: BTreeSet<TaskId> = active_tasks(state, service)
+fn unreplaced_counts(state: &State, member: &Task) -> BTreeMap<NodeId, u64> {
+    let replaced: BTreeSet<TaskId> = active_tasks(state, member)
         .filter_map(|task| predecessor(task))
         .collect();
     let mut counts = BTreeMap::new();
-    for task in active_tasks(state, service).filter(|task| !replaced.contains(&task.id)) {
+    for task in active_tasks(state, member).filter(|task| !replaced.contains(&task.id)) {
         if let Some(node) = task.plan.node {
             *counts.entry(node).or_default() += 1;
         }

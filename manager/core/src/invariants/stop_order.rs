@@ -14,7 +14,7 @@ use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
 use shoal_proto::object::update::UpdateOrder;
 
-use super::rules::{is_available, is_stop_requested, meets_constraints};
+use super::rules::{is_available, is_live, is_stop_requested, meets_constraints};
 use super::slot::order;
 use super::{Transition, changed_tasks};
 use crate::orchestrator::surge::writes_data;
@@ -112,7 +112,7 @@ pub(super) fn check_update_order(transition: &Transition<'_>, violations: &mut V
     }
 }
 
-/// Returns the running tasks that this step stops.
+/// Returns the running tasks of live sets that this step stops.
 fn stopped_running_tasks<'a>(transition: &Transition<'a>) -> impl Iterator<Item = &'a Task> {
     // Job tasks have no availability to protect.
     let is_not_job = |task: &Task| {
@@ -120,7 +120,10 @@ fn stopped_running_tasks<'a>(transition: &Transition<'a>) -> impl Iterator<Item 
         service.is_none_or(|service| !service.settings.mode.is_job())
     };
     let is_stopped = move |before: &Task, after: &Task| {
-        is_stop_requested(before, after) && is_running(before) && is_not_job(before)
+        is_stop_requested(before, after)
+            && is_running(before)
+            && is_not_job(before)
+            && is_live(transition.before, before)
     };
     changed_tasks(transition)
         .filter(move |(before, after)| before.is_some_and(|before| is_stopped(before, after)))
@@ -131,11 +134,11 @@ fn is_running(task: &Task) -> bool {
     task.status.state == TaskState::Running
 }
 
-/// Returns the tasks that should run, grouped by slot.
+/// Returns the live tasks that should run, grouped by slot.
 fn slots<'a>(state: &'a State, service: &Service) -> BTreeMap<SlotKey, Vec<&'a Arc<Task>>> {
     let mut slots = BTreeMap::<SlotKey, Vec<&'a Arc<Task>>>::new();
     let tasks = state.tasks_of_service(service.id);
-    for task in tasks.filter(|task| task.plan.desired.wants_to_run()) {
+    for task in tasks.filter(|task| task.plan.desired.wants_to_run() && is_live(state, task)) {
         slots.entry(task.plan.slot).or_default().push(task);
     }
     slots

@@ -107,6 +107,7 @@ mod tests {
                 published_port: 8_080,
                 host_ip: None,
                 prefer: None,
+                preview: false,
             };
             let (web, _) = fixture.service("web", 1);
             let (other, _) = fixture.service("other", 1);

@@ -117,7 +117,7 @@ pub fn moves_in_progress(state: &State) -> Vec<TaskMove> {
         Some(TaskMove {
             task: task.id,
             from: task.plan.node?,
-            to: task.plan.moves_to?,
+            to: *task.plan.moves_to.as_deref()?,
         })
     });
     moves.collect()
@@ -132,7 +132,7 @@ pub fn request_moves(state: &State, moves: &[TaskMove]) -> Group {
         let task = state.task(task_move.task);
         if let Some(task) = task.filter(|task| task.plan.desired == DesiredState::Running) {
             let mut task = Task::clone(task);
-            task.plan.moves_to = Some(task_move.to);
+            task.plan.moves_to = Some(task_move.to.into());
             group.put(task);
         }
     }
@@ -305,7 +305,7 @@ struct MovableTasks<'a> {
 impl<'a> MovableTasks<'a> {
     /// Returns `None` if the service has no movable task.
     fn for_service(state: &'a State, service: &'a Arc<Service>, now: Timestamp) -> Option<Self> {
-        let is_settled = rollout_state(service) == RolloutState::Completed;
+        let is_settled = rollout_state(service) == RolloutState::Completed && service.release.is_none();
         let replicated = matches!(service.settings.mode, SchedulingMode::Replicated { .. });
         let is_live = service.removed_at.is_none() && service.waits_for.is_empty();
         let service_ctx =

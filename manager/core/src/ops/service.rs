@@ -14,6 +14,7 @@ pub mod depends;
 mod error;
 mod job;
 pub mod privilege;
+pub mod release;
 pub mod resolve;
 pub mod revise;
 pub mod rollout_action;

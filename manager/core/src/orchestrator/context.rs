@@ -67,6 +67,17 @@ impl<'a> ServiceContext<'a> {
         })
     }
 
+    /// Creates the context for the service's live replica set. Until a release is promoted, that set keeps the
+    /// revision from which the release started.
+    #[must_use]
+    pub fn for_live_set(state: &'a State, service: &'a Arc<Service>) -> Option<Self> {
+        let mut scope = Self::new(state, service)?;
+        if let Some(rollout) = service.unpromoted_release().and(service.rollout.as_ref()) {
+            scope.desired = state.revision(rollout.from)?;
+        }
+        Some(scope)
+    }
+
     /// Returns whether a task is up to date. It must have the desired template, under any revision number, or
     /// an equivalent template for its node.
     #[must_use]
@@ -204,10 +215,8 @@ impl<'a> ServiceContext<'a> {
     /// target is no longer available or suitable.
     #[must_use]
     pub fn move_target(&self, task: &Task) -> Option<NodeId> {
-        let target = task
-            .plan
-            .moves_to
-            .filter(|target| task.plan.node != Some(*target))?;
+        let target = task.plan.moves_to.as_deref().copied();
+        let target = target.filter(|target| task.plan.node != Some(*target))?;
         // The replacement of an up-to-date task uses the desired revision.
         let revision = if self.is_up_to_date(task) {
             self.desired.id

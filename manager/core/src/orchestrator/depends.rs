@@ -10,6 +10,7 @@ use std::sync::Arc;
 use shoal_proto::id::{RevisionId, ServiceId, TaskId};
 use shoal_proto::object::job::JobState;
 use shoal_proto::object::reason::Reason;
+use shoal_proto::object::release::Strategy;
 use shoal_proto::object::service::{SchedulingMode, Service, Slot, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
@@ -17,6 +18,7 @@ use shoal_proto::spec::dependency::{Condition, Dependency};
 use shoal_proto::time::Timestamp;
 
 use super::context::ServiceContext;
+use super::release::is_new_set_up;
 use super::{job, restart};
 use crate::draft::Draft;
 use crate::state::State;
@@ -155,6 +157,14 @@ fn evaluate(state: &State, waiting: &Service, dependency: &Dependency) -> Depend
             DependencyState::Met
         };
     };
+    // The blue-green services of a stack switch together, so none of them can wait for another's promotion.
+    let release = target.release.as_deref();
+    if let Some(release) = release.filter(|release| release.policy.strategy == Strategy::BlueGreen) {
+        return match release.is_promoted() || is_new_set_up(state, target) {
+            true => DependencyState::Met,
+            false => DependencyState::Pending,
+        };
+    }
     if let Some(rollout_result) = state_from_rollout(waiting, target) {
         return rollout_result;
     }
@@ -184,7 +194,7 @@ fn state_from_rollout(waiting: &Service, target: &Service) -> Option<DependencyS
         });
     let rolled_back_since_deploy = rollout.direction == RolloutDirection::Rollback
         && rollout.started_at > deployed_at
-        && matches!(rollout.reason, Some(Reason::TooManyFailures { .. }));
+        && rollout.reason.as_ref().is_some_and(Reason::is_rollout_failure);
     match rollout.state {
         RolloutState::Running => Some(DependencyState::Pending),
         RolloutState::Paused => Some(DependencyState::Stuck(cause())),

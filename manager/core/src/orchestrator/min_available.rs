@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use shoal_proto::id::TaskId;
 use shoal_proto::object::reason::Reason;
+use shoal_proto::object::release::TaskRole;
 use shoal_proto::object::service::SchedulingMode;
 use shoal_proto::object::task::Task;
 
@@ -39,6 +40,7 @@ fn shortage(draft: &Draft<'_>, task: &Task) -> Option<Reason> {
         return None;
     }
     let tasks = draft.state.tasks_of_service(service.id);
+    let tasks = tasks.filter(|other| service.role_of(&other.plan) == TaskRole::Live);
     let tasks: Vec<&Task> = tasks.filter_map(|other| draft.task(other.id)).collect();
     let slots_where = |predicate: &dyn Fn(&Task) -> bool| {
         let matching = tasks.iter().filter(|other| predicate(other));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use shoal_proto::id::{RevisionId, ServiceId};
 use shoal_proto::object::reason::Reason;
+use shoal_proto::object::release::CHECK_REVISION_NUMBER;
 use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task};
 
@@ -44,7 +45,10 @@ pub fn reap(
         Some(stored) if stored.removed_at.is_some() => {
             delete_removed_service(draft, stored, tasks.is_empty())
         }
-        Some(stored) => reap_revisions(draft, stored, spec.revision_history_limit as usize),
+        Some(stored) => {
+            reap_revisions(draft, stored, spec.revision_history_limit as usize);
+            reap_check_revisions(draft, stored);
+        }
         None => {}
     }
 }
@@ -91,7 +95,7 @@ fn delete_removed_service(draft: &mut Draft<'_>, service: &Arc<Service>, no_task
     let state = draft.state;
     let is_unreferenced = |id| state.stack_retaining(id).is_none();
     for revision in state
-        .revisions_of(service.id)
+        .all_revisions_of(service.id)
         .filter(|revision| is_unreferenced(revision.id))
     {
         draft.deleted.insert(ObjectKey::Revision(revision.id));
@@ -122,6 +126,18 @@ fn reap_revisions(draft: &mut Draft<'_>, service: &Arc<Service>, limit: usize) {
     let old: Vec<RevisionId> = old.collect();
     for id in old {
         draft.delete(ObjectKey::Revision(id));
+    }
+}
+
+/// Deletes the check templates of earlier releases once their tasks are gone.
+fn reap_check_revisions(draft: &mut Draft<'_>, service: &Service) {
+    let state = draft.state;
+    let revisions = state.all_revisions_of(service.id);
+    for revision in revisions.take_while(|revision| revision.number == CHECK_REVISION_NUMBER) {
+        let key = ObjectKey::Revision(revision.id);
+        if state.referrer(&key).is_none() {
+            draft.delete(key);
+        }
     }
 }
 

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_proto::id::{ServiceId, TaskId};
-use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::release::TaskRole;
+use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::{Task, TaskState};
 
 use super::context::ServiceContext;
@@ -39,6 +40,13 @@ pub struct SlotTasks<'a> {
 #[must_use]
 pub fn tasks_by_slot(state: &State, service: ServiceId) -> Vec<&Arc<Task>> {
     state.tasks_of_service(service).collect()
+}
+
+/// Returns the tasks of the service's live replica set, in the same order.
+#[must_use]
+pub fn live_tasks<'a>(service: &Service, tasks: &[&'a Arc<Task>]) -> Vec<&'a Arc<Task>> {
+    let is_live = |task: &&Arc<Task>| service.role_of(&task.plan) == TaskRole::Live;
+    tasks.iter().copied().filter(is_live).collect()
 }
 
 /// Returns the tasks of one slot. `tasks` must be sorted by slot.

@@ -437,6 +437,7 @@ impl<'r, 'd, 'a> SlotReconciler<'r, 'd, 'a> {
         };
         let id = self.draft.create(NewTask {
             service,
+            replica_set: self.scope.service.live_set,
             slot,
             revision,
             desired,

@@ -17,8 +17,8 @@
 //! This module only selects slots. The `slot_reconciler` module replaces their tasks.
 
 mod approval;
-mod deadline;
-mod failure;
+pub(super) mod deadline;
+pub(super) mod failure;
 mod fallback;
 mod in_place;
 mod order;
@@ -37,8 +37,8 @@ use shoal_proto::time::Timestamp;
 use super::capacity::TentativeCapacity;
 use super::context::{ServiceContext, TaskNodeState};
 use super::depends;
-use super::restart;
 use super::slot::{SlotTasks, stop_timeout_ms};
+use super::{release, restart};
 use crate::draft::Draft;
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::state::State;
@@ -63,7 +63,10 @@ pub struct RolloutPlan {
 /// during the monitoring period.
 #[must_use]
 pub fn counts_as_failure(scope: &ServiceContext<'_>, task: &Task) -> bool {
-    let Some(rollout) = scope.running_rollout() else {
+    let Some(rollout) = scope
+        .running_rollout()
+        .filter(|_| scope.service.release.is_none())
+    else {
         return false;
     };
     let is_rollout_task = is_update_replacement(task) || replaces_lost_outdated(scope, task);
@@ -100,7 +103,7 @@ pub fn plan<'a>(
     slots: &BTreeMap<SlotKey, SlotTasks<'a>>,
 ) -> RolloutPlan {
     let mut plan = RolloutPlan::default();
-    if scope.is_paused() || depends::blocks_rollout(draft, scope) {
+    if scope.is_paused() || release::is_in_progress(scope.service) || depends::blocks_rollout(draft, scope) {
         return plan;
     }
     let progress = RolloutProgress::compute(draft, capacity, scope, slots);

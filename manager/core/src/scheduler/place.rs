@@ -49,7 +49,7 @@ pub fn place(draft: &mut Draft<'_>, nodes: &mut NodeCache, unplaced: &[TaskId]) 
     let mut tasks = tasks.into_iter();
     for (request, size) in PlacementRequest::for_revisions(&revisions).into_iter().zip(sizes) {
         let successors = successors.get(&request.service).map_or(&[][..], Vec::as_slice);
-        let replacements = PendingReplacements::for_service(draft, request.service, successors);
+        let replacements = PendingReplacements::for_set_of(draft, &tasks.as_slice()[0], successors);
         PlacementBatch::new(draft, nodes, request, replacements).run(tasks.by_ref().take(size));
     }
 }

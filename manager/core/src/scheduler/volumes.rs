@@ -8,44 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::object::service::{Slot, SlotKey, TaskTemplate};
 use shoal_proto::object::task::Task;
-use shoal_proto::spec::container::{Mount, MountKind};
+use shoal_proto::spec::container::Mount;
 
 use super::filter::{VolumeBinding, VolumeLocation};
 use crate::draft::Draft;
 use crate::state::State;
 use crate::state::predicates::is_lost;
 
-/// File system types with which a `local` volume mounts remote storage. Such volumes do not pin a task.
-const REMOTE_FS_TYPES: [&str; 8] = [
-    "nfs",
-    "nfs4",
-    "cifs",
-    "smb3",
-    "ceph",
-    "glusterfs",
-    "fuse.sshfs",
-    "9p",
-];
-
 /// Returns the names of the template's volumes that store their data on the task's node.
 pub fn node_bound(template: &TaskTemplate) -> impl Iterator<Item = &str> {
-    template.container.mounts.iter().filter_map(node_bound_name)
-}
-
-fn node_bound_name(mount: &Mount) -> Option<&str> {
-    let MountKind::Volume {
-        name,
-        driver,
-        driver_options,
-        ..
-    } = &mount.kind
-    else {
-        return None;
-    };
-    let local = driver.is_empty() || driver == "local";
-    let fs_type = driver_options.get("type");
-    let remote = fs_type.is_some_and(|kind| REMOTE_FS_TYPES.contains(&kind.as_str()));
-    (local && !remote && !name.is_empty()).then_some(name.as_str())
+    template.container.mounts.iter().filter_map(Mount::local_volume)
 }
 
 /// Returns the first node-bound volume that the template mounts writable. If there is one, two tasks of the
@@ -53,7 +25,9 @@ fn node_bound_name(mount: &Mount) -> Option<&str> {
 #[must_use]
 pub fn exclusive_volume(template: &TaskTemplate) -> Option<&str> {
     let mounts = template.container.mounts.iter();
-    mounts.filter(|mount| !mount.read_only).find_map(node_bound_name)
+    mounts
+        .filter(|mount| !mount.read_only)
+        .find_map(Mount::local_volume)
 }
 
 /// Returns the node that holds a slot's data.

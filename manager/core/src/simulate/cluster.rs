@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::object::Cause;
 use shoal_proto::object::node::{Availability, Node, NodeState, NodeStatus};
+use shoal_proto::object::release::CHECK_SLOT;
 use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
@@ -194,6 +195,8 @@ impl DryRunCluster {
         let is_blocked = predecessor.is_some_and(|old| !old.status.state.is_terminal());
         let next = if task.plan.desired == DesiredState::Ready || is_blocked {
             TaskState::Ready
+        } else if task.plan.slot == CHECK_SLOT {
+            TaskState::Complete
         } else {
             TaskState::Running
         };

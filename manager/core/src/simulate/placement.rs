@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::object::Cause;
+use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
 use super::cluster::DryRunCluster;
+use super::release::place_new_sets;
 use crate::ids::IdSource;
 use crate::state::predicates::is_unfinished;
 use crate::state::{Group, Proposal, State};
@@ -22,7 +24,7 @@ pub struct PlacementPreview {
 }
 
 /// Predicts the placement of `services` after `group` is applied. Returns an empty map if the group would be
-/// rejected.
+/// rejected. For a service that starts a release, the prediction is that of the new replica set.
 #[must_use]
 pub fn preview_placement(
     state: &State,
@@ -30,6 +32,7 @@ pub fn preview_placement(
     services: &BTreeSet<ServiceId>,
     now: Timestamp,
 ) -> BTreeMap<ServiceId, PlacementPreview> {
+    let mut new_sets = place_new_sets(state, &group, now);
     let mut after = state.clone();
     let proposal = Proposal::new(now.max(state.newest_time()), Cause::default(), vec![group]);
     let applied = after.apply(state.index() + 1, &proposal);
@@ -38,28 +41,37 @@ pub fn preview_placement(
     }
     let mut cluster = DryRunCluster::new(&after, now, IdSource::from_seed(state.index()));
     cluster.run();
-    services
-        .iter()
-        .map(|id| (*id, preview_service(&cluster.state, *id)))
-        .collect()
+    let mut preview = |id| {
+        new_sets
+            .remove(&id)
+            .unwrap_or_else(|| preview_service(&cluster.state, id))
+    };
+    services.iter().map(|id| (*id, preview(*id))).collect()
 }
 
 fn preview_service(state: &State, service: ServiceId) -> PlacementPreview {
     let mut preview = PlacementPreview::default();
     let tasks = state.tasks_of_service(service);
     for task in tasks.filter(|task| task.plan.desired.wants_to_run() && is_unfinished(task)) {
-        match (task.plan.node, task.plan.pending.as_deref()) {
-            (Some(node), _) => *preview.nodes.entry(node).or_default() += 1,
-            (None, reason) => {
-                let reason = reason.map_or_else(
-                    || "not placed yet".to_owned(),
-                    |reason| text::reason(state, reason),
-                );
-                if !preview.pending_reasons.contains(&reason) {
-                    preview.pending_reasons.push(reason);
-                }
-            }
-        }
+        preview.add(state, task);
     }
     preview
+}
+
+impl PlacementPreview {
+    /// Records the node of a task, or the reason why it has none.
+    pub(super) fn add(&mut self, state: &State, task: &Task) {
+        if let Some(node) = task.plan.node {
+            *self.nodes.entry(node).or_default() += 1;
+            return;
+        }
+        let pending = task.plan.pending.as_deref();
+        let reason = pending.map_or_else(
+            || "not placed yet".to_owned(),
+            |reason| text::reason(state, reason),
+        );
+        if !self.pending_reasons.contains(&reason) {
+            self.pending_reasons.push(reason);
+        }
+    }
 }

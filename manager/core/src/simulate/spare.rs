@@ -157,6 +157,7 @@ fn simulate_node_loss(
     let mut created: Vec<TaskId> = Vec::new();
     for task in tasks {
         created.push(draft.create(NewTask {
+            replica_set: task.plan.replica_set,
             service: task.plan.service,
             slot: task.plan.slot,
             revision: task.plan.revision,

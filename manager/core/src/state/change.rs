@@ -181,6 +181,14 @@ impl Group {
         self
     }
 
+    /// Returns the services that the group writes.
+    pub fn services(&self) -> impl Iterator<Item = &Arc<Service>> {
+        self.changes.iter().filter_map(|change| match change {
+            Change::Put(Object::Service(service)) => Some(service),
+            _ => None,
+        })
+    }
+
     /// Returns whether the group has no changes. Guards do not count.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -19,6 +19,7 @@ use shoal_proto::object::network::Network;
 use shoal_proto::object::node::Node;
 use shoal_proto::object::operator::Operator;
 use shoal_proto::object::registry::Registry;
+use shoal_proto::object::release::CHECK_REVISION_NUMBER;
 use shoal_proto::object::secret::Secret;
 use shoal_proto::object::service::{Protocol, Revision, Service, ServiceSpec, Slot, SlotKey, TaskTemplate};
 use shoal_proto::object::stack::Stack;
@@ -219,6 +220,12 @@ impl State {
 
     /// Returns a service's revisions in ascending order of number.
     pub fn revisions_of(&self, service: ServiceId) -> impl DoubleEndedIterator<Item = &Arc<Revision>> {
+        let revisions = self.all_revisions_of(service);
+        revisions.filter(|revision| revision.number != CHECK_REVISION_NUMBER)
+    }
+
+    /// Like [`Self::revisions_of`], but begins with the revisions that hold the templates of release checks.
+    pub fn all_revisions_of(&self, service: ServiceId) -> impl DoubleEndedIterator<Item = &Arc<Revision>> {
         self.indexes
             .revisions_by_service
             .get(&service)

@@ -120,8 +120,8 @@ impl State {
     }
 }
 
-/// Returns whether the revision is the service's desired or last good one, or part of its unfinished rollout.
-/// Always false for a removed service.
+/// Returns whether the revision is the service's desired or last good one, or part of its unfinished rollout or
+/// its release's check. Always false for a removed service.
 fn service_uses(service: &Service, id: RevisionId) -> bool {
     let unfinished = service
         .rollout
@@ -130,6 +130,11 @@ fn service_uses(service: &Service, id: RevisionId) -> bool {
     service.removed_at.is_none()
         && (service.revision == id
             || service.good_revision == Some(id)
+            || service
+                .release
+                .as_ref()
+                .and_then(|release| release.check_revision)
+                == Some(id)
             || unfinished.is_some_and(|rollout| rollout.from == id || rollout.to == id))
 }
 

@@ -13,7 +13,7 @@ use shoal_proto::object::update::RolloutState;
 use super::StatusEvaluator;
 use crate::orchestrator::context::ServiceContext;
 use crate::orchestrator::job;
-use crate::orchestrator::slot::tasks_by_slot;
+use crate::orchestrator::slot::{live_tasks, tasks_by_slot};
 use crate::state::predicates::is_running;
 use crate::text;
 
@@ -37,7 +37,7 @@ impl StatusEvaluator<'_> {
         let Some(scope) = ServiceContext::new(self.state, service) else {
             return ServiceStatus::default();
         };
-        let tasks = tasks_by_slot(self.state, service.id);
+        let tasks = live_tasks(service, &tasks_by_slot(self.state, service.id));
         let slots: Vec<_> = tasks
             .chunk_by(|task, next| task.plan.slot == next.plan.slot)
             .collect();
@@ -85,6 +85,22 @@ impl StatusEvaluator<'_> {
                 crashing: count_slots(&|task| is_active_and_current(task) && self.crash_loop(task).is_some()),
             },
         }
+    }
+
+    /// Returns the time left in the timed pause of the service's release, or in the standby of its old set.
+    #[must_use]
+    pub fn release_left_ms(&self, service: &Service) -> Option<u64> {
+        let deadline = service
+            .release
+            .as_ref()?
+            .deadline(service.settings.update.monitor_ms)?;
+        Some(deadline.ms_since(self.now))
+    }
+
+    /// Describes the service's release, such as `canary step 1/2, 5% of connections, 1m30s left`.
+    #[must_use]
+    pub fn describe_release(&self, service: &Service) -> Option<String> {
+        Some(service.release.as_ref()?.describe(self.release_left_ms(service)))
     }
 
     /// Returns whether the service has the desired number of healthy tasks of its desired revision.
@@ -182,7 +198,10 @@ impl StatusEvaluator<'_> {
         };
         let (kind, revision) = (text::rollout_kind(rollout.direction), scope.desired.number);
         let cause = text::because(self.state, rollout.reason.as_ref());
-        let reason = format!("the {kind} to revision {revision} {verb}{cause}");
+        let reason = match self.describe_release(scope.service) {
+            Some(release) => format!("revision {revision}: {release}{cause}"),
+            None => format!("the {kind} to revision {revision} {verb}{cause}"),
+        };
         Some(state.with_reason(reason, since.unwrap_or(rollout.started_at)))
     }
 }

@@ -34,6 +34,9 @@ use crate::world::log;
 use crate::world::net;
 use crate::world::{FailoverTimeouts, World, parse_generic_request, parse_generic_resources};
 
+#[path = "release.rs"]
+mod release;
+
 pub(crate) struct Scenario {
     world: World,
 }
@@ -102,6 +105,8 @@ impl Scenario {
             }
             "rollback" => self.rollback(first, &rest[1..]),
             "steer" => self.control_rollout(first, rest[1]),
+            "promote" | "promote-full" | "abort" => self.control_release(command, first),
+            "routes" => self.show_routes(first),
             "rehome" => self.abandon_volumes(first),
             "restore" => self.restore(first, &rest[1..]),
             "remove" => {
@@ -234,6 +239,10 @@ impl Scenario {
             } else if key == "arch" {
                 self.world
                     .change_description(name, |description| description.arch = value);
+            } else if key == "level" {
+                self.world.change_description(name, |description| {
+                    description.level = value.parse().expect("a level")
+                });
             } else if key == "os" {
                 self.world
                     .change_description(name, |description| description.os = value);
@@ -412,11 +421,12 @@ impl Scenario {
         self.world.service_named(name).id
     }
 
-    /// Ends the running task of a slot such as `web.1`.
+    /// Ends the running task of a slot such as `web.1`, or the task with a name such as `web.1/2`.
     fn end_task(&mut self, slot: &str, state: TaskState, fault: Fault, reason: Option<Reason>) {
         let cluster_state = &self.world.state;
         let found = cluster_state.tasks().find(|task| {
-            task.status.state == TaskState::Running && log::slot_name(cluster_state, task) == slot
+            let is_named = log::slot_name(cluster_state, task) == slot || self.world.names[&task.id] == slot;
+            task.status.state == TaskState::Running && is_named
         });
         let Some(task) = found.map(|task| Task::clone(task)) else {
             self.world.log.push(format!("no running task in {slot}"));
@@ -485,7 +495,9 @@ fn node_resources(settings: &[(String, String)]) -> Resources {
 
 fn apply_settings(spec: &mut ServiceSpec, settings: &[(String, String)]) {
     for (key, value) in settings {
-        if !apply_service_setting(spec, key, value) && !apply_template_setting(&mut spec.template, key, value)
+        if !release::apply_setting(&mut spec.settings, key, value)
+            && !apply_service_setting(spec, key, value)
+            && !apply_template_setting(&mut spec.template, key, value)
         {
             panic!("unknown setting {key}");
         }

@@ -69,7 +69,7 @@ pub(crate) fn slot_name(state: &State, task: &Task) -> String {
         .service(task.plan.service)
         .map_or("?", |service| service.name.as_str());
     match task.plan.slot {
-        SlotKey::Number(number) => format!("{service}.{number}"),
+        slot @ SlotKey::Number(_) => format!("{service}.{slot}"),
         SlotKey::Node(node) => format!("{service}.{}", node_name(state, node)),
     }
 }
@@ -214,6 +214,11 @@ fn log_service_change(world: &mut World, state: &State, old: &Service, new: &Ser
             format!("{}: {direction} {message}{}", new.name, cause.unwrap_or_default()),
         );
     }
+    let release = |service: &Service| service.release.as_ref().map(ToString::to_string);
+    if release(old) != release(new) {
+        let message = release(new).unwrap_or_else(|| "release ends".to_owned());
+        log_line(world, format!("{}: {message}", new.name));
+    }
     let waits_for = |service: &Service| {
         let running = service
             .rollout
@@ -298,9 +303,10 @@ pub(crate) fn outcome(world: &World) -> Vec<String> {
         });
         let good = service.good_revision.map(number);
         lines.push(format!(
-            "{} r{} {rollout:?} good {good:?}",
+            "{} r{} {rollout:?} good {good:?} release {:?}",
             service.name,
-            number(service.revision)
+            number(service.revision),
+            service.release.as_ref().map(ToString::to_string)
         ));
         // Skip terminal tasks, because the time at which they are pruned varies.
         let is_unfinished = |task: &&std::sync::Arc<Task>| !task.status.state.is_terminal();

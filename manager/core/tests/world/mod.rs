@@ -291,6 +291,7 @@ impl World {
             hostname: name.to_owned(),
             os: "linux".to_owned(),
             arch: "x86_64".to_owned(),
+            level: shoal_proto::level::CURRENT,
             resources,
             ..NodeDescription::default()
         };

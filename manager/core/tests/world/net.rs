@@ -67,5 +67,6 @@ pub(crate) fn published(port: &str) -> IngressPort {
         published_port: port,
         host_ip: None,
         prefer: None,
+        preview: false,
     }
 }

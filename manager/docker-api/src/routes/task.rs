@@ -210,11 +210,15 @@ fn to_raw(value: &impl Serialize) -> Box<RawValue> {
 
 /// A task counts as shutting down from the start of its connection drain. Proxies that poll this API thereby have
 /// the drain time to stop sending it requests. As in Swarm, so does a task on a node that is down.
-const fn desired_state(task: &Task, row: &wire::TaskRow) -> DesiredState {
+///
+/// Only the live tasks of a release count as running, so that such proxies send the others no production traffic.
+fn desired_state(task: &Task, row: &wire::TaskRow) -> DesiredState {
     let is_leaving = task.plan.connection_drain.is_some() || row.unknown_since_ms.is_some();
-    match task.plan.desired {
-        DesiredState::Running if is_leaving => DesiredState::Shutdown,
-        desired => desired,
+    match (task.plan.desired, row.role()) {
+        (DesiredState::Running, _) if is_leaving => DesiredState::Shutdown,
+        (DesiredState::Running, wire::TaskRole::Preview) => DesiredState::Ready,
+        (DesiredState::Running, wire::TaskRole::Standby | wire::TaskRole::Retired) => DesiredState::Shutdown,
+        (desired, _) => desired,
     }
 }
 

@@ -108,6 +108,7 @@ fn add_port(settings: &mut ServiceSettings, template: &mut TaskTemplate, json: m
             published_port: json.published,
             host_ip: None,
             prefer: None,
+            preview: false,
         }),
         "host" => template.host_ports.push(HostPort {
             protocol,

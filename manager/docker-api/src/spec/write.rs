@@ -85,13 +85,18 @@ fn restart_policy(policy: &RestartPolicy) -> model::RestartPolicy {
 }
 
 fn endpoint_spec(settings: &ServiceSettings, template: &TaskTemplate) -> model::EndpointSpec {
-    let ingress = settings.ingress_ports.iter().map(|port| model::Port {
-        name: port.name.clone(),
-        protocol: port.protocol.to_docker(),
-        target: port.container_port,
-        published: port.published_port,
-        mode: "ingress".to_owned(),
-    });
+    // A client would take a preview port for a second production port.
+    let ingress = settings
+        .ingress_ports
+        .iter()
+        .filter(|port| !port.preview)
+        .map(|port| model::Port {
+            name: port.name.clone(),
+            protocol: port.protocol.to_docker(),
+            target: port.container_port,
+            published: port.published_port,
+            mode: "ingress".to_owned(),
+        });
     model::EndpointSpec {
         mode: settings.endpoint.to_docker(),
         ports: ingress.chain(template.host_ports.iter().map(host_port)).collect(),

@@ -16,7 +16,7 @@ use super::task::usage;
 use super::volume::{relocate, transfer};
 use super::{
     ControlService, audit, cluster, config, content, image, network, node, operator, rebalance, registry,
-    secret, service, simulate, stack, task, volume, why,
+    release, secret, service, simulate, stack, task, volume, why,
 };
 use crate::api::{ResponseStream, RpcResult, blob, exec, logs, watch};
 
@@ -74,6 +74,8 @@ routes! {
     scale_services(wire::ScaleServicesRequest) -> wire::Done = service::scale;
     rollback_service(wire::RollbackServiceRequest) -> wire::ServiceWritten = service::rollback;
     steer_service(wire::SteerServiceRequest) -> wire::ServiceWritten = service::control_rollout;
+    control_service_release(wire::ControlReleaseRequest) -> wire::ControlReleaseResponse = release::control_service;
+    control_stack_release(wire::ControlReleaseRequest) -> wire::ControlReleaseResponse = release::control_stack;
     remove_service(wire::RemoveRequest) -> wire::Done = service::remove;
     list_revisions(wire::GetRequest) -> wire::ListRevisionsResponse = service::revisions;
     list_task_pages(wire::ListTasksRequest) -> Self::ListTaskPagesStream = task::list_pages;

@@ -10,6 +10,7 @@ use shoal_core::ops::service::revise::{self, ReviseError, RollbackScope};
 use shoal_core::ops::service::rollout_action;
 use shoal_core::ops::service::{ServicePlan, admission_warnings};
 use shoal_core::ops::stack::membership;
+use shoal_core::simulate::validate_capacity;
 use shoal_core::state::{Group, ObjectKey, State};
 use shoal_proto::id::ServiceId;
 use shoal_proto::level;
@@ -118,6 +119,7 @@ fn row(view: &ReadView, service: &Arc<Service>) -> wire::ServiceRow {
         desired_tasks: status.desired,
         completed_tasks: status.completed,
         status: Some(status.health.into()),
+        release_left_ms: view.status().release_left_ms(service),
         image: container
             .map(|container| container.image.clone())
             .unwrap_or_default(),
@@ -395,6 +397,7 @@ async fn revise_service(
             service_id = Some(service.id);
             let planned = revise(&mut plan.revise_as(&writer), service.id).map_err(from_rejection)?;
             let mut group = planned.group;
+            validate_capacity(plan.state, &group, plan.now).map_err(from_rejection)?;
             side_writes.volumes.adopt(plan, &mut group);
             registry::store_credential(&mut group, plan.state, side_writes.credential)?;
             Ok(group)

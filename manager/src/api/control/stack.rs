@@ -15,6 +15,7 @@ use shoal_core::ops::stack::response::{StackChange, StackResponse};
 use shoal_core::ops::stack::rollback::{RollbackCause, StackRollbackRequest};
 use shoal_core::ops::stack::{self, RequestMode, StackCaller, StackPlan};
 use shoal_core::ops::{ChangeKind, PlanContext};
+use shoal_core::simulate::validate_capacity;
 use shoal_core::state::{ObjectKey, State, WriteResult};
 use shoal_proto::object::stack::{Stack, StackSpec};
 use shoal_proto::wire;
@@ -94,6 +95,7 @@ pub(super) async fn deploy(
     let mut response = commit_plan(api, &intent, &spec.name, |plan| {
         check_revision(plan.state, &spec.name, request.if_revision)?;
         let mut planned = stack::deploy::deploy(plan, &command).map_err(from_rejection)?;
+        validate_capacity(plan.state, &planned.group, plan.now).map_err(from_rejection)?;
         volumes.adopt(plan, &mut planned.group);
         if request.dry_run {
             dry_run_plan = Some((plan.state.clone(), planned.group.clone()));

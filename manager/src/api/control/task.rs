@@ -309,6 +309,9 @@ pub(crate) fn row(state: &State, task: &Arc<Task>, task_progress: &TaskProgress)
         unheard_names: unacked_node_names(state, task),
         unknown_since_ms: lost_since(state, task).map(|since| since.as_ms()),
         of_job: service.is_some_and(|service| service.settings.mode.is_job()),
+        role: service.map_or(0, |service| {
+            wire::TaskRole::from(service.role_of(&task.plan)).into()
+        }),
     }
 }
 

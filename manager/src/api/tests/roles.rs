@@ -322,6 +322,36 @@ async fn deployer_can_modify_only_its_own_stacks() {
     fixture.manager.stop().await;
 }
 
+#[tokio::test]
+async fn deployer_can_control_only_the_releases_of_its_own_stacks() {
+    let fixture = TestManager::init().await;
+    deploy_shop_and_billing(&mut local_admin(&fixture).await).await;
+    let mut deployer = named_operator(&fixture, "ann", "deployer", &["shop"]).await;
+    let abort = |name: &str| wire::ControlReleaseRequest {
+        request_id: new_request_id(),
+        r#ref: name.to_owned(),
+        action: wire::ReleaseAction::Abort.into(),
+    };
+    // In its own stack, the request passes the access check and finds nothing to abort.
+    for (stack, code, message) in [
+        (
+            "billing",
+            Code::PermissionDenied,
+            "deployer role for stack billing",
+        ),
+        ("shop", Code::FailedPrecondition, "release to abort"),
+    ] {
+        assert_fails(
+            deployer.control_stack_release(abort(stack)).await,
+            code,
+            &[message],
+        );
+        let web = abort(&format!("{stack}_web"));
+        assert_fails(deployer.control_service_release(web).await, code, &[message]);
+    }
+    fixture.manager.stop().await;
+}
+
 /// A local volume with `o=bind,device=/` exposes the host's root directory. Mounting it by name must need the
 /// same grant as a bind mount of `/`.
 #[tokio::test]
@@ -446,7 +476,7 @@ async fn deployer_cannot_use_stored_credentials_or_overwrite_shared_image_tags()
         node: agent.node,
     };
     let message = Some(wire::send_image_up::Message::Start(start));
-    let sent = ann
+    let sent = deployer
         .send_image(futures::stream::iter([wire::SendImageUp { message }]))
         .await;
     assert_fails(sent, Code::PermissionDenied, &["postgres:16", "admin role"]);

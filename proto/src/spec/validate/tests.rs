@@ -33,6 +33,7 @@ fn ingress_port(published_port: u16) -> IngressPort {
         published_port,
         host_ip: None,
         prefer: None,
+        preview: false,
     }
 }
 

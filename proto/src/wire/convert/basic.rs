@@ -75,6 +75,7 @@ messages! {
         container_port where nonzero_port,
         published_port, host_ip,
         prefer as prefer_local,
+        preview,
     };
     HostPort = HostPort { protocol, container_port where nonzero_port, published_port, host_ip };
 }

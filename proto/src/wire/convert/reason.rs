@@ -30,6 +30,7 @@ oneofs! {
         ContainerGone = ContainerGone: Nothing {},
         Updated = Updated: Nothing {},
         VolumeMoving(volume_moving) = VolumeMoving(volume_moving),
+        ReleaseFailed(release_failed) = ReleaseFailed(release_failed),
         ScaledDown = ScaledDown: Nothing {},
         ServiceRemoved = ServiceRemoved: Nothing {},
         Superseded(superseded) = Superseded(superseded),

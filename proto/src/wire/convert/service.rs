@@ -28,7 +28,7 @@ messages! {
         update or(UpdatePolicy::default()),
         endpoint, ingress_ports,
         drain_ms where if_set(duration),
-        depends_on, min_available,
+        depends_on, min_available, release,
     };
     UpdatePolicy = UpdatePolicy {
         max_failure_ratio_ppm where ratio_ppm,
@@ -63,6 +63,7 @@ messages! {
         removed_at as removed_at_ms,
         addresses, job, stopped_replicas, waits_for,
         settings_changed_at as settings_changed_at_ms,
+        live_set, release,
     };
     JobStatus = JobStatus { iteration, state, since as since_ms, reason };
     Revision = Revision { id, meta, service, number, digest, template };

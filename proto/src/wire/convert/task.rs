@@ -23,7 +23,7 @@ messages! {
         addresses,
         connection_drain as leaving,
         generic_resources as given,
-        moves_to,
+        moves_to, replica_set,
     };
     TaskStatus = TaskStatus {
         message where max_bytes(MESSAGE_BYTES_MAX),

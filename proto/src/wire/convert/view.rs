@@ -130,6 +130,7 @@ impl From<(&ServiceId, &ViewService)> for wire::ServiceSeen {
             mode: service.mode.to_wire(),
             on: attachments_to_wire(&service.addresses, &service.aliases),
             ports: service.ports.to_wire(),
+            preview: service.preview.to_wire(),
         }
     }
 }
@@ -145,6 +146,7 @@ impl TryFrom<wire::ServiceSeen> for (ServiceId, ViewService) {
             addresses,
             aliases,
             ports: Convert::from_wire(service.ports, "ports")?,
+            preview: Convert::from_wire(service.preview, "preview")?,
         };
         Ok((key, value))
     }
@@ -152,6 +154,7 @@ impl TryFrom<wire::ServiceSeen> for (ServiceId, ViewService) {
 
 impl From<(&TaskId, &Endpoint)> for wire::Endpoint {
     fn from((task, endpoint): (&TaskId, &Endpoint)) -> Self {
+        let is_ready: bool = endpoint.state.to_wire();
         Self {
             task: task.to_string(),
             service: endpoint.service.to_string(),
@@ -159,7 +162,8 @@ impl From<(&TaskId, &Endpoint)> for wire::Endpoint {
             node: endpoint.node.to_string(),
             on: attachments_to_wire(&endpoint.addresses, &endpoint.aliases),
             mesh: endpoint.mesh.to_wire(),
-            ready: endpoint.state.to_wire(),
+            ready: is_ready && !endpoint.is_preview,
+            preview_ready: endpoint.is_preview.then_some(is_ready),
             names: endpoint.names.clone(),
         }
     }
@@ -178,7 +182,8 @@ impl TryFrom<wire::Endpoint> for (TaskId, Endpoint) {
             aliases,
             mesh: Convert::from_wire(endpoint.mesh, "mesh")?,
             names: Convert::from_wire(endpoint.names, "names")?,
-            state: Convert::from_wire(endpoint.ready, "ready")?,
+            state: Convert::from_wire(endpoint.preview_ready.unwrap_or(endpoint.ready), "ready")?,
+            is_preview: endpoint.preview_ready.is_some(),
         };
         Ok((task, value))
     }

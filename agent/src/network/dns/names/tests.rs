@@ -1,13 +1,15 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use shoal_proto::id::StackId;
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
+use shoal_proto::time::Timestamp;
 
 use super::super::testing::{
     add_network, add_service, add_task, address, gateway, network, node, resolve, resolve_type, service,
     set_not_ready, task, use_round_robin, view,
 };
 use super::{Answer, QueryType};
-use crate::network::model::view::{Isolation, View};
+use crate::network::model::view::{Isolation, Preview, View};
 
 /// Returns a view with four services:
 ///
@@ -502,4 +504,45 @@ fn does_not_forward_queries_from_an_internal_network() {
             Answer::NxDomain
         );
     }
+}
+
+#[test]
+fn only_the_preview_name_and_new_tasks_of_the_stack_resolve_new_tasks() {
+    let mut shop = shop();
+    assert_eq!(
+        resolve(&shop, address(1, 1), "preview.api"),
+        answer_with(&[address(1, 4)])
+    );
+
+    // Tasks 5 and 6 are the new tasks of `web` and `api`, in a blue-green release of their stack.
+    let stack = Some(StackId::new(Timestamp::from_ms(5), 1));
+    for (new_task, s) in [(5, 1), (6, 3)] {
+        add_task(&mut shop, new_task, s, Some(1));
+        shop.endpoints.get_mut(&task(new_task)).unwrap().is_preview = true;
+        shop.services.get_mut(&service(s)).unwrap().preview = Some(Preview { weight: 0, stack });
+    }
+    for api_task in [4, 6] {
+        shop.endpoints.get_mut(&task(api_task)).unwrap().names = vec!["api-host".to_owned()];
+    }
+    let (live_client, new_client) = (address(1, 1), address(1, 5));
+    for name in ["tasks.api", "api.1", "api-host"] {
+        assert_eq!(
+            resolve(&shop, live_client, name),
+            answer_with(&[address(1, 4)]),
+            "{name}"
+        );
+        assert_eq!(
+            resolve(&shop, new_client, name),
+            answer_with(&[address(1, 6)]),
+            "{name}"
+        );
+    }
+    assert_eq!(
+        resolve(&shop, live_client, "preview.shop_api"),
+        answer_with(&[address(1, 6)])
+    );
+    assert_eq!(
+        resolve(&shop, live_client, "preview.example.com"),
+        Answer::External
+    );
 }

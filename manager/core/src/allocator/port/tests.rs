@@ -12,6 +12,7 @@ fn port(published_port: u16, container_port: u16) -> IngressPort {
         published_port,
         host_ip: None,
         prefer: None,
+        preview: false,
     }
 }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_proto::id::{NetworkId, ServiceId, TaskId};
 use shoal_proto::net::view::{Endpoint, MapDiff, View, ViewChange};
 
-use super::{ViewBuilder, is_placed_and_active};
+use super::{ViewBuilder, is_placed_and_active, routed_sets};
 use crate::state::predicates::is_lost;
 use crate::state::{Object, State, StateEvent};
 
@@ -111,6 +111,12 @@ impl StaleViewEntries {
             }
             Object::Service(service) => {
                 self.services.insert(service.id);
+                if let Some(Object::Service(before)) = event.before()
+                    && routed_sets(before) != routed_sets(service)
+                {
+                    self.tasks
+                        .extend(state.tasks_of_service(service.id).map(|task| task.id));
+                }
             }
             Object::Network(network) => {
                 self.networks.insert(network.id);

@@ -66,6 +66,7 @@ fn publish(fixture: &mut Fixture, service: ServiceId) {
             published_port: 8080,
             host_ip: None,
             prefer: None,
+            preview: false,
         }];
     });
 }

@@ -171,7 +171,10 @@ fn request_sets_the_destination_on_each_task() {
     let group = request_moves(&fixture.state, &moves);
     fixture.groups(vec![group]);
     assert_eq!(moves.len(), 1);
-    assert_eq!(fixture.get_task(moves[0].task).plan.moves_to, Some(moves[0].to));
+    assert_eq!(
+        fixture.get_task(moves[0].task).plan.moves_to.as_deref(),
+        Some(&moves[0].to)
+    );
     assert_eq!(fixture.violations(), [""; 0]);
     // A task that is already moving is not planned again.
     assert_eq!(planned_moves(&fixture), []);

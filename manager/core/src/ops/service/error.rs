@@ -3,6 +3,7 @@
 use shoal_proto::id::ServiceId;
 
 use super::depends::DependencyError;
+use super::release::ReleaseActionError;
 use super::resolve::ResolveError;
 use super::rollout_action::RolloutActionError;
 use crate::allocator::NetworkFull;
@@ -68,6 +69,9 @@ pub enum ReviseError {
     /// The rollout's state does not allow the requested action.
     #[error(transparent)]
     RolloutAction(#[from] RolloutActionError),
+    /// A release cannot start, or its state does not allow the requested action.
+    #[error(transparent)]
+    Release(#[from] ReleaseActionError),
     /// The service's mode has no replica count.
     #[error("service {0:?} is not replicated and cannot be scaled")]
     NotReplicated(String),

@@ -17,12 +17,13 @@ pub use super::error::ReviseError;
 use super::job;
 use super::resolve::{guard_references, resolve};
 use super::rollout_action::resumed_without_failures;
-use super::{ServiceEffect, ServicePlan, privilege};
+use super::{ServiceEffect, ServicePlan, privilege, release};
 use crate::allocator::address::update_ingress_attachment;
 use crate::allocator::port::PortError;
 use crate::allocator::{address, port};
 use crate::ids::IdSource;
 use crate::orchestrator::depends::has_run;
+use crate::orchestrator::release::switch::end_for_rollback;
 use crate::orchestrator::update::new_rollout;
 use crate::state::{Group, State, template_digest};
 use shoal_proto::spec::validate::{validate, validate_change};
@@ -93,6 +94,8 @@ pub fn create(
         addresses: Vec::new(),
         job: None,
         waits_for,
+        live_set: 0,
+        release: None,
     };
     job::reset_status(&mut service, None, request.now);
     service.addresses = address::virtual_ips(request.state, &service, &revision.template, request.now)?;
@@ -140,6 +143,7 @@ pub fn update(
             revision.id,
             request.now,
         ));
+        release::start(request, &mut service, &revision, &mut group)?;
         group.put(revision);
     } else if service.settings == before.settings
         && let Some(failed_rollout) = failed_rollout(before)
@@ -237,6 +241,7 @@ pub(super) fn plan_rollback(
     let mut group = Group::new();
     guard_references(&mut group, &revision.template);
     set_revision(&mut service, &revision);
+    end_for_rollback(request.state, &mut service, revision.digest);
     if has_run(request.state, before.id) {
         // Once the service has run, a rollback never waits for dependencies.
         service.waits_for.clear();
@@ -309,7 +314,7 @@ pub(super) fn live_service(state: &State, id: ServiceId) -> Result<&Arc<Service>
     service.ok_or(ReviseError::NotFound(id))
 }
 
-fn new_revision(
+pub(super) fn new_revision(
     request: &mut ReviseRequest<'_>,
     service: ServiceId,
     number: u64,
@@ -348,10 +353,16 @@ fn rollback_target(state: &State, service: &Service, to: Option<u64>) -> Result<
 }
 
 /// Returns the revision that a new update starts from and would roll back to. This is never the target of an
-/// unfinished update.
+/// unfinished update, unless a release has already promoted it.
 fn update_origin(before: &Service) -> RevisionId {
+    let is_promoted = before
+        .release
+        .as_ref()
+        .is_some_and(|release| release.is_promoted());
     let unfinished = before.rollout.as_ref().filter(|rollout| {
-        rollout.direction == RolloutDirection::Update && rollout.state != RolloutState::Completed
+        rollout.direction == RolloutDirection::Update
+            && rollout.state != RolloutState::Completed
+            && !is_promoted
     });
     unfinished.map_or(before.revision, |rollout| rollout.from)
 }
@@ -367,7 +378,15 @@ fn failed_rollout(service: &Service) -> Option<&Rollout> {
 /// Returns the default rollback target: the last good revision if its template differs from the current one,
 /// and otherwise the previous revision.
 fn default_rollback_target<'s>(state: &'s State, service: &Service) -> Option<&'s Arc<Revision>> {
-    let good = service.good_revision.and_then(|id| state.revision(id));
+    // During a release, the old set is the target even if an earlier revision was the last to be marked good.
+    let old_set = service
+        .release
+        .as_ref()
+        .and(service.rollout.as_ref())
+        .map(|rollout| rollout.from);
+    let good = old_set
+        .or(service.good_revision)
+        .and_then(|id| state.revision(id));
     let good = good.filter(|good| !has_current_template(state, service, good));
     good.or_else(|| state.revision(service.previous_revision?))
 }

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use shoal_proto::id::ServiceId;
 use shoal_proto::object::reason::Reason;
+use shoal_proto::object::release::ReleaseAction;
 use shoal_proto::object::service::{Revision, Service, TaskTemplate};
 use shoal_proto::object::update::{Approval, Rollout, RolloutAction, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
 
-use super::ServicePlan;
 use super::revise::{ReviseError, ReviseRequest, RollbackTrigger, finish_plan, live_service, plan_rollback};
+use super::{ServiceEffect, ServicePlan, release};
 use crate::state::Group;
 
 /// The reason why a rollout action was rejected.
@@ -80,6 +81,7 @@ pub fn apply_rollout_action(
             .unwrap_or_default()
     };
     let updated = match action {
+        RolloutAction::Abort if before.release.is_some() => return abort_release(request, before),
         RolloutAction::Abort => return abort(request, before, rollout),
         RolloutAction::Pause if is_paused => {
             return Err(RolloutActionError::AlreadyPaused {
@@ -139,6 +141,22 @@ pub(super) fn resumed_without_failures(rollout: &Rollout, now: Timestamp) -> Rol
         failed_slots: 0,
         ..resumed(rollout, now)
     }
+}
+
+/// Aborts a canary or blue-green release, together with the services that switch with it.
+fn abort_release(request: &mut ReviseRequest<'_>, before: &Arc<Service>) -> Result<ServicePlan, ReviseError> {
+    let group = release::control(
+        request,
+        std::slice::from_ref(before),
+        &before.name,
+        ReleaseAction::Abort,
+    )?;
+    let service = group.services().find(|service| service.id == before.id);
+    Ok(ServicePlan {
+        service: Service::clone(service.unwrap_or(before)),
+        group,
+        effect: ServiceEffect::Rollout,
+    })
 }
 
 /// Plans a rollback to the last good revision, or else to the revision from which the update started. The

@@ -33,11 +33,12 @@ fn as_values(settings: &ServiceSettings) -> BTreeMap<&'static str, String> {
         drain_ms,
         depends_on,
         min_available,
+        release,
     } = settings;
     BTreeMap::from([
         ("replicas", format!("{mode:?}")),
         ("labels", format!("{labels:?}")),
-        ("update", format!("{update:?}")),
+        ("update", format!("{update:?} {release:?}")),
         ("rollback", format!("{rollback:?}")),
         ("restart", format!("{restart:?}")),
         ("endpoint", format!("{endpoint:?}")),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use shoal_proto::object::node::Node;
 use shoal_proto::object::reason::{Obstacle, Reason};
+use shoal_proto::object::release::Strategy;
 use shoal_proto::object::service::{SchedulingMode, ServiceSettings, TaskTemplate};
 
 use crate::scheduler::explain::tally;
@@ -35,8 +36,22 @@ pub fn admission_warnings(state: &State, settings: &ServiceSettings, template: &
         port_warning,
         min_available_warning(settings),
         cgroup_parent_warning(template),
+        traefik_warning(settings),
     ];
     warnings.into_iter().flatten().collect()
+}
+
+/// Warns if Traefik would bypass the weights of a canary, because it dials task addresses instead of the virtual IP.
+fn traefik_warning(settings: &ServiceSettings) -> Option<String> {
+    let is_canary = settings.release.as_ref()?.strategy == Strategy::Canary;
+    let mut labels = settings.labels.iter();
+    let is_routed = settings.labels.keys().any(|key| key.starts_with("traefik.http."));
+    let uses_vip = labels.any(|(key, value)| key.to_lowercase().ends_with(".lbswarm") && value == "true");
+    (is_canary && is_routed && !uses_vip).then(|| {
+        "Traefik dials task addresses, so it sends the canary no traffic before promotion; set the label \
+         traefik.swarm.lbswarm=true (Traefik 2: traefik.docker.lbswarm=true)"
+            .to_owned()
+    })
 }
 
 /// Warns about a cgroup parent that is not a systemd slice. Nodes do not report their cgroup driver, so this

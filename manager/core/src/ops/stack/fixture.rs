@@ -156,6 +156,7 @@ pub(in crate::ops) fn shop(secret: Digest, config: Digest) -> StackSpec {
         published_port: 0,
         host_ip: None,
         prefer: None,
+        preview: false,
     };
     web.settings.ingress_ports = vec![port.clone()];
     let network = NetworkTarget::Named("shop_net".to_owned());

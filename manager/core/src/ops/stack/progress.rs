@@ -95,8 +95,10 @@ fn evaluate_service(
         // against it.
         let counts_from = revision.created_at + u64::from(revision.restores.is_some());
         let caused_by_deploy = paused_or_rolled_back_at(rollout).is_some_and(|since| since >= counts_from);
-        if let Some(reason @ Reason::TooManyFailures { .. }) =
-            rollout.reason.as_ref().filter(|_| caused_by_deploy)
+        if let Some(reason) = rollout
+            .reason
+            .as_ref()
+            .filter(|reason| caused_by_deploy && reason.is_rollout_failure())
         {
             return failed(reason.clone());
         }

@@ -41,6 +41,8 @@ pub struct StackChange {
     pub after: Option<ServiceSpec>,
     /// Dry run only: whether the service's tasks would be replaced.
     pub replaces_tasks: bool,
+    /// Whether a canary or blue-green release would replace them. Set only in a dry run.
+    pub starts_release: bool,
     /// Not set in a dry run: the old and the new image digest, if they differ.
     pub digest: Option<(String, String)>,
     /// The operator who scaled the service since the last deployment, if that replica count is kept.
@@ -82,6 +84,7 @@ impl StackChange {
             before: None,
             after: None,
             replaces_tasks: false,
+            starts_release: false,
             digest: None,
             scaled_by: None,
             reverted_settings: Vec::new(),

@@ -82,7 +82,8 @@ fn merge(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSetting
         ingress_ports,
         drain_ms,
         depends_on,
-        min_available
+        min_available,
+        release
     )
 }
 

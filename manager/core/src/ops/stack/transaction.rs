@@ -169,6 +169,8 @@ impl<'a> StackTransaction<'a> {
         let after = live.and_then(|live| self.scratch.spec_of(live));
         if let Some(change) = self.changes.last_mut() {
             change.replaces_tasks = effect == ServiceEffect::Rollout && before.is_some() && after.is_some();
+            change.starts_release =
+                change.replaces_tasks && live.is_some_and(|live| live.unpromoted_release().is_some());
             change.before = before;
             change.after = after;
         }

@@ -94,7 +94,7 @@ pub(super) fn min_available_wait<'f>(slot_tasks: &SlotTasks<'f>) -> Option<&'f R
 
 /// Returns the time of the agent's last progress report for an assigned task. Reports are kept only in
 /// memory, so the result is never earlier than the start of this leader's term.
-fn last_progress_at(draft: &Draft<'_>, task: &Task) -> Option<Timestamp> {
+pub(crate) fn last_progress_at(draft: &Draft<'_>, task: &Task) -> Option<Timestamp> {
     let seen = draft.seen.filter(|_| task.plan.node.is_some())?;
     let progress = seen.progress(task.id).map(|progress| progress.changed_at);
     progress.max(Some(seen.leader_since()))

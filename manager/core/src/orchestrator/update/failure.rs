@@ -17,7 +17,7 @@ use crate::allocator::address::update_ingress_attachment;
 use crate::draft::Draft;
 use crate::orchestrator::context::ServiceContext;
 use crate::state::predicates::is_unfinished;
-use crate::state::template_digest;
+use crate::state::{State, template_digest};
 
 /// 100% in parts per million, the unit of `max_failure_ratio_ppm`.
 const WHOLE_PPM: u64 = 1_000_000;
@@ -31,41 +31,31 @@ impl RolloutProgress<'_, '_> {
 
     /// Applies the failure action and returns the changed service, or `None` if the action is to continue.
     pub(super) fn apply_failure_action(&self, draft: &mut Draft<'_>, rollout: &Rollout) -> Option<Service> {
-        let mut service = Service::clone(self.scope.service);
+        let service = Service::clone(self.scope.service);
         let reason = Reason::TooManyFailures {
             failed: self.failed.len() as u64,
             total: self.slots.len() as u64,
             last: self.last_error(draft),
         };
-        let rollback = match (self.scope.policy().failure_action, rollout.direction) {
+        let target = match (self.scope.policy().failure_action, rollout.direction) {
             (FailureAction::Continue, _) => return None,
             (FailureAction::Rollback, RolloutDirection::Update) => {
-                start_rollback(draft, self.scope, rollout, &reason)
+                rollback_target(draft, self.scope, rollout)
             }
             // A failed rollback pauses instead of starting another rollback.
             (FailureAction::Rollback, RolloutDirection::Rollback) | (FailureAction::Pause, _) => None,
         };
-        if let Some(rollback) = rollback {
-            // The failed revision does not become `previous_revision`, so a later rollback never returns to
-            // it.
-            let matches_rollback_target =
-                |id: &RevisionId| digest_of(draft, *id) == digest_of(draft, rollback.to);
-            service.previous_revision = service
-                .previous_revision
-                .filter(|id| !matches_rollback_target(id));
-            service.revision = rollback.to;
-            service.last_revision_number += 1;
-            service.rollout = Some(rollback);
-            return Some(service);
+        if let Some(target) = target {
+            return Some(roll_back(draft, service, &target, &reason));
         }
-        service.rollout = Some(Rollout {
+        let rollout = Some(Rollout {
             state: RolloutState::Paused,
             ended_at: Some(draft.now),
             failed_slots: self.failed.len() as u64,
             reason: Some(reason),
             ..rollout.clone()
         });
-        Some(service)
+        Some(Service { rollout, ..service })
     }
 
     /// Returns the exit reason of the most recently failed task, or else the progress deadline error.
@@ -85,33 +75,46 @@ impl RolloutProgress<'_, '_> {
     }
 }
 
-/// Creates a rollback to the last good revision, or else to the revision from which the rollout started.
-/// Returns `None` if neither differs from the failed template.
-fn start_rollback(
-    draft: &mut Draft<'_>,
-    scope: &ServiceContext<'_>,
-    rollout: &Rollout,
-    reason: &Reason,
-) -> Option<Rollout> {
+/// Returns the last good revision, or else the revision from which the rollout started. Returns `None` if
+/// neither differs from the failed template.
+fn rollback_target(draft: &Draft<'_>, scope: &ServiceContext<'_>, rollout: &Rollout) -> Option<Revision> {
     let candidates = [scope.service.good_revision, Some(rollout.from)].into_iter();
     let targets = candidates.flatten().filter(|id| !scope.has_desired_template(*id));
     let mut targets = targets
         .filter_map(|id| draft.revision(id))
-        .map(|older| with_current_ports(scope, &older));
+        .map(|older| with_current_ports(scope.state, scope.service, &older));
     // After adjustment for the current ports, the older template may equal the one that failed.
-    let older = targets.find(|older| older.digest != scope.desired.digest)?;
-    let to = draft.copy_revision(&older, scope.service.last_revision_number + 1);
-    Some(Rollout {
-        reason: Some(reason.clone()),
-        ..new_rollout(RolloutDirection::Rollback, scope.service.revision, to, draft.now)
-    })
+    targets.find(|older| older.digest != scope.desired.digest)
+}
+
+/// Returns `service` rolling back to a copy of the revision `older`.
+pub(crate) fn roll_back(
+    draft: &mut Draft<'_>,
+    service: Service,
+    older: &Revision,
+    reason: &Reason,
+) -> Service {
+    let number = service.last_revision_number + 1;
+    let to = draft.copy_revision(older, number);
+    // The failed revision does not become `previous_revision`, so a later rollback never returns to it.
+    let differs_from_target = |id: &RevisionId| digest_of(draft, *id) != Some(older.digest);
+    Service {
+        previous_revision: service.previous_revision.filter(differs_from_target),
+        revision: to,
+        last_revision_number: number,
+        rollout: Some(Rollout {
+            reason: Some(reason.clone()),
+            ..new_rollout(RolloutDirection::Rollback, service.revision, to, draft.now)
+        }),
+        ..service
+    }
 }
 
 /// Returns an older revision adjusted for the currently published ports, which determine whether it needs the
 /// ingress network.
-fn with_current_ports(scope: &ServiceContext<'_>, older: &Revision) -> Revision {
+pub(crate) fn with_current_ports(state: &State, service: &Service, older: &Revision) -> Revision {
     let mut template = TaskTemplate::clone(&older.template);
-    update_ingress_attachment(scope.state, &mut template, &scope.service.settings);
+    update_ingress_attachment(state, &mut template, &service.settings);
     let mut revision = older.clone();
     if template != *older.template {
         revision.digest = template_digest(&template);
@@ -128,10 +131,9 @@ fn digest_of(draft: &Draft<'_>, revision: RevisionId) -> Option<Digest> {
 mod tests {
     use shoal_proto::id::{NetworkId, RevisionId, ServiceId};
     use shoal_proto::object::network::ingress_network;
-    use shoal_proto::object::reason::Reason;
     use shoal_proto::object::service::{IngressPort, Protocol, Revision};
 
-    use super::{Draft, ServiceContext, start_rollback, with_current_ports};
+    use super::{Draft, ServiceContext, rollback_target, with_current_ports};
     use crate::allocator::address::networks_of;
     use crate::allocator::subnet;
     use crate::fixture::Fixture;
@@ -152,6 +154,7 @@ mod tests {
                 published_port: 8080,
                 host_ip: None,
                 prefer: None,
+                preview: false,
             }];
         });
         (fixture, web, inner)
@@ -162,7 +165,7 @@ mod tests {
         let (fixture, web, inner) = service_with_late_port();
         let service = fixture.state.service(web.0).unwrap();
         let scope = ServiceContext::new(&fixture.state, service).unwrap();
-        let adjusted = with_current_ports(&scope, scope.desired);
+        let adjusted = with_current_ports(&fixture.state, service, scope.desired);
         let networks: Vec<_> = networks_of(&adjusted.template).into_iter().collect();
         assert_eq!(networks, [ingress_network(), inner]);
         assert_ne!(adjusted.digest, scope.desired.digest);
@@ -177,7 +180,7 @@ mod tests {
             id: fixture.ids.revision(fixture.now),
             meta: Default::default(),
             number: 2,
-            ..with_current_ports(&scope, scope.desired)
+            ..with_current_ports(&fixture.state, service, scope.desired)
         };
         let to = failed.id;
         fixture.put(failed);
@@ -185,13 +188,8 @@ mod tests {
         let service = fixture.state.service(web.0).unwrap();
         let scope = ServiceContext::new(&fixture.state, service).unwrap();
         let mut ids = IdSource::from_seed(7);
-        let mut draft = Draft::new(&fixture.state, &mut ids, fixture.now);
-        let rollback = start_rollback(
-            &mut draft,
-            &scope,
-            scope.running_rollout().unwrap(),
-            &Reason::Updated,
-        );
+        let draft = Draft::new(&fixture.state, &mut ids, fixture.now);
+        let rollback = rollback_target(&draft, &scope, service.rollout.as_ref().unwrap());
         assert_eq!(rollback, None);
     }
 }

@@ -131,7 +131,7 @@ impl<'a> RolloutProgress<'_, 'a> {
         let scope = self.scope;
         self.request.clone().or_else(|| {
             let request = scope.request(scope.desired.id)?;
-            let replacements = PendingReplacements::for_service(draft, scope.service.id, &[]);
+            let replacements = PendingReplacements::for_live_set(draft, scope.service.id);
             Some(PlacementRequest::clone(&request).with_skew(self.capacity.nodes.iter(), &replacements))
         })
     }

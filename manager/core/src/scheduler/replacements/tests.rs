@@ -28,7 +28,7 @@ fn slot_counts_once_on_the_node_of_its_newest_placed_task() {
     });
     let mut ids = IdSource::from_seed(1);
     let draft = Draft::new(&fixture.state, &mut ids, fixture.now);
-    let mut replacements = PendingReplacements::for_service(&draft, web.0, &[]);
+    let mut replacements = PendingReplacements::for_live_set(&draft, web.0);
     let nodes = NodeCache::new(&fixture.state);
     let slots = |node| replacements.slots(nodes.get(node).unwrap(), web.0);
     assert_eq!((slots(old_node), slots(new_node)), (2, 1));

@@ -184,6 +184,7 @@ fn two_services_cannot_publish_one_port() {
         published_port: 8080,
         host_ip: None,
         prefer: None,
+        preview: false,
     };
     let (web, _) = fixture.service("web", 1);
     let (api, _) = fixture.service("api", 1);

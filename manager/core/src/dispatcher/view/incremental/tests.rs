@@ -245,6 +245,7 @@ fn published(port: u16) -> IngressPort {
         published_port: port,
         host_ip: None,
         prefer: None,
+        preview: false,
     }
 }
 

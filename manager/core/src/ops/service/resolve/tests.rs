@@ -43,6 +43,7 @@ fn publishing() -> ServiceSettings {
             published_port: 8080,
             host_ip: None,
             prefer: None,
+            preview: false,
         }],
         ..ServiceSettings::default()
     }

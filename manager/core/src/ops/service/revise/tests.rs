@@ -311,6 +311,7 @@ fn rollback_rejects_a_port_that_another_service_has_taken() {
         published_port: 8080,
         host_ip: None,
         prefer: None,
+        preview: false,
     }];
     let error = roll_back_settings(published.clone(), published);
     assert!(

@@ -1,0 +1,249 @@
+//! Load balancing: the chains that send connections to virtual IPs and published ports to ready tasks.
+//!
+//! Each virtual IP and published port with ready tasks gets a chain, which DNATs a new connection to a random
+//! address from a *pool*. During a canary or blue-green release a service has a second pool, for its new tasks,
+//! and the chain has up to three rules:
+//!
+//! ```text
+//! ip saddr @previews-STACK              dnat to NEW     new tasks of a blue-green stack reach each other
+//! numgen inc mod 100 { 19, 39, … 99 }   dnat to NEW     the canary's weight, here 5%
+//!                                       dnat to LIVE
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use shoal_proto::id::{NetworkId, ServiceId, StackId};
+use shoal_proto::object::service::{IngressPort, RoutingPreference};
+
+use crate::network::model::addressing::{FamilyAddressing, IpFamily};
+use crate::network::model::nft::{NftChain, Ruleset, SetType};
+use crate::network::model::view::{self, EndpointState, View};
+
+/// `@previews-STACK`: the addresses of a blue-green stack's new tasks on this node.
+const PREVIEW_CLIENTS: SetType = SetType::set("address");
+
+/// A named set of task addresses. Names begin with a word, because `nft` rejects those that start with a digit.
+struct Pool<'a> {
+    name: String,
+    members: &'a BTreeSet<IpAddr>,
+}
+
+/// The ready tasks of one replica set.
+#[derive(Default)]
+struct Backends {
+    /// The addresses on each network.
+    by_network: BTreeMap<NetworkId, BTreeSet<IpAddr>>,
+    /// Each task's address on the network with its default route, which published ports use. That network can
+    /// differ between tasks during an update.
+    mesh: BTreeSet<IpAddr>,
+    /// The part of `mesh` that is on this node.
+    local_mesh: BTreeSet<IpAddr>,
+}
+
+/// A service, and whether its new tasks are meant instead of its live ones.
+type ReplicaSet = (ServiceId, bool);
+
+/// The destination of one chain.
+struct Route<'a> {
+    live: Option<Pool<'a>>,
+    preview: Option<Pool<'a>>,
+    /// The percentage of connections for `preview`.
+    weight: u32,
+    /// The set of clients that reach only `preview`.
+    preview_clients: Option<String>,
+    /// The protocols to match. Several must be given as a named set: for each anonymous set, the kernel searches
+    /// all sets of the table for a free name.
+    protocols: String,
+    /// The container port, if it differs from the dialled one.
+    port: Option<u16>,
+}
+
+/// Adds the pools and the DNAT chains of all virtual IPs and published ports.
+pub(super) fn add_chains(ruleset: &mut Ruleset, view: &View, addressing: FamilyAddressing) {
+    let backends = backends(view, addressing);
+    for (service, network, address) in virtual_ips(view) {
+        let preview = view.services[&service].preview;
+        let pool = |set| backends.get(&set)?.on_network(set, network);
+        let stack = preview.and_then(|preview| preview.stack);
+        let route = Route {
+            live: pool((service, false)),
+            preview: pool((service, true)),
+            weight: preview.map_or(0, |preview| preview.weight),
+            preview_clients: stack.map(|stack| add_preview_clients(ruleset, view, addressing, stack)),
+            protocols: "@transports".to_owned(),
+            port: None,
+        };
+        let element = ("balanced", addressing.address(address).to_string());
+        route.add_to(ruleset, format!("vip-{service}-{network}"), element);
+    }
+    for (service, port) in published_ports(view, addressing.family()) {
+        let preview = view.services[&service].preview;
+        let pool = |set| backends.get(&set)?.for_port(set, port);
+        let leads_to_preview = port.preview && preview.is_some();
+        let route = Route {
+            live: pool((service, false)).filter(|_| !leads_to_preview),
+            preview: pool((service, true)),
+            weight: if leads_to_preview {
+                100
+            } else {
+                preview.map_or(0, |preview| preview.weight)
+            },
+            preview_clients: None,
+            protocols: port.protocol.to_string(),
+            port: Some(port.container_port),
+        };
+        let chain = format!("port-{}", key(port).replace(" . ", "-").replace(':', "_"));
+        route.add_to(
+            ruleset,
+            chain,
+            (bound_to(port).map_or("open", |_| "open_at"), key(port)),
+        );
+    }
+}
+
+/// Collects the ready tasks. Replica sets without any are omitted.
+fn backends(view: &View, addressing: FamilyAddressing) -> BTreeMap<ReplicaSet, Backends> {
+    let mut all = BTreeMap::<ReplicaSet, Backends>::new();
+    let ready = view.endpoints.values();
+    for endpoint in ready.filter(|endpoint| endpoint.state == EndpointState::Ready) {
+        let backends = all.entry((endpoint.service, endpoint.is_preview)).or_default();
+        for (network, address) in &endpoint.addresses {
+            let address = addressing.address(*address);
+            backends.by_network.entry(*network).or_default().insert(address);
+            if endpoint.mesh == Some(*network) {
+                backends.mesh.insert(address);
+                backends
+                    .local_mesh
+                    .extend((endpoint.node == view.node).then_some(address));
+            }
+        }
+    }
+    all
+}
+
+impl Backends {
+    fn on_network(&self, set: ReplicaSet, network: NetworkId) -> Option<Pool<'_>> {
+        Some(Pool {
+            name: format!("pool-{}-{network}", set_name(set)),
+            members: self.by_network.get(&network)?,
+        })
+    }
+
+    /// Returns the pool of a published port. It is a virtual IP's pool if the members are equal, because the kernel
+    /// looks up sets with a linear search.
+    fn for_port(&self, set: ReplicaSet, port: &IngressPort) -> Option<Pool<'_>> {
+        let named = |prefix, members| Pool {
+            name: format!("{prefix}-{}", set_name(set)),
+            members,
+        };
+        if port.prefer == Some(RoutingPreference::Local) && !self.local_mesh.is_empty() {
+            return Some(named("near", &self.local_mesh));
+        }
+        match self.by_network.iter().find(|(_, members)| **members == self.mesh) {
+            Some((network, _)) => self.on_network(set, *network),
+            None => (!self.mesh.is_empty()).then(|| named("mesh", &self.mesh)),
+        }
+    }
+}
+
+fn set_name((service, is_preview): ReplicaSet) -> String {
+    format!("{}{service}", if is_preview { "new-" } else { "" })
+}
+
+/// Adds the set of a blue-green stack's new tasks on this node, and returns its name.
+fn add_preview_clients(
+    ruleset: &mut Ruleset,
+    view: &View,
+    addressing: FamilyAddressing,
+    stack: StackId,
+) -> String {
+    let name = format!("previews-{stack}");
+    let clients =
+        view::local_endpoints(view).filter(|(_, client)| view::preview_stack(view, client) == Some(stack));
+    let addresses = clients.flat_map(|(_, client)| client.addresses.values());
+    ruleset.add_set(
+        &name,
+        PREVIEW_CLIENTS,
+        addresses.map(|address| addressing.address(*address)),
+    );
+    name
+}
+
+impl Route<'_> {
+    /// Adds the chain and its pools, and the `element` of a verdict map that leads to it. Adds nothing if no task
+    /// is ready. A connection that no rule translates is rejected later.
+    fn add_to(self, ruleset: &mut Ruleset, chain: String, (map, key): (&str, String)) {
+        let ip = ruleset.family.nft_keyword();
+        let port = self.port.map(|port| format!(" : {port}")).unwrap_or_default();
+        let mut dnat = |Pool { name, members }: &Pool<'_>| {
+            ruleset.pools.insert(name.clone(), (*members).clone());
+            let (protocols, count) = (&self.protocols, members.len());
+            format!("meta l4proto {protocols} dnat {ip} to numgen random mod {count} map @{name}{port}")
+        };
+        let mut rules = Vec::new();
+        if let Some(clients) = &self.preview_clients {
+            let verdict = self
+                .preview
+                .as_ref()
+                .map_or_else(|| "return".to_owned(), &mut dnat);
+            rules.push(format!("{ip} saddr @{clients} {verdict}"));
+        }
+        match (&self.live, self.preview.as_ref().filter(|_| self.weight > 0)) {
+            (Some(live), Some(preview)) if self.weight < 100 => {
+                rules.push(format!("{} {}", share(self.weight), dnat(preview)));
+                rules.push(dnat(live));
+            }
+            (_, Some(pool)) | (Some(pool), None) => rules.push(dnat(pool)),
+            (None, None) => {}
+        }
+        if !rules.is_empty() {
+            ruleset.add_element(map, key, Some(format!("goto {chain}")));
+            ruleset.chains.insert(chain, NftChain::new(None, rules));
+        }
+    }
+}
+
+/// Returns a match for `weight` of every 100 connections, evenly spaced. A counter keeps the share exact, which a
+/// random choice would not.
+fn share(weight: u32) -> String {
+    let picks = (1..=weight).map(|nth| ((nth * 100).div_ceil(weight) - 1).to_string());
+    format!(
+        "numgen inc mod 100 {{ {} }}",
+        picks.collect::<Vec<_>>().join(", ")
+    )
+}
+
+pub(super) fn virtual_ips(view: &View) -> impl Iterator<Item = (ServiceId, NetworkId, Ipv4Addr)> {
+    view.services.iter().flat_map(|(id, service)| {
+        let addresses = service.addresses.iter();
+        addresses.map(|(network, address)| (*id, *network, *address))
+    })
+}
+
+/// Returns the ports that this node publishes in an IP family.
+pub(super) fn published_ports(
+    view: &View,
+    family: IpFamily,
+) -> impl Iterator<Item = (ServiceId, &IngressPort)> {
+    let ports = view
+        .services
+        .iter()
+        .flat_map(|(id, service)| service.ports.iter().map(move |port| (*id, port)));
+    let in_family = move |host_ip: IpAddr| IpFamily::from_address(host_ip) == family;
+    ports.filter(move |(_, port)| port.published_port != 0 && port.host_ip.is_none_or(in_family))
+}
+
+/// Returns the address that a port is bound to, or `None` if it uses all addresses.
+pub(super) fn bound_to(port: &IngressPort) -> Option<IpAddr> {
+    port.host_ip.filter(|host_ip| !host_ip.is_unspecified())
+}
+
+/// Returns a port's set key, such as `tcp . 80`, or `10.0.0.1 . tcp . 80` if it is bound to one address.
+pub(super) fn key(port: &IngressPort) -> String {
+    let key = format!("{} . {}", port.protocol, port.published_port);
+    bound_to(port).map_or(key.clone(), |address| format!("{address} . {key}"))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,107 @@
+//! Tests of the DNAT chains during a release. `ruleset` tests those of a service without one.
+
+use shoal_proto::id::StackId;
+use shoal_proto::object::service::IngressPort;
+use shoal_proto::time::Timestamp;
+
+use super::super::ruleset::build;
+use super::share;
+use crate::network::model::addressing::FamilyAddressing;
+use crate::network::model::view::{EndpointState, Preview, View};
+use crate::network::testing::{port, publish, put_task, service_mut, task, view, virtual_ip};
+
+/// Returns a view of a service with the live task 1 and the new task 2, which publishes 8080 and previews on 8081.
+fn releasing(weight: u32, stack: Option<StackId>) -> View {
+    let mut cluster = view(2, 1);
+    virtual_ip(&mut cluster, 1, 1);
+    publish(&mut cluster, 1, 1, port(8_080));
+    publish(
+        &mut cluster,
+        1,
+        1,
+        IngressPort {
+            preview: true,
+            ..port(8_081)
+        },
+    );
+    service_mut(&mut cluster, 1).preview = Some(Preview { weight, stack });
+    put_task(&mut cluster, (1, 1, 1, 2), EndpointState::Ready);
+    put_task(&mut cluster, (2, 1, 1, 1), EndpointState::Ready);
+    cluster.endpoints.get_mut(&task(2)).unwrap().is_preview = true;
+    cluster
+}
+
+/// Summarizes each rule of the chain whose name starts with `prefix` as its condition and its target.
+fn rules(cluster: &View, prefix: &str) -> Vec<String> {
+    let table = build(cluster, FamilyAddressing::V4);
+    let chains = table.chains.iter().filter(|(name, _)| name.starts_with(prefix));
+    let summarize = |rule: &str| {
+        let condition = ["ip saddr", "numgen inc"]
+            .into_iter()
+            .find(|start| rule.starts_with(start));
+        let target = ["@pool-new", "@pool", "return"]
+            .into_iter()
+            .find(|target| rule.contains(target));
+        format!("{} {}", condition.unwrap_or("all"), target.unwrap())
+    };
+    chains
+        .flat_map(|(_, chain)| &chain.rules)
+        .map(|rule| summarize(&rule.0))
+        .collect()
+}
+
+#[test]
+fn spreads_a_weight_evenly_over_100_connections() {
+    assert_eq!(share(5), "numgen inc mod 100 { 19, 39, 59, 79, 99 }");
+    for weight in 1..100 {
+        let text = share(weight);
+        let picks = text.split(['{', '}']).nth(1).unwrap().split(',');
+        let picks: std::collections::BTreeSet<u32> = picks.map(|pick| pick.trim().parse().unwrap()).collect();
+        assert_eq!((picks.len(), picks.last()), (weight as usize, Some(&99)));
+    }
+}
+
+#[test]
+fn splits_the_virtual_ip_and_the_port_by_weight() {
+    for chain in ["vip-", "port-tcp-8080"] {
+        assert_eq!(rules(&releasing(0, None), chain), ["all @pool"]);
+        assert_eq!(
+            rules(&releasing(5, None), chain),
+            ["numgen inc @pool-new", "all @pool"]
+        );
+        assert_eq!(rules(&releasing(100, None), chain), ["all @pool-new"]);
+    }
+}
+
+#[test]
+fn falls_back_to_the_other_set_only_if_it_has_a_weight() {
+    let without = |weight, number| {
+        let mut cluster = releasing(weight, None);
+        cluster.endpoints.remove(&task(number));
+        rules(&cluster, "vip-")
+    };
+    assert_eq!(without(100, 2), ["all @pool"]);
+    assert_eq!(without(5, 1), ["all @pool-new"]);
+    assert_eq!(without(0, 1), [""; 0]);
+}
+
+#[test]
+fn preview_port_leads_to_the_new_tasks_or_else_to_the_live_ones() {
+    let mut cluster = releasing(0, None);
+    assert_eq!(rules(&cluster, "port-tcp-8081"), ["all @pool-new"]);
+    cluster.endpoints.remove(&task(2));
+    assert_eq!(rules(&cluster, "port-tcp-8081"), [""; 0]);
+    service_mut(&mut cluster, 1).preview = None;
+    assert_eq!(rules(&cluster, "port-tcp-8081"), ["all @pool"]);
+}
+
+#[test]
+fn new_tasks_of_a_blue_green_stack_never_reach_live_ones() {
+    let stack = StackId::new(Timestamp::from_ms(5), 1);
+    let mut cluster = releasing(0, Some(stack));
+    assert_eq!(rules(&cluster, "vip-"), ["ip saddr @pool-new", "all @pool"]);
+    let clients = &build(&cluster, FamilyAddressing::V4).sets[&format!("previews-{stack}")];
+    assert_eq!(Vec::from_iter(clients.elements.keys()), ["10.128.16.102"]);
+    put_task(&mut cluster, (2, 1, 1, 1), EndpointState::NotReady);
+    assert_eq!(rules(&cluster, "vip-"), ["ip saddr return", "all @pool"]);
+}

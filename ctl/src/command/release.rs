@@ -1,0 +1,73 @@
+//! `promote` and `abort`, for the canary and blue-green releases of a service or a stack.
+
+use clap::Args;
+use shoal_proto::object::release::ReleaseAction;
+
+use crate::client::ReleaseTarget;
+use crate::exit::Exit;
+use crate::session::Session;
+use crate::wait::{self, Goal, WaitArgs};
+
+/// Flags of `service promote` and `stack promote`.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct PromoteArgs {
+    /// Skip all remaining steps and checks, and switch as soon as all new tasks run
+    #[arg(long)]
+    full: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Ends the current step, and waits for the release to complete or to reach its next manual pause.
+pub(super) async fn promote(
+    session: &Session,
+    target: ReleaseTarget<'_>,
+    args: PromoteArgs,
+) -> anyhow::Result<Exit> {
+    let action = if args.full {
+        ReleaseAction::PromoteFull
+    } else {
+        ReleaseAction::Promote
+    };
+    args.wait.run(control(session, target, action, args.wait)).await
+}
+
+/// Returns all traffic to the old tasks, and waits for the new ones to stop.
+pub(super) async fn abort(
+    session: &Session,
+    target: ReleaseTarget<'_>,
+    wait: WaitArgs,
+) -> anyhow::Result<Exit> {
+    wait.run(control(session, target, ReleaseAction::Abort, wait))
+        .await
+}
+
+async fn control(
+    session: &Session,
+    target: ReleaseTarget<'_>,
+    action: ReleaseAction,
+    wait: WaitArgs,
+) -> anyhow::Result<Exit> {
+    let mut cluster = session.cluster().await?;
+    let mut ids = cluster.control_release(target, action).await?;
+    let (verb, goal) = match action {
+        ReleaseAction::Abort => ("aborting", Goal::Settled),
+        ReleaseAction::Promote | ReleaseAction::PromoteFull => ("promoting", Goal::Converged),
+    };
+    for row in cluster
+        .services(ids.iter().map(|id| format!("id={id}")).collect())
+        .await?
+    {
+        wait.print_accepted(&format!("{verb} {}\n", row.service.name));
+    }
+    if let (ReleaseTarget::Stack(stack), Goal::Converged) = (target, goal) {
+        // The rest of the deploy may have been waiting for this promotion.
+        let stack = cluster.stack(stack).await?.name;
+        let rows = cluster.services(vec![format!("stack={stack}")]).await?;
+        let services = rows.iter().map(|row| &row.service);
+        let waiting = services
+            .filter(|service| !service.waits_for.is_empty() || service.unpromoted_release().is_some());
+        ids.extend(waiting.map(|service| service.id.to_string()));
+    }
+    wait::services(&mut cluster, ids, goal, wait).await
+}

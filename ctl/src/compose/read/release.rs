@@ -1,0 +1,116 @@
+//! Reads the canary and blue-green settings in `deploy.update_config.x-shoal`.
+
+use shoal_proto::object::release::{ReleaseCheck, ReleasePolicy, ReleaseStep, Strategy};
+
+use super::{ModelReader, Section, port};
+use crate::compose::model::Service;
+use crate::compose::yaml::tree::Value;
+use crate::values::{parse_pause_ms, parse_strategy, parse_weight, shell_command};
+
+/// The keys that only one strategy has, or with `None` either of the two.
+const STRATEGY_KEYS: [(&str, Option<Strategy>); 5] = [
+    ("steps", Some(Strategy::Canary)),
+    ("promote_after", Some(Strategy::BlueGreen)),
+    ("keep_old", None),
+    ("preview_ports", None),
+    ("check", None),
+];
+
+/// Reads the release policy and the preview ports into `service`.
+pub(super) fn read(reader: &mut ModelReader<'_>, deploy: &Section<'_, '_>, service: &mut Service) {
+    // `update_policy` has reported a value that is not a mapping.
+    let Some(map) = deploy
+        .map
+        .get("update_config")
+        .and_then(|update| update.as_map()?.get("x-shoal")?.as_map())
+    else {
+        return;
+    };
+    let update_path = deploy.path.key("update_config");
+    let section = &Section {
+        map,
+        path: update_path.key("x-shoal"),
+    };
+    let declared = reader.parse_spanned(section, "strategy", parse_strategy);
+    let strategy = declared.as_ref().and_then(|declared| declared.value);
+    if declared.is_some() || section.get("strategy").is_none() {
+        reject_foreign_keys(reader, section, strategy);
+    }
+    let Some(strategy) = strategy else {
+        return;
+    };
+    let mut policy = ReleasePolicy::new(strategy);
+    match strategy {
+        Strategy::Canary => policy.steps = steps(reader, section),
+        Strategy::BlueGreen => {
+            policy.steps[0].pause_ms = reader.parse(section, "promote_after", parse_pause_ms).flatten();
+        }
+    }
+    policy.keep_old_ms = reader
+        .duration_ms(section, "keep_old")
+        .unwrap_or(policy.keep_old_ms);
+    policy.check = check(reader, section);
+    service.settings.release = Some(Box::new(policy));
+    service.strategy = declared.map(|declared| declared.span);
+    for mut port in port::read(reader, section, "preview_ports") {
+        port.value.spec.preview = true;
+        service.ports.push(port);
+    }
+}
+
+/// Reports the keys that `strategy` would ignore. `None` is a rolling update.
+fn reject_foreign_keys(reader: &mut ModelReader<'_>, section: &Section<'_, '_>, strategy: Option<Strategy>) {
+    for (key, required) in STRATEGY_KEYS {
+        let applies = strategy.is_some() && (required.is_none() || required == strategy);
+        if let Some(span) = section.key_span(key).filter(|_| !applies) {
+            let required =
+                required.map_or("canary or blue-green".to_owned(), |strategy| strategy.to_string());
+            reader.error(
+                span,
+                section.path.key(key),
+                format!("needs strategy: {required}; set that, or remove {key}"),
+            );
+        }
+    }
+}
+
+fn steps(reader: &mut ModelReader<'_>, section: &Section<'_, '_>) -> Vec<ReleaseStep> {
+    let mut previous = 0;
+    reader.list(section, "steps", |reader, item, path| {
+        let step = reader.as_section(item, path)?;
+        if reader
+            .text(&step, "weight")
+            .is_none_or(|weight| weight.is_empty())
+        {
+            return reader.reject(item.span, path, "expected weight: and a percentage from 1 to 100");
+        }
+        let pause_ms = reader.parse(&step, "pause", parse_pause_ms).unwrap_or(Some(0));
+        let weight = reader.parse(&step, "weight", |text| parse_weight(text, previous))?;
+        previous = weight;
+        Some(ReleaseStep { weight, pause_ms })
+    })
+}
+
+/// Reads `check:`. As in `healthcheck.test`, a string is a shell command and a list is run directly.
+fn check(reader: &mut ModelReader<'_>, parent: &Section<'_, '_>) -> Option<ReleaseCheck> {
+    let section = &reader.section(parent, "check")?;
+    let command = match section.get("command").map(|(node, _)| &node.value) {
+        Some(Value::Scalar(scalar)) if !scalar.text.trim().is_empty() => shell_command(&scalar.text),
+        Some(Value::Scalar(_)) | None => Vec::new(),
+        Some(_) => reader.texts(section, "command"),
+    };
+    if command.is_empty() {
+        return reader.reject(parent.key_span("check")?, section.path, "has no command: to run");
+    }
+    let default = ReleaseCheck::new(command);
+    Some(ReleaseCheck {
+        image: reader.text(section, "image").filter(|image| !image.is_empty()),
+        interval_ms: reader
+            .duration_ms(section, "interval")
+            .unwrap_or(default.interval_ms),
+        timeout_ms: reader
+            .duration_ms(section, "timeout")
+            .unwrap_or(default.timeout_ms),
+        ..default
+    })
+}

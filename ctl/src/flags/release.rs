@@ -1,0 +1,154 @@
+//! Flags for canary and blue-green releases. The strategy is applied first, because the other flags refine it.
+
+use anyhow::{Context as _, ensure};
+use shoal_proto::object::release::{ReleaseCheck, ReleasePolicy, ReleaseStep, Strategy};
+use shoal_proto::object::service::ServiceSpec;
+
+use super::FlagAction::Set;
+use super::network::publish_add;
+use super::{Flag, set};
+use crate::values::{parse_duration_ms, parse_pause_ms, parse_strategy, parse_weight, shell_command};
+
+/// Each entry has a name, an example value, help text and an action that applies value `v` to spec `s`.
+pub(super) static FLAGS: &[Flag] = &[
+    Flag::new(
+        "update-strategy",
+        "blue-green",
+        "Update strategy: rolling, canary or blue-green (default rolling)",
+        Set(strategy),
+    ),
+    Flag::new(
+        "update-steps",
+        "5:2m,50:manual",
+        "Canary steps, each as WEIGHT:PAUSE: the percentage of new connections, and a duration or manual",
+        Set(steps),
+    ),
+    Flag::new(
+        "update-promote-after",
+        "10m",
+        "Time after which a blue-green preview is promoted, or manual (default manual)",
+        Set(|s, v| {
+            let steps = &mut policy_of(s, Strategy::BlueGreen)?.steps;
+            steps
+                .iter_mut()
+                .try_for_each(|step| set(&mut step.pause_ms, parse_pause_ms(v)))
+        }),
+    ),
+    Flag::new(
+        "update-keep-old",
+        "1h",
+        "Time that the old tasks stay after promotion, for a fast rollback (default 5m for blue-green, 0s for canary)",
+        Set(|s, v| set(&mut policy(s)?.keep_old_ms, parse_duration_ms(v))),
+    ),
+    Flag::new(
+        "update-preview-ports",
+        "8081:80",
+        "Ports that lead to the new tasks during a release, separated by commas; none removes them",
+        Set(preview_ports),
+    ),
+    Flag::new(
+        "update-check",
+        "./smoke-test.sh",
+        "Shell command that must succeed in each step; it finds the new tasks at $SHOAL_PREVIEW_HOST. none removes it",
+        Set(check_command),
+    ),
+    Flag::new(
+        "update-check-image",
+        "curlimages/curl",
+        "Image of the check (default the image that is being released)",
+        Set(|s, v| {
+            check(s)?.image = (!v.is_empty()).then(|| v.to_owned());
+            Ok(())
+        }),
+    ),
+    Flag::new(
+        "update-check-interval",
+        "1m",
+        "Time between runs of the check (default 30s)",
+        Set(|s, v| set(&mut check(s)?.interval_ms, parse_duration_ms(v))),
+    ),
+    Flag::new(
+        "update-check-timeout",
+        "5m",
+        "Maximum time for one run of the check (default 1m)",
+        Set(|s, v| set(&mut check(s)?.timeout_ms, parse_duration_ms(v))),
+    ),
+];
+
+fn policy(spec: &mut ServiceSpec) -> anyhow::Result<&mut ReleasePolicy> {
+    let policy = spec.settings.release.as_deref_mut();
+    policy.context("needs --update-strategy canary or blue-green")
+}
+
+fn policy_of(spec: &mut ServiceSpec, strategy: Strategy) -> anyhow::Result<&mut ReleasePolicy> {
+    let policy = policy(spec).ok().filter(|policy| policy.strategy == strategy);
+    policy.with_context(|| format!("needs --update-strategy {strategy}"))
+}
+
+fn check(spec: &mut ServiceSpec) -> anyhow::Result<&mut ReleaseCheck> {
+    policy(spec)?.check.as_mut().context("needs --update-check")
+}
+
+/// Sets the strategy. Another strategy starts from its defaults but keeps the check, and `rolling` also removes the
+/// preview ports.
+fn strategy(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
+    let settings = &mut spec.settings;
+    let Some(strategy) = parse_strategy(text).map_err(anyhow::Error::msg)? else {
+        settings.release = None;
+        settings.ingress_ports.retain(|port| !port.preview);
+        return Ok(());
+    };
+    let policy = settings
+        .release
+        .get_or_insert_with(|| Box::new(ReleasePolicy::new(strategy)));
+    if policy.strategy != strategy {
+        **policy = ReleasePolicy {
+            check: policy.check.take(),
+            ..ReleasePolicy::new(strategy)
+        };
+    }
+    Ok(())
+}
+
+/// Applies a list of `WEIGHT[:PAUSE]`.
+fn steps(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
+    let steps = &mut policy_of(spec, Strategy::Canary)?.steps;
+    steps.clear();
+    for step in text.split(',') {
+        let (weight, pause) = step.split_once(':').unwrap_or((step, "0s"));
+        let previous = steps.last().map_or(0, |step| step.weight);
+        steps.push(ReleaseStep {
+            weight: parse_weight(weight, previous).map_err(anyhow::Error::msg)?,
+            pause_ms: parse_pause_ms(pause).map_err(anyhow::Error::msg)?,
+        });
+    }
+    Ok(())
+}
+
+/// Replaces the preview ports with a list in the short syntax of `--publish`.
+fn preview_ports(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
+    ensure!(
+        !text.contains('='),
+        "expected PUBLISHED:TARGET, or several separated by commas"
+    );
+    policy(spec)?;
+    spec.settings.ingress_ports.retain(|port| !port.preview);
+    let first = spec.settings.ingress_ports.len();
+    for port in text.split(',').filter(|_| text != "none") {
+        publish_add(spec, port)?;
+    }
+    for port in &mut spec.settings.ingress_ports[first..] {
+        port.preview = true;
+    }
+    Ok(())
+}
+
+fn check_command(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
+    ensure!(!text.trim().is_empty(), "expected a command, or none");
+    let check = &mut policy(spec)?.check;
+    match text {
+        "none" => *check = None,
+        _ => check.get_or_insert_with(|| ReleaseCheck::new(Vec::new())).command = shell_command(text),
+    }
+    Ok(())
+}

@@ -1,0 +1,236 @@
+//! Plans the start of a canary or blue-green release, and an operator's promotion or abort of one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use shoal_proto::id::ServiceId;
+use shoal_proto::level;
+use shoal_proto::object::node::Node;
+use shoal_proto::object::release::{
+    CHECK_REVISION_NUMBER, PREVIEW_LABEL, PREVIEW_VARIABLE, Release, ReleaseAction, ReleaseCheck,
+    ReleasePhase, TaskRole,
+};
+use shoal_proto::object::service::{Revision, Service, TaskTemplate};
+use shoal_proto::object::update::{Approval, Rollout, RolloutState};
+use shoal_proto::spec::container::HealthCheck;
+
+use super::error::ReviseError;
+use super::resolve::guard_references;
+use super::revise::{ReviseRequest, RollbackTrigger, new_revision, plan_rollback};
+use crate::orchestrator::release::{is_in_progress, switch};
+use crate::orchestrator::up_to_date::differs_only_in_placement;
+use crate::state::predicates::{is_lost, is_running};
+use crate::state::{Group, State};
+
+/// The reason why a release cannot start, or cannot be promoted or aborted.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ReleaseActionError {
+    /// A node could not route by weight.
+    #[error(
+        "node {0} runs an older agent, which cannot route a canary or blue-green release: upgrade that node, or use a \
+         rolling update"
+    )]
+    AgentTooOld(String),
+    /// No release waits for promotion.
+    #[error("{0} has no canary or blue-green release to promote")]
+    NothingToPromote(String),
+    /// No release is in progress.
+    #[error("{0} has no canary or blue-green release to abort; `rollback` undoes a completed update")]
+    NothingToAbort(String),
+    /// The current step has not begun.
+    #[error(
+        "the new tasks of {0} are still starting: wait for them with `shoal service wait {0}`, or skip all steps \
+         with --full"
+    )]
+    StillStarting(String),
+}
+
+/// Ends the service's earlier release, and starts one for `revision` if the service has a release policy.
+/// `service` must already have its new rollout.
+pub(super) fn start(
+    request: &mut ReviseRequest<'_>,
+    service: &mut Service,
+    revision: &Revision,
+    group: &mut Group,
+) -> Result<(), ReviseError> {
+    let state = request.state;
+    service.release = None;
+    let policy = service.settings.release.as_deref();
+    let Some(policy) = policy.filter(|_| needs_release(state, service, &revision.template)) else {
+        return Ok(());
+    };
+    if let Some(node) = state.nodes().find(|node| has_older_agent(node)) {
+        return Err(ReleaseActionError::AgentTooOld(node.name().into_owned()).into());
+    }
+    let check_revision = policy.check.as_ref().map(|check| {
+        let template = check_template(&service.name, &revision.template, check);
+        let revision = new_revision(request, service.id, CHECK_REVISION_NUMBER, template);
+        guard_references(group, &revision.template);
+        let id = revision.id;
+        group.put(revision);
+        id
+    });
+    service.release = Some(Box::new(Release {
+        policy: policy.clone(),
+        other_set: revision.number,
+        step: 0,
+        weight: 0,
+        phase: ReleasePhase::Starting,
+        since: request.now,
+        check_revision,
+        check_passed_at: None,
+    }));
+    Ok(())
+}
+
+/// Returns whether `template` is a new version of a service that has traffic to protect. A restart, a change of
+/// placement and the repair of a service that has never run are rolling updates.
+fn needs_release(state: &State, service: &Service, template: &TaskTemplate) -> bool {
+    let Some(old) = service
+        .rollout
+        .as_ref()
+        .and_then(|rollout| state.revision(rollout.from))
+    else {
+        return false;
+    };
+    let restarted = TaskTemplate {
+        force_update: template.force_update,
+        ..TaskTemplate::clone(&old.template)
+    };
+    let mut tasks = state.tasks_of_service(service.id);
+    let has_served = service.good_revision.is_some()
+        || tasks.any(|task| service.role_of(&task.plan) == TaskRole::Live && is_running(state, task));
+    has_served && service.settings.mode.scale() > Some(0) && !differs_only_in_placement(&restarted, template)
+}
+
+/// Returns whether a node routes traffic with an agent that knows no weights. If such a node returns during a
+/// release, it sends all its connections to the live set.
+fn has_older_agent(node: &Node) -> bool {
+    let description = node.status.description.as_ref();
+    !is_lost(node) && description.is_some_and(|agent| level::of_peer(agent.level) < level::CURRENT)
+}
+
+/// Derives the template of a check from the one that is being released. The check gets the service's environment,
+/// secrets, configs, mounts and networks, but reserves nothing and has none of its names.
+fn check_template(service: &str, released: &TaskTemplate, check: &ReleaseCheck) -> TaskTemplate {
+    let mut template = released.clone();
+    let container = &mut template.container;
+    container.entrypoint = Some(check.command.clone());
+    container.command = None;
+    container
+        .env
+        .push(format!("{PREVIEW_VARIABLE}={PREVIEW_LABEL}.{service}"));
+    container.health = Some(HealthCheck {
+        test: vec!["NONE".to_owned()],
+        ..HealthCheck::default()
+    });
+    container.hooks = Default::default();
+    container.hostname = None;
+    // A proxy or a metrics scraper must not mistake the check for a replica.
+    container.labels.clear();
+    if let Some(image) = &check.image {
+        container.image.clone_from(image);
+        container.image_digest = None;
+        container.user = None;
+        container.dir = None;
+        template.placement.platforms.clear();
+    }
+    template.networks.iter_mut().for_each(|used| used.aliases.clear());
+    template.resources.reservations = Default::default();
+    template.generic = Default::default();
+    template.placement.max_replicas_per_node = 0;
+    template.placement.max_skew = 0;
+    template
+}
+
+/// Plans an action on the releases of `services`, and of the services that switch together with them. `subject`
+/// names them in errors, such as `stack shop`.
+///
+/// # Errors
+/// Fails if none of them has a release that allows the action.
+pub fn control(
+    request: &mut ReviseRequest<'_>,
+    services: &[Arc<Service>],
+    subject: &str,
+    action: ReleaseAction,
+) -> Result<Group, ReviseError> {
+    let releasing = services.iter().filter(|service| is_in_progress(service));
+    let members = releasing.flat_map(|service| switch::members(request.state, service));
+    let members: BTreeMap<ServiceId, Arc<Service>> = members.map(|member| (member.id, member)).collect();
+    let mut group = Group::new();
+    for member in members.values() {
+        match action {
+            ReleaseAction::Abort => abort(request, member, &mut group)?,
+            ReleaseAction::Promote | ReleaseAction::PromoteFull => {
+                if let Some(promoted) = promote(request, member, action) {
+                    group.put(promoted);
+                }
+            }
+        }
+    }
+    if !group.is_empty() {
+        return Ok(group);
+    }
+    let starting = members
+        .values()
+        .find(|member| member.unpromoted_release().is_some());
+    Err(match (action, starting) {
+        (ReleaseAction::Abort, _) => ReleaseActionError::NothingToAbort(subject.to_owned()),
+        (_, Some(member)) => ReleaseActionError::StillStarting(member.name.clone()),
+        (_, None) => ReleaseActionError::NothingToPromote(subject.to_owned()),
+    }
+    .into())
+}
+
+/// Returns the service with its current step approved, or with all steps skipped. The leader then moves on.
+/// Returns `None` if the service has no such step.
+fn promote(request: &ReviseRequest<'_>, service: &Service, action: ReleaseAction) -> Option<Service> {
+    let mut release = service.unpromoted_release()?.clone();
+    let approval = match (action, release.phase) {
+        (ReleaseAction::PromoteFull, _) => {
+            release.step = u32::try_from(release.policy.steps.len()).ok()?;
+            release.phase = ReleasePhase::Starting;
+            Approval::NotRequested
+        }
+        (_, ReleasePhase::Starting) => return None,
+        _ => Approval::Approved(request.now),
+    };
+    let rollout = Rollout {
+        state: RolloutState::Running,
+        ended_at: None,
+        reason: None,
+        reason_before_pause: None,
+        resumed_at: Some(request.now),
+        approval,
+        ..service.rollout.clone()?
+    };
+    Some(Service {
+        release: Some(Box::new(release)),
+        rollout: Some(rollout),
+        ..service.clone()
+    })
+}
+
+/// Adds the rollback to the revision of the old set.
+fn abort(
+    request: &mut ReviseRequest<'_>,
+    service: &Arc<Service>,
+    group: &mut Group,
+) -> Result<(), ReviseError> {
+    let old = service
+        .rollout
+        .as_ref()
+        .and_then(|rollout| request.state.revision(rollout.from));
+    let old = old.ok_or_else(|| ReviseError::NoPreviousRevision(service.name.clone()))?;
+    let template = TaskTemplate::clone(&old.template);
+    let planned = plan_rollback(
+        request,
+        service,
+        Service::clone(service),
+        template,
+        RollbackTrigger::Aborted,
+    )?;
+    group.guards.extend(planned.group.guards);
+    group.changes.extend(planned.group.changes);
+    Ok(())
+}

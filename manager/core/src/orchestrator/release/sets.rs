@@ -1,0 +1,138 @@
+//! Creates and stops the tasks outside a service's live set.
+//!
+//! | role | handling |
+//! | --- | --- |
+//! | preview | one task in as many slots as the step needs; replaced if it loses its node |
+//! | standby | kept while it runs, but never replaced |
+//! | retired | drained and stopped |
+//!
+//! None of these tasks is restarted under the restart policy, and none counts for `min_available`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::release::{CHECK_SLOT, TaskRole};
+use shoal_proto::object::service::{Service, SlotKey};
+use shoal_proto::object::task::{DesiredState, Task, TaskState};
+
+use super::super::context::{ServiceContext, TaskNodeState};
+use super::super::restart;
+use super::check;
+use crate::draft::{Draft, NewTask};
+use crate::state::State;
+use crate::state::predicates::{accepts_connections, is_reachable, is_unfinished};
+
+/// Returns the number of new tasks that the current step of the service's release needs.
+fn new_set_size(service: &Service) -> usize {
+    let replicas = service.settings.mode.scale().unwrap_or_default();
+    let release = service.unpromoted_release();
+    let size = release.map_or(0, |release| release.policy.replicas_at(release.step, replicas));
+    usize::try_from(size).unwrap_or(usize::MAX)
+}
+
+/// Returns the number of the service's tasks in this role that could take connections.
+pub(super) fn count_serving(state: &State, service: &Service, role: TaskRole) -> usize {
+    let is_serving = |task: &&Arc<Task>| {
+        service.role_of(&task.plan) == role && accepts_connections(task) && is_reachable(state, task)
+    };
+    state.tasks_of_service(service.id).filter(is_serving).count()
+}
+
+/// Returns whether the new set has the running tasks that the current step needs.
+#[must_use]
+pub fn is_new_set_up(state: &State, service: &Service) -> bool {
+    count_serving(state, service, TaskRole::Preview) >= new_set_size(service)
+}
+
+/// Reconciles all tasks outside the live set. `slots` are the desired slots of the live set.
+pub(super) fn reconcile(
+    draft: &mut Draft<'_>,
+    scope: &ServiceContext<'_>,
+    slots: &BTreeSet<SlotKey>,
+    tasks: &[&Arc<Task>],
+) {
+    let (mut previews, mut check_task) = (BTreeMap::new(), None);
+    for task in tasks.iter().map(|task| &***task) {
+        let role = scope.service.role_of(&task.plan);
+        if role == TaskRole::Live {
+            continue;
+        }
+        if draft.is_full() {
+            return draft.wake_by(draft.now);
+        }
+        if task.plan.slot != CHECK_SLOT && !slots.contains(&task.plan.slot) {
+            stop(draft, task, DesiredState::Remove, Reason::ScaledDown);
+            continue;
+        }
+        match role {
+            _ if !task.plan.desired.wants_to_run() => {}
+            TaskRole::Preview => drop(previews.insert(task.plan.slot, task)),
+            TaskRole::Check => check_task = Some(task),
+            TaskRole::Standby if task.status.state == TaskState::Running => keep(draft, scope, task),
+            _ if is_unfinished(task) => stop(draft, task, DesiredState::Shutdown, Reason::Updated),
+            _ => stop(draft, task, DesiredState::Shutdown, restart::end_reason(task)),
+        }
+    }
+    reconcile_new_set(draft, scope, slots, &previews);
+    check::reconcile(draft, scope, check_task);
+}
+
+/// Grows or shrinks the new set to the size of the current step. `previews` are its active tasks.
+fn reconcile_new_set(
+    draft: &mut Draft<'_>,
+    scope: &ServiceContext<'_>,
+    slots: &BTreeSet<SlotKey>,
+    previews: &BTreeMap<SlotKey, &Task>,
+) {
+    let service = scope.service;
+    let Some(release) = service.unpromoted_release() else {
+        return;
+    };
+    let size = new_set_size(service);
+    for (index, task) in previews.values().enumerate() {
+        if index < size {
+            keep(draft, scope, task);
+        } else {
+            stop(draft, task, DesiredState::Remove, Reason::ScaledDown);
+        }
+    }
+    if !service.waits_for.is_empty() {
+        return;
+    }
+    let empty = slots.iter().filter(|slot| !previews.contains_key(slot));
+    for slot in empty.take(size.saturating_sub(previews.len())) {
+        if draft.is_full() {
+            return draft.wake_by(draft.now);
+        }
+        draft.create(NewTask {
+            service: service.id,
+            replica_set: release.other_set,
+            slot: *slot,
+            revision: service.revision,
+            desired: DesiredState::Running,
+            replaces: None,
+            start_after: None,
+        });
+    }
+}
+
+/// Keeps a task in its set, unless it has ended or cannot stay on its node.
+fn keep(draft: &mut Draft<'_>, scope: &ServiceContext<'_>, task: &Task) {
+    match scope.task_node_state(task) {
+        _ if !is_unfinished(task) => stop(draft, task, DesiredState::Shutdown, restart::end_reason(task)),
+        TaskNodeState::Valid => draft.cancel_drain(task.id),
+        TaskNodeState::Lost(reason)
+        | TaskNodeState::MustLeave(reason)
+        | TaskNodeState::NodeRemoved(reason) => {
+            stop(draft, task, DesiredState::Shutdown, reason);
+        }
+    }
+}
+
+/// Stops a task once its connections have drained.
+fn stop(draft: &mut Draft<'_>, task: &Task, desired: DesiredState, reason: Reason) {
+    if draft.advance_drain(task.id) {
+        draft.stop_immediately(task.id, desired, reason);
+    }
+}

@@ -1,0 +1,88 @@
+//! Switches traffic between the two replica sets of a release. The blue-green services of a stack switch together,
+//! in one transaction.
+
+use std::sync::Arc;
+
+use shoal_proto::digest::Digest;
+use shoal_proto::object::reason::Reason;
+use shoal_proto::object::release::{ReleasePhase, Strategy, TaskRole};
+use shoal_proto::object::service::Service;
+
+use super::super::update::failure::{roll_back, with_current_ports};
+use super::sets::count_serving;
+use crate::draft::Draft;
+use crate::state::State;
+
+/// Returns the services that switch together with `service`, including itself: the stack's blue-green services
+/// that await promotion, or that were promoted with it.
+#[must_use]
+pub fn members(state: &State, service: &Arc<Service>) -> Vec<Arc<Service>> {
+    let promoted_at = |service: &Service| {
+        let release = service.release.as_deref()?;
+        (release.policy.strategy == Strategy::BlueGreen)
+            .then(|| release.is_promoted().then_some(release.since))
+    };
+    let Some((stack, at)) = service.stack.zip(promoted_at(service)) else {
+        return vec![Arc::clone(service)];
+    };
+    let mut members = state.live_services(stack);
+    members.retain(|member| promoted_at(member) == Some(at));
+    members
+}
+
+/// Makes the new set live in all members.
+pub(super) fn promote(draft: &mut Draft<'_>, service: &Arc<Service>) {
+    change_members(draft, service, |draft, mut member| {
+        let release = member.release.as_mut()?;
+        std::mem::swap(&mut member.live_set, &mut release.other_set);
+        release.phase = ReleasePhase::Promoted;
+        release.since = draft.now;
+        release.weight = 100;
+        release.check_revision = None;
+        member.rollout.as_mut()?.reason = None;
+        Some(member)
+    });
+}
+
+/// Rolls all members back to the revision of their old set.
+pub(super) fn abort(draft: &mut Draft<'_>, service: &Arc<Service>, reason: &Reason) {
+    change_members(draft, service, |draft, mut member| {
+        let old = draft.revision(member.rollout.as_ref()?.from)?;
+        let old = with_current_ports(draft.state, &member, &old);
+        end_for_rollback(draft.state, &mut member, old.digest);
+        Some(roll_back(draft, member, &old, reason))
+    });
+}
+
+fn change_members(
+    draft: &mut Draft<'_>,
+    service: &Arc<Service>,
+    change: impl Fn(&mut Draft<'_>, Service) -> Option<Service>,
+) {
+    for member in members(draft.state, service) {
+        if let Some(changed) = draft.service(member.id).and_then(|member| change(draft, member)) {
+            draft.put_service(changed);
+        }
+    }
+    draft.atomic_stacks.extend(service.stack);
+}
+
+/// Ends the release of a service that is about to roll back to the template with this digest.
+///
+/// If the old set stands by with that template, it becomes live again, and the rollback has no task to replace.
+/// That needs half of the replicas, because a set that lost nodes or missed a scale-up could not carry the load.
+pub fn end_for_rollback(state: &State, service: &mut Service, target: Digest) {
+    let old = service
+        .rollout
+        .as_ref()
+        .and_then(|rollout| state.revision(rollout.from));
+    let Some(release) = service.release.as_deref() else {
+        return;
+    };
+    let standing_by = count_serving(state, service, TaskRole::Standby) as u64;
+    let can_serve = standing_by > 0 && standing_by * 2 >= service.settings.mode.scale().unwrap_or_default();
+    if can_serve && old.is_some_and(|old| old.digest == target) {
+        service.live_set = release.other_set;
+    }
+    service.release = None;
+}

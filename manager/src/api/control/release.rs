@@ -1,0 +1,88 @@
+//! Handlers that promote or abort canary and blue-green releases. `shoal_core::ops::service::release` plans the
+//! changes.
+
+use std::sync::Arc;
+
+use shoal_core::ops::service::release;
+use shoal_core::state::{ObjectKey, State};
+use shoal_proto::object::release::ReleaseAction;
+use shoal_proto::object::service::Service;
+use shoal_proto::wire::{self, InvalidField};
+use tonic::{Request, Response, Status};
+
+use crate::api::error::from_rejection;
+use crate::api::write::{WriteContext, split_request};
+use crate::api::{Api, RpcResult, refs};
+
+pub(super) async fn control_service(
+    api: &Api,
+    request: Request<wire::ControlReleaseRequest>,
+) -> RpcResult<wire::ControlReleaseResponse> {
+    let (intent, reference, action) = parse("service", request)?;
+    api.authorize_service(&intent, &reference)?;
+    control(api, &intent, action, |state| {
+        let service = refs::service(state, &reference)?;
+        Ok((format!("service {}", service.name), vec![service]))
+    })
+    .await
+}
+
+pub(super) async fn control_stack(
+    api: &Api,
+    request: Request<wire::ControlReleaseRequest>,
+) -> RpcResult<wire::ControlReleaseResponse> {
+    let (intent, reference, action) = parse("stack", request)?;
+    api.authorize_stack(&intent, &reference)?;
+    control(api, &intent, action, |state| {
+        let stack = refs::stack(state, &reference)?;
+        Ok((format!("stack {}", stack.name), state.live_services(stack.id)))
+    })
+    .await
+}
+
+/// Returns the context of the write, the name or id of the object, and the action.
+fn parse(
+    kind: &str,
+    request: Request<wire::ControlReleaseRequest>,
+) -> Result<(WriteContext, String, ReleaseAction), Status> {
+    let (caller, request) = split_request(request)?;
+    let action = wire::ReleaseAction::try_from(request.action).map_err(|_unknown| {
+        let reason = format!("value {} is not supported by this version", request.action);
+        InvalidField::new("action", reason)
+    })?;
+    let verb = match action {
+        wire::ReleaseAction::Promote => "promote",
+        wire::ReleaseAction::PromoteFull => "promote --full",
+        wire::ReleaseAction::Abort => "abort",
+    };
+    let intent = WriteContext::new(
+        &caller,
+        &request.request_id,
+        format!("{kind} {verb} {}", request.r#ref),
+    )?;
+    Ok((intent, request.r#ref, action.into()))
+}
+
+/// Applies the action to the services that `select` returns, together with their name for messages.
+async fn control(
+    api: &Api,
+    intent: &WriteContext,
+    action: ReleaseAction,
+    select: impl Fn(&State) -> Result<(String, Vec<Arc<Service>>), Status> + Send + Sync,
+) -> RpcResult<wire::ControlReleaseResponse> {
+    let writer = intent.writer();
+    let outcome = api
+        .write(intent, |plan| {
+            let (subject, services) = select(plan.state)?;
+            release::control(&mut plan.revise_as(&writer), &services, &subject, action)
+                .map_err(from_rejection)
+        })
+        .await?;
+    let services = outcome.written.iter().filter_map(|written| match written.key {
+        ObjectKey::Service(id) => Some(id.to_string()),
+        _ => None,
+    });
+    Ok(Response::new(wire::ControlReleaseResponse {
+        services: services.collect(),
+    }))
+}
