@@ -24,7 +24,9 @@ use self::sockets::{
     sockets_survive_agent_restart_and_leader_failover, stalled_log_clients_do_not_block_other_clients,
     task_on_a_manager_can_use_the_swarm_api, workstation_socket_has_the_rights_of_its_context,
 };
-use self::traefik::{traefik_2_finds_services_and_containers, traefik_3_runs_the_example};
+use self::traefik::{
+    traefik_2_finds_services_and_containers, traefik_3_follows_releases, traefik_3_runs_the_example,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 const HOST_SOCKET: &str = "/run/shoal/docker.sock";
@@ -43,6 +45,7 @@ shoal_tests::scenarios!(
         docker_cli_registry_credentials_reach_other_nodes,
         traefik_2_finds_services_and_containers,
         traefik_3_runs_the_example,
+        traefik_3_follows_releases,
         sockets_survive_agent_restart_and_leader_failover,
         demotion_revokes_swarm_api_access,
     ]

@@ -43,6 +43,7 @@ mod releases;
 mod restore;
 mod shutdown;
 mod stacks;
+mod strategies;
 mod swarm_coexistence;
 mod three_hosts;
 mod traffic;

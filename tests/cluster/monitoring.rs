@@ -3,9 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use shoal_tests::bed::{Result, rootfs};
+use shoal_tests::bed::{Host, Result, rootfs};
 use shoal_tests::cluster::Cluster;
 use shoal_tests::guide;
+
+use crate::exit_code::{ROLLED_BACK, SUCCESS, assert_exit};
+use crate::strategies::put_example;
 
 const TIMEOUT: Duration = Duration::from_secs(240);
 
@@ -74,6 +77,8 @@ fn service_down_alert_fires_and_resolves() -> Result<()> {
         );
     }
 
+    promtool_decides_a_canary(manager)?;
+
     // Lose the node that holds the service's volume.
     let firing = query(r#"ALERTS{alertname="ShoalServiceDown", service="db", alertstate="firing"}"#);
     worker.power_off()?;
@@ -85,4 +90,33 @@ fn service_down_alert_fires_and_resolves() -> Result<()> {
         &query(r#"absent(ALERTS{alertname="ShoalServiceDown"})"#),
     )?;
     Ok(())
+}
+
+/// Runs the example of a release check that queries Prometheus. The API's request histogram stands in for an
+/// application's metric; it has no failed requests, so only a negative limit fails the check.
+fn promtool_decides_a_canary(manager: &Host) -> Result<()> {
+    put_example(manager, "canary.yaml")?;
+    put_example(manager, "error-rate.yaml")?;
+    // Only this host has the image of the check.
+    manager.put(
+        "/root/here.yaml",
+        "services: {web: {deploy: {placement: {constraints: [node.role==manager]}}}}",
+    )?;
+    let deploy = |version: u32, limit: &str| {
+        let command = format!(
+            "cd /root; IMAGE=shoal/web:{version} PORT=8000 PAUSE=0s MAX_ERROR_RATE={limit} PROMETHEUS=http://{}:9090 \
+             METRIC=shoal_api_request_duration_seconds_count \
+             shoal stack deploy --resolve-image never -c canary.yaml -c error-rate.yaml -c here.yaml shop",
+            manager.address()
+        );
+        manager.exec_with_timeout(TIMEOUT, &command)
+    };
+    deploy(1, "0.01")?.ok()?;
+    assert_exit(
+        &deploy(2, "-1")?,
+        ROLLED_BACK,
+        &["shop_web.check | error rate above the limit: {} => 0"],
+    );
+    assert_exit(&deploy(2, "0.01")?, SUCCESS, &["waiting for promotion"]);
+    manager.sh("shoal stack rm shop").map(drop)
 }

@@ -7,6 +7,7 @@ use shoal_tests::bed::{Host, Result, rootfs, wait_for};
 use shoal_tests::cluster::Cluster;
 
 use super::{TIMEOUT, WORKER, import_image};
+use crate::strategies::{by_version, put_example};
 
 /// Creates the image `traefikMAJOR` on a host.
 fn import_traefik(host: &Host, major: u32) -> Result<()> {
@@ -115,5 +116,63 @@ pub(super) fn traefik_3_runs_the_example(cluster: &Cluster) -> Result<()> {
             .iter()
             .all(|line| line.ends_with("version 2"))
     );
+    cluster.ok("stack rm edge").map(drop)
+}
+
+/// Runs the recipes for a canary, which Traefik reaches through the virtual IP, and for a blue-green service, whose
+/// tasks it dials directly.
+pub(super) fn traefik_3_follows_releases(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    import_traefik(cluster.bed.host(WORKER), 3)?;
+    put_example(host, "traefik.yaml")?;
+    host.put(
+        "/root/worker.yaml",
+        "services: {traefik: {deploy: {placement: {constraints: [node.role==worker]}}}}",
+    )?;
+    let deploy = |version: u32| {
+        let command = format!(
+            "TRAEFIK_IMAGE=traefik3 IMAGE=shoal/web:{version} PORT=8000 \
+             shoal stack deploy --resolve-image never -c /root/traefik.yaml -c /root/worker.yaml edge"
+        );
+        host.exec_with_timeout(TIMEOUT, &command)?.ok()
+    };
+    let assert_versions = |name: &str, expected: &[(&str, usize)]| {
+        let responses = get(cluster, 80, name, expected.iter().map(|(_, count)| count).sum())?.join("\n");
+        assert_eq!(Vec::from_iter(by_version(&responses)), expected, "{name}");
+        Ok(())
+    };
+    deploy(1)?;
+    wait_for_backends(cluster, 80, "canary", 2)?;
+    wait_for_backends(cluster, 80, "colours", 2)?;
+
+    // The deploy takes longer than a poll, so Traefik has seen the new tasks when it returns.
+    deploy(2)?;
+    assert_versions("canary", &[("1", 90), ("2", 10)])?;
+    assert_versions("colours", &[("1", 20)])?;
+
+    // No request fails during the abort of one service and the promotion of the other.
+    let get_status = |name: &str| {
+        format!(
+            "curl -s -m 20 -o /dev/null -w '%{{http_code}}\\n' -H 'Host: {name}.example.com' http://{}/",
+            host.address()
+        )
+    };
+    let command = format!(
+        "(shoal service abort edge_canary && shoal service promote edge_colours) >/root/release.log 2>&1 & \
+         while kill -0 $! 2>/dev/null; do {}; {}; sleep 0.05; done; wait $!",
+        get_status("canary"),
+        get_status("colours")
+    );
+    let statuses = host.exec_with_timeout(TIMEOUT, &command)?.ok()?;
+    assert_eq!(statuses.lines().collect::<BTreeSet<_>>(), ["200"].into());
+    assert_versions("canary", &[("1", 40)])?;
+    wait_for("Traefik to follow the promotion", TIMEOUT, || {
+        let responses = get(cluster, 80, "colours", 6)
+            .map_err(|error| error.to_string())?
+            .join("\n");
+        (by_version(&responses) == [("2", 6)].into())
+            .then_some(())
+            .ok_or(responses)
+    })?;
     cluster.ok("stack rm edge").map(drop)
 }

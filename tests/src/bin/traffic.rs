@@ -5,7 +5,7 @@
 //! images.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -32,7 +32,8 @@ const USAGE: &str = "usage: traffic serve [--udp PORT]... [--tcp PORT]... [--del
      ask:   sends requests in sequence from one socket, or each from a new one; prints each response or \
      `lost N: ERROR`;\n       --from sets the UDP source port\n\
      load:  half of the clients connect for each request, half reuse a connection for --keep; requests are \
-     not retried;\n       prints `asked N failed M`";
+     not retried;\n       prints `asked N failed M`\n\
+     With `--http yes`, the requests over TCP are HTTP requests, and a response is its body";
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -62,7 +63,7 @@ fn parse_options(args: &[String]) -> Result<Options, String> {
         };
         let known = [
             "udp", "tcp", "ipv6", "count", "pause", "wait", "until", "fresh", "delay", "clients", "rate",
-            "keep", "from",
+            "keep", "from", "http",
         ];
         let name = name.strip_prefix("--").filter(|name| known.contains(name));
         let name = name.ok_or_else(|| USAGE.to_owned())?;
@@ -170,7 +171,7 @@ fn run_client(flags: &Options) -> Result<ExitCode, String> {
     let from = u16::try_from(from).map_err(|_| format!("--from {from}: not a port"))?;
     let open = || match (values(flags, "udp"), values(flags, "tcp")) {
         ([address], []) => Client::udp(family.resolve(address)?, from, wait),
-        ([], [address]) => Client::tcp(family.resolve(address)?, wait),
+        ([], [address]) => Client::tcp(family.resolve(address)?, wait, flags.contains_key("http")),
         _ => Err(io::Error::other(USAGE)),
     };
     let mut persistent = match values(flags, "fresh") {
@@ -201,6 +202,7 @@ fn run_client(flags: &Options) -> Result<ExitCode, String> {
 enum Client {
     Udp(UdpSocket),
     Tcp(BufReader<TcpStream>),
+    Http(BufReader<TcpStream>),
 }
 
 impl Client {
@@ -215,11 +217,16 @@ impl Client {
         Ok(Self::Udp(socket))
     }
 
-    fn tcp(address: SocketAddr, wait: Duration) -> io::Result<Self> {
+    fn tcp(address: SocketAddr, wait: Duration, is_http: bool) -> io::Result<Self> {
         let stream = TcpStream::connect_timeout(&address, wait)?;
         stream.set_read_timeout(Some(wait))?;
         stream.set_nodelay(true)?;
-        Ok(Self::Tcp(BufReader::new(stream)))
+        let stream = BufReader::new(stream);
+        Ok(if is_http {
+            Self::Http(stream)
+        } else {
+            Self::Tcp(stream)
+        })
     }
 
     fn request(&mut self, sequence: u64) -> io::Result<String> {
@@ -245,8 +252,30 @@ impl Client {
                 }
                 Ok(response.trim_end().to_owned())
             }
+            Self::Http(stream) => http_get(stream),
         }
     }
+}
+
+/// Requests `/` and returns the body. Fails unless the response has status 200 and a `Content-Length`.
+fn http_get(stream: &mut BufReader<TcpStream>) -> io::Result<String> {
+    stream
+        .get_mut()
+        .write_all(b"GET / HTTP/1.1\r\nHost: traffic\r\n\r\n")?;
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        if stream.read_line(&mut head)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    let head = head.to_lowercase();
+    let length = head
+        .lines()
+        .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let length = length.filter(|_| head.starts_with("http/1.1 200"));
+    let mut body = vec![0; length.ok_or_else(|| io::Error::other(head))?];
+    stream.read_exact(&mut body)?;
+    Ok(String::from_utf8_lossy(&body).trim_end().to_owned())
 }
 
 /// Selects one of the addresses that a name resolves to.
@@ -282,6 +311,7 @@ impl Family {
 struct Load {
     address: String,
     family: Family,
+    is_http: bool,
     wait: Duration,
     /// Interval between the requests of one client.
     pause: Duration,
@@ -315,6 +345,7 @@ fn load(flags: &Options) -> Result<ExitCode, String> {
     let load = Load {
         address: address.clone(),
         family: Family::from_flags(flags),
+        is_http: flags.contains_key("http"),
         wait: Duration::from_millis(number(flags, "wait", TIMEOUT_MS)?),
         pause: Duration::from_micros(1_000_000 * clients / rate),
         keep: Duration::from_millis(number(flags, "keep", CONNECTION_LIFETIME_MS)?),
@@ -380,7 +411,11 @@ impl Load {
     fn request(&self, connection: &mut Option<Connection>, sequence: u64) -> io::Result<()> {
         let connection = match connection {
             Some(connection) => connection,
-            None => connection.insert(Connection::open(self.family.resolve(&self.address)?, self.wait)?),
+            None => connection.insert(Connection::open(
+                self.family.resolve(&self.address)?,
+                self.wait,
+                self.is_http,
+            )?),
         };
         connection.last_response = connection.client.request(sequence)?;
         connection.responses += 1;
@@ -389,11 +424,11 @@ impl Load {
 }
 
 impl Connection {
-    fn open(address: SocketAddr, wait: Duration) -> io::Result<Self> {
+    fn open(address: SocketAddr, wait: Duration, is_http: bool) -> io::Result<Self> {
         let (opened_at, opened_at_ms) = (Instant::now(), now_ms());
-        let client = Client::tcp(address, wait)?;
+        let client = Client::tcp(address, wait, is_http)?;
         let port = match &client {
-            Client::Tcp(stream) => stream.get_ref().local_addr()?.port(),
+            Client::Tcp(stream) | Client::Http(stream) => stream.get_ref().local_addr()?.port(),
             Client::Udp(socket) => socket.local_addr()?.port(),
         };
         Ok(Self {
