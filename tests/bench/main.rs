@@ -7,7 +7,7 @@
 //! - `orchestrator` is the common interface to the two orchestrators.
 //! - `containers` observes the results through the Docker Engines.
 //! - `baseline` measures the Engines alone, as a lower bound.
-//! - `paths` and `backup` are separate benchmarks, run as subcommands.
+//! - `paths`, `releases` and `backup` are separate benchmarks, run as subcommands.
 
 mod backup;
 mod baseline;
@@ -15,6 +15,7 @@ mod commands;
 mod containers;
 mod orchestrator;
 mod paths;
+mod releases;
 mod shoal;
 mod swarm;
 mod table;
@@ -50,6 +51,8 @@ struct Arguments {
 enum Benchmark {
     /// Measure throughput and request rate on every network path from a client to a task
     Paths(paths::PathsArguments),
+    /// Measure the weights and the switches of canary and blue-green releases
+    Releases,
     /// Measure time and memory to back up and restore a large cluster; needs no test bed
     Backup,
     /// Time a metrics scrape with 2,000 services; needs no test bed
@@ -61,6 +64,7 @@ fn main() -> Result<()> {
     package::pack_release()?;
     match &arguments.benchmark {
         Some(Benchmark::Paths(paths)) => paths::measure(paths),
+        Some(Benchmark::Releases) => releases::measure(),
         Some(Benchmark::Backup) => backup::measure(),
         Some(Benchmark::Scrape) => backup::measure_scrape(),
         None => measure_workloads(&arguments),

@@ -5,8 +5,8 @@
 
 mod encrypted;
 mod report;
-mod tools;
-mod topology;
+pub(crate) mod tools;
+pub(crate) mod topology;
 
 use anyhow::{Result, bail};
 use clap::Args;

@@ -61,8 +61,13 @@ pub(crate) fn proxy(routes: &[(u16, String)]) -> String {
 }
 
 fn haproxy(name: &str, body: &str) -> String {
-    let timeouts = "timeout connect 5s\ntimeout client 60s\ntimeout server 60s";
-    format!("printf '%s\\n' 'defaults\n{timeouts}\n{body}' >/tmp/{name}.cfg && haproxy -D -f /tmp/{name}.cfg")
+    let config = haproxy_config(body);
+    format!("printf '%s' '{config}' >/tmp/{name}.cfg && haproxy -D -f /tmp/{name}.cfg")
+}
+
+/// Returns a configuration of haproxy in which `body` continues the `defaults` section.
+pub(crate) fn haproxy_config(body: &str) -> String {
+    format!("defaults\ntimeout connect 5s\ntimeout client 60s\ntimeout server 60s\n{body}\n")
 }
 
 /// Shell command that tunes a client for thousands of new connections per second.
@@ -104,7 +109,8 @@ fn token_after<'a>(text: &'a str, label: &str) -> Result<&'a str> {
         .with_context(|| format!("no value after {label}"))
 }
 
-fn number_after(text: &str, label: &str) -> Result<f64> {
+/// Returns the number that follows `label` in the output of wrk.
+pub(crate) fn number_after(text: &str, label: &str) -> Result<f64> {
     token_after(text, label)?
         .parse()
         .with_context(|| format!("{label} is not a number"))

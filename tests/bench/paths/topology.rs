@@ -98,7 +98,7 @@ fn published_paths(first: &Host) -> [PathSpec; 6] {
 }
 
 /// Wraps a shell command so that it runs in the network namespace of a process.
-pub(super) fn in_netns(pid: &str, line: &str) -> String {
+pub(crate) fn in_netns(pid: &str, line: &str) -> String {
     format!("nsenter -t {pid} -n sh -c '{}'", line.replace('\'', r"'\''"))
 }
 
@@ -284,7 +284,7 @@ fn inspect(bed: &Bed, host: usize, service: &str) -> Result<Value> {
     Ok(json[0].clone())
 }
 
-pub(super) fn container_pid(bed: &Bed, host: usize, service: &str) -> Result<String> {
+pub(crate) fn container_pid(bed: &Bed, host: usize, service: &str) -> Result<String> {
     Ok(inspect(bed, host, service)?["State"]["Pid"].to_string())
 }
 
@@ -296,7 +296,7 @@ pub(super) fn address(bed: &Bed, host: usize, service: &str, network: &str) -> R
         .to_owned())
 }
 
-pub(super) fn virtual_ip(bed: &Bed, service: &str) -> Result<String> {
+pub(crate) fn virtual_ip(bed: &Bed, service: &str) -> Result<String> {
     let text = bed.host(1).sh(&format!("shoal service inspect {service}"))?;
     let json: Value =
         serde_json::from_str(&text).context("cannot parse the output of `shoal service inspect`")?;
