@@ -47,6 +47,8 @@ pub enum ChangeKind {
     Rolled,
     /// The service's tasks are replaced by a canary or blue-green release.
     Released,
+    /// The service returns to the old tasks of its release, which are still running.
+    Reverted,
     /// The secret or config gets a new version.
     NewVersion,
     /// The object is removed.
@@ -77,6 +79,7 @@ impl ChangeKind {
             Self::InPlace => "changed in place",
             Self::Rolled => "rolling update",
             Self::Released => "release",
+            Self::Reverted => "undone",
             Self::NewVersion => "new version",
             Self::Removed => "removed",
             Self::Unchanged => "unchanged",
@@ -98,6 +101,7 @@ pub fn from_deployment(deployed: &DeployResult) -> Vec<PlannedChange> {
             "unchanged" => ChangeKind::Unchanged,
             RELABELLED => ChangeKind::InPlace,
             _ if change.kind != "service" => ChangeKind::NewVersion,
+            _ if change.reverts_release => ChangeKind::Reverted,
             _ if change.starts_release => ChangeKind::Released,
             _ if change.replaces_tasks => ChangeKind::Rolled,
             _ => ChangeKind::InPlace,
@@ -152,6 +156,10 @@ fn notes(change: &StackChange) -> Vec<String> {
     }
     if let Some((before, after)) = &change.digests {
         notes.push(format!("image {before} → {after}"));
+    }
+    if change.reverts_release {
+        notes.push("all traffic returns to the old tasks, and the new ones stop".to_owned());
+        return notes;
     }
     if let Some(spec) = change.after.as_ref().filter(|_| change.starts_release) {
         notes.extend(release::notes(&spec.settings));

@@ -131,12 +131,22 @@ fn canary_gets_its_weight_and_no_request_fails(cluster: &Cluster) -> Result<()> 
         assert_exit(&cluster.shoal(command)?, SUCCESS, &[status]);
     }
 
+    // A manual pause is not a problem, and only a promotion ends it.
+    assert_exit(&cluster.shoal("cluster status --check")?, SUCCESS, &[]);
+    assert_exit(
+        &cluster.shoal("service update --resume echo")?,
+        FAILURE,
+        &["shoal service promote echo"],
+    );
+
     // Clients with short and with reused connections see no failure in an abort and a promotion.
     let entry = cluster.bed.host(3);
     let mut clients = entry.spawn(&format!(
         "{traffic} load --tcp 127.0.0.1:9000 --rate 200 --wait 20000 --until /tmp/load.stop >/tmp/load 2>&1"
     ))?;
-    cluster.ok("service abort echo")?;
+    let aborted = cluster.shoal("service abort echo")?;
+    assert_exit(&aborted, SUCCESS, &["echo: 2/2"]);
+    assert!(!aborted.stderr.contains("echo: 1/2"), "{}", aborted.stderr);
     assert_eq!(ids(&cluster.running("echo")), stable);
     cluster.ok(&format!("{release} --update-steps 60:manual echo"))?;
     assert_exit(&cluster.shoal("service promote echo")?, SUCCESS, &["converged"]);
@@ -202,9 +212,19 @@ fn blue_green_stack_previews_and_switches_as_one(cluster: &Cluster) -> Result<()
     );
 
     // The rollback starts no container.
+    assert_exit(
+        &cluster.shoal("stack rollback --dry-run shop")?,
+        SUCCESS,
+        &["shop_web: undone"],
+    );
     cluster.ok("stack rollback shop")?;
     wait_for_version(cluster, 8080, 1)?;
     assert_eq!(containers(), old);
+
+    // A stop aborts a release, and waits for both sets.
+    deploy(cluster, "blue-green.yaml", 2, "")?.ok()?;
+    cluster.ok("stack stop shop")?;
+    assert_eq!(containers(), BTreeSet::new());
     cluster.ok("stack rm shop").map(drop)
 }
 

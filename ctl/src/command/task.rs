@@ -88,6 +88,8 @@ struct SortableRow {
     /// Identifies and orders the task's slot: by replica number, or by node name in a global service.
     slot: (u64, String, SlotKey),
     item: ListItem,
+    /// Whether the task belongs to a replica set that was aborted or replaced.
+    is_retired: bool,
     /// The task's service, if the task is part of a canary or blue-green release.
     releasing: Option<ServiceId>,
 }
@@ -127,6 +129,7 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
             SlotKey::Node(_) => (0, row.node),
         };
         SortableRow {
+            is_retired: row.role == TaskRole::Retired,
             releasing: matches!(row.role, TaskRole::Preview | TaskRole::Standby)
                 .then_some(row.task.plan.service),
             service: row.service,
@@ -145,6 +148,8 @@ async fn print_tasks(session: &Session, flags: PsFlags, key: &str, names: &[Stri
         };
         by_service
             .then_with(|| a.slot.cmp(&b.slot))
+            // The tasks of an aborted release are newer than those that serve.
+            .then_with(|| a.is_retired.cmp(&b.is_retired))
             .then_with(|| b.item.id.cmp(&a.item.id))
     });
     // Indent the older tasks of each slot under the newest, as `docker service ps` does.

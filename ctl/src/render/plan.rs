@@ -35,7 +35,11 @@ const fn sign(change_kind: ChangeKind) -> char {
     match change_kind {
         ChangeKind::Created => '+',
         ChangeKind::Removed => '-',
-        ChangeKind::InPlace | ChangeKind::Rolled | ChangeKind::Released | ChangeKind::NewVersion => '~',
+        ChangeKind::InPlace
+        | ChangeKind::Rolled
+        | ChangeKind::Released
+        | ChangeKind::Reverted
+        | ChangeKind::NewVersion => '~',
         ChangeKind::Unchanged => '=',
     }
 }
@@ -74,6 +78,7 @@ fn summary(changes: &[PlannedChange]) -> String {
         ChangeKind::Created,
         ChangeKind::Rolled,
         ChangeKind::Released,
+        ChangeKind::Reverted,
         ChangeKind::InPlace,
         ChangeKind::NewVersion,
         ChangeKind::Removed,

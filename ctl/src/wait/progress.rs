@@ -179,9 +179,10 @@ pub fn for_service(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     let done = reported.min(ready.len() as u64);
     let monitor_ms = monitor_ms(row, &ready);
     let state = state(row, tasks, &newest, done, monitor_ms.is_some());
-    // Show the newest task of each slot, or its stopping task if the slot is being removed.
+    // Show the newest task of each slot, or its stopping task if the slot or a replica set is being removed.
     let mut shown = stopping(tasks);
     shown.extend(&newest);
+    shown.extend(release::retiring(tasks));
     let slots = shown.values().map(|t| slot_status(t)).collect();
     let rollout = row
         .service
@@ -406,7 +407,7 @@ fn is_between_runs(row: &TaskRow, tasks: &[TaskRow]) -> bool {
 fn newest_per_slot(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
     let not_removed = tasks
         .iter()
-        .filter(|t| t.task.plan.desired != DesiredState::Remove);
+        .filter(|t| t.task.plan.desired != DesiredState::Remove && t.role != TaskRole::Retired);
     per_slot(not_removed, |row| {
         (row.task.plan.desired.wants_to_run(), row.task.id)
     })
@@ -471,7 +472,8 @@ fn state(
             .filter(|t| t.task.plan.desired.wants_to_run() && is_status_known(t));
         // After a scale-down, surplus tasks are marked to stop only on the leader's next reconcile pass.
         let has_surplus = desired_to_run.count() as u64 > row.desired;
-        let is_leaving = |t: &TaskRow| !t.task.plan.desired.wants_to_run() || !t.up_to_date;
+        let is_leaving =
+            |t: &TaskRow| !t.task.plan.desired.wants_to_run() || !t.up_to_date || t.role == TaskRole::Retired;
         let has_leaving_tasks = tasks
             .iter()
             .any(|t| is_leaving(t) && is_alive(t) && is_status_known(t));

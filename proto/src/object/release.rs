@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::RevisionId;
 use crate::object::service::{Service, SlotKey};
 use crate::object::task::TaskPlan;
+use crate::object::update::Approval;
 use crate::time::Timestamp;
 
 /// The slot of a release's check tasks. Replicas are numbered from 1.
@@ -217,6 +218,13 @@ impl Service {
     #[must_use]
     pub fn unpromoted_release(&self) -> Option<&Release> {
         self.release.as_deref().filter(|release| !release.is_promoted())
+    }
+
+    /// Returns whether a release is at a manual pause.
+    #[must_use]
+    pub fn awaits_promotion(&self) -> bool {
+        let approval = self.rollout.as_ref().map(|rollout| rollout.approval);
+        self.release.is_some() && approval == Some(Approval::Pending)
     }
 
     /// Returns the role of one of the service's tasks.

@@ -60,6 +60,9 @@ pub enum ReleaseError {
     /// The check has nothing to run.
     #[error("the check needs a command, and its image must not be empty")]
     EmptyCheck,
+    /// The check's command has the form of a health check.
+    #[error("the check's command starts with {0}, which only a health check needs: remove it")]
+    HealthCheckPrefix(String),
     /// The check's interval or timeout is too short.
     #[error("the interval and the timeout of the check must be at least 1s")]
     CheckTooFrequent,
@@ -133,6 +136,13 @@ fn validate_check(check: &ReleaseCheck, spec: &ServiceSpec) -> Result<(), Releas
     let is_blank = |text: &String| text.trim().is_empty();
     if check.command.iter().all(is_blank) || check.image.as_ref().is_some_and(is_blank) {
         return Err(ReleaseError::EmptyCheck);
+    }
+    if let Some(prefix) = check
+        .command
+        .first()
+        .filter(|word| ["CMD", "CMD-SHELL"].contains(&word.as_str()))
+    {
+        return Err(ReleaseError::HealthCheckPrefix(prefix.clone()));
     }
     if check.interval_ms.min(check.timeout_ms) < CHECK_MIN_MS {
         return Err(ReleaseError::CheckTooFrequent);

@@ -60,6 +60,8 @@ pub struct StackChange {
     pub replaces_tasks: bool,
     /// Whether a canary or blue-green release would replace them. Set only in a dry run.
     pub starts_release: bool,
+    /// Dry run only: whether a release would end, with all traffic on its old tasks.
+    pub reverts_release: bool,
     /// Who scaled the service since the last deploy, if that replica count is kept.
     pub scaled_by: Option<String>,
     /// Manually changed settings that the deploy resets to the file's values, each with who changed it and
@@ -130,6 +132,7 @@ fn decode_change(change: wire::StackChange) -> anyhow::Result<StackChange> {
         after: change.after.map(decode).transpose()?,
         replaces_tasks: change.rolls,
         starts_release: change.starts_release,
+        reverts_release: change.reverts_release,
         scaled_by: change.scaled_by,
         reset_settings: change.set_back.into_iter().map(by_name).collect(),
         digests: change.digest.map(|digest| (digest.before, digest.after)),

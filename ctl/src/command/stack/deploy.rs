@@ -13,7 +13,7 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::registry::registry_of;
 use shoal_proto::object::service::{Service, ServiceSpec, TaskTemplate};
 use shoal_proto::object::stack::StackFailureAction;
-use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutState};
+use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 
 use super::build::{BuildMode, DockerCli};
 use super::files::ComposeFileArgs;
@@ -405,15 +405,8 @@ fn still_paused_rollout<'s>(before: Option<&Service>, after: Option<&'s Service>
     let is_paused = |rollout: &&Rollout| rollout.state == RolloutState::Paused;
     let before = before?.rollout.as_ref().filter(is_paused)?;
     // A release at a manual pause is reported as such, with the commands that end the pause.
-    let awaits_promotion = |service: &Service| {
-        service.release.is_some()
-            && service
-                .rollout
-                .as_ref()
-                .is_some_and(|it| it.approval == Approval::Pending)
-    };
     let after = after
-        .filter(|after| !awaits_promotion(after))?
+        .filter(|after| !after.awaits_promotion())?
         .rollout
         .as_ref()
         .filter(is_paused)?;

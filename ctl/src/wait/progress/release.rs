@@ -1,10 +1,17 @@
 //! The progress of a canary or blue-green release until its promotion. It counts the new tasks of the current step.
 
+use std::collections::BTreeMap;
+
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::{CHECK_SLOT, Release, ReleasePhase, TaskRole};
-use shoal_proto::object::update::{Approval, RolloutState};
+use shoal_proto::object::service::SlotKey;
+use shoal_proto::object::task::{DesiredState, TaskState};
+use shoal_proto::object::update::RolloutState;
 
-use super::{Phase, Progress, ProgressState, TaskFailure, down_nodes, is_settled, per_slot, slot_status};
+use super::{
+    Phase, Progress, ProgressState, TaskFailure, down_nodes, is_alive, is_settled, is_status_known, per_slot,
+    slot_status,
+};
 use crate::client::{ServiceRow, TaskRow};
 use crate::render::{escape, text_or_empty};
 
@@ -35,14 +42,25 @@ pub(super) fn for_release(row: &ServiceRow, release: &Release, tasks: &[TaskRow]
     let running = newest
         .values()
         .filter(|row| row.role == TaskRole::Preview && is_settled(row));
+    let (done, total) = (
+        running.count() as u64,
+        release.policy.replicas_at(release.step, row.desired),
+    );
+    let state = match state(row, release) {
+        // The pause was reached before a change of the replica count, which is still being applied.
+        ProgressState::AwaitingPromotion(_) if done < total || is_scaling(row, tasks) => {
+            ProgressState::InProgress
+        }
+        state => state,
+    };
     Progress {
         id: row.service.id.to_string(),
         name: row.service.name.clone(),
-        done: running.count() as u64,
-        total: release.policy.replicas_at(release.step, row.desired),
+        done,
+        total,
         phase: Phase::Updated,
         slots: newest.values().map(|row| slot_status(row)).collect(),
-        state: state(row, release),
+        state,
         down_nodes: down_nodes(tasks.iter()),
         release: row.release_status().map(|text| ReleaseStatus {
             state: release.clone(),
@@ -53,12 +71,30 @@ pub(super) fn for_release(row: &ServiceRow, release: &Release, tasks: &[TaskRow]
     }
 }
 
+/// Returns whether the live set lacks slots, has surplus ones, or is starting the first task of a slot.
+fn is_scaling(row: &ServiceRow, tasks: &[TaskRow]) -> bool {
+    let is_live =
+        |row: &&TaskRow| row.role == TaskRole::Live && row.task.plan.desired != DesiredState::Remove;
+    let slots = per_slot(tasks.iter().filter(is_live), |row| row.task.id);
+    let is_first_start = |row: &&TaskRow| {
+        let task = &row.task;
+        task.plan.replaces.is_none() && task.plan.node.is_some() && task.status.state < TaskState::Running
+    };
+    slots.len() as u64 != row.desired || slots.values().any(is_first_start)
+}
+
+/// Returns the tasks of aborted or replaced sets that have not stopped yet.
+pub(super) fn retiring(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
+    let is_retiring = |row: &&TaskRow| row.role == TaskRole::Retired && is_alive(row) && is_status_known(row);
+    per_slot(tasks.iter().filter(is_retiring), |row| row.task.id)
+}
+
 fn state(row: &ServiceRow, release: &Release) -> ProgressState {
     let Some(rollout) = &row.service.rollout else {
         return ProgressState::InProgress;
     };
     let reason = text_or_empty(rollout.reason.as_ref());
-    if rollout.approval == Approval::Pending {
+    if row.service.awaits_promotion() {
         let (kind, name) = match row.stack.as_str() {
             "" => ("service", &row.service.name),
             _ => ("stack", &row.stack),

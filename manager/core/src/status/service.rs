@@ -194,6 +194,8 @@ impl StatusEvaluator<'_> {
         let (state, verb, since) = match rollout.state {
             RolloutState::Completed => return None,
             RolloutState::Running => (Updating, "is in progress", None),
+            // A manual pause is a planned part of a release.
+            RolloutState::Paused if scope.service.awaits_promotion() => (Updating, "is in progress", None),
             RolloutState::Paused => (Paused, "has stopped", rollout.ended_at),
         };
         let (kind, revision) = (text::rollout_kind(rollout.direction), scope.desired.number);

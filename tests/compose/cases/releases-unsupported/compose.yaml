@@ -16,5 +16,8 @@ services:
   no-steps:
     image: x/a
     deploy: {update_config: {x-shoal: {strategy: canary}}}
+  health-check-form:
+    image: x/a
+    deploy: {update_config: {x-shoal: {strategy: blue-green, check: {command: [CMD, "true"]}}}}
 volumes:
   data:

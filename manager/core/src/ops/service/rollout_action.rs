@@ -49,6 +49,12 @@ pub enum RolloutActionError {
         /// A description of the failures.
         reason: String,
     },
+    /// A release is at a manual pause, which only a promotion ends.
+    #[error("service {name:?} is waiting for promotion: use `shoal service promote {name}`, or `abort`")]
+    AwaitsPromotion {
+        /// The service's name.
+        name: String,
+    },
     /// The rollout is a rollback, which cannot be aborted.
     #[error("service {name:?} is already being rolled back: pause the rollback, or start a new update")]
     AlreadyRollingBack {
@@ -92,6 +98,9 @@ pub fn apply_rollout_action(
         }
         RolloutAction::Resume | RolloutAction::Continue if !is_paused => {
             return Err(RolloutActionError::NotPaused { name: name() }.into());
+        }
+        RolloutAction::Resume | RolloutAction::Continue if before.awaits_promotion() => {
+            return Err(RolloutActionError::AwaitsPromotion { name: name() }.into());
         }
         RolloutAction::Resume if matches!(rollout.reason, Some(Reason::TooManyFailures { .. })) => {
             return Err(RolloutActionError::PausedByFailures {

@@ -43,6 +43,8 @@ pub struct StackChange {
     pub replaces_tasks: bool,
     /// Whether a canary or blue-green release would replace them. Set only in a dry run.
     pub starts_release: bool,
+    /// Dry run only: whether a release would end, with all traffic on its old tasks.
+    pub reverts_release: bool,
     /// Not set in a dry run: the old and the new image digest, if they differ.
     pub digest: Option<(String, String)>,
     /// The operator who scaled the service since the last deployment, if that replica count is kept.
@@ -85,6 +87,7 @@ impl StackChange {
             after: None,
             replaces_tasks: false,
             starts_release: false,
+            reverts_release: false,
             digest: None,
             scaled_by: None,
             reverted_settings: Vec::new(),

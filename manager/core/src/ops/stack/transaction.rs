@@ -171,6 +171,9 @@ impl<'a> StackTransaction<'a> {
             change.replaces_tasks = effect == ServiceEffect::Rollout && before.is_some() && after.is_some();
             change.starts_release =
                 change.replaces_tasks && live.is_some_and(|live| live.unpromoted_release().is_some());
+            change.reverts_release = stored
+                .zip(live)
+                .is_some_and(|(stored, live)| is_reverted(&self.scratch, stored, live));
             change.before = before;
             change.after = after;
         }
@@ -329,4 +332,14 @@ pub(super) fn plan_services<'a, T: Copy>(
         Some(error) if port::has_conflict(&txn.scratch) => Err(error),
         _ => Ok(()),
     }
+}
+
+/// Returns whether a change ends a service's release by returning to the old set, which is still running.
+fn is_reverted(state: &State, before: &Service, after: &Service) -> bool {
+    let (Some(release), Some(rollout), None) = (&before.release, &before.rollout, &after.release) else {
+        return false;
+    };
+    let digest = |id| state.revision(id).map(|revision| revision.digest);
+    let is_old_set_live = !release.is_promoted() || after.live_set == release.other_set;
+    is_old_set_live && digest(rollout.from) == digest(after.revision)
 }

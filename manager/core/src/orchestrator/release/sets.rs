@@ -15,6 +15,7 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::release::{CHECK_SLOT, TaskRole};
 use shoal_proto::object::service::{Service, SlotKey};
 use shoal_proto::object::task::{DesiredState, Task, TaskState};
+use shoal_proto::object::update::RolloutDirection;
 
 use super::super::context::{ServiceContext, TaskNodeState};
 use super::super::restart;
@@ -70,12 +71,28 @@ pub(super) fn reconcile(
             TaskRole::Preview => drop(previews.insert(task.plan.slot, task)),
             TaskRole::Check => check_task = Some(task),
             TaskRole::Standby if task.status.state == TaskState::Running => keep(draft, scope, task),
-            _ if is_unfinished(task) => stop(draft, task, DesiredState::Shutdown, Reason::Updated),
+            _ if is_unfinished(task) => stop(
+                draft,
+                task,
+                DesiredState::Shutdown,
+                retirement_reason(scope.service, task),
+            ),
             _ => stop(draft, task, DesiredState::Shutdown, restart::end_reason(task)),
         }
     }
     reconcile_new_set(draft, scope, slots, &previews);
     check::reconcile(draft, scope, check_task);
+}
+
+fn retirement_reason(service: &Service, task: &Task) -> Reason {
+    match &service.rollout {
+        Some(rollout)
+            if rollout.direction == RolloutDirection::Rollback && rollout.from == task.plan.revision =>
+        {
+            Reason::Other("its release was aborted or rolled back".to_owned())
+        }
+        _ => Reason::Updated,
+    }
 }
 
 /// Grows or shrinks the new set to the size of the current step. `previews` are its active tasks.

@@ -43,6 +43,7 @@ fn change_to_wire(change: StackChange) -> wire::StackChange {
         after: change.after.as_ref().map(Into::into),
         rolls: change.replaces_tasks,
         starts_release: change.starts_release,
+        reverts_release: change.reverts_release,
         scaled_by: change.scaled_by,
         set_back: reverted.collect(),
         digest: change

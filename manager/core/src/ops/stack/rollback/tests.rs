@@ -1,7 +1,8 @@
 //! Tests for stack rollback and restart. A rollback to revision 0 selects the default target: the newest
 //! earlier revision that did not fail.
 
-use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
+use shoal_proto::object::release::{ReleasePolicy, ReleaseStep, Strategy};
+use shoal_proto::object::service::{SchedulingMode, Service, ServiceSpec};
 use shoal_proto::object::stack::{DeployState, StackSpec};
 use shoal_proto::object::update::RolloutDirection;
 
@@ -225,7 +226,7 @@ fn default_target_skips_failed_revisions() {
     fixture.set_outcome(1, DeployState::Failed);
     let (kind, message) = rollback_error(&mut fixture, 0);
     assert_eq!(kind, ErrorKind::FailedPrecondition);
-    let expected = "all revisions of stack shop before revision 5 failed: choose one with `--to`; see `shoal stack \
+    let expected = "all revisions of stack shop before revision 5 failed or were never promoted: choose one with `--to`; see `shoal stack \
          history shop`";
     assert_eq!(message, expected);
 }
@@ -275,6 +276,40 @@ fn plan_includes_specs_before_and_after() {
         .find(|change| describe_change(change) == "removed service shop_extra")
         .unwrap();
     assert!(!extra.replaces_tasks && extra.before.is_some() && extra.after.is_none());
+}
+
+#[test]
+fn default_target_skips_a_preview_that_was_never_promoted() {
+    let (mut fixture, mut spec) = fixture_with_shop();
+    // Only a service that has run is released.
+    let mut web = Service::clone(fixture.state.service_named("shop_web").unwrap());
+    web.good_revision = Some(web.revision);
+    let mut group = Group::new();
+    group.put(web);
+    fixture.apply(group);
+    spec.services[0].settings.release = Some(Box::new(ReleasePolicy {
+        strategy: Strategy::BlueGreen,
+        steps: vec![ReleaseStep {
+            weight: 0,
+            pause_ms: None,
+        }],
+        check: None,
+        keep_old_ms: 0,
+    }));
+    for image in ["nginx:2", "nginx:3"] {
+        spec.services[0].template.container.image = image.to_owned();
+        fixture.deploy(&spec, Prune::Nothing).unwrap();
+    }
+    let planned = fixture.plan_rollback(0, RollbackScope::Template).unwrap();
+    assert!(
+        planned
+            .response
+            .changes
+            .iter()
+            .any(|change| change.reverts_release)
+    );
+    fixture.rollback(0, RollbackScope::Template).unwrap();
+    assert_eq!(image(&fixture, "shop_web"), "nginx:1");
 }
 
 #[test]
