@@ -30,7 +30,7 @@ fn create_web(world: &mut World, replicas: u64) {
 }
 
 #[test]
-fn a_seed_is_deterministic() {
+fn same_seed_gives_the_same_run() {
     let seed = 4_711;
     let (untraced, traced) = (run(seed, TraceMode::Off), run(seed, TraceMode::Buffered));
     assert!(untraced.is_ok(), "{untraced:?}");
@@ -56,7 +56,7 @@ fn tasks_spread_evenly_on_an_idle_cluster() {
 }
 
 #[test]
-fn the_loss_of_leaders_managers_and_agents_restarts_nothing() {
+fn daemon_failures_restart_no_task() {
     for seed in 0..5 {
         let mut world = settled_cluster(seed, 4, 10);
         let (running, earlier) = (world.all_running(), world.committed_state().clone());
@@ -80,7 +80,7 @@ fn the_loss_of_leaders_managers_and_agents_restarts_nothing() {
 }
 
 #[test]
-fn the_tasks_of_a_lost_host_are_replaced_and_only_those() {
+fn replaces_only_the_tasks_of_a_lost_host() {
     for seed in 0..5 {
         let mut world = settled_cluster(seed, 4, 8);
         let (before, created) = (world.all_running(), world.tasks_created());

@@ -1,4 +1,4 @@
-//! Releases as a CI pipeline sees them: moved tags, crashing releases, and `wait` after a detached deploy.
+//! Deploys as a CI pipeline sees them: moved tags, crashing tasks, and `wait` after a detached deploy.
 
 use std::time::Duration;
 
@@ -12,16 +12,16 @@ use crate::exit_code::{CHECK_FAILED, FAILURE, ROLLED_BACK, ROLLOUT_FAILED, SUCCE
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 shoal_tests::scenarios!(
-    pipeline,
+    one_node,
     cluster,
     [
-        a_healthy_cluster_has_no_warnings_or_spurious_events,
-        a_tag_that_moved_is_deployed,
+        healthy_cluster_has_no_warnings_or_spurious_events,
+        redeploys_a_moved_tag,
         only_pulled_images_are_pruned,
         volumes_declared_by_the_image_are_detected,
-        a_first_deploy_that_keeps_crashing_fails_with_its_log,
-        a_bad_release_is_explained_and_wait_has_its_exit_code,
-        a_paused_update_shows_and_its_rollback_is_attributed,
+        crashing_first_deploy_fails_and_prints_the_log,
+        wait_reports_a_failed_detached_deploy,
+        reports_a_paused_update_and_who_rolled_it_back,
     ]
 );
 
@@ -29,7 +29,7 @@ fn cluster() -> Result<Cluster> {
     Cluster::new(1, 1)
 }
 
-fn a_healthy_cluster_has_no_warnings_or_spurious_events(cluster: &Cluster) -> Result<()> {
+fn healthy_cluster_has_no_warnings_or_spurious_events(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     assert_exit(
         &cluster.shoal("cluster status --check")?,
@@ -64,7 +64,7 @@ fn push(cluster: &Cluster, registry: &Registry, version: u32) -> Result<String> 
     Ok(image)
 }
 
-fn a_tag_that_moved_is_deployed(cluster: &Cluster) -> Result<()> {
+fn redeploys_a_moved_tag(cluster: &Cluster) -> Result<()> {
     let registry = Registry::start(&cluster.bed, 5000, Access::Open)?;
     let image = push(cluster, &registry, 1)?;
     write(
@@ -156,7 +156,7 @@ fn volumes_declared_by_the_image_are_detected(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn a_first_deploy_that_keeps_crashing_fails_with_its_log(cluster: &Cluster) -> Result<()> {
+fn crashing_first_deploy_fails_and_prints_the_log(cluster: &Cluster) -> Result<()> {
     write(
         cluster,
         "crash",
@@ -192,7 +192,7 @@ services:
       update_config: {monitor: '${MONITOR}', failure_action: '${ACTION}'}
       rollback_config: {monitor: 0s}";
 
-fn a_bad_release_is_explained_and_wait_has_its_exit_code(cluster: &Cluster) -> Result<()> {
+fn wait_reports_a_failed_detached_deploy(cluster: &Cluster) -> Result<()> {
     write(cluster, "bad", RELEASE)?;
     let run_with = |variables: &str, line: &str| {
         run(
@@ -243,7 +243,7 @@ fn a_bad_release_is_explained_and_wait_has_its_exit_code(cluster: &Cluster) -> R
     cluster.ok("stack rm bad").map(drop)
 }
 
-fn a_paused_update_shows_and_its_rollback_is_attributed(cluster: &Cluster) -> Result<()> {
+fn reports_a_paused_update_and_who_rolled_it_back(cluster: &Cluster) -> Result<()> {
     write(cluster, "held", RELEASE)?;
     run(cluster, "held", "export ACTION=pause CODE=0 MONITOR=0s; deploy")?.ok()?;
     let output = run(cluster, "held", "export ACTION=pause CODE=7 MONITOR=60s; deploy")?;
