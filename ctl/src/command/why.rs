@@ -57,7 +57,12 @@ fn render_text(explanation: &Explanation) -> String {
     }
     let count = explanation.omitted_nodes;
     if count > 0 {
-        out.push_str(&format!("and {count} more nodes that fit no better\n"));
+        let nodes = if count == 1 {
+            "node that fits"
+        } else {
+            "nodes that fit"
+        };
+        out.push_str(&format!("and {count} more {nodes} no better\n"));
     }
     out.push_str(&render_fixes(&explanation.fixes));
     if !explanation.causes.is_empty() {

@@ -205,7 +205,8 @@ pub(super) async fn stop(
     api.authorize_stack(&intent, &request.r#ref)?;
     commit_plan(api, &intent, &request.r#ref, |plan| {
         let stack = refs::stack(plan.state, &request.r#ref)?;
-        stack::stop::stop(plan, (&stack, &request.services), run_state, stack_caller).map_err(from_rejection)
+        stack::stop::set_run_state(plan, (&stack, &request.services), run_state, stack_caller)
+            .map_err(from_rejection)
     })
     .await
 }

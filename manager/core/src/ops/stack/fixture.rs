@@ -309,7 +309,7 @@ impl StackFixture {
     ) -> Result<StackPlan, PlanError> {
         let services: Vec<String> = services.iter().map(|name| (*name).to_owned()).collect();
         self.planned(RequestMode::Apply, |plan, caller| {
-            stop::stop(
+            stop::set_run_state(
                 plan,
                 (plan.state.stack_named("shop").unwrap(), &services),
                 run_state,

@@ -11,11 +11,11 @@ use crate::ops::service::stop::{self, RunState};
 use crate::ops::{ChangeKind, PlanContext, PlanError};
 
 /// Stops or starts the named services, or all services if `services` is empty. Skips services that are not
-/// replicated, with a warning.
+/// replicated, and warns that a stop leaves them running.
 ///
 /// # Errors
 /// Fails if a name matches no service of the stack.
-pub fn stop(
+pub fn set_run_state(
     plan: &mut PlanContext<'_>,
     (stack, services): (&Stack, &[String]),
     run_state: RunState,
@@ -30,10 +30,12 @@ pub fn stop(
     };
     for service in live.iter().filter(|service| selected.contains(&service.id)) {
         if !matches!(service.settings.mode, SchedulingMode::Replicated { .. }) {
-            txn.warnings.push(format!(
-                "skipping service {}, which is not replicated: use `shoal service rm` to remove it",
-                service.name
-            ));
+            if run_state == RunState::Stopped {
+                txn.warnings.push(format!(
+                    "skipping service {}, which is not replicated: use `shoal service rm` to remove it",
+                    service.name
+                ));
+            }
             continue;
         }
         txn.revise(plan.ids, (&service.name, action), |request| {

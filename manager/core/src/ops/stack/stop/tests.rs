@@ -70,4 +70,6 @@ fn skips_a_global_service_with_a_warning() {
         warning.starts_with("skipping service shop_agent, which is not replicated"),
         "{warning}"
     );
+    let started = fixture.plan_stop(&[], Started).unwrap();
+    assert_eq!(started.response.warnings, [""; 0]);
 }
