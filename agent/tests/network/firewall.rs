@@ -2,7 +2,7 @@
 //! passes, other traffic is still dropped, Shoal's rules are restored after a reload, and leaving removes
 //! them all.
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -151,12 +151,13 @@ fn neighbour(port: &str, address: Ipv4Addr) -> NetNamespace {
     namespace
 }
 
-/// The traffic sources of a test, and the node's probe socket.
+/// The traffic sources of a test, and the node's sockets.
 struct Clients {
     peer: NetNamespace,
     outsider: NetNamespace,
     task: NetNamespace,
     probes: UdpSocket,
+    other_listener: TcpListener,
 }
 
 impl Clients {
@@ -170,6 +171,7 @@ impl Clients {
             outsider: neighbour("outsider0", OUTSIDER),
             task: container("task1", TASK),
             probes,
+            other_listener: TcpListener::bind((HOST, 4604)).expect("bind an unrelated port"),
         }
     }
 
@@ -180,6 +182,13 @@ impl Clients {
             socket.send_to(b"probe", (HOST, PROBE_PORT)).expect("sent");
         });
         self.probes.recv_from(&mut [0; 16]).is_ok()
+    }
+
+    /// Returns whether the peer can connect to a listener on a port that the cluster does not use.
+    fn reaches_other_port(&self) -> bool {
+        let address = self.other_listener.local_addr().expect("the listener is bound");
+        self.peer
+            .within(async || TcpStream::connect_timeout(&address, Duration::from_millis(300)).is_ok())
     }
 
     fn resolves(&self) -> bool {
@@ -245,11 +254,7 @@ fn run_scenario(firewall: Firewall) {
                 !clients.probe(&clients.outsider),
                 "the probe port is open to hosts outside the cluster"
             );
-            let connect_to_other_port = format!("timeout 2 busybox nc {HOST} 4604 </dev/null");
-            assert!(
-                clients.peer.try_run(&connect_to_other_port).is_err(),
-                "an unrelated port was opened"
-            );
+            assert!(!clients.reaches_other_port(), "an unrelated port was opened");
             // A reload deletes the allow rules, and the reconciler restores them.
             run(&load);
             wait_until("probes and DNS queries pass the firewall after a reload", || {

@@ -70,7 +70,6 @@ async fn simulates_a_node_failure_without_writing() {
 
     // With a second node, the task would move there.
     let _host2 = FakeAgent::join(&fixture, "host2").await;
-    let index = fixture.manager.machine.state().index();
     let two_nodes = control
         .simulate(kill_request(&["host1"]))
         .await
@@ -96,9 +95,11 @@ async fn simulates_a_node_failure_without_writing() {
 
     // The simulations left the real task in place.
     let state = fixture.manager.machine.state();
-    let task = state.tasks().next().unwrap();
-    assert_eq!((state.tasks().count(), task.plan.node.is_some()), (1, true));
-    assert!(state.index() >= index);
+    let plans: Vec<_> = state
+        .tasks()
+        .map(|task| (task.plan.node, task.plan.desired.wants_to_run()))
+        .collect();
+    assert_eq!(plans, [(host1.node.parse().ok(), true)]);
     fixture.manager.stop().await;
 }
 
