@@ -47,6 +47,19 @@ pub(crate) fn volume_mount(name: &str) -> Mount {
     }
 }
 
+/// A service of a [`Fixture`], with the revision that its new tasks get.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TestService {
+    pub(crate) id: ServiceId,
+    pub(crate) revision: RevisionId,
+}
+
+impl TestService {
+    pub(crate) const fn with_revision(self, revision: RevisionId) -> Self {
+        Self { revision, ..self }
+    }
+}
+
 /// A cluster state with its own id source and clock.
 pub(crate) struct Fixture {
     pub(crate) state: State,
@@ -260,12 +273,7 @@ impl Fixture {
     }
 
     /// Adds a replicated service attached to `networks`, with its first revision.
-    pub(crate) fn service_on(
-        &mut self,
-        name: &str,
-        replicas: u64,
-        networks: &[NetworkId],
-    ) -> (ServiceId, RevisionId) {
+    pub(crate) fn service_on(&mut self, name: &str, replicas: u64, networks: &[NetworkId]) -> TestService {
         let attachment = |id: &NetworkId| TaskNetwork {
             network: NetworkTarget::Cluster(*id),
             aliases: vec![],
@@ -279,7 +287,7 @@ impl Fixture {
     }
 
     /// Adds a replicated service with its first revision.
-    pub(crate) fn service(&mut self, name: &str, replicas: u64) -> (ServiceId, RevisionId) {
+    pub(crate) fn service(&mut self, name: &str, replicas: u64) -> TestService {
         self.service_with(
             name,
             SchedulingMode::Replicated { replicas },
@@ -293,7 +301,7 @@ impl Fixture {
         name: &str,
         mode: SchedulingMode,
         template: TaskTemplate,
-    ) -> (ServiceId, RevisionId) {
+    ) -> TestService {
         let id = self.ids.service(self.now);
         let revision = self.revision(id, 1, template);
         let settings = ServiceSettings {
@@ -322,7 +330,7 @@ impl Fixture {
             live_set: 0,
             release: None,
         });
-        (id, revision)
+        TestService { id, revision }
     }
 
     /// Adds a revision to a service.
@@ -343,7 +351,7 @@ impl Fixture {
     /// Adds a task in `state` to a slot of a replicated service.
     pub(crate) fn task(
         &mut self,
-        service: (ServiceId, RevisionId),
+        service: TestService,
         slot: u64,
         node: Option<NodeId>,
         state: TaskState,
@@ -354,7 +362,7 @@ impl Fixture {
     /// Adds an assigned task to a slot of a replicated service, after applying `edit` to it.
     pub(crate) fn task_with(
         &mut self,
-        service: (ServiceId, RevisionId),
+        service: TestService,
         slot: u64,
         node: Option<NodeId>,
         edit: impl FnOnce(&mut Task),
@@ -362,7 +370,12 @@ impl Fixture {
         let id = self.ids.task(self.now);
         let plan = TaskPlan {
             node,
-            ..TaskPlan::new(service.0, SlotKey::Number(slot), service.1, DesiredState::Running)
+            ..TaskPlan::new(
+                service.id,
+                SlotKey::Number(slot),
+                service.revision,
+                DesiredState::Running,
+            )
         };
         let state = TaskState::Assigned;
         let status = TaskStatus {
@@ -383,12 +396,12 @@ impl Fixture {
     }
 
     /// Pins a slot of a replicated service to the node that holds its volumes.
-    pub(crate) fn pin_slot(&mut self, service: (ServiceId, RevisionId), slot: u64, node: NodeId) {
+    pub(crate) fn pin_slot(&mut self, service: TestService, slot: u64, node: NodeId) {
         self.put(Slot {
-            service: service.0,
+            service: service.id,
             key: SlotKey::Number(slot),
             meta: Meta::default(),
-            revision: service.1,
+            revision: service.revision,
             attempts: Vec::new(),
             attempts_total: 0,
             exhausted: None,

@@ -1,12 +1,12 @@
 //! Helpers for the tests of `shoal why`. Fixture nodes are named `n1`, `n2` and so on, and each has four
 //! cores and 8 GiB of memory.
 
-use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
+use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::service::{HostPort, SchedulingMode, TaskTemplate};
 use shoal_proto::object::task::TaskState;
 
 use super::{ExplainContext, Explanation};
-use crate::fixture::Fixture;
+use crate::fixture::{Fixture, TestService};
 
 mod fixes;
 mod generic_resources;
@@ -17,17 +17,13 @@ mod status;
 const GIB: u64 = 1 << 30;
 
 /// Adds a service with one replica, after applying `edit` to its template.
-fn service(
-    fixture: &mut Fixture,
-    name: &str,
-    edit: impl FnOnce(&mut TaskTemplate),
-) -> (ServiceId, RevisionId) {
+fn service(fixture: &mut Fixture, name: &str, edit: impl FnOnce(&mut TaskTemplate)) -> TestService {
     let mut template = TaskTemplate::default();
     edit(&mut template);
     fixture.service_with(name, SchedulingMode::Replicated { replicas: 1 }, template)
 }
 
-fn pending_task(fixture: &mut Fixture, service: (ServiceId, RevisionId)) -> TaskId {
+fn pending_task(fixture: &mut Fixture, service: TestService) -> TaskId {
     fixture.task_with(service, 1, None, |task| task.status.state = TaskState::Pending)
 }
 

@@ -98,15 +98,15 @@ fn ended_by_own_fault(task: &Task) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::id::{NodeId, RevisionId, ServiceId};
+    use shoal_proto::id::NodeId;
     use shoal_proto::object::reason::Reason;
     use shoal_proto::object::service::{Slot, SlotKey};
     use shoal_proto::object::task::{DesiredState, Fault, Task, TaskState};
 
-    use crate::fixture::Fixture;
+    use crate::fixture::{Fixture, TestService};
 
     /// Adds a failed task. Returns a copy that is marked for shutdown and not yet stored.
-    fn failed_task(fixture: &mut Fixture, web: (ServiceId, RevisionId), node: NodeId, fault: Fault) -> Task {
+    fn failed_task(fixture: &mut Fixture, web: TestService, node: NodeId, fault: Fault) -> Task {
         let task = fixture.task_with(web, 1, Some(node), |task| {
             task.status.state = TaskState::Failed;
             task.status.fault = fault;
@@ -116,12 +116,12 @@ mod tests {
         task
     }
 
-    fn slot_with_one_attempt(fixture: &Fixture, web: (ServiceId, RevisionId)) -> Slot {
+    fn slot_with_one_attempt(fixture: &Fixture, web: TestService) -> Slot {
         Slot {
-            service: web.0,
+            service: web.id,
             key: SlotKey::Number(1),
             meta: Default::default(),
-            revision: web.1,
+            revision: web.revision,
             attempts: vec![fixture.now],
             attempts_total: 1,
             exhausted: None,
@@ -157,7 +157,7 @@ mod tests {
                 ..slot_with_one_attempt(&fixture, web)
             };
             fixture.put(slot);
-            let mut slot = Slot::clone(fixture.state.slot(web.0, SlotKey::Number(1)).unwrap());
+            let mut slot = Slot::clone(fixture.state.slot(web.id, SlotKey::Number(1)).unwrap());
             (slot.attempts_total, slot.exhausted) = (0, None);
             fixture.put(slot);
             assert_eq!(fixture.violations().first().copied(), expected);

@@ -91,13 +91,12 @@ fn attempts(transition: &Transition<'_>, task: &Task, policy: &RestartPolicy) ->
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::id::{RevisionId, ServiceId};
     use shoal_proto::object::reason::Reason;
     use shoal_proto::object::service::{CrashStreak, Slot, SlotKey};
     use shoal_proto::object::task::{DesiredState, TaskState};
     use shoal_proto::time::Timestamp;
 
-    use crate::fixture::Fixture;
+    use crate::fixture::{Fixture, TestService};
 
     fn exit_code_1() -> Reason {
         Reason::TaskEnded {
@@ -107,7 +106,13 @@ mod tests {
     }
 
     /// Builds slot 1 with attempts at the given times.
-    fn slot_with_attempts((service, revision): (ServiceId, RevisionId), attempts: Vec<Timestamp>) -> Slot {
+    fn slot_with_attempts(
+        TestService {
+            id: service,
+            revision,
+        }: TestService,
+        attempts: Vec<Timestamp>,
+    ) -> Slot {
         Slot {
             service,
             key: SlotKey::Number(1),
@@ -177,7 +182,7 @@ mod tests {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
-        fixture.edit_service(web.0, |web| web.settings.restart.max_attempts = 2);
+        fixture.edit_service(web.id, |web| web.settings.restart.max_attempts = 2);
         fixture.put(slot_with_attempts(web, vec![fixture.now; 3]));
         let old = fixture.task(web, 1, Some(node), TaskState::Failed);
         let since = fixture.now;

@@ -67,7 +67,7 @@ mod tests {
     #[test]
     fn detects_an_ignored_version_guard() {
         let mut fixture = Fixture::new();
-        let (web, _) = fixture.service("web", 1);
+        let web = fixture.service("web", 1).id;
         let stored = (**fixture.state.service(web).unwrap()).clone();
         let mut group = Group::new();
         group.put(stored);

@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn detects_a_rewritten_revision() {
         let mut fixture = Fixture::new();
-        let (_, revision) = fixture.service("web", 1);
+        let revision = fixture.service("web", 1).revision;
         let stored = fixture.state.revision(revision).unwrap().clone();
         fixture.put(stored);
         assert_eq!(fixture.violations(), ["immutable"]);

@@ -109,14 +109,14 @@ pub(super) fn check_converged(state: &State, service: &Service, violations: &mut
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::id::{NodeId, RevisionId, ServiceId};
+    use shoal_proto::id::NodeId;
     use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
     use shoal_proto::object::task::{DesiredState, TaskState};
 
     use super::super::check_settled;
-    use crate::fixture::Fixture;
+    use crate::fixture::{Fixture, TestService};
 
-    fn job(total_completions: u64, max_concurrent: u64) -> (Fixture, NodeId, (ServiceId, RevisionId)) {
+    fn job(total_completions: u64, max_concurrent: u64) -> (Fixture, NodeId, TestService) {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let mode = SchedulingMode::ReplicatedJob {
@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn detects_a_stalled_job_without_a_reason() {
         let (mut fixture, node, job) = job(1, 0);
-        fixture.edit_service(job.0, |service| {
+        fixture.edit_service(job.id, |service| {
             service.job = Some(shoal_proto::object::job::JobStatus::started(
                 service.revision,
                 Default::default(),

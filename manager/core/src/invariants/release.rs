@@ -138,21 +138,20 @@ fn new_tasks<'a>(state: &'a State, service: &Service, release: &Release) -> impl
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::id::{RevisionId, ServiceId};
     use shoal_proto::object::release::{Release, ReleasePhase, ReleasePolicy, ReleaseStep, Strategy};
     use shoal_proto::object::service::TaskTemplate;
     use shoal_proto::object::task::TaskState;
 
-    use crate::fixture::Fixture;
+    use crate::fixture::{Fixture, TestService};
 
     const NEW_SET: u64 = 2;
 
     /// Creates a service of two replicas whose canary has no tasks yet. Returns it with the new revision.
-    fn starting_canary() -> (Fixture, (ServiceId, RevisionId)) {
+    fn starting_canary() -> (Fixture, TestService) {
         let mut fixture = Fixture::new();
-        let (web, _) = fixture.service("web", 2);
-        let revision = fixture.revision(web, 2, TaskTemplate::default());
-        fixture.begin_rollout(web, revision);
+        let web = fixture.service("web", 2);
+        let revision = fixture.revision(web.id, 2, TaskTemplate::default());
+        fixture.begin_rollout(web.id, revision);
         let release = Release {
             policy: ReleasePolicy {
                 strategy: Strategy::Canary,
@@ -171,20 +170,20 @@ mod tests {
             check_revision: None,
             check_passed_at: None,
         };
-        fixture.edit_service(web, |web| web.release = Some(Box::new(release)));
-        (fixture, (web, revision))
+        fixture.edit_service(web.id, |web| web.release = Some(Box::new(release)));
+        (fixture, web.with_revision(revision))
     }
 
     #[test]
     fn detects_a_weight_without_running_tasks() {
         for (state, expected) in [(TaskState::Starting, &["release"][..]), (TaskState::Running, &[])] {
-            let (mut fixture, (web, revision)) = starting_canary();
+            let (mut fixture, web) = starting_canary();
             let node = fixture.node();
-            fixture.task_with((web, revision), 1, Some(node), |task| {
+            fixture.task_with(web, 1, Some(node), |task| {
                 task.plan.replica_set = NEW_SET;
                 task.status.state = state;
             });
-            fixture.edit_service(web, |web| web.release.as_mut().unwrap().weight = 50);
+            fixture.edit_service(web.id, |web| web.release.as_mut().unwrap().weight = 50);
             assert_eq!(fixture.decision_violations(), expected, "{state:?}");
         }
     }
@@ -198,8 +197,8 @@ mod tests {
 
     #[test]
     fn detects_a_switch_without_a_promotion() {
-        let (mut fixture, (web, _)) = starting_canary();
-        fixture.edit_service(web, |web| web.live_set = NEW_SET);
+        let (mut fixture, web) = starting_canary();
+        fixture.edit_service(web.id, |web| web.live_set = NEW_SET);
         assert_eq!(fixture.violations(), ["switch"]);
     }
 }

@@ -76,9 +76,9 @@ mod tests {
     #[test]
     fn detects_a_task_with_a_foreign_revision() {
         let mut fixture = Fixture::new();
-        let (web, _) = fixture.service("web", 1);
-        let (_, other_revision) = fixture.service("other", 1);
-        fixture.task((web, other_revision), 1, None, TaskState::Pending);
+        let web = fixture.service("web", 1);
+        let other = fixture.service("other", 1);
+        fixture.task(web.with_revision(other.revision), 1, None, TaskState::Pending);
         assert_eq!(fixture.violations(), ["revision"]);
     }
 
@@ -87,7 +87,7 @@ mod tests {
         let mut fixture = Fixture::new();
         let web = fixture.service("web", 1);
         let missing = fixture.ids.revision(fixture.now);
-        fixture.edit_service(web.0, |web| web.revision = missing);
+        fixture.edit_service(web.id, |web| web.revision = missing);
         assert_eq!(fixture.violations(), ["revision"]);
     }
 }

@@ -81,7 +81,7 @@ mod tests {
     use shoal_proto::object::service::TaskTemplate;
     use shoal_proto::object::update::{FailureAction, RolloutDirection};
 
-    use crate::fixture::Fixture;
+    use crate::fixture::{Fixture, TestService};
 
     /// Returns a different template for each number.
     fn template_for(force_update: u64) -> TaskTemplate {
@@ -95,14 +95,14 @@ mod tests {
     fn detects_the_rollback_of_a_rollback() {
         let mut fixture = Fixture::new();
         let web = fixture.service("web", 1);
-        let new = fixture.revision(web.0, 2, template_for(2));
-        fixture.edit_service(web.0, |web| {
+        let new = fixture.revision(web.id, 2, template_for(2));
+        fixture.edit_service(web.id, |web| {
             web.settings.update.failure_action = FailureAction::Rollback
         });
-        fixture.begin_rollout(web.0, new);
+        fixture.begin_rollout(web.id, new);
         let now = fixture.now + 1;
         let mut roll_back = |from, to, at| {
-            fixture.edit_service(web.0, |web| {
+            fixture.edit_service(web.id, |web| {
                 web.revision = to;
                 let rollout = web.rollout.as_mut().unwrap();
                 rollout.direction = RolloutDirection::Rollback;
@@ -110,14 +110,17 @@ mod tests {
             });
             fixture.violations()
         };
-        assert!(roll_back(new, web.1, now).is_empty());
-        assert_eq!(roll_back(web.1, new, now + 1), ["rollback"]);
+        assert!(roll_back(new, web.revision, now).is_empty());
+        assert_eq!(roll_back(web.revision, new, now + 1), ["rollback"]);
     }
 
     #[test]
     fn detects_a_rollback_against_the_policy() {
         let mut fixture = Fixture::new();
-        let (web, web_revision) = fixture.service("web", 1);
+        let TestService {
+            id: web,
+            revision: web_revision,
+        } = fixture.service("web", 1);
         let new = fixture.revision(web, 2, template_for(2));
         fixture.begin_rollout(web, new);
         fixture.edit_service(web, |service| {
@@ -134,7 +137,10 @@ mod tests {
         // Revision 1 is good, the update to 2 never finished, and the update to 3 fails.
         for (skips_good_revision, expected) in [(false, None), (true, Some("rollback"))] {
             let mut fixture = Fixture::new();
-            let (web, web_revision) = fixture.service("web", 1);
+            let TestService {
+                id: web,
+                revision: web_revision,
+            } = fixture.service("web", 1);
             let unfinished = fixture.revision(web, 2, template_for(2));
             let failing = fixture.revision(web, 3, template_for(3));
             fixture.edit_service(web, |service| {

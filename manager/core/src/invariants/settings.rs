@@ -22,7 +22,7 @@ mod tests {
     #[test]
     fn detects_a_leader_that_scales_a_service() {
         let mut fixture = Fixture::new();
-        let (web, _) = fixture.service("web", 1);
+        let web = fixture.service("web", 1).id;
         let mut scaled = (**fixture.state.service(web).unwrap()).clone();
         scaled.settings.mode = SchedulingMode::Replicated { replicas: 2 };
         let mut group = Group::new();

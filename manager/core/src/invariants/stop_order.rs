@@ -189,17 +189,17 @@ fn failed_in_rollout(state: &State, service: &Service, slot: SlotKey) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
+    use shoal_proto::id::{NodeId, TaskId};
     use shoal_proto::object::reason::Reason;
     use shoal_proto::object::service::TaskTemplate;
     use shoal_proto::object::task::{DesiredState, TaskState};
 
-    use crate::fixture::Fixture;
+    use crate::fixture::{Fixture, TestService};
 
     struct Scenario {
         fixture: Fixture,
         node: NodeId,
-        web: (ServiceId, RevisionId),
+        web: TestService,
         /// The tasks in slots 1 and 2.
         tasks: [TaskId; 2],
     }
@@ -232,10 +232,9 @@ mod tests {
 
         /// Creates an updated replacement for the task `old` in `slot`, and returns the violations.
         fn replace_task(&mut self, slot: u64, old: TaskId) -> Vec<&'static str> {
-            let new = (
-                self.web.0,
-                self.fixture.state.service(self.web.0).unwrap().revision,
-            );
+            let new = self
+                .web
+                .with_revision(self.fixture.state.service(self.web.id).unwrap().revision);
             self.fixture.task_with(new, slot, Some(self.node), |task| {
                 task.plan.replaces = Some(Box::new((old, Reason::Updated)));
                 task.plan.desired = DesiredState::Ready;
@@ -270,8 +269,8 @@ mod tests {
             let mut scenario = scenario();
             let mut template = TaskTemplate::default();
             "app:2".clone_into(&mut template.container.image);
-            let new = scenario.fixture.revision(scenario.web.0, 2, template);
-            scenario.fixture.begin_rollout(scenario.web.0, new);
+            let new = scenario.fixture.revision(scenario.web.id, 2, template);
+            scenario.fixture.begin_rollout(scenario.web.id, new);
             let old = scenario.tasks[slot - 1];
             assert_eq!(scenario.replace_task(slot as u64, old).first().copied(), expected);
         }

@@ -86,7 +86,7 @@ mod tests {
     fn detects_a_duplicate_name() {
         let mut fixture = Fixture::new();
         fixture.service("web", 1);
-        let (other, _) = fixture.service("other", 1);
+        let other = fixture.service("other", 1).id;
         let mut renamed = (**fixture.state.service(other).unwrap()).clone();
         renamed.name = "WEB".to_owned();
         renamed.id = fixture.ids.service(fixture.now);
@@ -109,8 +109,8 @@ mod tests {
                 prefer: None,
                 preview: false,
             };
-            let (web, _) = fixture.service("web", 1);
-            let (other, _) = fixture.service("other", 1);
+            let web = fixture.service("web", 1).id;
+            let other = fixture.service("other", 1).id;
             let tcp = publish(Protocol::Tcp);
             edit_unguarded(&mut fixture, web, |web| web.settings.ingress_ports = vec![tcp]);
             assert!(!fixture.violations().contains(&"unique"));
@@ -126,7 +126,7 @@ mod tests {
     fn detects_a_duplicate_volume() {
         let mut fixture = Fixture::new();
         let nodes = [fixture.node(), fixture.node()];
-        let (service, _) = fixture.service("db", 1);
+        let service = fixture.service("db", 1).id;
         for (node, expected) in [(0, None), (1, None), (1, Some("unique"))] {
             let volume = Volume::new(fixture.ids.volume(fixture.now), "data", nodes[node], service);
             fixture.change(Change::Put(volume.into()));

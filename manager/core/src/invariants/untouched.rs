@@ -46,15 +46,15 @@ fn changed_field(old_task: &Task, new_task: &Task) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
+    use shoal_proto::id::{NodeId, TaskId};
     use shoal_proto::object::reason::Reason;
     use shoal_proto::object::task::{DesiredState, TaskState};
 
     use super::check_untouched;
-    use crate::fixture::Fixture;
+    use crate::fixture::{Fixture, TestService};
 
     /// Creates a cluster with one running task.
-    fn one_running() -> (Fixture, NodeId, (ServiceId, RevisionId), TaskId) {
+    fn one_running() -> (Fixture, NodeId, TestService, TaskId) {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);

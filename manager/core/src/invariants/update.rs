@@ -153,11 +153,11 @@ mod tests {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
-        fixture.edit_service(web.0, |web| web.settings.update.order = UpdateOrder::StartFirst);
+        fixture.edit_service(web.id, |web| web.settings.update.order = UpdateOrder::StartFirst);
         let old = fixture.task(web, 1, Some(node), TaskState::Running);
-        let new = fixture.revision(web.0, 2, TaskTemplate::default());
-        fixture.begin_rollout(web.0, new);
-        fixture.task_with((web.0, new), 1, Some(node), |task| {
+        let new = fixture.revision(web.id, 2, TaskTemplate::default());
+        fixture.begin_rollout(web.id, new);
+        fixture.task_with(web.with_revision(new), 1, Some(node), |task| {
             task.plan.replaces = Some(Box::new((old, Reason::Updated)));
         });
         assert!(fixture.decision_violations().is_empty());
@@ -185,11 +185,11 @@ mod tests {
                 old.plan.stop_reason = Some(Box::new(reason));
             });
         }
-        let new = fixture.revision(web.0, 2, TaskTemplate::default());
-        fixture.begin_rollout(web.0, new);
+        let new = fixture.revision(web.id, 2, TaskTemplate::default());
+        fixture.begin_rollout(web.id, new);
         for (slot, old) in [1, 2].into_iter().zip(old) {
             assert!(fixture.decision_violations().is_empty());
-            fixture.task_with((web.0, new), slot, Some(node), |task| {
+            fixture.task_with(web.with_revision(new), slot, Some(node), |task| {
                 task.plan.replaces = Some(Box::new((old, Reason::Updated)));
                 task.plan.desired = DesiredState::Ready;
             });

@@ -38,7 +38,7 @@ mod tests {
     #[test]
     fn detects_a_skipped_version() {
         let mut fixture = Fixture::new();
-        let (web, _) = fixture.service("web", 1);
+        let web = fixture.service("web", 1).id;
         let mut jumped = (**fixture.state.service(web).unwrap()).clone();
         let before = Some(jumped.clone().into());
         jumped.meta.version += 2;

@@ -86,7 +86,7 @@ mod tests {
         template.container.mounts.push(volume_mount("db"));
         let db = fixture.service_with("db", SchedulingMode::Replicated { replicas: 2 }, template);
         let id = fixture.ids.volume(fixture.now);
-        fixture.put(Volume::new(id, "db", nodes[0], db.0));
+        fixture.put(Volume::new(id, "db", nodes[0], db.id));
         fixture.task(db, 1, Some(nodes[0]), TaskState::Assigned);
         assert!(fixture.decision_violations().is_empty());
         fixture.task(db, 2, Some(nodes[1]), TaskState::Assigned);
@@ -105,13 +105,13 @@ mod tests {
         let nodes = [fixture.node(), fixture.node(), fixture.node()];
         let mut template = TaskTemplate::default();
         template.container.mounts.push(volume_mount("db"));
-        let (owner, _) = fixture.service("owner", 2);
+        let owner = fixture.service("owner", 2).id;
         let reader = fixture.service_with("reader", SchedulingMode::Replicated { replicas: 2 }, template);
         let id = fixture.ids.volume(fixture.now);
         fixture.put(Volume::new(id, "db", nodes[0], owner));
         // Each case places a task of `reader` and creates a volume on its node in one step: first for the
         // other service, and then for `reader` itself, which would be an empty copy.
-        let cases = [(1, owner, nodes[1]), (2, reader.0, nodes[2])];
+        let cases = [(1, owner, nodes[1]), (2, reader.id, nodes[2])];
         let violations = cases.map(|(slot, service, node)| {
             let waiting = fixture.task(reader, slot, None, TaskState::Pending);
             let mut task = fixture.get_task(waiting);

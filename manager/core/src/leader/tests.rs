@@ -123,9 +123,9 @@ fn settle(leader: &mut Leader, fixture: &mut Fixture, seen: &Seen) -> ReconcileS
 fn awaits_acks_while_a_task_drains() {
     let mut fixture = Fixture::new();
     let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/24"));
-    let (web, revision) = fixture.service_on("web", 2, &[network]);
+    let web = fixture.service_on("web", 2, &[network]);
     for (slot, address) in [(1, [10_u8, 1, 0, 1]), (2, [10, 1, 0, 2])] {
-        let task = fixture.task_with((web, revision), slot, Some(node), |task| {
+        let task = fixture.task_with(web, slot, Some(node), |task| {
             task.plan.addresses = vec![(network, address.into())];
         });
         fixture.report(task, node, TaskState::Running, 1);
@@ -136,7 +136,7 @@ fn awaits_acks_while_a_task_drains() {
     seen.session_opened(node, session, 1, fixture.now);
     assert!(!settle(&mut leader, &mut fixture, &seen).awaits_acks);
     // Scaling down drains a task, until the node acknowledges the index in a heartbeat.
-    fixture.edit_service(web, |web| {
+    fixture.edit_service(web.id, |web| {
         web.settings.mode = SchedulingMode::Replicated { replicas: 1 }
     });
     assert!(settle(&mut leader, &mut fixture, &seen).awaits_acks);
@@ -149,8 +149,8 @@ fn awaits_acks_while_a_task_drains() {
 fn repeated_report_marks_no_service_dirty() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
-    let (web, revision) = fixture.service("web", 1);
-    let task = fixture.task((web, revision), 1, Some(node), TaskState::Assigned);
+    let web = fixture.service("web", 1);
+    let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
     fixture.report(task, node, TaskState::Running, 1);
     let mut leader = Leader::new(IdSource::from_seed(5));
     leader.mark_changes(&fixture.state);
@@ -165,7 +165,7 @@ fn repeated_report_marks_no_service_dirty() {
     // A new state does mark the service dirty.
     fixture.report(task, node, TaskState::Failed, 2);
     leader.mark_changes(&fixture.state);
-    assert!(leader.dirty_services.contains(&web));
+    assert!(leader.dirty_services.contains(&web.id));
 }
 
 /// Runs the leader and the agents until they are idle, without advancing the clock.
@@ -185,11 +185,13 @@ fn unschedulable_empty_slot_does_not_block_an_update() {
     // The node has capacity for one task.
     let mut template = TaskTemplate::default();
     template.resources.reservations.memory_bytes = 5 << 30;
-    let (web, _) = fixture.service_with(
-        "web",
-        SchedulingMode::Replicated { replicas: 2 },
-        template.clone(),
-    );
+    let web = fixture
+        .service_with(
+            "web",
+            SchedulingMode::Replicated { replicas: 2 },
+            template.clone(),
+        )
+        .id;
     fixture.edit_service(web, |web| web.settings.restart.condition = RestartCondition::None);
     let mut leader = Leader::new(IdSource::from_seed(5));
     run_until_idle(&mut fixture, &mut leader);
@@ -209,7 +211,7 @@ fn unschedulable_empty_slot_does_not_block_an_update() {
 #[test]
 fn cluster_spec_change_marks_every_service_dirty() {
     let mut fixture = Fixture::new();
-    let (web, _) = fixture.service("web", 1);
+    let web = fixture.service("web", 1).id;
     let mut leader = Leader::new(IdSource::from_seed(5));
     leader.mark_changes(&fixture.state);
     leader.dirty_services.clear();
@@ -231,7 +233,7 @@ proptest! {
         let nodes = [fixture.node(), fixture.node(), fixture.node()];
         let mut template = TaskTemplate::default();
         template.resources.reservations.memory_bytes = 3 << 30;
-        let (web, _) = fixture.service_with("web", SchedulingMode::Replicated { replicas: 4 }, template.clone());
+        let web = fixture.service_with("web", SchedulingMode::Replicated { replicas: 4 }, template.clone()).id;
         fixture.edit_service(web, |web| web.settings.restart.delay_ms = 0);
         let mut leader = Leader::new(IdSource::from_seed(5));
         let seen = Seen::new(fixture.now);

@@ -58,14 +58,14 @@ mod tests {
     use shoal_proto::spec::resources::Resources;
 
     use super::{TaskDemand, TentativeCapacity};
-    use crate::fixture::Fixture;
+    use crate::fixture::{Fixture, TestService};
     use crate::scheduler::NodeCache;
 
     #[test]
     fn tentative_reservations_are_undone() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
-        let (web, revision) = fixture.service("web", 1);
+        let TestService { id: web, revision } = fixture.service("web", 1);
         let mut capacity = TentativeCapacity::new(NodeCache::new(&fixture.state));
         let demand = TaskDemand {
             resources: Resources {

@@ -15,7 +15,7 @@ use crate::state::predicates::{is_lost, is_running, node_of};
 
 impl Draft<'_> {
     /// Returns whether stopping a task for an update or a move would violate `min_available`. If so, records
-    /// that as the task's pending reason.
+    /// that as the task's pending reason, and cancels its connection drain.
     pub(crate) fn min_available_blocks_stop(&mut self, id: TaskId, reason: &Reason) -> bool {
         let is_voluntary = *reason == Reason::Updated || is_move(reason);
         let shortage = self
@@ -88,7 +88,7 @@ mod tests {
         let mut fixture = Fixture::new();
         let nodes = [fixture.node(), fixture.node(), fixture.node()];
         let log = fixture.service_with("log", SchedulingMode::Global, TaskTemplate::default());
-        fixture.edit_service(log.0, |log| log.settings.min_available = 2);
+        fixture.edit_service(log.id, |log| log.settings.min_available = 2);
         let tasks = nodes.map(|node| {
             fixture.task_with(log, 1, Some(node), |task: &mut Task| {
                 task.plan.slot = SlotKey::Node(node);

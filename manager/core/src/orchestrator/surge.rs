@@ -66,13 +66,13 @@ mod tests {
         let mut template = TaskTemplate::default();
         change(&mut template);
         let db = fixture.service_with("db", SchedulingMode::Replicated { replicas: 1 }, template);
-        fixture.edit_service(db.0, |db| db.settings.update.order = order);
+        fixture.edit_service(db.id, |db| db.settings.update.order = order);
         let old = fixture.task(db, 1, Some(from), TaskState::Running);
         let reason = Reason::NodeDrained(from);
         let next = fixture.task_with(db, 1, Some(to), |next: &mut Task| {
             next.plan.replaces = Some(Box::new((old, reason.clone())));
         });
-        let service = fixture.state.service(db.0).unwrap();
+        let service = fixture.state.service(db.id).unwrap();
         may_start_first(&fixture.state, service, &fixture.get_task(next), &reason)
     }
 

@@ -1,13 +1,13 @@
 use std::collections::BTreeSet;
 
-use shoal_proto::id::{NodeId, RevisionId, ServiceId};
+use shoal_proto::id::NodeId;
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::node::{Availability, NodeRole};
 use shoal_proto::object::service::{HostPort, SchedulingMode, SlotKey, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, TaskState};
 
 use super::{SimulatedEvent, SimulationResult, SlotResult, preview_placement, simulate};
-use crate::fixture::{Fixture, volume_mount};
+use crate::fixture::{Fixture, TestService, volume_mount};
 use crate::state::Group;
 
 /// The fixture's nodes have 8 GiB each, so a second 5 GiB task lacks 2 GiB.
@@ -18,14 +18,14 @@ fn service(
     name: &str,
     replicas: u64,
     edit: impl FnOnce(&mut TaskTemplate),
-) -> (ServiceId, RevisionId) {
+) -> TestService {
     let mut template = TaskTemplate::default();
     edit(&mut template);
     fixture.service_with(name, SchedulingMode::Replicated { replicas }, template)
 }
 
 /// Adds one running task on each node, with slot numbers starting at 1.
-fn add_running_tasks(fixture: &mut Fixture, service: (ServiceId, RevisionId), nodes: &[NodeId]) {
+fn add_running_tasks(fixture: &mut Fixture, service: TestService, nodes: &[NodeId]) {
     for (slot, node) in (1..).zip(nodes) {
         fixture.task(service, slot, Some(*node), TaskState::Running);
     }
@@ -147,10 +147,10 @@ fn task_waits_for_its_volume_on_a_lost_node() {
         template.container.mounts.push(volume_mount("db"));
     });
     fixture.put(shoal_proto::object::service::Slot {
-        service: db.0,
+        service: db.id,
         key: SlotKey::Number(1),
         meta: Default::default(),
-        revision: db.1,
+        revision: db.revision,
         attempts: Vec::new(),
         attempts_total: 0,
         exhausted: None,
@@ -256,14 +256,14 @@ fn preview_reports_nodes_and_pending_reasons() {
     let web = service(&mut fixture, "web", 2, |template| {
         template.resources.reservations.memory_bytes = 5 * GIB
     });
-    let mut scaled_up = shoal_proto::object::service::Service::clone(fixture.state.service(web.0).unwrap());
+    let mut scaled_up = shoal_proto::object::service::Service::clone(fixture.state.service(web.id).unwrap());
     scaled_up.settings.mode = SchedulingMode::Replicated { replicas: 3 };
     let mut group = Group::new();
     group.put(scaled_up);
     let before = fixture.state.clone();
-    let preview = preview_placement(&fixture.state, group, &BTreeSet::from([web.0]), fixture.now);
+    let preview = preview_placement(&fixture.state, group, &BTreeSet::from([web.id]), fixture.now);
     assert_eq!(fixture.state, before, "nothing is written");
-    let preview = &preview[&web.0];
+    let preview = &preview[&web.id];
     assert_eq!(preview.nodes, nodes.map(|node| (node, 1)).into());
     assert!(
         preview.pending_reasons[0].contains("2 nodes need at least 2048 MiB more memory"),

@@ -35,12 +35,16 @@ fn node_loss_takes_down_a_volume_bound_service_and_degrades_others() {
     let lost = fixture.node();
     let mut template = TaskTemplate::default();
     template.container.mounts.push(volume_mount("data"));
-    let (db, _) = fixture.service_with("db", SchedulingMode::Replicated { replicas: 1 }, template);
+    let db = fixture
+        .service_with("db", SchedulingMode::Replicated { replicas: 1 }, template)
+        .id;
     assert_eq!(summary(&fixture, db), (Updating, 0, 1));
     fixture.settle(&mut leader);
     fixture.node();
-    let (global, _) = fixture.service_with("log", SchedulingMode::Global, TaskTemplate::default());
-    let (web, _) = fixture.service("web", 4);
+    let global = fixture
+        .service_with("log", SchedulingMode::Global, TaskTemplate::default())
+        .id;
+    let web = fixture.service("web", 4).id;
     fixture.settle(&mut leader);
     assert_eq!(
         StatusEvaluator::new(&fixture.state, fixture.now)
@@ -77,7 +81,7 @@ fn crash_looping_service_is_down_until_a_task_stays_running() {
     let web = fixture.service("web", 1);
     fixture.task(web, 1, Some(node), TaskState::Running);
     fixture.pin_slot(web, 1, node);
-    let record = Slot::clone(fixture.state.slot(web.0, SlotKey::Number(1)).unwrap());
+    let record = Slot::clone(fixture.state.slot(web.id, SlotKey::Number(1)).unwrap());
     fixture.put(Slot {
         crashes: Some(CrashStreak {
             count: 4,
@@ -85,13 +89,13 @@ fn crash_looping_service_is_down_until_a_task_stays_running() {
         }),
         ..record
     });
-    let crashing = status(&fixture, web.0).health;
+    let crashing = status(&fixture, web.id).health;
     assert_eq!(
         (crashing.health.to_string(), crashing.crashing),
         ("down: crashed 4 times".to_owned(), 1)
     );
     fixture.now = fixture.now + 10_000;
-    assert_eq!(summary(&fixture, web.0), (Healthy, 1, 1));
+    assert_eq!(summary(&fixture, web.id), (Healthy, 1, 1));
 }
 
 #[test]
@@ -101,16 +105,16 @@ fn paused_update_is_reported_although_every_task_runs() {
     let web = fixture.service("web", 2);
     let mut template = TaskTemplate::default();
     template.container.image = "new".to_owned();
-    let new = fixture.revision(web.0, 2, template);
-    fixture.task((web.0, new), 1, Some(node), TaskState::Running);
+    let new = fixture.revision(web.id, 2, template);
+    fixture.task(web.with_revision(new), 1, Some(node), TaskState::Running);
     fixture.task(web, 2, Some(node), TaskState::Running);
-    fixture.begin_rollout(web.0, new);
-    assert_eq!(summary(&fixture, web.0), (Updating, 2, 2));
-    fixture.edit_service(web.0, |web| {
+    fixture.begin_rollout(web.id, new);
+    assert_eq!(summary(&fixture, web.id), (Updating, 2, 2));
+    fixture.edit_service(web.id, |web| {
         web.rollout.as_mut().unwrap().state = RolloutState::Paused
     });
-    assert_eq!(summary(&fixture, web.0), (Paused, 2, 2));
-    assert_eq!(status(&fixture, web.0).health.updated, 1);
+    assert_eq!(summary(&fixture, web.id), (Paused, 2, 2));
+    assert_eq!(status(&fixture, web.id).health.updated, 1);
 }
 
 #[test]
@@ -120,7 +124,7 @@ fn service_with_an_unhealthy_task_is_not_converged() {
     let web = fixture.service("web", 1);
     let task = fixture.task(web, 1, Some(node), TaskState::Running);
     let is_converged = |fixture: &Fixture| {
-        StatusEvaluator::new(&fixture.state, fixture.now).is_converged(fixture.state.service(web.0).unwrap())
+        StatusEvaluator::new(&fixture.state, fixture.now).is_converged(fixture.state.service(web.id).unwrap())
     };
     assert!(is_converged(&fixture));
     let mut status = Box::new(fixture.get_task(task).status);
@@ -133,7 +137,7 @@ fn service_with_an_unhealthy_task_is_not_converged() {
 fn without_a_quorum_the_cluster_is_down_and_everything_else_is_unknown() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
-    let (web, _) = fixture.service("web", 0);
+    let web = fixture.service("web", 0).id;
     let stale = StatusEvaluator::new(&fixture.state, fixture.now).with_age(5_000);
     assert_eq!(stale.node(fixture.state.node(node).unwrap()).state, Unknown);
     assert_eq!(

@@ -192,6 +192,34 @@ fn log_service_change(world: &mut World, state: &State, old: &Service, new: &Ser
     if old.revision != new.revision {
         log_line(world, format!("{}: wants r{}", new.name, number(new.revision)));
     }
+    log_rollout_change(world, old, new);
+    let job_state = |service: &Service| service.job.as_ref().map(|job| (job.iteration, job.state));
+    if job_state(old) != job_state(new)
+        && let Some(job) = &new.job
+    {
+        let cause = job
+            .reason
+            .as_ref()
+            .map(|reason| format!(": {}", format_reason(world, reason)));
+        let cause = cause.unwrap_or_default();
+        log_line(world, format!("{}: job {}{cause}", new.name, job.state));
+    }
+    let stops_first = |service: &Service| service.rollout.as_ref().and_then(|it| it.stop_first.clone());
+    if stops_first(old).is_none()
+        && let Some(reason) = stops_first(new)
+    {
+        let cause = format_reason(world, &reason);
+        log_line(world, format!("{}: stops old tasks first: {cause}", new.name));
+    }
+    if old.good_revision != new.good_revision {
+        log_line(
+            world,
+            format!("{}: r{} is good", new.name, new.good_revision.map_or(0, number)),
+        );
+    }
+}
+
+fn log_rollout_change(world: &mut World, old: &Service, new: &Service) {
     let stage = |service: &Service| service.rollout.as_ref().map(|r| (r.state, r.direction, r.to));
     if stage(old) != stage(new)
         && let Some(rollout) = &new.rollout
@@ -233,30 +261,6 @@ fn log_service_change(world: &mut World, state: &State, old: &Service, new: &Ser
         log_line(
             world,
             format!("{}: update waits: {}", new.name, format_reason(world, &reason)),
-        );
-    }
-    let job_state = |service: &Service| service.job.as_ref().map(|job| (job.iteration, job.state));
-    if job_state(old) != job_state(new)
-        && let Some(job) = &new.job
-    {
-        let cause = job
-            .reason
-            .as_ref()
-            .map(|reason| format!(": {}", format_reason(world, reason)));
-        let cause = cause.unwrap_or_default();
-        log_line(world, format!("{}: job {}{cause}", new.name, job.state));
-    }
-    let stops_first = |service: &Service| service.rollout.as_ref().and_then(|it| it.stop_first.clone());
-    if stops_first(old).is_none()
-        && let Some(reason) = stops_first(new)
-    {
-        let cause = format_reason(world, &reason);
-        log_line(world, format!("{}: stops old tasks first: {cause}", new.name));
-    }
-    if old.good_revision != new.good_revision {
-        log_line(
-            world,
-            format!("{}: r{} is good", new.name, new.good_revision.map_or(0, number)),
         );
     }
 }

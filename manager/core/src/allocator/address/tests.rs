@@ -7,7 +7,7 @@ use shoal_proto::object::service::{EndpointMode, Service};
 use shoal_proto::object::task::TaskState;
 
 use super::{QUARANTINE_MS, cursor, next_free, quarantine, quarantined, usage, virtual_ips};
-use crate::fixture::Fixture;
+use crate::fixture::{Fixture, TestService};
 
 fn ip(last: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 1, 0, last)
@@ -113,7 +113,7 @@ fn allocates_a_stable_virtual_ip_on_each_network() {
     let front = fixture.network("front", "10.1.0.0/26");
     fixture.now = fixture.now + 1;
     let back = fixture.network("back", "10.2.0.0/26");
-    let (web, revision) = fixture.service_on("web", 1, &[front, back]);
+    let TestService { id: web, revision } = fixture.service_on("web", 1, &[front, back]);
     let template = fixture.state.revision(revision).unwrap().template.clone();
     let ips = |fixture: &Fixture, service: &Service| {
         virtual_ips(&fixture.state, service, &template, fixture.now).unwrap()
@@ -134,8 +134,8 @@ fn allocates_a_stable_virtual_ip_on_each_network() {
 fn guard_rejects_a_duplicate_address() {
     let mut fixture = Fixture::new();
     let network = fixture.network("net", "10.1.0.0/26");
-    let (web, _) = fixture.service("web", 1);
-    let (api, _) = fixture.service("api", 1);
+    let web = fixture.service("web", 1).id;
+    let api = fixture.service("api", 1).id;
     fixture.edit_service(web, |web| web.addresses = vec![(network, ip(1))]);
     let mut second = Service::clone(fixture.state.service(api).unwrap());
     second.addresses = vec![(network, ip(1))];
@@ -157,7 +157,7 @@ fn address_index_survives_a_snapshot() {
     let mut fixture = Fixture::new();
     let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/26"));
     let web = fixture.service_on("web", 2, &[network]);
-    fixture.edit_service(web.0, |web| web.addresses = vec![(network, ip(1))]);
+    fixture.edit_service(web.id, |web| web.addresses = vec![(network, ip(1))]);
     for last in [2, 3] {
         let task = fixture.task_with(web, last.into(), Some(node), |task| {
             task.plan.addresses = vec![(network, ip(last))];

@@ -19,11 +19,11 @@ fn port(published_port: u16, container_port: u16) -> IngressPort {
 #[test]
 fn automatic_ports_ascend_and_skip_used_ports() {
     let mut fixture = Fixture::new();
-    let (web, _) = fixture.service("web", 1);
+    let web = fixture.service("web", 1).id;
     fixture.edit_service(web, |web| {
         web.settings.ingress_ports = vec![port(AUTOMATIC_FIRST, 80)]
     });
-    let (api, _) = fixture.service("api", 1);
+    let api = fixture.service("api", 1).id;
     let allocated = allocate(&fixture.state, api, &[port(0, 80), port(0, 81)], &[]).unwrap();
     assert_eq!(
         allocated
@@ -37,7 +37,7 @@ fn automatic_ports_ascend_and_skip_used_ports() {
 #[test]
 fn keeps_an_automatic_port_across_updates() {
     let mut fixture = Fixture::new();
-    let (web, _) = fixture.service("web", 1);
+    let web = fixture.service("web", 1).id;
     let before = [port(30_007, 80)];
     let allocated = allocate(&fixture.state, web, &[port(0, 80)], &before).unwrap();
     assert_eq!(allocated[0].published_port, 30_007);
@@ -46,7 +46,7 @@ fn keeps_an_automatic_port_across_updates() {
 #[test]
 fn keeps_several_automatic_ports_for_one_container_port() {
     let mut fixture = Fixture::new();
-    let (web, _) = fixture.service("web", 1);
+    let web = fixture.service("web", 1).id;
     let requested = [8080, 0, 0].map(|number| port(number, 80));
     let before = [8080, 30_007, 30_009].map(|number| port(number, 80));
     assert_eq!(
@@ -58,9 +58,9 @@ fn keeps_several_automatic_ports_for_one_container_port() {
 #[test]
 fn port_conflict_names_the_other_service() {
     let mut fixture = Fixture::new();
-    let (web, _) = fixture.service("web", 1);
+    let web = fixture.service("web", 1).id;
     fixture.edit_service(web, |web| web.settings.ingress_ports = vec![port(8080, 80)]);
-    let (api, _) = fixture.service("api", 1);
+    let api = fixture.service("api", 1).id;
     let error = allocate(&fixture.state, api, &[port(8080, 80)], &[]).unwrap_err();
     assert!(error.to_string().contains("service web"), "{error}");
     assert!(allocate(&fixture.state, web, &[port(8080, 80)], &[]).is_ok());
@@ -69,7 +69,7 @@ fn port_conflict_names_the_other_service() {
 #[test]
 fn rejects_a_duplicate_port_only_for_the_same_protocol() {
     let mut fixture = Fixture::new();
-    let (web, _) = fixture.service("web", 1);
+    let web = fixture.service("web", 1).id;
     let result = allocate(&fixture.state, web, &[port(80, 80), port(80, 81)], &[]);
     assert_eq!(
         result,
@@ -88,21 +88,21 @@ fn rejects_a_duplicate_port_only_for_the_same_protocol() {
 #[test]
 fn releases_the_port_of_a_removed_service_immediately() {
     let mut fixture = Fixture::new();
-    let (web, _) = fixture.service("web", 1);
+    let web = fixture.service("web", 1).id;
     let now = fixture.now;
     fixture.edit_service(web, |web| web.settings.ingress_ports = vec![port(8080, 80)]);
     fixture.edit_service(web, |web| web.removed_at = Some(now));
-    let (api, _) = fixture.service("api", 1);
+    let api = fixture.service("api", 1).id;
     assert!(allocate(&fixture.state, api, &[port(8080, 80)], &[]).is_ok());
 }
 
 #[test]
 fn all_automatic_ports_taken_is_an_error_with_the_range() {
     let mut fixture = Fixture::new();
-    let (web, _) = fixture.service("web", 1);
+    let web = fixture.service("web", 1).id;
     let all = (30_000..=32_767).map(|number| port(number, 80)).collect();
     fixture.edit_service(web, |web| web.settings.ingress_ports = all);
-    let (api, _) = fixture.service("api", 1);
+    let api = fixture.service("api", 1).id;
     let error = allocate(&fixture.state, api, &[port(0, 80)], &[]).unwrap_err();
     assert_eq!(
         error,
@@ -127,9 +127,11 @@ fn in_host_mode(published_port: u16, host_ip: Option<&str>) -> TaskTemplate {
 #[test]
 fn rejects_a_conflict_between_ingress_and_host_mode() {
     let mut fixture = Fixture::new();
-    let (web, _) = fixture.service("web", 1);
+    let web = fixture.service("web", 1).id;
     fixture.edit_service(web, |web| web.settings.ingress_ports = vec![port(8080, 80)]);
-    let (dns, _) = fixture.service_with("dns", SchedulingMode::Global, in_host_mode(53, Some("10.0.0.1")));
+    let dns = fixture
+        .service_with("dns", SchedulingMode::Global, in_host_mode(53, Some("10.0.0.1")))
+        .id;
     let state = &fixture.state;
     let error = validate_host_mode(state, dns, &[], &in_host_mode(8080, None)).unwrap_err();
     assert_eq!(

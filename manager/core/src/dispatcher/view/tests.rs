@@ -16,7 +16,7 @@ use shoal_proto::object::service::{
 use shoal_proto::object::task::{DesiredState, TaskState};
 
 use super::{ViewBuilder, may_change_views, view_for};
-use crate::fixture::Fixture;
+use crate::fixture::{Fixture, TestService};
 use crate::state::Change;
 
 fn address(last: u8) -> Ipv4Addr {
@@ -47,7 +47,7 @@ fn status(fixture: &mut Fixture, id: NodeId, edit: impl FnOnce(&mut Node)) {
 /// Adds a running task with the given address on a network.
 fn task(
     fixture: &mut Fixture,
-    web: (ServiceId, shoal_proto::id::RevisionId),
+    web: TestService,
     node: NodeId,
     (network, last_octet): (NetworkId, u8),
 ) -> TaskId {
@@ -100,7 +100,7 @@ fn view_contains_only_attached_networks() {
         [here, there].into()
     );
     assert_eq!(view.networks.keys().copied().collect::<Vec<_>>(), [net]);
-    assert_eq!(view.services.keys().copied().collect::<Vec<_>>(), [web.0]);
+    assert_eq!(view.services.keys().copied().collect::<Vec<_>>(), [web.id]);
     assert_eq!(
         view.endpoints.keys().copied().collect::<BTreeSet<_>>(),
         [local, remote].into()
@@ -122,16 +122,16 @@ fn view_includes_services_without_tasks() {
         fixture.service_on("empty", 1, &[net]),
         fixture.service_on("robin", 1, &[net]),
     );
-    fixture.edit_service(empty.0, |empty| empty.addresses = vec![(net, address(9))]);
-    fixture.edit_service(round_robin.0, |round_robin| {
+    fixture.edit_service(empty.id, |empty| empty.addresses = vec![(net, address(9))]);
+    fixture.edit_service(round_robin.id, |round_robin| {
         round_robin.addresses = vec![(net, address(10))];
         round_robin.settings.endpoint = EndpointMode::DnsRoundRobin;
     });
     task(&mut fixture, web, here, (net, 1));
     let view = view_for(&fixture.state, here);
-    assert_eq!(view.services[&empty.0].addresses[&net], address(9));
-    assert!(view.services[&round_robin.0].addresses.is_empty());
-    for service in [web.0, empty.0, round_robin.0] {
+    assert_eq!(view.services[&empty.id].addresses[&net], address(9));
+    assert!(view.services[&round_robin.id].addresses.is_empty());
+    for service in [web.id, empty.id, round_robin.id] {
         assert_eq!(view.services[&service].aliases[&net], Vec::<String>::new());
     }
 }
@@ -182,9 +182,9 @@ fn every_view_has_published_endpoints_on_their_default_route_network() {
         task.plan.addresses = addresses.to_vec();
     });
     assert!(view_for(&fixture.state, here).services.is_empty());
-    publish(&mut fixture, web.0);
+    publish(&mut fixture, web.id);
     let view = view_for(&fixture.state, here);
-    let service = &view.services[&web.0];
+    let service = &view.services[&web.id];
     assert_eq!(
         (view.endpoints[&backend].mesh, service.ports.len()),
         (Some(first), 1)
@@ -197,7 +197,7 @@ fn every_view_has_published_endpoints_on_their_default_route_network() {
     let seen: Vec<_> = view.endpoints[&backend].addresses.clone().into_iter().collect();
     assert_eq!(seen, [(first, address(1))]);
     let removed_at = fixture.now;
-    fixture.edit_service(web.0, |web| web.removed_at = Some(removed_at));
+    fixture.edit_service(web.id, |web| web.removed_at = Some(removed_at));
     assert!(view_for(&fixture.state, here).services.is_empty());
 }
 
@@ -210,7 +210,7 @@ fn old_and_new_tasks_serve_published_ports_during_a_network_change() {
         fixture.network("after", "10.2.0.0/24"),
     );
     let web = fixture.service_on("web", 2, &[before]);
-    publish(&mut fixture, web.0);
+    publish(&mut fixture, web.id);
     let old = task(&mut fixture, web, there, (before, 1));
     let attachment_to = |id| TaskNetwork {
         network: NetworkTarget::Cluster(id),
@@ -221,9 +221,9 @@ fn old_and_new_tasks_serve_published_ports_during_a_network_change() {
         networks: vec![attachment_to(after)],
         ..TaskTemplate::default()
     };
-    let revision = fixture.revision(web.0, 2, template);
-    fixture.edit_service(web.0, |web| web.revision = revision);
-    let new = fixture.task_with((web.0, revision), 2, Some(there), |task| {
+    let revision = fixture.revision(web.id, 2, template);
+    fixture.edit_service(web.id, |web| web.revision = revision);
+    let new = fixture.task_with(web.with_revision(revision), 2, Some(there), |task| {
         task.status.state = TaskState::Running;
         task.plan.addresses = vec![(after, Ipv4Addr::new(10, 2, 0, 1))];
     });
@@ -250,12 +250,12 @@ fn ingress_network_has_no_dns_names() {
         ..Network::new(ingress, None, spec)
     });
     let web = fixture.service_on("web", 1, &[ingress]);
-    fixture.edit_service(web.0, |web| web.addresses = vec![(ingress, address(9))]);
+    fixture.edit_service(web.id, |web| web.addresses = vec![(ingress, address(9))]);
     let backend = task(&mut fixture, web, here, (ingress, 1));
-    publish(&mut fixture, web.0);
+    publish(&mut fixture, web.id);
     let view = view_for(&fixture.state, here);
     assert_eq!(view.networks[&ingress].isolation, Isolation::Isolated);
-    let service = &view.services[&web.0];
+    let service = &view.services[&web.id];
     assert_eq!(view.endpoints[&backend].mesh, Some(ingress));
     assert!(service.addresses.is_empty() && service.aliases.is_empty());
     assert!(view.endpoints[&backend].aliases.is_empty());
@@ -365,7 +365,7 @@ fn network_events_affect_only_attached_nodes() {
         task(fixture, api, there, (other, 4));
     };
     assert_eq!(effect_on_view(&mut fixture, here, add_api_task), (false, false));
-    let publish_api = |fixture: &mut Fixture| publish(fixture, api.0);
+    let publish_api = |fixture: &mut Fixture| publish(fixture, api.id);
     assert_eq!(effect_on_view(&mut fixture, here, publish_api), (true, true));
     let add_api_task = |fixture: &mut Fixture| {
         task(fixture, api, there, (other, 5));

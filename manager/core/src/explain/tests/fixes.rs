@@ -280,7 +280,7 @@ fn volume_restricts_fixes_to_its_node() {
     });
     let mut ids = IdSource::from_seed(9);
     let volume = ids.volume(fixture.now);
-    fixture.put(Volume::new(volume, "db", data_node, db.0));
+    fixture.put(Volume::new(volume, "db", data_node, db.id));
     let task = pending_task(&mut fixture, db);
     let explanation = explain_task(&fixture, task);
     assert_eq!(messages(&explanation, "n2"), ["volume db is on node n1"]);

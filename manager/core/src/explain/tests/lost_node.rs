@@ -22,7 +22,7 @@ fn lost_volume(fixture: &mut Fixture, is_assigned: bool) -> (NodeId, ServiceId, 
         template.container.mounts = vec![volume_mount("data")]
     });
     let volume = IdSource::from_seed(9).volume(fixture.now);
-    fixture.put(Volume::new(volume, "data", data_node, db.0));
+    fixture.put(Volume::new(volume, "data", data_node, db.id));
     fixture.pin_slot(db, 1, data_node);
     let task = if is_assigned {
         fixture.task(db, 1, Some(data_node), TaskState::Running)
@@ -31,7 +31,7 @@ fn lost_volume(fixture: &mut Fixture, is_assigned: bool) -> (NodeId, ServiceId, 
     };
     fixture.mark_down(data_node);
     fixture.now = fixture.now + 240_000;
-    (data_node, db.0, task)
+    (data_node, db.id, task)
 }
 
 fn context(fixture: &Fixture) -> ExplainContext<'_> {
@@ -79,8 +79,8 @@ fn task_on_a_removed_node_is_unknown() {
         format!("unknown: node {node} was removed")
     );
     let ctx = context(&fixture);
-    assert_eq!(ctx.explain_service(web.0).unwrap().issues[0].status, "unknown");
-    let status = ctx.status().service(fixture.state.service(web.0).unwrap());
+    assert_eq!(ctx.explain_service(web.id).unwrap().issues[0].status, "unknown");
+    let status = ctx.status().service(fixture.state.service(web.id).unwrap());
     assert_eq!(status.health.health.state, HealthState::Down);
 }
 
@@ -95,7 +95,7 @@ fn job_task_on_a_down_node_does_not_count_as_running() {
     let job = fixture.service_with("job", mode, TaskTemplate::default());
     fixture.task(job, 1, Some(node), TaskState::Running);
     fixture.mark_down(node);
-    let explanation = context(&fixture).explain_service(job.0).unwrap();
+    let explanation = context(&fixture).explain_service(job.id).unwrap();
     assert_eq!(
         explanation.summary,
         "0 of 1 completions are done; the current run is revision 1"

@@ -40,7 +40,7 @@ fn lost_and_replaced(fixture: &mut Fixture) -> (ServiceId, TaskId) {
         task.plan.replaces = Some(Box::new((first, Reason::NodeDown(lost_node))));
         task.status.state = TaskState::Running;
     });
-    (web.0, second)
+    (web.id, second)
 }
 
 #[test]
@@ -106,21 +106,21 @@ fn service_reports_its_rollout_and_slot_issues() {
         },
         ..TaskTemplate::default()
     };
-    let revision = fixture.revision(old.0, 2, template);
-    fixture.begin_rollout(old.0, revision);
-    fixture.edit_service(old.0, |service| {
+    let revision = fixture.revision(old.id, 2, template);
+    fixture.begin_rollout(old.id, revision);
+    fixture.edit_service(old.id, |service| {
         let rollout = service.rollout.as_mut().unwrap();
         rollout.state = RolloutState::Paused;
         rollout.failed_slots = 1;
         rollout.reason = Some(Reason::Operator("paused by ann".to_owned()));
     });
-    fixture.task_with((old.0, revision), 3, None, |task| {
+    fixture.task_with(old.with_revision(revision), 3, None, |task| {
         task.status.state = TaskState::Pending;
         let obstacle = Obstacle::Constraint("node.labels.zone==a".to_owned());
         task.plan.pending = Some(Box::new(Reason::NoSuitableNode(vec![(obstacle, 1)])));
     });
     let explanation = ExplainContext::new(&fixture.state, fixture.now)
-        .explain_service(old.0)
+        .explain_service(old.id)
         .unwrap();
     assert_eq!(
         explanation.summary,
@@ -163,7 +163,7 @@ fn global_service_explains_skipped_nodes() {
         task.status.state = TaskState::Running;
     });
     let explanation = ExplainContext::new(&fixture.state, fixture.now)
-        .explain_service(service.0)
+        .explain_service(service.id)
         .unwrap();
     assert_eq!(explanation.issues.len(), 1, "{:?}", explanation.issues);
     assert_eq!(explanation.issues[0].name, "log.n2");
@@ -262,11 +262,11 @@ fn job_reports_its_progress() {
     fixture.task_with(job, 1, Some(node), done);
     fixture.task(job, 2, Some(node), TaskState::Running);
     let now = fixture.now;
-    fixture.edit_service(job.0, |service| {
+    fixture.edit_service(job.id, |service| {
         service.job = Some(JobStatus::started(service.revision, now));
     });
     let explanation = ExplainContext::new(&fixture.state, fixture.now)
-        .explain_service(job.0)
+        .explain_service(job.id)
         .unwrap();
     assert_eq!(
         explanation.summary,

@@ -1,19 +1,19 @@
 //! Tests that the monitor period checks detect updates that complete too early and failures that are
 //! miscounted.
 
-use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
+use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{Slot, SlotKey, TaskTemplate};
 use shoal_proto::object::task::{DesiredState, Fault, TaskState};
 use shoal_proto::object::update::RolloutState;
 
-use crate::fixture::Fixture;
+use crate::fixture::{Fixture, TestService};
 
 /// A service with a running rollout, and the task that the rollout created.
 struct Scenario {
     fixture: Fixture,
     node: NodeId,
-    web: (ServiceId, RevisionId),
+    web: TestService,
     task: TaskId,
 }
 
@@ -24,21 +24,21 @@ fn scenario() -> Scenario {
     let node = fixture.node();
     fixture.now = fixture.now + 60_000;
     let web = fixture.service("web", 1);
-    fixture.edit_service(web.0, |web| web.settings.update.monitor_ms = MONITOR_MS);
+    fixture.edit_service(web.id, |web| web.settings.update.monitor_ms = MONITOR_MS);
     let old = fixture.task(web, 1, Some(node), TaskState::Assigned);
     fixture.report(old, node, TaskState::Running, 1);
-    let new = fixture.revision(web.0, 2, TaskTemplate::default());
-    fixture.begin_rollout(web.0, new);
+    let new = fixture.revision(web.id, 2, TaskTemplate::default());
+    fixture.begin_rollout(web.id, new);
     fixture.edit_task(old, |task| task.plan.desired = DesiredState::Shutdown);
     fixture.report(old, node, TaskState::Shutdown, 1);
-    let task = fixture.task_with((web.0, new), 1, Some(node), |task| {
+    let task = fixture.task_with(web.with_revision(new), 1, Some(node), |task| {
         task.plan.replaces = Some(Box::new((old, Reason::Updated)));
     });
     assert!(fixture.violations().is_empty());
     Scenario {
         fixture,
         node,
-        web: (web.0, new),
+        web: web.with_revision(new),
         task,
     }
 }
@@ -47,7 +47,7 @@ impl Scenario {
     /// Marks the rollout as completed, and returns the violations.
     fn complete_rollout(&mut self) -> Vec<&'static str> {
         let now = self.fixture.now;
-        self.fixture.edit_service(self.web.0, |web| {
+        self.fixture.edit_service(self.web.id, |web| {
             let rollout = web.rollout.as_mut().unwrap();
             rollout.state = RolloutState::Completed;
             rollout.ended_at = Some(now);
@@ -57,9 +57,9 @@ impl Scenario {
 
     /// Marks the new revision as good, and returns the violations.
     fn mark_good(&mut self) -> Vec<&'static str> {
-        let revision = self.web.1;
+        let revision = self.web.revision;
         self.fixture
-            .edit_service(self.web.0, |web| web.good_revision = Some(revision));
+            .edit_service(self.web.id, |web| web.good_revision = Some(revision));
         self.fixture.violations()
     }
 
@@ -81,10 +81,10 @@ impl Scenario {
             message: String::new(),
         }));
         let slot = Slot {
-            service: self.web.0,
+            service: self.web.id,
             key: SlotKey::Number(1),
             meta: Default::default(),
-            revision: self.web.1,
+            revision: self.web.revision,
             attempts: vec![now],
             attempts_total: 1,
             exhausted: None,

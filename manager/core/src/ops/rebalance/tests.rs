@@ -1,18 +1,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::id::{NodeId, RevisionId, ServiceId};
+use shoal_proto::id::NodeId;
 use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
 use shoal_proto::object::task::TaskState;
 use shoal_proto::spec::container::PullPolicy;
 
 use super::{TaskMove, rebalance, request_moves};
-use crate::fixture::{Fixture, volume_mount};
-
-type ServiceAndRevision = (ServiceId, RevisionId);
+use crate::fixture::{Fixture, TestService, volume_mount};
 
 /// Adds the given number of running tasks to each node.
-fn add_running_tasks(fixture: &mut Fixture, service: ServiceAndRevision, counts: &[(NodeId, u64)]) {
-    let mut slot = fixture.state.tasks_of_service(service.0).count() as u64;
+fn add_running_tasks(fixture: &mut Fixture, service: TestService, counts: &[(NodeId, u64)]) {
+    let mut slot = fixture.state.tasks_of_service(service.id).count() as u64;
     for (node, count) in counts {
         for _ in 0..*count {
             slot += 1;
@@ -130,8 +128,8 @@ fn skips_pinned_updating_and_starting_tasks() {
     }
     let web = fixture.service("web", 3);
     add_running_tasks(&mut fixture, web, &[(a, 3)]);
-    let to = fixture.revision(web.0, 2, TaskTemplate::default());
-    fixture.begin_rollout(web.0, to);
+    let to = fixture.revision(web.id, 2, TaskTemplate::default());
+    fixture.begin_rollout(web.id, to);
     let mut template = TaskTemplate::default();
     template.container.pull = PullPolicy::Never;
     let never_pulled = fixture.service_with(

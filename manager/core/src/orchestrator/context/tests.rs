@@ -33,9 +33,9 @@ proptest! {
         });
         let web = fixture.service_with("web", SchedulingMode::default(), zoned_template(1, task_zone));
         let task = fixture.task(web, 1, Some(node), TaskState::Running);
-        let revision = fixture.revision(web.0, 2, zoned_template(image, desired_zone));
-        fixture.edit_service(web.0, |service| service.revision = revision);
-        let scope = ServiceContext::new(&fixture.state, fixture.state.service(web.0).unwrap()).unwrap();
+        let revision = fixture.revision(web.id, 2, zoned_template(image, desired_zone));
+        fixture.edit_service(web.id, |service| service.revision = revision);
+        let scope = ServiceContext::new(&fixture.state, fixture.state.service(web.id).unwrap()).unwrap();
         let allows_zone = |required: Option<u8>| required.is_none_or(|required| required == zone);
         // With the same image, the two templates differ only in placement.
         let expected = allows_zone(task_zone) || (image == 1 && allows_zone(desired_zone));

@@ -54,8 +54,8 @@ proptest! {
         expected.extend(history);
         let mut ids = IdSource::from_seed(1);
         let mut draft = Draft::new(&fixture.state, &mut ids, fixture.now);
-        let all = tasks_by_slot(&fixture.state, web.0);
-        reap(&mut draft, web.0, &all, &BTreeSet::from([SlotKey::Number(1)]));
+        let all = tasks_by_slot(&fixture.state, web.id);
+        reap(&mut draft, web.id, &all, &BTreeSet::from([SlotKey::Number(1)]));
         let deleted = draft.deleted.iter().map(|key| match key {
             ObjectKey::Task(id) => *id,
             other => panic!("unexpected deletion of {other}"),

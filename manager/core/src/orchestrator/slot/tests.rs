@@ -40,8 +40,8 @@ proptest! {
             });
             created.push((id, is_active, STATES[state], old));
         }
-        let scope = ServiceContext::new(&fixture.state, fixture.state.service(web.0).unwrap()).unwrap();
-        let slots = classify_slots(&scope, &tasks_by_slot(&fixture.state, web.0));
+        let scope = ServiceContext::new(&fixture.state, fixture.state.service(web.id).unwrap()).unwrap();
+        let slots = classify_slots(&scope, &tasks_by_slot(&fixture.state, web.id));
         let live = || created.iter().filter(|(_, is_active, ..)| *is_active);
         let replaces_active = |old: &Option<TaskId>| live().any(|(other, ..)| Some(*other) == *old);
         let main = live().filter(|(.., old)| !replaces_active(old));

@@ -129,24 +129,24 @@ fn digest_of(draft: &Draft<'_>, revision: RevisionId) -> Option<Digest> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_proto::id::{NetworkId, RevisionId, ServiceId};
+    use shoal_proto::id::NetworkId;
     use shoal_proto::object::network::ingress_network;
     use shoal_proto::object::service::{IngressPort, Protocol, Revision};
 
     use super::{Draft, ServiceContext, rollback_target, with_current_ports};
     use crate::allocator::address::networks_of;
     use crate::allocator::subnet;
-    use crate::fixture::Fixture;
+    use crate::fixture::{Fixture, TestService};
     use crate::ids::IdSource;
 
     /// Creates a service on an internal network, and publishes a port after its revision was created.
-    fn service_with_late_port() -> (Fixture, (ServiceId, RevisionId), NetworkId) {
+    fn service_with_late_port() -> (Fixture, TestService, NetworkId) {
         let mut fixture = Fixture::new();
         let ingress = subnet::ingress(fixture.state.cluster_spec()).unwrap();
         fixture.put(ingress);
         let inner = fixture.network_with("inner", "", |spec| spec.internal = true);
         let web = fixture.service_on("web", 1, &[inner]);
-        fixture.edit_service(web.0, |web| {
+        fixture.edit_service(web.id, |web| {
             web.settings.ingress_ports = vec![IngressPort {
                 name: String::new(),
                 protocol: Protocol::Tcp,
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn old_template_joins_ingress_if_ports_were_published_since() {
         let (fixture, web, inner) = service_with_late_port();
-        let service = fixture.state.service(web.0).unwrap();
+        let service = fixture.state.service(web.id).unwrap();
         let scope = ServiceContext::new(&fixture.state, service).unwrap();
         let adjusted = with_current_ports(&fixture.state, service, scope.desired);
         let networks: Vec<_> = networks_of(&adjusted.template).into_iter().collect();
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn never_rolls_back_to_the_failed_template() {
         let (mut fixture, web, _) = service_with_late_port();
-        let service = fixture.state.service(web.0).unwrap();
+        let service = fixture.state.service(web.id).unwrap();
         let scope = ServiceContext::new(&fixture.state, service).unwrap();
         let failed = Revision {
             id: fixture.ids.revision(fixture.now),
@@ -184,8 +184,8 @@ mod tests {
         };
         let to = failed.id;
         fixture.put(failed);
-        fixture.begin_rollout(web.0, to);
-        let service = fixture.state.service(web.0).unwrap();
+        fixture.begin_rollout(web.id, to);
+        let service = fixture.state.service(web.id).unwrap();
         let scope = ServiceContext::new(&fixture.state, service).unwrap();
         let mut ids = IdSource::from_seed(7);
         let draft = Draft::new(&fixture.state, &mut ids, fixture.now);

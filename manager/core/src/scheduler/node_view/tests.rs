@@ -36,14 +36,14 @@ fn stopping_task_keeps_its_reservation_but_is_not_a_replica() {
     let view_of = |fixture: &Fixture| NodeView::new(&fixture.state, fixture.state.node(node).unwrap());
 
     let full = view_of(&fixture);
-    assert_eq!((full.replicas(service.0), full.total_replicas()), (1, 1));
+    assert_eq!((full.replicas(service.id), full.total_replicas()), (1, 1));
     assert_eq!(full.shortfall(&demand, None).nano_cpus, 2_000_000_000);
     assert_eq!(full.shortfall(&demand, None).memory_bytes, 2 << 30);
     assert_eq!(full.taken_ports(&demand, None).next(), Some((80, task)));
 
     fixture.edit_task(task, |task| task.plan.desired = DesiredState::Shutdown);
     let stopping = view_of(&fixture);
-    assert_eq!((stopping.replicas(service.0), stopping.total_replicas()), (0, 0));
+    assert_eq!((stopping.replicas(service.id), stopping.total_replicas()), (0, 0));
     assert_eq!(stopping.shortfall(&demand, None).nano_cpus, 2_000_000_000);
     assert_eq!(stopping.taken_ports(&demand, None).next(), Some((80, task)));
 
@@ -80,11 +80,11 @@ fn adding_a_task_is_idempotent() {
     let mut view = NodeView::new(&fixture.state, fixture.state.node(node).unwrap());
     view.add(&fixture.get_task(task), &demand);
     view.add(&fixture.get_task(task), &demand);
-    assert_eq!((view.replicas(service.0), view.total_replicas()), (1, 1));
+    assert_eq!((view.replicas(service.id), view.total_replicas()), (1, 1));
     assert_eq!(view.shortfall(&demand, None).nano_cpus, 2_000_000_000);
     view.mark_stopping(task);
     view.mark_stopping(task);
-    assert_eq!((view.replicas(service.0), view.total_replicas()), (0, 0));
+    assert_eq!((view.replicas(service.id), view.total_replicas()), (0, 0));
 }
 
 proptest! {
@@ -118,7 +118,7 @@ proptest! {
         incremental.add(&fixture.get_task(tasks[repeated_task % tasks.len()]), &demand);
         let replicas = u32::from(active.contains(&true));
         for view in [&rebuilt, &incremental] {
-            prop_assert_eq!((view.replicas(service.0), view.total_replicas()), (replicas, replicas));
+            prop_assert_eq!((view.replicas(service.id), view.total_replicas()), (replicas, replicas));
             prop_assert_eq!(view.shortfall(&demand, None).nano_cpus, 2_000_000_000);
             for (task, active) in tasks.iter().zip(&active) {
                 prop_assert_eq!(view.is_active(*task), Some(*active));

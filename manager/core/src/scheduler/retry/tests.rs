@@ -32,7 +32,7 @@ fn add_pending_task(
         let reason = Reason::NoSuitableNode(vec![(Obstacle::NotReady, 1)]);
         task.plan.pending = Some(Box::new(reason));
     });
-    (service.0, task)
+    (service.id, task)
 }
 
 fn retried(fixture: &Fixture, services: &[ServiceId], freed_nodes: &[NodeId]) -> BTreeSet<TaskId> {

@@ -52,7 +52,7 @@ proptest! {
         }
         let preferences = ["node.labels.zone".to_owned(), "node.labels.rack".to_owned()];
         let views = NodeCache::new(&fixture.state);
-        let subject = SpreadSubject { service: service.0, digest: Digest::of(&1_u64.to_be_bytes()), now: fixture.now };
+        let subject = SpreadSubject { service: service.id, digest: Digest::of(&1_u64.to_be_bytes()), now: fixture.now };
         let mut tree = SpreadTree::new(&preferences[..levels], subject, views.iter(), &PendingReplacements::default());
         prop_assert_eq!(u64::from(replicas_below(&tree.root)), tasks);
         for placed in 0..placements as u64 {
@@ -62,7 +62,7 @@ proptest! {
             if chosen.is_none() {
                 break;
             }
-            let on_full_node = views.get(nodes[0]).map_or(0, |view| view.replicas(service.0));
+            let on_full_node = views.get(nodes[0]).map_or(0, |view| view.replicas(service.id));
             let counted = u64::from(tree.root.replicas);
             prop_assert_eq!(counted, tasks + placed + 1, "of which {} on the full node", on_full_node);
         }
@@ -95,7 +95,7 @@ proptest! {
         }
         let tasks: Vec<TaskId> = (1..=tasks).map(|slot| fixture.task(web, slot, None, TaskState::New)).collect();
         let mut views = NodeCache::new(&fixture.state);
-        let subject = SpreadSubject { service: web.0, digest: Digest::of(&1_u64.to_be_bytes()), now: fixture.now };
+        let subject = SpreadSubject { service: web.id, digest: Digest::of(&1_u64.to_be_bytes()), now: fixture.now };
         let mut tree = SpreadTree::new(&[], subject, views.iter(), &PendingReplacements::default());
         let mut fits = |node: NodeId| {
             let web_tasks = web_tasks.entry(node).or_default();

@@ -9,7 +9,7 @@ use shoal_proto::spec::container::{Mount, MountKind};
 
 use super::{binding, exclusive_volume};
 use crate::draft::Draft;
-use crate::fixture::{Fixture, volume_mount};
+use crate::fixture::{Fixture, TestService, volume_mount};
 use crate::ids::IdSource;
 use crate::scheduler::NodeCache;
 use crate::scheduler::filter::PlacementRequest;
@@ -22,7 +22,7 @@ fn pending_db_task(volumes: &[&str]) -> (Fixture, [NodeId; 3], (ServiceId, TaskI
     template.container.mounts = volumes.iter().map(|name| volume_mount(name)).collect();
     let db = fixture.service_with("db", SchedulingMode::Replicated { replicas: 1 }, template);
     let task = fixture.task(db, 1, None, TaskState::Pending);
-    (fixture, nodes, (db.0, task))
+    (fixture, nodes, (db.id, task))
 }
 
 /// Records a volume on a node.
@@ -45,7 +45,14 @@ fn restore(fixture: &mut Fixture, service: ServiceId, name: &str, node: NodeId) 
 /// Pins the task's slot to a node.
 fn pin_slot(fixture: &mut Fixture, task: TaskId, node: NodeId) {
     let plan = fixture.get_task(task).plan;
-    fixture.pin_slot((plan.service, plan.revision), 1, node);
+    fixture.pin_slot(
+        TestService {
+            id: plan.service,
+            revision: plan.revision,
+        },
+        1,
+        node,
+    );
 }
 
 /// Returns the nodes that pass the filters for the task.
@@ -66,7 +73,7 @@ fn candidate_nodes(fixture: &Fixture, task: TaskId) -> Vec<NodeId> {
 #[test]
 fn volumes_on_different_nodes_block_placement() {
     let (mut fixture, [first, second, _], (_, task)) = pending_db_task(&["x", "y"]);
-    let (other_service, _) = fixture.service("backup", 1);
+    let other_service = fixture.service("backup", 1).id;
     assert_eq!(candidate_nodes(&fixture, task).len(), 3);
     add_volume(&mut fixture, other_service, "x", first);
     assert_eq!(candidate_nodes(&fixture, task), [first]);
@@ -79,7 +86,7 @@ fn volumes_on_different_nodes_block_placement() {
 #[test]
 fn pinned_slot_still_checks_a_new_volume() {
     let (mut fixture, [first, second, _], (db, task)) = pending_db_task(&["x", "y"]);
-    let (other_service, _) = fixture.service("backup", 1);
+    let other_service = fixture.service("backup", 1).id;
     add_volume(&mut fixture, db, "x", first);
     pin_slot(&mut fixture, task, first);
     assert_eq!(

@@ -24,7 +24,7 @@ fn registry(host: &str) -> Registry {
 #[test]
 fn write_updates_version_time_and_cause() {
     let mut fixture = Fixture::new();
-    let (web, _) = fixture.service("web", 1);
+    let web = fixture.service("web", 1).id;
     let created = fixture.state.service(web).unwrap().meta.clone();
     let mut changed = (**fixture.state.service(web).unwrap()).clone();
     changed.settings.labels.insert("a".to_owned(), "b".to_owned());
@@ -61,7 +61,7 @@ fn objects_of_one_entry_share_their_cause() {
 #[test]
 fn second_write_at_the_same_version_conflicts() {
     let mut fixture = Fixture::new();
-    let (web, _) = fixture.service("web", 1);
+    let web = fixture.service("web", 1).id;
     let stored = fixture.state.service(web).unwrap().clone();
     let [first, second] = [&stored, &stored].map(|service| {
         let mut group = Group::new();
@@ -142,7 +142,7 @@ fn creating_an_existing_object_conflicts() {
 #[test]
 fn names_are_unique_per_kind_ignoring_case_until_removal() {
     let mut fixture = Fixture::new();
-    let (web, _) = fixture.service("Web", 1);
+    let web = fixture.service("Web", 1).id;
     let service_name_free = Guard::NameFree {
         kind: ObjectKind::Service,
         name: "wEB".to_owned(),
@@ -186,8 +186,8 @@ fn two_services_cannot_publish_one_port() {
         prefer: None,
         preview: false,
     };
-    let (web, _) = fixture.service("web", 1);
-    let (api, _) = fixture.service("api", 1);
+    let web = fixture.service("web", 1).id;
+    let api = fixture.service("api", 1).id;
     fixture.edit_service(web, |web| web.settings.ingress_ports = vec![port.clone()]);
     let mut second = (**fixture.state.service(api).unwrap()).clone();
     second.settings.ingress_ports = vec![port];
@@ -280,7 +280,7 @@ fn deleting_a_missing_object_conflicts() {
 #[test]
 fn events_carry_the_object_before_and_after() {
     let mut fixture = Fixture::new();
-    let (web, _) = fixture.service("web", 1);
+    let web = fixture.service("web", 1).id;
     let before = fixture.state.object(&ObjectKey::Service(web));
     let mut group = Group::new();
     group.put(fixture.state.service(web).unwrap().clone());
@@ -381,14 +381,14 @@ fn indexes_follow_a_task_from_node_to_removal() {
     assert_eq!(
         fixture
             .state
-            .tasks_of_slot(web.0, fixture.get_task(task).plan.slot)
+            .tasks_of_slot(web.id, fixture.get_task(task).plan.slot)
             .count(),
         1
     );
     let stored = fixture.get_task(task);
     fixture.group(|group| discard(group.delete(stored))).unwrap();
     assert_eq!(fixture.state.tasks_on_node(node).count(), 0);
-    assert_eq!(fixture.state.tasks_of_service(web.0).count(), 0);
+    assert_eq!(fixture.state.tasks_of_service(web.id).count(), 0);
     assert_eq!(fixture.state.services_with_tasks().count(), 0);
 }
 

@@ -1,5 +1,5 @@
 use shoal_proto::digest::Digest;
-use shoal_proto::id::{RevisionId, SecretId, ServiceId};
+use shoal_proto::id::SecretId;
 use shoal_proto::object::content::ContentVersion;
 use shoal_proto::object::secret::Secret;
 use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
@@ -9,7 +9,7 @@ use shoal_proto::object::update::{Approval, Rollout, RolloutDirection, RolloutSt
 use shoal_proto::object::volume::Volume;
 use shoal_proto::spec::container::{ContainerSpec, FileTarget, SecretUse};
 
-use crate::fixture::{Fixture, volume_mount};
+use crate::fixture::{Fixture, TestService, volume_mount};
 use crate::state::{Conflict, Guard, ObjectKey};
 
 fn secret(fixture: &mut Fixture) -> SecretId {
@@ -63,7 +63,9 @@ fn desired_revision_pins_its_secret() {
     let mut fixture = Fixture::new();
     let secret = secret(&mut fixture);
     let template = template_using(&fixture, secret);
-    let (web, _) = fixture.service_with("web", SchedulingMode::default(), template);
+    let web = fixture
+        .service_with("web", SchedulingMode::default(), template)
+        .id;
     let key = ObjectKey::Secret(secret);
     let conflict = Err(Conflict::Referenced {
         key: key.clone(),
@@ -84,15 +86,15 @@ fn rotated_secret_is_released_after_rollout_and_task_exit() {
     let secret = secret(&mut fixture);
     let key = ObjectKey::Secret(secret);
     let template = template_using(&fixture, secret);
-    let (web, old) = fixture.service_with("web", SchedulingMode::default(), template);
+    let web = fixture.service_with("web", SchedulingMode::default(), template);
     let node = fixture.node();
-    let task = fixture.task((web, old), 1, Some(node), TaskState::Running);
-    let new = fixture.revision(web, 2, TaskTemplate::default());
+    let task = fixture.task(web, 1, Some(node), TaskState::Running);
+    let new = fixture.revision(web.id, 2, TaskTemplate::default());
     let started_at = fixture.now;
     let rollout = move |state| Rollout {
         direction: RolloutDirection::Update,
         state,
-        from: old,
+        from: web.revision,
         to: new,
         started_at,
         ended_at: None,
@@ -104,18 +106,18 @@ fn rotated_secret_is_released_after_rollout_and_task_exit() {
         approval: Approval::NotRequested,
         stop_first: None,
     };
-    fixture.edit_service(web, |web| {
-        (web.revision, web.previous_revision) = (new, Some(old));
+    fixture.edit_service(web.id, |web| {
+        (web.revision, web.previous_revision) = (new, Some(web.revision));
         web.rollout = Some(rollout(RolloutState::Running));
     });
-    assert_eq!(fixture.state.referrer(&key), Some(ObjectKey::Service(web)));
-    fixture.edit_service(web, |web| web.rollout = Some(rollout(RolloutState::Completed)));
+    assert_eq!(fixture.state.referrer(&key), Some(ObjectKey::Service(web.id)));
+    fixture.edit_service(web.id, |web| web.rollout = Some(rollout(RolloutState::Completed)));
     assert_eq!(fixture.state.referrer(&key), Some(ObjectKey::Task(task)));
     fixture.report(task, node, TaskState::Shutdown, 1);
     assert_eq!(fixture.state.referrer(&key), None);
     assert_eq!(
-        fixture.state.referrer(&ObjectKey::Revision(old)),
-        Some(ObjectKey::Service(web))
+        fixture.state.referrer(&ObjectKey::Revision(web.revision)),
+        Some(ObjectKey::Service(web.id))
     );
 }
 
@@ -130,13 +132,13 @@ fn only_non_terminal_tasks_reference_their_node() {
         Some(ObjectKey::Task(task))
     );
     assert_eq!(
-        fixture.state.referrer(&ObjectKey::Service(web.0)),
+        fixture.state.referrer(&ObjectKey::Service(web.id)),
         Some(ObjectKey::Task(task))
     );
     fixture.report(task, node, TaskState::Failed, 1);
     assert_eq!(fixture.state.referrer(&ObjectKey::Node(node)), None);
     assert_eq!(
-        fixture.state.referrer(&ObjectKey::Service(web.0)),
+        fixture.state.referrer(&ObjectKey::Service(web.id)),
         Some(ObjectKey::Task(task))
     );
 }
@@ -155,7 +157,7 @@ fn task_references_the_volume_it_mounts() {
     let node = fixture.node();
     let db = fixture.service_with("db", SchedulingMode::default(), template);
     let id = fixture.ids.volume(fixture.now);
-    fixture.put(Volume::new(id, "data", node, db.0));
+    fixture.put(Volume::new(id, "data", node, db.id));
     assert_eq!(fixture.state.referrer(&ObjectKey::Volume(id)), None);
     let task = fixture.task(db, 1, Some(node), TaskState::Running);
     assert_eq!(
@@ -166,12 +168,12 @@ fn task_references_the_volume_it_mounts() {
 }
 
 /// Builds a stack with one deployment per given service revision.
-fn stack(fixture: &mut Fixture, deployed: &[(ServiceId, RevisionId)]) -> Stack {
-    let deployment = |(index, (service, revision)): (usize, &(ServiceId, RevisionId))| StackRevision {
+fn stack(fixture: &mut Fixture, deployed: &[TestService]) -> Stack {
+    let deployment = |(index, service): (usize, &TestService)| StackRevision {
         number: index as u64 + 1,
         created_at: fixture.now,
         deployed_by: "ann".to_owned(),
-        services: [(*service, *revision)].into(),
+        services: [(service.id, service.revision)].into(),
         settings: Default::default(),
         names: Default::default(),
         restores: None,
@@ -190,12 +192,15 @@ fn stack(fixture: &mut Fixture, deployed: &[(ServiceId, RevisionId)]) -> Stack {
 #[test]
 fn stack_history_pins_a_revision_until_removal() {
     let mut fixture = Fixture::new();
-    let (web, first) = fixture.service("web", 1);
-    let second = fixture.revision(web, 2, TaskTemplate::default());
-    let third = fixture.revision(web, 3, TaskTemplate::default());
-    let mut shop = stack(&mut fixture, &[(web, first), (web, second), (web, second)]);
+    let web = fixture.service("web", 1);
+    let second = fixture.revision(web.id, 2, TaskTemplate::default());
+    let third = fixture.revision(web.id, 3, TaskTemplate::default());
+    let mut shop = stack(
+        &mut fixture,
+        &[web, web.with_revision(second), web.with_revision(second)],
+    );
     fixture.put(shop.clone());
-    fixture.edit_service(web, |service| service.revision = third);
+    fixture.edit_service(web.id, |service| service.revision = third);
     let holder = ObjectKey::Stack(shop.id);
     assert_eq!(
         fixture.state.referrer(&ObjectKey::Revision(second)),
@@ -214,10 +219,10 @@ fn stack_history_pins_a_revision_until_removal() {
 #[test]
 fn only_revisions_of_deleted_services_are_orphaned() {
     let mut fixture = Fixture::new();
-    let (web, web_first) = fixture.service("web", 1);
-    let (old, old_first) = fixture.service("old", 1);
-    let shop = stack(&mut fixture, &[(web, web_first), (old, old_first)]);
-    let deleted = fixture.state.service(old).unwrap().clone();
+    let web = fixture.service("web", 1);
+    let old = fixture.service("old", 1);
+    let shop = stack(&mut fixture, &[web, old]);
+    let deleted = fixture.state.service(old.id).unwrap().clone();
     assert!(fixture.state.orphaned_revisions(&shop.revisions, &[]).is_empty());
     fixture
         .group(|group| {
@@ -227,7 +232,7 @@ fn only_revisions_of_deleted_services_are_orphaned() {
     let orphaned = fixture.state.orphaned_revisions(&shop.revisions, &[]);
     assert_eq!(
         orphaned.iter().map(|revision| revision.id).collect::<Vec<_>>(),
-        [old_first]
+        [old.revision]
     );
     assert!(
         fixture

@@ -7,7 +7,7 @@ use shoal_proto::object::registry::Registry;
 use shoal_proto::object::task::TaskState;
 use shoal_proto::time::Timestamp;
 
-use crate::fixture::Fixture;
+use crate::fixture::{Fixture, TestService};
 use crate::state::blob::Chunk;
 use crate::state::{Change, Group, Proposal, State};
 
@@ -77,6 +77,16 @@ const STATES: [TaskState; 13] = [
     TaskState::Orphaned,
 ];
 
+fn test_services(fixture: &Fixture) -> Vec<TestService> {
+    let services = fixture.state.services();
+    services
+        .map(|service| TestService {
+            id: service.id,
+            revision: service.revision,
+        })
+        .collect()
+}
+
 fn act(fixture: &mut Fixture, action: Action) {
     fixture.now = fixture.now + 1;
     match action {
@@ -89,7 +99,7 @@ fn act(fixture: &mut Fixture, action: Action) {
             }
         }
         Action::AddTask { service, slot, node } => {
-            let services: Vec<_> = fixture.state.services().map(|s| (s.id, s.revision)).collect();
+            let services = test_services(fixture);
             let nodes: Vec<_> = fixture.state.nodes().map(|node| node.id).collect();
             if !services.is_empty() && !nodes.is_empty() {
                 let (service, node) = (services[service % services.len()], nodes[node % nodes.len()]);
@@ -185,9 +195,9 @@ fn restored_state_keeps_task_order_across_pages() {
     let task_ids = [200, 64, 1, 63, 64].map(|slot| fixture.task(web, slot, None, TaskState::New));
     let restored = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
     assert_eq!(restored, fixture.state);
-    let all: Vec<_> = restored.tasks_of_service(web.0).map(|task| task.id).collect();
+    let all: Vec<_> = restored.tasks_of_service(web.id).map(|task| task.id).collect();
     assert_eq!(all, [2, 3, 1, 4, 0].map(|nth| task_ids[nth]));
-    let slot_64_tasks = restored.tasks_of_slot(web.0, restored.task(task_ids[1]).unwrap().plan.slot);
+    let slot_64_tasks = restored.tasks_of_slot(web.id, restored.task(task_ids[1]).unwrap().plan.slot);
     assert!(slot_64_tasks.map(|task| task.id).eq([task_ids[1], task_ids[4]]));
 }
 

@@ -110,14 +110,14 @@ fn filter_matches_deleted_objects() {
     );
     assert_eq!(
         count_events(WatchFilter {
-            service: Some(web.0),
+            service: Some(web.id),
             ..WatchFilter::default()
         }),
         1
     );
     assert_eq!(
         count_events(WatchFilter {
-            service: Some(other.0),
+            service: Some(other.id),
             ..WatchFilter::default()
         }),
         0

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use shoal_proto::id::{NetworkId, NodeId, RevisionId, ServiceId};
+use shoal_proto::id::{NetworkId, NodeId, ServiceId};
 use shoal_proto::net::overlay::OverlayNumber;
 use shoal_proto::net::view::View;
 use shoal_proto::object::node::{Node, NodeState};
@@ -14,7 +14,7 @@ use super::update;
 use crate::dispatcher::assignment::{AssignmentSet, assignments_for};
 use crate::dispatcher::change_set::ChangeSet;
 use crate::dispatcher::diff::AssignmentDiff;
-use crate::fixture::Fixture;
+use crate::fixture::{Fixture, TestService};
 use crate::state::{Change, ObjectKey, State, StateEvent};
 
 /// A cluster that applies seeded random changes.
@@ -22,7 +22,7 @@ struct Chaos {
     fixture: Fixture,
     nodes: Vec<NodeId>,
     networks: Vec<NetworkId>,
-    services: Vec<(ServiceId, RevisionId)>,
+    services: Vec<TestService>,
     seed: u64,
     /// A source of unique slots, addresses and ports.
     counter: u32,
@@ -94,7 +94,7 @@ impl Chaos {
             self.random_below(self.nodes.len()),
         );
         let web = self.services[service];
-        let revision = self.fixture.state.service(web.0).unwrap().revision;
+        let revision = self.fixture.state.service(web.id).unwrap().revision;
         let template = self.fixture.state.revision(revision).unwrap().template.clone();
         self.counter += 1;
         let counter = self.counter;
@@ -110,7 +110,7 @@ impl Chaos {
         let node = self.nodes[node];
         let running = self.random_below(2) == 0;
         self.fixture
-            .task_with((web.0, revision), counter.into(), Some(node), |task| {
+            .task_with(web.with_revision(revision), counter.into(), Some(node), |task| {
                 task.plan.addresses = addresses;
                 if running {
                     task.status.state = TaskState::Running;
@@ -131,7 +131,7 @@ impl Chaos {
     /// Applies one random change.
     fn change(&mut self) {
         let service = self.random_below(self.services.len());
-        let service = self.services[service].0;
+        let service = self.services[service].id;
         match self.random_below(14) {
             0..=3 => self.add_task(),
             4 => self.stop_or_delete_task(TaskState::Failed),

@@ -62,7 +62,7 @@ fn cycle_error_lists_the_cycle() {
 fn rejects_invalid_dependencies() {
     let mut fixture = Fixture::new();
     let db = fixture.service("db", 1);
-    fixture.edit_service(db.0, |db| {
+    fixture.edit_service(db.id, |db| {
         db.settings.depends_on = vec![Dependency::on("web", Condition::Started)];
     });
     let dependency = |name: &str| Dependency::on(name, Condition::Healthy);
@@ -74,12 +74,12 @@ fn rejects_invalid_dependencies() {
     // Validates a change of the dependencies of `web` from `existing` to `requested`. The service `stored`
     // stands in for `web` before the change.
     let mut error_message = |existing: &[Dependency], requested: &[Dependency]| {
-        fixture.edit_service(stored.0, |stored| stored.settings.depends_on = existing.to_vec());
+        fixture.edit_service(stored.id, |stored| stored.settings.depends_on = existing.to_vec());
         let mut web = spec("web", &[]);
         web.settings.depends_on = requested.to_vec();
         let checked = validate(
             &fixture.state,
-            fixture.state.service(stored.0).map(|service| &**service),
+            fixture.state.service(stored.id).map(|service| &**service),
             &web,
         );
         checked.err().map(|error| error.to_string())

@@ -1,6 +1,5 @@
 //! Tests that a deployment fails only for problems that it could have caused.
 
-use shoal_proto::id::{RevisionId, ServiceId};
 use shoal_proto::object::Meta;
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{CrashStreak, SchedulingMode, Slot, SlotKey, TaskTemplate};
@@ -10,19 +9,20 @@ use shoal_proto::object::update::RolloutState;
 use shoal_proto::time::Timestamp;
 
 use super::{DeployProgress, evaluate};
-use crate::fixture::Fixture;
+use crate::fixture::{Fixture, TestService};
 
 const MINUTE_MS: u64 = 60_000;
 
-type ServiceAndRevision = (ServiceId, RevisionId);
-
 /// Returns a stack revision with these services, created at the fixture's current time.
-fn deployment(fixture: &Fixture, services: &[ServiceAndRevision]) -> StackRevision {
+fn deployment(fixture: &Fixture, services: &[TestService]) -> StackRevision {
     StackRevision {
         number: 2,
         created_at: fixture.now,
         deployed_by: "ann".to_owned(),
-        services: services.iter().copied().collect(),
+        services: services
+            .iter()
+            .map(|service| (service.id, service.revision))
+            .collect(),
         settings: Default::default(),
         names: Default::default(),
         restores: None,
@@ -46,12 +46,12 @@ fn status_after(fixture: &Fixture, deployed: &StackRevision, minutes: u64) -> St
 }
 
 /// Puts slot 1 of the service into a crash loop that began at `since`.
-fn crash(fixture: &mut Fixture, service: ServiceAndRevision, since: Timestamp) {
+fn crash(fixture: &mut Fixture, service: TestService, since: Timestamp) {
     fixture.put(Slot {
-        service: service.0,
+        service: service.id,
         key: SlotKey::Number(1),
         meta: Meta::default(),
-        revision: service.1,
+        revision: service.revision,
         attempts: Vec::new(),
         attempts_total: 5,
         exhausted: None,
@@ -74,7 +74,7 @@ fn ignores_a_task_that_was_already_pending() {
         ["converged"; 2]
     );
     // A pending task that the deployment added does delay it.
-    fixture.edit_service(db.0, |db| {
+    fixture.edit_service(db.id, |db| {
         db.settings.mode = SchedulingMode::Replicated { replicas: 2 }
     });
     assert_eq!(status_after(&fixture, &deployed, 0), "in progress");
@@ -117,14 +117,14 @@ fn ignores_an_update_that_was_already_paused() {
     for (reason, expected) in [(failures, "web"), (by_operator, "in progress")] {
         let mut fixture = Fixture::new();
         let web = fixture.service("web", 1);
-        let next = fixture.revision(web.0, 2, TaskTemplate::default());
-        fixture.begin_rollout(web.0, next);
+        let next = fixture.revision(web.id, 2, TaskTemplate::default());
+        fixture.begin_rollout(web.id, next);
         fixture.now = fixture.now + MINUTE_MS;
         let earlier = deployment(&fixture, &[web]);
         assert_eq!(status_after(&fixture, &earlier, 0), "in progress");
         fixture.now = fixture.now + MINUTE_MS;
         let ended_at = Some(fixture.now);
-        fixture.edit_service(web.0, |web| {
+        fixture.edit_service(web.id, |web| {
             let rollout = web.rollout.as_mut().unwrap();
             (rollout.state, rollout.ended_at) = (RolloutState::Paused, ended_at);
             rollout.reason = Some(reason);
