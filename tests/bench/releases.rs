@@ -2,7 +2,6 @@
 //! the cost of a weight, the time that a switch takes to reach every node, and the requests that fail in it.
 
 use std::process::Child;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
 use shoal_tests::bed::{Bed, Host, image};
@@ -183,8 +182,10 @@ fn time_switch(bed: &Bed, command: &str, version: u32) -> Result<f64> {
         bed,
         &format!("{requests} --pause 10 2>/dev/null | {{ grep -qx 'version {version}' && date +%s.%N; }}"),
     )?;
-    let start = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs_f64();
-    bed.host(1).sh(&format!("shoal service {command} --quiet web"))?;
+    let start = bed.host(1).sh(&format!(
+        "date +%s.%N && shoal service {command} --quiet web >/dev/null"
+    ))?;
+    let start: f64 = start.trim().parse()?;
     pollers.into_iter().try_fold(0.0, |last: f64, poller| {
         let seen_at = output_of(poller)?.parse::<f64>();
         Ok(last.max(seen_at.with_context(|| format!("a host never saw version {version}"))? - start))
