@@ -287,6 +287,16 @@ fn refuses_a_release_without_capacity_or_a_free_port(cluster: &Cluster) -> Resul
         FAILURE,
         &["port 8091/tcp is already published by service tight"],
     );
+    cluster.ok("service create --name other --replicas 0 -p 8081:80 --no-resolve-image shoal/idle:1")?;
+    assert_exit(
+        &deploy(cluster, "blue-green.yaml", 1, "")?,
+        FAILURE,
+        &[
+            "blue-green.yaml:17:27: ",
+            "port 8081/tcp is already published by service other",
+        ],
+    );
+    cluster.ok("service rm other")?;
     assert_eq!(inspect()?[0]["Spec"], before[0]["Spec"]);
     // With room for both sets, the release is promoted after its time.
     let released = cluster.shoal("service update --env-add A=1 --replicas-max-per-node 2 tight")?;

@@ -7,6 +7,7 @@ pub mod diff;
 pub mod files;
 pub mod history;
 pub(super) mod outcome;
+mod ports;
 pub mod pull;
 pub mod restart;
 pub mod rm;

@@ -17,6 +17,7 @@ use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 
 use super::build::{BuildMode, DockerCli};
 use super::files::ComposeFileArgs;
+use super::ports::PortLocations;
 use super::select::SelectArgs;
 use super::{outcome, ship, unset};
 use crate::client::{
@@ -107,6 +108,15 @@ pub(super) struct PreparedStack {
     pub(super) credentials: Vec<RegistryCredential>,
     /// The stack's services before the deploy.
     before: Vec<ServiceRow>,
+    ports: PortLocations,
+}
+
+impl PreparedStack {
+    /// Submits the stack to the manager.
+    pub(super) async fn submit(&mut self, options: DeployOptions) -> anyhow::Result<DeployResult> {
+        let result = self.cluster.deploy_stack(&self.converted.spec, options).await;
+        result.map_err(|error| self.ports.add_to(error))
+    }
 }
 
 /// Loads and validates the files, builds images if requested, and resolves tags to digests.
@@ -167,6 +177,7 @@ pub(super) async fn prepare(
     resolver.reject_data_directories(&converted).await?;
     Ok(PreparedStack {
         cluster,
+        ports: PortLocations::new(&loaded),
         stack: loaded.stack,
         converted,
         credentials: credentials.into_values().collect(),
@@ -232,16 +243,16 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
     if args.dry_run {
         return dry_run(prepared, deploy_options, args.wait.format).await;
     }
+    for blob in &prepared.converted.blobs {
+        prepared.cluster.upload(&blob.bytes).await?;
+    }
+    let deployed = prepared.submit(deploy_options).await?;
     let PreparedStack {
         mut cluster,
         stack,
         converted,
         ..
     } = prepared;
-    for blob in &converted.blobs {
-        cluster.upload(&blob.bytes).await?;
-    }
-    let deployed = cluster.deploy_stack(&converted.spec, deploy_options).await?;
     warn(&deployed.warnings);
     print_result(&stack, &deployed, args.wait.format);
     let mut exit = Exit::Success;
@@ -267,25 +278,20 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
 
 /// Prints the plan of a dry run and the stack revision it is based on.
 async fn dry_run(
-    prepared: PreparedStack,
+    mut prepared: PreparedStack,
     deploy_options: DeployOptions,
     format: Format,
 ) -> anyhow::Result<Exit> {
-    let PreparedStack {
-        mut cluster,
-        stack,
-        converted,
-        ..
-    } = prepared;
+    let stack = prepared.stack.clone();
     // Read the revision before planning. If another deploy lands in between, `--if-revision` then rejects the
     // plan instead of accepting an outdated one.
-    let rows = cluster.stacks(vec![format!("name={stack}")]).await?;
+    let rows = prepared.cluster.stacks(vec![format!("name={stack}")]).await?;
     let stored = rows
         .iter()
         .find(|row| row.stack.name.eq_ignore_ascii_case(&stack));
     let newest = stored.and_then(|row| row.stack.revisions.last());
     let latest_revision = newest.map_or(0, |revision| revision.number);
-    let planned = cluster.deploy_stack(&converted.spec, deploy_options).await?;
+    let planned = prepared.submit(deploy_options).await?;
     warn(&planned.warnings);
     print_plan(&plan::from_deployment(&planned), format);
     match format {

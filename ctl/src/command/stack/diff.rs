@@ -77,11 +77,10 @@ async fn diff_files(session: &Session, args: &StackDiffArgs) -> anyhow::Result<V
     let options = DeployOptions {
         prune: args.prune,
         dry_run: true,
-        external_volumes: prepared.converted.external_volumes,
+        external_volumes: prepared.converted.external_volumes.clone(),
         ..DeployOptions::default()
     };
-    let spec = &prepared.converted.spec;
-    let planned = prepared.cluster.deploy_stack(spec, options).await?;
+    let planned = prepared.submit(options).await?;
     Ok(plan::from_deployment(&planned))
 }
 
