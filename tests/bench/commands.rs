@@ -49,8 +49,8 @@ pub(crate) fn list(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     ])
 }
 
-/// Times `GET /tasks` for 1,000 services with one task each. A constraint keeps the tasks pending, so that no
-/// container competes for the CPU.
+/// Times `GET /tasks` for 1,000 services with one task each, and writes while a client polls. A constraint keeps the
+/// tasks pending, so that no container competes for the CPU.
 pub(crate) fn list_tasks(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     const SERVICES: usize = 1_000;
     let host = target.leader()?;
@@ -61,17 +61,29 @@ pub(crate) fn list_tasks(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
         let script = format!("for n in $(seq {SERVICES}); do {curl} {request} || exit; done >/dev/null");
         host.exec_with_timeout(TIMEOUT, &script)?.ok()
     };
-    for_each_service(&format!(
-        "-H 'Content-Type: application/json' -d '{spec}' http://api/services/create"
-    ))?;
+    let create = format!("-H 'Content-Type: application/json' -d '{spec}' http://api/services/create");
+    for_each_service(&create)?;
     let count = format!("test $({curl} http://api/tasks | grep -o ServiceID | wc -l) = {SERVICES}");
     host.wait_sh("a task of every service", TIMEOUT, &count)?;
     let get_tasks = docker_get_ms(target, "/tasks")?;
+
+    let write = format!("{{ n=0; {curl} {create} && {curl} -X DELETE http://api/services/s0; }}");
+    let write_alone = mean_ms(host, &write)?;
+    // The docker CLI polls the tasks of one service in this way while it shows progress.
+    let filters = "%7B%22service%22%3A%7B%22s1%22%3Atrue%7D%7D";
+    let poller = host.sh(&format!(
+        "{curl} --rate 280/s 'http://api/tasks?filters={filters}&n=[1-8400]' </dev/null >/dev/null 2>&1 & echo $!"
+    ))?;
+    let write_polled = mean_ms(host, &write)?;
+    // This fails unless the polling lasted through the measurement.
+    host.sh(&format!("kill {poller}"))?;
+
     for_each_service("-X DELETE http://api/services/s$n")?;
-    Ok(vec![measurement(
-        format!("GET /tasks of {SERVICES} (ms)"),
-        get_tasks,
-    )])
+    Ok(vec![
+        measurement(format!("GET /tasks of {SERVICES} (ms)"), get_tasks),
+        measurement("create and remove a service (ms)", write_alone),
+        measurement("the same during 280 polls a second (ms)", write_polled),
+    ])
 }
 
 fn docker_get_ms(target: &BenchTarget<'_>, path: &str) -> Result<f64> {

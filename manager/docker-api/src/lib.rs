@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Only a manager translates. Each route makes ordinary gRPC calls as the original caller, so validation, roles and
-//! the audit log apply unchanged. This crate has no access to the cluster state.
+//! the audit log apply unchanged. This crate has no access to the cluster state. For the long lists of services and
+//! tasks, the gRPC handler itself calls [`ServicePage`] or [`TaskPage`] with the objects that the caller may see.
 
 mod clock;
 mod cluster;
@@ -24,7 +25,7 @@ mod time;
 
 pub use cluster::Cluster;
 pub use request::{Query, read_body, split_version};
-pub use routes::handle;
+pub use routes::{Networks, ServicePage, ServiceStatus, StoredService, TaskPage, handle};
 
 /// The path prefix of Docker API requests on a manager's gRPC port.
 pub const PATH_PREFIX: &str = "/docker";

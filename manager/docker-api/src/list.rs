@@ -1,53 +1,47 @@
-//! Streams a long list as a JSON array, one gRPC page at a time.
+//! Long lists. The leader serializes one page at a time, and the route joins the pages into one JSON array.
 
 use bytes::Bytes;
 use futures::channel::mpsc;
-use futures::{Stream, StreamExt as _, stream};
-use serde::Serialize;
+use futures::{Stream, StreamExt as _, TryStreamExt as _, future, stream};
+use serde::{Serialize, Serializer as _};
+use shoal_proto::wire;
 use tonic::Status;
 
-use crate::response::{self, ApiResult, JSON, Response};
+use crate::response::{self, JSON, Response};
 
-/// The part of the array that one page contributes.
-pub(crate) struct ArrayWriter {
-    bytes: Vec<u8>,
-    is_first: bool,
+/// The size of a typical service or task in JSON.
+const OBJECT_BYTES: usize = 1024;
+
+/// Serializes the objects of one page as a JSON array.
+pub(crate) fn to_page(objects: impl Iterator<Item = impl Serialize>) -> Vec<u8> {
+    let (_, objects_max) = objects.size_hint();
+    let mut json = Vec::with_capacity(objects_max.unwrap_or_default() * OBJECT_BYTES);
+    let written = serde_json::Serializer::new(&mut json).collect_seq(objects);
+    written.expect("responses have only string keys");
+    json
 }
 
-impl ArrayWriter {
-    pub(crate) fn push(&mut self, item: &impl Serialize) {
-        if !std::mem::take(&mut self.is_first) {
-            self.bytes.push(b',');
-        }
-        serde_json::to_writer(&mut self.bytes, item).expect("responses have only string keys");
-    }
-}
-
-/// Returns a response with the items that `write_page` pushes for each of `pages`.
-///
-/// Reading the pages, converting them and sending the result overlap. The first two never wait for the client,
-/// because a follower reads the pages over the connection to the leader that all its requests share.
-pub(crate) fn json_array<P: Send + 'static>(
-    pages: impl Stream<Item = Result<P, Status>> + Send + 'static,
-    write_page: impl Fn(P, &mut ArrayWriter) -> ApiResult<()> + Send + 'static,
+/// Returns a response with one array of the objects in all `pages`.
+pub(crate) fn join_pages(
+    pages: impl Stream<Item = Result<wire::DockerPage, Status>> + Send + 'static,
 ) -> Response {
-    let mut writer = ArrayWriter {
-        bytes: Vec::new(),
-        is_first: true,
-    };
-    let items = read_ahead(pages).map(move |page| {
-        write_page(page?, &mut writer).map_err(|error| Status::internal(error.message))?;
-        let capacity = writer.bytes.capacity();
-        Ok(Bytes::from(std::mem::replace(
-            &mut writer.bytes,
-            Vec::with_capacity(capacity),
-        )))
-    });
+    let mut is_first = true;
+    let objects = read_ahead(pages)
+        .try_filter(|page| future::ready(page.json.len() > "[]".len()))
+        .map_ok(move |wire::DockerPage { mut json }| {
+            // Drop the page's brackets, and put a comma before every page but the first.
+            json[0] = b',';
+            json.pop();
+            Bytes::from(json).slice(usize::from(std::mem::take(&mut is_first))..)
+        });
     let text = |text: &'static str| stream::iter([Ok(Bytes::from(text))]);
-    response::stream(JSON, text("[").chain(read_ahead(items)).chain(text("]\n")))
+    response::stream(JSON, text("[").chain(objects).chain(text("]\n")))
 }
 
 /// Polls `items` in a task of its own, which ends early if the returned stream is dropped.
+///
+/// The task never waits for the client, because a follower reads the pages over the connection to the leader that all
+/// its requests share.
 fn read_ahead<T: Send + 'static>(
     items: impl Stream<Item = T> + Send + 'static,
 ) -> mpsc::UnboundedReceiver<T> {
@@ -63,4 +57,30 @@ fn read_ahead<T: Send + 'static>(
         }
     });
     receiver
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt as _;
+    use shoal_proto::wire;
+
+    use super::{join_pages, to_page};
+
+    async fn joined(pages: &[&[u32]]) -> String {
+        let to_message = |page: &&[u32]| {
+            Ok(wire::DockerPage {
+                json: to_page(page.iter()),
+            })
+        };
+        let messages: Vec<_> = pages.iter().map(to_message).collect();
+        let body = join_pages(futures::stream::iter(messages)).into_body();
+        String::from_utf8(body.collect().await.unwrap().to_bytes().to_vec()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn joins_pages_and_skips_empty_ones() {
+        assert_eq!(joined(&[&[], &[1, 2], &[], &[3], &[]]).await, "[1,2,3]\n");
+        assert_eq!(joined(&[&[]]).await, "[]\n");
+        assert_eq!(joined(&[]).await, "[]\n");
+    }
 }

@@ -18,6 +18,9 @@ use shoal_proto::object::stack::NAMESPACE_LABEL;
 use tonic::body::Body;
 
 use self::content::ContentKind;
+pub use self::network::Networks;
+pub use self::service::{ServicePage, ServiceStatus, StoredService};
+pub use self::task::TaskPage;
 use crate::cluster::Cluster;
 use crate::json::StringMap;
 use crate::request::{ApiRequest, VERSION_MAX, format_version};

@@ -17,6 +17,7 @@ mod audit;
 mod cluster;
 mod config;
 mod content;
+mod docker;
 mod handler;
 mod image;
 mod member;

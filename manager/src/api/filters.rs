@@ -53,8 +53,7 @@ impl Filters {
 
     /// Like [`Self::matches`], for a name. Matches a case-insensitive prefix, as Swarm does.
     pub(crate) fn matches_name(&self, key: &str, name: &str) -> bool {
-        let folded = fold_name(name);
-        self.matches(key, |value| folded.starts_with(&fold_name(value)))
+        self.matches(key, |value| fold_name(name).starts_with(&*fold_name(value)))
     }
 
     /// Like [`Self::matches`], for an id. Matches a prefix or a suffix.

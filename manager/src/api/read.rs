@@ -20,9 +20,6 @@ pub(crate) const INDEX_METADATA: &str = "shoal-index";
 /// leader or a full disk. Zero means that the state is at most one election timeout behind.
 pub(crate) const AGE_METADATA: &str = "shoal-age-ms";
 
-/// Number of objects per page of a list that includes templates. Small pages stay in the CPU's cache.
-pub(crate) const DETAILS_PER_PAGE: usize = 50;
-
 /// A consistent snapshot of the state, for serving one request.
 pub(crate) struct ReadView {
     pub(crate) state: Arc<State>,

@@ -57,17 +57,21 @@ impl Redactor {
         }
     }
 
-    pub(crate) fn revision(&self, state: &State, revision: &Revision) -> wire::Revision {
+    pub(crate) fn revision(&self, state: &State, revision: &Arc<Revision>) -> wire::Revision {
+        self.visible_revision(state, revision).as_ref().into()
+    }
+
+    /// Returns the revision as the caller may see it, without converting it.
+    pub(crate) fn visible_revision(&self, state: &State, revision: &Arc<Revision>) -> Arc<Revision> {
         let owner = ObjectKey::Service(revision.service);
         if !self.hides(state, &owner) {
-            return revision.into();
+            return Arc::clone(revision);
         }
-        let redacted = Revision {
+        Arc::new(Revision {
             digest: mask(state, revision.digest),
             template: Arc::new(without_values(state, &owner, &revision.template)),
-            ..revision.clone()
-        };
-        (&redacted).into()
+            ..Revision::clone(revision)
+        })
     }
 
     /// Converts a secret or a config.

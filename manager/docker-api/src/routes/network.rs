@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -51,8 +52,19 @@ json_objects! {
     }
 }
 
-/// The cluster's networks by id.
-pub(super) struct Networks(BTreeMap<NetworkId, Network>);
+/// Networks of the cluster, by id.
+pub struct Networks(BTreeMap<NetworkId, Arc<Network>>);
+
+impl FromIterator<Arc<Network>> for Networks {
+    fn from_iter<I: IntoIterator<Item = Arc<Network>>>(networks: I) -> Self {
+        Self(
+            networks
+                .into_iter()
+                .map(|network| (network.id, network))
+                .collect(),
+        )
+    }
+}
 
 impl Networks {
     pub(super) async fn fetch(cluster: &Cluster) -> ApiResult<Self> {
@@ -60,16 +72,14 @@ impl Networks {
     }
 
     async fn fetch_with(cluster: &Cluster, request: wire::ListRequest) -> ApiResult<Self> {
-        let mut networks = BTreeMap::new();
-        for message in rpc!(cluster, list_networks, request)?.networks {
-            let network = Network::try_from(message)?;
-            networks.insert(network.id, network);
-        }
-        Ok(Self(networks))
+        let messages = rpc!(cluster, list_networks, request)?.networks.into_iter();
+        messages
+            .map(|message| Ok(Arc::new(Network::try_from(message)?)))
+            .collect()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Network> {
-        self.0.values()
+        self.0.values().map(Arc::as_ref)
     }
 
     /// Returns an address on a network in CIDR form, such as `10.128.0.5/20`.

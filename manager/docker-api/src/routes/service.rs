@@ -9,48 +9,38 @@ use serde_json::json;
 use shoal_proto::object::service::ServiceSpec;
 use shoal_proto::wire;
 
-pub(super) use self::stored::{StoredService, rollout_state_name};
+pub(super) use self::stored::rollout_state_name;
+pub use self::stored::{ServicePage, ServiceStatus, StoredService};
 use super::network::Networks;
 use super::{image, stack_of};
-use crate::cluster::{Cluster, list_request, remove_request, request_id, rpc};
+use crate::cluster::{Cluster, remove_request, request_id, rpc};
 use crate::filters::Filters;
-use crate::list::json_array;
+use crate::list::join_pages;
 use crate::request::ApiRequest;
 use crate::response::{self, ApiError, ApiResult, Response};
 use crate::spec::{self, RequestedSpec};
 
 pub(super) async fn list(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {
     let filters = Filters::parse(&request.query, &["id", "name", "label", "mode", "runtime"])?;
-    let query = filters.to_grpc(&[
-        ("id", "id"),
-        ("name", "name"),
-        ("label", "label"),
-        ("mode", "mode"),
-    ]);
-    let pages = rpc!(cluster, list_service_details, list_request(query))?;
-    // Read after the services, so that it has all of their networks.
-    let networks = Networks::fetch(cluster).await?;
     if !filters.allows("runtime", "container") {
         return Ok(response::json(&[(); 0]));
     }
-    let with_status = request.query.flag("status");
-    Ok(json_array(pages, move |page, array| {
-        for detail in page.services {
-            let mut service = StoredService::from_detail(detail)?.to_json(&networks);
-            if !with_status {
-                service.fields.service_status = None;
-            }
-            array.push(&service);
-        }
-        Ok(())
-    }))
+    let query = wire::ListDockerServicesRequest {
+        filters: filters.to_grpc(&[
+            ("id", "id"),
+            ("name", "name"),
+            ("label", "label"),
+            ("mode", "mode"),
+        ]),
+        stale: false,
+        with_status: request.query.flag("status"),
+    };
+    Ok(join_pages(rpc!(cluster, list_docker_services, query)?))
 }
 
 pub(super) async fn inspect(cluster: &Cluster, name_or_id: &str) -> ApiResult<Response> {
     let stored = StoredService::fetch(cluster, name_or_id).await?;
-    let mut service = stored.to_json(&Networks::fetch(cluster).await?);
-    service.fields.service_status = None;
-    Ok(response::json(&service))
+    Ok(response::json(&stored.to_json(&Networks::fetch(cluster).await?)))
 }
 
 pub(super) async fn create(cluster: &Cluster, request: &ApiRequest) -> ApiResult<Response> {

@@ -15,8 +15,8 @@ use super::stack::{pull, revision};
 use super::task::usage;
 use super::volume::{relocate, transfer};
 use super::{
-    ControlService, audit, cluster, config, content, image, network, node, operator, rebalance, registry,
-    release, secret, service, simulate, stack, task, volume, why,
+    ControlService, audit, cluster, config, content, docker, image, network, node, operator, rebalance,
+    registry, release, secret, service, simulate, stack, task, volume, why,
 };
 use crate::api::{ResponseStream, RpcResult, blob, exec, logs, watch};
 
@@ -30,8 +30,8 @@ macro_rules! routes {
             type BackupVolumeStream = ResponseStream<wire::VolumePiece>;
             type BackupClusterStream = ResponseStream<wire::BackupChunk>;
             type ListTaskPagesStream = ResponseStream<wire::ListTasksResponse>;
-            type ListServiceDetailsStream = ResponseStream<wire::ListServiceDetailsResponse>;
-            type ListTaskDetailsStream = ResponseStream<wire::ListTaskDetailsResponse>;
+            type ListDockerServicesStream = ResponseStream<wire::DockerPage>;
+            type ListDockerTasksStream = ResponseStream<wire::DockerPage>;
             type WatchStream = ResponseStream<wire::WatchEvent>;
             type PullStackStream = ResponseStream<wire::ImagePulled>;
 
@@ -67,7 +67,7 @@ routes! {
     update_node(wire::UpdateNodeRequest) -> wire::Done = node::update;
     remove_node(wire::RemoveNodeRequest) -> wire::Done = remove::remove;
     list_services(wire::ListRequest) -> wire::ListServicesResponse = service::list;
-    list_service_details(wire::ListRequest) -> Self::ListServiceDetailsStream = service::list_details;
+    list_docker_services(wire::ListDockerServicesRequest) -> Self::ListDockerServicesStream = docker::list_services;
     get_service(wire::GetRequest) -> wire::ServiceDetail = service::get;
     create_service(wire::CreateServiceRequest) -> wire::ServiceWritten = service::create;
     update_service(wire::UpdateServiceRequest) -> wire::ServiceWritten = service::update;
@@ -79,7 +79,7 @@ routes! {
     remove_service(wire::RemoveRequest) -> wire::Done = service::remove;
     list_revisions(wire::GetRequest) -> wire::ListRevisionsResponse = service::revisions;
     list_task_pages(wire::ListTasksRequest) -> Self::ListTaskPagesStream = task::list_pages;
-    list_task_details(wire::ListTasksRequest) -> Self::ListTaskDetailsStream = task::list_details;
+    list_docker_tasks(wire::ListDockerTasksRequest) -> Self::ListDockerTasksStream = docker::list_tasks;
     list_tasks(wire::ListTasksRequest) -> wire::ListTasksResponse = task::list;
     get_task(wire::GetRequest) -> wire::TaskDetail = task::get;
     read_service_logs(wire::ReadServiceLogsRequest) -> Self::ReadServiceLogsStream = logs::read;

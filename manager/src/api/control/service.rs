@@ -24,12 +24,12 @@ use super::volume::discovery::{self, DiscoveredVolumes};
 use super::{member, registry};
 use crate::api::error::from_rejection;
 use crate::api::filters::Filters;
-use crate::api::read::{DETAILS_PER_PAGE, ReadView};
+use crate::api::read::ReadView;
 use crate::api::redact::Redactor;
 use crate::api::write::{
     WriteContext, WriteOutcome, check_version, client_level, keep_newer_fields, split_request,
 };
-use crate::api::{Api, ResponseStream, RpcResult, refs, required};
+use crate::api::{Api, RpcResult, refs, required};
 
 /// Maximum number of services in one scale request.
 const SCALES_MAX: usize = 200;
@@ -47,31 +47,11 @@ pub(super) async fn list(
     }))
 }
 
-pub(super) async fn list_details(
-    api: &Api,
-    request: Request<wire::ListRequest>,
-) -> RpcResult<ResponseStream<wire::ListServiceDetailsResponse>> {
-    let redactor = Redactor::for_request(&request)?;
-    let (view, services) = select(api, request.into_inner()).await?;
-    Ok(
-        view.respond_in_pages(services, DETAILS_PER_PAGE, move |view, services| {
-            let to_detail = |service| {
-                let mut detail = detail(view, &redactor, service);
-                // This map would be a quarter of the work for the whole list.
-                if let Some(service) = detail.row.as_mut().and_then(|row| row.service.as_mut()) {
-                    service.setting_writers.clear();
-                }
-                detail
-            };
-            wire::ListServiceDetailsResponse {
-                services: services.iter().map(to_detail).collect(),
-            }
-        }),
-    )
-}
-
 /// Returns the view that was read and the services in it that match the request's filters.
-async fn select(api: &Api, request: wire::ListRequest) -> Result<(ReadView, Vec<Arc<Service>>), Status> {
+pub(super) async fn select(
+    api: &Api,
+    request: wire::ListRequest,
+) -> Result<(ReadView, Vec<Arc<Service>>), Status> {
     let filters = Filters::parse(&request.filters, &["id", "name", "label", "mode", "stack"])?;
     filters.validate_values("mode", &["replicated", "global", "replicated-job", "global-job"])?;
     let view = api.view(request.stale).await?;

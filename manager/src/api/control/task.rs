@@ -18,7 +18,7 @@ use tonic::{Code, Request, Status};
 
 use super::node;
 use crate::api::filters::Filters;
-use crate::api::read::{DETAILS_PER_PAGE, ReadView};
+use crate::api::read::ReadView;
 use crate::api::redact::Redactor;
 use crate::api::{Api, ResponseStream, RpcResult, refs};
 use crate::names::{node_name, task_name};
@@ -49,31 +49,6 @@ pub(super) async fn list(
     Ok(view.respond(page(api, &view.state, &tasks)))
 }
 
-pub(super) async fn list_details(
-    api: &Api,
-    request: Request<wire::ListTasksRequest>,
-) -> RpcResult<ResponseStream<wire::ListTaskDetailsResponse>> {
-    let redactor = Redactor::for_request(&request)?;
-    let (view, tasks) = select(api, request.into_inner()).await?;
-    let api = api.clone();
-    Ok(
-        view.respond_in_pages(tasks, DETAILS_PER_PAGE, move |view, tasks| {
-            let state = &view.state;
-            let revisions: BTreeSet<_> = tasks.iter().map(|task| task.plan.revision).collect();
-            let templates = revisions.into_iter().filter_map(|id| {
-                let revision = state.revision(id)?;
-                let template =
-                    redactor.template(state, &ObjectKey::Service(revision.service), &revision.template);
-                Some((id.to_string(), template))
-            });
-            wire::ListTaskDetailsResponse {
-                tasks: page(&api, state, tasks).tasks,
-                templates: templates.collect(),
-            }
-        }),
-    )
-}
-
 pub(super) async fn list_pages(
     api: &Api,
     request: Request<wire::ListTasksRequest>,
@@ -98,7 +73,10 @@ fn page(api: &Api, state: &State, tasks: &[Arc<Task>]) -> wire::ListTasksRespons
 }
 
 /// Returns the view that was read and the tasks in it that match the request's filters.
-async fn select(api: &Api, request: wire::ListTasksRequest) -> Result<(ReadView, Vec<Arc<Task>>), Status> {
+pub(super) async fn select(
+    api: &Api,
+    request: wire::ListTasksRequest,
+) -> Result<(ReadView, Vec<Arc<Task>>), Status> {
     let filters = Filters::parse(&request.filters, FILTERS)?;
     filters.validate_values("up-to-date", &["true", "false"])?;
     filters.validate_values(
@@ -224,18 +202,19 @@ impl TaskSelector {
                 .map(|service| refs::stack_name(state, service.stack))
                 .unwrap_or_default()
         };
-        let up_to_date = is_up_to_date(state, task);
         let no_labels = BTreeMap::new();
         let labels = state
             .template_of(task)
             .map_or(&no_labels, |template| &template.container.labels);
         (self.nodes.is_empty() || is_on_node)
             && filters.matches_id(&task.id.text())
-            && filters.matches_name("name", &task_name(state, task))
+            && (filters.values("name").is_empty() || filters.matches_name("name", &task_name(state, task)))
             && filters.matches("desired-state", |value| {
                 matches_desired_state(value, task.plan.desired)
             })
-            && filters.matches("up-to-date", |value| (value == "true") == up_to_date)
+            && filters.matches("up-to-date", |value| {
+                (value == "true") == is_up_to_date(state, task)
+            })
             && filters.matches("stack", |value| value == stack())
             && filters.matches_labels("label", labels)
     }
@@ -281,7 +260,15 @@ pub(super) fn reported_progress(api: &Api, tasks: impl IntoIterator<Item = TaskI
 }
 
 /// Builds a task's row, with the names of its service, stack and node.
-pub(crate) fn row(state: &State, task: &Arc<Task>, task_progress: &TaskProgress) -> wire::TaskRow {
+pub(crate) fn row(state: &State, task: &Task, task_progress: &TaskProgress) -> wire::TaskRow {
+    wire::TaskRow {
+        task: Some(task.into()),
+        ..derived_columns(state, task, task_progress)
+    }
+}
+
+/// Builds a task's row without the task itself.
+pub(super) fn derived_columns(state: &State, task: &Task, task_progress: &TaskProgress) -> wire::TaskRow {
     let service = state.service(task.plan.service);
     let revision = state.revision(task.plan.revision);
     let template = revision.map(|revision| &revision.template);
@@ -289,7 +276,7 @@ pub(crate) fn row(state: &State, task: &Arc<Task>, task_progress: &TaskProgress)
     let node = task.plan.node.and_then(|id| state.node(id));
 
     wire::TaskRow {
-        task: Some(task.as_ref().into()),
+        task: None,
         service_name: service.map(|service| service.name.clone()).unwrap_or_default(),
         node_name: node.map(|node| node.name().into_owned()).unwrap_or_default(),
         image: template

@@ -3,27 +3,53 @@
 //! Swarm keeps one previous spec, and every update replaces it. Shoal keeps the template and the settings apart, and
 //! changes each only when it differs. The times of those changes show which of the two the last update touched.
 
+use std::sync::Arc;
+
 use serde::Serialize;
 use serde_json::{Value, json};
 use shoal_proto::object::service::{Revision, Service, ServiceSettings, ServiceSpec};
 use shoal_proto::object::update::{Rollout, RolloutDirection, RolloutState};
 use shoal_proto::time::Timestamp;
-use shoal_proto::wire;
 
 use crate::cluster::{Cluster, from_wire, get_request, rpc};
 use crate::json::json_objects;
+use crate::list::to_page;
 use crate::response::{ApiError, ApiResult};
 use crate::routes::SwarmObject;
 use crate::routes::network::Networks;
 use crate::spec::{model, write};
 use crate::time::rfc3339;
 
+/// A page of `GET /services`.
+pub struct ServicePage {
+    /// The services, in the order of the list.
+    pub services: Vec<StoredService>,
+    /// The networks on which they have virtual IPs.
+    pub networks: Networks,
+}
+
+impl ServicePage {
+    /// Serializes the services as a JSON array.
+    #[must_use]
+    pub fn to_json(&self) -> Vec<u8> {
+        to_page(
+            self.services
+                .iter()
+                .map(|service| service.to_json(&self.networks)),
+        )
+    }
+}
+
 /// A service with its current and its previous revision.
-pub(crate) struct StoredService {
-    pub(crate) service: Service,
-    pub(crate) revision: Revision,
-    previous_revision: Option<Revision>,
-    task_counts: ServiceStatus,
+pub struct StoredService {
+    /// The service.
+    pub service: Arc<Service>,
+    /// The revision that `service.revision` names.
+    pub revision: Arc<Revision>,
+    /// The revision that `service.previous_revision` names.
+    pub previous_revision: Option<Arc<Revision>>,
+    /// `None` unless the client requested the task counts.
+    pub status: Option<ServiceStatus>,
 }
 
 /// The values that the last update replaced. `None` stands for a part that it did not change.
@@ -42,17 +68,21 @@ pub(super) struct ServiceJson {
     #[serde(skip_serializing_if = "Option::is_none")]
     update_status: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) service_status: Option<ServiceStatus>,
+    service_status: Option<ServiceStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     job_status: Option<Value>,
 }
 
+/// The task counts of a service.
 #[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct ServiceStatus {
-    running_tasks: u64,
-    desired_tasks: u64,
-    completed_tasks: u64,
+pub struct ServiceStatus {
+    /// The tasks that are running.
+    pub running_tasks: u64,
+    /// The tasks that should be running.
+    pub desired_tasks: u64,
+    /// The tasks of a job that have succeeded.
+    pub completed_tasks: u64,
 }
 
 json_objects! {
@@ -70,25 +100,18 @@ json_objects! {
 
 impl StoredService {
     pub(crate) async fn fetch(cluster: &Cluster, name_or_id: &str) -> ApiResult<Self> {
-        let stored = Self::from_detail(rpc!(cluster, get_service, get_request(name_or_id))?)?;
+        let detail = rpc!(cluster, get_service, get_request(name_or_id))?;
+        let service: Service = from_wire(detail.row.unwrap_or_default().service)?;
         // Shoal keeps a removed service until its tasks have stopped.
-        match stored.service.removed_at {
-            Some(_) => Err(ApiError::not_found(format!("service {name_or_id:?} not found"))),
-            None => Ok(stored),
+        if service.removed_at.is_some() {
+            return Err(ApiError::not_found(format!("service {name_or_id:?} not found")));
         }
-    }
-
-    pub(super) fn from_detail(detail: wire::ServiceDetail) -> ApiResult<Self> {
-        let row = detail.row.unwrap_or_default();
+        let previous_revision = detail.previous_revision.map(Revision::try_from).transpose()?;
         Ok(Self {
-            service: from_wire(row.service)?,
-            revision: from_wire(detail.revision)?,
-            previous_revision: detail.previous_revision.map(Revision::try_from).transpose()?,
-            task_counts: ServiceStatus {
-                running_tasks: row.running_tasks,
-                desired_tasks: row.desired_tasks,
-                completed_tasks: row.completed_tasks,
-            },
+            service: Arc::new(service),
+            revision: Arc::new(from_wire(detail.revision)?),
+            previous_revision: previous_revision.map(Arc::new),
+            status: None,
         })
     }
 
@@ -104,7 +127,7 @@ impl StoredService {
         let template_changed_at = Some(self.revision.meta.created_at);
         let settings_changed_at = self.settings_changed_at();
         let (revision, settings) = (
-            self.previous_revision.as_ref(),
+            self.previous_revision.as_deref(),
             self.service.previous_settings.as_deref(),
         );
         Undo {
@@ -141,7 +164,7 @@ impl StoredService {
             spec,
             previous_spec: self.previous_spec(),
             update_status: self.update_status(),
-            service_status: Some(self.task_counts),
+            service_status: self.status,
             job_status,
         };
         SwarmObject::new(service.id, &service.meta, fields)

@@ -1,0 +1,96 @@
+//! Handlers for the two long lists of the Docker API. They respond in Docker's JSON, because encoding each object as
+//! protobuf and decoding it again would cost more than the rest of the request.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use shoal_core::state::State;
+use shoal_docker_api::{Networks, ServicePage, ServiceStatus, StoredService, TaskPage};
+use shoal_proto::id::NetworkId;
+use shoal_proto::object::service::Service;
+use shoal_proto::wire;
+use tonic::Request;
+
+use super::{service, task};
+use crate::api::redact::Redactor;
+use crate::api::{Api, ResponseStream, RpcResult};
+
+/// Number of objects per page. Small pages stay in the CPU's cache.
+const PAGE_OBJECTS: usize = 50;
+
+pub(super) async fn list_services(
+    api: &Api,
+    request: Request<wire::ListDockerServicesRequest>,
+) -> RpcResult<ResponseStream<wire::DockerPage>> {
+    let redactor = Redactor::for_request(&request)?;
+    let wire::ListDockerServicesRequest {
+        filters,
+        stale,
+        with_status,
+    } = request.into_inner();
+    let (view, services) = service::select(api, wire::ListRequest { filters, stale }).await?;
+    Ok(
+        view.respond_in_pages(services, PAGE_OBJECTS, move |view, services| {
+            let state = &view.state;
+            let revision = |id| Some(redactor.visible_revision(state, state.revision(id)?));
+            let to_stored = |service: &Arc<Service>| {
+                let status = with_status.then(|| view.status().service(service));
+                Some(StoredService {
+                    service: Arc::clone(service),
+                    revision: revision(service.revision)?,
+                    previous_revision: service.previous_revision.and_then(revision),
+                    status: status.map(|status| ServiceStatus {
+                        running_tasks: status.running,
+                        desired_tasks: status.desired,
+                        completed_tasks: status.completed,
+                    }),
+                })
+            };
+            let addresses = services.iter().flat_map(|service| &service.addresses);
+            let page = ServicePage {
+                services: services.iter().filter_map(to_stored).collect(),
+                networks: networks(state, addresses.map(|(network, _)| *network)),
+            };
+            wire::DockerPage { json: page.to_json() }
+        }),
+    )
+}
+
+pub(super) async fn list_tasks(
+    api: &Api,
+    request: Request<wire::ListDockerTasksRequest>,
+) -> RpcResult<ResponseStream<wire::DockerPage>> {
+    let redactor = Redactor::for_request(&request)?;
+    let wire::ListDockerTasksRequest {
+        filters,
+        stale,
+        desired_states,
+    } = request.into_inner();
+    let (view, tasks) = task::select(api, wire::ListTasksRequest { filters, stale }).await?;
+    let api = api.clone();
+    Ok(view.respond_in_pages(tasks, PAGE_OBJECTS, move |view, tasks| {
+        let state = &view.state;
+        let progress = task::progress(&api, tasks.iter().map(|task| task.id));
+        let revisions: BTreeSet<_> = tasks.iter().map(|task| task.plan.revision).collect();
+        let templates = revisions.into_iter().filter_map(|id| {
+            let revision = redactor.visible_revision(state, state.revision(id)?);
+            Some((id, Arc::clone(&revision.template)))
+        });
+        let rows = tasks
+            .iter()
+            .map(|task| (Arc::clone(task), task::derived_columns(state, task, &progress)));
+        let addresses = tasks.iter().flat_map(|task| &task.plan.addresses);
+        let page = TaskPage {
+            tasks: rows.collect(),
+            templates: templates.collect(),
+            networks: networks(state, addresses.map(|(network, _)| *network)),
+        };
+        wire::DockerPage {
+            json: page.to_json(&desired_states),
+        }
+    }))
+}
+
+fn networks(state: &State, ids: impl Iterator<Item = NetworkId>) -> Networks {
+    ids.filter_map(|id| state.network(id)).cloned().collect()
+}
