@@ -25,6 +25,40 @@ fn tasks_survive_an_engine_restart_with_live_restore() -> Result<()> {
     Ok(())
 }
 
+/// Wraps runc, and fails one `create` for each file in `/root/crashes`.
+const CRASHING_RUNC: &str = r#"#!/bin/sh
+crash=$(ls /root/crashes | head -n 1)
+case " $* " in *" create "*) ;; *) crash= ;; esac
+[ -n "$crash" ] || exec /root/runc "$@"
+rm "/root/crashes/$crash"
+while [ "$1" != --log ]; do shift; done
+echo '{"level": "error", "msg": "runc create failed: read init-p: connection reset by peer"}' >"$2"
+exit 1
+"#;
+
+#[test]
+fn retries_a_start_once_after_a_runtime_crash() -> Result<()> {
+    let cluster = Cluster::new(1, 1)?;
+    let host = cluster.bed.host(1);
+    host.put("/root/wrapper", CRASHING_RUNC)?;
+    host.sh("mkdir /root/crashes && runc=$(command -v runc) && mv $runc /root/runc && install /root/wrapper $runc")?;
+    let create = "shoal service create --restart-condition none --no-resolve-image --name";
+
+    host.sh(&format!("touch /root/crashes/1 && {create} once shoal/web:1"))?;
+    cluster.wait_running("once", 1, TIMEOUT)?;
+    assert_eq!(host.sh("ls /root/crashes")?, "");
+
+    let twice = host.exec(&format!(
+        "touch /root/crashes/1 /root/crashes/2 && {create} twice shoal/web:1"
+    ))?;
+    assert!(
+        !twice.success() && twice.text().contains("read init-p"),
+        "{}",
+        twice.text()
+    );
+    Ok(())
+}
+
 #[test]
 fn without_live_restore_tasks_are_replaced_and_not_counted_as_failed() -> Result<()> {
     let options = Options {

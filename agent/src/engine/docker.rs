@@ -337,7 +337,18 @@ impl Engine for DockerEngine {
     async fn start(&self, container: &str) -> EngineResult<()> {
         let _start_guard = self.start_lock.read().await;
         // bollard treats 304 (already running) as success.
-        self.check(self.client()?.start_container(container, None).await)
+        let start = async || self.check(self.client()?.start_container(container, None).await);
+        match start().await {
+            Err(EngineError::Rejected(message)) if error_message::is_runtime_crash(&message) => {
+                tracing::warn!(
+                    container,
+                    error = message,
+                    "the container runtime crashed; retrying the start"
+                );
+                start().await
+            }
+            result => result,
+        }
     }
 
     async fn stop(&self, container: &str, grace_ms: u64) -> EngineResult<()> {
