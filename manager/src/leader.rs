@@ -2,14 +2,14 @@
 //! changes through Raft.
 //!
 //! ```text
-//! state + Seen --> reconcile step --> groups --> proposals --> Raft --> new state
+//! state + Seen --> reconcile step --> transactions --> proposals --> Raft --> new state
 //!                       ^               |
 //!                       |               | none
 //!                       +---- wait <----+
 //!               (applied entry, agent report or timer)
 //! ```
 //!
-//! All decisions are made in `shoal-core`; this module supplies the inputs and writes the results. A group is
+//! All decisions are made in `shoal-core`; this module supplies the inputs and writes the results. A transaction is
 //! a set of changes that is applied atomically. `Seen` holds the agent liveness and task progress that is not
 //! replicated, and starts empty in each term.
 //!
@@ -31,7 +31,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use shoal_core::seen::Seen;
-use shoal_core::state::{EncodeError, Group, Proposal, State};
+use shoal_core::state::{EncodeError, Proposal, State, Transaction};
 use shoal_core::step::ReconcileStep;
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
@@ -45,10 +45,10 @@ use crate::raft::{Leadership, RaftHandle, RequestError};
 use crate::state_machine::{ApplyReply, StateMachine};
 
 /// Maximum number of changes in one proposal, so that an operator's write never waits long behind a large
-/// step. A single group is never split.
+/// step. A single transaction is never split.
 const CHUNK_CHANGES_MAX: usize = 250;
-/// A chunk that cannot be encoded is halved until it has this many groups.
-const CHUNK_GROUPS_MIN: usize = 1;
+/// A chunk that cannot be encoded is halved until it has this many transactions.
+const CHUNK_TRANSACTIONS_MIN: usize = 1;
 /// Retry delay after a step panicked or could not be committed.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The duration from which a step counts as slow. See [`throttle`].
@@ -243,12 +243,12 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, term: u64, runner: &mut 
                 with_names(&machine.state(), &format!("{}: {}", note.object, note.reason))
             );
         }
-        if step.groups.is_empty() {
+        if step.transactions.is_empty() {
             throttle(started.elapsed()).await;
             wait(handle, &mut applied, &step).await;
             continue;
         }
-        if let Err(error) = commit(handle, raft, step.groups).await {
+        if let Err(error) = commit(handle, raft, step.transactions).await {
             tracing::warn!(%error, "failed to commit reconcile step; retrying with a full resync");
             runner.reset();
             tokio::time::sleep(RETRY_DELAY).await;
@@ -280,17 +280,21 @@ async fn wait(handle: &LeaderHandle, applied: &mut watch::Receiver<u64>, step: &
     }
 }
 
-/// Commits the groups in order, in proposals of bounded size.
-async fn commit(handle: &LeaderHandle, raft: &RaftHandle, groups: Vec<Group>) -> Result<(), RequestError> {
+/// Commits the transactions in order, in proposals of bounded size.
+async fn commit(
+    handle: &LeaderHandle,
+    raft: &RaftHandle,
+    transactions: Vec<Transaction>,
+) -> Result<(), RequestError> {
     let cause = Cause::default();
-    for chunk in chunks(groups) {
+    for chunk in chunks(transactions) {
         let mut pending = vec![chunk];
         while let Some(chunk) = pending.pop() {
             let mut proposal = Proposal::new(handle.now(), cause.clone(), chunk);
             let entry = match handle.encode(&mut proposal) {
                 Ok(entry) => entry,
                 Err(error) => {
-                    split_chunk(proposal.groups, &mut pending, &error);
+                    split_chunk(proposal.transactions, &mut pending, &error);
                     continue;
                 }
             };
@@ -301,33 +305,33 @@ async fn commit(handle: &LeaderHandle, raft: &RaftHandle, groups: Vec<Group>) ->
     Ok(())
 }
 
-/// Splits a chunk that cannot be encoded, so that only the group at fault is dropped.
-fn split_chunk(mut groups: Vec<Group>, pending: &mut Vec<Vec<Group>>, error: &EncodeError) {
-    if groups.len() <= CHUNK_GROUPS_MIN {
-        tracing::error!(%error, "cannot encode changes for the raft log: {groups:?}");
+/// Splits a chunk that cannot be encoded, so that only the transaction at fault is dropped.
+fn split_chunk(mut transactions: Vec<Transaction>, pending: &mut Vec<Vec<Transaction>>, error: &EncodeError) {
+    if transactions.len() <= CHUNK_TRANSACTIONS_MIN {
+        tracing::error!(%error, "cannot encode changes for the raft log: {transactions:?}");
         return;
     }
-    let second = groups.split_off(groups.len() / 2);
+    let second = transactions.split_off(transactions.len() / 2);
     pending.push(second);
-    pending.push(groups);
+    pending.push(transactions);
 }
 
-/// Packs the groups, in order, into chunks of at most `CHUNK_CHANGES_MAX` changes. A larger group gets its
+/// Packs the transactions, in order, into chunks of at most `CHUNK_CHANGES_MAX` changes. A larger transaction gets its
 /// own chunk.
-fn chunks(groups: Vec<Group>) -> Vec<Vec<Group>> {
-    let mut chunks: Vec<Vec<Group>> = Vec::new();
-    // The size of the last chunk. The initial value makes the first group open a chunk.
+fn chunks(transactions: Vec<Transaction>) -> Vec<Vec<Transaction>> {
+    let mut chunks: Vec<Vec<Transaction>> = Vec::new();
+    // The size of the last chunk. The initial value makes the first transaction open a chunk.
     let mut changes = usize::MAX;
-    for group in groups {
-        if changes.saturating_add(group.changes.len()) > CHUNK_CHANGES_MAX {
+    for transaction in transactions {
+        if changes.saturating_add(transaction.changes.len()) > CHUNK_CHANGES_MAX {
             chunks.push(Vec::new());
             changes = 0;
         }
-        changes += group.changes.len();
+        changes += transaction.changes.len();
         chunks
             .last_mut()
-            .expect("the first group opens a chunk")
-            .push(group);
+            .expect("the first transaction opens a chunk")
+            .push(transaction);
     }
     chunks
 }
@@ -338,7 +342,7 @@ fn log_conflicts(encoded_reply: &[u8]) {
     match rmp_serde::from_slice::<ApplyReply>(encoded_reply) {
         Ok(reply) => {
             for conflict in reply.results.iter().filter_map(|result| result.as_ref().err()) {
-                tracing::debug!(%conflict, "change group rejected with a conflict");
+                tracing::debug!(%conflict, "transaction rejected with a conflict");
             }
         }
         Err(error) => tracing::error!(%error, "cannot decode the state machine's reply"),

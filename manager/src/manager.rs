@@ -191,7 +191,7 @@ impl Manager {
             .map(drop);
         result.map_err(std::io::Error::other)?;
         let key = self.live_credentials.load().certificate().key();
-        let group = recovery::recovery_changes(
+        let transaction = recovery::recovery_changes(
             &self.machine.state(),
             self.node(),
             key,
@@ -199,7 +199,7 @@ impl Manager {
         );
         let cause = new_cause(Actor::Leader, "recover");
         self.ca
-            .propose(&cause, group)
+            .propose(&cause, transaction)
             .await
             .map_err(std::io::Error::other)?;
         tracing::warn!("recovered: this is the only manager now");
@@ -315,8 +315,8 @@ impl Manager {
         self.raft.initialize(&node, advertise).await?;
 
         let cause = new_cause(Actor::Leader, "init");
-        let group = new_cluster.first_group(self.raft.id(), advertise);
-        let committed = self.ca.propose(&cause, group).await;
+        let transaction = new_cluster.first_transaction(self.raft.id(), advertise);
+        let committed = self.ca.propose(&cause, transaction).await;
         committed.map_err(|status| StartError::FirstEntry(status.message().to_owned()))
     }
 

@@ -76,7 +76,7 @@ fn name_of(state: &State, id: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_core::state::{Group, Proposal, State};
+    use shoal_core::state::{Proposal, State, Transaction};
     use shoal_proto::id::NodeId;
     use shoal_proto::object::node::{Node, NodeDescription, NodePlan, NodeStatus};
     use shoal_proto::object::{Cause, Meta};
@@ -90,13 +90,13 @@ mod tests {
 
     /// Returns a state with one node per hostname, numbered from 1.
     fn state_with(hostnames: &[&str]) -> State {
-        let mut group = Group::new();
+        let mut transaction = Transaction::new();
         for (number, hostname) in (1..).zip(hostnames) {
             let description = Some(NodeDescription {
                 hostname: (*hostname).to_owned(),
                 ..NodeDescription::default()
             });
-            group.put(Node {
+            transaction.put(Node {
                 id: id(number),
                 meta: Meta::default(),
                 plan: NodePlan::default(),
@@ -109,7 +109,7 @@ mod tests {
         let mut state = State::default();
         state.apply(
             1,
-            &Proposal::new(Timestamp::from_ms(1), Cause::default(), vec![group]),
+            &Proposal::new(Timestamp::from_ms(1), Cause::default(), vec![transaction]),
         );
         state
     }

@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 use shoal_core::state::limit::WATCH_EVENTS_MAX;
 use shoal_core::state::watch::EventRing;
-use shoal_core::state::{GroupResult, LEVEL, Proposal, State};
+use shoal_core::state::{LEVEL, Proposal, State, TransactionResult};
 use shoal_proto::object::{Actor, Cause};
 use tokio::sync::watch;
 
@@ -20,8 +20,8 @@ use crate::raft::{Machine, MachineError, SnapshotEncoder};
 pub struct ApplyReply {
     /// The entry's index in the log.
     pub index: u64,
-    /// The result of each group (an atomic transaction), in the order of the proposal.
-    pub results: Vec<GroupResult>,
+    /// The result of each transaction, in the order of the proposal.
+    pub results: Vec<TransactionResult>,
     /// Whether this is the cached result of an earlier proposal with the same request id.
     pub repeated: bool,
 }
@@ -154,7 +154,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use shoal_core::state::watch::{WatchFilter, WatchResult};
-    use shoal_core::state::{Group, Proposal};
+    use shoal_core::state::{Proposal, Transaction};
     use shoal_proto::id::NetworkId;
     use shoal_proto::object::Cause;
     use shoal_proto::object::network::{Network, NetworkSpec};
@@ -172,9 +172,9 @@ mod tests {
             ..NetworkSpec::default()
         };
         let id = NetworkId::new(Timestamp::from_ms(1), name.len() as u128);
-        let mut group = Group::new();
-        group.put(Network::new(id, None, spec));
-        Proposal::new(Timestamp::from_ms(1), Cause::default(), vec![group])
+        let mut transaction = Transaction::new();
+        transaction.put(Network::new(id, None, spec));
+        Proposal::new(Timestamp::from_ms(1), Cause::default(), vec![transaction])
             .to_bytes()
             .unwrap()
     }

@@ -14,7 +14,7 @@ use shoal_core::leader::Leader;
 use shoal_core::ops::PlanContext;
 use shoal_core::ops::service::revise;
 use shoal_core::seen::Seen;
-use shoal_core::state::{Change, Group, Proposal, State};
+use shoal_core::state::{Change, Proposal, State, Transaction};
 use shoal_proto::cluster_backup::{self, Encryption, KeyFiles, Passphrase};
 use shoal_proto::object::node::{Node, NodeDescription, NodeState, NodeStatus};
 use shoal_proto::object::service::{NetworkTarget, SchedulingMode, ServiceSpec, TaskNetwork, TaskTemplate};
@@ -128,18 +128,18 @@ fn write_large_backup(directory: &Path, nodes: usize, replicas: u64) -> Result<u
     Ok(state.tasks().count())
 }
 
-fn apply(state: &mut State, groups: Vec<Group>) {
+fn apply(state: &mut State, transactions: Vec<Transaction>) {
     state.apply(
         state.index() + 1,
-        &Proposal::new(state.newest_time(), Default::default(), groups),
+        &Proposal::new(state.newest_time(), Default::default(), transactions),
     );
 }
 
 /// Returns a transaction with one change and no guards.
-fn group(change: Change) -> Group {
-    Group {
+fn transaction(change: Change) -> Transaction {
+    Transaction {
         changes: vec![change],
-        ..Group::default()
+        ..Transaction::default()
     }
 }
 
@@ -157,7 +157,7 @@ fn fill(state: &mut State, nodes: usize, replicas: u64) -> Result<()> {
             ..NodeStatus::default()
         };
         let (id, meta, plan) = (ids.node(now), Default::default(), Default::default());
-        group(Change::Put(
+        transaction(Change::Put(
             Node {
                 id,
                 meta,
@@ -175,17 +175,17 @@ fn fill(state: &mut State, nodes: usize, replicas: u64) -> Result<()> {
             now,
         };
         let created = revise::create(&mut plan.revise_as("benchmark"), service(number, replicas), None)?;
-        apply(state, vec![created.group]);
+        apply(state, vec![created.transaction]);
     }
 
     // Run the leader until it has created and scheduled all tasks.
     let mut leader = Leader::new(ids);
     loop {
-        let groups = leader.step(state, &Seen::new(now), now).groups;
-        if groups.is_empty() {
+        let transactions = leader.step(state, &Seen::new(now), now).transactions;
+        if transactions.is_empty() {
             break;
         }
-        apply(state, groups);
+        apply(state, transactions);
     }
 
     // Report every task as running.
@@ -195,7 +195,7 @@ fn fill(state: &mut State, nodes: usize, replicas: u64) -> Result<()> {
             container: Some(format!("{:064x}", task.meta.changed_at).as_str().into()),
             ..task.status.clone()
         });
-        Some(group(Change::TaskStatus {
+        Some(transaction(Change::TaskStatus {
             task: task.id,
             node: task.plan.node?,
             status,

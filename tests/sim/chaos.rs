@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use shoal_core::allocator::subnet;
 use shoal_core::invariants::check_settled;
-use shoal_core::state::{Group, Proposal};
+use shoal_core::state::{Proposal, Transaction};
 use shoal_proto::id::ClusterId;
 use shoal_proto::object::cluster::{Cluster, RootCa};
 use shoal_proto::object::node::{Node, NodePlan, NodeStatus};
@@ -97,14 +97,14 @@ impl World {
             cluster.spec.evictions_per_minute = 8;
         }
         let id = cluster.id;
-        let mut group = Group::new();
+        let mut transaction = Transaction::new();
         let ingress = subnet::ingress(&cluster.spec).expect("the default pool has an ingress subnet");
-        group.put(cluster);
-        group.put(ingress);
+        transaction.put(cluster);
+        transaction.put(ingress);
         for _ in 0..hosts {
-            group.put(self.new_host(id));
+            transaction.put(self.new_host(id));
         }
-        let proposal = Proposal::new(now, Cause::default(), vec![group]);
+        let proposal = Proposal::new(now, Cause::default(), vec![transaction]);
         self.append(PendingProposal {
             proposal,
             origin: Origin::Operator,

@@ -3,7 +3,7 @@
 
 use shoal_core::allocator::subnet;
 use shoal_core::state::blob::Chunk;
-use shoal_core::state::{Change, Group, Guard, Object, ObjectKey};
+use shoal_core::state::{Change, Guard, Object, ObjectKey, Transaction};
 use shoal_proto::digest::Digest;
 use shoal_proto::object::Meta;
 use shoal_proto::object::content::ContentVersion;
@@ -37,7 +37,7 @@ impl World {
         let bytes = self.between(0, u64::MAX).to_be_bytes().to_vec();
         let digest = Digest::of(&bytes);
         let size_bytes = bytes.len() as u64;
-        let mut upload = Group::new();
+        let mut upload = Transaction::new();
         upload.change(Change::BlobChunk(Chunk {
             digest,
             total_bytes: size_bytes,
@@ -61,9 +61,9 @@ impl World {
             labels: Default::default(),
             versions: vec![version],
         };
-        let mut group = Group::new();
-        group.guard(Guard::HasBlob(digest)).put(secret);
-        self.propose_request("secret create", group);
+        let mut transaction = Transaction::new();
+        transaction.guard(Guard::HasBlob(digest)).put(secret);
+        self.propose_request("secret create", transaction);
     }
 
     fn create_network(&mut self) {
@@ -83,9 +83,9 @@ impl World {
             subnet: Some(subnet),
             ..Network::new(id, None, spec)
         };
-        let mut group = Group::new();
-        group.put(network);
-        self.propose_request("network create", group);
+        let mut transaction = Transaction::new();
+        transaction.put(network);
+        self.propose_request("network create", transaction);
     }
 
     fn remove_content(&mut self) {
@@ -110,9 +110,9 @@ impl World {
         let Some(object): Option<Object> = self.leader_state().and_then(|state| state.object(key)) else {
             return;
         };
-        let mut group = Group::new();
-        group.guard(Guard::Unreferenced(key.clone())).delete(object);
-        self.propose_request(&format!("rm {key}"), group);
+        let mut transaction = Transaction::new();
+        transaction.guard(Guard::Unreferenced(key.clone())).delete(object);
+        self.propose_request(&format!("rm {key}"), transaction);
     }
 
     /// Randomly adds an existing secret and an existing network to `template`, by name.

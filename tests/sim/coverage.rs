@@ -62,7 +62,7 @@ described_enum! {
         OperatorResume = "operator: update resumed",
         OperatorContinue = "operator: update continued",
         OperatorAbort = "operator: update aborted",
-        GroupRefused = "response: group rejected by its guard",
+        TransactionRefused = "response: transaction rejected by its guard",
         RequestDeduplicated = "response: request deduplicated",
         SessionUnknown = "response: unknown session",
         AssignmentsRejected = "response: assignment update rejected by the agent",
@@ -206,7 +206,7 @@ impl Coverage {
     /// Counts the effects of a log entry.
     pub(crate) fn count_entry(&mut self, applied: &Applied) {
         let refused = applied.results.iter().filter(|result| result.is_err()).count();
-        self.count_many(CoveragePoint::GroupRefused, refused as u64);
+        self.count_many(CoveragePoint::TransactionRefused, refused as u64);
         for event in &applied.events {
             self.count_change(event);
         }

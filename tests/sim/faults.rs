@@ -194,9 +194,9 @@ impl World {
     /// Randomly brings back the nodes that `proposals` mark as down, so that their new sessions race with
     /// their eviction in the log.
     pub(crate) fn race_reconnect_with_eviction(&mut self, proposals: &[Proposal]) {
-        let groups = proposals.iter().flat_map(|proposal| &proposal.groups);
-        let lost = groups
-            .flat_map(|group| &group.changes)
+        let transactions = proposals.iter().flat_map(|proposal| &proposal.transactions);
+        let lost = transactions
+            .flat_map(|transaction| &transaction.changes)
             .filter_map(|change| match change {
                 Change::NodeStatus { node, status } if status.state == NodeState::Down => Some(*node),
                 _ => None,

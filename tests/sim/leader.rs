@@ -14,7 +14,7 @@ use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecisi
 use shoal_core::ids::IdSource;
 use shoal_core::leader::Leader;
 use shoal_core::seen::{EngineHealth, Seen, TaskProgress, is_transient};
-use shoal_core::state::{Applied, Change, Group, Proposal, State};
+use shoal_core::state::{Applied, Change, Proposal, State, Transaction};
 use shoal_proto::id::{SessionId, TaskId};
 use shoal_proto::object::node::NodeState;
 use shoal_proto::object::task::{TaskState, TaskStatus};
@@ -247,7 +247,7 @@ impl World {
         let cluster_now = leadership.now(now);
         leadership.seen.prune(&state);
         let step = leadership.leader.step(&state, &leadership.seen, cluster_now);
-        let proposals = pack_proposals(cluster_now, step.groups);
+        let proposals = pack_proposals(cluster_now, step.transactions);
         let led_ms = cluster_now.ms_since(leadership.seen.leader_since());
         let mut precomputed = None;
         // A stale leader's proposals never commit, so they are not checked.
@@ -403,13 +403,13 @@ impl World {
         };
         let (epoch, change) = start_session(stored, session_start, cluster_now);
         let session = self.ids.session(cluster_now);
-        let mut group = Group::new();
-        group.change(change);
+        let mut transaction = Transaction::new();
+        transaction.change(change);
         let cause = Cause {
             actor: Actor::Node(node),
             action: "session".to_owned(),
         };
-        let proposal = Proposal::new(cluster_now, cause, vec![group]);
+        let proposal = Proposal::new(cluster_now, cause, vec![transaction]);
         self.propose(
             proposal,
             Origin::SessionStart {
@@ -536,7 +536,7 @@ impl World {
             return;
         };
         let cluster_now = leadership.now(now);
-        let mut groups = Vec::new();
+        let mut transactions = Vec::new();
         for (task, status) in reports {
             // The leader keeps the message in memory only for transient states.
             let message = if is_transient(status.state) {
@@ -562,20 +562,20 @@ impl World {
                 running_since: None,
                 ..status
             };
-            let mut group = Group::new();
-            group.change(Change::TaskStatus {
+            let mut transaction = Transaction::new();
+            transaction.change(Change::TaskStatus {
                 task,
                 node,
                 status: Box::new(status),
             });
-            groups.push(group);
+            transactions.push(transaction);
         }
-        if !groups.is_empty() {
+        if !transactions.is_empty() {
             let cause = Cause {
                 actor: Actor::Node(node),
                 action: "report".to_owned(),
             };
-            self.propose_report(Proposal::new(cluster_now, cause, groups));
+            self.propose_report(Proposal::new(cluster_now, cause, transactions));
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use shoal_core::invariants::{self, Transition};
 use shoal_core::state::watch::EventRing;
-use shoal_core::state::{Applied, Group, Object, Proposal, State, StateEvent};
+use shoal_core::state::{Applied, Object, Proposal, State, StateEvent, Transaction};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::SessionId;
 use shoal_proto::object::Cause;
@@ -29,9 +29,9 @@ const ROUND_TRIP_ENTRIES: u64 = 16;
 /// that applying is deterministic. A restarted manager does the same for all entries since its snapshot.
 const REPLAY_WINDOW: (u64, u64) = (400, 50);
 
-/// Number of groups that always fit in one entry. A step with more is encoded to measure its size, which is
+/// Number of transactions that always fit in one entry. A step with more is encoded to measure its size, which is
 /// slow.
-const ENTRY_GROUPS: usize = 20;
+const ENTRY_TRANSACTIONS: usize = 20;
 
 /// A pending proposal and its origin.
 #[derive(Debug)]
@@ -348,9 +348,9 @@ impl World {
         cluster.recovery = Some(Recovery::Gap { since, until });
         (self.log.state, self.log.snapshot) = (backup.clone(), backup);
         cluster.incarnation += 1;
-        let mut group = Group::new();
-        group.put(cluster);
-        let proposal = Proposal::new(self.clock(), Cause::default(), vec![group]);
+        let mut transaction = Transaction::new();
+        transaction.put(cluster);
+        let proposal = Proposal::new(self.clock(), Cause::default(), vec![transaction]);
         self.append(PendingProposal {
             proposal,
             origin: Origin::Operator,
@@ -381,17 +381,17 @@ impl World {
     }
 }
 
-/// Packs the groups (atomic transactions) of a leader step into proposals.
-pub(crate) fn pack_proposals(now: Timestamp, groups: Vec<Group>) -> Vec<Proposal> {
+/// Packs the transactions of a leader step into proposals.
+pub(crate) fn pack_proposals(now: Timestamp, transactions: Vec<Transaction>) -> Vec<Proposal> {
     let cause = Cause::default();
-    if (1..=ENTRY_GROUPS).contains(&groups.len()) {
-        return vec![Proposal::new(now, cause, groups)];
+    if (1..=ENTRY_TRANSACTIONS).contains(&transactions.len()) {
+        return vec![Proposal::new(now, cause, transactions)];
     }
-    let proposals = Proposal::pack(now, &cause, groups);
+    let proposals = Proposal::pack(now, &cause, transactions);
     proposals.unwrap_or_else(|error| panic!("cannot pack a step into proposals: {error}"))
 }
 
-/// Formats an entry for the trace: its action, the result of each group, and the objects that changed.
+/// Formats an entry for the trace: its action, the result of each transaction, and the objects that changed.
 fn format_entry(proposal: &Proposal, applied: &Applied) -> String {
     let outcomes = applied.results.iter();
     let outcomes: String = outcomes

@@ -7,7 +7,7 @@ use shoal_core::ops::rebalance;
 use shoal_core::ops::service::ServicePlan;
 use shoal_core::ops::service::revise::{self, ReviseRequest, RollbackScope};
 use shoal_core::ops::service::rollout_action::apply_rollout_action;
-use shoal_core::state::{Applied, Group, Object, Proposal, State};
+use shoal_core::state::{Applied, Object, Proposal, State, Transaction};
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::object::node::{Availability, Node};
 use shoal_proto::object::reason::Reason;
@@ -73,9 +73,9 @@ impl World {
             return;
         };
         let node = self.new_host(cluster);
-        let mut group = Group::new();
-        group.put(node);
-        self.propose_request("node join", group);
+        let mut transaction = Transaction::new();
+        transaction.put(node);
+        self.propose_request("node join", transaction);
         self.coverage.count(CoveragePoint::HostJoined);
         // The new host must be able to pull the same images as the others.
         self.publish_late_images();
@@ -125,7 +125,7 @@ impl World {
         };
         match plan(&mut request) {
             Ok(planned) => {
-                self.propose_request(action, planned.group);
+                self.propose_request(action, planned.transaction);
                 true
             }
             Err(error) => {
@@ -135,8 +135,8 @@ impl World {
         }
     }
 
-    /// Proposes a group as an operator request, sometimes twice with the same request id.
-    pub(crate) fn propose_request(&mut self, action: &str, group: Group) {
+    /// Proposes a transaction as an operator request, sometimes twice with the same request id.
+    pub(crate) fn propose_request(&mut self, action: &str, transaction: Transaction) {
         let Some(now) = self.cluster_now() else {
             return;
         };
@@ -145,7 +145,7 @@ impl World {
             actor: Actor::Operator("op".to_owned()),
             action: action.to_owned(),
         };
-        let proposal = Proposal::new(now, cause, vec![group]).with_request(self.ids.request(now));
+        let proposal = Proposal::new(now, cause, vec![transaction]).with_request(self.ids.request(now));
         if self.fault_chance(20) {
             self.coverage.count(CoveragePoint::RequestRepeated);
             self.propose(proposal.clone(), Origin::Operator);
@@ -282,9 +282,9 @@ impl World {
         let node = self.leader_state().and_then(|state| state.node(id).cloned());
         if let Some(node) = node {
             self.coverage.count(CoveragePoint::NodeRemoved);
-            let mut group = Group::new();
-            group.delete(node);
-            self.propose_request("node rm --force", group);
+            let mut transaction = Transaction::new();
+            transaction.delete(node);
+            self.propose_request("node rm --force", transaction);
         }
     }
 
@@ -292,9 +292,9 @@ impl World {
         let (Some(state), Some(now)) = (self.leader_state(), self.cluster_now()) else {
             return;
         };
-        let group = rebalance::request_moves(state, &rebalance::rebalance(state, now).moves);
-        if !group.is_empty() {
-            self.propose_request("rebalance", group);
+        let transaction = rebalance::request_moves(state, &rebalance::rebalance(state, now).moves);
+        if !transaction.is_empty() {
+            self.propose_request("rebalance", transaction);
         }
     }
 
@@ -310,9 +310,9 @@ impl World {
         };
         let mut changed = Node::clone(&current);
         changed.plan.labels.insert("zone".to_owned(), zone.to_owned());
-        let mut group = Group::new();
-        group.put(changed);
-        self.propose_request(&format!("node zone {zone}"), group);
+        let mut transaction = Transaction::new();
+        transaction.put(changed);
+        self.propose_request(&format!("node zone {zone}"), transaction);
     }
 
     fn change_node(&mut self) {
@@ -365,9 +365,9 @@ impl World {
         }
         let mut changed = Node::clone(current);
         changed.plan.availability = availability;
-        let mut group = Group::new();
-        group.put(changed);
-        self.propose_request(&format!("node {availability}"), group);
+        let mut transaction = Transaction::new();
+        transaction.put(changed);
+        self.propose_request(&format!("node {availability}"), transaction);
     }
 
     /// Cleans up after the fault phase: reactivates the nodes (sometimes draining one), and updates the

@@ -7,7 +7,7 @@ use shoal_agent::task::{StopCause, TaskAction};
 use shoal_core::dispatcher::liveness::heartbeat_timeout_ms;
 use shoal_core::draft::EvictionBudget;
 use shoal_core::invariants::{self, Transition};
-use shoal_core::state::{Applied, Change, GroupResult, Object, Proposal, State, StateEvent};
+use shoal_core::state::{Applied, Change, Object, Proposal, State, StateEvent, TransactionResult};
 use shoal_proto::id::{RequestId, TaskId};
 use shoal_proto::object::node::NodeState;
 use shoal_proto::object::reason::Reason;
@@ -31,7 +31,7 @@ pub(crate) struct Oracle {
     /// Tasks that an agent was explicitly instructed to remove.
     pub(crate) removal_commanded: BTreeSet<TaskId>,
     /// The first result of each request.
-    first_results: BTreeMap<RequestId, Vec<GroupResult>>,
+    first_results: BTreeMap<RequestId, Vec<TransactionResult>>,
 }
 
 impl World {
@@ -93,8 +93,11 @@ impl World {
     ) -> Option<Box<Precomputed>> {
         // Only task changes are checked. Many steps only prune old tasks.
         let is_checked = |change: &Change| matches!(change, Change::Put(Object::Task(_)));
-        let groups = proposals.iter().flat_map(|proposal| &proposal.groups);
-        if !groups.flat_map(|group| &group.changes).any(is_checked) {
+        let transactions = proposals.iter().flat_map(|proposal| &proposal.transactions);
+        if !transactions
+            .flat_map(|transaction| &transaction.changes)
+            .any(is_checked)
+        {
             return None;
         }
         let (first, rest) = proposals.split_first()?;
@@ -134,8 +137,8 @@ impl World {
         if led_ms >= heartbeat_timeout_ms(base.cluster_spec()) {
             return;
         }
-        let groups = proposals.iter().flat_map(|proposal| &proposal.groups);
-        for change in groups.flat_map(|group| &group.changes) {
+        let transactions = proposals.iter().flat_map(|proposal| &proposal.transactions);
+        for change in transactions.flat_map(|transaction| &transaction.changes) {
             if let Change::NodeStatus { node, status } = change
                 && status.state == NodeState::Down
             {

@@ -71,7 +71,7 @@ impl World {
             prune: Prune::Services,
             caller,
         };
-        self.submit_stack_request("stack deploy", |plan| Ok(deploy(plan, &request)?.group));
+        self.submit_stack_request("stack deploy", |plan| Ok(deploy(plan, &request)?.transaction));
         for _ in 0..SETTLE_MS / 5_000 {
             self.run_for(5_000);
             let outcome = self

@@ -11,7 +11,7 @@ use shoal_core::ops::stack::remove::remove;
 use shoal_core::ops::stack::rollback::{RollbackCause, StackRollbackRequest, rollback};
 use shoal_core::ops::stack::{RequestMode, StackCaller};
 use shoal_core::ops::{PlanContext, PlanError};
-use shoal_core::state::{Applied, Group, Object, ObjectKey, Proposal, State};
+use shoal_core::state::{Applied, Object, ObjectKey, Proposal, State, Transaction};
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::Cause;
 use shoal_proto::object::network::NetworkSpec;
@@ -59,7 +59,7 @@ impl World {
                     cause: RollbackCause::Requested(RollbackScope::Template),
                     caller,
                 };
-                self.submit_stack_request("stack rollback", |plan| Ok(rollback(plan, &request)?.group));
+                self.submit_stack_request("stack rollback", |plan| Ok(rollback(plan, &request)?.transaction));
             }
             _ => {
                 let request = DeployRequest {
@@ -67,7 +67,7 @@ impl World {
                     prune: Prune::Services,
                     caller,
                 };
-                self.submit_stack_request("stack deploy", |plan| Ok(deploy(plan, &request)?.group));
+                self.submit_stack_request("stack deploy", |plan| Ok(deploy(plan, &request)?.transaction));
             }
         }
         let next = self.between(STACK_ACTION_MS.0, STACK_ACTION_MS.1);
@@ -102,7 +102,7 @@ impl World {
     pub(crate) fn submit_stack_request(
         &mut self,
         action: &str,
-        plan_request: impl FnOnce(&mut PlanContext<'_>) -> Result<Group, PlanError>,
+        plan_request: impl FnOnce(&mut PlanContext<'_>) -> Result<Transaction, PlanError>,
     ) {
         let (Some(state), Some(now)) = (self.leader_state().cloned(), self.cluster_now()) else {
             return;
@@ -112,7 +112,7 @@ impl World {
             ids: &mut self.ids,
             now,
         }) {
-            Ok(group) => self.propose_request(action, group),
+            Ok(transaction) => self.propose_request(action, transaction),
             Err(refused) => self.trace_line(|| format!("operator: {action} refused: {refused}")),
         }
     }
@@ -128,13 +128,13 @@ impl World {
         let due = state
             .stacks()
             .find_map(|stack| reconcile_stack(state, &mut self.ids, now, stack));
-        if let Some((group, action)) = due {
+        if let Some((transaction, action)) = due {
             self.lose_leader_on_propose |= self.fault_chance(10);
             let cause = Cause {
                 action,
                 ..Cause::default()
             };
-            self.propose(Proposal::new(now, cause, vec![group]), Origin::Operator);
+            self.propose(Proposal::new(now, cause, vec![transaction]), Origin::Operator);
             // Try to delete the network at the worst moment, when a rollback may need it.
             let network = self
                 .committed_state()

@@ -1,10 +1,10 @@
 //! The uncommitted changes of one leader step, as a copy-on-write overlay on the state.
 //!
 //! The orchestrator, the scheduler and the allocator all write to the same draft and read each other's
-//! changes from it, so a step writes each object at most once. `Draft::into_groups` converts the result into
-//! groups, the guarded transactions that make up a Raft proposal.
+//! changes from it, so a step writes each object at most once. `Draft::into_transactions` converts the result into
+//! the transactions that make up a Raft proposal.
 
-mod groups;
+mod transactions;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,7 +56,7 @@ pub struct Draft<'a> {
     pub(crate) revisions: BTreeMap<RevisionId, Arc<Revision>>,
     /// The stacks whose changed services must commit together.
     pub(super) atomic_stacks: BTreeSet<StackId>,
-    /// The volumes created in this step, by name and node, each with the slot whose group writes it.
+    /// The volumes created in this step, by name and node, each with the slot whose transaction writes it.
     pub(super) volumes: BTreeMap<(String, NodeId), (Volume, SlotKey)>,
     /// The objects that this step deletes.
     pub(super) deleted: BTreeSet<ObjectKey>,

@@ -1,7 +1,6 @@
 //! Test fixture that builds small clusters from objects with default settings.
 //!
-//! Each helper that changes the state applies one Raft log entry. A `Group` is one guarded transaction within
-//! an entry.
+//! Each helper that changes the state applies one Raft log entry.
 
 use std::sync::Arc;
 
@@ -29,7 +28,7 @@ use crate::leader::Leader;
 use crate::ops::service::revise::ReviseRequest;
 use crate::ops::service::{ServiceEffect, ServicePlan};
 use crate::seen::Seen;
-use crate::state::{Applied, Change, Group, Object, Proposal, State, StateEvent};
+use crate::state::{Applied, Change, Object, Proposal, State, StateEvent, Transaction};
 
 /// Returns a mount of the local volume `name` at `/data`.
 pub(crate) fn volume_mount(name: &str) -> Mount {
@@ -143,9 +142,9 @@ impl Fixture {
             .collect()
     }
 
-    /// Applies `groups` as one entry.
-    pub(crate) fn groups(&mut self, groups: Vec<Group>) -> Applied {
-        self.apply(&Proposal::new(self.now, Cause::default(), groups))
+    /// Applies `transactions` as one entry.
+    pub(crate) fn transactions(&mut self, transactions: Vec<Transaction>) -> Applied {
+        self.apply(&Proposal::new(self.now, Cause::default(), transactions))
     }
 
     /// Plans and applies a service request by the operator `writer`. Returns the stored service and the
@@ -163,33 +162,36 @@ impl Fixture {
             writer,
         };
         let planned = build(&mut request)?;
-        if !planned.group.is_empty() {
-            self.groups(vec![planned.group]);
+        if !planned.transaction.is_empty() {
+            self.transactions(vec![planned.transaction]);
         }
         let stored = self.state.service(planned.service.id).expect("stored");
         Ok((Service::clone(stored), planned.effect))
     }
 
-    /// Applies one group and returns its result.
-    pub(crate) fn group(&mut self, build: impl FnOnce(&mut Group)) -> crate::state::GroupResult {
-        let mut group = Group::new();
-        build(&mut group);
-        self.groups(vec![group]).results.remove(0)
+    /// Applies one transaction and returns its result.
+    pub(crate) fn transaction(
+        &mut self,
+        build: impl FnOnce(&mut Transaction),
+    ) -> crate::state::TransactionResult {
+        let mut transaction = Transaction::new();
+        build(&mut transaction);
+        self.transactions(vec![transaction]).results.remove(0)
     }
 
     /// Writes an object with its usual guards.
     pub(crate) fn put(&mut self, object: impl Into<Object>) {
         let object = object.into();
-        self.group(|group| {
-            group.put(object);
+        self.transaction(|transaction| {
+            transaction.put(object);
         })
         .unwrap();
     }
 
     /// Applies one change without a guard.
     pub(crate) fn change(&mut self, change: Change) {
-        self.group(|group| {
-            group.change(change);
+        self.transaction(|transaction| {
+            transaction.change(change);
         })
         .unwrap();
     }
@@ -465,8 +467,8 @@ impl Fixture {
         for _ in 0..100 {
             let step = leader.step(&self.state, &Seen::new(self.now), self.now);
             let index = self.state.index();
-            if !step.groups.is_empty() {
-                self.groups(step.groups);
+            if !step.transactions.is_empty() {
+                self.transactions(step.transactions);
             }
             let active = self.state.tasks().filter(|task| !task.status.state.is_terminal());
             for task in active.cloned().collect::<Vec<_>>() {
@@ -512,5 +514,5 @@ impl Fixture {
     }
 }
 
-/// Discards the result of a call chain on a group, so that a closure returns `()`.
-pub(crate) fn discard(_: &mut Group) {}
+/// Discards the result of a call chain on a transaction, so that a closure returns `()`.
+pub(crate) fn discard(_: &mut Transaction) {}

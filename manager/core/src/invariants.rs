@@ -150,7 +150,7 @@ pub fn check(transition: &Transition<'_>) -> Vec<Violation> {
 }
 
 /// Returns the decision rules that a leader step violates. `transition` must lead from the state that the
-/// leader read to that state with all of the step's groups applied and no other change.
+/// leader read to that state with all of the step's transactions applied and no other change.
 #[must_use]
 pub fn check_decisions(transition: &Transition<'_>) -> Vec<Violation> {
     run_checks(&DECISION_CHECKS, transition)

@@ -1,6 +1,6 @@
 //! The leader's reconcile step. `Leader::step` takes the current state and `Seen`, the in-memory record of
 //! agent heartbeats and acknowledgements. It returns the changes to propose, as guarded transactions called
-//! groups, and the time to run again.
+//! transactions, and the time to run again.
 //!
 //! A step has these phases:
 //!
@@ -11,7 +11,7 @@
 //! 4. Run the scheduler on the new tasks, and on the pending tasks that may fit now.
 //! 5. Allocate and release address blocks, then assign overlay numbers.
 //!
-//! Every object that a step changes stays dirty, so a group that hits a conflict is retried. The leader holds
+//! Every object that a step changes stays dirty, so a transaction that hits a conflict is retried. The leader holds
 //! only caches: a new leader diffs against an empty state, finds every object dirty, and continues from
 //! there.
 
@@ -153,13 +153,13 @@ impl Leader {
 
     /// Runs one reconcile step.
     ///
-    /// Only one step may be in flight. The next call must pass a state in which each of this step's groups
-    /// was either applied or rejected with a conflict. Rejected groups are then recomputed.
+    /// Only one step may be in flight. The next call must pass a state in which each of this step's transactions
+    /// was either applied or rejected with a conflict. Rejected transactions are then recomputed.
     pub fn step(&mut self, state: &State, seen: &Seen, now: Timestamp) -> ReconcileStep {
         self.mark_changes(state);
         self.mark_expired_timers(now);
         let mut step = self.liveness.decide(state, seen, now);
-        if !step.groups.is_empty() {
+        if !step.transactions.is_empty() {
             // Commit the node state changes first. The next step handles their consequences.
             step.wake_by(now);
             return step;
@@ -203,8 +203,8 @@ impl Leader {
         promote_placed(&mut draft);
         self.reconcile_blocks(&mut draft);
         self.keep_dirty(&mut draft);
-        for group in draft.into_groups() {
-            step.push(group);
+        for transaction in draft.into_transactions() {
+            step.push(transaction);
         }
         self.ids = ids;
         self.assign_overlay_numbers(state, step);
@@ -450,16 +450,16 @@ impl Leader {
         }
     }
 
-    /// Assigns overlay numbers. Must come last, so that groups guarded by a node's old version are applied
+    /// Assigns overlay numbers. Must come last, so that transactions guarded by a node's old version are applied
     /// first.
     fn assign_overlay_numbers(&self, state: &State, step: &mut ReconcileStep) {
         match overlay::allocate(state, &self.unnumbered_nodes) {
-            Ok(group) => step.push(group),
+            Ok(transaction) => step.push(transaction),
             Err(full) => step.note(ObjectKey::Node(full.node), Reason::Other(full.to_string())),
         }
     }
 
-    /// Keeps the objects that this step changes dirty, because their groups may hit a conflict.
+    /// Keeps the objects that this step changes dirty, because their transactions may hit a conflict.
     fn keep_dirty(&mut self, draft: &mut Draft<'_>) {
         self.tasks_changed = draft.touched_nodes().next().is_some();
         self.dirty_services.extend(draft.touched_services());

@@ -1,6 +1,6 @@
 //! Shared types for planning operator requests.
 //!
-//! Planning validates a request against the current state and produces a `Group`, the guarded transaction to
+//! Planning validates a request against the current state and produces a transaction to
 //! propose through Raft. It never modifies the state. A rejected request yields a message for the operator
 //! and an error kind for programs.
 

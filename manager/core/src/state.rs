@@ -5,16 +5,16 @@
 //!
 //! ```text
 //! read State ──► plan ──► Proposal ──► Raft log ──► apply ──► results ──► proposer
-//!                          └─ Group                   └─────► events ───► watchers
+//!                          └─ Transaction             └─────► events ───► watchers
 //!                              ├─ guards
 //!                              └─ changes
 //! ```
 //!
 //! # Transactions
 //!
-//! Writers use optimistic concurrency. A writer reads the state and proposes a group of changes, with guards
+//! Writers use optimistic concurrency. A writer reads the state and proposes a transaction, with guards
 //! such as "this service is still at version 3" or "this name is free". If all guards hold when the entry is
-//! applied, the group is written atomically. Otherwise it is rejected with a conflict, and the other groups
+//! applied, the transaction is written atomically. Otherwise it is rejected with a conflict, and the other transactions
 //! of the proposal are unaffected. Results are stored by request id, so that a retry is not applied twice.
 //!
 //! Tasks and nodes have a plan and a status with separate versions. Status reports need no guards, because
@@ -76,14 +76,14 @@ pub use apply::Applied;
 use audit::AuditLog;
 pub use batch::EventBatch;
 use blob::Blob;
-pub use change::{Change, FORMAT, Group, Guard, Proposal};
+pub use change::{Change, FORMAT, Guard, Proposal, Transaction};
 pub use conflict::Conflict;
 pub use diff::ObjectDiff;
 pub use digest::template_digest;
 pub use encode::{DecodeError, EncodeError};
 pub use event::StateEvent;
 use idempotency::IdempotencyCache;
-pub use idempotency::{GroupResult, IdempotencyRecord, WriteEffect, WriteResult};
+pub use idempotency::{IdempotencyRecord, TransactionResult, WriteEffect, WriteResult};
 use index::Indexes;
 pub use index::fold_name;
 pub(crate) use index::used_by;

@@ -4,13 +4,13 @@
 use shoal_proto::object::reason::Reason;
 use shoal_proto::time::Timestamp;
 
-use crate::state::{Group, ObjectKey};
+use crate::state::{ObjectKey, Transaction};
 
 /// The result of one reconcile pass.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReconcileStep {
-    /// The changes to propose. Each group is applied atomically.
-    pub groups: Vec<Group>,
+    /// The changes to propose. Each transaction is applied atomically.
+    pub transactions: Vec<Transaction>,
     /// The time of the next pass if the state does not change. `None` if no timer is needed.
     pub wake_at: Option<Timestamp>,
     /// Whether to also run a pass as soon as a node acknowledges newer assignments.
@@ -29,10 +29,10 @@ pub struct StepNote {
 }
 
 impl ReconcileStep {
-    /// Adds a group unless it has no changes.
-    pub fn push(&mut self, group: Group) {
-        if !group.is_empty() {
-            self.groups.push(group);
+    /// Adds a transaction unless it has no changes.
+    pub fn push(&mut self, transaction: Transaction) {
+        if !transaction.is_empty() {
+            self.transactions.push(transaction);
         }
     }
 

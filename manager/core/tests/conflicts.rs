@@ -1,4 +1,4 @@
-//! Tests that the leader retries groups that were rejected with a conflict, without needing another event,
+//! Tests that the leader retries transactions that were rejected with a conflict, without needing another event,
 //! and reaches the same result. The test cluster also checks all invariants after every applied entry.
 
 mod world;
@@ -48,7 +48,7 @@ fn outcome(world: &World) -> (usize, usize, Option<RolloutState>) {
     (world.running(service.id).len(), unfinished.count(), rollout)
 }
 
-/// A scale-down leaves no surplus tasks even if every second group is rejected.
+/// A scale-down leaves no surplus tasks even if every second transaction is rejected.
 #[test]
 fn scale_down_completes_despite_conflicts() {
     let mut world = cluster(1);
@@ -66,7 +66,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn conflicting_groups_are_retried(
+    fn conflicting_transactions_are_retried(
         seed in any::<u64>(),
         contention in 2_usize..6,
         initial_replicas in 0_u64..8,

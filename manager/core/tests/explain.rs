@@ -13,7 +13,7 @@ use shoal_core::ids::IdSource;
 use shoal_core::ops::service::revise;
 use shoal_core::scheduler::filter::{PlacementRequest, VolumeBinding};
 use shoal_core::scheduler::{self, NodeCache};
-use shoal_core::state::{Change, Group, Proposal, State};
+use shoal_core::state::{Change, Proposal, State, Transaction};
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::node::{Availability, Node, NodeDescription, NodePlan, NodeState, NodeStatus};
 use shoal_proto::object::service::{HostPort, Platform, SchedulingMode, ServiceSpec, TaskTemplate};
@@ -233,10 +233,10 @@ fn disrupt_nodes(world: &mut World, hosts: &[Host]) {
     world.advance(20_000);
 }
 
-fn write(state: &mut State, now: Timestamp, build: impl FnOnce(&mut Group)) {
-    let mut group = Group::new();
-    build(&mut group);
-    let proposal = Proposal::new(now, Cause::default(), vec![group]);
+fn write(state: &mut State, now: Timestamp, build: impl FnOnce(&mut Transaction)) {
+    let mut transaction = Transaction::new();
+    build(&mut transaction);
+    let proposal = Proposal::new(now, Cause::default(), vec![transaction]);
     let applied = state.apply(state.index() + 1, &proposal);
     assert!(applied.results.iter().all(Result::is_ok), "{:?}", applied.results);
 }
@@ -250,8 +250,8 @@ fn state_with_fix(world: &World, task: TaskId, fix: &Fix) -> State {
             SuggestedChange::Node(id, edit) => {
                 let mut node = Node::clone(state.node(*id).expect("the node"));
                 edit.apply(&mut node.plan);
-                write(&mut state, now, |group| {
-                    group.put(node);
+                write(&mut state, now, |transaction| {
+                    transaction.put(node);
                 });
             }
             SuggestedChange::Service(_, edit) => {
@@ -264,8 +264,8 @@ fn state_with_fix(world: &World, task: TaskId, fix: &Fix) -> State {
                 revision.meta = Meta::default();
                 revision.number += 1;
                 task.plan.revision = revision.id;
-                write(&mut state, now, |group| {
-                    group.put(revision).put(task);
+                write(&mut state, now, |transaction| {
+                    transaction.put(revision).put(task);
                 });
             }
             SuggestedChange::RecoverNode(node) => recover_node(&mut state, now, *node, |_| {}),
@@ -294,8 +294,8 @@ fn recover_node(state: &mut State, now: Timestamp, id: NodeId, edit: impl FnOnce
     let mut status = state.node(id).expect("the node").status.clone();
     status.state = NodeState::Ready;
     edit(status.description.as_mut().expect("the node has a description"));
-    write(state, now, |group| {
-        group.change(Change::NodeStatus {
+    write(state, now, |transaction| {
+        transaction.change(Change::NodeStatus {
             node: id,
             status: Box::new(status),
         });
@@ -310,8 +310,8 @@ fn delete_tasks(state: &mut State, now: Timestamp, node: NodeId, should_delete: 
         .cloned()
         .collect();
     for task in tasks {
-        write(state, now, |group| {
-            group.delete(task);
+        write(state, now, |transaction| {
+            transaction.delete(task);
         });
     }
 }
@@ -339,8 +339,8 @@ fn add_suggested_node(state: &mut State, now: Timestamp, suggested: &SuggestedNo
             ..NodeStatus::default()
         },
     };
-    write(state, now, |group| {
-        group.put(node);
+    write(state, now, |transaction| {
+        transaction.put(node);
     });
 }
 

@@ -10,7 +10,7 @@ use shoal_core::ops::access::{Permissions, Permitted};
 use shoal_core::ops::content::not_uploaded;
 use shoal_core::ops::required_grant::RequiredGrant;
 use shoal_core::ops::service::privilege::check_policy;
-use shoal_core::state::{Group, Guard, State};
+use shoal_core::state::{Guard, State, Transaction};
 use shoal_identity::{Caller, denial_message};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::OperatorId;
@@ -114,11 +114,11 @@ impl Api {
     }
 
     /// Checks every change of a write that was planned against `state`.
-    pub(super) fn authorize_group(
+    pub(super) fn authorize_transaction(
         &self,
         state: &State,
         intent: &WriteContext,
-        group: &Group,
+        transaction: &Transaction,
     ) -> Result<(), Status> {
         let Some(caller) = &intent.caller else {
             return Ok(());
@@ -127,14 +127,14 @@ impl Api {
             return Ok(());
         };
         self.authorize(state, caller, &intent.cause.action, |permissions| {
-            permissions.check_group(group)
+            permissions.check_transaction(transaction)
         })?;
         // Blobs are shared by digest. Without this check, knowing a digest would be enough to copy another
         // stack's secret. The error is that of an unknown digest, so it does not confirm a guess.
         let is_copy = |digest: &Digest| {
             state.blob_holder(digest).is_some() && !self.uploads.contains(operator.id, *digest)
         };
-        let copied = group.guards.iter().find_map(|guard| match guard {
+        let copied = transaction.guards.iter().find_map(|guard| match guard {
             Guard::HasBlob(digest) if is_copy(digest) => Some(*digest),
             _ => None,
         });

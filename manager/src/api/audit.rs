@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use shoal_core::ops::operator::{is_use_due, record_use};
-use shoal_core::state::{Group, Proposal, State};
+use shoal_core::state::{Proposal, State, Transaction};
 use shoal_identity::{AccessObserver, Caller, DeniedCall, Subject};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::Actor;
@@ -152,9 +152,9 @@ impl Auditor {
         mut proposal: Proposal,
     ) -> Result<ApplyReply, Status> {
         let objects: Vec<String> = proposal
-            .groups
+            .transactions
             .iter()
-            .map(|group| objects_of(state, group))
+            .map(|transaction| objects_of(state, transaction))
             .collect();
         let record = Arc::new(self.record(caller, &proposal.cause.action, &objects.join(", ")));
         if self.is_replicated() {
@@ -252,19 +252,25 @@ impl Auditor {
     /// Proposes the records and the uses separately, because a conflict of a use would discard the records.
     async fn commit(&self, report: wire::AuditReport) -> Result<(), Status> {
         let state = self.0.machine.state();
-        let proposal = |groups| Proposal::new(state.newest_time(), new_cause(Actor::Leader, "audit"), groups);
-        let mut groups: Vec<Group> = Vec::new();
+        let proposal = |transactions| {
+            Proposal::new(
+                state.newest_time(),
+                new_cause(Actor::Leader, "audit"),
+                transactions,
+            )
+        };
+        let mut transactions: Vec<Transaction> = Vec::new();
         for used in report.uses {
             let (id, key) = (
                 parse_field("operator_id", &used.operator_id)?,
                 parse_field("key", &used.key)?,
             );
             let (at, source) = (Timestamp::from_ms(used.at_ms), used.source);
-            groups.push(record_use(&state, id, key, LastUse { at, source }));
+            transactions.push(record_use(&state, id, key, LastUse { at, source }));
         }
-        groups.retain(|group| !group.is_empty());
-        if !groups.is_empty() {
-            propose(&self.0.raft, &state, proposal(groups)).await?;
+        transactions.retain(|transaction| !transaction.is_empty());
+        if !transactions.is_empty() {
+            propose(&self.0.raft, &state, proposal(transactions)).await?;
         }
         if !report.records.is_empty() {
             let records = report

@@ -2,8 +2,8 @@
 //! a later request. The content never appears in log output.
 
 use shoal_core::state::blob::{BLOB_BYTES_MAX, BLOB_CHUNK_BYTES_MAX, BlobBytes, Chunk};
-use shoal_core::state::limit::PROPOSAL_GROUPS_MAX;
-use shoal_core::state::{Change, Group, Guard, Proposal};
+use shoal_core::state::limit::PROPOSAL_TRANSACTIONS_MAX;
+use shoal_core::state::{Change, Guard, Proposal, Transaction};
 use shoal_identity::Caller;
 use shoal_proto::digest::Digest;
 use shoal_proto::object::Cause;
@@ -25,9 +25,9 @@ pub(super) async fn upload(
     let cause = new_cause(caller.actor(), "upload");
     evict_unused(api, digest, bytes.len() as u64, &cause).await?;
     for chunk in chunks_to_write(api, digest, &bytes) {
-        let mut group = Group::new();
-        group.change(Change::BlobChunk(chunk));
-        api.commit(cause.clone(), group).await?;
+        let mut transaction = Transaction::new();
+        transaction.change(Change::BlobChunk(chunk));
+        api.commit(cause.clone(), transaction).await?;
     }
     Ok(Response::new(wire::BlobUploaded {
         digest: digest.to_string(),
@@ -40,18 +40,18 @@ async fn evict_unused(api: &Api, digest: Digest, size: u64, cause: &Cause) -> Re
     if state.blob(&digest).is_some() {
         return Ok(());
     }
-    for digests in state.blobs_to_evict(size).chunks(PROPOSAL_GROUPS_MAX) {
+    for digests in state.blobs_to_evict(size).chunks(PROPOSAL_TRANSACTIONS_MAX) {
         let delete = |digest: &Digest| {
-            let mut group = Group::new();
-            group
+            let mut transaction = Transaction::new();
+            transaction
                 .guard(Guard::BlobUnused(*digest))
                 .change(Change::BlobDelete(*digest));
-            group
+            transaction
         };
         // The guard keeps a blob that has come into use in the meantime. The upload then fails with the limit
         // error.
-        let groups = digests.iter().map(delete).collect();
-        let proposal = Proposal::new(api.leader.now(), cause.clone(), groups);
+        let transactions = digests.iter().map(delete).collect();
+        let proposal = Proposal::new(api.leader.now(), cause.clone(), transactions);
         propose(&api.raft, &state, proposal).await?;
     }
     Ok(())

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use shoal_core::ids::IdSource;
-use shoal_core::state::{Group, Proposal, State};
+use shoal_core::state::{Proposal, State, Transaction};
 use shoal_identity::{Caller, Identity};
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
@@ -84,16 +84,21 @@ impl CaService {
         CaServer::new(self).max_decoding_message_size(MESSAGE_MAX_BYTES)
     }
 
-    pub(crate) async fn propose(&self, cause: &Cause, group: Group) -> Result<(), Status> {
+    pub(crate) async fn propose(&self, cause: &Cause, transaction: Transaction) -> Result<(), Status> {
         let state = self.machine.state();
-        let proposal = Proposal::new(now(&state), cause.clone(), vec![group]);
+        let proposal = Proposal::new(now(&state), cause.clone(), vec![transaction]);
         commit(&self.raft, &state, proposal).await
     }
 
     /// Like [`Self::propose`], and records the change in the audit log.
-    async fn propose_for(&self, caller: &Caller, action: &str, group: Group) -> Result<(), Status> {
+    async fn propose_for(
+        &self,
+        caller: &Caller,
+        action: &str,
+        transaction: Transaction,
+    ) -> Result<(), Status> {
         let state = self.machine.state();
-        let proposal = Proposal::new(now(&state), new_cause(caller.actor(), action), vec![group]);
+        let proposal = Proposal::new(now(&state), new_cause(caller.actor(), action), vec![transaction]);
         check_applied(&self.auditor.propose(caller, &state, proposal).await?)
     }
 }

@@ -1,5 +1,5 @@
 //! The write path, with optimistic concurrency. A write is planned against the latest local state and
-//! proposed as one guarded group. If a concurrent change makes a guard fail, the write is planned again.
+//! proposed as one guarded transaction. If a concurrent change makes a guard fail, the write is planned again.
 //!
 //! Every write carries a request id. A retry with the same id returns the result of the first attempt.
 
@@ -7,7 +7,7 @@ use std::sync::{Arc, PoisonError};
 
 use shoal_core::ids::IdSource;
 use shoal_core::ops::PlanContext;
-use shoal_core::state::{Conflict, Group, GroupResult, ObjectKey, Proposal, State, WriteResult};
+use shoal_core::state::{Conflict, ObjectKey, Proposal, State, Transaction, TransactionResult, WriteResult};
 use shoal_identity::Caller;
 use shoal_proto::id::RequestId;
 use shoal_proto::level;
@@ -127,12 +127,12 @@ pub(crate) struct WriteOutcome {
 }
 
 impl Api {
-    /// Plans one group and commits it atomically, retrying on transient conflicts. An empty group succeeds
+    /// Plans one transaction and commits it atomically, retrying on transient conflicts. An empty transaction succeeds
     /// without a log entry. Checks the caller's permissions, and records the result in the audit log.
     pub(crate) async fn write(
         &self,
         context: &WriteContext,
-        plan: impl FnMut(&mut PlanContext<'_>) -> Result<Group, Status> + Send,
+        plan: impl FnMut(&mut PlanContext<'_>) -> Result<Transaction, Status> + Send,
     ) -> Result<WriteOutcome, Status> {
         let result = self.write_with_retries(context, plan).await;
         // A denial is recorded where it is decided.
@@ -150,7 +150,7 @@ impl Api {
     async fn write_with_retries(
         &self,
         context: &WriteContext,
-        mut plan: impl FnMut(&mut PlanContext<'_>) -> Result<Group, Status> + Send,
+        mut plan: impl FnMut(&mut PlanContext<'_>) -> Result<Transaction, Status> + Send,
     ) -> Result<WriteOutcome, Status> {
         let mut last_conflict = None;
         let mut passed_barrier = false;
@@ -168,7 +168,7 @@ impl Api {
                 })
             });
             let commits = !context.dry_run;
-            let writes = commits && planned.as_ref().is_ok_and(|group| !group.is_empty());
+            let writes = commits && planned.as_ref().is_ok_and(|transaction| !transaction.is_empty());
             if !writes && !passed_barrier {
                 // Guards protect a write from stale state. An error, a no-op or a dry run has no guards, so
                 // plan it again after a read barrier.
@@ -176,12 +176,12 @@ impl Api {
                 passed_barrier = true;
                 continue;
             }
-            let group = planned?;
-            self.authorize_group(&state, context, &group)?;
-            if !commits && let Some(addition) = level::missing_at(state.level(), &group) {
+            let transaction = planned?;
+            self.authorize_transaction(&state, context, &transaction)?;
+            if !commits && let Some(addition) = level::missing_at(state.level(), &transaction) {
                 return Err(error::upgrade_required(addition));
             }
-            if group.is_empty() || !commits {
+            if transaction.is_empty() || !commits {
                 let index = state.index();
                 return Ok(WriteOutcome {
                     index,
@@ -191,7 +191,7 @@ impl Api {
                 });
             }
             let proposal =
-                Proposal::new(now, context.cause.clone(), vec![group]).with_request(context.request);
+                Proposal::new(now, context.cause.clone(), vec![transaction]).with_request(context.request);
             let reply = match &context.caller {
                 Some(caller) => self.auditor.propose(caller, &state, proposal).await?,
                 None => propose(&self.raft, &self.state(), proposal).await?,
@@ -205,14 +205,19 @@ impl Api {
         Err(error::from_conflict(&conflict))
     }
 
-    /// Commits one group without a request id or retries.
-    pub(crate) async fn commit(&self, cause: Cause, group: Group) -> Result<(), Status> {
-        let proposal = Proposal::new(self.leader.now(), cause, vec![group]);
+    /// Commits one transaction without a request id or retries.
+    pub(crate) async fn commit(&self, cause: Cause, transaction: Transaction) -> Result<(), Status> {
+        let proposal = Proposal::new(self.leader.now(), cause, vec![transaction]);
         commit(&self.raft, &self.state(), proposal).await
     }
 
     /// Converts the results of a log entry to an outcome, or to the error for its first conflict.
-    fn outcome(&self, index: u64, results: &[GroupResult], repeated: bool) -> Result<WriteOutcome, Status> {
+    fn outcome(
+        &self,
+        index: u64,
+        results: &[TransactionResult],
+        repeated: bool,
+    ) -> Result<WriteOutcome, Status> {
         let state = self.machine.state();
         let mut written = Vec::new();
         for result in results {
@@ -262,12 +267,12 @@ pub(super) async fn propose(
         .map_err(|error| Status::internal(format!("failed to decode the state machine's response: {error}")))
 }
 
-/// Like [`propose`], but fails if the state machine rejects a group.
+/// Like [`propose`], but fails if the state machine rejects a transaction.
 pub(super) async fn commit(raft: &RaftHandle, state: &State, proposal: Proposal) -> Result<(), Status> {
     check_applied(&propose(raft, state, proposal).await?)
 }
 
-/// Fails if the state machine rejected a group.
+/// Fails if the state machine rejected a transaction.
 pub(super) fn check_applied(reply: &ApplyReply) -> Result<(), Status> {
     for result in &reply.results {
         result.as_ref().map_err(error::from_rejection)?;

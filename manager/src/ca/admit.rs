@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use shoal_core::ids::IdSource;
-use shoal_core::state::{Group, State};
+use shoal_core::state::{State, Transaction};
 use shoal_identity::{Identity, JoinToken, MembershipState, Role, Subject};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
@@ -71,13 +71,13 @@ pub struct Reconnection {
     pub has_manager: bool,
 }
 
-/// An approved certificate request. It takes effect once `group` is committed.
+/// An approved certificate request. It takes effect once `transaction` is committed.
 #[derive(Debug)]
 pub struct Admission {
     /// The identity to put in the certificate.
     pub identity: Identity,
     /// The changes to commit before signing. May be empty.
-    pub group: Group,
+    pub transaction: Transaction,
     /// Warnings for the operator who runs the join.
     pub warnings: Vec<String>,
 }
@@ -193,12 +193,12 @@ pub fn admit(
     if grant.role == Role::Manager && request.level < cluster.level {
         return Err(AdmissionError::ManagerTooOld { level: cluster.level });
     }
-    let mut group = Group::new();
-    consume_token(&mut group, cluster, &grant, request.key, now);
+    let mut transaction = Transaction::new();
+    consume_token(&mut transaction, cluster, &grant, request.key, now);
     let subject = match grant.role {
         Role::Operator => {
             let id = ids.operator(now);
-            operator::record_unnamed(&mut group, state, id, request, now);
+            operator::record_unnamed(&mut transaction, state, id, request, now);
             Subject::Operator(id)
         }
         Role::Worker | Role::Manager => {
@@ -220,7 +220,7 @@ pub fn admit(
                     node.plan.keys.manager_next = None;
                     node.plan.desired_role = NodeRole::Manager;
                 }
-                group.put(node);
+                transaction.put(node);
             }
             Subject::new(grant.role, &id.text()).expect("a node id is a valid subject id")
         }
@@ -230,7 +230,7 @@ pub fn admit(
             cluster: cluster.id,
             subject,
         },
-        group,
+        transaction,
         warnings,
     })
 }
@@ -258,7 +258,7 @@ pub fn renew(
     now: Timestamp,
 ) -> Result<Admission, AdmissionError> {
     let warnings = check_clock(clock, now)?;
-    let mut group = Group::new();
+    let mut transaction = Transaction::new();
     if let Some(id) = caller.node() {
         let node = state.node(id).ok_or(AdmissionError::NodeRemoved(id))?;
         if held
@@ -272,7 +272,7 @@ pub fn renew(
             role => with_key(Node::clone(node), role, held),
         };
         if next.plan.keys != node.plan.keys {
-            group.put(next);
+            transaction.put(next);
         }
     }
     Ok(Admission {
@@ -280,7 +280,7 @@ pub fn renew(
             subject: operator::renewed_subject(state, caller.subject, held.key)?,
             ..*caller
         },
-        group,
+        transaction,
         warnings,
     })
 }
@@ -468,12 +468,18 @@ fn with_manager_key(mut node: Node, held: HeldCredentials) -> Node {
 }
 
 /// Adds the change that marks a one-use token as used. Does nothing for other grants or for a retry.
-fn consume_token(group: &mut Group, cluster: &Arc<Cluster>, grant: &TokenGrant, key: Digest, now: Timestamp) {
+fn consume_token(
+    transaction: &mut Transaction,
+    cluster: &Arc<Cluster>,
+    grant: &TokenGrant,
+    key: Digest,
+    now: Timestamp,
+) {
     if let Some(secret) = &grant.one_use {
         let mut next = Cluster::clone(cluster);
         mark_used(&mut next, secret, key, now);
         if next.one_use_tokens != cluster.one_use_tokens {
-            group.put(next);
+            transaction.put(next);
         }
     }
 }

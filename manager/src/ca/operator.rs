@@ -2,7 +2,7 @@
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use shoal_core::ops::operator::record_use;
-use shoal_core::state::{Group, State};
+use shoal_core::state::{State, Transaction};
 use shoal_identity::{Identity, JoinToken, Role, Subject};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::OperatorId;
@@ -36,14 +36,14 @@ pub(super) fn admit_named(
     request: &AdmissionRequest,
     now: Timestamp,
 ) -> Result<Admission, AdmissionError> {
-    let mut group = Group::new();
+    let mut transaction = Transaction::new();
     let rejected = |problem| AdmissionError::OperatorToken {
         name: operator.display_name(),
         problem,
     };
     match operator.status(cluster, now) {
         OperatorStatus::Pending => {
-            group.put(Operator {
+            transaction.put(Operator {
                 key: Some(request.key),
                 last_use: Some(last_use(request, now)),
                 ..operator.clone()
@@ -59,7 +59,7 @@ pub(super) fn admit_named(
             cluster: cluster.id,
             subject: Subject::NamedOperator(operator.id),
         },
-        group,
+        transaction,
         warnings: Vec::new(),
     })
 }
@@ -67,7 +67,7 @@ pub(super) fn admit_named(
 /// Adds the record of an operator that joins with the shared token, and so has no name. Does nothing if the
 /// cluster's feature level is too low for operator records.
 pub(super) fn record_unnamed(
-    group: &mut Group,
+    transaction: &mut Transaction,
     state: &State,
     id: OperatorId,
     request: &AdmissionRequest,
@@ -75,8 +75,8 @@ pub(super) fn record_unnamed(
 ) {
     if state.level() >= LEVEL_MIN {
         let record = record_use(state, id, request.key, last_use(request, now));
-        group.guards.extend(record.guards);
-        group.changes.extend(record.changes);
+        transaction.guards.extend(record.guards);
+        transaction.changes.extend(record.changes);
     }
 }
 

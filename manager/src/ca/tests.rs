@@ -9,7 +9,7 @@ mod tokens;
 use std::collections::BTreeMap;
 
 use shoal_core::ids::IdSource;
-use shoal_core::state::{Group, Proposal, State};
+use shoal_core::state::{Proposal, State, Transaction};
 use shoal_identity::{Identity, JoinToken, Role};
 use shoal_proto::digest::Digest;
 use shoal_proto::object::Cause;
@@ -44,17 +44,18 @@ impl CaFixture {
             ids,
             index: 0,
         };
-        let mut group = Group::new();
-        group.put(cluster);
-        fixture.write(group);
+        let mut transaction = Transaction::new();
+        transaction.put(cluster);
+        fixture.write(transaction);
         fixture
     }
 
-    fn write(&mut self, group: Group) {
+    fn write(&mut self, transaction: Transaction) {
         self.index += 1;
-        let applied = self
-            .state
-            .apply(self.index, &Proposal::new(NOW, Cause::default(), vec![group]));
+        let applied = self.state.apply(
+            self.index,
+            &Proposal::new(NOW, Cause::default(), vec![transaction]),
+        );
         assert!(
             applied.results.iter().all(|result| result.is_ok()),
             "{:?}",
@@ -65,9 +66,9 @@ impl CaFixture {
     fn change_cluster(&mut self, change: impl FnOnce(&mut Cluster)) {
         let mut cluster = self.cluster();
         change(&mut cluster);
-        let mut group = Group::new();
-        group.put(cluster);
-        self.write(group);
+        let mut transaction = Transaction::new();
+        transaction.put(cluster);
+        self.write(transaction);
     }
 
     fn cluster(&self) -> Cluster {
@@ -81,8 +82,8 @@ impl CaFixture {
     /// Runs admission and applies its changes, as the gRPC handler does.
     fn admit(&mut self, request: &AdmissionRequest, now: Timestamp) -> Result<Identity, AdmissionError> {
         let admission = admit(&self.state, &self.authority, request, &mut self.ids, now)?;
-        if !admission.group.is_empty() {
-            self.write(admission.group);
+        if !admission.transaction.is_empty() {
+            self.write(admission.transaction);
         }
         Ok(admission.identity)
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use shoal_core::allocator::subnet::{self, SubnetError};
 use shoal_core::ids::IdSource;
-use shoal_core::state::{Group, LEVEL};
+use shoal_core::state::{LEVEL, Transaction};
 use shoal_daemon::command::InitCommand;
 use shoal_daemon::identity_store::{IdentityStore, IdentityStoreError};
 use shoal_identity::{
@@ -107,17 +107,17 @@ impl NewCluster {
 
     /// Returns the changes of the cluster's first log entry.
     #[must_use]
-    pub fn first_group(&self, raft_id: u64, addr: &str) -> Group {
+    pub fn first_transaction(&self, raft_id: u64, addr: &str) -> Transaction {
         let mut node = self.node.clone();
         node.plan.manager = Some(ManagerMembership {
             raft_id,
             addr: addr.to_owned(),
         });
-        let mut group = Group::new();
-        group.put(self.cluster.clone());
-        group.put(node);
-        group.put(self.ingress.clone());
-        group
+        let mut transaction = Transaction::new();
+        transaction.put(self.cluster.clone());
+        transaction.put(node);
+        transaction.put(self.ingress.clone());
+        transaction
     }
 }
 

@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use shoal_core::state::{Group, State};
+use shoal_core::state::{State, Transaction};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::cluster::{Cluster, Recovery};
@@ -117,13 +117,13 @@ pub(crate) fn clear_request(state_dir: &Path) -> io::Result<()> {
 ///
 /// Also records `key` as the survivor's key, because the entry that recorded it may have been lost with the
 /// other managers.
-pub(crate) fn recovery_changes(state: &State, survivor: NodeId, key: Digest, now: Timestamp) -> Group {
-    let mut group = Group::new();
+pub(crate) fn recovery_changes(state: &State, survivor: NodeId, key: Digest, now: Timestamp) -> Transaction {
+    let mut transaction = Transaction::new();
     for node in state
         .nodes()
         .filter(|node| node.id != survivor && node.plan.keys.manager.is_some())
     {
-        group.put(demoted(node));
+        transaction.put(demoted(node));
     }
     if let Some(node) = state
         .node(survivor)
@@ -132,7 +132,7 @@ pub(crate) fn recovery_changes(state: &State, survivor: NodeId, key: Digest, now
         let mut node = Node::clone(node);
         node.plan.keys.manager = Some(key);
         node.plan.keys.manager_next = None;
-        group.put(node);
+        transaction.put(node);
     }
     if let Some(cluster) = state.cluster() {
         // The gap is the period whose log entries may be lost. An earlier gap that is still open is extended.
@@ -140,13 +140,13 @@ pub(crate) fn recovery_changes(state: &State, survivor: NodeId, key: Digest, now
             Some(Recovery::Gap { since, .. }) => since,
             Some(Recovery::Purged) | None => state.newest_time(),
         };
-        group.put(Cluster {
+        transaction.put(Cluster {
             incarnation: cluster.incarnation + 1,
             recovery: Some(Recovery::Gap { since, until: now }),
             ..Cluster::clone(cluster)
         });
     }
-    group
+    transaction
 }
 
 fn request_path(state_dir: &Path) -> PathBuf {

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
 use shoal_core::ids::IdSource;
-use shoal_core::state::{Change, Group, LEVEL, Proposal, State};
+use shoal_core::state::{Change, LEVEL, Proposal, State, Transaction};
 use shoal_daemon::command::{RestoreCommand, RestoreOutcome};
 use shoal_daemon::data_dir::wipe_dir;
 use shoal_daemon::identity_store::{IdentityStore, Member};
@@ -128,10 +128,10 @@ fn prepare(
     };
 
     // Apply the restore entry.
-    let mut group = replace_managers(&state, node, now);
-    group.put(restored_cluster(&state, &backup, backup_at, now));
+    let mut transaction = replace_managers(&state, node, now);
+    transaction.put(restored_cluster(&state, &backup, backup_at, now));
     let cause = new_cause(Actor::Leader, "restore");
-    let applied = state.apply(state.index() + 1, &Proposal::new(now, cause, vec![group]));
+    let applied = state.apply(state.index() + 1, &Proposal::new(now, cause, vec![transaction]));
     applied
         .results
         .into_iter()
@@ -182,11 +182,11 @@ fn own_node(
 }
 
 /// Returns the changes that make `local_node` the only manager and mark the connected nodes as down.
-fn replace_managers(state: &State, local_node: Node, now: Timestamp) -> Group {
-    let mut group = Group::new();
+fn replace_managers(state: &State, local_node: Node, now: Timestamp) -> Transaction {
+    let mut transaction = Transaction::new();
     for node in state.nodes() {
         if node.id != local_node.id && node.plan.keys.manager.is_some() {
-            group.put(demoted(node));
+            transaction.put(demoted(node));
         }
         if matches!(node.status.state, NodeState::Ready | NodeState::EngineDown) {
             let status = Box::new(NodeStatus {
@@ -197,14 +197,14 @@ fn replace_managers(state: &State, local_node: Node, now: Timestamp) -> Group {
                 )),
                 ..node.status.clone()
             });
-            group.change(Change::NodeStatus {
+            transaction.change(Change::NodeStatus {
                 node: node.id,
                 status,
             });
         }
     }
-    group.put(local_node);
-    group
+    transaction.put(local_node);
+    transaction
 }
 
 /// Returns the cluster object after the restore: a new incarnation, with scheduling paused.

@@ -14,7 +14,7 @@ use shoal_core::ops::stack::outcome::reconcile_stack;
 use shoal_core::orchestrator::reaper::all_terminal;
 use shoal_core::scheduler::volumes::needed_volumes_on;
 use shoal_core::state::predicates::is_lost;
-use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal, State};
+use shoal_core::state::{Change, Guard, ObjectKey, Proposal, State, Transaction};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::Actor;
 use shoal_proto::object::cluster::{Cluster, REMOVED_NODES_MAX};
@@ -128,12 +128,12 @@ async fn reconcile_node(
         return Ok(());
     }
     // Unless the node is down, the transaction fails if a task was placed on it in the meantime.
-    let mut group = Group::new();
+    let mut transaction = Transaction::new();
     if !is_lost(node) {
-        group.guard(Guard::Unreferenced(ObjectKey::Node(node.id)));
+        transaction.guard(Guard::Unreferenced(ObjectKey::Node(node.id)));
     }
-    delete_node(&mut group, state, node, leader.now());
-    propose(leader, raft, group, format!("node rm {}", node.name())).await
+    delete_node(&mut transaction, state, node, leader.now());
+    propose(leader, raft, transaction, format!("node rm {}", node.name())).await
 }
 
 /// Advances a root CA rotation to its next stage once every node has completed the current one.
@@ -141,9 +141,9 @@ async fn rotate_root(leader: &LeaderHandle, raft: &RaftHandle, state: &State) ->
     let Some(next) = rotation::advance(state) else {
         return Ok(());
     };
-    let mut group = Group::new();
-    group.put(next);
-    propose(leader, raft, group, "cluster ca --rotate".to_owned()).await
+    let mut transaction = Transaction::new();
+    transaction.put(next);
+    propose(leader, raft, transaction, "cluster ca --rotate".to_owned()).await
 }
 
 /// Drives each stack deployment and removal to completion, even if the client that started it has
@@ -151,8 +151,8 @@ async fn rotate_root(leader: &LeaderHandle, raft: &RaftHandle, state: &State) ->
 async fn reconcile_stacks(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
     let mut ids = IdSource::from_entropy(rand::random());
     for stack in state.stacks() {
-        if let Some((group, action)) = reconcile_stack(state, &mut ids, leader.now(), stack) {
-            propose(leader, raft, group, action).await?;
+        if let Some((transaction, action)) = reconcile_stack(state, &mut ids, leader.now(), stack) {
+            propose(leader, raft, transaction, action).await?;
         }
     }
     Ok(())
@@ -179,9 +179,9 @@ async fn demote(
         let removed = raft.ensure_removed(raft_id).await;
         removed.map_err(|error| format!("cannot demote node {}: {error}", node.id))?;
     }
-    let mut group = Group::new();
-    group.put(demoted(node));
-    propose(leader, raft, group, format!("node demote {}", node.name())).await
+    let mut transaction = Transaction::new();
+    transaction.put(demoted(node));
+    propose(leader, raft, transaction, format!("node demote {}", node.name())).await
 }
 
 /// Returns the node as it is after its manager has left the Raft group: a worker, with its manager keys
@@ -198,15 +198,15 @@ pub fn demoted(node: &Node) -> Node {
 }
 
 /// Adds the changes that delete a node, record it as removed, and revoke its one-use tokens.
-pub fn delete_node(group: &mut Group, state: &State, node: &Arc<Node>, now: Timestamp) {
-    group.delete(node.clone());
+pub fn delete_node(transaction: &mut Transaction, state: &State, node: &Arc<Node>, now: Timestamp) {
+    transaction.delete(node.clone());
     if let Some(cluster) = state.cluster() {
         let mut next = Cluster::clone(cluster);
         next.removed_nodes.push((node.id, now));
         let surplus = next.removed_nodes.len().saturating_sub(REMOVED_NODES_MAX);
         next.removed_nodes.drain(..surplus);
         next.one_use_tokens.retain(|token| token.node != Some(node.id));
-        group.put(next);
+        transaction.put(next);
     }
 }
 
@@ -214,9 +214,9 @@ pub fn delete_node(group: &mut Group, state: &State, node: &Arc<Node>, now: Time
 async fn collect_garbage(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
     let now = leader.now();
     let (due, _) = state.expired_blobs(now);
-    let mut group = Group::new();
+    let mut transaction = Transaction::new();
     for digest in due.into_iter().take(BLOB_BATCH_MAX) {
-        group
+        transaction
             .guard(Guard::BlobUnused(digest))
             .change(Change::BlobDelete(digest));
     }
@@ -229,23 +229,23 @@ async fn collect_garbage(leader: &LeaderHandle, raft: &RaftHandle, state: &State
         let mut next = Cluster::clone(cluster);
         next.one_use_tokens
             .retain(|token| token.expires_at + TOKEN_GRACE_MS >= now);
-        group.put(next);
+        transaction.put(next);
     }
-    if group.is_empty() {
+    if transaction.is_empty() {
         return Ok(());
     }
-    propose(leader, raft, group, "garbage collection".to_owned()).await
+    propose(leader, raft, transaction, "garbage collection".to_owned()).await
 }
 
 async fn propose(
     leader: &LeaderHandle,
     raft: &RaftHandle,
-    group: Group,
+    transaction: Transaction,
     action: String,
 ) -> Result<(), String> {
     let cause = new_cause(Actor::Leader, action);
     let entry = leader
-        .encode(&mut Proposal::new(leader.now(), cause, vec![group]))
+        .encode(&mut Proposal::new(leader.now(), cause, vec![transaction]))
         .map_err(|error| error.to_string())?;
     // A conflict is not an error, because the next pass sees the new state.
     raft.propose(entry)

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use shoal_core::state::Group;
+use shoal_core::state::Transaction;
 use shoal_core::step::ReconcileStep;
 use shoal_proto::id::NetworkId;
 use shoal_proto::object::network::{Network, NetworkSpec};
@@ -63,9 +63,9 @@ fn create_ten_networks(steps: Arc<AtomicU64>) -> ReconcileFn {
         let existing = state.networks().count() as u64;
         let mut step = ReconcileStep::default();
         if existing < 10 {
-            let mut group = Group::new();
-            group.put(numbered_network(existing));
-            step.push(group);
+            let mut transaction = Transaction::new();
+            transaction.put(numbered_network(existing));
+            step.push(transaction);
         }
         step
     })
@@ -190,17 +190,17 @@ async fn ack_wakes_the_loop_only_if_awaited() {
 
 #[test]
 fn splits_a_large_step_into_ordered_chunks() {
-    // A group is an atomic set of changes, and a chunk is one Raft proposal of at most 250 changes.
-    let groups: Vec<Group> = (0..600)
+    // A chunk is one Raft proposal of at most 250 changes.
+    let transactions: Vec<Transaction> = (0..600)
         .map(|number| {
-            let mut group = Group::new();
-            group.put(numbered_network(number));
-            group
+            let mut transaction = Transaction::new();
+            transaction.put(numbered_network(number));
+            transaction
         })
         .collect();
-    let chunked = chunks(groups.clone());
+    let chunked = chunks(transactions.clone());
     assert!(chunked.len() == 3 && chunked.iter().all(|chunk| chunk.len() <= 250));
-    assert_eq!(chunked.concat(), groups);
+    assert_eq!(chunked.concat(), transactions);
     assert!(chunks(Vec::new()).is_empty());
 }
 

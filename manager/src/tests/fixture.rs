@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use shoal_core::state::{Group, Proposal};
+use shoal_core::state::{Proposal, Transaction};
 use shoal_daemon::args::HostArgs;
 use shoal_daemon::command::{DaemonPhase, DaemonState, ExistingMembership, InitCommand, JoinCommand};
 use shoal_daemon::identity_store::IdentityStore;
@@ -191,8 +191,8 @@ impl TestManager {
     }
 
     /// Commits one transaction through Raft. It has no effect if it conflicts with another write.
-    pub(crate) async fn write(&self, group: Group) {
-        let mut proposal = Proposal::new(system_now(), Cause::default(), vec![group]);
+    pub(crate) async fn write(&self, transaction: Transaction) {
+        let mut proposal = Proposal::new(system_now(), Cause::default(), vec![transaction]);
         proposal.level = self.cluster().level;
         self.manager
             .raft
@@ -205,18 +205,18 @@ impl TestManager {
     pub(crate) async fn change_cluster(&self, change: impl FnOnce(&mut Cluster)) {
         let mut cluster = self.cluster();
         change(&mut cluster);
-        let mut group = Group::new();
-        group.put(cluster);
-        self.write(group).await;
+        let mut transaction = Transaction::new();
+        transaction.put(cluster);
+        self.write(transaction).await;
     }
 
     /// Edits a node object through Raft, bypassing the API.
     pub(crate) async fn edit_node(&self, id: NodeId, change: impl FnOnce(&mut Node)) {
         let mut node = Node::clone(self.manager.machine.state().node(id).unwrap());
         change(&mut node);
-        let mut group = Group::new();
-        group.put(node);
-        self.write(group).await;
+        let mut transaction = Transaction::new();
+        transaction.put(node);
+        self.write(transaction).await;
     }
 
     /// Requests a demotion as `node demote` does, and waits until the leader has completed it.
@@ -240,10 +240,10 @@ impl TestManager {
         while let Some(node) = self.manager.machine.state().node(id).cloned() {
             let mut cluster = self.cluster();
             cluster.removed_nodes.push((id, system_now()));
-            let mut group = Group::new();
-            group.delete(node);
-            group.put(cluster);
-            self.write(group).await;
+            let mut transaction = Transaction::new();
+            transaction.delete(node);
+            transaction.put(cluster);
+            self.write(transaction).await;
         }
     }
 

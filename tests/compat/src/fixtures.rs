@@ -47,7 +47,7 @@ pub struct Entry {
     pub bytes: Vec<u8>,
     /// The proposal encoded with field names.
     pub named: Vec<u8>,
-    /// The group results and the repeated-request flag, encoded with field names.
+    /// The transaction results and the repeated-request flag, encoded with field names.
     pub results: Vec<u8>,
 }
 

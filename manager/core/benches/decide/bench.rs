@@ -6,7 +6,7 @@ use shoal_core::ops::service::ServicePlan;
 use shoal_core::ops::service::revise::{self, ReviseError, ReviseRequest};
 use shoal_core::state::limit::WATCH_EVENTS_MAX;
 use shoal_core::state::watch::{EventRing, WatchFilter, WatchResult};
-use shoal_core::state::{Group, Object, Proposal, State, StateEvent};
+use shoal_core::state::{Object, Proposal, State, StateEvent, Transaction};
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::net::overlay::{OVERLAY_NUMBER_MAX, OverlayNumber};
 use shoal_proto::object::cluster::{Cluster, RootCa};
@@ -100,10 +100,10 @@ impl Bench {
         }
     }
 
-    /// Applies `groups` as one log entry, including index updates and events. Panics on a conflict, because
+    /// Applies `transactions` as one log entry, including index updates and events. Panics on a conflict, because
     /// there is no other writer.
-    pub(crate) fn apply(&mut self, groups: Vec<Group>) {
-        let proposal = Proposal::new(self.now, Cause::default(), groups);
+    pub(crate) fn apply(&mut self, transactions: Vec<Transaction>) {
+        let proposal = Proposal::new(self.now, Cause::default(), transactions);
         let applied = self.state.apply(self.state.index() + 1, &proposal);
         let conflict = applied.results.iter().find_map(|result| result.as_ref().err());
         assert!(
@@ -136,7 +136,7 @@ impl Bench {
             writer: "bench",
         };
         let planned = build(&mut request).expect("the request is valid");
-        self.apply(vec![planned.group]);
+        self.apply(vec![planned.transaction]);
         planned.service
     }
 
@@ -188,9 +188,9 @@ impl Bench {
     }
 }
 
-/// Returns a group that writes one object.
-pub(crate) fn put(object: impl Into<Object>) -> Group {
-    let mut group = Group::new();
-    group.put(object);
-    group
+/// Returns a transaction that writes one object.
+pub(crate) fn put(object: impl Into<Object>) -> Transaction {
+    let mut transaction = Transaction::new();
+    transaction.put(object);
+    transaction
 }

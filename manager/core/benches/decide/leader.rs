@@ -8,7 +8,7 @@ use shoal_core::ids::IdSource;
 use shoal_core::leader::Leader;
 use shoal_core::ops::service::revise;
 use shoal_core::seen::Seen;
-use shoal_core::state::{Change, Group};
+use shoal_core::state::{Change, Transaction};
 use shoal_proto::id::TaskId;
 use shoal_proto::object::service::{SchedulingMode, TaskTemplate};
 use shoal_proto::object::task::{Task, TaskState, TaskStatus};
@@ -113,10 +113,10 @@ impl LeaderBench {
         let start = Instant::now();
         loop {
             let step = self.leader.step(&self.bench.state, &self.seen, self.bench.now);
-            if step.groups.is_empty() {
+            if step.transactions.is_empty() {
                 return start.elapsed();
             }
-            self.bench.apply(step.groups);
+            self.bench.apply(step.transactions);
         }
     }
 
@@ -147,7 +147,7 @@ impl LeaderBench {
                     container: Some("5".repeat(64).as_str().into()),
                     ..task.status.clone()
                 };
-                status_group(task, status)
+                status_transaction(task, status)
             });
             let reports = reports.collect();
             self.bench.apply(reports);
@@ -176,7 +176,7 @@ impl LeaderBench {
             message: format!("status report {round}"),
             ..task.status.clone()
         };
-        let report = status_group(task, status);
+        let report = status_transaction(task, status);
         self.bench.apply(vec![report]);
     }
 
@@ -193,24 +193,24 @@ impl LeaderBench {
         status.epoch += 1;
         let session = self.bench.ids.session(now);
         self.seen.session_opened(node, session, status.epoch, now);
-        let mut group = Group::new();
-        group.change(Change::NodeStatus {
+        let mut transaction = Transaction::new();
+        transaction.change(Change::NodeStatus {
             node,
             status: Box::new(status),
         });
-        self.bench.apply(vec![group]);
+        self.bench.apply(vec![transaction]);
     }
 }
 
-/// Returns a group that stores an agent's status report for `task`.
-fn status_group(task: &Task, status: TaskStatus) -> Group {
-    let mut group = Group::new();
-    group.change(Change::TaskStatus {
+/// Returns a transaction that stores an agent's status report for `task`.
+fn status_transaction(task: &Task, status: TaskStatus) -> Transaction {
+    let mut transaction = Transaction::new();
+    transaction.change(Change::TaskStatus {
         task: task.id,
         node: task.plan.node.expect("all tasks are placed"),
         status: Box::new(status),
     });
-    group
+    transaction
 }
 
 /// Returns the resident set size of this process.

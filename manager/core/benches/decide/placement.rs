@@ -179,8 +179,8 @@ fn place(bench: &mut Bench, tasks: &[TaskId], mut on_round: impl FnMut(&Bench, &
         scheduler::place(&mut draft, &mut nodes, round);
         timings.decided += start.elapsed();
         let start = Instant::now();
-        let groups = draft.into_groups();
-        bench.apply(groups);
+        let transactions = draft.into_transactions();
+        bench.apply(transactions);
         timings.committed += start.elapsed();
         events.extend(bench.events_since(before.index()));
         on_round(bench, round);

@@ -9,7 +9,7 @@ use shoal_proto::net::subnet::Subnet;
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::node::Node;
 
-use crate::state::{Group, State};
+use crate::state::{State, Transaction};
 
 /// The overlay subnet has no free number for a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -28,15 +28,15 @@ pub struct OverlayFull {
     pub size: u16,
 }
 
-/// Returns a group that assigns a number to each of `nodes` that lacks one. The group is empty if there is no
-/// such node.
+/// Returns a transaction that assigns a number to each of `nodes` that lacks one. The transaction is empty if there
+/// is no such node.
 ///
 /// # Errors
 /// Fails if the numbers run out.
-pub fn allocate(state: &State, nodes: &BTreeSet<NodeId>) -> Result<Group, OverlayFull> {
-    let mut group = Group::new();
+pub fn allocate(state: &State, nodes: &BTreeSet<NodeId>) -> Result<Transaction, OverlayFull> {
+    let mut transaction = Transaction::new();
     let Some(cluster) = state.cluster().filter(|_| !nodes.is_empty()) else {
-        return Ok(group);
+        return Ok(transaction);
     };
     let subnet = cluster.spec.overlay_subnet;
     let size = size(subnet);
@@ -60,15 +60,15 @@ pub fn allocate(state: &State, nodes: &BTreeSet<NodeId>) -> Result<Group, Overla
         used_numbers.insert(last);
         let mut node = Node::clone(node);
         node.plan.overlay = Some(number);
-        group.put(node);
+        transaction.put(node);
     }
     if last != cluster.last_overlay {
-        group.put(Cluster {
+        transaction.put(Cluster {
             last_overlay: last,
             ..Cluster::clone(cluster)
         });
     }
-    Ok(group)
+    Ok(transaction)
 }
 
 /// The reason that a subnet cannot be the overlay subnet.

@@ -1,7 +1,7 @@
 //! Tracks the addresses and blocks that one leader step allocates and releases.
 //!
-//! A network is loaded from the state on first use, and each changed network becomes one `Group`, a
-//! transaction in the Raft proposal. The allocation rules are in `address` and `block`.
+//! A network is loaded from the state on first use, and each changed network becomes one transaction
+//! in the Raft proposal. The allocation rules are in `address` and `block`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +14,7 @@ use shoal_proto::object::task::Task;
 use shoal_proto::time::Timestamp;
 
 use super::{NetworkFull, QUARANTINE_MS, address, block};
-use crate::state::{Group, Guard, Object, ObjectKey, State};
+use crate::state::{Guard, Object, ObjectKey, State, Transaction};
 
 /// The allocation state of the networks that one step has used.
 #[derive(Debug, Default)]
@@ -143,34 +143,34 @@ impl AddressPools {
             .map(|pool| pool.before.id)
     }
 
-    /// Returns one group per changed network. They must be applied before the groups that depend on them.
+    /// Returns one transaction per changed network. They must be applied before the transactions that depend on them.
     #[must_use]
-    pub fn groups(&self) -> Vec<Group> {
+    pub fn transactions(&self) -> Vec<Transaction> {
         let changed = self.loaded.values().filter(|pool| pool.is_changed());
         changed
             .map(|pool| {
-                let mut group = Group::new();
-                group.put(pool.network.clone());
-                group
+                let mut transaction = Transaction::new();
+                transaction.put(pool.network.clone());
+                transaction
             })
             .collect()
     }
 
-    /// Adds guards to a task's group: its networks must be at the versions that this step produces, and its
+    /// Adds guards to a task's transaction: its networks must be at the versions that this step produces, and its
     /// addresses must be free.
-    pub fn rely_on(&self, group: &mut Group, task: &Task) {
+    pub fn rely_on(&self, transaction: &mut Transaction, task: &Task) {
         for (network, _) in &task.plan.addresses {
             let Some(pool) = self.loaded.get(network) else {
                 continue;
             };
             // If this step writes the network, that raises its version by one.
             let writes = u64::from(pool.is_changed());
-            group.guard(Guard::At {
+            transaction.guard(Guard::At {
                 key: ObjectKey::Network(*network),
                 version: pool.before.meta.version + writes,
             });
         }
-        group.addresses_free(task);
+        transaction.addresses_free(task);
     }
 
     /// Returns a network's pool, loading it on first use. Returns `None` if the network does not exist.

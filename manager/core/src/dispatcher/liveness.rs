@@ -13,7 +13,7 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::time::Timestamp;
 
 use crate::seen::{Seen, SeenNode};
-use crate::state::{Change, Group, State};
+use crate::state::{Change, State, Transaction};
 use crate::step::ReconcileStep;
 
 /// Multiplier of the heartbeat timeout for nodes that have not yet connected to a new leader, because their
@@ -120,7 +120,7 @@ impl LivenessCache {
         }
         let step = decide(state, seen, now);
         // Cache the scan only if it changed no node.
-        self.0 = step.groups.is_empty().then(|| LivenessScan {
+        self.0 = step.transactions.is_empty().then(|| LivenessScan {
             state: state.clone(),
             revision: seen.revision(),
             due: step.wake_at,
@@ -151,12 +151,12 @@ fn record(step: &mut ReconcileStep, node: &Node, liveness: Liveness, now: Timest
         status.state = liveness.state;
         status.since = now;
         status.reason = liveness.reason;
-        let mut group = Group::new();
-        group.change(Change::NodeStatus {
+        let mut transaction = Transaction::new();
+        transaction.change(Change::NodeStatus {
             node: node.id,
             status: Box::new(status),
         });
-        step.push(group);
+        step.push(transaction);
     }
 }
 

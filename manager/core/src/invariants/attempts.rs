@@ -139,8 +139,8 @@ mod tests {
             let web = fixture.service("web", 1);
             let task = failed_task(&mut fixture, web, node, fault);
             let slot = slot_with_one_attempt(&fixture, web);
-            let handled = fixture.group(|group| {
-                group.put(task).put(slot);
+            let handled = fixture.transaction(|transaction| {
+                transaction.put(task).put(slot);
             });
             handled.unwrap();
             assert_eq!(fixture.violations().first().copied(), expected);

@@ -41,8 +41,8 @@ mod tests {
         let task = fixture.task(web, 1, Some(node), TaskState::Running);
         let stored = fixture.get_task(task);
         fixture
-            .group(|group| {
-                group.delete(stored);
+            .transaction(|transaction| {
+                transaction.delete(stored);
             })
             .unwrap();
         assert_eq!(fixture.violations(), ["deletion"]);

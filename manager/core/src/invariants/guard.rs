@@ -1,10 +1,10 @@
-//! Invariant 5: a group is applied only if its version guards hold, so of two changes that expect the same
+//! Invariant 5: a transaction is applied only if its version guards hold, so of two changes that expect the same
 //! version, one is rejected.
 //!
 //! Guards are checked against the state before the entry, because the versions in the events cannot reveal a
 //! skipped guard.
 //!
-//! A group is one transaction within a log entry, and its guards are the preconditions of that transaction.
+//! A guard is a precondition of a transaction.
 
 use std::collections::BTreeSet;
 
@@ -12,27 +12,27 @@ use super::Violation;
 use super::version::status_version;
 use crate::state::{Applied, Guard, Object, ObjectKey, Proposal, State};
 
-/// Returns a violation for each guard that failed although its group was applied.
+/// Returns a violation for each guard that failed although its transaction was applied.
 #[must_use]
 pub fn check_guards(before: &State, proposal: &Proposal, applied: &Applied) -> Vec<Violation> {
     if applied.repeated {
         return Vec::new();
     }
-    // Objects that earlier groups of this entry wrote. `before` is outdated for them, so they are skipped.
+    // Objects that earlier transactions of this entry wrote. `before` is outdated for them, so they are skipped.
     let mut written = BTreeSet::new();
     let mut violations = Vec::new();
-    for (group, result) in proposal.groups.iter().zip(&applied.results) {
+    for (transaction, result) in proposal.transactions.iter().zip(&applied.results) {
         let Ok(rows) = result else {
             continue;
         };
-        for guard in &group.guards {
+        for guard in &transaction.guards {
             if let Some((key, problem)) = failed_guard(before, guard)
                 && !written.contains(key)
             {
                 violations.push(Violation {
                     number: 5,
                     property: "guard",
-                    message: format!("a group was applied although {key} {problem}"),
+                    message: format!("a transaction was applied although {key} {problem}"),
                 });
             }
         }
@@ -62,20 +62,20 @@ mod tests {
 
     use super::check_guards;
     use crate::fixture::Fixture;
-    use crate::state::{Group, Proposal};
+    use crate::state::{Proposal, Transaction};
 
     #[test]
     fn detects_an_ignored_version_guard() {
         let mut fixture = Fixture::new();
         let web = fixture.service("web", 1).id;
         let stored = (**fixture.state.service(web).unwrap()).clone();
-        let mut group = Group::new();
-        group.put(stored);
-        let proposal = Proposal::new(fixture.now, Cause::default(), vec![group]);
+        let mut transaction = Transaction::new();
+        transaction.put(stored);
+        let proposal = Proposal::new(fixture.now, Cause::default(), vec![transaction]);
         let before = fixture.state.clone();
         let applied = fixture.apply(&proposal);
         assert!(check_guards(&before, &proposal, &applied).is_empty());
-        // Check the same group against the newer state, as if its guard had been ignored.
+        // Check the same transaction against the newer state, as if its guard had been ignored.
         let violations = check_guards(&fixture.state, &proposal, &applied);
         assert_eq!(violations[0].property, "guard");
     }

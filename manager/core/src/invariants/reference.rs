@@ -114,8 +114,8 @@ mod tests {
         assert!(fixture.violations().is_empty());
         let network = fixture.state.network(id).unwrap().clone();
         fixture
-            .group(|group| {
-                group.delete(network);
+            .transaction(|transaction| {
+                transaction.delete(network);
             })
             .unwrap();
         assert_eq!(fixture.violations(), ["reference"]);

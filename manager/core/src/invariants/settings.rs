@@ -17,7 +17,7 @@ mod tests {
     use shoal_proto::object::service::SchedulingMode;
 
     use crate::fixture::Fixture;
-    use crate::state::{Group, Proposal};
+    use crate::state::{Proposal, Transaction};
 
     #[test]
     fn detects_a_leader_that_scales_a_service() {
@@ -25,9 +25,9 @@ mod tests {
         let web = fixture.service("web", 1).id;
         let mut scaled = (**fixture.state.service(web).unwrap()).clone();
         scaled.settings.mode = SchedulingMode::Replicated { replicas: 2 };
-        let mut group = Group::new();
-        group.put(scaled);
-        fixture.apply(&Proposal::new(fixture.now, Cause::default(), vec![group]));
+        let mut transaction = Transaction::new();
+        transaction.put(scaled);
+        fixture.apply(&Proposal::new(fixture.now, Cause::default(), vec![transaction]));
         assert_eq!(fixture.violations(), ["settings"]);
     }
 }

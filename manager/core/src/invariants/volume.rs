@@ -118,8 +118,8 @@ mod tests {
             (task.plan.node, task.status.state) = (Some(node), TaskState::Assigned);
             let volume = Volume::new(fixture.ids.volume(fixture.now), "db", node, service);
             fixture
-                .group(|group| {
-                    group.put(task).put(volume);
+                .transaction(|transaction| {
+                    transaction.put(task).put(volume);
                 })
                 .unwrap();
             fixture.decision_violations()

@@ -109,10 +109,10 @@ fn fail_task(fixture: &mut Fixture, nth: usize) {
 fn settle(leader: &mut Leader, fixture: &mut Fixture, seen: &Seen) -> ReconcileStep {
     for _ in 0..20 {
         let step = leader.step(&fixture.state, seen, fixture.now);
-        if step.groups.is_empty() {
+        if step.transactions.is_empty() {
             return step;
         }
-        fixture.groups(step.groups);
+        fixture.transactions(step.transactions);
     }
     panic!("the leader did not settle");
 }
@@ -172,8 +172,8 @@ fn repeated_report_marks_no_service_dirty() {
 fn run_until_idle(fixture: &mut Fixture, leader: &mut Leader) {
     let seen = Seen::new(fixture.now);
     for _ in 0..20 {
-        let groups = leader.step(&fixture.state, &seen, fixture.now).groups;
-        fixture.groups(groups);
+        let transactions = leader.step(&fixture.state, &seen, fixture.now).transactions;
+        fixture.transactions(transactions);
         run_agents(fixture);
     }
 }
@@ -248,12 +248,12 @@ proptest! {
                 }),
                 _ => run_agents(&mut fixture),
             }
-            let mut groups = leader.step(&fixture.state, &seen, fixture.now).groups;
-            if choice % 3 == 0 && !groups.is_empty() {
-                // Drop one group to simulate a conflict.
-                groups.remove(choice % groups.len());
+            let mut transactions = leader.step(&fixture.state, &seen, fixture.now).transactions;
+            if choice % 3 == 0 && !transactions.is_empty() {
+                // Drop one transaction to simulate a conflict.
+                transactions.remove(choice % transactions.len());
             }
-            fixture.groups(groups);
+            fixture.transactions(transactions);
             leader.mark_changes(&fixture.state);
             let rebuilt = NodeCache::new(&fixture.state);
             prop_assert_eq!(summarize_nodes(&leader.nodes, web, &fixture), summarize_nodes(&rebuilt, web, &fixture));

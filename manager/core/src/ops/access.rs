@@ -11,8 +11,8 @@
 //!    operator (see `grants`). A deployer may change a service, or run a command in it, only if it has the grants to
 //!    create that service.
 //!
-//! [`Permissions::check_group`] applies both rules to the planned changes, not to the request. It therefore covers
-//! every method that writes, and denies the kinds of change that it does not know.
+//! [`Permissions::check_transaction`] applies both rules to the planned changes, not to the request. It therefore
+//! covers every method that writes, and denies the kinds of change that it does not know.
 
 mod docker_socket;
 mod grants;
@@ -34,7 +34,7 @@ pub use self::grants::name_pattern;
 use super::required_grant::RequiredGrant;
 use super::service::privilege::host_access;
 use super::stack::{history, outcome::last_good};
-use crate::state::{Change, Group, Object, ObjectKey, State};
+use crate::state::{Change, Object, ObjectKey, State, Transaction};
 
 /// Length of the part of the image id that `stack deploy --ship` appends to a tag.
 const SHIPPED_ID_CHARS: usize = 12;
@@ -75,8 +75,8 @@ impl<'a> Permissions<'a> {
     ///
     /// # Errors
     /// Returns the first change that the operator may not make.
-    pub fn check_group(self, group: &'a Group) -> Permitted {
-        let planned = &group.changes;
+    pub fn check_transaction(self, transaction: &'a Transaction) -> Permitted {
+        let planned = &transaction.changes;
         let permissions = Self { planned, ..self };
         planned
             .iter()

@@ -12,24 +12,24 @@ use shoal_proto::object::content::Content;
 use shoal_proto::object::stack::ContentSpec;
 
 use crate::ops::{ChangeKind, PlanContext, PlanError};
-use crate::state::Group;
+use crate::state::Transaction;
 pub use id::ContentId;
 use versions::changed_versions;
 pub use versions::{BlobCheck, not_uploaded};
 
-/// Adds a new secret or config with its first version to `group`.
+/// Adds a new secret or config with its first version to `transaction`.
 ///
 /// # Errors
 /// Fails if the data was not uploaded or is too large.
 pub fn put_new<I: ContentId>(
-    group: &mut Group,
+    transaction: &mut Transaction,
     plan: &mut PlanContext<'_>,
     (spec, blob_check): (&ContentSpec, BlobCheck),
     stack: Option<StackId>,
 ) -> Result<I, PlanError> {
-    let versions = changed_versions::<I>(group, plan, &[], spec, blob_check)?;
+    let versions = changed_versions::<I>(transaction, plan, &[], spec, blob_check)?;
     let id = I::new(plan.ids, plan.now);
-    group.put(I::object(Arc::new(Content {
+    transaction.put(I::object(Arc::new(Content {
         id,
         meta: Meta::default(),
         stack,
@@ -42,12 +42,12 @@ pub fn put_new<I: ContentId>(
 
 /// Updates a secret or config to match `spec`. Changed data becomes the current version.
 pub(crate) fn put_changed<I: ContentId>(
-    group: &mut Group,
+    transaction: &mut Transaction,
     plan: &mut PlanContext<'_>,
     stored: &Content<I>,
     (spec, blob_check): (&ContentSpec, BlobCheck),
 ) -> Result<ChangeKind, PlanError> {
-    let versions = changed_versions::<I>(group, plan, &stored.versions, spec, blob_check)?;
+    let versions = changed_versions::<I>(transaction, plan, &stored.versions, spec, blob_check)?;
     let data_changed = versions != stored.versions;
     let content = Content {
         labels: spec.labels.clone(),
@@ -57,7 +57,7 @@ pub(crate) fn put_changed<I: ContentId>(
     if content == *stored {
         return Ok(ChangeKind::Unchanged);
     }
-    group.put(I::object(Arc::new(content)));
+    transaction.put(I::object(Arc::new(content)));
     Ok(if data_changed {
         ChangeKind::Updated
     } else {

@@ -19,7 +19,7 @@ use shoal_proto::time::Timestamp;
 
 use super::{ErrorKind, PlanContext, PlanError};
 use crate::state::limit::check_limit;
-use crate::state::{Change, Group, Guard, Object, ObjectKey, State, fold_name};
+use crate::state::{Change, Guard, Object, ObjectKey, State, Transaction, fold_name};
 
 /// An operator's last use is written at most this often.
 const LAST_USE_INTERVAL_MS: u64 = 60_000;
@@ -49,22 +49,22 @@ pub fn add(
     plan: &mut PlanContext<'_>,
     settings: &OperatorUpdate,
     secret: Digest,
-) -> Result<Group, PlanError> {
+) -> Result<Transaction, PlanError> {
     let blank = Operator::new(
         plan.ids.operator(plan.now),
         Rights::for_role(OperatorRole::Viewer),
     );
-    let mut group = insertion_group(plan.state).ok_or_else(|| {
+    let mut transaction = insertion_transaction(plan.state).ok_or_else(|| {
         ErrorKind::LimitExceeded.error(format!(
             "the cluster has reached its limit of {OPERATORS_MAX} operators: revoke the unused ones"
         ))
     })?;
-    let operator = updated_operator(plan, &blank, settings, &mut group)?;
-    group.put(with_token(operator, secret, plan.now));
-    Ok(group)
+    let operator = updated_operator(plan, &blank, settings, &mut transaction)?;
+    transaction.put(with_token(operator, secret, plan.now));
+    Ok(transaction)
 }
 
-/// Plans an update. The group is empty if the operator already has these settings.
+/// Plans an update. The transaction is empty if the operator already has these settings.
 ///
 /// # Errors
 /// Fails if the operator is revoked, the name is in use, or the rights are inconsistent.
@@ -72,21 +72,25 @@ pub fn update(
     plan: &PlanContext<'_>,
     stored: &Operator,
     changes: &OperatorUpdate,
-) -> Result<Group, PlanError> {
+) -> Result<Transaction, PlanError> {
     require_unrevoked(plan, stored)?;
-    let mut group = Group::new();
-    let operator = updated_operator(plan, stored, changes, &mut group)?;
+    let mut transaction = Transaction::new();
+    let operator = updated_operator(plan, stored, changes, &mut transaction)?;
     if operator != *stored {
-        group.put(operator);
+        transaction.put(operator);
     }
-    Ok(group)
+    Ok(transaction)
 }
 
 /// Plans a new one-use token, which ends the operator's current certificate.
 ///
 /// # Errors
 /// Fails if the operator is revoked, has expired or has no name.
-pub fn replace_token(plan: &PlanContext<'_>, stored: &Operator, secret: Digest) -> Result<Group, PlanError> {
+pub fn replace_token(
+    plan: &PlanContext<'_>,
+    stored: &Operator,
+    secret: Digest,
+) -> Result<Transaction, PlanError> {
     require_unrevoked(plan, stored)?;
     let name = require_name(stored)?;
     if stored.expires_at.is_some_and(|at| at <= plan.now) {
@@ -94,33 +98,33 @@ pub fn replace_token(plan: &PlanContext<'_>, stored: &Operator, secret: Digest) 
             "operator {name} has expired: extend its access first, with `shoal operator update {name} --expires 90d`"
         )));
     }
-    let mut group = Group::new();
-    group.put(with_token(stored.clone(), secret, plan.now));
-    Ok(group)
+    let mut transaction = Transaction::new();
+    transaction.put(with_token(stored.clone(), secret, plan.now));
+    Ok(transaction)
 }
 
-/// Plans a revocation. The group is empty if the operator is already revoked.
+/// Plans a revocation. The transaction is empty if the operator is already revoked.
 #[must_use]
-pub fn revoke(plan: &PlanContext<'_>, stored: &Operator) -> Group {
-    let mut group = Group::new();
+pub fn revoke(plan: &PlanContext<'_>, stored: &Operator) -> Transaction {
+    let mut transaction = Transaction::new();
     if stored.revoked_at.is_none() {
-        group.put(Operator {
+        transaction.put(Operator {
             revoked_at: Some(plan.now),
             ..stored.clone()
         });
     }
-    group
+    transaction
 }
 
-/// Makes `group` depend on an admin who can still connect afterwards, so that two admins cannot remove each other
+/// Makes `transaction` depend on an admin who can still connect afterwards, so that two admins cannot remove each other
 /// at the same time.
 ///
 /// # Errors
-/// Fails if the group changes an operator or the shared access, and no such admin would remain.
-pub fn keep_an_admin(plan: &PlanContext<'_>, group: &mut Group) -> Result<(), PlanError> {
-    // Looks up the version of an object that the group writes.
+/// Fails if the transaction changes an operator or the shared access, and no such admin would remain.
+pub fn keep_an_admin(plan: &PlanContext<'_>, transaction: &mut Transaction) -> Result<(), PlanError> {
+    // Looks up the version of an object that the transaction writes.
     let written = |key: ObjectKey| {
-        group.changes.iter().find_map(|change| match change {
+        transaction.changes.iter().find_map(|change| match change {
             Change::Put(object) if object.key() == key => Some(object.clone()),
             _ => None,
         })
@@ -159,7 +163,7 @@ pub fn keep_an_admin(plan: &PlanContext<'_>, group: &mut Group) -> Result<(), Pl
                 .to_owned(),
         )
     })?;
-    group.rely_on(admin).rely_on(Arc::clone(stored));
+    transaction.rely_on(admin).rely_on(Arc::clone(stored));
     Ok(())
 }
 
@@ -171,27 +175,30 @@ pub fn is_use_due(operator: &Operator, now: Timestamp) -> bool {
 }
 
 /// Plans the record of a call by the holder of `key`. An unknown operator is a context that was created with the
-/// shared token, and is added to the list. The group is empty if there is nothing to write.
+/// shared token, and is added to the list. The transaction is empty if there is nothing to write.
 #[must_use]
-pub fn record_use(state: &State, id: OperatorId, key: Digest, last_use: LastUse) -> Group {
-    let (mut group, mut operator) = match (state.operator(id), insertion_group(state)) {
-        (Some(stored), _) if is_use_due(stored, last_use.at) => (Group::new(), Operator::clone(stored)),
-        (None, Some(group)) => (group, Operator::new(id, Rights::for_role(OperatorRole::Admin))),
-        _ => return Group::new(),
+pub fn record_use(state: &State, id: OperatorId, key: Digest, last_use: LastUse) -> Transaction {
+    let (mut transaction, mut operator) = match (state.operator(id), insertion_transaction(state)) {
+        (Some(stored), _) if is_use_due(stored, last_use.at) => (Transaction::new(), Operator::clone(stored)),
+        (None, Some(transaction)) => (
+            transaction,
+            Operator::new(id, Rights::for_role(OperatorRole::Admin)),
+        ),
+        _ => return Transaction::new(),
     };
     if operator.name.is_none() {
         operator.key = Some(key);
         operator.used_shared_token = true;
     }
     operator.last_use = Some(last_use);
-    group.put(operator);
-    group
+    transaction.put(operator);
+    transaction
 }
 
-/// Starts the group for a new operator. At the limit, the group deletes the least recently used record whose
-/// loss changes no operator's access. Returns `None` if there is no such record.
-fn insertion_group(state: &State) -> Option<Group> {
-    let mut group = Group::new();
+/// Starts the transaction for a new operator. At the limit, the transaction deletes the least recently used record
+/// whose loss changes no operator's access. Returns `None` if there is no such record.
+fn insertion_transaction(state: &State) -> Option<Transaction> {
+    let mut transaction = Transaction::new();
     if state.operators().count() >= OPERATORS_MAX {
         let is_shared_revoked = state.cluster()?.shared_access_revoked;
         // Without a record, a named operator is denied, and an unnamed one is an admin until shared access ends.
@@ -200,11 +207,11 @@ fn insertion_group(state: &State) -> Option<Group> {
             None => operator.name.is_none(),
         };
         let redundant = state.operators().filter(is_redundant);
-        group.delete(Arc::clone(
+        transaction.delete(Arc::clone(
             redundant.min_by_key(|operator| operator.meta.updated_at)?,
         ));
     }
-    Some(group)
+    Some(transaction)
 }
 
 fn with_token(operator: Operator, secret: Digest, created_at: Timestamp) -> Operator {
@@ -215,12 +222,12 @@ fn with_token(operator: Operator, secret: Digest, created_at: Timestamp) -> Oper
     }
 }
 
-/// Returns `stored` with the changes, and adds the guard for a new name to `group`.
+/// Returns `stored` with the changes, and adds the guard for a new name to `transaction`.
 fn updated_operator(
     plan: &PlanContext<'_>,
     stored: &Operator,
     changes: &OperatorUpdate,
-    group: &mut Group,
+    transaction: &mut Transaction,
 ) -> Result<Operator, PlanError> {
     let mut operator = stored.clone();
     if let Some(name) = &changes.name {
@@ -230,7 +237,7 @@ fn updated_operator(
                     "operator {name} already exists: choose another name, or give it a new token with `shoal operator token {name}`"
                 )));
             }
-            group.guard(Guard::NameFree {
+            transaction.guard(Guard::NameFree {
                 kind: ObjectKind::Operator,
                 name: name.clone(),
             });

@@ -28,7 +28,7 @@ use crate::scheduler::replacements::PendingReplacements;
 use crate::scheduler::spread::label_value;
 use crate::scheduler::{NodeCache, generic};
 use crate::state::predicates::rollout_state;
-use crate::state::{Group, State};
+use crate::state::{State, Transaction};
 
 /// Maximum number of moves in one plan. Each move starts one container and stops another.
 const PLANNED_MOVES_MAX: usize = 1_000;
@@ -123,20 +123,20 @@ pub fn moves_in_progress(state: &State) -> Vec<TaskMove> {
     moves.collect()
 }
 
-/// Returns the group that requests `moves`. Each task keeps running until its replacement runs on the
+/// Returns the transaction that requests `moves`. Each task keeps running until its replacement runs on the
 /// destination. Tasks that were stopped in the meantime are skipped.
 #[must_use]
-pub fn request_moves(state: &State, moves: &[TaskMove]) -> Group {
-    let mut group = Group::new();
+pub fn request_moves(state: &State, moves: &[TaskMove]) -> Transaction {
+    let mut transaction = Transaction::new();
     for task_move in moves {
         let task = state.task(task_move.task);
         if let Some(task) = task.filter(|task| task.plan.desired == DesiredState::Running) {
             let mut task = Task::clone(task);
             task.plan.moves_to = Some(task_move.to.into());
-            group.put(task);
+            transaction.put(task);
         }
     }
-    group
+    transaction
 }
 
 /// The search state, with the nodes as they would be after the moves planned so far.

@@ -22,7 +22,7 @@ use crate::ops::{ErrorKind, PlanError};
 use crate::scheduler::filter::{PlacementRequest, availability_obstacle};
 use crate::scheduler::volumes::node_bound;
 use crate::state::predicates::is_global;
-use crate::state::{Group, State};
+use crate::state::{State, Transaction};
 use crate::text;
 
 fn mounts_volume(template: &TaskTemplate, volume: &Volume) -> bool {
@@ -59,7 +59,7 @@ pub fn begin(
     volumes: &[Arc<Volume>],
     to: &Node,
     remove_source: bool,
-) -> Result<Group, PlanError> {
+) -> Result<Transaction, PlanError> {
     let reject = |message| Err(ErrorKind::FailedPrecondition.error(message));
     if state.is_paused() {
         return reject("scheduling is paused after a restore: run `shoal cluster resume` first".to_owned());
@@ -67,7 +67,7 @@ pub fn begin(
     if let Some(obstacle) = availability_obstacle(to) {
         return reject(format!("node {} cannot take tasks: {obstacle}", to.name()));
     }
-    let mut group = Group::new();
+    let mut transaction = Transaction::new();
     for volume in volumes {
         match volume.copying() {
             Some(current) if current.to == to.id => continue,
@@ -89,9 +89,9 @@ pub fn begin(
             remove_source,
             state: RelocationState::Copying,
         };
-        group.put(with_relocation(volume, Some(relocation)));
+        transaction.put(with_relocation(volume, Some(relocation)));
     }
-    Ok(group)
+    Ok(transaction)
 }
 
 /// Suggests a destination for volumes that leave `from`: the available node where the fewest of `services`
@@ -168,11 +168,11 @@ fn validate_service(
 
 /// Records that the copy is complete, and moves the slots that were bound to the source.
 #[must_use]
-pub fn complete(state: &State, volume: &Volume, relocation: &Relocation) -> Group {
-    let mut group = Group::new();
+pub fn complete(state: &State, volume: &Volume, relocation: &Relocation) -> Transaction {
+    let mut transaction = Transaction::new();
     let slots = services(state, volume).flat_map(|(service, _)| state.slots_of(service.id));
     for slot in slots.filter(|slot| slot.volume_node == Some(relocation.from)) {
-        group.put(Slot {
+        transaction.put(Slot {
             volume_node: Some(relocation.to),
             ..Slot::clone(slot)
         });
@@ -181,11 +181,11 @@ pub fn complete(state: &State, volume: &Volume, relocation: &Relocation) -> Grou
         state: RelocationState::RemovingSource,
         ..relocation.clone()
     });
-    group.put(Volume {
+    transaction.put(Volume {
         node: relocation.to,
         ..with_relocation(volume, cleanup)
     });
-    group
+    transaction
 }
 
 /// Returns the volume with its move marked as failed with `error`.
@@ -218,7 +218,7 @@ mod tests {
     use crate::ids::IdSource;
     use crate::leader::Leader;
     use crate::ops::PlanError;
-    use crate::state::Group;
+    use crate::state::Transaction;
 
     /// A service `db` that runs on `source` with the volume `data`, and an empty node `destination`.
     struct Scenario {
@@ -251,7 +251,7 @@ mod tests {
             self.fixture.state.volumes_named("data").next().unwrap().clone()
         }
 
-        fn begin(&self) -> Result<Group, PlanError> {
+        fn begin(&self) -> Result<Transaction, PlanError> {
             let state = &self.fixture.state;
             begin(
                 state,
@@ -264,8 +264,8 @@ mod tests {
         /// Returns a scenario in which the move has begun and the task has stopped.
         fn copying() -> Self {
             let mut scenario = Self::new(SchedulingMode::default(), |_| {});
-            let group = scenario.begin().unwrap();
-            scenario.fixture.groups(vec![group]);
+            let transaction = scenario.begin().unwrap();
+            scenario.fixture.transactions(vec![transaction]);
             scenario.fixture.settle(&mut scenario.leader);
             scenario
         }
@@ -287,8 +287,8 @@ mod tests {
             "{pending}"
         );
 
-        let group = complete(&fixture.state, &volume, volume.copying().unwrap());
-        fixture.groups(vec![group]);
+        let transaction = complete(&fixture.state, &volume, volume.copying().unwrap());
+        fixture.transactions(vec![transaction]);
         // A new leader continues the move.
         fixture.settle(&mut Leader::new(IdSource::from_seed(8)));
         assert_eq!(fixture.running_on(), [scenario.destination]);

@@ -1,4 +1,4 @@
-//! Plans operator requests on services. Each operation validates the request and returns a group of changes
+//! Plans operator requests on services. Each operation validates the request and returns a transaction
 //! to propose. The API layer only translates requests and makes no decisions.
 //!
 //! A service spec has two parts:
@@ -25,7 +25,7 @@ mod warnings;
 use shoal_proto::object::service::Service;
 pub use shoal_proto::spec::validate;
 
-use crate::state::Group;
+use crate::state::Transaction;
 
 pub use warnings::admission_warnings;
 
@@ -35,7 +35,7 @@ pub struct ServicePlan {
     /// The service after the change.
     pub service: Service,
     /// The changes to propose, guarded by the service version that was read.
-    pub group: Group,
+    pub transaction: Transaction,
     /// Whether tasks will be replaced.
     pub effect: ServiceEffect,
 }

@@ -1,7 +1,7 @@
 //! Stack operations: deploy, rollback, restart, stop, start and remove.
 //!
 //! A stack is a named set of services, networks, secrets and configs. Each operation is planned against the
-//! current state and yields one group of changes, so it commits atomically. Deployments and rollbacks also
+//! current state and yields one transaction, so it commits atomically. Deployments and rollbacks also
 //! append a numbered revision to the stack's history.
 //!
 //! The leader completes the operation, using only the replicated state. The `outcome` module records whether the
@@ -16,12 +16,12 @@ pub(super) mod fixture;
 pub mod history;
 pub mod membership;
 pub mod outcome;
+mod planner;
 mod progress;
 pub mod remove;
 pub mod response;
 pub mod rollback;
 mod settings;
 pub mod stop;
-mod transaction;
 
-pub use transaction::{RequestMode, StackCaller, StackPlan};
+pub use planner::{RequestMode, StackCaller, StackPlan};

@@ -14,7 +14,7 @@ use super::{HORIZON_MS, STEPS_MAX};
 use crate::ids::IdSource;
 use crate::leader::Leader;
 use crate::seen::Seen;
-use crate::state::{Change, Group, Proposal, State};
+use crate::state::{Change, Proposal, State, Transaction};
 
 /// The state, leader and agent sessions of a simulation.
 pub(super) struct DryRunCluster {
@@ -74,12 +74,12 @@ impl DryRunCluster {
             since: self.now,
             ..node.status.clone()
         };
-        let mut group = Group::new();
-        group.change(Change::NodeStatus {
+        let mut transaction = Transaction::new();
+        transaction.change(Change::NodeStatus {
             node: id,
             status: Box::new(status),
         });
-        self.apply(vec![group]);
+        self.apply(vec![transaction]);
     }
 
     pub(super) fn drain(&mut self, id: NodeId) {
@@ -88,9 +88,9 @@ impl DryRunCluster {
         };
         let mut node = Node::clone(node);
         node.plan.availability = Availability::Drain;
-        let mut group = Group::new();
-        group.put(node);
-        self.apply(vec![group]);
+        let mut transaction = Transaction::new();
+        transaction.put(node);
+        self.apply(vec![transaction]);
     }
 
     /// Runs the leader and the agents until they are idle, without advancing the clock.
@@ -126,18 +126,18 @@ impl DryRunCluster {
         // Fake agents never miss a heartbeat, so ignore wake-ups for heartbeat deadlines.
         let immediate = step.wake_at.filter(|at| *at <= self.now);
         self.wake_at = immediate.or_else(|| self.leader.next_wake(self.now));
-        let leader_wrote = self.apply(step.groups);
+        let leader_wrote = self.apply(step.transactions);
         let reported = self.report();
         let is_due_again = self.wake_at.is_some_and(|at| at <= self.now);
         leader_wrote || reported || is_due_again
     }
 
-    /// Applies the groups as one log entry. Returns whether there were any.
-    fn apply(&mut self, groups: Vec<Group>) -> bool {
-        if groups.is_empty() {
+    /// Applies the transactions as one log entry. Returns whether there were any.
+    fn apply(&mut self, transactions: Vec<Transaction>) -> bool {
+        if transactions.is_empty() {
             return false;
         }
-        let proposal = Proposal::new(self.now, Cause::default(), groups);
+        let proposal = Proposal::new(self.now, Cause::default(), transactions);
         self.state.apply(self.state.index() + 1, &proposal);
         self.settled_at = self.now;
         true
@@ -157,12 +157,12 @@ impl DryRunCluster {
         }
         self.reported = self.state.clone();
         let reports = tasks.into_iter().filter_map(|id| self.reported.task(id));
-        let reports: Vec<Group> = reports.filter_map(|task| self.report_of(task)).collect();
+        let reports: Vec<Transaction> = reports.filter_map(|task| self.report_of(task)).collect();
         self.apply(reports)
     }
 
     /// Returns the status report that the task's agent would send, if any.
-    fn report_of(&self, task: &Task) -> Option<Group> {
+    fn report_of(&self, task: &Task) -> Option<Transaction> {
         let node = task.plan.node.filter(|node| self.sessions.contains_key(node))?;
         let status = TaskStatus {
             state: self.next_state(task)?,
@@ -172,13 +172,13 @@ impl DryRunCluster {
             container: task.status.container.clone(),
             ..TaskStatus::default()
         };
-        let mut group = Group::new();
-        group.change(Change::TaskStatus {
+        let mut transaction = Transaction::new();
+        transaction.change(Change::TaskStatus {
             task: task.id,
             node,
             status: Box::new(status),
         });
-        Some(group)
+        Some(transaction)
     }
 
     /// Returns the next state that an agent would report for a task, or `None` if there is no change to

@@ -11,7 +11,7 @@ use super::cluster::DryRunCluster;
 use super::release::place_new_sets;
 use crate::ids::IdSource;
 use crate::state::predicates::is_unfinished;
-use crate::state::{Group, Proposal, State};
+use crate::state::{Proposal, State, Transaction};
 use crate::text;
 
 /// The predicted placement of one service's tasks.
@@ -23,18 +23,18 @@ pub struct PlacementPreview {
     pub pending_reasons: Vec<String>,
 }
 
-/// Predicts the placement of `services` after `group` is applied. Returns an empty map if the group would be
-/// rejected. For a service that starts a release, the prediction is that of the new replica set.
+/// Predicts the placement of `services` after `transaction` is applied. Returns an empty map if the transaction would
+/// be rejected. For a service that starts a release, the prediction is that of the new replica set.
 #[must_use]
 pub fn preview_placement(
     state: &State,
-    group: Group,
+    transaction: Transaction,
     services: &BTreeSet<ServiceId>,
     now: Timestamp,
 ) -> BTreeMap<ServiceId, PlacementPreview> {
-    let mut new_sets = place_new_sets(state, &group, now);
+    let mut new_sets = place_new_sets(state, &transaction, now);
     let mut after = state.clone();
-    let proposal = Proposal::new(now.max(state.newest_time()), Cause::default(), vec![group]);
+    let proposal = Proposal::new(now.max(state.newest_time()), Cause::default(), vec![transaction]);
     let applied = after.apply(state.index() + 1, &proposal);
     if applied.results.iter().any(Result::is_err) {
         return BTreeMap::new();

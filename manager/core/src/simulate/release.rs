@@ -15,15 +15,15 @@ use crate::draft::{Draft, NewTask};
 use crate::ids::IdSource;
 use crate::ops::{ErrorKind, PlanError};
 use crate::scheduler::{self, NodeCache};
-use crate::state::{Group, Proposal, State};
+use crate::state::{Proposal, State, Transaction};
 use crate::text;
 
-/// Checks that the releases that `group` starts can reach their full size.
+/// Checks that the releases that `transaction` starts can reach their full size.
 ///
 /// # Errors
 /// Fails with the scheduler's reason if a task of a new set fits on no node.
-pub fn validate_capacity(state: &State, group: &Group, now: Timestamp) -> Result<(), PlanError> {
-    for (id, preview) in place_new_sets(state, group, now) {
+pub fn validate_capacity(state: &State, transaction: &Transaction, now: Timestamp) -> Result<(), PlanError> {
+    for (id, preview) in place_new_sets(state, transaction, now) {
         if let (Some(reason), Some(service)) = (preview.pending_reasons.first(), state.service(id)) {
             return Err(ErrorKind::FailedPrecondition.error(format!(
                 "the release of {} runs its new tasks beside the old ones, and there is capacity for only {}: \
@@ -36,11 +36,11 @@ pub fn validate_capacity(state: &State, group: &Group, now: Timestamp) -> Result
     Ok(())
 }
 
-/// Predicts the placement of the whole new set of each release that `group` starts. The sets that those releases
+/// Predicts the placement of the whole new set of each release that `transaction` starts. The sets that those releases
 /// supersede count as stopped.
 pub(super) fn place_new_sets(
     state: &State,
-    group: &Group,
+    transaction: &Transaction,
     now: Timestamp,
 ) -> BTreeMap<ServiceId, PlacementPreview> {
     let starts_release = |service: &&std::sync::Arc<Service>| {
@@ -48,23 +48,23 @@ pub(super) fn place_new_sets(
         service.unpromoted_release().is_some()
             && stored.is_some_and(|stored| stored.revision != service.revision)
     };
-    let services: Vec<_> = group.services().filter(starts_release).collect();
+    let services: Vec<_> = transaction.services().filter(starts_release).collect();
     if services.is_empty() {
         return BTreeMap::new();
     }
-    let mut groups = vec![group.clone()];
+    let mut transactions = vec![transaction.clone()];
     for service in &services {
         let tasks = state.tasks_of_service(service.id);
         for task in tasks.filter(|task| service.role_of(&task.plan) != TaskRole::Live) {
-            let mut deletion = Group::new();
+            let mut deletion = Transaction::new();
             deletion.delete(task.clone());
-            groups.push(deletion);
+            transactions.push(deletion);
         }
     }
     let mut after = state.clone();
     after.apply(
         state.index() + 1,
-        &Proposal::new(now.max(state.newest_time()), Cause::default(), groups),
+        &Proposal::new(now.max(state.newest_time()), Cause::default(), transactions),
     );
 
     let mut ids = IdSource::from_seed(state.index());

@@ -8,7 +8,7 @@ use shoal_proto::object::task::{DesiredState, TaskState};
 
 use super::{SimulatedEvent, SimulationResult, SlotResult, preview_placement, simulate};
 use crate::fixture::{Fixture, TestService, volume_mount};
-use crate::state::Group;
+use crate::state::Transaction;
 
 /// The fixture's nodes have 8 GiB each, so a second 5 GiB task lacks 2 GiB.
 const GIB: u64 = 1 << 30;
@@ -258,10 +258,15 @@ fn preview_reports_nodes_and_pending_reasons() {
     });
     let mut scaled_up = shoal_proto::object::service::Service::clone(fixture.state.service(web.id).unwrap());
     scaled_up.settings.mode = SchedulingMode::Replicated { replicas: 3 };
-    let mut group = Group::new();
-    group.put(scaled_up);
+    let mut transaction = Transaction::new();
+    transaction.put(scaled_up);
     let before = fixture.state.clone();
-    let preview = preview_placement(&fixture.state, group, &BTreeSet::from([web.id]), fixture.now);
+    let preview = preview_placement(
+        &fixture.state,
+        transaction,
+        &BTreeSet::from([web.id]),
+        fixture.now,
+    );
     assert_eq!(fixture.state, before, "nothing is written");
     let preview = &preview[&web.id];
     assert_eq!(preview.nodes, nodes.map(|node| (node, 1)).into());

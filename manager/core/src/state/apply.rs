@@ -1,4 +1,4 @@
-//! Applies log entries to the state. This is the only write path. Each group (transaction) is applied
+//! Applies log entries to the state. This is the only write path. Each transaction is applied
 //! atomically if its guards (preconditions) hold, and the result is the same on every manager.
 
 use std::collections::BTreeSet;
@@ -10,10 +10,10 @@ use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 
 use super::State;
-use super::change::{Change, Group, Guard, Proposal, WriteTarget};
+use super::change::{Change, Guard, Proposal, Transaction, WriteTarget};
 use super::conflict::Conflict;
 use super::event::StateEvent;
-use super::idempotency::{GroupResult, IdempotencyRecord};
+use super::idempotency::{IdempotencyRecord, TransactionResult};
 use super::object::ObjectKey;
 
 /// The result of applying a proposal.
@@ -21,8 +21,8 @@ use super::object::ObjectKey;
 pub struct Applied {
     /// The entry's log index.
     pub index: u64,
-    /// One result per group, in proposal order.
-    pub results: Vec<GroupResult>,
+    /// One result per transaction, in proposal order.
+    pub results: Vec<TransactionResult>,
     /// The resulting events, in the order of the changes.
     pub events: Vec<StateEvent>,
     /// Whether the request id was seen before. If so, the results are the stored ones and the state is
@@ -30,7 +30,7 @@ pub struct Applied {
     pub repeated: bool,
 }
 
-/// The log index, time and cause shared by all writes of one group.
+/// The log index, time and cause shared by all writes of one transaction.
 pub(super) struct WriteContext {
     pub(super) index: u64,
     pub(super) now: Timestamp,
@@ -38,7 +38,7 @@ pub(super) struct WriteContext {
 }
 
 impl State {
-    /// Applies the log entry at `index`. Each group succeeds or fails atomically.
+    /// Applies the log entry at `index`. Each transaction succeeds or fails atomically.
     ///
     /// # Panics
     /// Panics if `index` was already applied. Entries must be applied once and in order.
@@ -54,19 +54,22 @@ impl State {
                 repeated: true,
             };
         }
-        let group_count = proposal.groups.len();
-        let (mut events, mut results) = (Vec::with_capacity(group_count), Vec::with_capacity(group_count));
+        let transaction_count = proposal.transactions.len();
+        let (mut events, mut results) = (
+            Vec::with_capacity(transaction_count),
+            Vec::with_capacity(transaction_count),
+        );
         // Few proposals change an object twice, so track the written objects only for those.
         let mut touched = has_duplicate_targets(proposal).then(BTreeSet::new);
         let proposal_cause = Arc::new(proposal.cause.clone());
-        for group in &proposal.groups {
-            let group_cause = group.cause.clone().map(Arc::new);
+        for transaction in &proposal.transactions {
+            let transaction_cause = transaction.cause.clone().map(Arc::new);
             let entry = WriteContext {
                 index,
                 now: proposal.now,
-                cause: group_cause.unwrap_or_else(|| Arc::clone(&proposal_cause)),
+                cause: transaction_cause.unwrap_or_else(|| Arc::clone(&proposal_cause)),
             };
-            results.push(self.apply_group(&entry, group, touched.as_mut(), &mut events));
+            results.push(self.apply_transaction(&entry, transaction, touched.as_mut(), &mut events));
         }
         if results.iter().all(Result::is_ok) {
             for record in &proposal.audit {
@@ -109,34 +112,34 @@ impl State {
     }
 
     /// Returns the stored result of a write request, until it expires. A result is stored only if at least
-    /// one group was applied, so a request that failed with a conflict can be retried under the same id.
+    /// one transaction was applied, so a request that failed with a conflict can be retried under the same id.
     #[must_use]
     pub fn idempotency_record(&self, request: shoal_proto::id::RequestId) -> Option<&IdempotencyRecord> {
         self.idempotency.get(request)
     }
 
-    /// Checks a group's guards and changes, then writes the changes. `touched` holds the targets that earlier
-    /// groups wrote, and is `None` if the proposal has no duplicate targets.
-    fn apply_group(
+    /// Checks a transaction's guards and changes, then writes the changes. `touched` holds the targets that earlier
+    /// transactions wrote, and is `None` if the proposal has no duplicate targets.
+    fn apply_transaction(
         &mut self,
         entry: &WriteContext,
-        group: &Group,
+        transaction: &Transaction,
         touched: Option<&mut BTreeSet<WriteTarget>>,
         events: &mut Vec<StateEvent>,
-    ) -> GroupResult {
-        for guard in &group.guards {
+    ) -> TransactionResult {
+        for guard in &transaction.guards {
             self.check_guard(guard)?;
         }
         match touched {
-            Some(touched) => self.claim_targets(group, touched)?,
-            None => group
+            Some(touched) => self.claim_targets(transaction, touched)?,
+            None => transaction
                 .changes
                 .iter()
                 .try_for_each(|change| self.validate_change(change))?,
         }
-        let mut written = Vec::with_capacity(group.changes.len());
+        let mut written = Vec::with_capacity(transaction.changes.len());
         written.extend(
-            group
+            transaction
                 .changes
                 .iter()
                 .filter_map(|change| self.write(entry, change, events)),
@@ -144,18 +147,22 @@ impl State {
         Ok(written)
     }
 
-    /// Validates the group's changes and adds their targets to `touched`. Fails if a change is invalid or its
+    /// Validates the transaction's changes and adds their targets to `touched`. Fails if a change is invalid or its
     /// target is already in the set.
-    fn claim_targets(&self, group: &Group, touched: &mut BTreeSet<WriteTarget>) -> Result<(), Conflict> {
-        for (index, change) in group.changes.iter().enumerate() {
+    fn claim_targets(
+        &self,
+        transaction: &Transaction,
+        touched: &mut BTreeSet<WriteTarget>,
+    ) -> Result<(), Conflict> {
+        for (index, change) in transaction.changes.iter().enumerate() {
             let is_first = touched.insert(change.target());
             let result = match is_first {
                 true => self.validate_change(change),
                 false => Err(Conflict::ChangedTwice(change.describe_target())),
             };
             if result.is_err() {
-                // The group is rejected, so release the targets that it added.
-                for change in &group.changes[..index + usize::from(is_first)] {
+                // The transaction is rejected, so release the targets that it added.
+                for change in &transaction.changes[..index + usize::from(is_first)] {
                     touched.remove(&change.target());
                 }
                 return result;
@@ -272,7 +279,7 @@ impl State {
         }
     }
 
-    /// Validates a change. Runs before any write of the group, so that the group cannot fail halfway.
+    /// Validates a change. Runs before any write of the transaction, so that the transaction cannot fail halfway.
     fn validate_change(&self, change: &Change) -> Result<(), Conflict> {
         match change {
             Change::Delete(key) if self.object(key).is_none() => Err(Conflict::Missing(key.clone())),
@@ -284,7 +291,10 @@ impl State {
 }
 
 fn has_duplicate_targets(proposal: &Proposal) -> bool {
-    let changes = proposal.groups.iter().flat_map(|group| &group.changes);
+    let changes = proposal
+        .transactions
+        .iter()
+        .flat_map(|transaction| &transaction.changes);
     let targets = changes.map(Change::target);
     // Strictly ascending targets have no duplicates, which saves the allocation and the sort.
     if targets.clone().is_sorted_by(|target, next| target < next) {

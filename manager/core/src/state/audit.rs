@@ -130,7 +130,7 @@ mod tests {
 
     use super::{AUDIT_ACTIONS_MAX, AUDIT_REJECTIONS_MAX, AuditLog};
     use crate::fixture::Fixture;
-    use crate::state::{Group, Guard, ObjectKey, Proposal, State};
+    use crate::state::{Guard, ObjectKey, Proposal, State, Transaction};
 
     fn record(operator: &str, result: AuditResult, at_ms: usize) -> Arc<AuditRecord> {
         Arc::new(AuditRecord {
@@ -180,9 +180,9 @@ mod tests {
             (Guard::Absent(ObjectKey::Cluster), 0),
             (Guard::Exists(ObjectKey::Cluster), 1),
         ] {
-            let mut group = Group::new();
-            group.guard(guard);
-            let mut proposal = Proposal::new(fixture.now, Cause::default(), vec![group]);
+            let mut transaction = Transaction::new();
+            transaction.guard(guard);
+            let mut proposal = Proposal::new(fixture.now, Cause::default(), vec![transaction]);
             proposal.audit.push(record("ann", AuditResult::Ok, 1));
             fixture.apply(&proposal);
             assert_eq!(fixture.state.audit_records().count(), expected);

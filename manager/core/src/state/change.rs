@@ -1,4 +1,4 @@
-//! The contents of a log entry: a proposal consists of groups, and a group consists of guards and changes.
+//! The contents of a log entry: a proposal consists of transactions, and a transaction consists of guards and changes.
 //! This module defines the data; `apply` executes it.
 
 use std::net::Ipv4Addr;
@@ -22,7 +22,7 @@ use super::object::{Object, ObjectKey};
 /// The encoding version of proposals and snapshots that this build reads and writes.
 pub const FORMAT: u16 = 1;
 
-/// One Raft log entry: groups of changes that were planned at the same time.
+/// One Raft log entry: transactions that were planned at the same time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
     /// The encoding version. It comes first so that any build can read it.
@@ -33,11 +33,12 @@ pub struct Proposal {
     pub request: Option<RequestId>,
     /// The proposer's cluster time.
     pub now: Timestamp,
-    /// The actor and action behind the proposal. A group may override it.
+    /// The actor and action behind the proposal. A transaction may override it.
     pub cause: Cause,
     /// Independent transactions. A conflict in one does not affect the others.
-    pub groups: Vec<Group>,
-    /// Records for the audit log. They are appended unless a group is rejected.
+    #[serde(rename = "groups")]
+    pub transactions: Vec<Transaction>,
+    /// Records for the audit log. They are appended unless a transaction is rejected.
     #[serde(default)]
     pub audit: Vec<Arc<AuditRecord>>,
 }
@@ -46,14 +47,14 @@ impl Proposal {
     /// Creates a proposal at the lowest level. [`State::encode_entry`](super::State::encode_entry) raises it
     /// to the cluster's level.
     #[must_use]
-    pub fn new(now: Timestamp, cause: Cause, groups: Vec<Group>) -> Self {
+    pub fn new(now: Timestamp, cause: Cause, transactions: Vec<Transaction>) -> Self {
         Self {
             format: FORMAT,
             level: level::FIRST,
             request: None,
             now,
             cause,
-            groups,
+            transactions,
             audit: Vec::new(),
         }
     }
@@ -66,19 +67,19 @@ impl Proposal {
     }
 }
 
-/// A transaction: changes that are applied atomically if all guards hold.
+/// Changes that are applied atomically if all guards hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Group {
+pub struct Transaction {
     /// Preconditions, all checked before the first write.
     pub guards: Vec<Guard>,
     /// The writes: at most one per object, plus one for the status of a task or node.
     pub changes: Vec<Change>,
-    /// Overrides the proposal's cause for this group.
+    /// Overrides the proposal's cause for this transaction.
     pub cause: Option<Cause>,
 }
 
-impl Group {
-    /// Creates an empty group.
+impl Transaction {
+    /// Creates an empty transaction.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -175,13 +176,13 @@ impl Group {
         self
     }
 
-    /// Sets the cause of this group.
+    /// Sets the cause of this transaction.
     pub fn caused_by(&mut self, cause: Cause) -> &mut Self {
         self.cause = Some(cause);
         self
     }
 
-    /// Returns the services that the group writes.
+    /// Returns the services that the transaction writes.
     pub fn services(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.changes.iter().filter_map(|change| match change {
             Change::Put(Object::Service(service)) => Some(service),
@@ -189,7 +190,7 @@ impl Group {
         })
     }
 
-    /// Returns whether the group has no changes. Guards do not count.
+    /// Returns whether the transaction has no changes. Guards do not count.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
@@ -216,7 +217,7 @@ fn addresses_free(holder: &ObjectKey, addresses: &[(NetworkId, Ipv4Addr)]) -> im
     })
 }
 
-/// A precondition of a group.
+/// A precondition of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Guard {
     /// The object exists at exactly this version. For a task or node, this is the version of its plan.

@@ -8,7 +8,7 @@ use shoal_proto::level::{self, Layout};
 
 use super::State;
 use super::event::StateEvent;
-use super::idempotency::GroupResult;
+use super::idempotency::TransactionResult;
 
 /// Log entries are hashed in chunks of about this size. Allocating a buffer for a whole large entry costs
 /// more than hashing it.
@@ -24,7 +24,12 @@ impl State {
     }
 
     /// Folds the conflicts and writes of one log entry into the checksum.
-    pub(super) fn update_checksum(&mut self, index: u64, results: &[GroupResult], events: &[StateEvent]) {
+    pub(super) fn update_checksum(
+        &mut self,
+        index: u64,
+        results: &[TransactionResult],
+        events: &[StateEvent],
+    ) {
         let conflicts: Vec<_> = results.iter().map(|result| result.as_ref().err()).collect();
         let mut bytes = Vec::with_capacity(2 * CHECKSUM_CHUNK_BYTES);
         rmp_serde::encode::write(&mut bytes, &(self.checksum, index, conflicts))

@@ -1,4 +1,4 @@
-//! The errors returned to the proposer when a group (a transaction in a log entry) is rejected.
+//! The errors returned to the proposer when a transaction is rejected.
 
 use std::net::Ipv4Addr;
 
@@ -12,7 +12,7 @@ use shoal_proto::object::service::Protocol;
 use super::object::ObjectKey;
 use super::upload::limit_label;
 
-/// The reason why a group was rejected: a guard failed or a change is invalid.
+/// The reason why a transaction was rejected: a guard failed or a change is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Conflict {
     /// The object changed since it was read.

@@ -103,7 +103,10 @@ impl State {
     /// # Errors
     /// Fails if the proposal exceeds a limit or uses a field or variant above the cluster's level.
     pub fn encode_entry(&self, proposal: &mut Proposal) -> Result<Vec<u8>, EncodeError> {
-        let changes = proposal.groups.iter().flat_map(|group| &group.changes);
+        let changes = proposal
+            .transactions
+            .iter()
+            .flat_map(|transaction| &transaction.changes);
         let new_levels = changes.filter_map(|change| match change {
             Change::Put(Object::Cluster(cluster)) => Some(cluster.level),
             _ => None,

@@ -10,10 +10,10 @@ use super::conflict::Conflict;
 use super::limit::{IDEMPOTENCY_RECORDS_MAX, IDEMPOTENCY_TTL_MS};
 use super::object::ObjectKey;
 
-/// The result of one group: the objects that it wrote, or the conflict that rejected it.
-pub type GroupResult = Result<Vec<WriteResult>, Conflict>;
+/// The result of one transaction: the objects that it wrote, or the conflict that rejected it.
+pub type TransactionResult = Result<Vec<WriteResult>, Conflict>;
 
-/// The result of one change in an applied group. Blob changes produce none.
+/// The result of one change in an applied transaction. Blob changes produce none.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Written")]
 pub struct WriteResult {
@@ -26,7 +26,7 @@ pub struct WriteResult {
     pub effect: WriteEffect,
 }
 
-/// Whether a change in an applied group took effect.
+/// Whether a change in an applied transaction took effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Effect")]
 pub enum WriteEffect {
@@ -46,8 +46,8 @@ pub struct IdempotencyRecord {
     pub index: u64,
     /// The cluster time of the proposal.
     pub at: Timestamp,
-    /// One result per group, in proposal order.
-    pub results: Vec<GroupResult>,
+    /// One result per transaction, in proposal order.
+    pub results: Vec<TransactionResult>,
 }
 
 /// The most recent results, bounded by [`IDEMPOTENCY_RECORDS_MAX`] and [`IDEMPOTENCY_TTL_MS`].

@@ -9,11 +9,11 @@ pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of changes in one proposal.
 pub const TRANSACTION_OBJECTS_MAX: usize = 1_000;
 
-/// Maximum number of groups in one proposal.
-pub const PROPOSAL_GROUPS_MAX: usize = 1_000;
+/// Maximum number of transactions in one proposal.
+pub const PROPOSAL_TRANSACTIONS_MAX: usize = 1_000;
 
-/// Maximum number of guards in one group.
-pub const GROUP_GUARDS_MAX: usize = 4_000;
+/// Maximum number of guards in one transaction.
+pub const TRANSACTION_GUARDS_MAX: usize = 4_000;
 
 /// Maximum number of stored request results.
 pub const IDEMPOTENCY_RECORDS_MAX: usize = 10_000;
@@ -61,23 +61,27 @@ impl Proposal {
     /// Returns the first limit that is exceeded.
     pub fn check_limits(&self) -> Result<(), LimitError> {
         check_limit(
-            "number of groups in a proposal",
-            self.groups.len(),
-            PROPOSAL_GROUPS_MAX,
+            "number of transactions in a proposal",
+            self.transactions.len(),
+            PROPOSAL_TRANSACTIONS_MAX,
         )?;
-        let objects: usize = self.groups.iter().map(|group| group.changes.len()).sum();
+        let objects: usize = self
+            .transactions
+            .iter()
+            .map(|transaction| transaction.changes.len())
+            .sum();
         check_limit(
             "number of objects in a transaction",
             objects,
             TRANSACTION_OBJECTS_MAX,
         )?;
-        for group in &self.groups {
+        for transaction in &self.transactions {
             check_limit(
-                "number of guards in a group",
-                group.guards.len(),
-                GROUP_GUARDS_MAX,
+                "number of guards in a transaction",
+                transaction.guards.len(),
+                TRANSACTION_GUARDS_MAX,
             )?;
-            for change in &group.changes {
+            for change in &transaction.changes {
                 if let Change::BlobChunk(chunk) = change {
                     check_limit("chunk size in bytes", chunk.bytes.0.len(), BLOB_CHUNK_BYTES_MAX)?;
                 }

@@ -1,36 +1,40 @@
-//! Packs groups (transactions) into log entries that stay within the limits.
+//! Packs transactions into log entries that stay within the limits.
 
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 
-use super::change::{Group, Proposal};
+use super::change::{Proposal, Transaction};
 use super::encode::{EncodeError, encode};
-use super::limit::{ENTRY_BYTES_MAX, PROPOSAL_GROUPS_MAX, TRANSACTION_OBJECTS_MAX, check_limit};
+use super::limit::{ENTRY_BYTES_MAX, PROPOSAL_TRANSACTIONS_MAX, TRANSACTION_OBJECTS_MAX, check_limit};
 
-/// The space for groups in a log entry. The remainder is reserved for the proposal's other fields.
-const GROUPS_BYTES_MAX: usize = ENTRY_BYTES_MAX - 64 * 1024;
+/// The space for transactions in a log entry. The remainder is reserved for the proposal's other fields.
+const TRANSACTIONS_BYTES_MAX: usize = ENTRY_BYTES_MAX - 64 * 1024;
 
 impl Proposal {
-    /// Splits `groups` into as many proposals as the limits require, preserving their order.
+    /// Splits `transactions` into as many proposals as the limits require, preserving their order.
     ///
     /// # Errors
-    /// Fails if a single group exceeds a limit.
-    pub fn pack(now: Timestamp, cause: &Cause, groups: Vec<Group>) -> Result<Vec<Self>, EncodeError> {
+    /// Fails if a single transaction exceeds a limit.
+    pub fn pack(
+        now: Timestamp,
+        cause: &Cause,
+        transactions: Vec<Transaction>,
+    ) -> Result<Vec<Self>, EncodeError> {
         let mut proposals = Vec::new();
         let (mut batch, mut objects, mut bytes) = (Vec::new(), 0, 0);
-        for group in groups {
-            let size = encode(super::LEVEL, &group)?.len();
-            check_limit("group size in bytes", size, GROUPS_BYTES_MAX)?;
-            let full = objects + group.changes.len() > TRANSACTION_OBJECTS_MAX
-                || bytes + size > GROUPS_BYTES_MAX
-                || batch.len() == PROPOSAL_GROUPS_MAX;
+        for transaction in transactions {
+            let size = encode(super::LEVEL, &transaction)?.len();
+            check_limit("transaction size in bytes", size, TRANSACTIONS_BYTES_MAX)?;
+            let full = objects + transaction.changes.len() > TRANSACTION_OBJECTS_MAX
+                || bytes + size > TRANSACTIONS_BYTES_MAX
+                || batch.len() == PROPOSAL_TRANSACTIONS_MAX;
             if full && !batch.is_empty() {
                 proposals.push(Self::new(now, cause.clone(), std::mem::take(&mut batch)));
                 (objects, bytes) = (0, 0);
             }
-            objects += group.changes.len();
+            objects += transaction.changes.len();
             bytes += size;
-            batch.push(group);
+            batch.push(transaction);
         }
         if !batch.is_empty() {
             proposals.push(Self::new(now, cause.clone(), batch));
@@ -48,44 +52,49 @@ mod tests {
     use shoal_proto::object::registry::Registry;
     use shoal_proto::time::Timestamp;
 
-    use crate::state::{Group, Proposal};
+    use crate::state::{Proposal, Transaction};
 
-    fn group(host: String) -> Group {
+    fn transaction(host: String) -> Transaction {
         let (username, password) = (String::new(), String::new());
-        let mut group = Group::new();
-        group.put(Registry {
+        let mut transaction = Transaction::new();
+        transaction.put(Registry {
             meta: Default::default(),
             host,
             username,
             password,
         });
-        group
+        transaction
     }
 
-    fn pack(groups: Vec<Group>) -> Vec<Proposal> {
-        Proposal::pack(Timestamp::ZERO, &Cause::default(), groups).unwrap()
+    fn pack(transactions: Vec<Transaction>) -> Vec<Proposal> {
+        Proposal::pack(Timestamp::ZERO, &Cause::default(), transactions).unwrap()
     }
 
     #[test]
-    fn preserves_group_order_across_entries() {
-        let groups: Vec<_> = (0..2_500).map(|number| group(format!("{number:05}"))).collect();
-        let proposals = pack(groups.clone());
+    fn preserves_transaction_order_across_entries() {
+        let transactions: Vec<_> = (0..2_500)
+            .map(|number| transaction(format!("{number:05}")))
+            .collect();
+        let proposals = pack(transactions.clone());
         assert_eq!(proposals.len(), 3);
         assert!(proposals.iter().all(|proposal| proposal.to_bytes().is_ok()));
         let unpacked: Vec<_> = proposals
             .into_iter()
-            .flat_map(|proposal| proposal.groups)
+            .flat_map(|proposal| proposal.transactions)
             .collect();
-        assert_eq!(unpacked, groups);
+        assert_eq!(unpacked, transactions);
         assert!(pack(Vec::new()).is_empty());
     }
 
     #[test]
-    fn splits_by_size_and_rejects_an_oversized_group() {
-        let large = || group("x".repeat(300_000));
+    fn splits_by_size_and_rejects_an_oversized_transaction() {
+        let large = || transaction("x".repeat(300_000));
         assert_eq!(pack(vec![large(), large(), large()]).len(), 3);
-        let huge = vec![group("x".repeat(1 << 20))];
+        let huge = vec![transaction("x".repeat(1 << 20))];
         let error = Proposal::pack(Timestamp::ZERO, &Cause::default(), huge).unwrap_err();
-        assert!(error.to_string().starts_with("group size in bytes"), "{error}");
+        assert!(
+            error.to_string().starts_with("transaction size in bytes"),
+            "{error}"
+        );
     }
 }

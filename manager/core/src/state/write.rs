@@ -1,7 +1,6 @@
 //! Writes one change to the state: updates the version, timestamps and indexes, and emits the event.
 //!
-//! The change belongs to a group, which is an atomic batch of changes. The caller has already validated the
-//! group, so a write cannot fail.
+//! The caller has already validated the change's transaction, so a write cannot fail.
 
 use std::sync::Arc;
 

@@ -11,7 +11,7 @@ use shoal_core::ops::service::revise::{self, ReviseError, RollbackScope};
 use shoal_core::ops::service::{ServiceEffect, ServicePlan, rollout_action};
 use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
 use shoal_core::ops::stack::{RequestMode, StackCaller};
-use shoal_core::state::Group;
+use shoal_core::state::Transaction;
 use shoal_proto::id::ServiceId;
 use shoal_proto::object::cluster::ClusterSpec;
 use shoal_proto::object::node::{Availability, NodeRole};
@@ -197,15 +197,15 @@ impl Scenario {
             }
             "rebalance" => {
                 let plan = rebalance::rebalance(&self.world.state, self.world.now);
-                let group = rebalance::request_moves(&self.world.state, &plan.moves);
-                self.world.apply(vec![group]);
+                let transaction = rebalance::request_moves(&self.world.state, &plan.moves);
+                self.world.apply(vec![transaction]);
             }
             "remove-node" => {
                 let node = self.world.node_named(target);
                 self.world.agents.remove(&node.id);
-                let mut group = Group::new();
-                group.delete(node);
-                self.world.apply(vec![group]);
+                let mut transaction = Transaction::new();
+                transaction.delete(node);
+                self.world.apply(vec![transaction]);
             }
             _ => panic!("unknown command {command}"),
         }
@@ -300,7 +300,7 @@ impl Scenario {
             now: world.now,
         };
         let planned = deploy(&mut plan, &stack_request).expect("a stack that can be deployed");
-        world.apply_for(cause, vec![planned.group]);
+        world.apply_for(cause, vec![planned.transaction]);
     }
 
     fn update(&mut self, name: &str, rest: &[&str]) {
@@ -331,12 +331,12 @@ impl Scenario {
                 self.service_id(service),
             ),
         };
-        let mut group = Group::new();
-        group.put(Volume {
+        let mut transaction = Transaction::new();
+        transaction.put(Volume {
             restored_at: Some(self.world.now),
             ..volume
         });
-        self.world.apply(vec![group]);
+        self.world.apply(vec![transaction]);
     }
 
     fn rollback(&mut self, name: &str, rest: &[&str]) {
@@ -354,19 +354,19 @@ impl Scenario {
         let id = self.service_id(name);
         self.world.operator(|request| {
             let state = request.state;
-            let mut group = Group::new();
+            let mut transaction = Transaction::new();
             for volume in state.volumes_of_service(id) {
-                group.delete(volume.clone());
+                transaction.delete(volume.clone());
             }
             for slot in state.slots_of(id).filter(|slot| slot.volume_node.is_some()) {
-                group.put(Slot {
+                transaction.put(Slot {
                     volume_node: None,
                     ..Slot::clone(slot)
                 });
             }
             Ok::<_, ReviseError>(ServicePlan {
                 service: Service::clone(state.service(id).expect("the service exists")),
-                group,
+                transaction,
                 effect: ServiceEffect::Settings,
             })
         });
@@ -395,9 +395,9 @@ impl Scenario {
                 _ => panic!("unknown setting {key}"),
             }
         }
-        let mut group = Group::new();
-        group.put(cluster);
-        self.world.apply(vec![group]);
+        let mut transaction = Transaction::new();
+        transaction.put(cluster);
+        self.world.apply(vec![transaction]);
     }
 
     fn set_image_behavior(&mut self, image: &str, rest: &[&str]) {

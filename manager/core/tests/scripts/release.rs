@@ -21,7 +21,7 @@ impl Scenario {
         let service = self.world.service_named(name);
         self.world.operator(|request| {
             Ok::<_, ReviseError>(ServicePlan {
-                group: release::control(request, &[Arc::new(service.clone())], name, action)?,
+                transaction: release::control(request, &[Arc::new(service.clone())], name, action)?,
                 service,
                 effect: ServiceEffect::Rollout,
             })

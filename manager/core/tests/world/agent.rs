@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_core::state::{Change, Group};
+use shoal_core::state::{Change, Transaction};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::object::node::NodeState;
 use shoal_proto::object::reason::Reason;
@@ -90,7 +90,7 @@ impl World {
         has_reports
     }
 
-    fn work_on(&mut self, id: NodeId, reports: &mut Vec<Group>) {
+    fn work_on(&mut self, id: NodeId, reports: &mut Vec<Transaction>) {
         let tasks: Vec<Task> = self
             .state
             .tasks_on_node(id)
@@ -241,12 +241,12 @@ impl World {
         status.state = NodeState::Ready;
         status.epoch = epoch;
         status.since = self.now;
-        let mut group = Group::new();
-        group.change(Change::NodeStatus {
+        let mut transaction = Transaction::new();
+        transaction.change(Change::NodeStatus {
             node: node.id,
             status: Box::new(status),
         });
-        self.apply(vec![group]);
+        self.apply(vec![transaction]);
         for task in lost {
             if let Some(task) = self.state.task(task).map(|task| Task::clone(task)) {
                 self.end_task(&task, TaskState::Failed, Fault::None, Some(Reason::HostRebooted));
@@ -262,13 +262,13 @@ pub(crate) enum Rebooted {
     No,
 }
 
-fn report(node: NodeId, epoch: u64, task: TaskId, mut status: TaskStatus) -> Group {
+fn report(node: NodeId, epoch: u64, task: TaskId, mut status: TaskStatus) -> Transaction {
     status.epoch = epoch;
-    let mut group = Group::new();
-    group.change(Change::TaskStatus {
+    let mut transaction = Transaction::new();
+    transaction.change(Change::TaskStatus {
         task,
         node,
         status: Box::new(status),
     });
-    group
+    transaction
 }

@@ -1,6 +1,6 @@
 //! A deterministic in-memory cluster for tests: one state, one leader and simulated agents.
 //!
-//! The leader's groups (transactions) are applied directly, without Raft, and time advances only when the
+//! The leader's transactions are applied directly, without Raft, and time advances only when the
 //! test advances it. All invariants are checked after every applied entry. Tests can inject node failures,
 //! leader changes and write conflicts.
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
@@ -18,7 +18,7 @@ use shoal_core::ops::service::ServicePlan;
 use shoal_core::ops::service::revise::ReviseRequest;
 use shoal_core::ops::stack::outcome::reconcile_stack;
 use shoal_core::seen::Seen;
-use shoal_core::state::{Change, Group, Proposal, State};
+use shoal_core::state::{Change, Proposal, State, Transaction};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::cluster::{Cluster, RootCa};
 use shoal_proto::object::node::{Node, NodeDescription, NodePlan, NodeState, NodeStatus};
@@ -67,7 +67,7 @@ pub(crate) struct World {
     pub(crate) log: Vec<String>,
     /// Called after every applied entry.
     pub(crate) watcher: Option<Watcher>,
-    /// Drops every nth group that the leader proposes, to simulate a conflict. Zero disables this.
+    /// Drops every nth transaction that the leader proposes, to simulate a conflict. Zero disables this.
     pub(crate) contention: usize,
     /// The number of reconcile passes so far.
     pub(crate) passes: usize,
@@ -77,8 +77,8 @@ pub(crate) struct World {
     pub(crate) failover_at: Option<(usize, FailoverTimeouts)>,
     /// The state's index at the last pass.
     last_index: u64,
-    /// The number of groups that the leader has proposed under contention.
-    proposed_groups: usize,
+    /// The number of transactions that the leader has proposed under contention.
+    proposed_transactions: usize,
     wake_at: Option<Timestamp>,
     /// Incremented at each leader change, so that each leader generates different ids.
     leader_seed: u64,
@@ -106,29 +106,29 @@ impl World {
             steps: Vec::new(),
             failover_at: None,
             last_index: 0,
-            proposed_groups: 0,
+            proposed_transactions: 0,
             wake_at: None,
             leader_seed: seed,
         };
         let cluster = Cluster::new(world.ids.cluster(now), 1, RootCa::default());
-        let mut group = Group::new();
-        group.put(cluster);
-        world.apply(vec![group]);
+        let mut transaction = Transaction::new();
+        transaction.put(cluster);
+        world.apply(vec![transaction]);
         world
     }
 
-    /// Applies the groups as one log entry and checks all invariants.
-    pub(crate) fn apply(&mut self, groups: Vec<Group>) {
-        self.apply_for(Cause::default(), groups);
+    /// Applies the transactions as one log entry and checks all invariants.
+    pub(crate) fn apply(&mut self, transactions: Vec<Transaction>) {
+        self.apply_for(Cause::default(), transactions);
     }
 
     /// Like [`Self::apply`], with the cause that is stored on the written objects.
-    pub(crate) fn apply_for(&mut self, cause: Cause, groups: Vec<Group>) {
-        if groups.is_empty() {
+    pub(crate) fn apply_for(&mut self, cause: Cause, transactions: Vec<Transaction>) {
+        if transactions.is_empty() {
             return;
         }
         let before = self.state.clone();
-        let proposal = Proposal::new(self.now, cause, groups);
+        let proposal = Proposal::new(self.now, cause, transactions);
         proposal.check_limits().expect("a proposal within the limits");
         let applied = self.state.apply(before.index() + 1, &proposal);
         let conflict = applied.results.iter().find_map(|result| result.as_ref().err());
@@ -187,11 +187,11 @@ impl World {
             .state
             .stacks()
             .find_map(|stack| reconcile_stack(&self.state, &mut self.ids, self.now, stack));
-        let Some((group, action)) = due else {
+        let Some((transaction, action)) = due else {
             return false;
         };
         log::log_line(self, action);
-        self.apply(vec![group]);
+        self.apply(vec![transaction]);
         true
     }
 
@@ -199,19 +199,19 @@ impl World {
         self.heartbeats();
         let step = self.leader.step(&self.state, &self.seen, self.now);
         self.wake_at = step.wake_at;
-        let has_changes = !step.groups.is_empty();
+        let has_changes = !step.transactions.is_empty();
         if self.contention > 0 {
-            self.check_decisions(&step.groups);
+            self.check_decisions(&step.transactions);
         }
-        let groups = self.drop_conflicting(step.groups);
-        self.apply(groups);
+        let transactions = self.drop_conflicting(step.transactions);
+        self.apply(transactions);
         has_changes
     }
 
-    /// Checks the leader's placement choices as if no group were rejected.
-    fn check_decisions(&self, groups: &[Group]) {
+    /// Checks the leader's placement choices as if no transaction were rejected.
+    fn check_decisions(&self, transactions: &[Transaction]) {
         let mut after = self.state.clone();
-        let proposal = Proposal::new(self.now, Cause::default(), groups.to_vec());
+        let proposal = Proposal::new(self.now, Cause::default(), transactions.to_vec());
         let applied = after.apply(self.state.index() + 1, &proposal);
         let violations = invariants::check_decisions(&Transition {
             before: &self.state,
@@ -226,16 +226,16 @@ impl World {
         );
     }
 
-    /// Drops the groups that are chosen to conflict. Groups that depend on them then fail with a real
+    /// Drops the transactions that are chosen to conflict. Transactions that depend on them then fail with a real
     /// conflict.
-    fn drop_conflicting(&mut self, mut groups: Vec<Group>) -> Vec<Group> {
+    fn drop_conflicting(&mut self, mut transactions: Vec<Transaction>) -> Vec<Transaction> {
         if self.contention > 0 {
-            groups.retain(|_| {
-                self.proposed_groups += 1;
-                !self.proposed_groups.is_multiple_of(self.contention)
+            transactions.retain(|_| {
+                self.proposed_transactions += 1;
+                !self.proposed_transactions.is_multiple_of(self.contention)
             });
         }
-        groups
+        transactions
     }
 
     /// Runs the leader and the agents until both are idle, without advancing time.
@@ -312,9 +312,9 @@ impl World {
         self.nodes.insert(id, name.to_owned());
         self.agents.insert(id, Agent::new(id, session));
         self.seen.session_opened(id, session, 1, self.now);
-        let mut group = Group::new();
-        group.put(node);
-        self.apply(vec![group]);
+        let mut transaction = Transaction::new();
+        transaction.put(node);
+        self.apply(vec![transaction]);
         id
     }
 
@@ -326,9 +326,9 @@ impl World {
     pub(crate) fn change_node(&mut self, name: &str, change: impl FnOnce(&mut Node)) {
         let mut node = self.node_named(name);
         change(&mut node);
-        let mut group = Group::new();
-        group.put(node);
-        self.apply(vec![group]);
+        let mut transaction = Transaction::new();
+        transaction.put(node);
+        self.apply(vec![transaction]);
     }
 
     pub(crate) fn change_description(&mut self, name: &str, change: impl FnOnce(&mut NodeDescription)) {
@@ -341,12 +341,12 @@ impl World {
         let node = self.node_named(name);
         let mut status = node.status;
         change(&mut status);
-        let mut group = Group::new();
-        group.change(Change::NodeStatus {
+        let mut transaction = Transaction::new();
+        transaction.change(Change::NodeStatus {
             node: node.id,
             status: Box::new(status),
         });
-        self.apply(vec![group]);
+        self.apply(vec![transaction]);
     }
 
     pub(crate) fn service_named(&self, name: &str) -> Service {
@@ -371,14 +371,14 @@ impl World {
         };
         match operation(&mut request) {
             Ok(planned) => {
-                if !planned.group.is_empty() {
+                if !planned.transaction.is_empty() {
                     let actor = Actor::Operator("ann".to_owned());
                     self.apply_for(
                         Cause {
                             actor,
                             action: String::new(),
                         },
-                        vec![planned.group],
+                        vec![planned.transaction],
                     );
                 }
                 Some(planned.service.id)

@@ -1,7 +1,7 @@
 //! Network helpers for the test cluster.
 
 use shoal_core::allocator::{address, subnet};
-use shoal_core::state::Group;
+use shoal_core::state::Transaction;
 use shoal_proto::id::NetworkId;
 use shoal_proto::object::network::{Network, NetworkSpec};
 use shoal_proto::object::service::{IngressPort, NetworkTarget, Protocol, TaskNetwork};
@@ -20,12 +20,12 @@ impl World {
             ..NetworkSpec::default()
         };
         let subnet = subnet::allocate(&self.state, &spec).expect("a subnet that is free");
-        let mut group = Group::new();
-        group.put(Network {
+        let mut transaction = Transaction::new();
+        transaction.put(Network {
             subnet: Some(subnet),
             ..Network::new(id, None, spec)
         });
-        self.apply(vec![group]);
+        self.apply(vec![transaction]);
         id
     }
 

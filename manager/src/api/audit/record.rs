@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use shoal_core::ops::access::describe;
-use shoal_core::state::{Change, Group, Object, State};
+use shoal_core::state::{Change, Object, State, Transaction};
 use shoal_identity::Caller;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::ObjectKind;
@@ -86,9 +86,9 @@ pub(super) fn journal(record: &AuditRecord) {
     tracing::info!(target: "audit", operator, source, action, object, result = record.result.as_str(), reason, count);
 }
 
-/// Lists the objects that a group writes or deletes, as users know them. A stack comes first.
-pub(super) fn objects_of(state: &State, group: &Group) -> String {
-    let written = group.changes.iter().filter_map(|change| match change {
+/// Lists the objects that a transaction writes or deletes, as users know them. A stack comes first.
+pub(super) fn objects_of(state: &State, transaction: &Transaction) -> String {
+    let written = transaction.changes.iter().filter_map(|change| match change {
         Change::Put(object) => Some(object.clone()),
         Change::Delete(key) => state.object(key),
         _ => None,
@@ -96,7 +96,7 @@ pub(super) fn objects_of(state: &State, group: &Group) -> String {
     let is_listed = |object: &Object| match object {
         Object::Revision(_) | Object::Slot(_) | Object::Task(_) => false,
         // The cluster object also changes as a side effect, for example when a node is removed.
-        Object::Cluster(_) => group.changes.len() == 1,
+        Object::Cluster(_) => transaction.changes.len() == 1,
         _ => true,
     };
     let mut objects: Vec<Object> = written.filter(is_listed).collect();

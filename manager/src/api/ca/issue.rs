@@ -34,12 +34,12 @@ impl CaService {
         loop {
             let state = self.machine.state();
             let admission = decide(&state, &authority(require_cluster(&state)?)?)?;
-            if admission.group.is_empty() {
+            if admission.transaction.is_empty() {
                 // Without a write, leadership must be confirmed: a deposed leader would hand out outdated
                 // root certificates.
                 self.raft.read_barrier().await?;
             } else {
-                match self.propose_for(caller, action, admission.group).await {
+                match self.propose_for(caller, action, admission.transaction).await {
                     Err(status) if is_conflict(&status) && attempt < ATTEMPTS_MAX => {
                         attempt += 1;
                         continue;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::state::{Group, State};
+use shoal_core::state::{State, Transaction};
 use shoal_identity::Caller;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::{ManagerMembership, Node, NodeRole};
@@ -55,11 +55,11 @@ impl CaService {
         if plan.role == NodeRole::Manager && plan.manager.as_ref() == Some(&membership) {
             return Ok(());
         }
-        self.write_node(caller, node, "manager join", |group, _, node| {
+        self.write_node(caller, node, "manager join", |transaction, _, node| {
             let mut node = Node::clone(node);
             node.plan.role = NodeRole::Manager;
             node.plan.manager = Some(membership.clone());
-            group.put(node);
+            transaction.put(node);
         })
         .await
     }
@@ -93,13 +93,13 @@ impl CaService {
         if let Some(member) = self.raft.members().of_node(&id.to_string()) {
             self.raft.ensure_removed(member.raft_id).await?;
         }
-        self.write_node(caller, id, "manager leave", |group, state, node| {
+        self.write_node(caller, id, "manager leave", |transaction, state, node| {
             if node.plan.keys.agent.is_none() {
                 // Without an agent, the host has no Shoal daemon left, so the node is deleted.
-                housekeeping::delete_node(group, state, node, now(state));
+                housekeeping::delete_node(transaction, state, node, now(state));
                 return;
             }
-            group.put(housekeeping::demoted(node));
+            transaction.put(housekeeping::demoted(node));
         })
         .await
     }
@@ -110,15 +110,15 @@ impl CaService {
         caller: &Caller,
         id: NodeId,
         action: &str,
-        change: impl Fn(&mut Group, &State, &Arc<Node>),
+        change: impl Fn(&mut Transaction, &State, &Arc<Node>),
     ) -> Result<(), Status> {
         let mut attempt = 1;
         loop {
             let state = self.machine.state();
             let node = state.node(id).ok_or(AdmissionError::NodeRemoved(id))?;
-            let mut group = Group::new();
-            change(&mut group, &state, node);
-            match self.propose_for(caller, action, group).await {
+            let mut transaction = Transaction::new();
+            change(&mut transaction, &state, node);
+            match self.propose_for(caller, action, transaction).await {
                 Err(status) if is_conflict(&status) && attempt < ATTEMPTS_MAX => attempt += 1,
                 other => return other,
             }

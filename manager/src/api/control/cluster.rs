@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use shoal_core::allocator::{overlay, warn};
 use shoal_core::state::predicates::is_running;
-use shoal_core::state::{Group, State};
+use shoal_core::state::{State, Transaction};
 use shoal_core::status::{ClusterHealth, Quorum};
 use shoal_identity::{Caller, JoinToken, Role};
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
@@ -105,11 +105,11 @@ pub(super) async fn modify_cluster(
         let before = require_cluster(plan.state)?;
         let mut next = before.clone();
         edit(&mut next)?;
-        let mut group = Group::new();
+        let mut transaction = Transaction::new();
         if next != *before {
-            group.put(next);
+            transaction.put(next);
         }
-        Ok(group)
+        Ok(transaction)
     });
     written.await
 }
@@ -331,9 +331,9 @@ async fn one_use_token(
             let stored = token_record(&token, None, plan.now + request.one_use_ms);
             add_one_use_token(&mut cluster, stored, plan.now)
                 .map_err(|error| Status::resource_exhausted(error.to_string()))?;
-            let mut group = Group::new();
-            group.put(cluster);
-            Ok(group)
+            let mut transaction = Transaction::new();
+            transaction.put(cluster);
+            Ok(transaction)
         })
         .await?;
     let cluster = require_cluster(&outcome.state)?;

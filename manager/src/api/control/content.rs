@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use shoal_core::ops::content::{BlobCheck, ContentId, put_new};
 use shoal_core::ops::stack::membership;
-use shoal_core::state::{Group, Guard};
+use shoal_core::state::{Guard, Transaction};
 use shoal_proto::object::content::Content;
 use shoal_proto::object::stack::ContentSpec;
 use shoal_proto::wire::{self, InvalidField};
@@ -67,10 +67,11 @@ pub(super) async fn create<I: ContentId>(
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = api
         .write(&intent, |plan| {
-            let mut group = Group::new();
-            let stack = membership::join(plan, &mut group, &request.stack);
-            put_new::<I>(&mut group, plan, (&spec, BlobCheck::Required), stack).map_err(from_rejection)?;
-            Ok(group)
+            let mut transaction = Transaction::new();
+            let stack = membership::join(plan, &mut transaction, &request.stack);
+            put_new::<I>(&mut transaction, plan, (&spec, BlobCheck::Required), stack)
+                .map_err(from_rejection)?;
+            Ok(transaction)
         })
         .await?;
     outcome.to_created(I::KIND).map(Response::new)
@@ -92,15 +93,15 @@ pub(super) async fn relabel<I: ContentId>(
                 request.version,
                 stored.meta.version,
             )?;
-            let mut group = Group::new();
+            let mut transaction = Transaction::new();
             if stored.labels != labels {
                 let labels = labels.clone();
-                group.put(I::object(Arc::new(Content {
+                transaction.put(I::object(Arc::new(Content {
                     labels,
                     ..Content::clone(&stored)
                 })));
             }
-            Ok(group)
+            Ok(transaction)
         })
         .await?;
     Ok(Response::new(outcome.to_done()))
@@ -121,11 +122,11 @@ pub(super) async fn remove<I: ContentId>(
     let outcome = api
         .write(&intent, |plan| {
             let content = refs::content::<I>(plan.state, &request.r#ref)?;
-            let mut group = Group::new();
-            group
+            let mut transaction = Transaction::new();
+            transaction
                 .guard(Guard::Unreferenced(content.id.key()))
                 .delete(I::object(content));
-            Ok(group)
+            Ok(transaction)
         })
         .await?;
     Ok(Response::new(outcome.to_done()))

@@ -7,7 +7,7 @@ mod findings;
 use futures::future::join_all;
 use shoal_core::allocator::address;
 use shoal_core::ops;
-use shoal_core::state::{Group, Guard, ObjectKey, State};
+use shoal_core::state::{Guard, ObjectKey, State, Transaction};
 use shoal_proto::object::ObjectKind;
 use shoal_proto::object::network::{INGRESS_NAME, Network, NetworkSpec, OPTION_MTU, ingress_network};
 use shoal_proto::wire;
@@ -80,11 +80,12 @@ pub(super) async fn create(
     check_mtu(api, &[&spec]).await?;
     let outcome = api
         .write(&intent, |plan| {
-            let mut group = Group::new();
+            let mut transaction = Transaction::new();
             let id = plan.ids.network(plan.now);
-            let stack = ops::stack::membership::join(plan, &mut group, &request.stack);
-            group.put(ops::network::create(plan.state, id, stack, spec.clone()).map_err(from_rejection)?);
-            Ok(group)
+            let stack = ops::stack::membership::join(plan, &mut transaction, &request.stack);
+            transaction
+                .put(ops::network::create(plan.state, id, stack, spec.clone()).map_err(from_rejection)?);
+            Ok(transaction)
         })
         .await?;
     outcome.to_created(ObjectKind::Network).map(tonic::Response::new)
@@ -145,11 +146,11 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> 
                     "network {INGRESS_NAME} is built in and cannot be removed"
                 )));
             }
-            let mut group = Group::new();
-            group
+            let mut transaction = Transaction::new();
+            transaction
                 .guard(Guard::Unreferenced(ObjectKey::Network(network.id)))
                 .delete(network);
-            Ok(group)
+            Ok(transaction)
         })
         .await?;
     Ok(tonic::Response::new(outcome.to_done()))

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use shoal_core::scheduler::node_view::NodeView;
 use shoal_core::state::predicates::is_running;
-use shoal_core::state::{Group, State};
+use shoal_core::state::{State, Transaction};
 use shoal_proto::limits::{KEY_BYTES_MAX, MAP_ENTRIES_MAX};
 use shoal_proto::object::node::{Availability, Node, NodePlan, NodeRole};
 use shoal_proto::wire::{self, InvalidField};
@@ -124,20 +124,20 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
                     "node {name} is being removed; to keep it, run `shoal node rm --cancel {name}`"
                 )));
             }
-            let mut group = Group::new();
+            let mut transaction = Transaction::new();
             let mut next = apply_changes(&node.plan, &request)?;
             if role == Some(NodeRole::Manager) && node.plan.role == NodeRole::Worker {
-                promotion_token = Some(role::create_promotion_token(&mut group, plan, &node)?);
+                promotion_token = Some(role::create_promotion_token(&mut transaction, plan, &node)?);
             }
             next.availability = availability.unwrap_or(next.availability);
             next.desired_role = role.unwrap_or(next.desired_role);
             if next != node.plan {
-                group.put(Node {
+                transaction.put(Node {
                     plan: next,
                     ..Node::clone(&node)
                 });
             }
-            Ok(group)
+            Ok(transaction)
         })
         .await?;
     let mut done = outcome.to_done();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use shoal_core::ops::PlanContext;
 use shoal_core::ops::operator::{self, OperatorUpdate};
-use shoal_core::state::{Group, State};
+use shoal_core::state::{State, Transaction};
 use shoal_identity::{Caller, JoinToken, Principal, Role};
 use shoal_proto::digest::Digest;
 use shoal_proto::limits::DURATION_MS_MAX;
@@ -220,14 +220,14 @@ pub(super) async fn revoke_shared(
     )?;
     let outcome = write_keeping_an_admin(api, &caller, &intent, |plan| {
         let cluster = require_cluster(plan.state)?;
-        let mut group = Group::new();
+        let mut transaction = Transaction::new();
         if !cluster.shared_access_revoked {
-            group.put(Cluster {
+            transaction.put(Cluster {
                 shared_access_revoked: true,
                 ..cluster.clone()
             });
         }
-        Ok(group)
+        Ok(transaction)
     });
     Ok(Response::new(outcome.await?.to_done()))
 }
@@ -237,16 +237,16 @@ async fn write_keeping_an_admin(
     api: &Api,
     caller: &Caller,
     intent: &WriteContext,
-    plan_change: impl Fn(&PlanContext<'_>) -> Result<Group, Status> + Send + Sync,
+    plan_change: impl Fn(&PlanContext<'_>) -> Result<Transaction, Status> + Send + Sync,
 ) -> Result<WriteOutcome, Status> {
     // The caller may be an admin whose first use is still queued.
     api.auditor.flush().await;
     let written = api.write(intent, |plan| {
-        let mut group = plan_change(plan)?;
+        let mut transaction = plan_change(plan)?;
         if !matches!(caller.principal, Principal::Local { .. }) {
-            operator::keep_an_admin(plan, &mut group).map_err(from_rejection)?;
+            operator::keep_an_admin(plan, &mut transaction).map_err(from_rejection)?;
         }
-        Ok(group)
+        Ok(transaction)
     });
     written.await
 }

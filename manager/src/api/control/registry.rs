@@ -2,7 +2,7 @@
 //! tags to digests through a node's Docker Engine.
 
 use shoal_core::ops::access::{Permissions, Permitted};
-use shoal_core::state::{Group, Object, State};
+use shoal_core::state::{Object, State, Transaction};
 use shoal_proto::object::Meta;
 use shoal_proto::object::registry::{Registry, registry_of};
 use shoal_proto::wire::{self, InvalidField};
@@ -50,9 +50,9 @@ pub(super) async fn login(api: &Api, request: Request<wire::LoginRegistryRequest
     let intent = WriteContext::new(&caller, &request.request_id, action)?;
     let outcome = api
         .write(&intent, |plan| {
-            let mut group = Group::new();
-            put_credentials(&mut group, plan.state, credentials.clone());
-            Ok(group)
+            let mut transaction = Transaction::new();
+            put_credentials(&mut transaction, plan.state, credentials.clone());
+            Ok(transaction)
         })
         .await?;
     Ok(Response::new(outcome.to_done()))
@@ -68,9 +68,9 @@ pub(super) async fn logout(api: &Api, request: Request<wire::RemoveRequest>) -> 
             let stored = stored.ok_or_else(|| {
                 Status::not_found(format!("no credentials are stored for registry {host:?}"))
             })?;
-            let mut group = Group::new();
-            group.delete(stored.clone());
-            Ok(group)
+            let mut transaction = Transaction::new();
+            transaction.delete(stored.clone());
+            Ok(transaction)
         })
         .await?;
     Ok(Response::new(outcome.to_done()))
@@ -104,21 +104,21 @@ fn parse_credential(credential: wire::RegistryCredential) -> Result<Registry, In
     })
 }
 
-/// Adds a write of the credentials to `group`, unless the same ones are already stored.
-fn put_credentials(group: &mut Group, state: &State, credentials: Registry) {
+/// Adds a write of the credentials to `transaction`, unless the same ones are already stored.
+fn put_credentials(transaction: &mut Transaction, state: &State, credentials: Registry) {
     match state.registry(&credentials.host) {
         Some(stored)
             if stored.username == credentials.username && stored.password == credentials.password => {}
         stored => {
             let meta = stored.map(|stored| stored.meta.clone()).unwrap_or_default();
-            group.put(Object::from(Registry { meta, ..credentials }));
+            transaction.put(Object::from(Registry { meta, ..credentials }));
         }
     }
 }
 
 /// Stores a credential that is attached to another request. Ignores one that is absent or has no host.
 pub(super) fn store_credential(
-    group: &mut Group,
+    transaction: &mut Transaction,
     state: &State,
     credential: Option<&wire::RegistryCredential>,
 ) -> Result<(), Status> {
@@ -126,7 +126,7 @@ pub(super) fn store_credential(
         return Ok(());
     };
     let credentials = parse_credential(credential.clone()).map_err(|error| error.within("credential"))?;
-    put_credentials(group, state, credentials);
+    put_credentials(transaction, state, credentials);
     Ok(())
 }
 

@@ -11,7 +11,7 @@ use shoal_core::ops::service::rollout_action;
 use shoal_core::ops::service::{ServicePlan, admission_warnings};
 use shoal_core::ops::stack::membership;
 use shoal_core::simulate::validate_capacity;
-use shoal_core::state::{Group, ObjectKey, State};
+use shoal_core::state::{ObjectKey, State, Transaction};
 use shoal_proto::id::ServiceId;
 use shoal_proto::level;
 use shoal_proto::object::ObjectKind;
@@ -164,15 +164,15 @@ pub(super) async fn create(
     };
     let outcome = api
         .write(&intent, |plan| {
-            let mut group = Group::new();
-            let stack = membership::join(plan, &mut group, &request.stack);
+            let mut transaction = Transaction::new();
+            let stack = membership::join(plan, &mut transaction, &request.stack);
             let planned =
                 revise::create(&mut plan.revise_as(&writer), spec.clone(), stack).map_err(from_rejection)?;
-            group.guards.extend(planned.group.guards);
-            group.changes.extend(planned.group.changes);
-            volumes.adopt(plan, &mut group);
-            registry::store_credential(&mut group, plan.state, request.credential.as_ref())?;
-            Ok(group)
+            transaction.guards.extend(planned.transaction.guards);
+            transaction.changes.extend(planned.transaction.changes);
+            volumes.adopt(plan, &mut transaction);
+            registry::store_credential(&mut transaction, plan.state, request.credential.as_ref())?;
+            Ok(transaction)
         })
         .await?;
     if request.dry_run {
@@ -292,7 +292,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> 
         .write(&intent, |plan| {
             let service = refs::service(plan.state, &request.r#ref)?;
             revise::remove(&mut plan.revise_as(&writer), service.id)
-                .map(|planned| planned.group)
+                .map(|planned| planned.transaction)
                 .map_err(from_rejection)
         })
         .await?;
@@ -327,8 +327,12 @@ pub(super) async fn scale(api: &Api, request: Request<wire::ScaleServicesRequest
 }
 
 /// Plans the scaling of all services as one transaction.
-fn plan_scaling(plan: &mut PlanContext<'_>, scales: &[wire::Scale], writer: &str) -> Result<Group, Status> {
-    let mut group = Group::new();
+fn plan_scaling(
+    plan: &mut PlanContext<'_>,
+    scales: &[wire::Scale],
+    writer: &str,
+) -> Result<Transaction, Status> {
+    let mut transaction = Transaction::new();
     let mut scaled_ids = Vec::new();
     for entry in scales {
         let service = refs::service(plan.state, &entry.r#ref)?;
@@ -342,10 +346,10 @@ fn plan_scaling(plan: &mut PlanContext<'_>, scales: &[wire::Scale], writer: &str
         scaled_ids.push(service.id);
         let planned =
             revise::scale(&mut plan.revise_as(writer), service.id, entry.replicas).map_err(from_rejection)?;
-        group.guards.extend(planned.group.guards);
-        group.changes.extend(planned.group.changes);
+        transaction.guards.extend(planned.transaction.guards);
+        transaction.changes.extend(planned.transaction.changes);
     }
-    Ok(group)
+    Ok(transaction)
 }
 
 /// Records that are written in the same transaction as a service change.
@@ -376,11 +380,11 @@ async fn revise_service(
             )?;
             service_id = Some(service.id);
             let planned = revise(&mut plan.revise_as(&writer), service.id).map_err(from_rejection)?;
-            let mut group = planned.group;
-            validate_capacity(plan.state, &group, plan.now).map_err(from_rejection)?;
-            side_writes.volumes.adopt(plan, &mut group);
-            registry::store_credential(&mut group, plan.state, side_writes.credential)?;
-            Ok(group)
+            let mut transaction = planned.transaction;
+            validate_capacity(plan.state, &transaction, plan.now).map_err(from_rejection)?;
+            side_writes.volumes.adopt(plan, &mut transaction);
+            registry::store_credential(&mut transaction, plan.state, side_writes.credential)?;
+            Ok(transaction)
         })
         .await?;
     to_response(&outcome, service_id)

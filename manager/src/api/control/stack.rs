@@ -95,13 +95,13 @@ pub(super) async fn deploy(
     let mut response = commit_plan(api, &intent, &spec.name, |plan| {
         check_revision(plan.state, &spec.name, request.if_revision)?;
         let mut planned = stack::deploy::deploy(plan, &command).map_err(from_rejection)?;
-        validate_capacity(plan.state, &planned.group, plan.now).map_err(from_rejection)?;
-        volumes.adopt(plan, &mut planned.group);
+        validate_capacity(plan.state, &planned.transaction, plan.now).map_err(from_rejection)?;
+        volumes.adopt(plan, &mut planned.transaction);
         if request.dry_run {
-            dry_run_plan = Some((plan.state.clone(), planned.group.clone()));
+            dry_run_plan = Some((plan.state.clone(), planned.transaction.clone()));
         }
         for credential in &request.credentials {
-            registry::store_credential(&mut planned.group, plan.state, Some(credential))?;
+            registry::store_credential(&mut planned.transaction, plan.state, Some(credential))?;
         }
         Ok(planned)
     })
@@ -118,8 +118,8 @@ pub(super) async fn deploy(
     });
     let warnings = spec_warnings.chain(path_warnings).chain(port_warnings);
     response.get_mut().warnings.extend(warnings);
-    if let Some((state, group)) = dry_run_plan {
-        placement::add_predictions(api, state, group, response.get_mut()).await?;
+    if let Some((state, transaction)) = dry_run_plan {
+        placement::add_predictions(api, state, transaction, response.get_mut()).await?;
     }
     Ok(response)
 }
@@ -235,7 +235,7 @@ async fn commit_plan(
         .write(intent, |plan| {
             let planned = make_plan(plan)?;
             planned_response = Some(planned.response);
-            Ok(planned.group)
+            Ok(planned.transaction)
         })
         .await?;
     let response = match planned_response {

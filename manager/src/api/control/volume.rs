@@ -13,7 +13,7 @@ pub(super) mod transfer;
 use std::time::Duration;
 
 use futures::future::join_all;
-use shoal_core::state::{Group, Guard, ObjectKey, State};
+use shoal_core::state::{Guard, ObjectKey, State, Transaction};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::Node;
 use shoal_proto::wire;
@@ -112,7 +112,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     ) {
         Err(status) if status.code() == Code::NotFound && is_retry && all_responded => {
             // The write returns the result of the first attempt.
-            let outcome = api.write(&intent, |_| Ok(Group::new())).await?;
+            let outcome = api.write(&intent, |_| Ok(Transaction::new())).await?;
             return Ok(Response::new(outcome.to_done()));
         }
         row => row?,
@@ -138,15 +138,15 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     let outcome = api
         .write(&intent, |plan| {
             check_no_task_or_move(plan.state)?;
-            let mut group = Group::new();
+            let mut transaction = Transaction::new();
             let records = plan.state.volumes_named(&row.name);
             // Two concurrent deploys may each have created a record.
             for volume in records.filter(|volume| volume.node == node) {
-                group
+                transaction
                     .guard(Guard::Unreferenced(ObjectKey::Volume(volume.id)))
                     .delete(volume.clone());
             }
-            Ok(group)
+            Ok(transaction)
         })
         .await?;
     if outcome.written.is_empty() {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use shoal_core::dispatcher::liveness;
 use shoal_core::dispatcher::unknown_containers::AppliedVersion;
-use shoal_core::state::{Group, Guard, ObjectKey, State};
+use shoal_core::state::{Guard, ObjectKey, State, Transaction};
 use shoal_identity::Caller;
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::Actor;
@@ -114,9 +114,12 @@ pub(super) async fn record_arrival(api: &Api, node: NodeId, hello: &Hello) -> Re
     };
 
     let (epoch, change) = liveness::start_session(stored, arrival, api.leader.now());
-    let mut group = Group::new();
-    group.guard(Guard::Exists(ObjectKey::Node(node))).change(change);
-    api.commit(new_cause(Actor::Node(node), "session"), group).await?;
+    let mut transaction = Transaction::new();
+    transaction
+        .guard(Guard::Exists(ObjectKey::Node(node)))
+        .change(change);
+    api.commit(new_cause(Actor::Node(node), "session"), transaction)
+        .await?;
     Ok(epoch)
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use shoal_core::dispatcher::unknown_containers::{AppliedVersion, ContainerDecision, decide, is_stray};
 use shoal_core::seen::{EngineHealth, TaskProgress, is_transient};
-use shoal_core::state::{Change, Group, Guard, ObjectKey, State};
+use shoal_core::state::{Change, Guard, ObjectKey, State, Transaction};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::limits::{KEY_BYTES_MAX, LIST_ENTRIES_MAX};
 use shoal_proto::object::Actor;
@@ -218,16 +218,16 @@ impl Inbox {
             description,
             ..node.status.clone()
         };
-        let mut group = Group::new();
+        let mut transaction = Transaction::new();
         let change = Change::NodeStatus {
             node: self.node,
             status: Box::new(status),
         };
-        group
+        transaction
             .guard(Guard::Exists(ObjectKey::Node(self.node)))
             .change(change);
         let cause = new_cause(Actor::Node(self.node), "description");
-        self.api.commit(cause, group).await
+        self.api.commit(cause, transaction).await
     }
 }
 

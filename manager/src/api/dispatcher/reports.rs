@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use shoal_core::state::{Change, Group, Proposal};
+use shoal_core::state::{Change, Proposal, Transaction};
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::task::{TaskState, TaskStatus};
 use shoal_proto::object::{Actor, Cause};
@@ -123,19 +123,19 @@ async fn write(batch: &BTreeMap<TaskId, QueuedReport>, raft: &RaftHandle, leader
     );
 }
 
-/// Builds a proposal with one group per report, so that a rejected report does not affect the others.
+/// Builds a proposal with one transaction per report, so that a rejected report does not affect the others.
 fn proposal(batch: &BTreeMap<TaskId, QueuedReport>, leader: &LeaderHandle) -> Proposal {
-    let groups = batch.values().map(|report| {
-        let mut group = Group::new();
-        group.change(Change::TaskStatus {
+    let transactions = batch.values().map(|report| {
+        let mut transaction = Transaction::new();
+        transaction.change(Change::TaskStatus {
             task: report.task,
             node: report.node,
             status: Box::new(report.status.clone()),
         });
-        group.caused_by(new_cause(Actor::Node(report.node), "report"));
-        group
+        transaction.caused_by(new_cause(Actor::Node(report.node), "report"));
+        transaction
     });
-    Proposal::new(leader.now(), Cause::default(), groups.collect())
+    Proposal::new(leader.now(), Cause::default(), transactions.collect())
 }
 
 #[cfg(test)]

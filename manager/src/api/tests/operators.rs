@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use shoal_core::state::Group;
+use shoal_core::state::Transaction;
 use shoal_identity::{Credentials, JoinToken, Role, Subject, dial_local, renew};
 use shoal_proto::object::operator::Operator;
 use shoal_proto::time::Timestamp;
@@ -114,11 +114,11 @@ pub(super) fn assert_fails<T>(result: Result<T, Status>, code: Code, parts: &[&s
 }
 
 /// Changes the newest operator's record directly in the state, bypassing the API.
-async fn edit_record(fixture: &TestManager, edit: impl FnOnce(&mut Group, Operator)) {
+async fn edit_record(fixture: &TestManager, edit: impl FnOnce(&mut Transaction, Operator)) {
     let record = Operator::clone(fixture.manager.machine.state().operators().last().unwrap());
-    let mut group = Group::new();
-    edit(&mut group, record);
-    fixture.write(group).await;
+    let mut transaction = Transaction::new();
+    edit(&mut transaction, record);
+    fixture.write(transaction).await;
 }
 
 #[tokio::test]
@@ -206,8 +206,8 @@ async fn denies_an_expired_or_unknown_named_operator() {
     let fixture = TestManager::init().await;
     let mut ann = named_operator(&fixture, "ann", "admin", &[]).await;
     let expires_at = Some(Timestamp::from_ms(1));
-    edit_record(&fixture, |group, record| {
-        _ = group.put(Operator { expires_at, ..record })
+    edit_record(&fixture, |transaction, record| {
+        _ = transaction.put(Operator { expires_at, ..record })
     })
     .await;
     assert_fails(
@@ -224,7 +224,7 @@ async fn denies_an_expired_or_unknown_named_operator() {
         .unwrap();
     who_am_i(&mut ann).await.unwrap();
     // A restored backup lacks the operators that were added after it.
-    edit_record(&fixture, |group, record| _ = group.delete(record)).await;
+    edit_record(&fixture, |transaction, record| _ = transaction.delete(record)).await;
     assert_fails(
         who_am_i(&mut ann).await,
         Code::PermissionDenied,

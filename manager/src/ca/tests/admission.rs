@@ -1,7 +1,7 @@
 //! Tests the admission of certificate requests: the node identity that each request gets, and the rejections
 //! and warnings.
 
-use shoal_core::state::{Change, Group};
+use shoal_core::state::{Change, Transaction};
 use shoal_identity::{Role, Subject};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
@@ -198,12 +198,12 @@ fn rejects_a_clone_of_a_live_node_until_its_machine_id_changes() {
         .unwrap();
     let mut original = Node::clone(fixture.state.nodes().next().unwrap());
     original.status.state = NodeState::Ready;
-    let mut group = Group::new();
-    group.change(Change::NodeStatus {
+    let mut transaction = Transaction::new();
+    transaction.change(Change::NodeStatus {
         node: original.id,
         status: original.status.into(),
     });
-    fixture.write(group);
+    fixture.write(transaction);
     let error = fixture
         .admit(&host("b", [10, 0, 0, 2], b"machine-1"), NOW)
         .unwrap_err();

@@ -1,6 +1,6 @@
 //! Tests that membership follows a node's recorded key, across renewals and removal.
 
-use shoal_core::state::{Change, Group};
+use shoal_core::state::{Change, Transaction};
 use shoal_identity::{Identity, MembershipState, Role, Subject};
 use shoal_proto::digest::Digest;
 
@@ -31,12 +31,12 @@ fn membership_follows_the_recorded_key() {
         membership_state(&fixture.state, &as_worker, &key),
         MembershipState::Superseded
     );
-    let mut group = Group::new();
-    group.delete(node.clone());
+    let mut transaction = Transaction::new();
+    transaction.delete(node.clone());
     let mut cluster = fixture.cluster();
     cluster.removed_nodes.push((node.id, NOW));
-    group.change(Change::Put(cluster.into()));
-    fixture.write(group);
+    transaction.change(Change::Put(cluster.into()));
+    fixture.write(transaction);
     assert_eq!(
         membership_state(&fixture.state, &manager, &key),
         MembershipState::Removed
@@ -54,9 +54,9 @@ fn renewal_writes_only_when_the_key_changes() {
         presented_key: Some(Digest::of(b"a")),
     };
     let same_key = renew(&fixture.state, &worker, held(b"a"), NOW, NOW).unwrap();
-    assert!(same_key.group.is_empty());
+    assert!(same_key.transaction.is_empty());
     let new_key = renew(&fixture.state, &worker, held(b"b"), NOW, NOW).unwrap();
-    fixture.write(new_key.group);
+    fixture.write(new_key.transaction);
     let with_replaced_key = renew(&fixture.state, &worker, held(b"c"), NOW, NOW).unwrap_err();
     assert_eq!(
         with_replaced_key,

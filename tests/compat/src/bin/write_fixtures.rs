@@ -51,11 +51,11 @@ fn log() -> Result<Log> {
         (proposal.format, proposal.level) = (FORMAT, LEVEL);
         // Only every tenth proposal keeps its request id.
         proposal.request = proposal.request.filter(|_| number % 10 == 0);
-        if let Change::Put(object) = &mut proposal.groups[0].changes[0] {
+        if let Change::Put(object) = &mut proposal.transactions[0].changes[0] {
             correct_level(object);
         }
         let mut unguarded = proposal.clone();
-        unguarded.groups[0].guards.clear();
+        unguarded.transactions[0].guards.clear();
         for proposal in [proposal, unguarded] {
             let applied = state.apply(state.index() + 1, &proposal);
             entries.push(Entry {

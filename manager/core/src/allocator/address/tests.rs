@@ -140,8 +140,8 @@ fn guard_rejects_a_duplicate_address() {
     let mut second = Service::clone(fixture.state.service(api).unwrap());
     second.addresses = vec![(network, ip(1))];
     let conflict = fixture
-        .group(|group| {
-            group.put(second);
+        .transaction(|transaction| {
+            transaction.put(second);
         })
         .unwrap_err();
     assert!(

@@ -9,8 +9,8 @@ use crate::state::{Change, ObjectKey};
 
 /// Allocates an overlay number for `node` and returns it.
 fn number(fixture: &mut Fixture, node: NodeId) -> u16 {
-    let group = allocate(&fixture.state, &BTreeSet::from([node])).unwrap();
-    let applied = fixture.groups(vec![group]);
+    let transaction = allocate(&fixture.state, &BTreeSet::from([node])).unwrap();
+    let applied = fixture.transactions(vec![transaction]);
     assert!(applied.results[0].is_ok());
     let number = fixture.state.node(node).unwrap().plan.overlay;
     number.map(OverlayNumber::get).unwrap()

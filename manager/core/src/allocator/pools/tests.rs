@@ -5,7 +5,7 @@ use shoal_proto::object::task::TaskState;
 
 use super::AddressPools;
 use crate::fixture::Fixture;
-use crate::state::{Group, Object};
+use crate::state::{Object, Transaction};
 
 #[test]
 fn one_step_allocates_distinct_addresses_and_writes_the_network_once() {
@@ -20,7 +20,7 @@ fn one_step_allocates_distinct_addresses_and_writes_the_network_once() {
     assert_eq!(allocated.len(), 31);
     assert!(pools.allocate(context, &networks, node).is_err());
     assert_eq!(pools.frees_at(), None, "all addresses are in use");
-    assert_eq!(pools.groups().len(), 1);
+    assert_eq!(pools.transactions().len(), 1);
     assert_eq!(pools.changed().collect::<Vec<_>>(), [network]);
 }
 
@@ -57,32 +57,32 @@ fn quarantines_the_address_of_a_deleted_task() {
     for (later_ms, quarantined) in [(0, true), (59_999, true), (60_000, false)] {
         let mut pools = AddressPools::default();
         pools.release(&fixture.state, fixture.now + later_ms, &ended);
-        assert_eq!(pools.groups().len(), usize::from(quarantined), "{later_ms}");
+        assert_eq!(pools.transactions().len(), usize::from(quarantined), "{later_ms}");
     }
 }
 
 #[test]
-fn task_group_is_guarded_by_the_network_version() {
+fn task_transaction_is_guarded_by_the_network_version() {
     let mut fixture = Fixture::new();
     let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/26"));
     let web = fixture.service_on("web", 2, &[network]);
-    // Places a task and returns the result of its group. `drop_network_group` omits the write of the network,
-    // as if that had hit a conflict.
-    let place = |fixture: &mut Fixture, slot: u64, drop_network_group: bool| {
+    // Places a task and returns the result of its transaction. `drop_network_transaction` omits the write of the
+    // network, as if that had hit a conflict.
+    let place = |fixture: &mut Fixture, slot: u64, drop_network_transaction: bool| {
         let mut pools = AddressPools::default();
         let addresses = pools.allocate((&fixture.state, fixture.now), &BTreeSet::from([network]), node);
         let id = fixture.task_with(web, slot, None, |_| {});
         let mut task = fixture.get_task(id);
         (task.plan.node, task.plan.addresses) = (Some(node), addresses.unwrap());
-        let mut group = Group::new();
-        pools.rely_on(&mut group, &task);
-        group.put(task);
-        let mut groups = pools.groups();
-        if drop_network_group {
-            groups.clear();
+        let mut transaction = Transaction::new();
+        pools.rely_on(&mut transaction, &task);
+        transaction.put(task);
+        let mut transactions = pools.transactions();
+        if drop_network_transaction {
+            transactions.clear();
         }
-        groups.push(group);
-        fixture.groups(groups).results.pop().unwrap()
+        transactions.push(transaction);
+        fixture.transactions(transactions).results.pop().unwrap()
     };
     assert!(place(&mut fixture, 1, true).is_err(), "without the node's block");
     assert!(place(&mut fixture, 2, false).is_ok());

@@ -49,8 +49,8 @@ fn allocates_the_subnet_after_the_newest_network() {
     }
     let second = fixture.state.network_named("10.128.16.0/20").unwrap().clone();
     fixture
-        .group(|group| {
-            group.delete(second);
+        .transaction(|transaction| {
+            transaction.delete(second);
         })
         .unwrap();
     assert_eq!(try_allocate(&fixture, ""), "10.128.48.0/20");
@@ -147,8 +147,8 @@ fn guard_rejects_a_duplicate_subnet() {
         ..shoal_proto::object::network::Network::new(id, None, spec(""))
     };
     let conflict = fixture
-        .group(|group| {
-            group.put(second);
+        .transaction(|transaction| {
+            transaction.put(second);
         })
         .unwrap_err();
     assert!(

@@ -3,7 +3,7 @@ use shoal_proto::object::task::{DesiredState, TaskState};
 use super::AssignmentDiff;
 use crate::dispatcher::assignment::{AssignmentSet, assignments_for};
 use crate::fixture::Fixture;
-use crate::state::Group;
+use crate::state::Transaction;
 
 impl AssignmentSet {
     /// Applies a diff as an agent would. Returns `None` if the diff is not based on this set.
@@ -75,9 +75,9 @@ fn lists_new_changed_and_deleted_tasks() {
     fixture.edit_task(stopped, |task| task.plan.desired = DesiredState::Shutdown);
     let added = fixture.task(web, 4, Some(node), TaskState::Assigned);
     let stored = fixture.get_task(deleted);
-    let mut group = Group::new();
-    group.delete(stored);
-    fixture.groups(vec![group]);
+    let mut transaction = Transaction::new();
+    transaction.delete(stored);
+    fixture.transactions(vec![transaction]);
     let new = assignments_for(&fixture.state, node);
     let diff = AssignmentDiff::between(&old, &new);
     let changed: Vec<_> = diff.tasks.iter().map(|task| task.task.id).collect();

@@ -28,7 +28,7 @@ fn session(fixture: &mut Fixture) -> SessionId {
 /// Runs and applies a liveness check. Returns the node's state and the time of the next check.
 fn check(fixture: &mut Fixture, seen: &Seen, node: NodeId) -> (NodeState, Option<Timestamp>) {
     let step = decide(&fixture.state, seen, fixture.now);
-    fixture.groups(step.groups);
+    fixture.transactions(step.transactions);
     (fixture.state.node(node).unwrap().status.state, step.wake_at)
 }
 
@@ -201,9 +201,9 @@ fn timeout_uses_the_period_last_sent_to_the_node() {
     seen.set_heartbeat_period(node, session, 2_000).unwrap();
     let mut cluster = fixture.state.cluster().unwrap().as_ref().clone();
     cluster.spec.heartbeat_period_ms = 100;
-    let mut group = crate::state::Group::new();
-    group.put(cluster);
-    fixture.groups(vec![group]);
+    let mut transaction = crate::state::Transaction::new();
+    transaction.put(cluster);
+    fixture.transactions(vec![transaction]);
     fixture.now = fixture.now + 1_000;
     assert_eq!(
         check(&mut fixture, &seen, node).0,
@@ -238,7 +238,7 @@ proptest! {
         }
         fixture.now = fixture.now + 6_000;
         let step = decide(&fixture.state, &seen, fixture.now);
-        fixture.groups(step.groups);
+        fixture.transactions(step.transactions);
         let nodes = fixture.state.nodes();
         let states: BTreeMap<NodeId, NodeState> = nodes.map(|node| (node.id, node.status.state)).collect();
         prop_assert_eq!(states, expected);
@@ -265,9 +265,9 @@ proptest! {
             }
             let cached = cache.decide(&fixture.state, &seen, fixture.now);
             let full = decide(&fixture.state, &seen, fixture.now);
-            prop_assert_eq!(&cached.groups, &full.groups);
+            prop_assert_eq!(&cached.transactions, &full.transactions);
             prop_assert!(full.wake_at.is_none_or(|due| cached.wake_at.is_some_and(|at| at <= due)));
-            fixture.groups(full.groups);
+            fixture.transactions(full.transactions);
         }
     }
 }

@@ -4,7 +4,7 @@ use shoal_proto::time::Timestamp;
 
 use super::{AppliedVersion, ContainerDecision, decide};
 use crate::fixture::Fixture;
-use crate::state::Group;
+use crate::state::Transaction;
 
 fn applied(fixture: &Fixture) -> AppliedVersion {
     AppliedVersion {
@@ -22,9 +22,9 @@ fn removes_deleted_and_foreign_tasks_and_keeps_assigned_ones() {
     let foreign_task = fixture.task(web, 2, Some(other), TaskState::Running);
     let deleted = fixture.task(web, 3, Some(node), TaskState::Failed);
     let stored = fixture.get_task(deleted);
-    let mut group = Group::new();
-    group.delete(stored);
-    fixture.groups(vec![group]);
+    let mut transaction = Transaction::new();
+    transaction.delete(stored);
+    fixture.transactions(vec![transaction]);
     let decisions = decide(
         &fixture.state,
         node,
@@ -89,13 +89,13 @@ fn keeps_stray_tasks_until_a_purge() {
         (Recovery::Gap { since, until }, ContainerDecision::Keep),
         (Recovery::Purged, ContainerDecision::Remove),
     ] {
-        let mut group = Group::new();
-        group.put(Cluster {
+        let mut transaction = Transaction::new();
+        transaction.put(Cluster {
             incarnation: 2,
             recovery: Some(recovery),
             ..Cluster::clone(fixture.state.cluster().unwrap())
         });
-        fixture.groups(vec![group]);
+        fixture.transactions(vec![transaction]);
         for (incarnation, index) in [(1, 1_000), (2, 0)] {
             let decisions = decide(
                 &fixture.state,

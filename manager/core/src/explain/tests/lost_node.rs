@@ -73,7 +73,9 @@ fn task_on_a_removed_node_is_unknown() {
     let web = service(&mut fixture, "web", |_| {});
     let task = fixture.task(web, 1, Some(node), TaskState::Running);
     let removed = fixture.state.node(node).unwrap().clone();
-    fixture.group(|group| discard(group.delete(removed))).unwrap();
+    fixture
+        .transaction(|transaction| discard(transaction.delete(removed)))
+        .unwrap();
     assert_eq!(
         explain_task(&fixture, task).summary,
         format!("unknown: node {node} was removed")

@@ -185,8 +185,8 @@ fn drained_node_reports_the_operator_and_stuck_tasks() {
     let mut drained = Node::clone(fixture.state.node(node).unwrap());
     drained.plan.availability = Availability::Drain;
     fixture
-        .group(|group| {
-            group.put(drained).caused_by(Cause {
+        .transaction(|transaction| {
+            transaction.put(drained).caused_by(Cause {
                 actor: Actor::Operator("ann".to_owned()),
                 action: "node update n1".to_owned(),
             });

@@ -92,8 +92,8 @@ impl Scenario {
             update_failed_at: is_counted.then_some(now),
             crashes: None,
         };
-        let result = self.fixture.group(|group| {
-            group.put(task).put(slot);
+        let result = self.fixture.transaction(|transaction| {
+            transaction.put(task).put(slot);
         });
         result.unwrap();
         self.fixture.violations()

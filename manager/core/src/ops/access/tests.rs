@@ -13,7 +13,7 @@ use crate::fixture::volume_mount;
 use crate::ops::stack::RequestMode;
 use crate::ops::stack::deploy::Prune;
 use crate::ops::stack::fixture::{StackFixture, fixture_with_shop, service};
-use crate::state::Group;
+use crate::state::Transaction;
 
 struct TwoStacks {
     fixture: StackFixture,
@@ -48,14 +48,14 @@ impl TwoStacks {
         web(&mut billing).networks = vec![attachment("proxy", "web"), attachment("shop_net", "payments")];
         web(&mut billing).container.mounts = vec![volume_mount("pgdata")];
         fixture.deploy(&billing, Prune::Nothing).unwrap();
-        let mut group = Group::new();
-        group.put(Registry {
+        let mut transaction = Transaction::new();
+        transaction.put(Registry {
             meta: Meta::default(),
             host: "private.example".to_owned(),
             username: "me".to_owned(),
             password: "hunter2".to_owned(),
         });
-        fixture.apply(group);
+        fixture.apply(transaction);
         let mut deployer = Operator::new(
             fixture.ids.operator(Timestamp::ZERO),
             Rights::for_role(OperatorRole::Deployer),
@@ -81,8 +81,8 @@ impl TwoStacks {
             .fixture
             .plan_deploy(&spec, Prune::Services, RequestMode::Apply)
             .unwrap();
-        assert!(!planned.group.is_empty());
-        self.permissions().check_group(&planned.group)
+        assert!(!planned.transaction.is_empty());
+        self.permissions().check_transaction(&planned.transaction)
     }
 
     fn deploy_as_admin(&mut self, change: impl FnOnce(&mut StackSpec)) {

@@ -10,7 +10,7 @@ use shoal_proto::object::stack::ContentSpec;
 
 use super::id::ContentId;
 use crate::ops::{ErrorKind, PlanContext, PlanError};
-use crate::state::{Group, Guard, State};
+use crate::state::{Guard, State, Transaction};
 
 /// Whether a new version's blob must already be uploaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub enum BlobCheck {
 /// the end and keeps its id, so the tasks that still use it are not replaced. Otherwise a new version is
 /// added.
 pub(super) fn changed_versions<I: ContentId>(
-    group: &mut Group,
+    transaction: &mut Transaction,
     plan: &mut PlanContext<'_>,
     stored: &[ContentVersion],
     spec: &ContentSpec,
@@ -40,7 +40,7 @@ pub(super) fn changed_versions<I: ContentId>(
     }
     let size_bytes = match blob_check {
         BlobCheck::Required => {
-            group.guard(Guard::HasBlob(spec.digest));
+            transaction.guard(Guard::HasBlob(spec.digest));
             uploaded_size::<I>(plan.state, spec.digest)?
         }
         BlobCheck::Skipped => 0,

@@ -20,9 +20,9 @@ fn admits_another_after(edit: fn(&mut Operator)) -> bool {
             operator
         })
         .collect();
-    let result = fixture.group(|group| {
+    let result = fixture.transaction(|transaction| {
         for operator in operators {
-            group.put(operator);
+            transaction.put(operator);
         }
     });
     result.unwrap();
@@ -31,8 +31,8 @@ fn admits_another_after(edit: fn(&mut Operator)) -> bool {
         at: fixture.now,
         source: String::new(),
     };
-    let group = record_use(&fixture.state, id, Digest::of(b"key"), last_use);
-    fixture.groups(vec![group]);
+    let transaction = record_use(&fixture.state, id, Digest::of(b"key"), last_use);
+    fixture.transactions(vec![transaction]);
     assert_eq!(fixture.state.operators().count(), OPERATORS_MAX);
     fixture.state.operator(id).is_some()
 }

@@ -166,8 +166,8 @@ fn request_sets_the_destination_on_each_task() {
     let web = fixture.service("web", 4);
     add_running_tasks(&mut fixture, web, &[(a, 2), (b, 2)]);
     let moves = planned_moves(&fixture);
-    let group = request_moves(&fixture.state, &moves);
-    fixture.groups(vec![group]);
+    let transaction = request_moves(&fixture.state, &moves);
+    fixture.transactions(vec![transaction]);
     assert_eq!(moves.len(), 1);
     assert_eq!(
         fixture.get_task(moves[0].task).plan.moves_to.as_deref(),

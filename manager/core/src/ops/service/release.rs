@@ -20,7 +20,7 @@ use super::revise::{ReviseRequest, RollbackTrigger, new_revision, plan_rollback}
 use crate::orchestrator::release::{is_in_progress, switch};
 use crate::orchestrator::up_to_date::differs_only_in_placement;
 use crate::state::predicates::{is_lost, is_running};
-use crate::state::{Group, State};
+use crate::state::{State, Transaction};
 
 /// The reason why a release cannot start, or cannot be promoted or aborted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -51,7 +51,7 @@ pub(super) fn start(
     request: &mut ReviseRequest<'_>,
     service: &mut Service,
     revision: &Revision,
-    group: &mut Group,
+    transaction: &mut Transaction,
 ) -> Result<(), ReviseError> {
     let state = request.state;
     service.release = None;
@@ -65,9 +65,9 @@ pub(super) fn start(
     let check_revision = policy.check.as_ref().map(|check| {
         let template = check_template(&service.name, &revision.template, check);
         let revision = new_revision(request, service.id, CHECK_REVISION_NUMBER, template);
-        guard_references(group, &revision.template);
+        guard_references(transaction, &revision.template);
         let id = revision.id;
-        group.put(revision);
+        transaction.put(revision);
         id
     });
     service.release = Some(Box::new(Release {
@@ -153,23 +153,23 @@ pub fn control(
     services: &[Arc<Service>],
     subject: &str,
     action: ReleaseAction,
-) -> Result<Group, ReviseError> {
+) -> Result<Transaction, ReviseError> {
     let releasing = services.iter().filter(|service| is_in_progress(service));
     let members = releasing.flat_map(|service| switch::members(request.state, service));
     let members: BTreeMap<ServiceId, Arc<Service>> = members.map(|member| (member.id, member)).collect();
-    let mut group = Group::new();
+    let mut transaction = Transaction::new();
     for member in members.values() {
         match action {
-            ReleaseAction::Abort => abort(request, member, &mut group)?,
+            ReleaseAction::Abort => abort(request, member, &mut transaction)?,
             ReleaseAction::Promote | ReleaseAction::PromoteFull => {
                 if let Some(promoted) = promote(request, member, action) {
-                    group.put(promoted);
+                    transaction.put(promoted);
                 }
             }
         }
     }
-    if !group.is_empty() {
-        return Ok(group);
+    if !transaction.is_empty() {
+        return Ok(transaction);
     }
     let starting = members
         .values()
@@ -215,7 +215,7 @@ fn promote(request: &ReviseRequest<'_>, service: &Service, action: ReleaseAction
 fn abort(
     request: &mut ReviseRequest<'_>,
     service: &Arc<Service>,
-    group: &mut Group,
+    transaction: &mut Transaction,
 ) -> Result<(), ReviseError> {
     let old = service
         .rollout
@@ -230,7 +230,7 @@ fn abort(
         template,
         RollbackTrigger::Aborted,
     )?;
-    group.guards.extend(planned.group.guards);
-    group.changes.extend(planned.group.changes);
+    transaction.guards.extend(planned.transaction.guards);
+    transaction.changes.extend(planned.transaction.changes);
     Ok(())
 }

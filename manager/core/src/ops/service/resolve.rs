@@ -8,7 +8,7 @@ use shoal_proto::object::network::INGRESS_NAME;
 use shoal_proto::object::service::{NetworkTarget, ServiceSettings, TaskTemplate};
 
 use crate::allocator::address::update_ingress_attachment;
-use crate::state::{Group, Guard, State, fold_name, used_by};
+use crate::state::{Guard, State, Transaction, fold_name, used_by};
 
 /// A reference in a template that cannot be resolved.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -78,9 +78,9 @@ pub fn resolve(
     Ok(())
 }
 
-/// Adds guards that every network, secret and config in the template still exists when the group is applied.
-pub fn guard_references(group: &mut Group, template: &TaskTemplate) {
-    group.guards.extend(used_by(template).map(Guard::Exists));
+/// Adds guards that every network, secret and config in the template still exists when the transaction is applied.
+pub fn guard_references(transaction: &mut Transaction, template: &TaskTemplate) {
+    transaction.guards.extend(used_by(template).map(Guard::Exists));
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use crate::ids::IdSource;
 use crate::orchestrator::depends::has_run;
 use crate::orchestrator::release::switch::end_for_rollback;
 use crate::orchestrator::update::new_rollout;
-use crate::state::{Group, State, template_digest};
+use crate::state::{State, Transaction, template_digest};
 use shoal_proto::spec::validate::{validate, validate_change};
 
 /// The context of a request to change a service.
@@ -99,12 +99,12 @@ pub fn create(
     };
     job::reset_status(&mut service, None, request.now);
     service.addresses = address::virtual_ips(request.state, &service, &revision.template, request.now)?;
-    let mut group = Group::new();
-    guard_references(&mut group, &revision.template);
-    group.put(revision).put(service.clone());
+    let mut transaction = Transaction::new();
+    guard_references(&mut transaction, &revision.template);
+    transaction.put(revision).put(service.clone());
     Ok(ServicePlan {
         service,
-        group,
+        transaction,
         effect: ServiceEffect::Rollout,
     })
 }
@@ -125,14 +125,14 @@ pub fn update(
     resolve(request.state, &mut spec.template, &spec.settings)?;
     let mut service = with_settings(request, before, spec.settings, &spec.template)?;
     service.addresses = address::virtual_ips(request.state, &service, &spec.template, request.now)?;
-    let mut group = Group::new();
+    let mut transaction = Transaction::new();
     let current = request.state.revision(before.revision);
     let same_template = current.is_some_and(|current| current.digest == template_digest(&spec.template));
     if !same_template {
         privilege::validate(request.state, &spec.name, &spec.template)?;
         let number = before.last_revision_number + 1;
         let revision = new_revision(request, id, number, spec.template);
-        guard_references(&mut group, &revision.template);
+        guard_references(&mut transaction, &revision.template);
         let from = update_origin(before);
         set_revision(&mut service, &revision);
         service.previous_revision = Some(from);
@@ -143,8 +143,8 @@ pub fn update(
             revision.id,
             request.now,
         ));
-        release::start(request, &mut service, &revision, &mut group)?;
-        group.put(revision);
+        release::start(request, &mut service, &revision, &mut transaction)?;
+        transaction.put(revision);
     } else if service.settings == before.settings
         && let Some(failed_rollout) = failed_rollout(before)
     {
@@ -153,7 +153,7 @@ pub fn update(
         service.rollout = Some(resumed_without_failures(failed_rollout, request.now));
     }
     job::reset_status(&mut service, Some(before), request.now);
-    Ok(finish_plan(before, service, group))
+    Ok(finish_plan(before, service, transaction))
 }
 
 /// Plans a rollback to revision number `to`, or by default to the last good or previous revision. The old
@@ -212,7 +212,7 @@ pub fn restore(
     if current.is_some_and(|current| current.digest == template_digest(&template)) {
         service.addresses = address::virtual_ips(request.state, &service, &template, request.now)?;
         job::reset_status(&mut service, Some(before), request.now);
-        return Ok(finish_plan(before, service, Group::new()));
+        return Ok(finish_plan(before, service, Transaction::new()));
     }
     plan_rollback(request, before, service, template, RollbackTrigger::Requested)
 }
@@ -238,8 +238,8 @@ pub(super) fn plan_rollback(
     update_ingress_attachment(request.state, &mut template, &service.settings);
     let revision = new_revision(request, before.id, number, template);
     service.addresses = address::virtual_ips(request.state, &service, &revision.template, request.now)?;
-    let mut group = Group::new();
-    guard_references(&mut group, &revision.template);
+    let mut transaction = Transaction::new();
+    guard_references(&mut transaction, &revision.template);
     set_revision(&mut service, &revision);
     end_for_rollback(request.state, &mut service, revision.digest);
     if has_run(request.state, before.id) {
@@ -267,8 +267,8 @@ pub(super) fn plan_rollback(
         )
     });
     job::reset_status(&mut service, Some(before), request.now);
-    group.put(revision);
-    Ok(finish_plan(before, service, group))
+    transaction.put(revision);
+    Ok(finish_plan(before, service, transaction))
 }
 
 /// Plans a change of the replica count, or of a job's total completions. Completed job slots and all other
@@ -292,7 +292,7 @@ pub fn scale(
     };
     change_settings(request, &mut service, settings);
     job::reset_status(&mut service, Some(before), request.now);
-    Ok(finish_plan(before, service, Group::new()))
+    Ok(finish_plan(before, service, Transaction::new()))
 }
 
 /// Marks a service as removed. The leader then stops its tasks and deletes the service after the last one.
@@ -305,7 +305,7 @@ pub fn remove(request: &mut ReviseRequest<'_>, id: ServiceId) -> Result<ServiceP
         removed_at: Some(request.now),
         ..Service::clone(before)
     };
-    Ok(finish_plan(before, service, Group::new()))
+    Ok(finish_plan(before, service, Transaction::new()))
 }
 
 /// Returns the service, or `NotFound` if it does not exist or is being removed.
@@ -437,8 +437,12 @@ fn change_settings(request: &ReviseRequest<'_>, service: &mut Service, settings:
     }
 }
 
-/// Determines the effect of changing `before` into `service`, and adds the service to `group` if it changed.
-pub(super) fn finish_plan(before: &Arc<Service>, service: Service, mut group: Group) -> ServicePlan {
+/// Determines the effect of changing `before` into `service`, and adds the service to `transaction` if it changed.
+pub(super) fn finish_plan(
+    before: &Arc<Service>,
+    service: Service,
+    mut transaction: Transaction,
+) -> ServicePlan {
     let effect = if service.revision != before.revision || service.rollout != before.rollout {
         ServiceEffect::Rollout
     } else if service == **before {
@@ -447,11 +451,11 @@ pub(super) fn finish_plan(before: &Arc<Service>, service: Service, mut group: Gr
         ServiceEffect::Settings
     };
     if effect != ServiceEffect::Unchanged {
-        group.put(service.clone());
+        transaction.put(service.clone());
     }
     ServicePlan {
         service,
-        group,
+        transaction,
         effect,
     }
 }

@@ -11,7 +11,7 @@ use shoal_proto::time::Timestamp;
 
 use super::revise::{ReviseError, ReviseRequest, RollbackTrigger, finish_plan, live_service, plan_rollback};
 use super::{ServiceEffect, ServicePlan, release};
-use crate::state::Group;
+use crate::state::Transaction;
 
 /// The reason why a rollout action was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -123,7 +123,7 @@ pub fn apply_rollout_action(
         rollout: Some(updated),
         ..Service::clone(before)
     };
-    Ok(finish_plan(before, service, Group::new()))
+    Ok(finish_plan(before, service, Transaction::new()))
 }
 
 /// Returns the rollout running again, with its reason from before the pause. Grants a pending approval.
@@ -154,16 +154,16 @@ pub(super) fn resumed_without_failures(rollout: &Rollout, now: Timestamp) -> Rol
 
 /// Aborts a canary or blue-green release, together with the services that switch with it.
 fn abort_release(request: &mut ReviseRequest<'_>, before: &Arc<Service>) -> Result<ServicePlan, ReviseError> {
-    let group = release::control(
+    let transaction = release::control(
         request,
         std::slice::from_ref(before),
         &before.name,
         ReleaseAction::Abort,
     )?;
-    let service = group.services().find(|service| service.id == before.id);
+    let service = transaction.services().find(|service| service.id == before.id);
     Ok(ServicePlan {
         service: Service::clone(service.unwrap_or(before)),
-        group,
+        transaction,
         effect: ServiceEffect::Rollout,
     })
 }

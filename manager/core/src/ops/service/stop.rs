@@ -5,7 +5,7 @@ use shoal_proto::object::service::SchedulingMode;
 
 use super::revise::{ReviseError, ReviseRequest, finish_plan, live_service, scale};
 use super::{ServiceEffect, ServicePlan};
-use crate::state::Group;
+use crate::state::Transaction;
 
 /// Whether to stop or start a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub fn set_run_state(
     if planned.effect == ServiceEffect::Unchanged {
         return Ok(planned);
     }
-    // `scale` has cleared the saved count. Set it, and build a new group with that service.
+    // `scale` has cleared the saved count. Set it, and build a new transaction with that service.
     planned.service.stopped_replicas = (run_state == RunState::Stopped).then_some(replicas);
-    Ok(finish_plan(before, planned.service, Group::new()))
+    Ok(finish_plan(before, planned.service, Transaction::new()))
 }

@@ -1,4 +1,4 @@
-//! Plans a stack deployment as one `Group`, a transaction that commits atomically.
+//! Plans a stack deployment as one transaction.
 //!
 //! Networks, secrets and configs are planned first, then the services in dependency order. Changed secrets
 //! and configs get a new version, and changed templates get a new revision. Objects that already match the
@@ -13,7 +13,7 @@ use shoal_proto::object::service::{Service, ServiceSettings, ServiceSpec};
 use shoal_proto::object::stack::{ContentSpec, Stack, StackFailureAction, StackRevision, StackSpec};
 use shoal_proto::object::update::FailureAction;
 
-use super::transaction::{RequestMode, StackCaller, StackPlan, StackTransaction, plan_services};
+use super::planner::{RequestMode, StackCaller, StackPlan, StackPlanner, plan_services};
 use super::{drift, history, outcome, settings};
 use crate::ops::content::{BlobCheck, ContentId, put_changed, put_new};
 use crate::ops::network;
@@ -21,7 +21,7 @@ use crate::ops::service::{depends, revise};
 use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
 use crate::state::limit::TRANSACTION_OBJECTS_MAX;
 use crate::state::predicates::lost_since;
-use crate::state::{Group, Guard, ObjectKey, State, fold_name};
+use crate::state::{Guard, ObjectKey, State, Transaction, fold_name};
 
 /// A request to deploy a stack.
 #[derive(Debug, Clone, Copy)]
@@ -43,7 +43,7 @@ pub enum Prune {
     Services,
 }
 
-/// Plans a deployment. The resulting group is empty if the stack already matches the file.
+/// Plans a deployment. The resulting transaction is empty if the stack already matches the file.
 ///
 /// # Errors
 /// Fails if any part of the stack is rejected. The message names that part.
@@ -69,35 +69,37 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
     outcome::finalize_newest(&mut stack, plan.state, plan.now);
 
     // Plan the objects that the services refer to, and then the services.
-    let mut txn = StackTransaction::new(plan, request.caller, stack.id);
-    plan_networks(&mut txn, plan, spec)?;
+    let mut planner = StackPlanner::new(plan, request.caller, stack.id);
+    plan_networks(&mut planner, plan, spec)?;
     for desired in &spec.secrets {
-        plan_content::<SecretId>(&mut txn, plan, desired)?;
+        plan_content::<SecretId>(&mut planner, plan, desired)?;
     }
     for desired in &spec.configs {
-        plan_content::<ConfigId>(&mut txn, plan, desired)?;
+        plan_content::<ConfigId>(&mut planner, plan, desired)?;
     }
     let last = stack.revisions.last();
     if request.prune == Prune::Services {
         // Remove services first, to free their ports.
         let declared: BTreeSet<String> = spec.services.iter().map(|item| fold_name(&item.name)).collect();
-        txn.remove_services_except(plan.ids, &declared)?;
+        planner.remove_services_except(plan.ids, &declared)?;
     }
-    plan_services(&mut txn, sort_by_dependencies(&spec.services)?, |txn, desired| {
-        plan_service(txn, plan, desired, last)
-    })?;
+    plan_services(
+        &mut planner,
+        sort_by_dependencies(&spec.services)?,
+        |planner, desired| plan_service(planner, plan, desired, last),
+    )?;
     if request.prune == Prune::Services {
-        remove_unused(&mut txn, spec)?;
+        remove_unused(&mut planner, spec)?;
     }
-    let settings = declared_settings(&txn, spec, last);
+    let settings = declared_settings(&planner, spec, last);
     // Nothing changed, so the stack gets no new revision.
-    if let Some(last) = last.filter(|last| txn.group.is_empty() && last.settings == settings) {
-        return Ok(txn.finish(last.number));
+    if let Some(last) = last.filter(|last| planner.transaction.is_empty() && last.settings == settings) {
+        return Ok(planner.finish(last.number));
     }
 
     // Record the deployment as a new stack revision.
     let number = history::next_number(&stack);
-    let (services, names) = txn.services();
+    let (services, names) = planner.services();
     let revision = StackRevision {
         number,
         created_at: plan.now,
@@ -106,18 +108,20 @@ pub fn deploy(plan: &mut PlanContext<'_>, request: &DeployRequest<'_>) -> Result
         settings,
         names,
         restores: None,
-        on_failure: spec.on_failure.unwrap_or_else(|| default_failure_action(&txn)),
+        on_failure: spec
+            .on_failure
+            .unwrap_or_else(|| default_failure_action(&planner)),
         outcome: Some(history::initial_outcome(plan.now)),
     };
     for orphan in orphaned_revisions {
-        txn.group.delete(orphan);
+        planner.transaction.delete(orphan);
     }
-    validate_size(&txn.group)?;
+    validate_size(&planner.transaction)?;
     // `add` returns the number of revisions kept. If that is one, all earlier revisions were pruned.
-    if history::add(&mut txn.group, plan.state, stack, revision) == 1 && number > 1 {
-        txn.warnings.push("the stack is too large to keep its previous revision, so it cannot be rolled back as a whole; split it into smaller stacks".to_owned());
+    if history::add(&mut planner.transaction, plan.state, stack, revision) == 1 && number > 1 {
+        planner.warnings.push("the stack is too large to keep its previous revision, so it cannot be rolled back as a whole; split it into smaller stacks".to_owned());
     }
-    Ok(txn.finish(number))
+    Ok(planner.finish(number))
 }
 
 /// Returns a removed stack of this name that remains only because the nodes with its tasks are down.
@@ -137,9 +141,9 @@ fn held_by_lost_nodes<'s>(state: &'s State, name: &str) -> Option<&'s Arc<Stack>
     })
 }
 
-/// Checks the transaction size limit. `group` must hold every change except that of the stack object itself.
-fn validate_size(group: &Group) -> Result<(), PlanError> {
-    let objects = group.changes.len() + 1;
+/// Checks the transaction size limit. `transaction` must hold every change except that of the stack object itself.
+fn validate_size(transaction: &Transaction) -> Result<(), PlanError> {
+    let objects = transaction.changes.len() + 1;
     if objects <= TRANSACTION_OBJECTS_MAX {
         return Ok(());
     }
@@ -151,12 +155,12 @@ fn validate_size(group: &Group) -> Result<(), PlanError> {
 
 /// Returns the stack's default failure action: roll back if any changed service has that failure action, and
 /// otherwise pause.
-fn default_failure_action(txn: &StackTransaction<'_>) -> StackFailureAction {
-    let changed = txn
+fn default_failure_action(planner: &StackPlanner<'_>) -> StackFailureAction {
+    let changed = planner
         .changes
         .iter()
         .filter(|change| change.kind != ChangeKind::Unchanged && matches!(change.key, ObjectKey::Service(_)));
-    let services = changed.filter_map(|change| txn.scratch.service_named(&change.name));
+    let services = changed.filter_map(|change| planner.scratch.service_named(&change.name));
     let mut actions = services.map(|stored| stored.settings.update.failure_action);
     if actions.any(|action| action == FailureAction::Rollback) {
         StackFailureAction::Rollback
@@ -208,14 +212,14 @@ fn new_stack(id: StackId, spec: &StackSpec) -> Stack {
 
 /// Creates the file's missing networks. Fails if an existing one differs, because networks are immutable.
 fn plan_networks(
-    txn: &mut StackTransaction<'_>,
+    planner: &mut StackPlanner<'_>,
     plan: &mut PlanContext<'_>,
     spec: &StackSpec,
 ) -> Result<(), PlanError> {
     for desired in &spec.networks {
-        let stored = txn.scratch.network_named(&desired.name).cloned();
+        let stored = planner.scratch.network_named(&desired.name).cloned();
         if let Some(stored) = stored {
-            txn.check_owner("network", &desired.name, stored.stack)?;
+            planner.check_owner("network", &desired.name, stored.stack)?;
             if stored.spec != *desired {
                 return Err(ErrorKind::FailedPrecondition.error(format!(
                     "network {} already exists with different settings ({}) and cannot be updated: remove \
@@ -225,49 +229,49 @@ fn plan_networks(
                 )));
             }
             let key = ObjectKey::Network(stored.id);
-            txn.record_change(key, &desired.name, ChangeKind::Unchanged);
+            planner.record_change(key, &desired.name, ChangeKind::Unchanged);
             continue;
         }
         let id = plan.ids.network(plan.now);
-        let created = network::create(&txn.scratch, id, Some(txn.stack), desired.clone())?;
-        let mut group = Group::new();
-        group.put(created);
-        txn.add_part(group)?;
-        txn.record_change(ObjectKey::Network(id), &desired.name, ChangeKind::Created);
+        let created = network::create(&planner.scratch, id, Some(planner.stack), desired.clone())?;
+        let mut transaction = Transaction::new();
+        transaction.put(created);
+        planner.add_part(transaction)?;
+        planner.record_change(ObjectKey::Network(id), &desired.name, ChangeKind::Created);
     }
     Ok(())
 }
 
 /// Creates or updates one secret or config.
 fn plan_content<I: ContentId>(
-    txn: &mut StackTransaction<'_>,
+    planner: &mut StackPlanner<'_>,
     plan: &mut PlanContext<'_>,
     desired: &ContentSpec,
 ) -> Result<(), PlanError> {
-    let blob_check = match txn.caller.mode {
+    let blob_check = match planner.caller.mode {
         RequestMode::Apply => BlobCheck::Required,
         RequestMode::DryRun => BlobCheck::Skipped,
     };
-    let mut group = Group::new();
-    let (id, kind) = if let Some(stored) = I::named(&txn.scratch, &desired.name) {
-        txn.check_owner(I::NAME, &desired.name, stored.stack)?;
-        let kind = put_changed(&mut group, plan, stored, (desired, blob_check))?;
+    let mut transaction = Transaction::new();
+    let (id, kind) = if let Some(stored) = I::named(&planner.scratch, &desired.name) {
+        planner.check_owner(I::NAME, &desired.name, stored.stack)?;
+        let kind = put_changed(&mut transaction, plan, stored, (desired, blob_check))?;
         (stored.id, kind)
     } else {
-        let id = put_new::<I>(&mut group, plan, (desired, blob_check), Some(txn.stack))?;
+        let id = put_new::<I>(&mut transaction, plan, (desired, blob_check), Some(planner.stack))?;
         (id, ChangeKind::Created)
     };
-    txn.add_part(group)?;
-    txn.record_change(id.key(), &desired.name, kind);
+    planner.add_part(transaction)?;
+    planner.record_change(id.key(), &desired.name, kind);
     Ok(())
 }
 
 /// Removes the stack's networks, secrets and configs that are neither in the file nor used by a revision. A
 /// dry run warns about those that are kept for a rollback.
-fn remove_unused(txn: &mut StackTransaction<'_>, spec: &StackSpec) -> Result<(), PlanError> {
+fn remove_unused(planner: &mut StackPlanner<'_>, spec: &StackSpec) -> Result<(), PlanError> {
     let declared = declared_names(spec);
     let declared: BTreeSet<(&str, String)> = declared.map(|(kind, name)| (kind, fold_name(name))).collect();
-    let members: Vec<ObjectKey> = txn.scratch.stack_members(txn.stack).cloned().collect();
+    let members: Vec<ObjectKey> = planner.scratch.stack_members(planner.stack).cloned().collect();
     let mut kept = Vec::new();
     for key in &members {
         let kind = match key {
@@ -276,24 +280,24 @@ fn remove_unused(txn: &mut StackTransaction<'_>, spec: &StackSpec) -> Result<(),
             ObjectKey::Config(_) => "config",
             _ => continue,
         };
-        let Some(object) = txn.scratch.object(key) else {
+        let Some(object) = planner.scratch.object(key) else {
             continue;
         };
         let name = object.unique_name().unwrap_or_default().to_owned();
         if declared.contains(&(kind, fold_name(&name))) {
             continue;
         }
-        if txn.scratch.revisions_using(key).next().is_some() {
+        if planner.scratch.revisions_using(key).next().is_some() {
             kept.push(format!("{kind} {name}"));
             continue;
         }
-        let mut group = Group::new();
-        group.guard(Guard::Unreferenced(key.clone())).delete(object);
-        txn.add_part(group)?;
-        txn.record_change(key.clone(), &name, ChangeKind::Removed);
+        let mut transaction = Transaction::new();
+        transaction.guard(Guard::Unreferenced(key.clone())).delete(object);
+        planner.add_part(transaction)?;
+        planner.record_change(key.clone(), &name, ChangeKind::Removed);
     }
-    if txn.caller.mode == RequestMode::DryRun && !kept.is_empty() {
-        txn.warnings.push(format!(
+    if planner.caller.mode == RequestMode::DryRun && !kept.is_empty() {
+        planner.warnings.push(format!(
             "no longer in the file, but kept while needed for a rollback: {}",
             kept.join(", ")
         ));
@@ -303,32 +307,32 @@ fn remove_unused(txn: &mut StackTransaction<'_>, spec: &StackSpec) -> Result<(),
 
 /// Creates or updates one service, and records its drift since `last`, the stack's newest revision.
 fn plan_service(
-    txn: &mut StackTransaction<'_>,
+    planner: &mut StackPlanner<'_>,
     plan: &mut PlanContext<'_>,
     desired: &ServiceSpec,
     last: Option<&StackRevision>,
 ) -> Result<(), PlanError> {
     let name = &desired.name;
-    let Some(stored) = txn.scratch.service_named(name).cloned() else {
-        let stack = txn.stack;
-        txn.revise(plan.ids, (name, ChangeKind::Created), |request| {
+    let Some(stored) = planner.scratch.service_named(name).cloned() else {
+        let stack = planner.stack;
+        planner.revise(plan.ids, (name, ChangeKind::Created), |request| {
             revise::create(request, desired.clone(), Some(stack))
         })?;
         return Ok(());
     };
-    txn.check_owner("service", name, stored.stack)?;
+    planner.check_owner("service", name, stored.stack)?;
     let before = last.and_then(|last| last.settings.get(&stored.id));
     let mut spec = ServiceSpec {
         settings: settings::for_deployment(&stored.settings, &desired.settings, before),
         ..desired.clone()
     };
-    let force_update = txn.force_update(&stored, &spec.settings);
+    let force_update = planner.force_update(&stored, &spec.settings);
     spec.template.force_update = spec.template.force_update.max(force_update);
-    txn.revise(plan.ids, (name, ChangeKind::Updated), |request| {
+    planner.revise(plan.ids, (name, ChangeKind::Updated), |request| {
         revise::update(request, stored.id, spec)
     })?;
-    if let (Some(change), Some(last)) = (txn.changes.last_mut(), last) {
-        drift::record_drift(change, &txn.scratch, &stored, &desired.settings, last);
+    if let (Some(change), Some(last)) = (planner.changes.last_mut(), last) {
+        drift::record_drift(change, &planner.scratch, &stored, &desired.settings, last);
     }
     Ok(())
 }
@@ -336,7 +340,7 @@ fn plan_service(
 /// Returns the declared settings of each service: from this file, or from the last deployment for services
 /// that this file omits.
 fn declared_settings(
-    txn: &StackTransaction<'_>,
+    planner: &StackPlanner<'_>,
     spec: &StackSpec,
     last: Option<&StackRevision>,
 ) -> BTreeMap<ServiceId, ServiceSettings> {
@@ -349,7 +353,7 @@ fn declared_settings(
         let from_file = by_file.get(&fold_name(&stored.name)).copied();
         from_file.or_else(|| last?.settings.get(&stored.id)).cloned()
     };
-    let live = txn.scratch.live_services(txn.stack);
+    let live = planner.scratch.live_services(planner.stack);
     let declared = live
         .iter()
         .filter_map(|stored| Some((stored.id, settings_of(stored)?)));

@@ -13,10 +13,10 @@ use shoal_proto::spec::container::{ConfigUse, FileTarget, SecretUse};
 use shoal_proto::time::Timestamp;
 
 use super::deploy::{DeployRequest, Prune, deploy};
+use super::planner::{RequestMode, StackCaller, StackPlan};
 use super::response::StackChange;
 use super::rollback::{self, RollbackCause, StackRollbackRequest};
 use super::stop;
-use super::transaction::{RequestMode, StackCaller, StackPlan};
 use crate::ids::IdSource;
 use crate::leader::Leader;
 use crate::ops::service::revise::{self, RollbackScope};
@@ -24,7 +24,7 @@ use crate::ops::service::stop::RunState;
 use crate::ops::{PlanContext, PlanError};
 use crate::seen::Seen;
 use crate::state::blob::{BlobBytes, Chunk};
-use crate::state::{Change, Group, Proposal, State};
+use crate::state::{Change, Proposal, State, Transaction};
 
 /// A state to which tests apply stack operations.
 pub(in crate::ops) struct StackFixture {
@@ -43,8 +43,8 @@ impl StackFixture {
         }
     }
 
-    pub(in crate::ops) fn apply(&mut self, group: Group) {
-        let proposal = Proposal::new(Timestamp::from_ms(1_000), Cause::default(), vec![group]);
+    pub(in crate::ops) fn apply(&mut self, transaction: Transaction) {
+        let proposal = Proposal::new(Timestamp::from_ms(1_000), Cause::default(), vec![transaction]);
         for result in self.state.apply(self.state.index() + 1, &proposal).results {
             result.unwrap();
         }
@@ -53,14 +53,14 @@ impl StackFixture {
     /// Stores `bytes` as the data of a secret or config, and returns their digest.
     pub(in crate::ops) fn upload(&mut self, bytes: &[u8]) -> Digest {
         let digest = Digest::of(bytes);
-        let mut group = Group::new();
-        group.change(Change::BlobChunk(Chunk {
+        let mut transaction = Transaction::new();
+        transaction.change(Change::BlobChunk(Chunk {
             digest,
             total_bytes: bytes.len() as u64,
             offset: 0,
             bytes: BlobBytes::from(bytes.to_vec()),
         }));
-        self.apply(group);
+        self.apply(transaction);
         digest
     }
 
@@ -108,8 +108,8 @@ impl StackFixture {
 
     /// Applies a plan. Returns one line per object.
     pub(in crate::ops) fn commit(&mut self, planned: StackPlan) -> Vec<String> {
-        if !planned.group.is_empty() {
-            self.apply(planned.group);
+        if !planned.transaction.is_empty() {
+            self.apply(planned.transaction);
         }
         planned.response.changes.iter().map(describe_change).collect()
     }
@@ -224,9 +224,9 @@ impl StackFixture {
         let mut revisions = stack.revisions.iter_mut();
         let revision = revisions.find(|revision| revision.number == number).unwrap();
         revision.outcome.as_mut().unwrap().state = state;
-        let mut group = Group::new();
-        group.put(stack);
-        self.apply(group);
+        let mut transaction = Transaction::new();
+        transaction.put(stack);
+        self.apply(transaction);
     }
 
     /// Updates a service outside the stack, as the operator `ann`.
@@ -243,7 +243,7 @@ impl StackFixture {
             writer: "ann",
         };
         let planned = revise::update(&mut request, id, spec).unwrap();
-        self.apply(planned.group);
+        self.apply(planned.transaction);
     }
 
     pub(in crate::ops) fn scale(&mut self, name: &str, replicas: u64) {
@@ -260,10 +260,12 @@ impl StackFixture {
         let seen = Seen::new(now);
         for _ in 0..100 {
             let step = leader.step(&self.state, &seen, now);
-            if step.groups.is_empty() {
+            if step.transactions.is_empty() {
                 return;
             }
-            step.groups.into_iter().for_each(|group| self.apply(group));
+            step.transactions
+                .into_iter()
+                .for_each(|transaction| self.apply(transaction));
         }
         panic!("the leader did not settle");
     }

@@ -8,7 +8,7 @@ use shoal_proto::time::Timestamp;
 
 use crate::ops::{ErrorKind, PlanError};
 use crate::state::limit::ENTRY_BYTES_MAX;
-use crate::state::{Group, State};
+use crate::state::{State, Transaction};
 
 /// Returns the revision with this number, or the newest one if `number` is zero.
 ///
@@ -91,31 +91,36 @@ pub(super) const fn initial_outcome(now: Timestamp) -> DeployOutcome {
 /// Space reserved in a log entry for its header and for the data that accompanies a deployment.
 const ENTRY_OVERHEAD_BYTES: usize = 64 * 1024;
 
-/// Appends `revision` to the stack's history and adds the stack to `group`. Returns the number of revisions
+/// Appends `revision` to the stack's history and adds the stack to `transaction`. Returns the number of revisions
 /// kept.
 ///
 /// The oldest revisions are pruned until the history is within its count and size limits and fits in one log
-/// entry with the rest of the group. The group must therefore already contain all other changes.
-pub(super) fn add(group: &mut Group, state: &State, mut stack: Stack, revision: StackRevision) -> usize {
+/// entry with the rest of the transaction. The transaction must therefore already contain all other changes.
+pub(super) fn add(
+    transaction: &mut Transaction,
+    state: &State,
+    mut stack: Stack,
+    revision: StackRevision,
+) -> usize {
     stack.revisions.push(revision);
     let surplus = stack.revisions.len().saturating_sub(STACK_REVISIONS_MAX);
     let mut dropped: Vec<StackRevision> = stack.revisions.drain(..surplus).collect();
-    let budget = (ENTRY_BYTES_MAX - ENTRY_OVERHEAD_BYTES).saturating_sub(stored_bytes(group));
+    let budget = (ENTRY_BYTES_MAX - ENTRY_OVERHEAD_BYTES).saturating_sub(stored_bytes(transaction));
     let budget = budget.min(STACK_HISTORY_BYTES_MAX);
     while stack.revisions.len() > 1 && stored_bytes(&stack) > budget {
         dropped.push(stack.revisions.remove(0));
     }
     for orphan in state.orphaned_revisions(&dropped, &stack.revisions) {
-        group.delete(orphan);
+        transaction.delete(orphan);
     }
     let kept = stack.revisions.len();
-    group.put(stack);
+    transaction.put(stack);
     kept
 }
 
 fn stored_bytes(value: &impl Serialize) -> usize {
     rmp_serde::to_vec(value)
-        .expect("stacks and groups are made of plain data")
+        .expect("stacks and transactions are made of plain data")
         .len()
 }
 

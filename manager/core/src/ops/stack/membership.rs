@@ -8,23 +8,24 @@ use shoal_proto::object::Meta;
 use shoal_proto::object::stack::Stack;
 
 use crate::ops::PlanContext;
-use crate::state::{Group, Guard, ObjectKey, State};
+use crate::state::{Guard, ObjectKey, State, Transaction};
 
-/// Returns the stack named `name` for a new member in `group`, and creates it if needed. An empty name means no stack.
-pub fn join(plan: &mut PlanContext<'_>, group: &mut Group, name: &str) -> Option<StackId> {
+/// Returns the stack named `name` for a new member in `transaction`, and creates it if needed. An empty name means no
+/// stack.
+pub fn join(plan: &mut PlanContext<'_>, transaction: &mut Transaction, name: &str) -> Option<StackId> {
     if name.is_empty() {
         return None;
     }
     if let Some(stack) = plan.state.stack_named(name) {
         // The version changes if the stack is removed in the meantime.
-        group.guard(Guard::At {
+        transaction.guard(Guard::At {
             key: ObjectKey::Stack(stack.id),
             version: stack.meta.version,
         });
         return Some(stack.id);
     }
     let id = plan.ids.stack(plan.now);
-    group.put(Stack {
+    transaction.put(Stack {
         id,
         meta: Meta::default(),
         name: name.to_owned(),

@@ -15,13 +15,13 @@ use shoal_proto::object::reason::Reason;
 use shoal_proto::object::stack::{DeployOutcome, DeployState, Stack, StackFailureAction};
 use shoal_proto::time::Timestamp;
 
+use super::planner::{RequestMode, StackCaller};
 use super::progress::{DeployProgress, evaluate, is_converged_unmonitored};
 use super::remove::clean_up;
 use super::rollback::{RollbackCause, StackRollbackRequest, rollback};
-use super::transaction::{RequestMode, StackCaller};
 use crate::ids::IdSource;
 use crate::ops::PlanContext;
-use crate::state::{Group, State};
+use crate::state::{State, Transaction};
 
 /// The writer name recorded for automatic changes.
 const WRITER: &str = "the cluster";
@@ -32,10 +32,10 @@ pub fn reconcile_stack(
     ids: &mut IdSource,
     now: Timestamp,
     stack: &Stack,
-) -> Option<(Group, String)> {
+) -> Option<(Transaction, String)> {
     if stack.removed_at.is_some() || super::membership::is_abandoned(state, stack) {
-        let group = clean_up(state, stack);
-        return (!group.is_empty()).then(|| (group, format!("stack rm {}", stack.name)));
+        let transaction = clean_up(state, stack);
+        return (!transaction.is_empty()).then(|| (transaction, format!("stack rm {}", stack.name)));
     }
     let newest = stack.revisions.last()?;
     let outcome = newest.outcome.as_ref()?;
@@ -110,9 +110,9 @@ pub(in crate::ops) fn last_good(stack: &Stack) -> Option<u64> {
     found.map(|revision| revision.number)
 }
 
-/// Plans the automatic rollback to the last good revision. Returns the group and its description, or an error
+/// Plans the automatic rollback to the last good revision. Returns the transaction and its description, or an error
 /// message.
-fn roll_back(plan: &mut PlanContext<'_>, stack: &Stack) -> Result<(Group, String), String> {
+fn roll_back(plan: &mut PlanContext<'_>, stack: &Stack) -> Result<(Transaction, String), String> {
     let to = last_good(stack).ok_or_else(|| "no earlier successful revision".to_owned())?;
     let request = StackRollbackRequest {
         stack,
@@ -125,16 +125,19 @@ fn roll_back(plan: &mut PlanContext<'_>, stack: &Stack) -> Result<(Group, String
         },
     };
     let planned = rollback(plan, &request).map_err(|error| error.message)?;
-    Ok((planned.group, format!("stack rollback --to {to} {}", stack.name)))
+    Ok((
+        planned.transaction,
+        format!("stack rollback --to {to} {}", stack.name),
+    ))
 }
 
-/// Returns the group that stores the outcome of the stack's newest revision, and its description.
+/// Returns the transaction that stores the outcome of the stack's newest revision, and its description.
 fn set_outcome(
     stack: &Stack,
     state: DeployState,
     failure: Option<(String, Reason)>,
     since: Timestamp,
-) -> (Group, String) {
+) -> (Transaction, String) {
     let action = format!("stack {} {state}", stack.name);
     let mut next = stack.clone();
     if let Some(newest) = next.revisions.last_mut() {
@@ -144,9 +147,9 @@ fn set_outcome(
             failure,
         });
     }
-    let mut group = Group::new();
-    group.put(next);
-    (group, action)
+    let mut transaction = Transaction::new();
+    transaction.put(next);
+    (transaction, action)
 }
 
 #[cfg(test)]

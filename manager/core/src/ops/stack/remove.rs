@@ -6,7 +6,7 @@ use shoal_proto::object::stack::Stack;
 
 use crate::ops::service::revise;
 use crate::ops::{PlanContext, PlanError};
-use crate::state::{Group, Guard, ObjectKey, State};
+use crate::state::{Guard, ObjectKey, State, Transaction};
 
 /// Maximum number of members, and of service revisions, deleted in one log entry.
 const DELETE_BATCH_MAX: usize = 100;
@@ -15,40 +15,42 @@ const DELETE_BATCH_MAX: usize = 100;
 ///
 /// # Errors
 /// Fails if a service cannot be removed.
-pub fn remove(plan: &mut PlanContext<'_>, stack: &Stack, writer: &str) -> Result<Group, PlanError> {
-    let mut group = Group::new();
+pub fn remove(plan: &mut PlanContext<'_>, stack: &Stack, writer: &str) -> Result<Transaction, PlanError> {
+    let mut transaction = Transaction::new();
     for service in plan.state.live_services(stack.id) {
         let planned = revise::remove(&mut plan.revise_as(writer), service.id)?;
-        group.guards.extend(planned.group.guards);
-        group.changes.extend(planned.group.changes);
+        transaction.guards.extend(planned.transaction.guards);
+        transaction.changes.extend(planned.transaction.changes);
     }
-    group.put(Stack {
+    transaction.put(Stack {
         removed_at: Some(plan.now),
         ..stack.clone()
     });
-    Ok(group)
+    Ok(transaction)
 }
 
 /// Returns the next cleanup step for a removed stack. Deletes its unreferenced networks, secrets and configs,
 /// and the service revisions that only its history retains. Deletes the stack itself last.
-pub(super) fn clean_up(state: &State, stack: &Stack) -> Group {
+pub(super) fn clean_up(state: &State, stack: &Stack) -> Transaction {
     let members: Vec<ObjectKey> = state.stack_members(stack.id).cloned().collect();
     let non_services = members.iter().filter(|key| key.kind() != ObjectKind::Service);
     let unreferenced: Vec<&ObjectKey> = non_services.filter(|key| state.referrer(key).is_none()).collect();
-    let mut group = Group::new();
+    let mut transaction = Transaction::new();
     for key in unreferenced.iter().take(DELETE_BATCH_MAX) {
         if let Some(object) = state.object(key) {
-            group.guard(Guard::Unreferenced((*key).clone())).delete(object);
+            transaction
+                .guard(Guard::Unreferenced((*key).clone()))
+                .delete(object);
         }
     }
     let history = state.orphaned_revisions(&stack.revisions, &[]);
     for revision in history.iter().take(DELETE_BATCH_MAX) {
-        group.delete(revision.clone());
+        transaction.delete(revision.clone());
     }
     if members.is_empty() && history.is_empty() {
-        group
+        transaction
             .guard(Guard::Unreferenced(ObjectKey::Stack(stack.id)))
             .delete(stack.clone());
     }
-    group
+    transaction
 }

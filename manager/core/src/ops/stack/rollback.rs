@@ -11,8 +11,8 @@ use shoal_proto::object::service::{NetworkTarget, Service, ServiceSettings, Serv
 use shoal_proto::object::stack::{DeployState, Stack, StackFailureAction, StackRevision};
 
 use super::deploy::sort_by_dependencies;
+use super::planner::{StackCaller, StackPlan, StackPlanner, plan_services};
 use super::settings::revert;
-use super::transaction::{StackCaller, StackPlan, StackTransaction, plan_services};
 use super::{detail, history, outcome};
 use crate::ids::IdSource;
 use crate::ops::service::revise::{self, RollbackScope};
@@ -57,7 +57,7 @@ pub fn rollback(
 ) -> Result<StackPlan, PlanError> {
     let stack = request.stack;
     let target = history::rollback_target(stack, request.to)?;
-    let mut txn = StackTransaction::new(plan, request.caller, stack.id);
+    let mut planner = StackPlanner::new(plan, request.caller, stack.id);
     let mut restorer = StackRestorer {
         stack,
         target,
@@ -80,13 +80,13 @@ pub fn rollback(
     target_services.sort_by_key(|(name, _)| ordered.iter().position(|spec| spec.name == *name));
     // Remove services first, to free their ports.
     let kept_names: BTreeSet<String> = target_services.iter().map(|(name, _)| fold_name(name)).collect();
-    txn.remove_services_except(plan.ids, &kept_names)?;
-    plan_services(&mut txn, &target_services, |txn, (name, id)| {
-        restorer.restore_service(txn, plan, name, *id)
+    planner.remove_services_except(plan.ids, &kept_names)?;
+    plan_services(&mut planner, &target_services, |planner, (name, id)| {
+        restorer.restore_service(planner, plan, name, *id)
     })?;
-    let (services, names) = txn.services();
+    let (services, names) = planner.services();
     let newest = history::find(stack, 0)?;
-    if txn.group.is_empty() && newest.services == services && newest.settings == restorer.settings {
+    if planner.transaction.is_empty() && newest.services == services && newest.settings == restorer.settings {
         return Err(ErrorKind::FailedPrecondition.error(format!(
             "stack {0} already matches revision {1}: choose another with `--to`; see `shoal stack history \
              {0}`",
@@ -118,8 +118,8 @@ pub fn rollback(
         previous.state = DeployState::RolledBack;
         previous.since = plan.now;
     }
-    history::add(&mut txn.group, plan.state, updated_stack, revision);
-    Ok(txn.finish(number))
+    history::add(&mut planner.transaction, plan.state, updated_stack, revision);
+    Ok(planner.finish(number))
 }
 
 /// The working state of a rollback that is being planned.
@@ -138,7 +138,7 @@ impl StackRestorer<'_> {
     /// settings.
     fn restore_service(
         &mut self,
-        txn: &mut StackTransaction<'_>,
+        planner: &mut StackPlanner<'_>,
         plan: &mut PlanContext<'_>,
         name: &str,
         id: ServiceId,
@@ -148,23 +148,23 @@ impl StackRestorer<'_> {
                 "the spec of service {name} at that revision is no longer stored"
             ))
         })?;
-        if let Some(missing) = find_missing(&txn.scratch, &target_spec.template) {
+        if let Some(missing) = find_missing(&planner.scratch, &target_spec.template) {
             return Err(
                 self.cannot_roll_back(&format!("service {name} used {missing}, which no longer exists"))
             );
         }
         let settings = target_spec.settings.clone();
         let mut template = target_spec.template.clone();
-        let Some(live) = txn.scratch.service_named(name).cloned() else {
-            txn.revise(plan.ids, (name, ChangeKind::Created), |request| {
+        let Some(live) = planner.scratch.service_named(name).cloned() else {
+            planner.revise(plan.ids, (name, ChangeKind::Created), |request| {
                 revise::create(request, target_spec.clone(), Some(self.stack.id))
             })?;
-            if let Some(created) = txn.scratch.service_named(name) {
+            if let Some(created) = planner.scratch.service_named(name) {
                 self.settings.insert(created.id, settings);
             }
             return Ok(());
         };
-        txn.check_owner("service", name, live.stack)?;
+        planner.check_owner("service", name, live.stack)?;
         let newest = self.stack.revisions.last();
         let declared = newest.and_then(|newest| newest.settings.get(&live.id));
         let skip_job = self.cause == RollbackCause::Failure && live.settings.mode.is_job();
@@ -184,12 +184,12 @@ impl StackRestorer<'_> {
         if skip_job {
             return Ok(());
         }
-        template.force_update = txn.force_update(&live, new_settings.as_ref().unwrap_or(&live.settings));
-        let effect = txn.revise(plan.ids, (name, ChangeKind::Updated), |request| {
+        template.force_update = planner.force_update(&live, new_settings.as_ref().unwrap_or(&live.settings));
+        let effect = planner.revise(plan.ids, (name, ChangeKind::Updated), |request| {
             revise::restore(request, live.id, template, new_settings)
         })?;
         if effect == ServiceEffect::Rollout
-            && let Some(change) = txn.changes.last_mut()
+            && let Some(change) = planner.changes.last_mut()
         {
             change.kind = ChangeKind::RolledBack;
         }
@@ -246,7 +246,7 @@ pub fn restart(
 ) -> Result<StackPlan, PlanError> {
     let live = plan.state.live_services(stack.id);
     let selected = select_services(&stack.name, &live, services)?;
-    let mut txn = StackTransaction::new(plan, caller, stack.id);
+    let mut planner = StackPlanner::new(plan, caller, stack.id);
     let nodes: Vec<depends::DependencyNode<'_>> = live
         .iter()
         .map(|service| (service.name.as_str(), service.settings.depends_on.as_slice()))
@@ -255,12 +255,12 @@ pub fn restart(
         depends::topological_order(&nodes).map_err(|error| ErrorKind::Internal.error(error.to_string()))?;
     // Restart in dependency order. A dependent service restarts too if its `depends_on` entry requests that.
     for service in order.into_iter().map(|index| &live[index]) {
-        if selected.contains(&service.id) || txn.must_restart(&service.settings) {
-            restart_one(&mut txn, plan.ids, &service.name, service.id)?;
+        if selected.contains(&service.id) || planner.must_restart(&service.settings) {
+            restart_one(&mut planner, plan.ids, &service.name, service.id)?;
         }
     }
     let newest = history::find(stack, 0)?.number;
-    Ok(txn.finish(newest))
+    Ok(planner.finish(newest))
 }
 
 /// Resolves service names, with or without the stack prefix, to ids. An empty list selects all services.
@@ -290,16 +290,16 @@ pub(super) fn select_services(
 
 /// Plans the restart of one service by incrementing `force_update`, which creates a new revision.
 fn restart_one(
-    txn: &mut StackTransaction<'_>,
+    planner: &mut StackPlanner<'_>,
     ids: &mut IdSource,
     name: &str,
     id: ServiceId,
 ) -> Result<(), PlanError> {
     let no_revision = || ErrorKind::Internal.error(format!("service {name} has no revision"));
-    let service = txn.scratch.service(id).ok_or_else(no_revision)?;
-    let mut spec = txn.scratch.spec_of(service).ok_or_else(no_revision)?;
+    let service = planner.scratch.service(id).ok_or_else(no_revision)?;
+    let mut spec = planner.scratch.spec_of(service).ok_or_else(no_revision)?;
     spec.template.force_update += 1;
-    txn.revise(ids, (name, ChangeKind::Restarted), |request| {
+    planner.revise(ids, (name, ChangeKind::Restarted), |request| {
         revise::update(request, id, spec)
     })?;
     Ok(())

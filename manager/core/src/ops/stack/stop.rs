@@ -5,8 +5,8 @@ use shoal_proto::object::service::SchedulingMode;
 use shoal_proto::object::stack::Stack;
 
 use super::history;
+use super::planner::{StackCaller, StackPlan, StackPlanner};
 use super::rollback::select_services;
-use super::transaction::{StackCaller, StackPlan, StackTransaction};
 use crate::ops::service::stop::{self, RunState};
 use crate::ops::{ChangeKind, PlanContext, PlanError};
 
@@ -23,7 +23,7 @@ pub fn set_run_state(
 ) -> Result<StackPlan, PlanError> {
     let live = plan.state.live_services(stack.id);
     let selected = select_services(&stack.name, &live, services)?;
-    let mut txn = StackTransaction::new(plan, caller, stack.id);
+    let mut planner = StackPlanner::new(plan, caller, stack.id);
     let action = match run_state {
         RunState::Stopped => ChangeKind::Stopped,
         RunState::Started => ChangeKind::Started,
@@ -31,19 +31,19 @@ pub fn set_run_state(
     for service in live.iter().filter(|service| selected.contains(&service.id)) {
         if !matches!(service.settings.mode, SchedulingMode::Replicated { .. }) {
             if run_state == RunState::Stopped {
-                txn.warnings.push(format!(
+                planner.warnings.push(format!(
                     "skipping service {}, which is not replicated: use `shoal service rm` to remove it",
                     service.name
                 ));
             }
             continue;
         }
-        txn.revise(plan.ids, (&service.name, action), |request| {
+        planner.revise(plan.ids, (&service.name, action), |request| {
             stop::set_run_state(request, service.id, run_state)
         })?;
     }
     let newest = history::find(stack, 0)?.number;
-    Ok(txn.finish(newest))
+    Ok(planner.finish(newest))
 }
 
 #[cfg(test)]

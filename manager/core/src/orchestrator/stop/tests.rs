@@ -17,9 +17,9 @@ fn stop_conflicts_if_the_node_drain_was_cancelled() {
     fixture.edit_node(node, |node| node.plan.availability = Availability::Drain);
     let mut draft = Draft::new(&fixture.state, &mut fixture.ids, fixture.now);
     draft.stop(task, DesiredState::Shutdown, Reason::NodeDrained(node));
-    let groups = draft.into_groups();
+    let transactions = draft.into_transactions();
     fixture.edit_node(node, |node| node.plan.availability = Availability::Active);
-    assert!(matches!(fixture.groups(groups).results[..], [Err(_)]));
+    assert!(matches!(fixture.transactions(transactions).results[..], [Err(_)]));
 }
 
 #[test]

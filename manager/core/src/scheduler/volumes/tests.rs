@@ -131,8 +131,8 @@ fn waits_for_a_restore_after_node_removal() {
     pin_slot(&mut fixture, task, first);
     let removed = Node::clone(fixture.state.node(first).unwrap());
     fixture
-        .group(|group| {
-            group.delete(removed);
+        .transaction(|transaction| {
+            transaction.delete(removed);
         })
         .unwrap();
     assert_eq!(candidate_nodes(&fixture, task).len(), 0);

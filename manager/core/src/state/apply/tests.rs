@@ -9,7 +9,7 @@ use shoal_proto::object::{Actor, Cause, ObjectKind};
 use crate::fixture::{Fixture, discard};
 use crate::state::WriteEffect;
 use crate::state::limit::{IDEMPOTENCY_RECORDS_MAX, IDEMPOTENCY_TTL_MS};
-use crate::state::{Change, Conflict, Group, Guard, ObjectKey, Proposal, StateEvent};
+use crate::state::{Change, Conflict, Guard, ObjectKey, Proposal, StateEvent, Transaction};
 
 /// Returns registry credentials, which serve as the simplest object to write.
 fn registry(host: &str) -> Registry {
@@ -33,9 +33,9 @@ fn write_updates_version_time_and_cause() {
         actor: Actor::Operator("ann".to_owned()),
         action: "service update web".to_owned(),
     };
-    let mut group = Group::new();
-    group.put(changed);
-    let applied = fixture.apply(&Proposal::new(fixture.now, cause.clone(), vec![group]));
+    let mut transaction = Transaction::new();
+    transaction.put(changed);
+    let applied = fixture.apply(&Proposal::new(fixture.now, cause.clone(), vec![transaction]));
     let meta = &fixture.state.service(web).unwrap().meta;
     assert_eq!((created.version, meta.version), (1, 2));
     assert_eq!(
@@ -48,12 +48,12 @@ fn write_updates_version_time_and_cause() {
 #[test]
 fn objects_of_one_entry_share_their_cause() {
     let mut fixture = Fixture::new();
-    let groups = ["a", "b"].map(|host| {
-        let mut group = Group::new();
-        group.put(registry(host));
-        group
+    let transactions = ["a", "b"].map(|host| {
+        let mut transaction = Transaction::new();
+        transaction.put(registry(host));
+        transaction
     });
-    fixture.groups(groups.into());
+    fixture.transactions(transactions.into());
     let [first, second] = ["a", "b"].map(|host| &fixture.state.registry(host).unwrap().meta.cause);
     assert!(Arc::ptr_eq(first, second));
 }
@@ -64,17 +64,17 @@ fn second_write_at_the_same_version_conflicts() {
     let web = fixture.service("web", 1).id;
     let stored = fixture.state.service(web).unwrap().clone();
     let [first, second] = [&stored, &stored].map(|service| {
-        let mut group = Group::new();
-        group.put(service.clone());
-        group
+        let mut transaction = Transaction::new();
+        transaction.put(service.clone());
+        transaction
     });
-    assert!(fixture.groups(vec![first]).results[0].is_ok());
+    assert!(fixture.transactions(vec![first]).results[0].is_ok());
     let conflict = Conflict::Version {
         key: ObjectKey::Service(web),
         expected: 1,
         found: 2,
     };
-    assert_eq!(fixture.groups(vec![second]).results, [Err(conflict)]);
+    assert_eq!(fixture.transactions(vec![second]).results, [Err(conflict)]);
 }
 
 #[test]
@@ -83,11 +83,11 @@ fn guard_fails_after_the_object_changes_or_is_deleted() {
     let node = fixture.node();
     let stale_node = fixture.state.node(node).unwrap().clone();
     fixture.edit_node(node, |node| node.plan.availability = Availability::Drain);
-    let guarded_write = |group: &mut Group| {
-        group.rely_on(stale_node.clone()).put(registry("a"));
+    let guarded_write = |transaction: &mut Transaction| {
+        transaction.rely_on(stale_node.clone()).put(registry("a"));
     };
     assert_eq!(
-        fixture.group(guarded_write),
+        fixture.transaction(guarded_write),
         Err(Conflict::Version {
             key: ObjectKey::Node(node),
             expected: 1,
@@ -96,11 +96,13 @@ fn guard_fails_after_the_object_changes_or_is_deleted() {
     );
     assert!(fixture.state.registry("a").is_none());
     let drained = fixture.state.node(node).unwrap().clone();
-    fixture.group(|group| discard(group.delete(drained))).unwrap();
+    fixture
+        .transaction(|transaction| discard(transaction.delete(drained)))
+        .unwrap();
     let missing = Err(Conflict::Missing(ObjectKey::Node(node)));
     let exists = Guard::Exists(ObjectKey::Node(node));
     assert_eq!(
-        fixture.group(|group| discard(group.guard(exists).put(registry("a")))),
+        fixture.transaction(|transaction| discard(transaction.guard(exists).put(registry("a")))),
         missing
     );
 }
@@ -116,17 +118,18 @@ fn status_guard_fails_after_the_status_changes() {
         node,
         status: Box::new(down),
     });
-    let guarded_write = |group: &mut Group| discard(group.rely_on_status(&stale_node).put(registry("a")));
+    let guarded_write =
+        |transaction: &mut Transaction| discard(transaction.rely_on_status(&stale_node).put(registry("a")));
     let conflict = Conflict::Status {
         key: ObjectKey::Node(node),
         expected: 1,
         found: 2,
     };
-    assert_eq!(fixture.group(guarded_write), Err(conflict));
+    assert_eq!(fixture.transaction(guarded_write), Err(conflict));
     let current_node = fixture.state.node(node).unwrap().clone();
     assert!(
         fixture
-            .group(|group| discard(group.rely_on_status(&current_node)))
+            .transaction(|transaction| discard(transaction.rely_on_status(&current_node)))
             .is_ok()
     );
 }
@@ -136,7 +139,10 @@ fn creating_an_existing_object_conflicts() {
     let mut fixture = Fixture::new();
     fixture.put(registry("hub"));
     let exists = Err(Conflict::Exists(ObjectKey::Registry("hub".to_owned())));
-    assert_eq!(fixture.group(|group| discard(group.put(registry("hub")))), exists);
+    assert_eq!(
+        fixture.transaction(|transaction| discard(transaction.put(registry("hub")))),
+        exists
+    );
 }
 
 #[test]
@@ -157,19 +163,19 @@ fn names_are_unique_per_kind_ignoring_case_until_removal() {
         holder: ObjectKey::Service(web),
     };
     assert_eq!(
-        fixture.group(|group| discard(group.guard(service_name_free.clone()))),
+        fixture.transaction(|transaction| discard(transaction.guard(service_name_free.clone()))),
         Err(conflict)
     );
     assert!(
         fixture
-            .group(|group| discard(group.guard(secret_name_free)))
+            .transaction(|transaction| discard(transaction.guard(secret_name_free)))
             .is_ok()
     );
     let now = fixture.now;
     fixture.edit_service(web, |web| web.removed_at = Some(now));
     assert!(
         fixture
-            .group(|group| discard(group.guard(service_name_free)))
+            .transaction(|transaction| discard(transaction.guard(service_name_free)))
             .is_ok()
     );
 }
@@ -196,18 +202,21 @@ fn two_services_cannot_publish_one_port() {
         port: 8080,
         holder: web,
     };
-    assert_eq!(fixture.group(|group| discard(group.put(second))), Err(conflict));
+    assert_eq!(
+        fixture.transaction(|transaction| discard(transaction.put(second))),
+        Err(conflict)
+    );
 }
 
 #[test]
-fn groups_are_atomic_and_independent() {
+fn transactions_are_atomic_and_independent() {
     let mut fixture = Fixture::new();
     fixture.put(registry("taken"));
-    let mut bad = Group::new();
+    let mut bad = Transaction::new();
     bad.put(registry("a")).put(registry("taken"));
-    let mut good = Group::new();
+    let mut good = Transaction::new();
     good.put(registry("b"));
-    let applied = fixture.groups(vec![bad, good]);
+    let applied = fixture.transactions(vec![bad, good]);
     assert!(applied.results[0].is_err() && applied.results[1].is_ok());
     assert!(fixture.state.registry("a").is_none() && fixture.state.registry("b").is_some());
     assert_eq!(applied.events.len(), 1);
@@ -216,19 +225,19 @@ fn groups_are_atomic_and_independent() {
 #[test]
 fn rejects_two_changes_to_one_object_in_a_proposal() {
     let mut fixture = Fixture::new();
-    let put_twice = |group: &mut Group| {
-        group
+    let put_twice = |transaction: &mut Transaction| {
+        transaction
             .change(Change::Put(registry("a").into()))
             .change(Change::Put(registry("a").into()));
     };
     let conflict_result = Err(Conflict::ChangedTwice("registry a".to_owned()));
-    assert_eq!(fixture.group(put_twice), conflict_result);
-    let groups = [(); 2].map(|()| {
-        let mut group = Group::new();
-        group.change(Change::Put(registry("a").into()));
-        group
+    assert_eq!(fixture.transaction(put_twice), conflict_result);
+    let transactions = [(); 2].map(|()| {
+        let mut transaction = Transaction::new();
+        transaction.change(Change::Put(registry("a").into()));
+        transaction
     });
-    let results = fixture.groups(groups.into()).results;
+    let results = fixture.transactions(transactions.into()).results;
     assert!(results[0].is_ok());
     assert_eq!(results[1], conflict_result);
 }
@@ -247,9 +256,9 @@ fn plan_and_status_of_a_task_may_change_in_one_proposal() {
         ..planned.status.clone()
     };
     let written = fixture
-        .group(|group| {
+        .transaction(|transaction| {
             let status = Box::new(status);
-            group
+            transaction
                 .put(planned)
                 .change(Change::TaskStatus { task, node, status });
         })
@@ -272,7 +281,7 @@ fn deleting_a_missing_object_conflicts() {
     let key = ObjectKey::Registry("none".to_owned());
     let missing = Err(Conflict::Missing(key.clone()));
     assert_eq!(
-        fixture.group(|group| discard(group.change(Change::Delete(key)))),
+        fixture.transaction(|transaction| discard(transaction.change(Change::Delete(key)))),
         missing
     );
 }
@@ -282,9 +291,9 @@ fn events_carry_the_object_before_and_after() {
     let mut fixture = Fixture::new();
     let web = fixture.service("web", 1).id;
     let before = fixture.state.object(&ObjectKey::Service(web));
-    let mut group = Group::new();
-    group.put(fixture.state.service(web).unwrap().clone());
-    let put = fixture.groups(vec![group]).events;
+    let mut transaction = Transaction::new();
+    transaction.put(fixture.state.service(web).unwrap().clone());
+    let put = fixture.transactions(vec![transaction]).events;
     let after = fixture.state.object(&ObjectKey::Service(web)).unwrap();
     assert_eq!(
         put,
@@ -293,10 +302,10 @@ fn events_carry_the_object_before_and_after() {
             after: after.clone()
         }]
     );
-    let mut group = Group::new();
-    group.delete(fixture.state.service(web).unwrap().clone());
+    let mut transaction = Transaction::new();
+    transaction.delete(fixture.state.service(web).unwrap().clone());
     assert_eq!(
-        fixture.groups(vec![group]).events,
+        fixture.transactions(vec![transaction]).events,
         [StateEvent::Delete { before: after }]
     );
 }
@@ -305,9 +314,9 @@ fn events_carry_the_object_before_and_after() {
 fn repeated_request_returns_the_stored_result() {
     let mut fixture = Fixture::new();
     let request = fixture.ids.request(fixture.now);
-    let mut group = Group::new();
-    group.put(registry("a"));
-    let proposal = Proposal::new(fixture.now, Cause::default(), vec![group]).with_request(request);
+    let mut transaction = Transaction::new();
+    transaction.put(registry("a"));
+    let proposal = Proposal::new(fixture.now, Cause::default(), vec![transaction]).with_request(request);
     let first = fixture.apply(&proposal);
     let retry = fixture.apply(&proposal);
     assert!(!first.repeated && retry.repeated);
@@ -326,9 +335,9 @@ fn request_id_is_reusable_after_a_conflict() {
     fixture.put(registry("a"));
     let request = fixture.ids.request(fixture.now);
     let proposal_for = |object: Registry, now| {
-        let mut group = Group::new();
-        group.put(object);
-        Proposal::new(now, Cause::default(), vec![group]).with_request(request)
+        let mut transaction = Transaction::new();
+        transaction.put(object);
+        Proposal::new(now, Cause::default(), vec![transaction]).with_request(request)
     };
     assert!(fixture.apply(&proposal_for(registry("a"), fixture.now)).results[0].is_err());
     let stored = (**fixture.state.registry("a").unwrap()).clone();
@@ -340,8 +349,8 @@ fn idempotency_records_expire_by_age_and_count() {
     let mut fixture = Fixture::new();
     let apply_request = |fixture: &mut Fixture| {
         let request = fixture.ids.request(fixture.now);
-        let group = Group::new();
-        let proposal = Proposal::new(fixture.now, Cause::default(), vec![group]).with_request(request);
+        let transaction = Transaction::new();
+        let proposal = Proposal::new(fixture.now, Cause::default(), vec![transaction]).with_request(request);
         fixture.apply(&proposal);
         request
     };
@@ -386,7 +395,9 @@ fn indexes_follow_a_task_from_node_to_removal() {
         1
     );
     let stored = fixture.get_task(task);
-    fixture.group(|group| discard(group.delete(stored))).unwrap();
+    fixture
+        .transaction(|transaction| discard(transaction.delete(stored)))
+        .unwrap();
     assert_eq!(fixture.state.tasks_on_node(node).count(), 0);
     assert_eq!(fixture.state.tasks_of_service(web.id).count(), 0);
     assert_eq!(fixture.state.services_with_tasks().count(), 0);
@@ -395,11 +406,11 @@ fn indexes_follow_a_task_from_node_to_removal() {
 #[test]
 fn oversized_proposal_error_names_the_limit() {
     let fixture = Fixture::new();
-    let mut group = Group::new();
+    let mut transaction = Transaction::new();
     for number in 0..=crate::state::limit::TRANSACTION_OBJECTS_MAX {
-        group.put(registry(&number.to_string()));
+        transaction.put(registry(&number.to_string()));
     }
-    let error = Proposal::new(fixture.now, Cause::default(), vec![group])
+    let error = Proposal::new(fixture.now, Cause::default(), vec![transaction])
         .check_limits()
         .unwrap_err();
     assert_eq!(

@@ -6,7 +6,7 @@ use shoal_proto::object::registry::Registry;
 use shoal_proto::time::Timestamp;
 
 use super::{DecodeError, EncodeError, decode, encode};
-use crate::state::{FORMAT, Group, LEVEL, Proposal};
+use crate::state::{FORMAT, LEVEL, Proposal, Transaction};
 
 /// A stored type as an older build defines it.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -36,14 +36,14 @@ enum NewKind {
 }
 
 fn proposal() -> Proposal {
-    let mut group = Group::new();
-    group.put(Registry {
+    let mut transaction = Transaction::new();
+    transaction.put(Registry {
         meta: Default::default(),
         host: "h".to_owned(),
         username: "u".to_owned(),
         password: "p".to_owned(),
     });
-    Proposal::new(Timestamp::from_ms(3), Cause::default(), vec![group])
+    Proposal::new(Timestamp::from_ms(3), Cause::default(), vec![transaction])
 }
 
 #[test]
@@ -118,14 +118,14 @@ fn rejects_truncated_input_and_trailing_bytes() {
 #[test]
 fn rejects_an_oversized_entry() {
     let mut proposal = proposal();
-    let mut group = Group::new();
-    group.put(Registry {
+    let mut transaction = Transaction::new();
+    transaction.put(Registry {
         meta: Default::default(),
         host: "x".repeat(1 << 20),
         username: String::new(),
         password: String::new(),
     });
-    proposal.groups.push(group);
+    proposal.transactions.push(transaction);
     assert!(
         matches!(proposal.to_bytes(), Err(EncodeError::Limit(limit)) if limit.what == "entry size in bytes")
     );

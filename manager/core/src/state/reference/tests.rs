@@ -73,8 +73,8 @@ fn desired_revision_pins_its_secret() {
     });
     let guard = Guard::Unreferenced(key);
     assert_eq!(
-        fixture.group(|group| {
-            group.guard(guard);
+        fixture.transaction(|transaction| {
+            transaction.guard(guard);
         }),
         conflict
     );
@@ -225,8 +225,8 @@ fn only_revisions_of_deleted_services_are_orphaned() {
     let deleted = fixture.state.service(old.id).unwrap().clone();
     assert!(fixture.state.orphaned_revisions(&shop.revisions, &[]).is_empty());
     fixture
-        .group(|group| {
-            group.delete(deleted);
+        .transaction(|transaction| {
+            transaction.delete(deleted);
         })
         .unwrap();
     let orphaned = fixture.state.orphaned_revisions(&shop.revisions, &[]);

@@ -9,7 +9,7 @@ use shoal_proto::time::Timestamp;
 
 use crate::fixture::{Fixture, TestService};
 use crate::state::blob::Chunk;
-use crate::state::{Change, Group, Proposal, State};
+use crate::state::{Change, Proposal, State, Transaction};
 
 /// A random operation on the state. Indexes select among the existing objects.
 #[derive(Debug, Clone)]
@@ -132,20 +132,20 @@ fn act(fixture: &mut Fixture, action: Action) {
             // Skip the cluster object, which comes first.
             let objects: Vec<_> = fixture.state.objects().skip(1).collect();
             if let Some(object) = objects.get(which % objects.len().max(1)) {
-                let mut group = Group::new();
-                group.delete(object.clone());
-                fixture.groups(vec![group]);
+                let mut transaction = Transaction::new();
+                transaction.delete(object.clone());
+                fixture.transactions(vec![transaction]);
             }
         }
         Action::PutRegistry { host, request } => {
-            let mut group = Group::new();
-            group.put(Registry {
+            let mut transaction = Transaction::new();
+            transaction.put(Registry {
                 meta: Default::default(),
                 host,
                 username: String::new(),
                 password: String::new(),
             });
-            let mut proposal = Proposal::new(fixture.now, Default::default(), vec![group]);
+            let mut proposal = Proposal::new(fixture.now, Default::default(), vec![transaction]);
             proposal.request = request.then(|| fixture.ids.request(fixture.now));
             fixture.apply(&proposal);
         }
@@ -219,12 +219,12 @@ fn restored_state_applies_entries_identically() {
     let web = fixture.service("web", 1);
     let mut restored = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
     let task = fixture.task(web, 1, Some(node), TaskState::Assigned);
-    let mut group = Group::new();
-    group.put(shoal_proto::object::task::Task {
+    let mut transaction = Transaction::new();
+    transaction.put(shoal_proto::object::task::Task {
         meta: Default::default(),
         ..fixture.get_task(task)
     });
-    let entry = Proposal::new(fixture.now, Default::default(), vec![group]);
+    let entry = Proposal::new(fixture.now, Default::default(), vec![transaction]);
     restored.apply(fixture.state.index(), &entry);
     assert_eq!(restored.tasks_on_node(node).count(), 1);
     assert_eq!(

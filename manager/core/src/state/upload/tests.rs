@@ -4,7 +4,7 @@ use shoal_proto::object::content::ContentVersion;
 
 use crate::fixture::Fixture;
 use crate::state::blob::{BLOB_BYTES_MAX, BLOB_RETENTION_MS, Chunk};
-use crate::state::{Change, Conflict, Group, GroupResult, Guard, ObjectKey};
+use crate::state::{Change, Conflict, Guard, ObjectKey, Transaction, TransactionResult};
 
 fn chunk(whole: &[u8], from: usize, to: usize) -> Chunk {
     Chunk {
@@ -15,15 +15,15 @@ fn chunk(whole: &[u8], from: usize, to: usize) -> Chunk {
     }
 }
 
-fn upload(fixture: &mut Fixture, chunk: Chunk) -> GroupResult {
-    fixture.group(|group| {
-        group.change(Change::BlobChunk(chunk));
+fn upload(fixture: &mut Fixture, chunk: Chunk) -> TransactionResult {
+    fixture.transaction(|transaction| {
+        transaction.change(Change::BlobChunk(chunk));
     })
 }
 
-fn check_guard(fixture: &mut Fixture, guard: Guard) -> GroupResult {
-    fixture.group(|group| {
-        group.guard(guard);
+fn check_guard(fixture: &mut Fixture, guard: Guard) -> TransactionResult {
+    fixture.transaction(|transaction| {
+        transaction.guard(guard);
     })
 }
 
@@ -108,9 +108,9 @@ fn blob_expires_an_hour_after_its_last_reference() {
     });
     assert_eq!(check_guard(&mut fixture, Guard::BlobUnused(digest)), used);
     let config = fixture.state.config(id).unwrap().clone();
-    let mut group = Group::new();
-    group.delete(config);
-    fixture.groups(vec![group]);
+    let mut transaction = Transaction::new();
+    transaction.delete(config);
+    fixture.transactions(vec![transaction]);
     let expires_at = fixture.now + BLOB_RETENTION_MS;
     assert_eq!(
         fixture.state.expired_blobs(fixture.now),
@@ -118,8 +118,8 @@ fn blob_expires_an_hour_after_its_last_reference() {
     );
     assert_eq!(fixture.state.expired_blobs(expires_at), (vec![digest], None));
     fixture
-        .group(|group| {
-            group
+        .transaction(|transaction| {
+            transaction
                 .guard(Guard::BlobUnused(digest))
                 .change(Change::BlobDelete(digest));
         })
@@ -155,8 +155,8 @@ fn evicts_unused_blobs_for_a_new_upload() {
     let evicted = fixture.state.blobs_to_evict(size);
     assert_eq!(evicted.len(), 1);
     fixture
-        .group(|group| {
-            group.change(Change::BlobDelete(evicted[0]));
+        .transaction(|transaction| {
+            transaction.change(Change::BlobDelete(evicted[0]));
         })
         .unwrap();
     upload(&mut fixture, first_chunk(rejected)).unwrap();

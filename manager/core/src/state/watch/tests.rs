@@ -6,7 +6,7 @@ use shoal_proto::object::task::TaskState;
 
 use super::{EventRing, WatchFilter, WatchResult};
 use crate::fixture::Fixture;
-use crate::state::{Group, ObjectKey};
+use crate::state::{ObjectKey, Transaction};
 
 /// Creates three registries. Returns a buffer that received their events, and the log index before the first.
 fn ring_with_three_events(events_max: usize) -> (EventRing, u64) {
@@ -14,14 +14,14 @@ fn ring_with_three_events(events_max: usize) -> (EventRing, u64) {
     let start_index = fixture.state.index();
     let mut ring = EventRing::new(start_index, events_max);
     for host in ["a", "b", "c"] {
-        let mut group = Group::new();
-        group.put(shoal_proto::object::registry::Registry {
+        let mut transaction = Transaction::new();
+        transaction.put(shoal_proto::object::registry::Registry {
             meta: Default::default(),
             host: host.to_owned(),
             username: String::new(),
             password: String::new(),
         });
-        let applied = fixture.groups(vec![group]);
+        let applied = fixture.transactions(vec![transaction]);
         ring.push(applied.index, fixture.now, applied.events);
     }
     (ring, start_index)
@@ -92,9 +92,9 @@ fn filter_matches_deleted_objects() {
     let task = fixture.task(web, 1, Some(node), TaskState::Running);
     fixture.task(other, 1, None, TaskState::Pending);
     let stored = fixture.get_task(task);
-    let mut group = Group::new();
-    group.delete(stored);
-    let applied = fixture.groups(vec![group]);
+    let mut transaction = Transaction::new();
+    transaction.delete(stored);
+    let applied = fixture.transactions(vec![transaction]);
     ring.push(applied.index, fixture.now, applied.events.clone());
     let count_events = |filter: WatchFilter| match ring.since(applied.index - 2, &filter) {
         WatchResult::Events { events, .. } => events.len(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use shoal_core::ops::relocation;
 use shoal_core::scheduler::volumes::needed_volumes_on;
 use shoal_core::state::predicates::is_lost;
-use shoal_core::state::{Group, State};
+use shoal_core::state::{State, Transaction};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::Node;
 use shoal_proto::wire;
@@ -52,11 +52,11 @@ pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
             node_id = Some(node.id);
             let mut next = Node::clone(&node);
             next.plan.removing_since.get_or_insert(plan.now);
-            let mut group = Group::new();
+            let mut transaction = Transaction::new();
             if next.plan != node.plan {
-                group.put(next);
+                transaction.put(next);
             }
-            Ok(group)
+            Ok(transaction)
         })
         .await?;
     // A retried request skips the closure above, so resolve the node here and wait again.
@@ -138,9 +138,9 @@ async fn force_remove(api: &Api, intent: &WriteContext, node: &Node) -> Result<w
                 .state
                 .node(id)
                 .ok_or_else(|| Status::not_found(format!("node {id} no longer exists")))?;
-            let mut group = Group::new();
-            housekeeping::delete_node(&mut group, plan.state, node, plan.now);
-            Ok(group)
+            let mut transaction = Transaction::new();
+            housekeeping::delete_node(&mut transaction, plan.state, node, plan.now);
+            Ok(transaction)
         })
         .await?;
     Ok(outcome.to_done())

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use shoal_core::ops::PlanContext;
-use shoal_core::state::{Group, State};
+use shoal_core::state::{State, Transaction};
 use shoal_identity::Role as TokenRole;
 use shoal_proto::id::NodeId;
 use shoal_proto::object::cluster::Cluster;
@@ -58,9 +58,9 @@ fn check_promotion(api: &Api, node: &Node) -> Result<(), Status> {
     )))
 }
 
-/// Creates the one-use join token for a promotion, and adds its registration to `group`.
+/// Creates the one-use join token for a promotion, and adds its registration to `transaction`.
 pub(super) fn create_promotion_token(
-    group: &mut Group,
+    transaction: &mut Transaction,
     plan: &PlanContext<'_>,
     node: &Node,
 ) -> Result<String, Status> {
@@ -75,7 +75,7 @@ pub(super) fn create_promotion_token(
     let mut next = Cluster::clone(cluster);
     add_one_use_token(&mut next, stored, plan.now)
         .map_err(|error| Status::resource_exhausted(error.to_string()))?;
-    group.put(next);
+    transaction.put(next);
     Ok(token.reveal().to_string())
 }
 

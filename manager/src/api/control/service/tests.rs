@@ -2,7 +2,7 @@
 
 use shoal_core::ids::IdSource;
 use shoal_core::ops::service::revise::{ReviseRequest, create};
-use shoal_core::state::{Group, Proposal, State};
+use shoal_core::state::{Proposal, State, Transaction};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::node::{Availability, Node, NodeDescription, NodePlan, NodeState, NodeStatus};
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec};
@@ -11,9 +11,9 @@ use shoal_proto::time::Timestamp;
 
 use super::{ReadView, row};
 
-fn node(id: NodeId, availability: Availability) -> Group {
-    let mut group = Group::new();
-    group.put(Node {
+fn node(id: NodeId, availability: Availability) -> Transaction {
+    let mut transaction = Transaction::new();
+    transaction.put(Node {
         id,
         meta: Meta::default(),
         plan: NodePlan {
@@ -26,7 +26,7 @@ fn node(id: NodeId, availability: Availability) -> Group {
             ..NodeStatus::default()
         },
     });
-    group
+    transaction
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn new_global_service_desires_one_task_per_active_node() {
     let mut ids = IdSource::from_seed(1);
     let now = Timestamp::from_ms(1_000);
     let availabilities = [Availability::Active, Availability::Active, Availability::Drain];
-    let mut groups = availabilities
+    let mut transactions = availabilities
         .map(|availability| node(ids.node(now), availability))
         .to_vec();
     let mut spec = ServiceSpec {
@@ -51,8 +51,8 @@ fn new_global_service_desires_one_task_per_active_node() {
         now,
         writer: "ann",
     };
-    groups.push(create(&mut request, spec, None).unwrap().group);
-    state.apply(1, &Proposal::new(now, Cause::default(), groups));
+    transactions.push(create(&mut request, spec, None).unwrap().transaction);
+    state.apply(1, &Proposal::new(now, Cause::default(), transactions));
     let view = ReadView {
         state: state.into(),
         age_ms: None,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_core::simulate::preview_placement;
-use shoal_core::state::{Group, State};
+use shoal_core::state::{State, Transaction};
 use shoal_proto::id::ServiceId;
 use shoal_proto::wire;
 use tonic::{Code, Status};
@@ -18,7 +18,7 @@ use crate::names::node_name;
 pub(super) async fn add_predictions(
     api: &Api,
     state: State,
-    group: Group,
+    transaction: Transaction,
     response: &mut wire::StackDeployed,
 ) -> Result<(), Status> {
     let changes = response.changes.iter();
@@ -29,7 +29,7 @@ pub(super) async fn add_predictions(
     }
     let state = Arc::new(state);
     let now = api.leader.now();
-    let preview = move |state: &State| preview_placement(state, group, &services, now);
+    let preview = move |state: &State| preview_placement(state, transaction, &services, now);
     let placements = match run_blocking(api, &state, preview).await {
         Err(busy) if busy.code() == Code::ResourceExhausted => {
             let warning = "task placement preview skipped: the manager is busy with other simulations";

@@ -108,12 +108,12 @@ async fn state_after_deploy(api: &Api, intent: &WriteContext, spec: &StackSpec) 
     };
     let mut after = None;
     api.write(intent, |plan| {
-        let group = deploy(plan, &command).map_err(from_rejection)?.group;
+        let transaction = deploy(plan, &command).map_err(from_rejection)?.transaction;
         let mut state = plan.state.clone();
-        let proposal = Proposal::new(plan.now, intent.cause.clone(), vec![group.clone()]);
+        let proposal = Proposal::new(plan.now, intent.cause.clone(), vec![transaction.clone()]);
         state.apply(state.index() + 1, &proposal);
         after = Some(state);
-        Ok(group)
+        Ok(transaction)
     })
     .await?;
     after.ok_or_else(|| Status::internal("the deployment was not planned"))

@@ -14,7 +14,7 @@ use shoal_core::ops::service::privilege::existing_volume_access;
 use shoal_core::scheduler::filter::PlacementRequest;
 use shoal_core::scheduler::volumes::node_bound;
 use shoal_core::state::predicates::is_lost;
-use shoal_core::state::{Group, State};
+use shoal_core::state::{State, Transaction};
 use shoal_proto::id::NodeId;
 use shoal_proto::object::grant::matches_pattern;
 use shoal_proto::object::service::{SchedulingMode, ServiceSpec, TaskTemplate};
@@ -297,9 +297,9 @@ fn ambiguous_volume_error(service: &str, name: &str, nodes: &str) -> Status {
 }
 
 impl DiscoveredVolumes {
-    /// Adds records for the discovered volumes to `group`, so that tasks are scheduled on the nodes that have
+    /// Adds records for the discovered volumes to `transaction`, so that tasks are scheduled on the nodes that have
     /// their data.
-    pub(crate) fn adopt(&self, plan: &mut PlanContext<'_>, group: &mut Group) {
+    pub(crate) fn adopt(&self, plan: &mut PlanContext<'_>, transaction: &mut Transaction) {
         for (name, node) in &self.0 {
             if is_recorded(plan.state, name) {
                 continue;
@@ -307,7 +307,7 @@ impl DiscoveredVolumes {
             let id = plan.ids.volume(plan.now);
             // This id belongs to no service, so any service that mounts the volume can use the data.
             let placeholder_service = plan.ids.service(plan.now);
-            group.put(Volume::new(id, name, *node, placeholder_service));
+            transaction.put(Volume::new(id, name, *node, placeholder_service));
         }
     }
 }

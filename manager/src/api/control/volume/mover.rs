@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryStreamExt as _};
 use shoal_core::ops::relocation;
 use shoal_core::state::predicates::is_lost;
-use shoal_core::state::{Group, State};
+use shoal_core::state::{State, Transaction};
 use shoal_proto::id::{TaskId, VolumeId};
 use shoal_proto::object::volume::{Relocation, RelocationState, Volume};
 use shoal_proto::wire::{self, bulk_down};
@@ -77,17 +77,17 @@ async fn run_step(api: Api, volume: Arc<Volume>, relocation: Relocation) {
         error = node_lost(&api, &relocation) => Err(error),
     };
     let record_result = |state: &State| {
-        let mut group = Group::new();
+        let mut transaction = Transaction::new();
         match (&result, &relocation.state) {
             (Ok(()), RelocationState::Copying) => return relocation::complete(state, &volume, &relocation),
             // The source was deleted, which is the last step.
-            (Ok(()), _) => group.put(Volume {
+            (Ok(()), _) => transaction.put(Volume {
                 relocation: None,
                 ..Volume::clone(&volume)
             }),
-            (Err(error), _) => group.put(relocation::fail(&volume, error.clone())),
+            (Err(error), _) => transaction.put(relocation::fail(&volume, error.clone())),
         };
-        group
+        transaction
     };
     let intent = WriteContext::for_leader(&api, format!("volume move {}", volume.name));
     while let Err(status) = api.write(&intent, |plan| Ok(record_result(plan.state))).await {

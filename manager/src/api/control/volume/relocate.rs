@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_core::ops::relocation;
-use shoal_core::state::{Group, State};
+use shoal_core::state::{State, Transaction};
 use shoal_proto::id::{NodeId, VolumeId};
 use shoal_proto::level;
 use shoal_proto::object::node::Node;
@@ -189,8 +189,8 @@ fn check_nodes(state: &State, node_volumes: &NodeVolumes, volume: &Volume, to: &
 }
 
 /// Marks the moves as failed. Only a move that is still copying can be cancelled.
-fn cancel(volumes: &[Arc<Volume>]) -> Result<Group, Status> {
-    let mut group = Group::new();
+fn cancel(volumes: &[Arc<Volume>]) -> Result<Transaction, Status> {
+    let mut transaction = Transaction::new();
     for volume in volumes {
         let state = volume.relocation.as_ref().map(|relocation| &relocation.state);
         if state != Some(&RelocationState::Copying) {
@@ -199,7 +199,7 @@ fn cancel(volumes: &[Arc<Volume>]) -> Result<Group, Status> {
                 volume.name
             )));
         }
-        group.put(relocation::fail(volume, "it was cancelled".to_owned()));
+        transaction.put(relocation::fail(volume, "it was cancelled".to_owned()));
     }
-    Ok(group)
+    Ok(transaction)
 }

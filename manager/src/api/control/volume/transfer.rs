@@ -3,7 +3,7 @@
 //! the node that has their data.
 
 use futures::StreamExt as _;
-use shoal_core::state::{Group, State};
+use shoal_core::state::{State, Transaction};
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::object::volume::Volume;
 use shoal_proto::wire::{self, bulk_down, restore_volume_up as up};
@@ -80,7 +80,7 @@ pub(crate) async fn restore(
     // scheduled immediately.
     let outcome = api
         .write(&intent, |plan| {
-            let mut group = Group::new();
+            let mut transaction = Transaction::new();
             let existing = plan.state.volumes_named(&name).find(|volume| volume.node == node);
             let volume = existing.map_or_else(
                 || {
@@ -93,11 +93,11 @@ pub(crate) async fn restore(
                 },
                 |existing| Volume::clone(existing),
             );
-            group.put(Volume {
+            transaction.put(Volume {
                 restored_at: Some(plan.now),
                 ..volume
             });
-            Ok(group)
+            Ok(transaction)
         })
         .await?;
     Ok(Response::new(outcome.to_done()))

@@ -7,7 +7,7 @@ use shoal_proto::object::update::{Rollout, RolloutAction, RolloutDirection, Roll
 use super::apply_rollout_action;
 use crate::fixture::Fixture;
 use crate::ops::service::revise::{ReviseRequest, create, update};
-use crate::state::Group;
+use crate::state::Transaction;
 
 fn spec(image: &str) -> ServiceSpec {
     let mut template = TaskTemplate::default();
@@ -27,9 +27,9 @@ fn service_with_rollout(change: impl FnOnce(&mut Rollout)) -> (Fixture, Service)
         submit(&mut fixture, |request| update(request, created.id, spec("app:2"))).expect("updated");
     change(service.rollout.as_mut().expect("a rollout"));
     // Store the edited rollout, as the only transaction of a log entry.
-    let mut group = Group::new();
-    group.put(service.clone());
-    fixture.groups(vec![group]);
+    let mut transaction = Transaction::new();
+    transaction.put(service.clone());
+    fixture.transactions(vec![transaction]);
     (fixture, service)
 }
 

@@ -12,7 +12,7 @@ use crate::ops::ErrorKind;
 use crate::ops::service::revise::RollbackScope;
 use crate::ops::stack::fixture::{StackFixture, describe_change, fixture_with_shop, replicas, service, shop};
 use crate::ops::stack::transaction::RequestMode;
-use crate::state::Group;
+use crate::state::Transaction;
 
 #[test]
 fn creates_a_stack_and_resolves_its_references_atomically() {
@@ -84,9 +84,9 @@ fn keeps_a_manual_scale_unless_the_file_changes_replicas() {
     let mut scaled =
         shoal_proto::object::service::Service::clone(fixture.state.service_named("shop_web").unwrap());
     scaled.settings.mode = SchedulingMode::Replicated { replicas: 7 };
-    let mut group = Group::new();
-    group.put(scaled);
-    fixture.apply(group);
+    let mut transaction = Transaction::new();
+    transaction.put(scaled);
+    fixture.apply(transaction);
     spec.services[0].template.container.image = "nginx:2".to_owned();
     fixture.deploy(&spec, Prune::Nothing).unwrap();
     assert_eq!(
@@ -218,12 +218,12 @@ fn invalid_part_rejects_the_deployment() {
 #[test]
 fn stack_being_removed_is_a_transient_error() {
     let (mut fixture, spec) = fixture_with_shop();
-    let mut group = Group::new();
-    group.put(Stack {
+    let mut transaction = Transaction::new();
+    transaction.put(Stack {
         removed_at: Some(Timestamp::from_ms(1_000)),
         ..fixture.stack().clone()
     });
-    fixture.apply(group);
+    fixture.apply(transaction);
     let error = fixture.deploy(&spec, Prune::Nothing).unwrap_err();
     let expected =
         "network shop_net belongs to stack shop, which is still being removed: try again when it is gone";
@@ -388,13 +388,13 @@ fn reverts_manual_settings_except_replicas() {
         .collect();
     assert_eq!(reverted, [("labels", "ann", 1_000), ("restart", "ann", 1_000)]);
     assert_eq!(web.scaled_by.as_deref(), Some("ann"));
-    fixture.apply(applied.group);
+    fixture.apply(applied.transaction);
     expected.mode = SchedulingMode::Replicated { replicas: 7 };
     assert_eq!(settings(&fixture), expected);
     let redeploy = fixture
         .plan_deploy(&spec, Prune::Nothing, RequestMode::Apply)
         .unwrap();
-    assert!(redeploy.group.is_empty());
+    assert!(redeploy.transaction.is_empty());
 }
 
 #[test]

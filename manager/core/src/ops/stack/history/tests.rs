@@ -85,8 +85,8 @@ fn history_shrinks_to_fit_a_large_deployment() {
         let planned = fixture
             .plan_deploy(&spec, Prune::Nothing, RequestMode::Apply)
             .unwrap();
-        let groups = vec![planned.group.clone()];
-        let proposal = Proposal::new(Timestamp::from_ms(1), Cause::default(), groups);
+        let transactions = vec![planned.transaction.clone()];
+        let proposal = Proposal::new(Timestamp::from_ms(1), Cause::default(), transactions);
         assert!(
             proposal.to_bytes().is_ok(),
             "deployment {number} is within the limits"

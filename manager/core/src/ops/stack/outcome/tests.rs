@@ -9,7 +9,7 @@ use shoal_proto::time::Timestamp;
 use super::reconcile_stack;
 use crate::ops::stack::deploy::Prune;
 use crate::ops::stack::fixture::{StackFixture, fixture_with_shop, image, service};
-use crate::state::Group;
+use crate::state::Transaction;
 
 /// Applies the leader's changes to the stack until none is left, and returns their descriptions. Only the
 /// state carries over between steps.
@@ -18,10 +18,10 @@ fn drive(fixture: &mut StackFixture) -> Vec<String> {
     loop {
         let (state, stack) = (fixture.state.clone(), fixture.stack().clone());
         let next = reconcile_stack(&state, &mut fixture.ids, Timestamp::from_ms(1_000), &stack);
-        let Some((group, action)) = next else {
+        let Some((transaction, action)) = next else {
             return actions;
         };
-        fixture.apply(group);
+        fixture.apply(transaction);
         actions.push(action);
     }
 }
@@ -48,9 +48,9 @@ fn fail_rollout(fixture: &mut StackFixture, name: &str) {
         total: 1,
         last: "exit code 1".to_owned(),
     });
-    let mut group = Group::new();
-    group.put(service);
-    fixture.apply(group);
+    let mut transaction = Transaction::new();
+    transaction.put(service);
+    fixture.apply(transaction);
 }
 
 fn change_all_images(spec: &mut StackSpec) {
@@ -155,9 +155,9 @@ fn revision_complete_when_superseded_is_a_rollback_target() {
     fixture.deploy(&spec, Prune::Nothing).unwrap();
     let mut service = Service::clone(fixture.state.service_named("shop_web").unwrap());
     service.rollout.as_mut().unwrap().state = RolloutState::Completed;
-    let mut group = Group::new();
-    group.put(service);
-    fixture.apply(group);
+    let mut transaction = Transaction::new();
+    transaction.put(service);
+    fixture.apply(transaction);
     // The next deployment arrives before the leader has evaluated this one.
     change_all_images(&mut spec);
     spec.on_failure = Some(StackFailureAction::Rollback);
@@ -228,9 +228,9 @@ fn failed_deployment_converges_after_repair() {
         let rollout = service.rollout.as_mut().unwrap();
         (rollout.state, rollout.reason) = (RolloutState::Completed, None);
         service.good_revision = Some(service.revision);
-        let mut group = Group::new();
-        group.put(service);
-        fixture.apply(group);
+        let mut transaction = Transaction::new();
+        transaction.put(service);
+        fixture.apply(transaction);
     }
     assert_eq!(drive(&mut fixture), ["stack shop converged"]);
 }
@@ -259,9 +259,9 @@ fn automatic_rollback_does_not_rerun_jobs() {
             DeployState::Converged
         };
     }
-    let mut group = Group::new();
-    group.put(stack);
-    fixture.apply(group);
+    let mut transaction = Transaction::new();
+    transaction.put(stack);
+    fixture.apply(transaction);
     assert!(drive(&mut fixture)[0].starts_with("stack rollback --to"));
     assert_eq!(image(&fixture, "shop_web"), "nginx:1");
     assert_eq!(image(&fixture, "shop_migrate"), "next:1");

@@ -12,7 +12,7 @@ use crate::ops::stack::deploy::Prune;
 use crate::ops::stack::fixture::{
     StackFixture, describe_change, fixture_with_shop, image, replicas, service,
 };
-use crate::state::Group;
+use crate::state::Transaction;
 
 /// Deploys twice. The second deployment changes one image and adds a service.
 fn fixture_with_two_revisions() -> (StackFixture, StackSpec, StackSpec) {
@@ -240,9 +240,9 @@ fn rejects_a_target_that_needs_a_deleted_secret() {
     spec.secrets.clear();
     fixture.deploy(&spec, Prune::Nothing).unwrap();
     let secret = fixture.state.secret_named("shop_key").unwrap().clone();
-    let mut group = Group::new();
-    group.delete(secret);
-    fixture.apply(group);
+    let mut transaction = Transaction::new();
+    transaction.delete(secret);
+    fixture.apply(transaction);
     let (kind, message) = rollback_error(&mut fixture, 1);
     assert_eq!(kind, ErrorKind::FailedPrecondition);
     let expected = "cannot roll back stack shop to revision 1: service shop_api used a version of secret shop_key, \
@@ -284,9 +284,9 @@ fn default_target_skips_a_preview_that_was_never_promoted() {
     // Only a service that has run is released.
     let mut web = Service::clone(fixture.state.service_named("shop_web").unwrap());
     web.good_revision = Some(web.revision);
-    let mut group = Group::new();
-    group.put(web);
-    fixture.apply(group);
+    let mut transaction = Transaction::new();
+    transaction.put(web);
+    fixture.apply(transaction);
     spec.services[0].settings.release = Some(Box::new(ReleasePolicy {
         strategy: Strategy::BlueGreen,
         steps: vec![ReleaseStep {

@@ -15,7 +15,7 @@ use crate::ids::IdSource;
 use crate::ops::service::revise::{self, ReviseError};
 use crate::ops::service::{ServiceEffect, ServicePlan};
 use crate::ops::{ChangeKind, ErrorKind, PlanContext, PlanError};
-use crate::state::{Change, Group, Guard, ObjectKey, Proposal, State, fold_name};
+use crate::state::{Change, Guard, ObjectKey, Proposal, State, Transaction, fold_name};
 
 /// Whether a stack request is applied or only previewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,17 +42,17 @@ pub struct StackCaller<'a> {
 #[derive(Debug)]
 pub struct StackPlan {
     /// The changes to propose.
-    pub group: Group,
+    pub transaction: Transaction,
     /// The response to return once the changes are committed.
     pub response: StackResponse,
 }
 
-/// A stack transaction under construction, and the state that it would produce.
-pub(super) struct StackTransaction<'a> {
+/// The transaction of a stack request under construction, and the state that it would produce.
+pub(super) struct StackPlanner<'a> {
     /// A copy of the state with the parts so far applied.
     pub(super) scratch: State,
     /// The guards and changes of the parts so far.
-    pub(super) group: Group,
+    pub(super) transaction: Transaction,
     /// The effect on each object, for the response.
     pub(super) changes: Vec<StackChange>,
     /// Warnings for the operator.
@@ -66,11 +66,11 @@ pub(super) struct StackTransaction<'a> {
     restarted: BTreeSet<String>,
 }
 
-impl<'a> StackTransaction<'a> {
+impl<'a> StackPlanner<'a> {
     pub(super) fn new(plan: &PlanContext<'a>, caller: StackCaller<'a>, stack: StackId) -> Self {
         Self {
             scratch: plan.state.clone(),
-            group: Group::new(),
+            transaction: Transaction::new(),
             changes: Vec::new(),
             warnings: Vec::new(),
             stack,
@@ -82,7 +82,7 @@ impl<'a> StackTransaction<'a> {
     }
 
     /// Applies `part` to the scratch state and, if that succeeds, adds it to the transaction.
-    pub(super) fn add_part(&mut self, part: Group) -> Result<(), PlanError> {
+    pub(super) fn add_part(&mut self, part: Transaction) -> Result<(), PlanError> {
         if part.is_empty() {
             return Ok(());
         }
@@ -92,8 +92,8 @@ impl<'a> StackTransaction<'a> {
             // A conflict on the scratch state rejects the request.
             result.as_ref()?;
         }
-        self.group.guards.extend(part.guards);
-        self.group.changes.extend(part.changes);
+        self.transaction.guards.extend(part.guards);
+        self.transaction.changes.extend(part.changes);
         Ok(())
     }
 
@@ -121,10 +121,10 @@ impl<'a> StackTransaction<'a> {
         })?;
         let ServicePlan {
             service,
-            group,
+            transaction,
             effect,
         } = planned;
-        self.add_part(group)?;
+        self.add_part(transaction)?;
         let change_kind = if effect == ServiceEffect::Unchanged {
             ChangeKind::Unchanged
         } else {
@@ -261,19 +261,19 @@ impl<'a> StackTransaction<'a> {
             names: (self.caller.mode == RequestMode::DryRun).then_some(names),
         };
         StackPlan {
-            group: self.into_group(),
+            transaction: self.into_transaction(),
             response,
         }
     }
 
-    /// Returns the combined group, without the guards that the transaction itself satisfies.
+    /// Returns the combined transaction, without the guards that the transaction itself satisfies.
     ///
     /// Each part's guards assume that the earlier parts are applied, but the combined guards are checked
     /// against the original state. So guards on objects that the transaction creates, and on ports that it
     /// releases, are dropped.
-    fn into_group(self) -> Group {
-        let (mut group, before) = (self.group, self.before);
-        let created: BTreeSet<ObjectKey> = group
+    fn into_transaction(self) -> Transaction {
+        let (mut transaction, before) = (self.transaction, self.before);
+        let created: BTreeSet<ObjectKey> = transaction
             .changes
             .iter()
             .filter_map(|change| match change {
@@ -293,8 +293,8 @@ impl<'a> StackTransaction<'a> {
             }
             _ => false,
         };
-        group.guards.retain(|guard| !is_satisfied_internally(guard));
-        group
+        transaction.guards.retain(|guard| !is_satisfied_internally(guard));
+        transaction
     }
 }
 
@@ -303,13 +303,13 @@ impl<'a> StackTransaction<'a> {
 /// A service that fails because another holds its port is retried after the others. If services swap ports,
 /// no order works. The rest are then planned as if all ports were free, and only the final state is checked.
 pub(super) fn plan_services<'a, T: Copy>(
-    txn: &mut StackTransaction<'a>,
+    planner: &mut StackPlanner<'a>,
     services: impl IntoIterator<Item = T>,
-    mut plan_one: impl FnMut(&mut StackTransaction<'a>, T) -> Result<(), PlanError>,
+    mut plan_one: impl FnMut(&mut StackPlanner<'a>, T) -> Result<(), PlanError>,
 ) -> Result<(), PlanError> {
     let mut deferred = Vec::new();
     for service in services {
-        match plan_one(txn, service) {
+        match plan_one(planner, service) {
             // Once a service is deferred, later ones may fail because they depend on it. Defer those too.
             Err(error) if error.kind == ErrorKind::AlreadyInUse || !deferred.is_empty() => {
                 deferred.push(service)
@@ -319,17 +319,17 @@ pub(super) fn plan_services<'a, T: Copy>(
     }
     let mut conflict = None;
     for service in deferred {
-        match plan_one(txn, service) {
+        match plan_one(planner, service) {
             Err(error) if error.kind == ErrorKind::AlreadyInUse => {
                 conflict.get_or_insert(error);
-                txn.scratch.clear_port_index();
-                plan_one(txn, service)?;
+                planner.scratch.clear_port_index();
+                plan_one(planner, service)?;
             }
             result => result?,
         }
     }
     match conflict {
-        Some(error) if port::has_conflict(&txn.scratch) => Err(error),
+        Some(error) if port::has_conflict(&planner.scratch) => Err(error),
         _ => Ok(()),
     }
 }

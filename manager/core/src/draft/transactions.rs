@@ -1,7 +1,7 @@
-//! Converts a draft into groups, the atomic units of a proposal.
+//! Converts a draft into transactions, the atomic units of a proposal.
 //!
-//! Each slot gets its own group, so a conflict in one slot does not affect the others. Each group is guarded
-//! by the objects that its decisions depended on.
+//! Each slot gets its own transaction, so a conflict in one slot does not affect the others. Each transaction is
+//! guarded by the objects that its decisions depended on.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,57 +14,58 @@ use shoal_proto::object::task::{DesiredState, Task};
 
 use super::Draft;
 use crate::state::predicates::{is_lost, is_unfinished};
-use crate::state::{Group, Guard, ObjectKey};
+use crate::state::{Guard, ObjectKey, Transaction};
 
-/// A group and the slot that it changes.
-type SlotGroup = ((ServiceId, SlotKey), Group);
+/// A transaction and the slot that it changes.
+type SlotTransaction = ((ServiceId, SlotKey), Transaction);
 
 impl Draft<'_> {
-    /// Converts the draft into groups, in the order in which they must be applied.
+    /// Converts the draft into transactions, in the order in which they must be applied.
     ///
     /// Networks come first, because tasks depend on the address blocks allocated there. Services come last,
-    /// because the slot groups are guarded by the old service version.
+    /// because the slot transactions are guarded by the old service version.
     #[must_use]
-    pub fn into_groups(mut self) -> Vec<Group> {
+    pub fn into_transactions(mut self) -> Vec<Transaction> {
         self.release_addresses();
-        let mut groups = Vec::with_capacity(self.tasks.len() + self.slots.len());
+        let mut transactions = Vec::with_capacity(self.tasks.len() + self.slots.len());
         // `task_changes` searches `placed` by task id.
         self.placed.sort_unstable();
-        self.task_changes(&mut groups);
+        self.task_changes(&mut transactions);
         for ((service, key), slot) in &self.slots {
             if !self.deleted.contains(&ObjectKey::Slot(*service, *key)) {
-                push_group(&mut groups, *service, *key).put(slot.clone());
+                push_transaction(&mut transactions, *service, *key).put(slot.clone());
             }
         }
         for (volume, key) in self.volumes.values() {
-            push_group(&mut groups, volume.service, *key).put(volume.clone());
+            push_transaction(&mut transactions, volume.service, *key).put(volume.clone());
         }
-        merge_by_slot(&mut groups);
-        self.guard_service_versions(&mut groups);
-        let mut ordered = self.pools.groups();
-        ordered.extend(groups.into_iter().map(|(_, group)| group));
+        merge_by_slot(&mut transactions);
+        self.guard_service_versions(&mut transactions);
+        let mut ordered = self.pools.transactions();
+        ordered.extend(transactions.into_iter().map(|(_, transaction)| transaction));
         ordered.extend(self.deletions());
         ordered.extend(self.service_changes());
-        ordered.retain(|group| !group.is_empty());
+        ordered.retain(|transaction| !transaction.is_empty());
         ordered
     }
 
-    /// Guards each group by the stored version of its service. `groups` must be sorted by service.
-    fn guard_service_versions(&self, groups: &mut [SlotGroup]) {
-        let is_same_service = |((first, _), _): &SlotGroup, ((next, _), _): &SlotGroup| first == next;
-        let find = |((id, _), _): &SlotGroup| self.state.service(*id);
+    /// Guards each transaction by the stored version of its service. `transactions` must be sorted by service.
+    fn guard_service_versions(&self, transactions: &mut [SlotTransaction]) {
+        let is_same_service =
+            |((first, _), _): &SlotTransaction, ((next, _), _): &SlotTransaction| first == next;
+        let find = |((id, _), _): &SlotTransaction| self.state.service(*id);
         // Look up all services before reading any, so that the cache misses overlap.
-        let services: Vec<_> = groups
+        let services: Vec<_> = transactions
             .chunk_by(is_same_service)
-            .map(|service_groups| find(&service_groups[0]))
+            .map(|service_transactions| find(&service_transactions[0]))
             .collect();
-        for (service_groups, service) in groups.chunk_by_mut(is_same_service).zip(services) {
+        for (service_transactions, service) in transactions.chunk_by_mut(is_same_service).zip(services) {
             let Some(version) = service.map(|service| service.meta.version) else {
                 continue;
             };
-            for ((id, _), group) in service_groups {
+            for ((id, _), transaction) in service_transactions {
                 let key = ObjectKey::Service(*id);
-                group.guard(Guard::At { key, version });
+                transaction.guard(Guard::At { key, version });
             }
         }
     }
@@ -77,33 +78,33 @@ impl Draft<'_> {
         }
     }
 
-    /// Appends a group for each changed task, guarded by the revision, nodes and addresses that the change
+    /// Appends a transaction for each changed task, guarded by the revision, nodes and addresses that the change
     /// depends on.
-    fn task_changes(&self, groups: &mut Vec<SlotGroup>) {
+    fn task_changes(&self, transactions: &mut Vec<SlotTransaction>) {
         for task in self.tasks.values() {
             if self.deleted.contains(&ObjectKey::Task(task.id)) {
                 continue;
             }
-            let group = push_group(groups, task.plan.service, task.plan.slot);
-            group.put(task.clone());
+            let transaction = push_transaction(transactions, task.plan.service, task.plan.slot);
+            transaction.put(task.clone());
             // Version 0 means that this step creates the task.
             if task.meta.version == 0 {
-                group.guard(Guard::Exists(ObjectKey::Revision(task.plan.revision)));
+                transaction.guard(Guard::Exists(ObjectKey::Revision(task.plan.revision)));
             }
             let placed_index = self.placed.binary_search_by_key(&task.id, |(id, _)| *id).ok();
             if let Some(node) = placed_index.and_then(|index| self.state.node(self.placed[index].1)) {
                 let (key, version) = (ObjectKey::Node(node.id), node.meta.version);
-                group.guard(Guard::At { key, version }).rely_on_status(node);
-                self.pools.rely_on(group, task);
+                transaction.guard(Guard::At { key, version }).rely_on_status(node);
+                self.pools.rely_on(transaction, task);
             }
             let lost_node = self
                 .evicted_from(task)
                 .or_else(|| self.skipped_predecessor_node(task));
             if let Some(node) = lost_node {
-                group.rely_on_status(node);
+                transaction.rely_on_status(node);
             }
             if let Some(node) = self.drained_from(task) {
-                group.rely_on(node.clone());
+                transaction.rely_on(node.clone());
             }
         }
     }
@@ -152,57 +153,61 @@ impl Draft<'_> {
         is_lost(node).then_some(node)
     }
 
-    /// Returns one group per deletion, so that a conflict on one object does not block the others.
-    fn deletions(&self) -> impl Iterator<Item = Group> {
+    /// Returns one transaction per deletion, so that a conflict on one object does not block the others.
+    fn deletions(&self) -> impl Iterator<Item = Transaction> {
         let objects = self.deleted.iter().filter_map(|key| self.state.object(key));
         objects.map(|object| {
-            let mut group = Group::new();
-            group.delete(object);
-            group
+            let mut transaction = Transaction::new();
+            transaction.delete(object);
+            transaction
         })
     }
 
-    /// Returns one group per changed service, including its new revisions. The services of a stack in
-    /// `atomic_stacks` share a group.
-    fn service_changes(&self) -> impl Iterator<Item = Group> {
-        let mut groups: BTreeMap<ObjectKey, Group> = BTreeMap::new();
+    /// Returns one transaction per changed service, including its new revisions. The services of a stack in
+    /// `atomic_stacks` share a transaction.
+    fn service_changes(&self) -> impl Iterator<Item = Transaction> {
+        let mut transactions: BTreeMap<ObjectKey, Transaction> = BTreeMap::new();
         for service in self.services.values() {
             let stack = service.stack.filter(|stack| self.atomic_stacks.contains(stack));
             let key = stack.map_or(ObjectKey::Service(service.id), ObjectKey::Stack);
-            let group = groups.entry(key).or_default();
+            let transaction = transactions.entry(key).or_default();
             for revision in self
                 .revisions
                 .values()
                 .filter(|revision| revision.service == service.id)
             {
-                group.put(revision.clone());
+                transaction.put(revision.clone());
             }
-            group.put(service.clone());
+            transaction.put(service.clone());
         }
-        groups.into_values()
+        transactions.into_values()
     }
 }
 
-/// Appends an empty group for a slot. `merge_by_slot` later merges the groups of each slot.
-fn push_group(groups: &mut Vec<SlotGroup>, service: ServiceId, key: SlotKey) -> &mut Group {
+/// Appends an empty transaction for a slot. `merge_by_slot` later merges the transactions of each slot.
+fn push_transaction(
+    transactions: &mut Vec<SlotTransaction>,
+    service: ServiceId,
+    key: SlotKey,
+) -> &mut Transaction {
     // Sized for the common case: one new task, guarded by its service, its revision, and its node's plan and
     // status.
-    let group = Group {
+    let transaction = Transaction {
         guards: Vec::with_capacity(5),
         changes: Vec::with_capacity(1),
         cause: None,
     };
-    let index = groups.len();
-    groups.push(((service, key), group));
-    &mut groups[index].1
+    let index = transactions.len();
+    transactions.push(((service, key), transaction));
+    &mut transactions[index].1
 }
 
-/// Sorts the groups by slot and merges those of the same slot. The input is usually sorted and unique
+/// Sorts the transactions by slot and merges those of the same slot. The input is usually sorted and unique
 /// already.
-fn merge_by_slot(groups: &mut Vec<SlotGroup>) {
-    groups.sort_by_key(|(slot, _)| *slot);
+fn merge_by_slot(transactions: &mut Vec<SlotTransaction>) {
+    transactions.sort_by_key(|(slot, _)| *slot);
     // `dedup_by` passes the later element first, and drops it if the closure returns true.
-    groups.dedup_by(|(later_slot, later), (first_slot, first)| {
+    transactions.dedup_by(|(later_slot, later), (first_slot, first)| {
         if later_slot == first_slot {
             first.guards.append(&mut later.guards);
             first.changes.append(&mut later.changes);
