@@ -94,6 +94,7 @@ impl Machine for StateMachine {
     /// Publishes one state for the whole batch. Each published state costs a copy of the changed tree paths,
     /// and wakes every subscriber.
     fn apply_batch(&self, entries: &[(u64, &[u8])]) -> Result<Vec<Vec<u8>>, MachineError> {
+        // Apply the entries to a copy, which readers do not see yet.
         let mut next = State::clone(&self.state.load());
         let (mut replies, mut events) = (Vec::new(), Vec::new());
         for &(index, entry) in entries {
@@ -108,6 +109,8 @@ impl Machine for StateMachine {
             };
             replies.push(rmp_serde::to_vec(&reply).map_err(|error| failed(&error))?);
         }
+
+        // Publish the state and the events before the index, so that a subscriber that wakes up finds both.
         let last_index = next.index();
         self.state.store(Arc::new(next));
         let mut ring = self.events();
@@ -217,6 +220,8 @@ mod tests {
         first.snapshot()(&mut bytes).unwrap();
         second.restore(&mut bytes.as_slice()).unwrap();
         assert_eq!(first.state(), second.state());
+        // The events up to index 5 are not in the snapshot, so a watcher at index 3 must read the state
+        // again.
         assert_eq!(
             second.events().since(3, &WatchFilter::default()),
             WatchResult::Resync { newest: 5 }

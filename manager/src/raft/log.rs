@@ -15,8 +15,8 @@
 //!   is written lazily.
 //! - The log is never repaired by dropping data. A file that is corrupt, truncated or in a newer format is
 //!   left unmodified, and the error names the remedy.
-//! - `log.witness` holds the number of synced batches. A log with fewer batches has lost writes and is
-//!   rejected.
+//! - `log.witness`, the high-water mark, holds the number of synced batches (transactions). A log with fewer
+//!   batches has lost writes and is rejected.
 //! - After a failed sync, the log accepts no more writes and creates `log.suspect`. The next start then
 //!   copies all records to a new file.
 
@@ -176,12 +176,13 @@ impl Log {
         &self.shared.sealer
     }
 
-    /// Reseals every record with the current key.
+    /// Reseals (decrypts and encrypts again) every record with the current key, after a key rotation.
     pub(crate) async fn reseal(&self) -> io::Result<()> {
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         let first = index(self.shared.view().purged);
         let last = index(self.shared.view().last);
-        // Cover all indexes: the file may still hold entries that the view has already dropped.
+        // Write one range of `RESEAL_ENTRIES` at a time. The first range starts at 0 and the last ends at
+        // `u64::MAX`, because the file may still hold entries that the view has already dropped.
         let mut from = 0;
         for upto in (first..last).step_by(RESEAL_ENTRIES as usize).chain([u64::MAX]) {
             self.write_and_wait(vec![LogChange::Reseal(from..upto)]).await?;
@@ -301,6 +302,9 @@ fn rewrite_log(dir: &Path, sealer: &Arc<Sealer>) -> Result<(), OpenError> {
     // The old file exists, so the Raft id for a new file (0) is unused.
     let (old, summary) = LogTable::open(&path, sealer.clone(), None, 0, |_| Ok(()))?;
     let (new, _) = LogTable::open(&new_path, sealer.clone(), None, summary.raft_id, |_| Ok(()))?;
+
+    // Copy the metadata, then the entries. Every batch keeps the old write count, so that the new file passes
+    // the check against the high-water mark.
     let mut changes: Vec<LogChange> = summary.purged.map(LogChange::Purge).into_iter().collect();
     changes.extend(summary.vote.map(LogChange::Vote));
     changes.push(LogChange::Committed(summary.committed));
@@ -313,6 +317,8 @@ fn rewrite_log(dir: &Path, sealer: &Arc<Sealer>) -> Result<(), OpenError> {
         let puts: Vec<LogChange> = entries.into_iter().map(LogChange::Put).collect();
         new.write(&puts, summary.writes)?;
     }
+
+    // Replace the old file. The marker goes last, so that a crash repeats the rewrite.
     old.close();
     new.close();
     fs::rename(&new_path, &path)

@@ -125,6 +125,7 @@ impl RaftHandle {
             reason,
         })?;
         let round_trips = &self.inner.links.round_trips;
+        // Each `greet` is a ping that records a round-trip sample. One fast sample is enough.
         for _ in 0..2 * SAMPLES {
             if self.greet(learner).await && round_trips.is_fast(learner) {
                 return Ok(());
@@ -353,6 +354,7 @@ fn validate_removal(leaving: &RaftMember, voters: &[(&RaftMember, bool)]) -> Res
     let counts_for_quorum =
         |(manager, reachable): &&(&RaftMember, bool)| *reachable && manager.raft_id != leaving.raft_id;
     let remaining = voters.iter().filter(counts_for_quorum).count();
+    // A majority of the `total - 1` voters that remain.
     let needed = (total - 1) / 2 + 1;
     if remaining < needed {
         let unreachable: Vec<String> = voters

@@ -1,5 +1,8 @@
 //! Detects the loss of quorum from the reachability of the other managers. A manager is reachable if it
 //! responds to this one's requests, because replication needs that direction.
+//!
+//! Every manager sends a `Greet` request (a ping) to every other one twice a second. A response shows that
+//! the outbound direction works, and a received `Greet` shows that the inbound direction does.
 
 use std::time::Duration;
 
@@ -82,8 +85,9 @@ impl RaftHandle {
         self.time_since_quorum() > QUORUM_LOST_AFTER && self.inner.links.started.elapsed() > STARTUP_GRACE
     }
 
-    /// Returns for how long this manager may have missed log entries although it still knows a leader.
-    /// Returns zero while it is in contact.
+    /// Returns for how long this manager may have missed log entries: the time since a quorum last responded,
+    /// or since a leader that has stopped sending `Greet` requests sent its last one, whichever is longer.
+    /// Returns zero while this manager is in contact.
     pub(crate) fn isolated_for(&self) -> Duration {
         let links = &self.inner.links;
         let leader = self

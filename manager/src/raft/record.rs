@@ -2,6 +2,16 @@
 //!
 //! The layout is independent of openraft's, so that upgrading that crate cannot change the files. Format
 //! versions are stored in each record's seal and in the log's meta table.
+//!
+//! Numbers are little-endian `u64`, flags and tags are one byte, and each list or string starts with its
+//! length:
+//!
+//! ```text
+//! entry       term | tag | nothing, command bytes or membership   (the index is the table's key)
+//! vote        term | candidate | committed flag
+//! log id      term | index
+//! membership  list of voter sets (two during a change) | list of (Raft id, node id, address)
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

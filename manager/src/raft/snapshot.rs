@@ -47,7 +47,7 @@ pub(crate) struct SnapshotFile {
     pub(crate) path: PathBuf,
     pub(crate) meta: SnapshotMeta,
     pub(crate) size_bytes: u64,
-    /// The sealer's session when the file was created or validated.
+    /// The sealer's session when the file was created or validated. A key rotation starts a new session.
     session: SealSessionId,
 }
 

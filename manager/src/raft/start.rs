@@ -42,7 +42,7 @@ const KEPT_LARGE_ENTRIES: u64 = 64;
 /// Retry interval for transferring the leadership while the disk is full.
 const STEP_DOWN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Interval between `Greet` requests to each peer.
+/// Interval between `Greet` requests to each peer. `Greet` is a ping outside the Raft protocol.
 const GREET_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Opens the log and starts Raft with its background tasks. A directory without a log gets a new log with a

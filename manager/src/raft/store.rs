@@ -246,6 +246,7 @@ mod tests {
         };
         let disk = Arc::new(DiskMonitor::open(dir.path(), limits, None));
         let mut store = MachineStore::new(Arc::new(Ledger::default()), snapshots.clone(), None, disk);
+        // Start a build at index 5.
         let entry = Entry {
             log_id: log_id(1, 5),
             payload: Payload::Blank,
@@ -253,6 +254,8 @@ mod tests {
         store.apply_batch(&[entry]).unwrap();
         let mut slow_build = store.get_snapshot_builder().await;
 
+        // Install the leader's snapshot at index 90 before the build finishes. `[]` is an empty `Ledger`, the
+        // test state machine.
         let installed = SnapshotMeta {
             last_log_id: Some(log_id(1, 90)),
             ..SnapshotMeta::default()

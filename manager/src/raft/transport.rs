@@ -10,6 +10,8 @@
 //! | log | entries, pipelined on a bidirectional stream |
 //! | snapshot | snapshots, streamed in chunks |
 //!
+//! `Greet` is a ping outside the Raft protocol. It measures the round trip and returns the peer's status.
+//!
 //! Every request has a timeout. Every transport failure is reported as `Unreachable`, which makes openraft
 //! back off and retry.
 
@@ -483,6 +485,7 @@ async fn send_chunks(
                 return;
             }
         }
+        // Read the next chunk on a blocking thread, which takes the reader and hands it back.
         let read = tokio::task::spawn_blocking(move || {
             let chunk = reader.next_chunk();
             (reader, chunk)

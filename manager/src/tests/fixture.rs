@@ -1,4 +1,7 @@
 //! Test fixture: a complete manager on its own loopback port.
+//!
+//! `TestManager::init` starts a new cluster with one manager, and `add_manager` grows it. The managers use
+//! real TLS, Raft and files. No agent runs.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -61,6 +64,7 @@ pub(crate) fn identity_store(temp_dir: &TempDir, name: &str) -> IdentityStore {
 }
 
 impl TestManager {
+    /// Starts a manager with existing credentials. It neither creates nor joins a Raft group.
     pub(crate) async fn start(
         temp_dir: TempDir,
         store: IdentityStore,
@@ -177,10 +181,12 @@ impl TestManager {
             .unwrap()
     }
 
+    /// Returns the cluster object in this manager's state.
     pub(crate) fn cluster(&self) -> Cluster {
         Cluster::clone(self.manager.machine.state().cluster().unwrap())
     }
 
+    /// Returns the cluster's certificate authority, which can sign certificates.
     pub(crate) fn authority(&self) -> Authority {
         Authority::from_state(&self.cluster().ca).unwrap()
     }
@@ -258,6 +264,7 @@ impl TestManager {
             .credentials)
     }
 
+    /// Connects to this manager's CA service as the holder of `credentials`.
     pub(crate) async fn ca_client(&self, credentials: &Credentials) -> CaClient<Channel> {
         let live = LiveCredentials::new(clone_credentials(credentials));
         let expect = ExpectedPeer::manager(self.cluster().id);

@@ -154,11 +154,13 @@ mod tests {
         std::fs::write(&path, &original).unwrap();
         let overlay = CopyOnWriteFile::open(&path).unwrap();
         let mut expected = original.clone();
+        // One byte, a write across a block boundary, the end of the file, and several blocks.
         for (offset, len) in [(0, 1), (4090, 12), (9_990, 10), (100, 9_000)] {
             let data = vec![0xab; len];
             overlay.write(offset, &data).unwrap();
             expected[offset as usize..offset as usize + len].copy_from_slice(&data);
         }
+        // After shrinking and growing again, the bytes beyond 9,000 must read as zeros.
         overlay.set_len(9_000).unwrap();
         overlay.set_len(20_000).unwrap();
         expected.truncate(9_000);

@@ -12,11 +12,13 @@ use crate::raft::disk::DiskReserve;
 use crate::raft::types::{Payload, RaftCommand, log_id};
 
 const RAFT_ID: u64 = 7;
+/// A small reserve file, which the log deletes to free space when the disk is full.
 const RESERVE: DiskReserve = DiskReserve {
     reserve_bytes: 256 * 1024,
     floor_bytes: 16 * 1024,
 };
 
+/// Opens or creates the log in `dir`, with the encryption key in the same directory.
 fn open_with(dir: &Path, fault_injector: Option<Arc<dyn FaultInjector>>) -> Result<Log, OpenError> {
     let sealer = Arc::new(crate::raft::Keyring::open(dir, None)?.sealer());
     let disk = Arc::new(DiskMonitor::open(dir, RESERVE, None));
@@ -40,6 +42,7 @@ fn entry(term: u64, index: u64, text: &str) -> Entry {
     }
 }
 
+/// Appends the entries and waits until they are synced.
 async fn append(log: &mut Log, entries: Vec<Entry>) -> io::Result<()> {
     log.blocking_append(entries).await.map_err(io::Error::other)
 }
@@ -71,6 +74,7 @@ async fn acknowledged_writes_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path()).unwrap();
     assert_eq!((log.raft_id(), log.is_pristine()), (RAFT_ID, true));
+    // Write a, b and c in term 3, replace c with two entries of term 4, and purge a.
     log.save_vote(&Vote::new_committed(3, RAFT_ID)).await.unwrap();
     append(&mut log, vec![entry(3, 0, "a"), entry(3, 1, "b")])
         .await
@@ -113,6 +117,7 @@ async fn rejects_opening_a_log_that_is_in_use() {
 async fn reads_uncached_entries_in_bounded_pages() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path()).unwrap();
+    // 30 entries of 400 KiB exceed the 4 MiB cache, so the older ones are read from the file.
     let big = "x".repeat(400 * 1024);
     for index in 0..30 {
         append(&mut log, vec![entry(1, index, &format!("{index} {big}"))])

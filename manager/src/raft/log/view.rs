@@ -15,11 +15,14 @@ const CACHE_BYTES: usize = 4 * 1024 * 1024;
 /// Size charged for an entry in addition to its command.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
+/// The current state of the log, which may be ahead of the file.
 #[derive(Debug)]
 pub(crate) struct LogView {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
+    /// The last entry that was deleted because a snapshot covers it.
     pub(crate) purged: Option<LogId>,
+    /// The newest entry. It equals `purged` if every entry was purged.
     pub(crate) last: Option<LogId>,
     // The newest entries, consecutive and ending at `last`.
     cache: VecDeque<Entry>,
@@ -60,6 +63,7 @@ impl LogView {
         }
     }
 
+    /// Removes the entries after `last`, or all entries if it is `None`.
     pub(crate) fn truncate_after(&mut self, last: Option<LogId>) {
         let first_removed = last.map_or(0, |id| id.index + 1);
         while self
@@ -76,6 +80,8 @@ impl LogView {
         self.durable_end = self.durable_end.min(first_removed);
     }
 
+    /// Removes the entries up to and including `upto`, which may lie beyond the end of the log after a
+    /// snapshot from the leader.
     pub(crate) fn purge(&mut self, upto: LogId) {
         self.purged = self.purged.max(Some(upto));
         self.last = self.last.max(Some(upto));
@@ -92,6 +98,7 @@ impl LogView {
     /// Splits `range` into the part to read from disk and the cached entries. Returns at most `max_bytes` of
     /// cached entries, except that the first may exceed the limit.
     pub(crate) fn read(&self, range: Range<u64>, max_bytes: usize) -> (Range<u64>, Vec<Entry>) {
+        // Clamp the range to the log: `start..cached_from` is on disk only, and `cached_from..end` is cached.
         let end = range.end.min(self.last.map_or(0, |id| id.index + 1));
         let start = range.start.max(self.purged.map_or(0, |id| id.index + 1));
         let cached_from = self.cache.front().map_or(end, |entry| entry.log_id.index);

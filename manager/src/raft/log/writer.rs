@@ -88,7 +88,8 @@ impl WriteQueue {
         Ok(WriteQueue { commands, capacity })
     }
 
-    /// Queues a write. Waits while the queue is full.
+    /// Queues a write. Waits while the queue is full. `bytes` is the size of the entries in `changes`, and
+    /// zero for other changes.
     pub(crate) async fn write(
         &self,
         changes: Vec<LogChange>,

@@ -8,6 +8,7 @@ fn snapshots(dir: &Path) -> SnapshotStore {
     SnapshotStore::open(&dir.join("snapshots"), sealer).unwrap()
 }
 
+/// Returns the description of a snapshot that ends at the log index `index`.
 fn meta(index: u64) -> SnapshotMeta {
     SnapshotMeta {
         last_log_id: Some(log_id(1, index)),
@@ -15,6 +16,7 @@ fn meta(index: u64) -> SnapshotMeta {
     }
 }
 
+/// Writes and commits a snapshot that ends at the log index `index`.
 fn put(snapshots: &SnapshotStore, index: u64, bytes: &[u8]) -> SnapshotFile {
     let mut writer = snapshots.create(meta(index)).unwrap();
     bytes.chunks(1000).for_each(|c| writer.write(c).unwrap());
@@ -46,6 +48,7 @@ fn keeps_two_snapshots_and_deletes_partial_files() {
     // A crash before the commit leaves a `.part` file.
     first.write_all(&meta(9), b"half").unwrap();
     let file_count = |dir: &Path| fs::read_dir(dir.join("snapshots")).unwrap().count();
+    // Snapshots 3 and 4, and the `.part` file, which opening the store deletes.
     assert_eq!(file_count(dir.path()), 3);
     let second = snapshots(dir.path());
     assert_eq!(file_count(dir.path()), 2);
@@ -59,6 +62,8 @@ fn falls_back_from_a_damaged_snapshot() {
     put(&snapshots, 1, b"older");
     let newest = put(&snapshots, 2, &vec![3u8; CHUNK_BYTES + 10]);
     let original = fs::read(&newest.path).unwrap();
+    // Truncate the newest file at several points from its magic bytes to its end marker. The older snapshot
+    // must be returned.
     for len in [0, 8, 11, 40, 200, CHUNK_BYTES, original.len() - 1] {
         fs::write(&newest.path, &original[..len]).unwrap();
         assert_eq!(
@@ -67,6 +72,7 @@ fn falls_back_from_a_damaged_snapshot() {
             "truncated to {len} bytes"
         );
     }
+    // Flip one bit at a time in a sample of its bytes.
     for offset in (0..original.len()).step_by(997) {
         let mut changed = original.clone();
         changed[offset] ^= 0x20;
@@ -116,6 +122,7 @@ fn reseals_a_snapshot_started_before_a_key_rotation() {
     let part_file = before.write_all(&meta(1), b"the state").unwrap();
     before.sealer.rotate_to(&[9; 32]);
     before.commit(&part_file).unwrap();
+    // A store that has only the new key can read the snapshot.
     let after = SnapshotStore::open(&before.dir, Arc::new(Sealer::new(&[9; 32]))).unwrap();
     assert_eq!(
         after.read_all(&after.newest().unwrap().unwrap()).unwrap(),

@@ -1,5 +1,8 @@
 //! Test bed: a Raft group in one process, connected over loopback. Managers can be stopped, restarted,
 //! partitioned and delayed.
+//!
+//! A `TestGroup` holds `TestManager`s, which tests address by their index in `hosts`. Each one runs only
+//! Raft, with real files and gRPC, and has a `Ledger` as its state machine.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -194,6 +197,7 @@ struct RunningRaft {
 }
 
 impl TestManager {
+    /// Starts a manager with an empty log, which belongs to no group yet. `adjust` edits its configuration.
     pub(crate) async fn new(name: &str, faults: &SharedFaults, adjust: impl FnOnce(&mut RaftConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -216,6 +220,7 @@ impl TestManager {
         host
     }
 
+    /// Restarts a stopped manager on its address and data directory. Retries until the port is free.
     pub(crate) async fn start(&mut self) -> Result<(), OpenError> {
         let address: SocketAddr = self.address.parse().unwrap();
         let deadline = Instant::now() + TEST_TIMEOUT;
@@ -279,6 +284,7 @@ impl TestManager {
         &self.running.as_ref().expect("the manager is running").ledger
     }
 
+    /// Returns this manager as a member of the Raft group.
     pub(crate) fn manager(&self) -> RaftMember {
         RaftMember {
             raft_id: self.raft().id(),

@@ -1,4 +1,12 @@
 //! Tests of a Raft group in which one or more disks are full.
+//!
+//! A disk counts as full when its free space is below `floor_bytes`, which is 64 KiB here. The manager then
+//! deletes its preallocated `reserve` file and rejects new commands.
+//!
+//! `TestGroup::start(n, …)` in `bed.rs` starts `n` managers. Their state machine, the ledger, is a list of
+//! the committed texts. `write` commits a text through the current leader, and `converged` waits until all
+//! running managers have the same list and returns it. `disk_reports` returns the disk-full flag that each
+//! other voter last reported.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +18,8 @@ use crate::raft::{RaftConfig, RequestError};
 const AMPLE_BYTES: u64 = 1 << 40;
 const ALMOST_NO_BYTES: u64 = 1000;
 
-/// Simulates a disk with `free` bytes of space. Deleting the reserve file frees its space, as on a real disk.
+/// Simulates a disk that has `free` bytes of space while the reserve file exists. Deleting that file frees
+/// its space, as on a real disk.
 fn small_disk(free: &Arc<AtomicU64>) -> impl Fn(&mut RaftConfig) + use<> {
     let free = free.clone();
     move |config| {
@@ -42,6 +51,8 @@ async fn full_disk_rejects_writes_until_space_is_freed() {
     let free = Arc::new(AtomicU64::new(AMPLE_BYTES));
     let mut group = TestGroup::start(1, small_disk(&free)).await;
     group.write("before").await;
+
+    // Fill the disk, and wait until the manager detects it.
     free.store(ALMOST_NO_BYTES, Ordering::SeqCst);
     let raft = group.hosts[0].raft().clone();
     let mut disk = raft.disk();
@@ -58,10 +69,10 @@ async fn full_disk_rejects_writes_until_space_is_freed() {
     };
     assert_eq!(path, &group.hosts[0].config.dir);
     let limits = group.hosts[0].config.disk_reserve;
-    assert_eq!(
-        *missing_bytes,
-        limits.reserve_bytes + 2 * limits.floor_bytes - (ALMOST_NO_BYTES + limits.reserve_bytes)
-    );
+    // Writes resume once there is space for the reserve and twice the floor. The deleted reserve is free now.
+    let required_bytes = limits.reserve_bytes + 2 * limits.floor_bytes;
+    let free_bytes = ALMOST_NO_BYTES + limits.reserve_bytes;
+    assert_eq!(*missing_bytes, required_bytes - free_bytes);
     // Both stale and linearizable reads still work.
     assert_eq!(group.hosts[0].ledger().texts(), ["before"]);
     raft.read_barrier().await.unwrap();
@@ -125,6 +136,8 @@ async fn rejects_writes_when_most_disks_are_full() {
         );
     }
     raft.read_barrier().await.unwrap();
+
+    // One follower with space forms a quorum with the leader.
     disks[others[0]].store(AMPLE_BYTES, Ordering::SeqCst);
     eventually("a follower reports free disk space to the leader", || {
         disk_reports(&raft).contains(&false)

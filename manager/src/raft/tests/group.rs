@@ -1,4 +1,9 @@
 //! Tests of replication, failover and restarts in a Raft group, with real files and gRPC over loopback.
+//!
+//! `TestGroup::start(n, …)` in `bed.rs` starts `n` managers. Their state machine, the ledger, is a list of
+//! the committed texts. `write` commits a text through the current leader, and `converged` waits until all
+//! running managers have the same list and returns it. `read_barrier` is the check before a linearizable
+//! read.
 
 use std::time::{Duration, Instant};
 
@@ -12,6 +17,7 @@ use crate::raft::{MAX_ENTRY_BYTES, RaftHandle, RequestError};
 async fn acknowledged_writes_survive_a_restart() {
     let mut group = TestGroup::start(1, default_config).await;
     let (first, response) = group.hosts[0].raft().propose(b"one".to_vec()).await.unwrap();
+    // The ledger replies with its number of entries.
     assert_eq!(response, b"1");
     let (second, _) = group.hosts[0].raft().propose(b"two".to_vec()).await.unwrap();
     assert!(second > first);
@@ -45,6 +51,7 @@ async fn replicates_entries_and_redirects_to_the_leader() {
         group.write(&format!("entry {n}")).await;
     }
     assert_eq!(group.converged().await.len(), 50);
+    // Each manager reports its version and its compatibility level, which is 1 for the ledger.
     eventually("all managers have reported their level", || {
         let release = Some((shoal_proto::level::VERSION.to_owned(), 1));
         let knows_all = |raft: &RaftHandle| {
@@ -56,6 +63,8 @@ async fn replicates_entries_and_redirects_to_the_leader() {
         group.hosts.iter().all(|h| knows_all(h.raft()))
     })
     .await;
+
+    // A follower rejects writes and linearizable reads, and names the leader.
     let leader = group.leader().await;
     let follower = (leader + 1) % 3;
     let error = group.hosts[follower]
@@ -97,6 +106,8 @@ async fn fails_over_quickly_and_the_old_leader_catches_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn catches_up_after_a_stream_reset_without_a_new_write() {
     let mut group = TestGroup::start(3, default_config).await;
+    // Twelve entries of this size need several replication messages, so the reset can hit a catch-up in
+    // progress.
     let large = "x".repeat(600_000);
     for _ in 0..2 {
         let absent = (group.leader().await + 1) % 3;
@@ -260,6 +271,8 @@ async fn enforces_the_entry_size_limit() {
 async fn unsupported_entry_stops_raft() {
     let mut group = TestGroup::start(1, default_config).await;
     let raft = group.hosts[0].raft().clone();
+    // The ledger fails on this entry with an error that mentions level 9, as if a newer version had written
+    // it.
     let stopped = raft.propose(UNSUPPORTED_ENTRY.to_vec()).await.unwrap_err();
     assert!(
         matches!(
@@ -273,6 +286,7 @@ async fn unsupported_entry_stops_raft() {
         .unwrap();
     assert!(reason.contains("level 9"), "{reason}");
     group.stop().await;
+    // The entry is committed, so a restart fails on it too.
     let error = group.hosts[0].start().await.unwrap_err().to_string();
     assert!(error.contains("level 9"), "{error}");
 }

@@ -2,6 +2,9 @@
 //! restarted.
 //!
 //! Every acknowledged write must appear exactly once on every manager, and reads must be monotonic.
+//!
+//! `bed.rs` provides the group of three managers. Their state machine, `Ledger`, is a list of the committed
+//! texts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -18,6 +21,7 @@ const READERS: usize = 2;
 /// The managers that clients can use. A stopped manager is `None`.
 type Endpoints = Arc<Mutex<Vec<Option<(RaftHandle, Arc<Ledger>)>>>>;
 
+/// The results that the clients have observed so far.
 #[derive(Default)]
 struct History {
     acknowledged: Mutex<Vec<String>>,
@@ -26,9 +30,12 @@ struct History {
     /// The highest entry count that a completed read has returned.
     longest_read: AtomicUsize,
     reads: AtomicUsize,
+    /// Stops the clients.
     finished: AtomicBool,
 }
 
+/// A writing client. Proposes unique texts and records their outcomes. Moves to the next manager after an
+/// error.
 async fn write(endpoints: Endpoints, history: Arc<History>, writer: usize) {
     let mut host = writer;
     let mut count = 0;
@@ -60,6 +67,8 @@ async fn write(endpoints: Endpoints, history: Arc<History>, writer: usize) {
     }
 }
 
+/// A reading client. Tries the managers in turn, and checks each linearizable read against the writes and
+/// reads that completed before it began.
 async fn read(endpoints: Endpoints, history: Arc<History>, reader: usize) {
     let mut host = reader;
     while !history.finished.load(Ordering::SeqCst) {
@@ -93,6 +102,7 @@ async fn read(endpoints: Endpoints, history: Arc<History>, reader: usize) {
     }
 }
 
+/// Publishes the handles of the running managers to the clients.
 fn update_endpoints(group: &TestGroup, endpoints: &Endpoints) {
     let running = group
         .hosts
@@ -123,6 +133,7 @@ async fn time_to_first_write(group: &TestGroup, failed: usize, history: &History
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn history_stays_consistent_across_leader_failures() {
+    // Build a snapshot every 500 entries, and keep 100 of them in the log.
     let frequent_snapshots = snapshot_every(500, 100);
     let mut group = TestGroup::start(3, frequent_snapshots).await;
     let (endpoints, history) = (Endpoints::default(), Arc::new(History::default()));
@@ -157,6 +168,8 @@ async fn history_stays_consistent_across_leader_failures() {
             "a client detected an inconsistency"
         );
     }
+
+    // Stop the clients and check the final state. The failover times are only printed.
     history.finished.store(true, Ordering::SeqCst);
     for client in clients {
         client.await.unwrap();

@@ -1,4 +1,9 @@
 //! Tests of adding, moving and removing managers, leadership transfer, and recovery as the only member.
+//!
+//! `TestGroup::start(n, …)` in `bed.rs` starts `n` managers. Their state machine, the ledger, is a list of
+//! the committed texts. `write` commits a text through the current leader, and `converged` waits until all
+//! running managers have the same list and returns it. `snapshot_every(entries, kept)` builds a snapshot
+//! every `entries` entries and leaves `kept` of them in the log.
 
 use std::time::{Duration, Instant};
 
@@ -111,6 +116,7 @@ async fn removes_a_manager_only_if_a_quorum_remains() {
         reachable_voters(&raft) == 2
     })
     .await;
+    // Without `live`, the voters would be the leader and the stopped manager.
     let error = raft.remove_manager(ids[live]).await.unwrap_err();
     assert!(matches!(&error, MembershipError::WouldLoseQuorum(_)), "{error}");
     assert!(
@@ -120,6 +126,7 @@ async fn removes_a_manager_only_if_a_quorum_remains() {
         "{error}"
     );
 
+    // Removing the stopped manager first works, down to the last manager, which cannot be removed.
     raft.remove_manager(ids[dead]).await.unwrap();
     raft.remove_manager(ids[live]).await.unwrap();
     assert_eq!(raft.members().voters.len(), 1);
@@ -182,12 +189,16 @@ async fn recovers_as_sole_member_and_grows_again() {
         group.write(&format!("entry {n}")).await;
     }
     let before = group.converged().await;
+
+    // Stop all managers, and restart one with `sole_member`, which makes it the only voter.
     let survivor = group.hosts[1].manager();
     group.stop().await;
     group.hosts[1].config.sole_member = Some(survivor.clone());
     group.hosts[1].start().await.unwrap();
     assert_eq!(group.converged().await, before);
     assert_eq!(group.hosts[1].raft().members().voters, [survivor]);
+
+    // A new manager can join the recovered group.
     group.hosts[0] = TestManager::new("fresh", &group.faults, |_| {}).await;
     group.hosts[1]
         .raft()

@@ -1,4 +1,9 @@
 //! Tests of a Raft group's files: snapshots, log compaction, damage and encryption at rest.
+//!
+//! `TestGroup::start(n, …)` in `bed.rs` starts `n` managers. Their state machine, the ledger, is a list of
+//! the committed texts. `write` commits a text through the current leader, and `converged` waits until all
+//! running managers have the same list and returns it. `snapshot_every(entries, kept)` builds a snapshot
+//! every `entries` entries and leaves `kept` of them in the log.
 
 use super::bed::{TestGroup, default_config, eventually, snapshot_every};
 use crate::raft::{RaftConfig, SnapshotThresholds};
@@ -37,6 +42,8 @@ async fn starts_from_a_snapshot_ahead_of_the_log() {
     group.stop().await;
     let dir = group.hosts[0].config.dir.clone();
     let log = std::fs::read(dir.join("log.redb")).unwrap();
+
+    // With the old log saved, write until there is a snapshot beyond its end.
     group.hosts[0].config.snapshot = SnapshotThresholds {
         entries: 10,
         kept: 0,
@@ -51,12 +58,16 @@ async fn starts_from_a_snapshot_ahead_of_the_log() {
     })
     .await;
     group.stop().await;
-    // Simulate a crash after a snapshot was received and before the log was purged.
+
+    // Simulate a crash after a snapshot was received and before the log was purged: put the old log back.
+    // `log.witness` counts the synced writes and would reject that log.
     std::fs::write(dir.join("log.redb"), log).unwrap();
     std::fs::remove_file(dir.join("log.witness")).unwrap();
     group.hosts[0].start().await.unwrap();
     group.write("after").await;
     let texts = group.converged().await;
+    // The snapshot covers more than 20 entries, a few of which are Raft's own. Later entries went with the
+    // log.
     assert!(
         texts.len() > 15 && texts[0] == "old" && texts.last().unwrap() == "after",
         "{texts:?}"
@@ -127,6 +138,7 @@ async fn data_directory_contains_no_plaintext() {
     group.stop().await;
     for host in &group.hosts {
         let files = files_below(host.dir.path());
+        // At least the key, the log, `log.witness` and the disk reserve.
         assert!(files.len() >= 4, "{files:?}");
         for path in files {
             let bytes = std::fs::read(&path).unwrap();

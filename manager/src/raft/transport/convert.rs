@@ -1,4 +1,8 @@
 //! Conversions between Shoal's protobuf messages and openraft's types.
+//!
+//! Every request carries an envelope, which holds the format version and the Raft ids of the sender and the
+//! recipient. An openraft `Vote` is a term and a candidate. It is `committed` (`granted` on the wire) once a
+//! quorum has elected that candidate, so it also identifies a leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,6 +25,7 @@ pub(crate) const FORMAT: u32 = 1;
 /// plus framing.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 
+/// A follower's response to an append: the last matching log id, or a conflict or a higher vote.
 pub(crate) type AppendResult = Result<Option<LogId>, StreamAppendError<Types>>;
 
 /// Rejects a message that is addressed to another manager or has a newer format.

@@ -1,6 +1,9 @@
 //! The connection pool for the other managers, and the status that each peer last reported.
 //!
 //! The `Dial` implementation handles addresses, TLS and peer authentication.
+//!
+//! A peer is *lost* from the time its heartbeat connection is dropped until it responds on a new one. Its
+//! other connections are then replaced too. `Greet` is the ping that managers send each other twice a second.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -258,7 +261,8 @@ impl Links {
         }
     }
 
-    /// Returns whether a manager with a higher id was granted a pre-vote at or after `since`.
+    /// Returns whether a manager with a higher id was granted a pre-vote at or after `since`. This manager
+    /// then abandons its own pre-vote, so that the two do not split the vote.
     pub(crate) fn has_rival_since(&self, since: Instant) -> bool {
         self.lock().rival_at >= Some(since)
     }

@@ -1,6 +1,7 @@
 //! The server side of the Raft transport. Passes requests from other managers to openraft.
 //!
-//! The authorization layer has already checked the caller.
+//! The authorization layer has already checked the caller. Each handler also checks the request's envelope,
+//! which holds the message format and the Raft id of the intended recipient.
 
 use std::sync::{Arc, Mutex};
 

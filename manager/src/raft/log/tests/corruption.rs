@@ -1,4 +1,8 @@
 //! Tests that a damaged log is rejected and left unmodified, and never opens with entries missing.
+//!
+//! The helpers are in `tests.rs`: `open` opens or creates the log in a directory, `entry(term, index, text)`
+//! builds an entry, `append` waits until its entries are synced, and `texts` reads all entries back.
+//! `copy_of` copies a log's directory.
 
 use super::*;
 

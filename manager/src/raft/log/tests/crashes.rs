@@ -1,5 +1,9 @@
 //! Tests that the log keeps every acknowledged entry after a crash or power loss. They record the file
 //! operations of some appends, and open the file as it would be at each point in between.
+//!
+//! The helpers are in `tests.rs`: `open` opens or creates the log in a directory, `entry(term, index, text)`
+//! builds an entry, `append` waits until its entries are synced, and `texts` reads all entries back.
+//! `copy_of` copies a log's directory.
 
 use super::*;
 
@@ -11,7 +15,9 @@ struct Recorder {
 
 #[derive(Debug, Clone)]
 enum FileOp {
+    /// The offset and the data.
     Write(u64, Vec<u8>),
+    /// Sets the length of the file.
     Len(u64),
     Sync,
 }
@@ -132,6 +138,7 @@ async fn recovers_from_a_crash_at_any_write() {
         ops,
         acknowledged,
     } = record_appends().await;
+    // `file` has the operations before `n` applied. Crash just before operation `n`, and part-way through it.
     for (n, op) in ops.iter().enumerate() {
         let acknowledged_count = acknowledged.iter().filter(|op_count| **op_count <= n).count();
         assert_recovers(dir.path(), &file, acknowledged_count, &format!("before op {n}")).await;
@@ -163,6 +170,8 @@ async fn recovers_from_losing_any_unsynced_writes() {
     // A fixed seed for the pseudo-random choice of the writes that survive.
     let mut rng = 0x2545_f491_4f6c_dd1d_u64;
     let mut first_unsynced = 0;
+    // Cut the power just before each sync. The file then has everything up to the previous sync (`synced`),
+    // and a random subset of the writes since then.
     for n in 0..ops.len() {
         if !matches!(ops[n], FileOp::Sync) {
             continue;

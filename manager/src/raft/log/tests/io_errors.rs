@@ -1,4 +1,7 @@
 //! Tests of the log after a failed sync and on a full disk.
+//!
+//! The helpers are in `tests.rs`: `open` opens or creates the log in a directory, `entry(term, index, text)`
+//! builds an entry, `append` waits until its entries are synced, and `texts` reads all entries back.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -56,6 +59,7 @@ async fn failed_sync_stops_writes_and_rewrites_the_log_at_startup() {
     let inode = |dir: &Path| std::os::unix::fs::MetadataExt::ino(&fs::metadata(log_path(dir)).unwrap());
     let old_inode = inode(dir.path());
 
+    // One sync fails. Later writes must fail without another sync, although the disk works again.
     faulty.sync_fails.store(true, Ordering::SeqCst);
     assert!(
         append(&mut log, vec![entry(1, 1, "not acknowledged")])
@@ -74,6 +78,7 @@ async fn failed_sync_stops_writes_and_rewrites_the_log_at_startup() {
     );
     assert!(suspect_path(dir.path()).exists());
 
+    // The next start finds the `log.suspect` marker and copies the records to a new file.
     let mut log = open(dir.path()).unwrap();
     assert_ne!(inode(dir.path()), old_inode, "the log file was not rewritten");
     assert!(!suspect_path(dir.path()).exists());
@@ -91,6 +96,7 @@ async fn write_on_a_full_disk_uses_the_reserve() {
     append(&mut log, vec![entry(1, 0, "before")]).await.unwrap();
     assert!(dir.path().join("reserve").exists());
 
+    // Fill the disk: the log file cannot grow any more. The log then deletes its preallocated `reserve` file.
     let end = fs::metadata(log_path(dir.path())).unwrap().len();
     faulty.capacity.store(end, Ordering::SeqCst);
     let big = "x".repeat(200 * 1024);
@@ -104,6 +110,7 @@ async fn write_on_a_full_disk_uses_the_reserve() {
         }
         disk.capacity.store(u64::MAX, Ordering::SeqCst);
     });
+    // Append until the reserve is gone. Every append must succeed. 60 only bounds the loop.
     let mut index = 1;
     while dir.path().join("reserve").exists() && index < 60 {
         append(&mut log, vec![entry(1, index, &format!("{index} {big}"))])
@@ -113,6 +120,8 @@ async fn write_on_a_full_disk_uses_the_reserve() {
     }
     freeing.join().unwrap();
     assert!(index < 60, "the log never ran out of disk space");
+
+    // The entries 0 to `index` are all present, also after a restart.
     append(&mut log, vec![entry(1, index, "after")]).await.unwrap();
     assert_eq!(texts(&mut log).await.len() as u64, index + 1);
     log.close().await;

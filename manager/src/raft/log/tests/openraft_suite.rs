@@ -7,7 +7,8 @@ use super::*;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::store::MachineStore;
 
-/// Builds stores that share one key, because the suite passes snapshots between stores.
+/// Builds stores that share one encryption key, because the suite passes snapshots between stores. The field
+/// is the directory of that key.
 struct SuiteStoreBuilder(tempfile::TempDir);
 
 impl StoreBuilder<Types, Log, MachineStore, tempfile::TempDir> for SuiteStoreBuilder {
@@ -24,7 +25,8 @@ impl StoreBuilder<Types, Log, MachineStore, tempfile::TempDir> for SuiteStoreBui
     }
 }
 
-// A no-op state machine. The suite applies entries in orders that `Ledger` would reject.
+// A no-op state machine. The suite applies entries in orders that `Ledger`, the state machine of the other
+// Raft tests, would reject.
 struct NoopMachine;
 
 impl crate::raft::Machine for NoopMachine {

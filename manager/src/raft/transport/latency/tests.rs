@@ -1,4 +1,7 @@
 //! Tests of Raft over connections with a simulated round-trip time.
+//!
+//! The supported limit, `MAX_ROUND_TRIP`, is 300 ms, and heartbeats time out at 380 ms.
+//! `TestGroup::start(n, …)` starts `n` managers, and `set_round_trip` delays all their connections.
 
 use super::*;
 use crate::raft::tests::bed::{TEST_TIMEOUT, TestGroup, TestManager, eventually};
@@ -24,6 +27,7 @@ async fn read(group: &TestGroup) {
 #[test]
 fn peer_is_slow_only_if_all_recent_samples_exceed_the_limit() {
     let (round_trips, peer) = (RoundTrips::default(), RaftMember::default());
+    // The estimate uses the last `SAMPLES` samples, so it takes that many slow ones to push out the fast one.
     round_trips.record(&peer, MAX_ROUND_TRIP);
     for _ in 0..SAMPLES {
         assert!(round_trips.is_fast(&peer));
@@ -96,6 +100,8 @@ async fn rejects_a_new_voter_above_the_latency_limit() {
 async fn abandons_a_pre_vote_only_for_a_concurrent_one_with_a_higher_id() {
     let mut group = TestGroup::start(1, |_| {}).await;
     let links = &group.hosts[0].raft().inner.links;
+    // This manager (`links.me`) sends a pre-vote. A rival is a manager with a higher Raft id to which it
+    // grants a pre-vote afterwards.
     let sent = tokio::time::Instant::now();
     links.record_granted_pre_vote(links.me - 1);
     assert!(!links.has_rival_since(sent));
