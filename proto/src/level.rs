@@ -165,6 +165,7 @@ mod tests {
     #[test]
     fn rejects_a_used_field_below_its_level() {
         let mut template = TaskTemplate::default();
+        // `ADDITIONS` lists this field at level 2.
         template.container.engine.domain_name = "example.com".to_owned();
         let error = bytes_at(FIRST, &template).unwrap_err().to_string();
         assert!(

@@ -1,5 +1,8 @@
 //! A daemon's access to the host's identity directory: loads, saves and deletes its credentials, and obtains
 //! the first certificate on join. Writes no files outside that directory.
+//!
+//! The agent and the manager of a host are *siblings*: they share the directory and one node id. With
+//! autolock, the manager's private key is stored encrypted elsewhere, and is not in the directory.
 
 use std::path::PathBuf;
 

@@ -1,8 +1,9 @@
 //! Authorization middleware for all gRPC services.
 //!
-//! Identifies the caller of each request, checks it against the call table, and passes the resulting
-//! [`Caller`] to the handler in the request's extensions. An operator's call is checked again for as long as it
-//! runs, so that a revocation also ends open streams.
+//! Identifies the caller of each request, checks it against the call table (the access rule of each method,
+//! in `call_table.rs`), and passes the resulting [`Caller`] to the handler in the request's extensions. The
+//! call of an operator, which is a person or program that administers the cluster, is checked again for as
+//! long as it runs, so that a revocation also ends open streams.
 
 mod denial;
 mod revocation;
@@ -108,6 +109,8 @@ where
             Ok(caller) => caller,
             Err(status) => return Either::Right(ready(Ok(status.into_http())).boxed()),
         };
+        // An agent that relays a call from one of its Docker API sockets names the socket in a header. The
+        // call then has the rights of that socket.
         if caller.role() == Some(Role::Worker) {
             let socket = request.headers().get(DOCKER_SOCKET_METADATA);
             caller.docker_socket = socket.map(|socket| socket.to_str().unwrap_or_default().into());
@@ -119,6 +122,8 @@ where
         if !caller.acts_as_operator() {
             return Either::Left(self.inner.call(request));
         }
+
+        // Report an operator's call, and run it only until the operator loses its rights.
         if let Some(observer) = &self.layer.observer
             && caller.docker_socket.is_none()
         {
@@ -181,6 +186,7 @@ impl AuthorizationLayer {
         authorize(method, caller, || self.membership_status(caller))
     }
 
+    /// Sets `caller.operator` from the current state: the rights of its Docker API socket, or its own record.
     fn look_up_operator(&self, caller: &mut Caller) {
         let subject = caller.identity().map(|identity| identity.subject);
         caller.operator = match (subject, &caller.docker_socket) {
@@ -189,6 +195,7 @@ impl AuthorizationLayer {
         };
     }
 
+    /// Reports a denied call to the observer, and returns the error response.
     async fn reject(self, caller: Caller, denied: AccessDenied, request: http::Request<Body>) -> Response {
         let (head, body) = request.into_parts();
         let mut call = DeniedCall::for_denial(&caller, head.uri.path(), denied);
@@ -205,6 +212,7 @@ impl AuthorizationLayer {
     /// Completes with an error for the client once the operator has lost any of the rights that the call began with.
     async fn revocation_of(self, original: Caller, uri: http::Uri) -> Status {
         let mut caller = original.clone();
+        // `restricted` is `None` for an admin, so an admin loses rights by getting any restriction.
         let has_lost_rights = |caller: &Caller| match (original.restricted(), caller.restricted()) {
             (Some(before), Some(now)) => !now.rights.includes(&before.rights),
             (None, now) => now.is_some(),

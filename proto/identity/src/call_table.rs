@@ -3,6 +3,10 @@
 //! A call is checked against the kind of caller, the certificate's expiry, the holder's membership in the
 //! cluster state and, for an operator, its role. Handlers add only the checks that depend on the object: an agent
 //! may act only on its own node, and a deployer only on its own stacks.
+//!
+//! An operator is a person or program that uses the `Control` API. A named operator has a record with its
+//! role in the cluster state. An agent that relays a call from one of its Docker API sockets is checked as an
+//! operator too.
 
 use shoal_proto::object::operator::OperatorRole::{self, Admin, Deployer, Viewer};
 

@@ -109,7 +109,8 @@ pub struct Caller {
     /// The Docker API socket on which an agent received the call. The agent then acts as an operator, with the
     /// rights that the cluster state gives that socket.
     pub docker_socket: Option<Arc<str>>,
-    /// The operator's record in the cluster state. A named operator is allowed only if it has one.
+    /// The operator's record in the cluster state, or the name and rights of the Docker API socket. A named
+    /// operator is allowed only if it has one.
     pub operator: Option<Arc<Operator>>,
 }
 
@@ -226,6 +227,7 @@ impl Caller {
                 Subject::Operator(id) | Subject::NamedOperator(id) => {
                     Actor::Operator(operator_name.unwrap_or_else(|| id.to_string()))
                 }
+                // A node has an operator name only while it acts for a Docker API socket.
                 Subject::Worker(node) | Subject::Manager(node) => {
                     operator_name.map_or(Actor::Node(node), Actor::Operator)
                 }

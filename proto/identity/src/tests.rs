@@ -1,4 +1,11 @@
 //! End-to-end tests of TLS, authorization and joining, against a fake CA service on loopback.
+//!
+//! `TestCa::new(n)` is a CA with a new key for the cluster id `n`, so two CAs with the same `n` claim the
+//! same cluster but do not trust each other. `node(n)` is a node id. `dial` verifies the server against the
+//! client's own roots, and `dial_pinned` against the digest of a root, as a joining host does.
+//!
+//! The call table opens `get_root_ca` and `issue_certificate` to anyone, `renew_certificate` to any
+//! certificate holder, and `join_raft` to managers.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -219,12 +226,15 @@ async fn token_is_not_sent_to_a_server_of_another_ca() {
 async fn token_is_sent_only_to_managers() {
     let ca = TestCa::new(1);
     let token = JoinToken::new(ca.root.digest(), Role::Worker, [1; SECRET_LEN]);
+    // A manager receives the token. The fake service records it and then fails the request.
     let (address, echo) = serve(&manager(&ca), MembershipState::Current).await;
     let error = join(&address, &token, Role::Worker, Applicant::default(), None)
         .await
         .unwrap_err();
     assert!(matches!(error, JoinError::Rejected(_)), "{error}");
     assert_eq!(echo.tokens.lock().unwrap().len(), 1);
+
+    // A server with a worker's certificate of the same CA does not receive it.
     let worker = LiveCredentials::new(ca.issue(Subject::Worker(node(7))));
     let (address, echo) = serve(&worker, MembershipState::Current).await;
     join(&address, &token, Role::Worker, Applicant::default(), None)
@@ -258,6 +268,9 @@ async fn swapping_certificates_keeps_open_connections() {
         .await
         .unwrap();
     assert!(caller_name(old.clone()).await.unwrap().contains(&*node(2).text()));
+
+    // After both sides swap their certificates, the open connection keeps the old identity, and a new one
+    // gets the new identities.
     server.swap(ca.issue(Subject::Manager(node(5))));
     client.swap(ca.issue(Subject::Worker(node(6))));
     assert!(caller_name(old).await.unwrap().contains(&*node(2).text()));
@@ -307,6 +320,7 @@ async fn accepts_an_expired_server_only_with_a_known_key() {
         verify_error(dial(&address, wrong, &live).await),
         VerifyError::Expired { .. }
     ));
+    // The second key is the pending next key, which is accepted like the recorded one.
     dial(
         &address,
         expect.allow_expired_with_key(Digest::of(b"former"), Some(key)),
@@ -373,6 +387,7 @@ async fn forwarded_as(
     Ok(response.into_inner().managers.concat())
 }
 
+/// Returns a caller with a valid certificate for `subject`. Its other fields are arbitrary.
 fn member(ca: &TestCa, subject: Subject) -> Caller {
     Caller {
         signed_at: super::SignedAt {
@@ -403,6 +418,7 @@ async fn forwarding_keeps_the_callers_permissions() {
         forwarded_as(&address, &ca, forwarder, &worker).await.unwrap(),
         format!("worker {}", node(2))
     );
+    // An anonymous caller does not gain the rights of the manager that forwards its request.
     let anonymous = Caller {
         principal: Principal::Anonymous,
         key: None,
@@ -415,6 +431,7 @@ async fn forwarding_keeps_the_callers_permissions() {
             .code(),
         Code::Unauthenticated
     );
+    // Only a manager may forward.
     let not_a_manager = forwarded_as(&address, &ca, Subject::Worker(node(3)), &worker)
         .await
         .unwrap_err();

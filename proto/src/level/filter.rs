@@ -1,7 +1,11 @@
-//! Encodes a value as MessagePack without the fields that an older compatibility level lacks.
+//! Encodes a value as MessagePack without the fields that an older compatibility level lacks, so that
+//! managers of an older release can decode it.
 //!
 //! [`LevelFilter`] wraps the MessagePack serializer and passes everything through, except for the members in
-//! [`ADDITIONS`].
+//! [`ADDITIONS`], which lists each added field or variant with its level. A field above the target level is
+//! omitted if it has its default value. Any other use of such a member is an error.
+//!
+//! Every nested value and serializer is wrapped again, so that the filter applies at any depth.
 
 use std::cell::Cell;
 
@@ -229,6 +233,7 @@ impl<'a, S: Serializer> Serializer for LevelFilter<'a, S> {
 
     fn serialize_struct(self, name: &'static str, length: usize) -> Result<Self::SerializeStruct, S::Error> {
         let owner = (name, None);
+        // MessagePack writes the number of fields first, so subtract those that will be omitted.
         let length = length - self.limit.newer_members(owner).count();
         Ok(self
             .limit

@@ -3,6 +3,9 @@
 //! The leader computes a view for each node from the cluster state, and the node's agent configures the
 //! host's networking from it. The agent first receives the full view and then incremental changes. This
 //! module holds only the data types and the functions that compute and apply those changes.
+//!
+//! A *release* is a canary or blue-green update. Its new tasks are the *preview* endpoints until the release
+//! is promoted, and the old tasks are the *live* ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};

@@ -1,7 +1,7 @@
 //! Job status. A job is a service with tasks that run to completion.
 //!
-//! Each revision is one iteration of the job: any change to the template, including a forced update, runs the
-//! whole job again.
+//! Each revision (version of the task template) is one iteration of the job: any change to the template,
+//! including a forced update, runs the whole job again.
 
 use std::fmt;
 

@@ -1,4 +1,7 @@
 //! Structured reasons for decisions. They are stored on the affected object and shown to operators.
+//!
+//! A slot is the position of one replica, which successive tasks fill. A revision is one version of a
+//! service's task template.
 
 use std::fmt;
 

@@ -3,6 +3,9 @@
 //! A release runs a second *replica set* of a service beside the live one. Each task belongs to one set for life,
 //! and the service names the set that is live. Switching traffic is therefore one write to the service, whatever
 //! its replica count.
+//!
+//! The new set is the *preview* until *promotion* makes it live. Before that, the release goes through steps,
+//! each with a traffic weight, a pause and an optional *check*: a one-shot task that tests the preview.
 
 use std::fmt;
 use std::str::FromStr;
@@ -202,7 +205,8 @@ impl Release {
         }
     }
 
-    /// Returns the end of a timed pause, or of the old set's standby.
+    /// Returns the end of a timed pause, or of the old set's standby. `monitor_ms` is the monitor period of
+    /// the update policy, which is the shortest standby.
     #[must_use]
     pub fn deadline(&self, monitor_ms: u64) -> Option<Timestamp> {
         match self.phase {
@@ -232,7 +236,10 @@ impl Service {
     pub fn role_of(&self, task: &TaskPlan) -> TaskRole {
         let release = self.release.as_deref();
         let release = release.filter(|release| release.other_set == task.replica_set);
-        match (release.map(Release::is_promoted), task.slot == CHECK_SLOT) {
+        // `None` unless the task belongs to a release's `other_set`, the set that is not live.
+        let is_promoted = release.map(Release::is_promoted);
+        let is_check = task.slot == CHECK_SLOT;
+        match (is_promoted, is_check) {
             (Some(false), true) => TaskRole::Check,
             (Some(false), false) => TaskRole::Preview,
             (Some(true), false) => TaskRole::Standby,

@@ -16,7 +16,7 @@ pub const ENGINE_SOCKET: &str = "/var/run/docker.sock";
 /// Identifies an agent's socket for root on the host. Its other sockets are identified by their task's id.
 pub const HOST_SOCKET_ID: &str = "host";
 
-/// An exception to the default.
+/// A task's access to the Docker API, if it differs from the default (`x-shoal.docker_api`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DockerApi {
     /// A mount of the Engine's socket reaches the plain Engine, also on a manager.

@@ -1,4 +1,8 @@
 //! Validates a canary or blue-green policy against the rest of its service's spec.
+//!
+//! Such a release runs a second set of tasks, the preview, beside the live one, and shifts connections to it
+//! with Shoal's load balancer. A step's weight is the percentage of new connections that the preview gets.
+//! The check is a one-shot task that tests the preview.
 
 use crate::object::release::{ReleaseCheck, ReleasePolicy, ReleaseStep, Strategy};
 use crate::object::service::{EndpointMode, NetworkTarget, SchedulingMode, ServiceSpec};

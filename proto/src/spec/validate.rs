@@ -425,6 +425,7 @@ fn check_placeholders(container: &ContainerSpec) -> Result<(), SpecError> {
     Ok(())
 }
 
+/// Checks the environment, the stop grace period, the Engine options, and the paths of mounts and files.
 fn check_container(template: &TaskTemplate) -> Result<(), SpecError> {
     let container = &template.container;
     check_placeholders(container)?;

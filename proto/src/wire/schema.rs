@@ -21,7 +21,8 @@ static MESSAGES: &[MessageSchema] = include!(concat!(env!("OUT_DIR"), "/schema.r
 
 struct MessageSchema {
     name: &'static str,
-    /// The paths of the operator methods that take this message as their request.
+    /// The paths of the operator methods (those of the `Control` and `Local` services) that take this message
+    /// as their request.
     request_of: &'static [&'static str],
     fields: &'static [Field],
 }
@@ -289,6 +290,7 @@ mod tests {
     use crate::object::service::TaskTemplate;
     use crate::wire;
 
+    /// Returns a template with these values. `domain_name` was added at level 2, and is unset if empty.
     fn template(image: &str, domain_name: &str) -> wire::TaskTemplate {
         let mut template = TaskTemplate::default();
         image.clone_into(&mut template.container.image);
@@ -329,6 +331,7 @@ mod tests {
         let stored = template("web:1", "example.com");
         let update =
             |domain_name, level| keep_newer_fields(&stored, template("web:2", domain_name), level).unwrap();
+        // A client at level 1 does not know the field, so only one at level 2 can clear it.
         assert_eq!(update("", 1), template("web:2", "example.com"));
         assert_eq!(update("example.org", 1), template("web:2", "example.org"));
         assert_eq!(update("", 2), template("web:2", ""));

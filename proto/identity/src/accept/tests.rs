@@ -1,3 +1,9 @@
+//! Tests that the accept loop reports each rejected connection with its address and cause.
+//!
+//! `TestCa::new(n)` is a CA with a new key for the cluster id `n`, so two CAs with the same `n` claim the
+//! same cluster but do not trust each other. `node(n)` is a node id. `dial_pinned` trusts a server by the
+//! digest of its root certificate, as a joining host does.
+
 use std::sync::Arc;
 use std::time::Duration;
 

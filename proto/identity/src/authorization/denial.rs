@@ -46,6 +46,8 @@ impl DeniedCall {
         }
     }
 
+    /// Describes a denial by the call table. An operator gets its own remedy, because it cannot simply join
+    /// again.
     pub(super) fn for_denial(caller: &Caller, method: &str, denied: AccessDenied) -> Self {
         let reason = match (caller.role(), denied) {
             (Some(Role::Operator), AccessDenied::Removed) => {
@@ -73,6 +75,7 @@ impl DeniedCall {
         }
     }
 
+    /// Returns the gRPC status for the client, with a label for the reason in its metadata.
     pub(super) fn to_status(&self, denied: AccessDenied) -> Status {
         let (code, label) = match denied {
             AccessDenied::Unlisted => (Code::PermissionDenied, "unlisted"),
@@ -95,10 +98,12 @@ impl DeniedCall {
     }
 }
 
+/// Reads the first gRPC message of a request body. Returns `None` if the body ends first or is too large.
 async fn first_message(mut body: Body) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     while bytes.len() <= CALL_BYTES_MAX {
         bytes.extend_from_slice(body.frame().await?.ok()?.data_ref()?);
+        // A message starts with a compression flag and its length as a big-endian `u32`.
         if let Some((&[_, length @ ..], rest)) = bytes.split_first_chunk::<FRAME_HEADER_BYTES>()
             && let Some(message) = rest.get(..u32::from_be_bytes(length) as usize)
         {

@@ -15,6 +15,7 @@ use tonic::codegen::Bytes;
 
 use super::Response;
 
+/// Completes with the error for the client when the caller loses its rights.
 type Revoked = Shared<BoxFuture<'static, Status>>;
 type FrameResult = Result<Frame<Bytes>, Status>;
 
@@ -43,9 +44,11 @@ fn to_trailers(status: Status) -> FrameResult {
     Ok(Frame::trailers(trailers))
 }
 
+/// A request or response body that ends early on revocation.
 struct RevocableBody {
     /// The body and its revocation, until that occurs.
     open: Option<(Body, Revoked)>,
+    /// Builds the final frame: an error for a request body, and trailers for a response body.
     last_frame: fn(Status) -> FrameResult,
 }
 

@@ -1,3 +1,10 @@
+//! Tests of the call table, which has one access rule per gRPC method. Most tests check every rule against
+//! every kind of caller.
+//!
+//! The last argument of `authorize` returns the status of the caller's certificate in the cluster state:
+//! `Current`, `Unknown` (not in this manager's state), `Removed`, or `Superseded` (its role was revoked or
+//! its key replaced).
+
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -13,7 +20,9 @@ enum CallerKind {
     Anonymous,
     Worker,
     Manager,
+    /// An operator that joined with the shared token. It has no record, and is an admin.
     Operator,
+    /// A process on the daemon's Unix socket.
     Local,
 }
 
@@ -43,6 +52,7 @@ fn should_allow(method: &str, kind: CallerKind) -> bool {
     }
 }
 
+/// Returns a direct caller of this kind. The ids are arbitrary.
 fn caller(kind: CallerKind, validity: Validity) -> Caller {
     let now = Timestamp::from_ms(1);
     let member = |subject| {
@@ -71,6 +81,7 @@ fn caller(kind: CallerKind, validity: Validity) -> Caller {
     }
 }
 
+/// Returns whether this kind of caller has a certificate.
 fn is_member(kind: CallerKind) -> bool {
     matches!(
         kind,
@@ -221,7 +232,8 @@ fn expired_certificate_allows_only_renewal_and_raft() {
             let result = authorize(rule.method, &caller(kind, Validity::Expired), || {
                 MembershipState::Current
             });
-            // Operator keys are not on record.
+            // An expired certificate is trusted only for its recorded key, and an operator's key may not be
+            // on record.
             let allowed = (rule.method == "/shoal.v1.Ca/RenewCertificate" && kind != CallerKind::Operator)
                 || (rule.method.starts_with("/shoal.v1.Raft/") && kind == CallerKind::Manager)
                 || rule.allow.contains(AllowedCallers::ANYONE);

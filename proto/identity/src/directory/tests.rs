@@ -1,3 +1,8 @@
+//! Tests of the identity directory: file modes, the binding to one machine, crash recovery and leaving.
+//!
+//! `TestCa::issue` returns credentials with a new key each time. `write_identity` takes the credentials, the
+//! digest of the machine-id and the manager addresses. The files of the worker role are named `agent.*`.
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -72,6 +77,7 @@ fn rejects_a_newer_format() {
         .unwrap()
         .replace("\"format\": 1", "\"format\": 9");
     fs::write(&file, text).unwrap();
+    // The error names the format that it found and the newest supported one.
     let error = dir.membership(None).unwrap_err().to_string();
     assert!(error.contains('9') && error.contains('1'), "{error}");
 }

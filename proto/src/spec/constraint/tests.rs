@@ -44,6 +44,7 @@ fn matches_every_key_ignoring_value_case() {
     assert!(satisfied("node.role == manager") && !satisfied("node.role == worker"));
     assert!(satisfied("node.platform.os==linux"));
     assert!(satisfied("node.platform.arch==amd64") && satisfied("node.platform.arch==X86_64"));
+    // Label names are case-sensitive, unlike their values.
     assert!(satisfied("node.labels.Zone==east 1") && !satisfied("node.labels.zone==east 1"));
     assert!(satisfied("engine.labels.disk!=hdd"));
 }

@@ -9,6 +9,7 @@ use crate::spec::container::{ConfigUse, FileTarget, Mount, MountKind, SecretUse}
 
 use super::{SpecError, validate};
 
+/// Returns a valid spec with one replica and default settings.
 fn spec() -> ServiceSpec {
     let mut template = TaskTemplate::default();
     "nginx:1".clone_into(&mut template.container.image);
@@ -19,6 +20,7 @@ fn spec() -> ServiceSpec {
     }
 }
 
+/// Applies `change` to the valid spec and returns the validation error.
 fn validation_error(change: impl FnOnce(&mut ServiceSpec)) -> String {
     let mut spec = spec();
     change(&mut spec);
@@ -112,6 +114,7 @@ fn rejects_max_attempts_above_the_slot_history() {
         spec.settings.restart.window_ms = window_ms;
         validate(&spec)
     };
+    // A slot records its last 100 attempts. That limits `max_attempts` only if there is a window to count in.
     assert_eq!(attempts(100, 60_000), Err(SpecError::AttemptsBeyondWindow(100)));
     assert_eq!(attempts(99, 60_000), Ok(()));
     assert_eq!(attempts(100, 0), Ok(()));

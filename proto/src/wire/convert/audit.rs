@@ -1,6 +1,9 @@
 //! Wire conversions for the audit log.
 //!
-//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
+//! Each macro entry, `Domain = Wire { … }`, generates the conversions in both directions between a domain
+//! type and its protobuf type. `macros.rs` has the full syntax.
+//!
+//! - `a as b`: `a` is named `b` on the wire.
 
 use super::InvalidField;
 use super::field::Convert;

@@ -1,6 +1,10 @@
 //! Wire conversions for the cluster spec. The `Cluster` object contains keys, so it has no wire form.
 //!
-//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
+//! Each macro entry, `Domain = Wire { … }`, generates the conversions in both directions between a domain
+//! type and its protobuf type. `macros.rs` has the full syntax.
+//!
+//! - `where check`: validates an incoming value.
+//! - `or(value)`: the default for a field that is zero or absent.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,9 @@
 //! Wire conversions for container specs.
 //!
-//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
+//! Each macro entry, `Domain = Wire { … }`, generates the conversions in both directions between a domain
+//! type and its protobuf type. `macros.rs` has the full syntax.
+//!
+//! - `where check`: validates an incoming value.
 
 use super::InvalidField;
 use super::checks::{Checked, absolute_path, duration, each, ensure, if_set, in_range, not_empty};

@@ -1,6 +1,10 @@
 //! Wire conversions for secrets, configs and volumes.
 //!
-//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
+//! Each macro entry, `Domain = Wire { … }`, generates the conversions in both directions between a domain
+//! type and its protobuf type. `macros.rs` has the full syntax.
+//!
+//! - `a as b`: `a` is named `b` on the wire. `as b & c` sends it as two fields.
+//! - `where check`: validates an incoming value.
 
 use super::InvalidField;
 use super::checks::valid_name;

@@ -1,4 +1,7 @@
 //! The conversion of a single field, and its implementations for scalars, strings and containers.
+//!
+//! The macros in `macros.rs` call `Convert` for each field of a message. The compiler selects the
+//! implementation from the field's domain type and wire (protobuf) type, so one domain type can have several.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -1,6 +1,11 @@
 //! Wire conversions for mounts, and for the secret and config files in a container.
 //!
-//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
+//! Each macro entry, `Domain = Wire { … }`, generates the conversions in both directions between a domain
+//! type and its protobuf type. `macros.rs` has the full syntax.
+//!
+//! - `where check`: validates an incoming value.
+//! - In `oneofs!`, each line is `domain variant = oneof case`. `: Message { … }` is the case's payload, and
+//!   `in "name"` is its name in error paths.
 
 use super::InvalidField;
 use super::checks::{Checked, absolute_path, ensure, not_empty, valid_name};

@@ -1,6 +1,11 @@
 //! Wire conversions for networks and for the addresses of services and tasks.
 //!
-//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
+//! Each macro entry, `Domain = Wire { … }`, generates the conversions in both directions between a domain
+//! type and its protobuf type. `macros.rs` has the full syntax.
+//!
+//! - `a as b`: `a` is named `b` on the wire.
+//! - `where check`: validates an incoming value.
+//! - `ignoring(…)`: wire fields that the domain type lacks.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};

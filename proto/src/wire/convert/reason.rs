@@ -3,7 +3,12 @@
 //! Older agents and clients reject unknown reason kinds. A newer reason is therefore sent twice: as text in
 //! the kind `other`, and as structured data in the field `exact`, which they ignore.
 //!
-//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
+//! Each macro entry, `Domain = Wire { … }`, generates the conversions in both directions between a domain
+//! type and its protobuf type. `macros.rs` has the full syntax.
+//!
+//! - In `oneofs!`, each line is `domain variant = oneof case`. `: Message { … }` is the case's payload, and
+//!   `in "name"` is its name in error paths.
+//! - `nested!` lets a type with handwritten conversions be a field of other messages.
 
 use super::InvalidField;
 use super::field::Convert;
@@ -79,6 +84,7 @@ impl From<&Reason> for wire::Reason {
             kind: Some(value.into()),
             exact: None,
         };
+        // Every release knows the reasons of the first compatibility level.
         if level::required(value) == level::FIRST {
             return exact;
         }

@@ -1,6 +1,13 @@
 //! Wire conversions for services: their specs, settings, task templates, revisions and rollouts.
 //!
-//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
+//! Each macro entry, `Domain = Wire { … }`, generates the conversions in both directions between a domain
+//! type and its protobuf type. `macros.rs` has the full syntax.
+//!
+//! - `a as b`: `a` is named `b` on the wire. `as b & c` sends it as two fields.
+//! - `where check`: validates an incoming value.
+//! - `or(value)`: the default for a field that is zero or absent.
+//! - In `oneofs!`, each line is `domain variant = oneof case`. `: Message { … }` is the case's payload.
+//! - `nested!` lets a type with handwritten conversions be a field of other messages.
 
 use std::collections::BTreeMap;
 

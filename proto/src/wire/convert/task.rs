@@ -1,6 +1,11 @@
 //! Wire conversions for tasks.
 //!
-//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
+//! Each macro entry, `Domain = Wire { … }`, generates the conversions in both directions between a domain
+//! type and its protobuf type. `macros.rs` has the full syntax.
+//!
+//! - `a as b`: `a` is named `b` on the wire.
+//! - `where check`: validates an incoming value.
+//! - `nested!` lets a type with handwritten conversions be a field of other messages.
 
 use super::InvalidField;
 use super::checks::{Checked, max_bytes, nonzero_port, required};

@@ -107,6 +107,8 @@ fn absent_policy_gets_defaults_and_zeros_are_kept() {
     settings.update = None;
     settings.rollback = Some(wire::UpdatePolicy::default());
     let spec = ServiceSpec::try_from(message).unwrap();
+    // The absent update policy gets the default monitor period. The all-zero rollback policy is taken as
+    // sent.
     assert_eq!(spec.settings.update.monitor_ms, 5_000);
     assert_eq!(spec.settings.rollback.monitor_ms, 0);
     assert_eq!(spec.settings.rollback.parallelism, 0);

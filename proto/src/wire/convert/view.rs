@@ -1,7 +1,11 @@
 //! Wire conversions for changes to a node's view: the peers, networks, services and tasks that the leader
 //! sends to its agent. Each map entry is a message that includes its key.
 //!
-//! Each macro entry reads `Domain = Wire { … }`. `macros.rs` explains the syntax.
+//! Each macro entry, `Domain = Wire { … }`, generates the conversions in both directions between a domain
+//! type and its protobuf type. `macros.rs` has the full syntax.
+//!
+//! - `a as b`: `a` is named `b` on the wire. `as b & c` sends it as two fields.
+//! - `where check`: validates an incoming value.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -26,7 +30,8 @@ messages! {
     Overlay = Overlay { subnet, vni as identifier, port where nonzero_port, prefix };
 }
 
-/// Sent as two lists: the changed entries, and the keys of the removed ones.
+/// Sent as two lists: the changed entries, and the keys of the removed ones. `W` is the message for one
+/// entry.
 impl<K, V, W> Convert<(Vec<W>, Vec<String>)> for MapDiff<K, V>
 where
     K: Ord + Convert<String>,
@@ -162,6 +167,8 @@ impl From<(&TaskId, &Endpoint)> for wire::Endpoint {
             node: endpoint.node.to_string(),
             on: attachments_to_wire(&endpoint.addresses, &endpoint.aliases),
             mesh: endpoint.mesh.to_wire(),
+            // A preview task, the new task of a canary or blue-green release, has its readiness in a field of
+            // its own. An older agent ignores that field, and so sends the task no traffic.
             ready: is_ready && !endpoint.is_preview,
             preview_ready: endpoint.is_preview.then_some(is_ready),
             names: endpoint.names.clone(),
