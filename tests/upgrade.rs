@@ -78,6 +78,7 @@ fn upgrades_from_the_first_release_without_downtime() -> Result<()> {
     old_managers_are_refused(&cluster)
 }
 
+/// Forms a cluster of release 0.1.0 that serves the stack [`SHOP`]. h4 also acts as the workstation.
 fn old_cluster() -> Result<Cluster> {
     let old = run_checked(
         concat!(env!("CARGO_MANIFEST_DIR"), "/compat/build-release"),
@@ -146,6 +147,7 @@ fn send_requests(cluster: &Cluster) -> Result<()> {
     cluster.bed.at_switch(&command)?.ok().map(drop)
 }
 
+/// Creates the config `write-NUMBER` with the old CLI on h4.
 fn write(cluster: &Cluster, number: usize) -> Result<()> {
     cluster
         .bed
@@ -189,6 +191,7 @@ fn assert_refused(host: &Host, command: &str, message: &str) -> Result<()> {
     Ok(())
 }
 
+/// Upgrades h1 to h3 as the guide describes, checking the mixed versions on the way, and raises the level.
 fn upgrade(cluster: &Cluster) -> Result<()> {
     let [first, second, third] = [1, 2, 3].map(|number| cluster.bed.host(number));
     run_section(&cluster.bed, "upgrade.md", "Upgrade the first manager")?;
@@ -251,6 +254,7 @@ fn upgrade(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// The old CLI and agent on h4 keep working. A task that needs level 2 avoids h4 until that host is upgraded.
 fn old_programs_work_at_the_new_level(cluster: &Cluster) -> Result<()> {
     let (new, old) = (cluster.bed.host(1), cluster.bed.host(4));
     assert_eq!(old.sh("shoal --version")?, "shoal 0.1.0");
@@ -287,6 +291,7 @@ fn old_programs_work_at_the_new_level(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// At level 2, an old manager can neither start on a member's data nor join.
 fn old_managers_are_refused(cluster: &Cluster) -> Result<()> {
     let (member, outsider) = (cluster.bed.host(3), cluster.bed.host(4));
     let run_old = "systemctl stop shoal-manager; timeout 60 old/bin/shoal-manager run";

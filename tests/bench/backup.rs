@@ -28,6 +28,7 @@ const REPLICAS: u64 = 50;
 const ROUNDS: usize = 3;
 const PASSPHRASE_FLAG: &str = "--passphrase-file passphrase";
 
+/// Prints the time and peak memory of a restore and a backup, for each round.
 pub(crate) fn measure() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let host = with_empty_backup(directory.path())?;
@@ -38,12 +39,14 @@ pub(crate) fn measure() -> Result<()> {
     );
     println!("operation  seconds  manager's own MiB  manager's peak MiB  ratio  command's peak MiB");
     for _ in 0..ROUNDS {
+        // Restore the large backup into an empty data directory.
         fs::remove_dir_all(host.directory.join("data"))?;
         let manager = host.start_manager()?;
         let restore = host.run(&format!("shoal-manager restore {PASSPHRASE_FLAG} large.age"))?;
         let restore_peak = manager.peak_mib();
         drop(manager);
 
+        // Restart the manager to measure its idle memory, then back it up.
         let manager = host.start_manager()?;
         host.wait("shoal service ls")?;
         let idle_mib = manager.resident_mib();
@@ -128,6 +131,7 @@ fn write_large_backup(directory: &Path, nodes: usize, replicas: u64) -> Result<u
     Ok(state.tasks().count())
 }
 
+/// Applies the transactions as the next log entry.
 fn apply(state: &mut State, transactions: Vec<Transaction>) {
     state.apply(
         state.index() + 1,

@@ -40,6 +40,8 @@ pub(crate) fn update(bed: &Bed) -> Result<f64> {
     const BATCH: usize = 5;
     create_network(bed)?;
     on_all_hosts(bed, CONTAINERS, 0, |host, share| start_all(host, 0..share))?;
+    // Each host numbers its containers from 0. This counts how many it has replaced, and container N is
+    // replaced by number N + `CONTAINERS`.
     let replaced: Vec<AtomicUsize> = bed.hosts().iter().map(|_| AtomicUsize::new(0)).collect();
     let since = now_s();
     for batch in 0..CONTAINERS / BATCH {
@@ -73,10 +75,10 @@ fn create_network(bed: &Bed) -> Result<()> {
 
 /// Creates and starts the containers with these numbers, [`CONCURRENCY`] at a time.
 fn start_all(host: &Host, numbers: Range<usize>) -> shoal_tests::bed::Result<String> {
-    let queue = |queue| {
+    let queue = |offset| {
         numbers
             .clone()
-            .skip(queue)
+            .skip(offset)
             .step_by(CONCURRENCY)
             .flat_map(start_requests)
             .collect()
@@ -96,6 +98,7 @@ fn start_requests(number: usize) -> [String; 2] {
     ]
 }
 
+/// Returns the `curl` arguments of the two requests that stop and delete a container.
 fn remove_requests(number: usize) -> [String; 2] {
     [
         format!("-X POST http://d/containers/baseline-{number}/stop"),

@@ -1,5 +1,8 @@
 //! Measures canary and blue-green releases on three hosts, with haproxy as the HTTP application: the accuracy and
 //! the cost of a weight, the time that a switch takes to reach every node, and the requests that fail in it.
+//!
+//! A release starts a new version beside the live one. A canary's weight is its share of new connections. A
+//! switch is a promotion, which moves all traffic to the new version, or an abort, which moves it back.
 
 use std::process::Child;
 
@@ -82,6 +85,8 @@ fn wait_for_version(bed: &Bed, version: u32) -> Result<()> {
     Ok(())
 }
 
+/// Prints how many connections reach a canary of [`WEIGHT`] percent, and the request rate of a service with a
+/// canary relative to one without.
 fn measure_weights(bed: &Bed) -> Result<()> {
     let first = bed.host(1);
     first.sh(&format!(

@@ -1,4 +1,6 @@
 //! The benchmark workloads. Each one leaves the cluster in its initial state.
+//!
+//! `main.rs` runs each workload against Shoal and against Swarm, each on its own bed (a set of test hosts).
 
 use std::time::Duration;
 
@@ -214,6 +216,7 @@ fn create(
     Ok(results)
 }
 
+/// Times scaling from 10 to 50 tasks, and back.
 fn scale(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     target.create(10, Attachment::Default)?;
     wait_for_count(target.bed, SELECTOR, 10)?;
@@ -232,6 +235,7 @@ fn scale(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     ])
 }
 
+/// Times a rolling update of 20 tasks, until the last replacement starts.
 fn update(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     target.create(20, Attachment::Default)?;
     wait_for_count(target.bed, SELECTOR, 20)?;
@@ -278,6 +282,7 @@ fn leader_failover(target: &BenchTarget<'_>, name: &str, fault: Fault) -> Result
     wait_for_count(bed, SELECTOR, 1)?;
     let old_leader = target.leader()?;
     let write = target.orchestrator.write(BENCH);
+    // Each other manager retries the write until it succeeds, and then prints the time.
     let attempt = format!("until timeout 3 {write} >/dev/null 2>&1; do :; done; date +%s.%N");
     let attempt = format!("timeout {} sh -c '{attempt}'", TIMEOUT.as_secs());
     let others: Vec<&Host> = managers(bed)
@@ -360,6 +365,7 @@ fn resident_memory(target: &BenchTarget<'_>, phase: &str) -> Result<Vec<Measurem
     Ok(results)
 }
 
+/// Times the creation of 1,000 tasks, and measures the memory 10 s later.
 fn thousand_tasks(target: &BenchTarget<'_>) -> Result<Vec<Measurement>> {
     const TASKS: usize = 1_000;
     let since = target.create(TASKS, Attachment::Default)?;

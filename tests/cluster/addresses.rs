@@ -1,5 +1,7 @@
 //! Network address validation on a real host. A rejected request names the owner of the conflicting
 //! addresses, and a conflict that appears after the network was created produces a warning.
+//!
+//! The cluster has a single host, h1.
 
 use std::time::Duration;
 
@@ -74,6 +76,7 @@ fn network_conflicts_are_rejected_and_name_their_owner() -> Result<()> {
     // A network that is in use cannot be removed, and lists its address usage.
     cluster.ok("service create --name web --replicas 2 --network front --no-resolve-image shoal/web:1")?;
     assert_rejected(&cluster, "network rm front", &["service"])?;
+    // Tasks and virtual IPs use the lower half of a subnet, which is 127 addresses in a /24.
     let networks = cluster.list("network ls")?;
     let subnet_and_usage = |name: &str| {
         let row = networks.iter().find(|row| row["Name"] == name);

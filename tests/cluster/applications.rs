@@ -81,6 +81,7 @@ fn database_survives_a_reboot(cluster: &Cluster) -> Result<()> {
 #[test]
 fn database_is_restored_after_the_loss_of_all_managers() -> Result<()> {
     let apps = rootfs::build("apps")?.join("apps");
+    // Five hosts, three managers and one agent. h4 joins below.
     let cluster = Cluster::form_with(Bed::new(5)?, 3, 1)?;
     let [first, survivor, replacement] = [1, 4, 5].map(|number| cluster.bed.host(number));
     cluster.bed.on_all(|host| match host.number() {
@@ -157,6 +158,7 @@ fn deploy(cluster: &Cluster, version: u32) -> Result<()> {
         .map(drop)
 }
 
+/// Returns the version of the application, which depends on whether the update scenario has run.
 fn deployed_version(cluster: &Cluster) -> Result<u32> {
     Ok(if cluster.ok("service ls")?.contains("notes/app:2") {
         2

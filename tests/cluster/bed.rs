@@ -1,5 +1,8 @@
 //! Tests of the test bed itself: hosts are isolated, run the selected Engine version, and lose volatile state
 //! on a power cut.
+//!
+//! A bed is a set of Debian hosts in Linux namespaces on one machine. Host 1 is h1 at 10.99.0.11, host 2 is
+//! h2 at 10.99.0.12, and so on.
 
 use std::time::Duration;
 

@@ -1,5 +1,9 @@
 //! Checks that the JSON keys and metrics of every release still exist with the same types. See
 //! `tests/compat/README.md`.
+//!
+//! The script `compat/sample/run` fills a one-host cluster and saves the output of many commands. Each
+//! release recorded that output in `compat/releases/`, and this test compares it with the output of this
+//! build.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -47,6 +51,7 @@ fn add_json(path: &str, value: &Value, types: &mut Types) {
     }
 }
 
+/// Parses the content of an output file, which is Prometheus metrics or a sequence of JSON documents.
 fn types_of(file: &str, text: &str) -> Types {
     let mut types = Types::new();
     if file.ends_with(".metrics") {
@@ -93,6 +98,7 @@ fn keeps_released_json_keys_and_metrics() -> Result<()> {
             let current = types_of(&file, &host.get(&format!("/root/sample/output/{file}"))?);
             let released = types_of(&file, &fs::read_to_string(entry.path()).unwrap());
 
+            // A null in either output matches any type.
             let remains = |path: &String, kind: &String| {
                 current.get(path).is_some_and(|current_kind| {
                     current_kind == kind || current_kind.is_empty() || kind.is_empty()

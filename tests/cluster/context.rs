@@ -1,5 +1,8 @@
 //! CLI contexts on a workstation that has an operator certificate and runs no daemon. The CLI must reach the
 //! cluster after any one manager fails.
+//!
+//! As in Docker, a context is a named connection: here, the managers' addresses and the operator's
+//! credentials.
 
 use std::time::Duration;
 

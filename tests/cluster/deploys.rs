@@ -30,6 +30,7 @@ shoal_tests::scenarios!(
     ]
 );
 
+/// Creates a cluster with the manager h1 and the worker h2.
 fn cluster() -> Result<Cluster> {
     Cluster::new(2, 1)
 }
@@ -63,6 +64,8 @@ services:
   db: {image: 'shoal/idle:1', environment: ['PASSWORD=${PW}'], env_file: db.env, configs: [login], deploy: {replicas: 0}}
 configs: {login: {content: 'password=${LOGIN}'}}",
     )?;
+
+    // Deploy once with all three variables in `.env`, then delete that file.
     let files = "echo 'URL=db?key=${KEY}' >db.env; printf 'PW=hunter2\\nKEY=k\\nLOGIN=l\\n' >.env";
     run(cluster, "unset", &format!("{files}; deploy && rm .env"))?.ok()?;
     assert_exit(
@@ -88,6 +91,8 @@ configs: {login: {content: 'password=${LOGIN}'}}",
 }
 
 fn renamed_service_waits_for_the_old_task_to_release_its_volume(cluster: &Cluster) -> Result<()> {
+    // The task logs its start, and takes 5 s to log its stop. A replacement that did not wait would log
+    // `opened` before `closed`.
     let file = |name: &str| {
         format!("
 services:
@@ -184,6 +189,8 @@ fn one_of_three_concurrent_first_deploys_wins(cluster: &Cluster) -> Result<()> {
     cluster.wait_running("race_app", 1, TIMEOUT).map(drop)
 }
 
+/// While the job's next task waits out its restart delay, `docker system prune` deletes the stack's unused
+/// network from h2. The task must still run.
 fn recreates_a_pruned_network(cluster: &Cluster) -> Result<()> {
     write(cluster, "cron", "
 services: {job: {image: 'shoal/idle:1', command: [sleep, '2'], deploy: {QUICK, ON_H2, restart_policy: {delay: 10s}}}}")?;
@@ -278,6 +285,8 @@ fn ships_a_directory_and_updates_the_service_when_it_changes(cluster: &Cluster) 
     Ok(())
 }
 
+/// Each of two tasks, one per node, gets a hostname and a volume named after its slot (its replica number),
+/// and resolves the other's hostname.
 fn templates_and_hostnames_work_on_every_node(cluster: &Cluster) -> Result<()> {
     write(
         cluster,

@@ -141,6 +141,8 @@ fn containers_find_services_by_name(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// `web` resolves to one virtual IP, `tasks.web` to its three tasks, and `web.N` to the task in slot N (its
+/// replica number). `round-robin` has no virtual IP, so it resolves to its two tasks.
 fn check_service_names(host: &Host) -> Result<()> {
     let virtual_ip = resolve(host, ("client", "web"), 1)?;
     let tasks = resolve(host, ("client", "tasks.web"), 3)?;
@@ -191,6 +193,8 @@ fn scaling_updates_dns_on_every_node(cluster: &Cluster) -> Result<()> {
         let mut handles = handles.into_iter();
         handles.try_for_each(|handle| handle.join().expect("the polling thread does not panic"))
     })?;
+
+    // Without tasks, `web` keeps its virtual IP and `round-robin` has no address.
     cluster.ok("service scale round-robin=0 web=0")?;
     for host in cluster.bed.hosts() {
         resolve(host, ("client", "web"), 1)?;

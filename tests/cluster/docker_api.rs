@@ -51,6 +51,7 @@ shoal_tests::scenarios!(
     ]
 );
 
+/// Creates a cluster of four hosts with mixed Engine versions. h1 to h3 are the managers.
 fn cluster() -> Result<Cluster> {
     let bed = Bed::with_engines(&[Engine::V28, Engine::V20, Engine::V26, Engine::V20])?;
     image::load(bed.hosts())?;

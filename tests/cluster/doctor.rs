@@ -28,6 +28,7 @@ shoal_tests::scenarios!(
     ]
 );
 
+/// Creates three nodes, with h1 as the manager, and the global service `web` on published port 9000.
 fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(3, 1)?;
     cluster.ok("network create front")?;
@@ -68,6 +69,7 @@ fn wait_healthy(cluster: &Cluster) -> Result<()> {
     wait_full_connectivity(cluster, "web")
 }
 
+/// Waits until the service's task on each host gets responses from all three tasks, with no request lost.
 fn wait_full_connectivity(cluster: &Cluster, service: &str) -> Result<()> {
     let container = format!("$(docker ps --quiet --filter label=com.docker.swarm.service.name={service})");
     let command = format!("docker exec {container} traffic ask --tcp {service}:9000 {REQUEST_FLAGS}");

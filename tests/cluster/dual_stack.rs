@@ -1,5 +1,9 @@
 //! Dual-stack networking on real hosts. A stack has networks with and without IPv6, and the tests reach its
 //! tasks by name, virtual IP and published port, from containers and from outside the cluster.
+//!
+//! The image `shoal/traffic` serves port 9000. Its client, `traffic ask`, prints
+//! `HOSTNAME version N from CLIENT …` for each response and `lost …` for each failure; `--fresh yes` opens a
+//! connection per request.
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
@@ -137,6 +141,7 @@ shoal_tests::scenarios!(
     ]
 );
 
+/// Creates three nodes, with h1 as the manager, and deploys [`STACK`]. The fourth host does not join.
 fn cluster() -> Result<Cluster> {
     let bed = Bed::new(EXTERNAL_HOST)?;
     image::load(bed.hosts())?;

@@ -3,6 +3,10 @@
 //! process.
 //!
 //! `SHOAL_SEAL_ROUNDS` sets how many times the faults are injected. The default is one round.
+//!
+//! The image `shoal/traffic` serves port 9000. Its client, `traffic ask`, prints
+//! `HOSTNAME version N from CLIENT …` for each response and `lost …` for each failure; `--fresh yes` opens a
+//! connection per request.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -208,6 +212,7 @@ fn plaintext_is_neither_sent_nor_accepted(cluster: &Cluster) -> Result<()> {
     let flags = |to: &str| format!("--udp {to}:9000 --count 8 --wait 200");
     host.sh("systemctl stop shoal-agent")?;
     host.sh(KILL_WIREGUARD)?;
+    // With WireGuard down on h2, requests from there get no response.
     for to in [&to, &to6] {
         let (plaintext_lines, _) = capture(host, VXLAN_PORT, || {
             let text = send_requests(cluster, (2, "web"), &flags(to))?;

@@ -1,5 +1,7 @@
 //! Docker Engine restarts and hangs, and pulls from a private registry. With live-restore, tasks survive an
 //! Engine restart. Without it, they are replaced on the same node.
+//!
+//! `Cluster::new(N, M)` forms a cluster of the test hosts h1 to hN, of which the first M are managers.
 
 use std::time::{Duration, Instant};
 
@@ -44,10 +46,12 @@ fn retries_a_start_once_after_a_runtime_crash() -> Result<()> {
     host.sh("mkdir /root/crashes && runc=$(command -v runc) && mv $runc /root/runc && install /root/wrapper $runc")?;
     let create = "shoal service create --restart-condition none --no-resolve-image --name";
 
+    // The agent retries after one crash, although the restart condition is `none`.
     host.sh(&format!("touch /root/crashes/1 && {create} once shoal/web:1"))?;
     cluster.wait_running("once", 1, TIMEOUT)?;
     assert_eq!(host.sh("ls /root/crashes")?, "");
 
+    // Two crashes in a row fail the task.
     let twice = host.exec(&format!(
         "touch /root/crashes/1 /root/crashes/2 && {create} twice shoal/web:1"
     ))?;
@@ -145,6 +149,8 @@ fn pulls_a_private_image_with_stored_credentials() -> Result<()> {
         let is_reported = tasks.contains("no basic auth credentials");
         if is_reported { Ok(()) } else { Err(tasks) }
     })?;
+
+    // With stored credentials, the pull succeeds.
     cluster.ok("service rm private")?;
     let login = format!(
         "shoal registry login --username {USER} --password-stdin {}",

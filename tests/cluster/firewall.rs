@@ -1,5 +1,7 @@
 //! Nodes with real host firewalls: Debian's default firewalld, and a ruleset that the nftables service
 //! flushes.
+//!
+//! Every host of a test is a node, and h1 is the only manager.
 
 use std::time::Duration;
 
@@ -58,6 +60,8 @@ fn firewalld_passes_cluster_traffic_and_is_left_clean() -> Result<()> {
     cluster.ok("network create front")?;
     cluster.ok("service create --name web --mode global --network front -p 9000:9000 --no-resolve-image shoal/traffic:1")?;
     wait_for_traffic(&cluster)?;
+
+    // Shoal's zone and the traffic survive a reload.
     for host in cluster.bed.hosts() {
         host.sh("firewall-cmd --reload && firewall-cmd --get-active-zones | grep -x shoal")?;
     }
@@ -67,6 +71,8 @@ fn firewalld_passes_cluster_traffic_and_is_left_clean() -> Result<()> {
         report.contains("h2 maintains firewall rule: firewalld: zone shoal"),
         "{report}"
     );
+
+    // Leaving the cluster and purging the package both remove Shoal's objects.
     worker.sh("shoal-agent leave")?;
     wait_for_clean_firewalld(worker)?;
     manager.sh(PURGE)?;

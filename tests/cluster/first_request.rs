@@ -104,6 +104,7 @@ shoal_tests::scenarios!(
     ]
 );
 
+/// Creates two nodes, with h1 as the manager, and the global service `web` on the attachable network `front`.
 fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(2, 1)?;
     cluster.ok("network create --attachable front")?;

@@ -6,6 +6,8 @@
 //! - a read includes all writes acknowledged before it, and no value that has not been written;
 //! - reads are monotonic;
 //! - no task is restarted.
+//!
+//! The cluster has three managers. A write creates a config with a unique name, and a read lists all configs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Child;
@@ -45,6 +47,7 @@ while [ ! -e /root/stop ]; do
 done >> /root/reads.log
 "#;
 
+/// One line of the writer's log. Times are in nanoseconds.
 #[derive(Debug)]
 struct Write {
     start: u128,
@@ -54,6 +57,7 @@ struct Write {
     error: String,
 }
 
+/// One line of the reader's log: the config names that a call returned. Times are in nanoseconds.
 #[derive(Debug)]
 struct Read {
     start: u128,
@@ -139,6 +143,7 @@ fn wait_for_calls(cluster: &Cluster, wanted: usize) -> Result<()> {
     })
 }
 
+/// Collects the logs of all hosts, and checks the properties of writes and reads that the header lists.
 fn check_history(cluster: &Cluster) -> Result<()> {
     let (mut writes, mut reads) = (Vec::new(), Vec::new());
     for host in cluster.bed.hosts() {
@@ -218,6 +223,7 @@ fn assert_reads_match_writes(writes: &[Write], reads: &[Read]) {
 /// Asserts that each read includes the results of all reads that finished before it began. This holds because
 /// the test deletes no config. Returns all names that any read returned.
 fn assert_monotonic_reads(reads: &mut [Read]) -> BTreeSet<String> {
+    // Sweep over the reads in start order. `seen` accumulates the names of those that have ended by then.
     reads.sort_by_key(|read| read.start);
     let mut by_end: Vec<usize> = (0..reads.len()).collect();
     by_end.sort_by_key(|index| reads[*index].end);

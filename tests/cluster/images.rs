@@ -1,4 +1,7 @@
 //! Image builds, registry credentials and container creation on hosts with non-default Engine settings.
+//!
+//! Every host of a test is a node, and h1 is the only manager. `--ship` sends a built image to the nodes
+//! without a registry.
 
 use std::time::Duration;
 

@@ -1,5 +1,9 @@
 //! Published ports on a single node. No connection fails while tasks are replaced. A port conflict is
 //! reported with the owning process, and resolves once the port is free.
+//!
+//! The image `shoal/web` serves HTTP on port 8000. The image `shoal/traffic` serves port 9000. Its client,
+//! `traffic ask`, prints `HOSTNAME version N from CLIENT …` for each response and `lost …` for each failure;
+//! `--fresh yes` opens a connection per request.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -60,6 +64,8 @@ fn no_connection_fails_during_an_update(cluster: &Cluster) -> Result<()> {
         })
     };
     wait_for_traffic("before the update")?;
+
+    // Under load: a stop-first update, a scale-down, two start-first updates and a scale-up.
     let first = ids(&cluster.wait_running("web", 2, TIMEOUT)?);
     cluster.ok(
         "service update --image shoal/web:2 --update-order stop-first --update-parallelism 1 --update-delay 0s \
@@ -82,6 +88,8 @@ fn no_connection_fails_during_an_update(cluster: &Cluster) -> Result<()> {
     wait_for_traffic("after the second update")?;
     cluster.ok("service scale web=3")?;
     wait_for_traffic("with three tasks")?;
+
+    // Stop the clients. Every request must have had exit code 0.
     host.sh("touch /tmp/stop")?;
     for mut client in clients {
         client.wait().expect("the client exits");
@@ -122,6 +130,8 @@ fn udp_keeps_flowing_during_an_update(cluster: &Cluster) -> Result<()> {
             },
         )
     };
+
+    // The client stays with one task until a rolling update replaces it.
     let initial = wait_for_responses(0, " version 1 ")?;
     let task_name = |line: &String| line.split(' ').next().map(str::to_owned);
     let responder: BTreeSet<_> = initial.iter().map(task_name).collect();

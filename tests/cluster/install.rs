@@ -1,4 +1,7 @@
 //! Tests installing, upgrading and uninstalling the package, and the quickstart, on hosts with real systemd.
+//!
+//! `Bed::new(1)` creates one Debian test host with an Engine. `package::install` unpacks the package into
+//! `shoal-package/` on it, and runs `install.sh` with the given arguments.
 
 use std::path::Path;
 use std::time::Duration;
@@ -189,6 +192,8 @@ fn uninstall_stops_daemons_that_were_started_without_systemd() -> Result<()> {
     assert!(!printed.contains("the daemons are running"), "{printed}");
     let printed = host.sh("shoal-package/install.sh")?;
     assert!(printed.contains("start the daemons manually: "), "{printed}");
+
+    // Start both daemons by hand, and an unrelated agent from a copy of the binary.
     host.sh("mkdir -p /root/other && cp /usr/local/bin/shoal-agent /root/other/")?;
     host.sh("/usr/local/lib/shoal/mount-secrets")?;
     for daemon in ["manager", "agent"] {
@@ -233,6 +238,8 @@ fn purge_removes_only_shoals_tasks_and_state() -> Result<()> {
         TIMEOUT,
         "iptables-nft-save | grep SHOAL-FORWARD && nft list chain inet wall in | grep shoal",
     )?;
+
+    // Purge. Only the operator's container and network, both named `mine`, may remain.
     let out = host.exec("/usr/local/lib/shoal/uninstall.sh --purge")?;
     assert!(
         out.stderr.contains("is still a member of a cluster"),

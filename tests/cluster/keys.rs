@@ -1,4 +1,7 @@
 //! Root CA rotation, autolock, and recovery from quorum loss with a single manager, on real hosts.
+//!
+//! With autolock, a manager's keys are encrypted on disk, and it needs the unlock key after each restart.
+//! `shoal-manager status` reports a manager as `running`, `locked`, or `waiting` to join a cluster.
 
 use std::time::Duration;
 
@@ -151,6 +154,7 @@ fn ca_rotation_waits_for_an_offline_host_and_restarts_no_task() -> Result<()> {
 fn autolock_blocks_the_manager_but_not_its_agent() -> Result<()> {
     let cluster = cluster(0)?;
     let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
+    // Enable autolock. After a restart h2 is locked, and its commands point to `shoal-manager unlock`.
     assert_rejected(first, "shoal cluster unlock-key --rotate", FAILURE, "--autolock")?;
     let output = cluster.ok("cluster update --autolock")?;
     let old_key = cluster.ok("cluster unlock-key --quiet")?;

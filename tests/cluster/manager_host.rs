@@ -1,5 +1,8 @@
 //! The manager on a systemd host: data directories on separate file systems, the unit's sandbox, and journal
 //! logging.
+//!
+//! `Bed::new(N)` creates N Debian test hosts. `shoal-manager status` reports a manager as `running`, `locked`
+//! until it gets the autolock key, or `waiting` to join a cluster.
 
 use std::time::Duration;
 

@@ -1,5 +1,8 @@
 //! The managers' state on disk. A lagging manager catches up from the Raft log or a snapshot, secrets are
 //! encrypted at rest, a full disk only blocks writes, and a corrupt log is rejected.
+//!
+//! Each cluster has three hosts, all managers, so `leader % 3 + 1` is the host number of a follower. A
+//! manager keeps a reserve file, which it deletes to free space when its disk is full.
 
 use std::time::Duration;
 

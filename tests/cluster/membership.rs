@@ -1,5 +1,9 @@
 //! Node identity and membership: join tokens, removal, leaving, cloned hosts, promotion and demotion, and the
 //! error message for each rejected join.
+//!
+//! `Cluster::new(N, M)` forms a cluster of the test hosts h1 to hN, of which the first M are managers.
+//! `Cluster::form_with(bed, M, A)` takes a bed (a set of test hosts), and joins its first M hosts as managers
+//! and its first A as agents. A daemon is `waiting` while it belongs to no cluster.
 
 use std::time::{Duration, Instant};
 
@@ -34,6 +38,7 @@ fn rejects_a_token_of_another_cluster() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let other_token = other_cluster.ok("cluster join-token worker --quiet")?;
     let host = cluster.bed.host(1);
+    // The host is already a member, so the error names its cluster. No manager runs at this address.
     let out = host.exec(&format!(
         "shoal-agent join 10.99.0.1:{PORT} --token {other_token}"
     ))?;
@@ -54,6 +59,7 @@ fn invalid_tokens_are_rejected_with_the_reason() -> Result<()> {
     let cluster = Cluster::form_with(bed, 1, 0)?;
     let (first, second) = (cluster.bed.host(1), cluster.bed.host(2));
     let token = |role: &str| cluster.ok(&format!("cluster join-token {role} --quiet"));
+    // Prepare a token that has expired, one that was rotated and one that was already used.
     let expiring = token("manager --one-use --valid 1s")?;
     let issued_at = Instant::now();
     let (rotated, manager_token) = (token("worker")?, token("manager")?);
@@ -70,6 +76,8 @@ fn invalid_tokens_are_rejected_with_the_reason() -> Result<()> {
             Err(format!("{age:?}"))
         }
     })?;
+
+    // Each bad token is rejected on h2 with its reason, and is not printed.
     let truncated = &current[..current.len() - 3];
     let (agent, manager_daemon) = ("shoal-agent", "shoal-manager");
     for (daemon, bad_token, expected) in [
@@ -428,6 +436,8 @@ fn rejects_a_copied_identity_and_logs_both_addresses() -> Result<()> {
             ))
             .map(drop)
     };
+
+    // Start the agent of h2 with the identity of h1. Both hosts have the same machine id.
     second.sh("systemctl stop shoal-agent shoal-manager")?;
     for file in first.sh("find /var/lib/shoal/identity -type f")?.lines() {
         copy(file)?;

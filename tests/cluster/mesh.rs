@@ -4,6 +4,10 @@
 //! The cases are services on several networks in either order, internal networks, a standalone container on
 //! the same network, ports bound to one host address, port ranges, `prefer=local`, and an update that changes
 //! a service's networks.
+//!
+//! The image `shoal/traffic` serves port 9000. Its client, `traffic ask`, prints
+//! `HOSTNAME version N from CLIENT …` for each response and `lost …` for each failure; `--fresh yes` opens a
+//! connection per request.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -108,6 +112,8 @@ fn host_running<'a>(cluster: &'a Cluster, service: &str) -> Result<&'a Host> {
     panic!("no node runs {service}")
 }
 
+/// Creates three nodes, with h1 as the manager, and the [`SERVICES`] with their networks. The fourth host
+/// does not join.
 fn cluster() -> Result<Cluster> {
     let bed = Bed::new(EXTERNAL_HOST)?;
     image::load(bed.hosts())?;
@@ -240,6 +246,8 @@ fn internal_networks_have_no_outbound_access(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Points a task's default route at its other network. `service ps` reports the problem until the route is
+/// restored.
 fn reports_a_changed_default_route(cluster: &Cluster) -> Result<()> {
     let host = host_running(cluster, "alpha-omega")?;
     let id = container(host, "alpha-omega")?;

@@ -1,4 +1,7 @@
 //! Runs the monitoring example with Debian's Prometheus and node-exporter.
+//!
+//! The example is in `deploy/examples/monitoring`. `guide::run_section` runs the shell blocks of one section
+//! of the operator's guide. h1 is the manager, and h2 is a worker.
 
 use std::path::Path;
 use std::time::Duration;
@@ -38,6 +41,8 @@ fn service_down_alert_fires_and_resolves() -> Result<()> {
         .ok()
         .map(drop)
     })?;
+
+    // Deploy the example as the guide describes, and a service `db` with a volume on h2.
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/examples/monitoring");
     for file in [
         "compose.yaml",

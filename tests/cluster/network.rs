@@ -1,5 +1,9 @@
 //! Overlay networking on three hosts: connectivity by name, virtual IP and published port, client address
 //! preservation, isolation between networks, and automatic repair after manual changes.
+//!
+//! The image `shoal/traffic` serves port 9000. Its client, `traffic ask`, prints
+//! `HOSTNAME version N from CLIENT …` for each response and `lost …` for each failure; `--fresh yes` opens a
+//! connection per request.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -52,7 +56,8 @@ fn addresses(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Creates the server `web`, and the global services `client` on the same network and `isolated` on another.
+/// Creates three nodes, with h1 as the manager. `web` is the server, with one task per node and published
+/// port 9000. The global service `client` is on the same network, and `isolated` is on another.
 fn cluster() -> Result<Cluster> {
     let bed = Bed::new(4)?;
     image::load(bed.hosts())?;
@@ -262,6 +267,7 @@ fn broken_networking_is_repaired(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Checks that all three tasks of `web` respond to the client on `host`, and through its published port.
 fn check_all_respond(cluster: &Cluster, host: &Host) -> std::result::Result<(), String> {
     let command = "traffic ask --tcp web:9000 --count 30 --fresh yes --wait 500";
     let text = exec_in(cluster, host.number(), "client", command).map_err(|e| e.to_string())?;

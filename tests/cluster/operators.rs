@@ -1,5 +1,8 @@
 //! Named operators, roles and the audit log, through the CLI. Each operator has its own configuration directory on
 //! h1 and connects over TLS, as a workstation would.
+//!
+//! The roles are viewer, deployer and admin. The cluster has three hosts, all managers. `write` creates
+//! `STACK/compose.yaml` on h1, and expands `QUICK` in it to an update policy with no monitor period.
 
 use std::time::Duration;
 
@@ -298,6 +301,8 @@ fn journal_records_calls_without_quorum(cluster: &Cluster) -> Result<()> {
             &format!("shoal --host {} {line}", first.address()),
         )
     };
+
+    // Without quorum, h1 still logs a denial to its journal and serves stale reads of the audit log.
     for host in &cluster.bed.hosts()[1..] {
         host.power_off()?;
     }
@@ -313,6 +318,7 @@ fn journal_records_calls_without_quorum(cluster: &Cluster) -> Result<()> {
         &["secret rm key", "local:root"],
     );
 
+    // Once h2 restores the quorum, the denial reaches the replicated audit log.
     cluster.bed.host(2).boot()?;
     let second = cluster.bed.host(2);
     second.wait_sh(

@@ -1,4 +1,7 @@
 //! Checks the output of commands during an outage, and that the remedies they print work.
+//!
+//! `Cluster::new(N, M)` forms a cluster of the test hosts h1 to hN, of which the first M are managers.
+//! `assert_exit` checks a command's exit code and fragments of its output.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
 //! Deploys as a CI pipeline sees them: moved tags, crashing tasks, and `wait` after a detached deploy.
+//!
+//! The cluster has one host, h1. `write` stores a stack's Compose file there, and expands `QUICK` in it to an
+//! update policy with no monitor period. `run` runs a shell command in the stack's directory, where the shell
+//! function `deploy` deploys the stack.
 
 use std::time::Duration;
 
@@ -41,6 +45,8 @@ fn healthy_cluster_has_no_warnings_or_spurious_events(cluster: &Cluster) -> Resu
         events.contains("joined") && !events.contains("warning") && !events.contains("cluster settings"),
         "{events}"
     );
+
+    // Neither remote clients nor a restart of the daemons make the manager log a warning.
     host.sh(&format!(
         "export HOME=/root/operator; shoal context create c --manager {} --token $(shoal cluster join-token operator -q) && \
          for i in 1 2 3; do shoal --context c node ls; done",
@@ -136,6 +142,8 @@ fn only_pulled_images_are_pruned(cluster: &Cluster) -> Result<()> {
     host.sh("docker image inspect shoal/web:2").map(drop)
 }
 
+/// The image declares `VOLUME /data`. Mounting a directory of the project there is rejected. With nothing
+/// mounted there, the deploy succeeds and warns of the anonymous volume.
 fn volumes_declared_by_the_image_are_detected(cluster: &Cluster) -> Result<()> {
     write(
         cluster,
@@ -206,6 +214,8 @@ fn wait_reports_a_failed_detached_deploy(cluster: &Cluster) -> Result<()> {
         SUCCESS,
         &["converged"],
     );
+
+    // A crashing revision rolls back, and the deploy prints only the log of the failed task.
     let output = run_with("CODE=7 MONITOR=60s", "deploy")?;
     assert_exit(
         &output,
@@ -229,6 +239,8 @@ fn wait_reports_a_failed_detached_deploy(cluster: &Cluster) -> Result<()> {
             .all(|line| line.as_bytes()[2] == b':'),
         "{text}"
     );
+
+    // `stack wait` and `service wait` report a rollback too.
     assert_exit(
         &cluster.shoal("stack wait bad")?,
         ROLLED_BACK,

@@ -1,5 +1,7 @@
 //! The installer's preflight checks. On an unsupported host it prints one line with the problem and the
 //! remedy, and changes nothing.
+//!
+//! Each test breaks one Debian test host in several ways, often by shadowing a program with a stub script.
 
 use std::time::Duration;
 

@@ -15,6 +15,7 @@ const RESTORE: &str = "shoal-manager restore --passphrase-file passphrase";
 /// and `late` is created.
 const SERVICES: [&str; 3] = ["steady", "db", "late"];
 
+/// The fixture: a cluster whose only manager is powered off, with its backups on h4.
 struct LostCluster {
     cluster: Cluster,
     /// The containers of each of [`SERVICES`] when the manager was lost.
@@ -33,6 +34,7 @@ shoal_tests::scenarios!(
     ]
 );
 
+/// Creates an idle service that is pinned to `node`, by running `shoal` on `host`.
 fn create(host: &Host, name: &str, node: &str, options: &str) -> Result<String> {
     host.sh(&format!(
         "shoal service create --name {name} --no-resolve-image --update-monitor 0s --restart-delay 0s \
@@ -243,6 +245,8 @@ fn returning_old_manager_does_not_disrupt_the_restored_cluster(lost: &LostCluste
     old.power_off()
 }
 
+/// After `cluster resume`, `db` waits because its newer container, which is not in the backup, still uses the
+/// volume. `files` waits because its volume was deleted after the backup.
 fn resumed_tasks_wait_for_held_and_missing_volumes(lost: &LostCluster) -> Result<()> {
     lost.restore()?;
     let spare = lost.cluster.bed.host(4);
@@ -252,6 +256,8 @@ fn resumed_tasks_wait_for_held_and_missing_volumes(lost: &LostCluster) -> Result
     lost.wait_output("shoal why files.1", "shoal volume restore files FILE")?;
     lost.assert_containers_kept();
 
+    // The purge removes the containers that are not in the backup, so `db` restarts with its old settings and
+    // `late` stops.
     spare.sh("shoal volume restore files files.tar.gz && shoal cluster purge --force")?;
     lost.wait_output("shoal exec files cat /data/file", "^kept$")?;
     lost.wait_output("shoal exec db sh -c 'echo after=$AFTER'", "^after=$")?;

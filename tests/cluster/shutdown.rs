@@ -1,5 +1,7 @@
 //! Host shutdown under systemd. Tasks are removed from load balancing, and then stop with their own hooks,
 //! signal and grace period.
+//!
+//! `Cluster::new(N, M)` forms a cluster of the test hosts h1 to hN, of which the first M are managers.
 
 use std::time::Duration;
 
@@ -51,6 +53,7 @@ fn assert_reboot_stops_and_replaces_recorder(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// The task takes 12 s to stop, and the agent's unit has a stop timeout of 10 s.
 #[test]
 fn reboot_waits_for_a_task_beyond_the_unit_stop_timeout() -> Result<()> {
     let cluster = cluster_with_recorder(12)?;

@@ -1,7 +1,7 @@
 //! Deploys the stacks of common Docker tutorials on one cluster, and checks them from a user's point of view.
 //!
-//! The Compose files are in `stacks/`. The canary and blue-green stacks come from the guide's page on
-//! releases.
+//! The Compose files are in `stacks/`, one directory per stack. They use the test images: `shoal/web:N`
+//! responds to HTTP with its hostname and `version N`, and `shoal/idle:1` sleeps.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -65,6 +65,7 @@ shoal_tests::scenarios!(
     ]
 );
 
+/// Creates three nodes, with h1 as the manager.
 fn cluster() -> Result<Cluster> {
     Cluster::new(3, 1)
 }
@@ -74,6 +75,7 @@ fn overrides_and_profiles_are_applied(cluster: &Cluster) -> Result<()> {
     copy_stack(cluster.bed.host(1), "shop")?;
     let print_env = "echo \"$VERSION $LOG_LEVEL $DATABASE_URL\"";
     let url = "postgres://shop:pa$$word #1@db:5432/shop";
+    // Development: the base file publishes port 8080, and the override adds 9229 and debug logging.
     deploy(cluster, "shop", "-c compose.yaml -c compose.dev.yaml")?;
     assert_eq!(exec_in(cluster, "shop_web", print_env)?, format!("2 debug {url}"));
     for port in [8080, 9229] {
@@ -85,6 +87,7 @@ fn overrides_and_profiles_are_applied(cluster: &Cluster) -> Result<()> {
     }
     let database = cluster.running("shop_db");
 
+    // Production: the override has two replicas, and replaces all ports with port 80.
     deploy(cluster, "shop", "-c compose.yaml -c compose.prod.yaml")?;
     assert_eq!(cluster.wait_running("shop_web", 2, TIMEOUT)?.len(), 2);
     assert_eq!(exec_in(cluster, "shop_web", print_env)?, format!("2 warn {url}"));
@@ -150,7 +153,8 @@ fn hardening_options_take_effect(cluster: &Cluster) -> Result<()> {
 }
 
 /// The deploy waits for `post_start` hooks and reports a failing one. The output of the `pre_stop` hook
-/// reaches the logs.
+/// reaches the logs. The stack's `post_start` hooks print `the cache is warm` and exit with `$CODE`, and its
+/// `pre_stop` hook prints `the cache goes`.
 fn lifecycle_hooks_run(cluster: &Cluster) -> Result<()> {
     copy_stack(cluster.bed.host(1), "hooks")?;
     deploy(cluster, "hooks", "")?;
@@ -203,7 +207,8 @@ fn built_images_are_shipped_to_every_node(cluster: &Cluster) -> Result<()> {
     cluster.ok("stack rm homemade").map(drop)
 }
 
-/// DNS returns the address of every task, each task receives requests, and scaling down removes addresses.
+/// `api` has four tasks and no virtual IP. DNS returns the address of every task, each task receives
+/// requests, and scaling down removes addresses.
 fn dns_round_robin_follows_scaling(cluster: &Cluster) -> Result<()> {
     copy_stack(cluster.bed.host(1), "api")?;
     deploy(cluster, "api", "")?;

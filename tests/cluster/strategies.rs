@@ -1,5 +1,13 @@
 //! Canary and blue-green releases on three hosts: traffic shares, previews, checks, and the commands that control
 //! them. The golden scripts of `shoal-core` cover the state machine step by step.
+//!
+//! A release starts the new tasks beside the live ones. A canary gives them a share of the connections in
+//! steps; blue-green gives them none, except on preview ports. A promotion makes them live, and an abort
+//! removes them.
+//!
+//! The examples publish the live version on port 8080 and the preview on 8081. `canary.yaml` has a timed step
+//! of 5%, a manual step of 50%, and a check that fetches `$CHECK_PATH`. In `blue-green.yaml`, `web` calls
+//! `api`, and both switch together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -29,6 +37,7 @@ shoal_tests::scenarios!(
     ]
 );
 
+/// Creates three nodes, all managers, and the network `front`.
 fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(3, 3)?;
     // All nodes share one machine's cores, so allow for a node that is merely slow.
@@ -199,6 +208,7 @@ fn blue_green_stack_previews_and_switches_as_one(cluster: &Cluster) -> Result<()
         );
     }
 
+    // Promoting one service promotes both, in the same log entry.
     cluster.ok("service promote shop_api")?;
     wait_for_version(cluster, 8080, 2)?;
     let events = cluster.list("events --since 1h --until 0s")?;
@@ -277,6 +287,9 @@ fn refuses_a_release_without_capacity_or_a_free_port(cluster: &Cluster) -> Resul
         "Check": {"Command": ["/bin/sh", "-c", "true"], "Image": "shoal/idle:1", "Interval": 2 * second, "Timeout": 180 * second},
     });
     assert_eq!(before[0]["Spec"]["ReleaseConfig"], policy);
+
+    // Two of the three nodes are full, so the two new tasks do not fit. A preview port conflicts like any
+    // other published port.
     assert_exit(
         &cluster.shoal("service update --env-add A=1 tight")?,
         FAILURE,

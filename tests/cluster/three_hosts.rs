@@ -1,5 +1,7 @@
 //! Failures in a three-node cluster. Acknowledged writes are never lost, and a manager failure never restarts
 //! a task.
+//!
+//! `Cluster::new(N, M)` forms a cluster of the test hosts h1 to hN, of which the first M are managers.
 
 use std::time::Duration;
 
@@ -144,6 +146,7 @@ fn overloaded_node_is_not_marked_down() -> Result<()> {
 fn shorter_heartbeat_applies_without_marking_nodes_down() -> Result<()> {
     let cluster = Cluster::new(3, 1)?;
     let states = node_states(&cluster)?;
+    // The default heartbeat period is 2 s.
     let out = cluster.ok("cluster update --dispatcher-heartbeat 300ms --heartbeat-misses 6")?;
     // The new timeout of 1.8 s is shorter than the old period, so a node that missed the change would be
     // declared down.

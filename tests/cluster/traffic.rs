@@ -3,6 +3,10 @@
 //!
 //! Control cases check that requests do fail without either safeguard: connection draining, and waiting for
 //! every node to acknowledge the removal of an endpoint.
+//!
+//! Before a task is stopped, every node must acknowledge that it no longer routes to it (`--ack-timeout`
+//! limits that wait), and open connections get the `--drain` period to finish. `Cluster::new(N, M)` forms a
+//! cluster of the test hosts h1 to hN, of which the first M are managers.
 
 use std::process::Child;
 use std::time::{Duration, Instant};
@@ -91,6 +95,8 @@ fn no_request_fails_while_services_are_updated_and_the_entry_node_is_drained() -
             service.name, service.port, service.create_args
         ))?;
     }
+
+    // Under load, update the services and then drain h2, the entry node of the external clients.
     let mut clients = Vec::new();
     for service in &SERVICES {
         clients.extend(start_clients(&cluster, service)?);
@@ -369,6 +375,7 @@ impl Clients {
         self.wait_result(cluster)
     }
 
+    /// Waits for the process to exit, and parses its summary line, `asked N failed M`.
     fn wait_result(mut self, cluster: &Cluster) -> Result<TrafficResult> {
         let host = cluster.bed.host(self.host);
         self.process.wait().expect("the client exits");

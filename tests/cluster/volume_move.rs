@@ -19,6 +19,7 @@ shoal_tests::scenarios!(
     ]
 );
 
+/// Creates three nodes, with h1 as the manager.
 fn cluster() -> Result<Cluster> {
     Cluster::new(3, 1)
 }
@@ -48,6 +49,7 @@ fn create_service_with_volume(cluster: &Cluster, name: &str, options: &str) -> R
 /// Arguments for a task that ignores SIGTERM, which keeps the move in its first step for the grace period.
 const SLOW_TO_STOP: &str = "--stop-grace-period 12s shoal/idle:1 sleep 100000";
 
+/// Asserts that the service's only task runs on `host`, and that its file has the original content and owner.
 fn assert_serves_on(cluster: &Cluster, name: &str, host: usize) -> Result<()> {
     let read = format!("shoal exec {name} sh -c 'cat /data/file; stat -c %u /data/file'");
     assert_eq!(
@@ -77,6 +79,7 @@ fn moves_a_volume_with_its_service_and_keeps_the_source(cluster: &Cluster) -> Re
     assert_serves_on(cluster, "plain", 3)?;
     assert!(has_volume(cluster, 2, "plain"));
 
+    // The copy on h2 blocks a move back, and does not attract a replacement task.
     let error = cluster
         .bed
         .host(1)

@@ -2,6 +2,10 @@
 //!
 //! The agent's reconciler is the production code. This module supplies its inputs and runs each resulting
 //! action as a job with a random duration. A job's result is lost if the agent stops first.
+//!
+//! The methods extend `World`, the simulation's state and event queue, and `agent` is an index into its
+//! hosts. Times are simulated milliseconds. An agent opens a session with the leader, receives its
+//! assignments (the tasks and networks of its node), and sends heartbeats and status reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -343,6 +347,7 @@ impl World {
             AgentEvent::JobDone(number, action) if self.agents[agent].generation != generation => {
                 self.finish_orphaned_job(agent, number, &action);
             }
+            // The remaining events belong to one agent process, and are dropped if it has stopped.
             _ if self.agents[agent].generation != generation || !self.agents[agent].up => {}
             AgentEvent::Reconcile => self.reconcile_agent(agent),
             AgentEvent::Heartbeat => self.send_heartbeat(agent),
@@ -358,6 +363,7 @@ impl World {
         if !host.up {
             return;
         }
+        // Decide, and start the jobs.
         let containers_changed = host.poll_engine();
         let node_env = host.node_env(now);
         let decided = reconcile(&mut host.local, &node_env);
@@ -369,6 +375,8 @@ impl World {
         if let Some(at) = decided.wake_at {
             self.schedule_reconcile(agent, at);
         }
+
+        // Report the task statuses, the unknown containers and the Engine's health.
         let host = &mut self.agents[agent];
         for (task, record) in &host.local.records {
             host.reporter.record_task(*task, &record.status);
@@ -453,6 +461,7 @@ impl World {
         self.schedule_after(delay * factor, Event::Agent(agent, generation, done));
     }
 
+    /// Performs the action of a job whose duration has passed, unless the job was cancelled or replaced.
     fn job_done(&mut self, agent: usize, number: u64, action: &TaskAction) {
         if self.agents[agent].jobs.get(&action.task()) != Some(&number) {
             return;
@@ -503,6 +512,7 @@ impl World {
         result
     }
 
+    /// Sends a heartbeat and schedules the next. Drops the session instead if the leader has timed out.
     fn send_heartbeat(&mut self, agent: usize) {
         let generation = self.agents[agent].generation;
         self.schedule_after(
@@ -520,6 +530,7 @@ impl World {
         self.send_to_leader_unordered(agent, AgentMessage::Heartbeat(session, applied));
     }
 
+    /// Sends a `Hello` to the current leader and schedules a retry, unless the agent has a session.
     fn connect(&mut self, agent: usize) {
         if self.agents[agent].session.is_some() {
             return;

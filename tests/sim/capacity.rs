@@ -1,5 +1,8 @@
 //! Checks that no pending task could be scheduled. Recomputes free capacity from the tasks, independently of
 //! the scheduler. Covers only tasks that need no more than resource reservations and constraints.
+//!
+//! The simulation runs this check once the cluster has settled. A task's `plan` is the leader's decision for
+//! it, and its template is the service's task spec.
 
 use shoal_core::state::State;
 use shoal_proto::object::node::{Availability, Node, NodeState};
@@ -47,8 +50,11 @@ fn has_simple_requirements(template: &TaskTemplate) -> bool {
         && placement.max_skew == 0
 }
 
+/// Returns whether `node` is ready and active, meets the task's constraints, and has enough unreserved
+/// memory.
 fn fits(state: &State, node: &Node, task: &Task, template: &TaskTemplate) -> bool {
     let is_satisfied = |text: &String| parse(text).is_ok_and(|constraint| constraint.matches(node));
+    // The task of a global service belongs to one node.
     let slot_matches = match task.plan.slot {
         SlotKey::Node(slot_node) => slot_node == node.id,
         SlotKey::Number(_) => true,

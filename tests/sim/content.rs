@@ -1,5 +1,8 @@
 //! Simulated operator requests for secrets and networks. Operators create them, attach them to services, and
 //! try to delete them while they may be in use.
+//!
+//! The methods extend `World`, the simulation's state. "Content" here covers both kinds of object. A guard is
+//! a precondition that is checked when its transaction is applied.
 
 use shoal_core::allocator::subnet;
 use shoal_core::state::blob::Chunk;

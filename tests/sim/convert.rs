@@ -1,4 +1,7 @@
 //! Converts the leader's assignment sets to the agent's types. In production the wire encoding does this.
+//!
+//! An assignment set is everything that one node needs: its tasks, their networks, and its view (the services
+//! and endpoints that it routes to). The simulation passes these values in memory.
 
 use std::sync::Arc;
 

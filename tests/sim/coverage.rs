@@ -3,6 +3,9 @@
 //!
 //! The matches in this file are exhaustive on purpose: adding a reason, state or action forces a decision on
 //! how to count it.
+//!
+//! Faults are counted where they are injected. The leader's decisions are inferred here, by comparing each
+//! changed object before and after a log entry.
 
 use shoal_core::dispatcher::unknown_containers::ContainerDecision;
 use shoal_core::orchestrator::crash_loop;
@@ -240,6 +243,7 @@ impl Coverage {
         }
     }
 
+    /// Counts the decisions that are new in `task`. `before` is `None` for a task that was just created.
     fn count_task(&mut self, before: Option<&Task>, task: &Task) {
         let (old_plan, new_plan) = (before.map(|before| &before.plan), &task.plan);
         let old_pending = old_plan.and_then(|old_plan| old_plan.pending.as_deref());
@@ -274,6 +278,7 @@ impl Coverage {
         }
     }
 
+    /// Counts the changes from `before`, which may be an earlier rollout of the same service.
     fn count_rollout(&mut self, before: Option<&Rollout>, rollout: &Rollout) {
         let is_same = |before: &&Rollout| (before.to, before.started_at) == (rollout.to, rollout.started_at);
         let same_rollout_before = before.filter(is_same);

@@ -3,6 +3,11 @@
 //!
 //! When a leader is lost, its in-memory state is discarded and only a random prefix of its pending proposals
 //! commits.
+//!
+//! The methods extend `World`, the simulation's state and event queue. A step is one pass of the leader's
+//! decision logic over the replicated state. Its transactions are packed into proposals, which become log
+//! entries after a random delay. Each applied entry updates the agents' assignments (their tasks and
+//! networks) and schedules the next step.
 
 use std::collections::BTreeMap;
 
@@ -236,6 +241,7 @@ impl World {
         else {
             return;
         };
+        // Skip an event that was superseded by an earlier step.
         if leadership.next_step_at.is_none_or(|at| at > now) {
             return;
         }
@@ -243,6 +249,8 @@ impl World {
         if leadership.in_flight > 0 {
             return;
         }
+
+        // Decide, and check the decisions.
         let state = self.managers[leadership.manager].state.clone();
         let cluster_now = leadership.now(now);
         leadership.seen.prune(&state);
@@ -262,6 +270,7 @@ impl World {
         leadership.in_flight = proposals.len();
         leadership.awaits_acks = step.awaits_acks;
         let idle = proposals.is_empty();
+        // Detect a livelock.
         if !idle {
             let second = now / 1_000;
             if leadership.step_second != second {
@@ -307,6 +316,7 @@ impl World {
         self.step_now();
     }
 
+    /// Opens a session whose start has committed, and sends the agent its complete assignments.
     fn begin_session(&mut self, agent: usize, session: SessionId, epoch: u64, hello: &Hello) {
         let node = self.agents[agent].node;
         let now = self.now;
@@ -331,6 +341,7 @@ impl World {
         self.send_to_agent(agent, LeaderMessage::Update(Box::new(update)));
     }
 
+    /// Sends each connected agent the changes that an entry made to its assignments.
     fn update_agents(&mut self, applied: &Applied) {
         let Some(leadership) = &mut self.leadership else {
             return;
@@ -387,6 +398,8 @@ impl World {
         }
     }
 
+    /// Proposes the start of a session, with the node's next epoch (its session counter). Ignores a removed
+    /// node.
     fn handle_hello(&mut self, agent: usize, hello: Box<Hello>) {
         let node = self.agents[agent].node;
         let Some(leadership) = &mut self.leadership else {
@@ -421,6 +434,8 @@ impl World {
         );
     }
 
+    /// Records a heartbeat and responds. `applied` is the log index of the agent's assignments. Schedules a
+    /// step if the leader awaits that acknowledgement, or if the node is not ready.
     fn handle_heartbeat(&mut self, agent: usize, session: SessionId, applied: u64) {
         let node = self.agents[agent].node;
         let now = self.now;

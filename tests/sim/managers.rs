@@ -1,5 +1,9 @@
 //! The ordered log that stands in for Raft, and the managers that follow it. Managers lag, crash and recover
 //! from their last snapshot. All must have the same state at the same index.
+//!
+//! A proposal is appended to the single log and applied to the log's own state, and the invariants are
+//! checked there. The leader receives the entry at once, and followers after a random delay. Followers
+//! usually copy the log's state, and apply a sample of the entries themselves to check determinism.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -197,6 +201,8 @@ impl World {
             proposal = self.round_trip(proposal);
             precomputed = None;
         }
+
+        // Apply the entry.
         let proposal = Arc::new(proposal);
         let before = self.log.state.clone();
         let applied = self.log.append(Arc::clone(&proposal), precomputed);
@@ -207,6 +213,8 @@ impl World {
         self.last_commit_at = self.now;
         self.trace.entry(self.log.state.checksum());
         self.trace_line(|| format_entry(&proposal, &applied));
+
+        // Check it, and count its coverage.
         self.check_entry(&before, &proposal, &applied);
         self.record_created_tasks(&applied);
         self.check_reported_statuses(&applied);
@@ -219,6 +227,8 @@ impl World {
         if let Some(request) = proposal.request {
             self.check_idempotency(request, &applied);
         }
+
+        // Deliver it.
         for manager in 0..self.managers.len() {
             if self
                 .leadership

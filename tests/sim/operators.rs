@@ -1,5 +1,9 @@
 //! The simulated operator workload. Operators create, scale, update, roll back and remove services, and drain
 //! and reactivate nodes. Some requests are sent twice, as after a lost response.
+//!
+//! The methods extend `World`, the simulation's state. A request is planned by the production code, which
+//! turns it into a transaction, and is then proposed to the log. The arguments of `chance` and `fault_chance`
+//! are percentages.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,9 @@
 //! Invariants that need a view of the whole cluster: agents act only on committed decisions, each task has
 //! one container, repeated requests are idempotent, and no containers are left over.
+//!
+//! These checks are the simulation's test oracle, and a violation ends the run with `World::fail`. The
+//! numbers refer to the invariants in `manager/core/README.md`. A step is one pass of the leader's decision
+//! logic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,6 +62,7 @@ impl World {
             else {
                 continue;
             };
+            // The automatic rollback that this entry started, if any.
             let rollback = new.rollout.as_ref().filter(|candidate| {
                 let is_new = old
                     .rollout

@@ -1,5 +1,7 @@
 //! The final phase of seeds with a stack: hosts fail permanently. The reported task counts must match the
 //! running containers, and a deploy must still converge.
+//!
+//! Each seed is one run of the simulation, and `chaos.rs` has the earlier phases.
 
 use shoal_core::ops::stack::deploy::{DeployRequest, Prune, deploy};
 use shoal_core::ops::stack::{RequestMode, StackCaller};
@@ -29,6 +31,7 @@ impl World {
             self.cut_power(agent);
         }
         self.run_for(DETECTION_MS);
+        // The dead hosts' tasks must not be counted. A new container may not have been reported yet.
         self.check_counts(|reported, actual| reported <= actual);
         self.deploy_and_wait("web:2");
         let deadline = self.now + SETTLE_MS;

@@ -1,4 +1,8 @@
 //! Scripted simulations with a known outcome. Each tests one user-facing guarantee.
+//!
+//! A `World` is a simulated cluster with three managers. Managers and hosts are numbered from 0, and
+//! `run_for` advances simulated time in milliseconds. After `manager_down` and `power_off`, the manager or
+//! host returns by itself within 30 s. `all_running` maps each (host, task) to its running containers.
 
 use shoal_core::invariants::check_untouched;
 use shoal_core::ops::service::revise;

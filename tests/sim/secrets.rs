@@ -2,6 +2,9 @@
 //!
 //! The leader's access check and the agent's cleanup are the production code. This module verifies their
 //! effects against the log and the Engine.
+//!
+//! The methods extend `World`, the simulation's state, and `agent` is an index into its hosts. The invariants
+//! are listed in `manager/core/README.md`.
 
 use std::collections::BTreeMap;
 

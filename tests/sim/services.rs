@@ -208,6 +208,7 @@ impl World {
     /// Returns random service specs for one deploy of the stack.
     pub(crate) fn stack_services(&mut self) -> Vec<ServiceSpec> {
         let count = STACK_SERVICES.len() - usize::from(self.chance(50));
+        // Sometimes all services are blue-green, so that the stack switches in one log entry.
         let switches_as_one = self.chance(35);
         let build_spec = |preset| {
             let mut spec = self.random_spec(preset);

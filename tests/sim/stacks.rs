@@ -1,6 +1,10 @@
 //! The stack workload. A stack is deployed repeatedly, sometimes with a broken image, while other operators
 //! change its services. Each deploy must reach the outcome that its failure policy specifies, despite
 //! frequent leader changes.
+//!
+//! The methods extend `World`, the simulation's state. Each deploy adds a revision to the stack, and the
+//! leader records that revision's outcome. The failure policy (`on_failure`) decides whether a failed deploy
+//! rolls the whole stack back to its last converged revision.
 
 use std::collections::BTreeMap;
 
@@ -55,6 +59,7 @@ impl World {
             (Some(stack), 1) => {
                 let request = StackRollbackRequest {
                     stack: &stack,
+                    // Zero selects the newest earlier revision that did not fail.
                     to: 0,
                     cause: RollbackCause::Requested(RollbackScope::Template),
                     caller,
@@ -191,6 +196,7 @@ fn classify_transition(state: &State, old: &Stack, new: &Stack) -> Result<Covera
         .revisions
         .iter()
         .rfind(|revision| outcome(revision) == DeployState::Converged);
+    // The revision that a failure must roll back to. A rollback is never rolled back itself.
     let rollback_target =
         last_good.filter(|_| before.on_failure == StackFailureAction::Rollback && before.restores.is_none());
     let failure = after
@@ -235,6 +241,8 @@ fn matches_revision(state: &State, stack: &Stack, revision: &StackRevision) -> b
     actual.collect::<BTreeMap<_, _>>() == expected.collect()
 }
 
+/// Returns whether the service has an unfinished rollout, waits for another service, or has a task that has
+/// yet to start.
 fn is_pending(state: &State, service: &Service) -> bool {
     let mut wanted = state
         .tasks_of_service(service.id)

@@ -1,5 +1,9 @@
 //! Checks connection draining against the agents' actual routing state. No task may be stopped while an agent
 //! would still route to it, unless the wait for that agent's acknowledgement has timed out.
+//!
+//! This is a check of the simulation, run on each step (one pass of the leader's decision logic) that changes
+//! tasks. The leader first removes a task from load balancing, waits until the nodes acknowledge that, and
+//! only then stops it. `connection_drain` in the task's plan records that wait.
 
 use shoal_core::dispatcher::view::routes_to;
 use shoal_core::state::State;

@@ -1,5 +1,7 @@
 //! Transient failures: health checks and hooks that fail on every host, images that are not published yet,
 //! slow Engines and lost Engine responses. Also simulates the behaviour of a started container.
+//!
+//! The methods extend `World`, the simulation's state, and `agent` is an index into its hosts.
 
 use shoal_agent::engine::fake::FakeCall;
 use shoal_agent::engine::{EngineError, ResolvedImage};
@@ -37,6 +39,7 @@ impl World {
     pub(crate) fn start_transient_failure(&mut self, failure: TransientFailure) {
         let until = self.now + self.between(FAILURE_DURATION_MS.0, FAILURE_DURATION_MS.1);
         self.transient_failures.insert(failure, until);
+        // In `services.rs`, `entry` has a health check and `steady` has a post-start hook.
         self.redeploy(match failure {
             TransientFailure::Checks => "entry",
             TransientFailure::Hooks => "steady",

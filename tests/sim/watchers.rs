@@ -1,5 +1,8 @@
 //! Invariant 6: the state that a watch client builds from events alone must equal the state of the manager
 //! that it polls. The simulated clients poll random managers, and sometimes disconnect for a long time.
+//!
+//! This is a check of the simulation; `manager/core/README.md` lists the invariants. A manager keeps only its
+//! recent events, in a ring buffer. A client that has fallen behind them resyncs from the full state.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,8 @@
 //! Checks that the conformance table (`manager/core/CONFORMANCE.md`) is complete, has correct totals and
 //! names tests that exist. It does not check that a test proves the claim of its row.
+//!
+//! The table compares Shoal with Swarm. Each row has a requirement id, a description, a status, and the tests
+//! that prove it (in backticks) or a note.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -132,12 +132,15 @@ fn comment_or_literal_len(text: &str) -> Option<usize> {
     if text.starts_with("//") {
         return Some(text.find('\n').unwrap_or(text.len()));
     }
+    // A raw string ends at a quote with as many `#` as it began with.
     if let Some(raw) = text.strip_prefix('r').or_else(|| text.strip_prefix("br")) {
         let hashes = &raw[..raw.find(|c| c != '#')?];
         let body = raw[hashes.len()..].strip_prefix('"')?;
         let end = format!("\"{hashes}");
         return Some(text.len() - body.len() + body.find(&end)? + end.len());
     }
+    // A `'` starts a character only before an escape or with a closing quote two places on. Otherwise it
+    // starts a lifetime.
     let is_char = text.starts_with("'\\") || (text.starts_with('\'') && text.chars().nth(2) == Some('\''));
     let quote = text.chars().next().filter(|first| *first == '"' || is_char)?;
     let mut chars = text.char_indices().skip(1);

@@ -1,4 +1,7 @@
 //! Checks that every mutant of the simulation still applies: its expression occurs exactly once in its file.
+//!
+//! A mutant is a deliberate bug that `cargo sim --mutants` patches into the source, to check that the
+//! simulation detects it.
 
 #[path = "../sim/mutants.rs"]
 mod table;

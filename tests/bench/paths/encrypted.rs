@@ -1,5 +1,7 @@
 //! Encrypted paths between two hosts: an encrypted cluster network and, for comparison, `wireguard-go`, the
 //! common choice when the kernel lacks WireGuard.
+//!
+//! They are rows of the `paths` benchmark. The client is on h1, and the servers are on h2.
 
 use anyhow::Result;
 use shoal_tests::bed::Bed;

@@ -2,6 +2,10 @@
 //!
 //! Servers run in the tasks' network namespaces. A client runs in a task's namespace, on a host, or at the
 //! switch, which is outside the cluster.
+//!
+//! A bed is a set of test hosts joined by a virtual switch; this one has h1 and h2. Every server runs iperf3
+//! and an HTTP server, so ports come in pairs. Docker's own port publishing and an haproxy TCP proxy are set
+//! up for comparison with Shoal's routing mesh.
 
 use anyhow::{Context as _, Result};
 use serde_json::Value;
@@ -133,11 +137,15 @@ impl<'a> Topology<'a> {
                 .sh(&in_netns(&container_pid(bed, host, service)?, &tools::serve()))?;
         }
         bed.host(2).sh(&tools::serve())?;
+
+        // `time_to_reachable_ms` scales this service from 0 to 1.
         let health = "--health-cmd 'traffic ask --tcp 127.0.0.1:9000 --wait 500' --health-interval 500ms";
         first.sh(&format!(
             "shoal service create --quiet --name {REACHABILITY_SERVICE} --replicas 0 -p {REACHABILITY_PORT}:9000 {health} --no-resolve-image \
              shoal/traffic:1"
         ))?;
+
+        // Start the proxies on h1, tune the clients, and list the paths.
         let address = |host, service| address(bed, host, service, NETWORK);
         let remote = address(2, "far")?;
         let local = address(1, "near")?;
@@ -248,6 +256,7 @@ impl Topology<'_> {
             .map(|host| host.spawn(&until))
             .collect::<shoal_tests::bed::Result<Vec<_>>>()?;
         first.sh(&format!("shoal service scale --detach {REACHABILITY_SERVICE}=1"))?;
+        // Each poller prints the time of its first response.
         let mut last_ns: u64 = 0;
         for child in pollers {
             let out = child.wait_with_output()?;
@@ -284,10 +293,12 @@ fn inspect(bed: &Bed, host: usize, service: &str) -> Result<Value> {
     Ok(json[0].clone())
 }
 
+/// Returns the PID of the service's container on a host.
 pub(crate) fn container_pid(bed: &Bed, host: usize, service: &str) -> Result<String> {
     Ok(inspect(bed, host, service)?["State"]["Pid"].to_string())
 }
 
+/// Returns the IPv4 address on `network` of the service's container on a host.
 pub(super) fn address(bed: &Bed, host: usize, service: &str, network: &str) -> Result<String> {
     let inspected = inspect(bed, host, service)?;
     let address = inspected["NetworkSettings"]["Networks"][network]["IPAddress"].as_str();
@@ -296,6 +307,7 @@ pub(super) fn address(bed: &Bed, host: usize, service: &str, network: &str) -> R
         .to_owned())
 }
 
+/// Returns the service's first virtual IP.
 pub(crate) fn virtual_ip(bed: &Bed, service: &str) -> Result<String> {
     let text = bed.host(1).sh(&format!("shoal service inspect {service}"))?;
     let json: Value =

@@ -1,5 +1,8 @@
 //! Commands that run on h1 and act on h2: volume backup and restore, `exec`, and pulls with stored registry
 //! credentials.
+//!
+//! `expect_output` runs a shell command on h1, and checks its exit code and that it prints every listed
+//! fragment.
 
 use shoal_tests::bed::registry::{Access, PASSWORD, Registry, USER};
 use shoal_tests::bed::{Result, wait_for};
@@ -18,6 +21,7 @@ shoal_tests::scenarios!(
     ]
 );
 
+/// Creates a cluster with the manager h1 and the worker h2.
 fn cluster() -> Result<Cluster> {
     Cluster::new(2, 1)
 }
@@ -257,6 +261,8 @@ fn stored_credentials_are_used_after_a_reschedule(cluster: &Cluster) -> Result<(
     let registry = Registry::start(&cluster.bed, 5000, Access::Password)?;
     let address = registry.address().to_owned();
     let image = registry.push(cluster.bed.host(1), "shoal/web:1")?;
+
+    // Store the credentials in the cluster, start a task on h1, and move it to h2.
     let login = format!("echo {PASSWORD} | shoal registry login -u {USER} --password-stdin {address}");
     expect_output(cluster, &login, SUCCESS, &[&address])?;
     expect_output(cluster, "shoal registry ls", SUCCESS, &[&address, USER])?;
@@ -270,6 +276,8 @@ fn stored_credentials_are_used_after_a_reschedule(cluster: &Cluster) -> Result<(
         moved[0].host, 2,
         "a node without a docker login pulls with the cluster's credentials"
     );
+
+    // Test the image policies while the credentials are stored. Then remove the credentials and the images.
     check_resolve_image_policies(cluster, &registry)?;
     expect_output(
         cluster,

@@ -2,6 +2,10 @@
 //! remedy.
 //!
 //! The cluster runs the services `web` and `idle`. `svc` is the service that a test tries to create.
+//!
+//! The cluster has one host, h1. `expect_output` runs a shell command there, and checks its exit code and
+//! that it prints every listed fragment. `interrupted_after` sends SIGINT to a command once it has printed
+//! the given text.
 
 use shoal_tests::bed::Result;
 use shoal_tests::bed::registry::{Access, Registry};
@@ -367,6 +371,7 @@ fn updates_can_be_paused_resumed_and_aborted(cluster: &Cluster) -> Result<()> {
     let start_slow_update = format!("{update} --detach --force --update-delay 2s --no-resolve-image web");
     let print_image = "shoal service inspect web | grep -o 'shoal/web:[0-9]' | head -n 1";
     let before = cluster.bed.host(1).sh(print_image)?;
+    // The rows run in order: the first pauses the update, and the others act on that update.
     for (flags, code, expected) in [
         (failing_update, ROLLOUT_FAILED, &["web is paused: "][..]),
         (

@@ -1,4 +1,8 @@
 //! Everyday commands on one node: the `stack` commands, `service logs`, `run`, and an interrupted update.
+//!
+//! The cluster has one host, h1. `expect_output` runs a shell command there, and checks its exit code and
+//! that it prints every listed fragment. `interrupted_after` sends SIGINT to a command once it has printed
+//! the given text.
 
 use shoal_tests::bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
@@ -29,6 +33,7 @@ fn everyday_stack_commands_work(cluster: &Cluster) -> Result<()> {
                 site:\n    template_driver: golang\n    content: '{{env \"USER\"}}:{{secret \"key\"}}:{{.Task.Slot}}'\n";
     host.put("/root/day.yaml", file)?;
     host.put("/root/key", "one")?;
+    // `--if-revision` names the stack's current revision, which is 0 before the first deploy.
     let dry_run = "shoal stack deploy --dry-run --resolve-image never -c /root/day.yaml day";
     expect_output(
         cluster,

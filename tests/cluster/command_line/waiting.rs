@@ -1,4 +1,7 @@
 //! Commands that wait for a deploy: their progress output, the start order of services, and failure reports.
+//!
+//! The cluster has one host, h1. `expect_output` runs a shell command there, and checks its exit code and
+//! that it prints every listed fragment.
 
 use shoal_tests::bed::Result;
 use shoal_tests::cluster::Cluster;

@@ -1,5 +1,8 @@
 //! Tests the Docker API sockets that Shoal provides on hosts, inside tasks and on workstations: the routes
 //! that each serves, its permissions, and its recovery from agent restarts and leader failover.
+//!
+//! The scenarios share the cluster of `docker_api.rs`: the managers h1 to h3, and the worker h4.
+//! `through_shoal` points the docker CLI at Shoal's socket on the host instead of the Engine's.
 
 use shoal_tests::bed::registry::{Access, PASSWORD, Registry, USER};
 use shoal_tests::bed::{Host, Result};
@@ -135,6 +138,8 @@ pub(super) fn stalled_log_clients_do_not_block_other_clients(cluster: &Cluster) 
     host.sh(&through_shoal("docker service rm chatty")).map(drop)
 }
 
+/// A task on a manager that mounts the Engine's socket also gets the Swarm API on it. With
+/// `--docker-api off`, or on a worker, it reaches only the Engine, which is not in a Swarm.
 pub(super) fn task_on_a_manager_can_use_the_swarm_api(cluster: &Cluster) -> Result<()> {
     let task = ClientTask::start(cluster, "admin", 2, MOUNT_SOCKET)?;
     task.succeeds("service create -d --name made --replicas 0 --no-resolve-image shoal/idle:1")?;
@@ -206,6 +211,7 @@ pub(super) fn workstation_socket_has_the_rights_of_its_context(cluster: &Cluster
     workstation.wait_sh("the DOCKER_HOST line", TIMEOUT, "grep DOCKER_HOST /root/ann.env")?;
     let docker = |arguments: &str| format!(". /root/ann.env; docker {arguments}");
 
+    // Ann may deploy only the stacks `shop*`, and may not give a task access to the API.
     workstation.put(
         "/root/shop.yaml",
         "version: '3.9'\nservices: {app: {image: 'shoal/idle:1', deploy: {replicas: 0}}}",
@@ -224,6 +230,7 @@ pub(super) fn workstation_socket_has_the_rights_of_its_context(cluster: &Cluster
     assert_contains(&workstation.expect_failure(&viewer)?, "option:docker_api");
     workstation.sh(&docker("stack rm shop"))?;
 
+    // A second server cannot take the socket, and revoking Ann ends her access through it.
     let second =
         workstation.expect_failure(&format!("{as_ann}; shoal docker-api --socket /root/ann.sock"))?;
     assert_contains(&second, "--socket");
@@ -260,6 +267,7 @@ pub(super) fn docker_cli_registry_credentials_reach_other_nodes(cluster: &Cluste
 }
 
 pub(super) fn sockets_survive_agent_restart_and_leader_failover(cluster: &Cluster) -> Result<()> {
+    // A task on a follower and a task on the worker keep their sockets when their agents restart.
     let leader = cluster.leader()?;
     let follower = leader % 3 + 1;
     let admin = ClientTask::start(cluster, "admin", follower, MOUNT_SOCKET)?;
@@ -293,6 +301,8 @@ pub(super) fn sockets_survive_agent_restart_and_leader_failover(cluster: &Cluste
         .host
         .wait_sh("the event", TIMEOUT, "grep after-failover /root/events")?;
     events.kill().ok();
+
+    // The lost task is orphaned, and its secret cannot be removed while its node is down.
     admin.host.wait_sh(
         "the orphaned task",
         TIMEOUT,

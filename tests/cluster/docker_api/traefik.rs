@@ -1,4 +1,6 @@
 //! Tests service discovery by unmodified Traefik 2 and 3 (from conda-forge) through Shoal's Docker API.
+//!
+//! The scenarios share the cluster of `docker_api.rs`: the managers h1 to h3, and the worker h4.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -71,6 +73,8 @@ services:
     cluster.ok("stack rm old").map(drop)
 }
 
+/// Runs `deploy/examples/traefik` with Traefik on the worker. The example has two `stable` tasks and one
+/// `canary` task, and splits the requests for `web` between these services 9 to 1.
 pub(super) fn traefik_3_runs_the_example(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     import_traefik(cluster.bed.host(WORKER), 3)?;
@@ -119,8 +123,9 @@ pub(super) fn traefik_3_runs_the_example(cluster: &Cluster) -> Result<()> {
     cluster.ok("stack rm edge").map(drop)
 }
 
-/// Runs the recipes for a canary, which Traefik reaches through the virtual IP, and for a blue-green service, whose
-/// tasks it dials directly.
+/// Runs `deploy/examples/releases/traefik.yaml`, which has two services of two tasks each. `canary` gives a
+/// new version 10% of the connections, and Traefik reaches it through the virtual IP. `colours` is a
+/// blue-green service, whose tasks Traefik dials directly. Both wait for a manual promotion.
 pub(super) fn traefik_3_follows_releases(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     import_traefik(cluster.bed.host(WORKER), 3)?;
@@ -136,6 +141,7 @@ pub(super) fn traefik_3_follows_releases(cluster: &Cluster) -> Result<()> {
         );
         host.exec_with_timeout(TIMEOUT, &command)?.ok()
     };
+    // `expected` pairs each version with its number of responses. Their sum is the number of requests.
     let assert_versions = |name: &str, expected: &[(&str, usize)]| {
         let responses = get(cluster, 80, name, expected.iter().map(|(_, count)| count).sum())?.join("\n");
         assert_eq!(Vec::from_iter(by_version(&responses)), expected, "{name}");

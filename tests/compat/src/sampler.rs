@@ -39,9 +39,13 @@ pub struct Sampler {
     /// The layout of every type sampled so far.
     pub schema: Schema,
     distinct_ids: u64,
+    /// The source of all pseudo-random numbers. Each draw advances it.
     counter: u64,
+    /// How many values of each enum were sampled, which selects its next variant.
     next_variant: BTreeMap<String, usize>,
+    /// The name of the field or variant that was entered last.
     member: &'static str,
+    /// The tokens recorded so far for the type of the current member.
     type_tokens: Vec<String>,
     /// Whether options, booleans, lengths and variants are chosen at random.
     is_random: bool,
@@ -123,6 +127,7 @@ impl Sampler {
         Some(values.swap_remove(self.choose(values.len())?))
     }
 
+    /// Records a reference to the type at `path`, and adds the type to the schema if it is new.
     fn define(&mut self, path: &str, name: &str, members: &[&str]) {
         self.type_tokens.push(format!("@{path}"));
         self.schema.entry(path.to_owned()).or_insert_with(|| Definition {
@@ -164,6 +169,7 @@ fn path_of<T>() -> String {
     std::any::type_name::<T>().replace(' ', "")
 }
 
+/// A field or variant, identified by the Rust path of its type and its position there.
 struct Member {
     owner: String,
     position: usize,
@@ -253,18 +259,27 @@ impl<'de> Deserializer<'de> for &mut Sampler {
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         self.draw("seq");
         let length = self.choose(3).unwrap_or(1);
-        visitor.visit_seq(Elements(self, length))
+        visitor.visit_seq(Elements {
+            sampler: self,
+            remaining: length,
+        })
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Error> {
         self.draw(&format!("tuple{length}"));
-        visitor.visit_seq(Elements(self, length))
+        visitor.visit_seq(Elements {
+            sampler: self,
+            remaining: length,
+        })
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         self.draw("map");
         let length = self.choose(3).unwrap_or(1);
-        visitor.visit_map(Elements(self, length))
+        visitor.visit_map(Elements {
+            sampler: self,
+            remaining: length,
+        })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -284,9 +299,9 @@ impl<'de> Deserializer<'de> for &mut Sampler {
     ) -> Result<V::Value, Error> {
         let owner = path_of::<V::Value>();
         self.define(&owner, name, variants);
-        let chosen = self.choose(variants.len());
+        let random_position = self.choose(variants.len());
         let next = self.next_variant.entry(owner.clone()).or_default();
-        let position = chosen.unwrap_or(*next % variants.len());
+        let position = random_position.unwrap_or(*next % variants.len());
         *next += 1;
         let member = Member {
             owner,
@@ -304,17 +319,20 @@ impl<'de> Deserializer<'de> for &mut Sampler {
 }
 
 /// The remaining elements of a sequence, a tuple or a map.
-struct Elements<'a>(&'a mut Sampler, usize);
+struct Elements<'a> {
+    sampler: &'a mut Sampler,
+    remaining: usize,
+}
 
 impl<'de> SeqAccess<'de> for Elements<'_> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
-        if self.1 == 0 {
+        if self.remaining == 0 {
             return Ok(None);
         }
-        self.1 -= 1;
-        seed.deserialize(&mut *self.0).map(Some)
+        self.remaining -= 1;
+        seed.deserialize(&mut *self.sampler).map(Some)
     }
 }
 
@@ -326,10 +344,11 @@ impl<'de> MapAccess<'de> for Elements<'_> {
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
-        seed.deserialize(&mut *self.0)
+        seed.deserialize(&mut *self.sampler)
     }
 }
 
+/// The remaining fields of the struct whose Rust path is `owner`.
 struct Fields<'a> {
     sampler: &'a mut Sampler,
     owner: String,
@@ -356,6 +375,7 @@ impl<'de> SeqAccess<'de> for Fields<'_> {
     }
 }
 
+/// The variant that was selected for an enum value.
 struct Variant<'a> {
     sampler: &'a mut Sampler,
     enum_name: &'static str,

@@ -1,4 +1,5 @@
-//! Computes the names, directories, addresses and cgroups of a bed. Performs no I/O.
+//! Computes the names, directories, addresses and cgroups of a bed: a set of test hosts on one machine,
+//! joined by a virtual switch. Performs no I/O.
 
 use std::path::{Path, PathBuf};
 

@@ -199,6 +199,7 @@ fn run_client(flags: &Options) -> Result<ExitCode, String> {
     Ok(code)
 }
 
+/// A socket that sends numbered requests and reads their responses.
 enum Client {
     Udp(UdpSocket),
     Tcp(BufReader<TcpStream>),
@@ -336,6 +337,7 @@ struct Connection {
     last_response: String,
 }
 
+/// Runs `traffic load` until the `--until` file exists. Exits with a failure code if any request failed.
 fn load(flags: &Options) -> Result<ExitCode, String> {
     let ([address], [until]) = (values(flags, "tcp"), values(flags, "until")) else {
         return Err(USAGE.to_owned());

@@ -1,4 +1,9 @@
 //! Writes the compatibility fixtures of the release that it is built from. Run by `tests/compat/record`.
+//!
+//! Later builds must read these fixtures unchanged. Most hold values from `Sampler`, whose `cover` generates
+//! values of a type until every enum variant has occurred. `Sampler::new(N)` uses N distinct ids: with 3 the
+//! objects refer to each other, and with `u64::MAX` they rarely collide. A level is the version of the set of
+//! stored fields.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -84,6 +89,8 @@ fn snapshot() -> Result<Snapshot> {
         .context("nothing was sampled")?;
     let (_, _, _, objects, _, _) = &mut whole;
     objects.iter_mut().for_each(correct_level);
+    // Load the merged layout, with the format and level header of a snapshot, and record what this build
+    // writes for that state.
     let mut bytes = [FORMAT.to_be_bytes().as_slice(), &LEVEL.to_be_bytes()].concat();
     rmp_serde::encode::write(&mut bytes, &whole)?;
     let state = State::from_snapshot(&bytes)?;

@@ -1,4 +1,7 @@
 //! Property tests of the Docker API's service spec, with random specs and randomly damaged JSON.
+//!
+//! `to_json` converts Shoal's `ServiceSpec` to Docker's JSON. `from_json` parses a request, and takes the
+//! stored spec as well if the request is an update.
 
 use serde_json::{Value, json};
 use shoal_compat::sampler::Sampler;
@@ -14,6 +17,7 @@ fn docker_json(spec: &ServiceSpec) -> Value {
     serde_json::from_slice(&to_json(spec)).expect("the spec is JSON")
 }
 
+/// Returns the spec that results from updating `stored` with `json`. Asserts that there is no warning.
 fn update(stored: &ServiceSpec, json: &Value) -> ServiceSpec {
     let requested = from_json(json.to_string().as_bytes(), Some(stored)).expect("the spec is valid");
     assert_eq!(requested.warnings, [""; 0]);
@@ -86,6 +90,7 @@ fn pointers(value: &Value, prefix: &str) -> Vec<String> {
     nested.chain([prefix.to_owned()]).collect()
 }
 
+/// Replaces each value of a spec in turn with one bad value. The 14 specs use each of the 7 bad values twice.
 #[test]
 fn malformed_field_is_accepted_or_returns_400() {
     let replacements = [

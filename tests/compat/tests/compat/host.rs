@@ -1,4 +1,9 @@
 //! Checks that this build can open the files that each release wrote on a real host.
+//!
+//! A release's `host.tar.gz` comes from the one-host cluster of `tests/compat/sample`, which has four
+//! services and two running tasks. It holds the data directory as `plain/`, the same with autolock on as
+//! `locked/`, a CLI context and a volume backup. Each data directory has an `expected-state`: the snapshot
+//! that the release computed from it.
 
 use std::fs;
 use std::path::Path;
@@ -176,6 +181,7 @@ async fn start_manager(host: &Path, stop: CancellationToken) -> Result<ControlCl
     Ok(tokio::time::timeout(Duration::from_secs(60), retry).await?)
 }
 
+/// A cluster keeps the level (the set of stored fields) of its old release until the upgrade is finished.
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_a_newer_feature_until_the_upgrade_is_finished() -> Result<()> {
     let host = unpack(&RELEASES[0])?;

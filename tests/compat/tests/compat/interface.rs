@@ -1,5 +1,8 @@
 //! Checks that the commands, flags, exit codes and Compose keys of each release are unchanged.
 //! `tests/cluster/compat.rs` checks JSON keys and metrics.
+//!
+//! `facts` lists the interface as lines of text, such as `exit code 2: usage`. Each release recorded its
+//! lines in `interface.txt`.
 
 use crate::RELEASES;
 

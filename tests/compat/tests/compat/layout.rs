@@ -3,6 +3,9 @@
 //!
 //! Types are matched by where they are used, so a type may be renamed or moved. A field or variant may be
 //! renamed in Rust if `#[serde(rename)]` keeps its stored name.
+//!
+//! The stored encoding is positional, so any other change would make old data unreadable. A member is a field
+//! or a variant. Each release has a level, and each addition names the level that introduced it.
 
 use std::collections::BTreeSet;
 
@@ -105,6 +108,8 @@ fn every_addition_names_exactly_one_type_and_its_member() {
     }
 }
 
+/// Tests `differences` itself, by editing one released struct. Its first member is `since`, and its third is
+/// `unheard`.
 #[test]
 fn comparison_detects_added_moved_renamed_and_retyped_members() {
     let changed = |change: fn(&mut Vec<(String, Option<String>)>)| {

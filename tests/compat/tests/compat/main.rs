@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 /// The fixtures of one release.
 struct Release {
     version: &'static str,
+    /// The release's compatibility level, which names the set of fields that it stores and sends.
     level: u32,
 }
 

@@ -1,5 +1,9 @@
 //! Checks that each release's sampled log entries, snapshots and agent stores decode to the same values, and
 //! re-encode to the same bytes at that release's level.
+//!
+//! A level is the set of stored fields that a release knows. `write_fixtures.rs` recorded the log and the
+//! snapshot both in the positional stored encoding and with field names (`named`), which detects swapped
+//! fields.
 
 use anyhow::Result;
 use serde::Serialize;
