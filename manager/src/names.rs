@@ -131,6 +131,7 @@ mod tests {
 
     #[test]
     fn keeps_ambiguous_unknown_and_deliberate_ids() {
+        // Node 1 shares its hostname, node 9 does not exist, and node 3 is in parentheses and in quotes.
         let text = format!("{} {} h3 ({}) \"{2}\"", id(1), id(9), id(3));
         assert_eq!(with_names(&state_with(&["twin", "twin", "h3"]), &text), text);
     }

@@ -1,5 +1,6 @@
-//! Handles `UploadBlob`. Clients upload the content of a secret or config first, and refer to it by digest in
-//! a later request. The content never appears in log output.
+//! Handles `UploadBlob`. A blob is the content of a secret or config, stored in the replicated state under
+//! its digest. Clients upload the blob first, and refer to it by digest in a later request. The content never
+//! appears in log output.
 
 use shoal_core::state::blob::{BLOB_BYTES_MAX, BLOB_CHUNK_BYTES_MAX, BlobBytes, Chunk};
 use shoal_core::state::limit::PROPOSAL_TRANSACTIONS_MAX;
@@ -14,6 +15,7 @@ use super::write::propose;
 use super::{Api, RpcResult};
 use crate::state_machine::new_cause;
 
+/// Receives a blob, commits it with one Raft entry per chunk, and returns its digest.
 pub(super) async fn upload(
     api: &Api,
     request: Request<Streaming<wire::BlobChunk>>,
@@ -21,6 +23,7 @@ pub(super) async fn upload(
     let caller = Caller::from_request(&request)?.clone();
     let bytes = read_content(request.into_inner()).await?;
     let digest = Digest::of(&bytes);
+    // A deployer may refer only to the digests that it has uploaded itself.
     api.uploads.insert(&caller, digest);
     let cause = new_cause(caller.actor(), "upload");
     evict_unused(api, digest, bytes.len() as u64, &cause).await?;

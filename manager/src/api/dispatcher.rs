@@ -99,6 +99,7 @@ impl Api {
         let applied = self.sessions.record_applied(node, session, reported_index)?;
         let state = self.machine.state();
         let period_ms = state.cluster_spec().heartbeat_period_ms;
+        // `seen` is the leader's in-memory record of sessions, from which it decides whether a node is down.
         let recorded = self.leader.with_seen(|seen, now| {
             let entry = seen.node(node);
             let advanced = entry.is_some_and(|entry| entry.applied_index < applied);

@@ -25,6 +25,8 @@ use crate::names::task_name;
 /// Time limit for the client's start message.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Runs a command in a task's container. The client sends `Start`, and then input and terminal sizes. It
+/// receives `Started` and, unless the command is detached, the output and the exit code.
 pub(super) async fn exec(
     api: &Api,
     request: Request<Streaming<wire::ExecUp>>,
@@ -94,6 +96,7 @@ async fn receive_start(requests: &mut Streaming<wire::ExecUp>) -> Result<wire::E
     }
 }
 
+/// Converts a client's message after the first to the message for the agent.
 fn to_node(request: wire::ExecUp) -> Result<bulk_down::Message, Status> {
     match request.message {
         Some(exec_up::Message::Input(bytes)) => Ok(bulk_down::Message::Input(bytes)),
@@ -110,6 +113,7 @@ fn to_node(request: wire::ExecUp) -> Result<bulk_down::Message, Status> {
     }
 }
 
+/// Converts an agent's output or exit code to the message for the client. Returns `None` for other messages.
 fn to_client(up: bulk_up::Message) -> Option<wire::ExecDown> {
     let message = match up {
         bulk_up::Message::Piece(chunk) if chunk.stderr => exec_down::Message::ErrorOutput(chunk.bytes),
@@ -134,8 +138,9 @@ fn check_policy(state: &State, command: &CommandSpec) -> Result<(), Status> {
     )))
 }
 
-/// Resolves a reference to a live task. For a service, prefers running tasks, and among those the lowest
-/// slot of the live replica set.
+/// Resolves a reference to a task that may have a container. For a service, prefers running tasks, then those
+/// that serve its traffic during a canary or blue-green update, then the lowest replica number, then the
+/// newest.
 fn resolve_task(state: &State, reference: &str) -> Result<Arc<Task>, Status> {
     match service_or_task(state, reference)? {
         ServiceOrTask::Service(service) => {

@@ -112,6 +112,7 @@ fn allows_stale(rule: ForwardRule, frame: &[u8]) -> bool {
             wire::GetClusterStatusRequest::decode(message).is_ok_and(|request| request.stale)
         }
         ForwardRule::LeaderUnlessStaleField2 => {
+            // The other `List` and `Get` requests are decoded as this type too, because only field 2 matters.
             wire::ListRequest::decode(message).is_ok_and(|request| request.stale)
         }
         ForwardRule::Local | ForwardRule::Leader | ForwardRule::LeaderDedicated => false,
@@ -312,6 +313,8 @@ async fn track_lag(
 }
 
 impl ForwarderState {
+    /// Clears `behind_since` if this manager is up to date. Otherwise sets it to now, unless it is already
+    /// set.
     fn set_current(&self, is_current: bool) {
         let mut since = self.behind_since.lock().unwrap_or_else(PoisonError::into_inner);
         *since = if is_current {

@@ -3,6 +3,10 @@
 //! Output that cannot be read, for example from an unreachable node, is reported as a notice within the
 //! stream. In follow mode the reader also picks up new tasks, and resumes after the last received line when a
 //! node returns.
+//!
+//! One `ServiceLogReader` serves each request. It groups the tasks by node and start position, and opens one
+//! pipe for each group: a dedicated stream from the node's agent. A notice is a `LogLine` with its text in
+//! `missing`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +46,8 @@ const BACKLOG_TIMEOUT: Duration = Duration::from_millis(300);
 /// In follow mode, the interval between polls for new tasks and retries of lost nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Handles `ReadServiceLogs`: authorizes and audits the request, and spawns the reader that fills the
+/// response stream.
 pub(super) async fn read(
     api: &Api,
     request: Request<wire::ReadServiceLogsRequest>,

@@ -28,6 +28,7 @@ pub(super) fn rows(api: &Api, state: &State) -> Vec<wire::ManagerStatus> {
         .filter(|_| !raft.is_quorum_lost());
     let row = |manager: &RaftMember, voter: bool| {
         let id = manager.raft_id;
+        // For another manager, use the last entry replicated to it. Only the leader knows that index.
         let applied = if id == raft.id() {
             metrics.applied_index
         } else {

@@ -96,6 +96,7 @@ fn write_health_states(page: &mut Exposition, labels: &[(&str, &str)], current: 
     }
 }
 
+/// Writes each node's health, and its capacity and reservations of CPU and memory.
 fn write_nodes(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) {
     fn cores(resources: Resources) -> f64 {
         resources.nano_cpus as f64 / 1e9
@@ -170,6 +171,7 @@ impl ServiceSample<'_> {
     }
 }
 
+/// Writes each service's task counts, health and update state.
 fn write_services(page: &mut Exposition, state: &State, status: &StatusEvaluator<'_>) {
     let counts: [MetricFamily<ServiceSample<'_>, u64>; 4] = [
         (

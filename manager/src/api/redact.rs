@@ -113,8 +113,9 @@ impl Redactor {
     }
 }
 
-/// Replaces each value with a fingerprint, so that a comparison of two revisions still shows what changed. The
-/// fingerprint depends on the stack and the name, so it cannot be matched with a known value elsewhere.
+/// Returns the template with a fingerprint in place of each confidential value, so that a comparison of two
+/// revisions still shows what changed. The fingerprint depends on the stack and the name, so it cannot be
+/// matched with a known value elsewhere.
 fn without_values(state: &State, owner: &ObjectKey, template: &TaskTemplate) -> TaskTemplate {
     let stack = state.object(owner).and_then(|object| object.stack());
     let scope = stack.map_or_else(|| owner.clone(), ObjectKey::Stack);

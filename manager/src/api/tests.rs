@@ -75,12 +75,18 @@ pub(super) enum StandbyManager {
     Waiting,
 }
 
-/// A fake agent with an open session. The test drives it.
+/// A fake agent with an open session. It runs no containers and sends no heartbeats on its own: the test
+/// reads its assignments and sends its reports. Its node has 4 CPUs and 8 GiB of memory.
 pub(super) struct FakeAgent {
+    /// The client for heartbeats and other calls outside the session.
     pub(super) client: DispatcherClient<Channel>,
+    /// The session's messages to the manager.
     pub(super) up: mpsc::Sender<wire::SessionUp>,
+    /// The session's messages from the manager.
     pub(super) down: Streaming<wire::SessionDown>,
+    /// The manager's first message, with the session's id and its epoch, which counts the node's sessions.
     pub(super) welcome: wire::Welcome,
+    /// The node's id.
     pub(super) node: String,
 }
 

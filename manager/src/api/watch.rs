@@ -2,6 +2,13 @@
 //!
 //! If the buffer no longer reaches back to the client's position, the stream sends `Resync` and the client
 //! must list all objects again.
+//!
+//! The stream starts after the log index `since`, at the current index if that is zero, or at the start of
+//! the buffer if `oldest` is set. Besides changed and deleted objects, it carries:
+//!
+//! - `Current`, which confirms that the client has every change up to an index, and serves as a keep-alive;
+//! - notices, if requested: events that are not in the log, such as elections;
+//! - the progress of tasks, such as image pulls, if the request names services.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,7 @@
 //! The write path, with optimistic concurrency. A write is planned against the latest local state and
-//! proposed as one guarded transaction. If a concurrent change makes a guard fail, the write is planned again.
+//! proposed as one transaction. The transaction has guards: preconditions, such as an object's version, that
+//! the state machine checks when it applies the entry. If a concurrent change makes a guard fail, the write
+//! is planned again.
 //!
 //! Every write carries a request id. A retry with the same id returns the result of the first attempt.
 
@@ -156,6 +158,7 @@ impl Api {
         let mut passed_barrier = false;
         for _ in 0..ATTEMPTS_MAX {
             let state = self.machine.state();
+            // A retry of a committed request gets the stored result.
             if let Some(record) = state.idempotency_record(context.request) {
                 return self.outcome(record.index, &record.results, true);
             }
@@ -167,9 +170,8 @@ impl Api {
                     now,
                 })
             });
-            let commits = !context.dry_run;
-            let writes = commits && planned.as_ref().is_ok_and(|transaction| !transaction.is_empty());
-            if !writes && !passed_barrier {
+            let has_changes = planned.as_ref().is_ok_and(|transaction| !transaction.is_empty());
+            if (context.dry_run || !has_changes) && !passed_barrier {
                 // Guards protect a write from stale state. An error, a no-op or a dry run has no guards, so
                 // plan it again after a read barrier.
                 self.raft.read_barrier().await?;
@@ -178,10 +180,12 @@ impl Api {
             }
             let transaction = planned?;
             self.authorize_transaction(&state, context, &transaction)?;
-            if !commits && let Some(addition) = level::missing_at(state.level(), &transaction) {
+            // A real write fails during encoding if the cluster's level lacks a feature that it uses. A dry
+            // run is never encoded, so check it here.
+            if context.dry_run && let Some(addition) = level::missing_at(state.level(), &transaction) {
                 return Err(error::upgrade_required(addition));
             }
-            if transaction.is_empty() || !commits {
+            if transaction.is_empty() || context.dry_run {
                 let index = state.index();
                 return Ok(WriteOutcome {
                     index,
@@ -190,6 +194,7 @@ impl Api {
                     state,
                 });
             }
+            // Propose the transaction. The auditor adds the caller's audit record to the same entry.
             let proposal =
                 Proposal::new(now, context.cause.clone(), vec![transaction]).with_request(context.request);
             let reply = match &context.caller {

@@ -3,6 +3,9 @@
 //!
 //! The caller must commit the changes before it signs, so that the state records the key of every node
 //! certificate that exists.
+//!
+//! A node is one host. It can run an agent, a manager or both, and each daemon has its own key and
+//! certificate. The agent's role is `Worker`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -81,7 +81,8 @@ impl Authority {
         })
     }
 
-    /// Sets the log position that is embedded in the certificates that this authority signs.
+    /// Sets the log position that is embedded in the certificates that this authority signs. With it, a
+    /// lagging manager can tell a key that it does not know yet from one that was replaced.
     #[must_use]
     pub fn signed_at(self, signed_at: SignedAt) -> Self {
         Self { signed_at, ..self }

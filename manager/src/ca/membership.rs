@@ -1,5 +1,9 @@
 //! Looks up whether a certificate's holder is still a cluster member. The authorization layer checks this on
 //! every request.
+//!
+//! The state records the key of each daemon and named operator. A holder is `Current` if its key is the
+//! recorded one, `Superseded` if it is not, `Removed` if it was removed or revoked, and `Unknown` if the
+//! state does not contain its node.
 
 use std::sync::Arc;
 
@@ -41,6 +45,7 @@ pub fn membership_state(state: &State, identity: &Identity, key: &Digest) -> Mem
         };
     };
     let keys = &node.plan.keys;
+    // During a key change, both of a manager's keys are valid.
     let recorded = match identity.subject {
         Subject::Manager(_) => [keys.manager, keys.manager_next],
         _ => [keys.agent, None],

@@ -1,4 +1,6 @@
-//! Admission of operators: with the one-use token of a named operator, or with the shared token.
+//! Admission of operators, the users of the API. A named operator was added by an admin, and presents its own
+//! one-use token. An unnamed one presents the cluster's shared operator token. The functions here plan the
+//! changes to commit before the operator's certificate is signed.
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use shoal_core::ops::operator::record_use;

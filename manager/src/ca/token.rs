@@ -139,6 +139,7 @@ pub fn add_one_use_token(
     if open_count >= OPEN_TOKENS_MAX {
         return Err(TooManyTokens);
     }
+    // Delete the oldest used or expired tokens above their limit.
     let mut surplus = (tokens.len() - open_count).saturating_sub(ENDED_TOKENS_MAX);
     tokens.retain(|token| {
         let is_evicted = surplus > 0 && !is_open(token);

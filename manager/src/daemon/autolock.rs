@@ -3,6 +3,10 @@
 //! The lock covers the Raft log's encryption keys and the private key of the manager's certificate. With the
 //! latter, an attacker who stole the disk could make the other managers replicate the state to them. Each new
 //! lock replaces both kinds of key.
+//!
+//! The keyring is the file that holds the log's keys. Under autolock it is encrypted, and also holds the
+//! certificate's current private key and its replacement. Each change of the setting has a higher generation,
+//! which makes it a new lock.
 
 use std::io;
 use std::path::Path;
@@ -93,6 +97,7 @@ async fn apply_lock(
             .write_key(&credentials)
             .map_err(io::Error::other)?;
     }
+    // `rekey` stores this key only if `desired` is a new lock. Otherwise the keyring keeps its keys.
     let new_key = PrivateKey::generate().map_err(io::Error::other)?;
     // Return any error only at the end: the lock takes effect even if re-encrypting the log has to be
     // retried.

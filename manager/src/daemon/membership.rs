@@ -1,6 +1,7 @@
-//! Client requests for this manager's Raft membership: join, check and leave.
+//! The requests that this manager sends to the other managers about its own Raft membership: join, check and
+//! leave.
 //!
-//! This module only sends the requests. The caller acts on the responses.
+//! This module only sends the requests. The daemon's lifecycle loop acts on the responses.
 
 use std::time::Duration;
 

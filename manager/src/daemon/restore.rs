@@ -209,13 +209,14 @@ fn replace_managers(state: &State, local_node: Node, now: Timestamp) -> Transact
 
 /// Returns the cluster object after the restore: a new incarnation, with scheduling paused.
 fn restored_cluster(state: &State, backup: &Cluster, backup_at: Timestamp, now: Timestamp) -> Cluster {
+    // The gap is the period whose log entries are lost. An earlier gap that is still open is extended.
     let since = match backup.recovery {
         Some(Recovery::Gap { since, .. }) => since,
         Some(Recovery::Purged) | None => state.newest_time(),
     };
     Cluster {
-        // Agents follow the highest incarnation. A timestamp is higher than that of any recovery or earlier
-        // restore of this backup.
+        // The incarnation orders the histories of a cluster, and agents follow the highest. A timestamp is
+        // higher than that of any recovery or earlier restore of this backup.
         incarnation: now.as_ms().max(backup.incarnation + 1),
         level: LEVEL,
         // The old managers may still be running and creating tasks. `shoal cluster resume` closes the gap.

@@ -1,4 +1,7 @@
 //! Tests of the daemon's lifecycle through its control socket: init, join, leave, restart and restore.
+//!
+//! `TestDaemon` is the daemon under test. `TestManager` is a running manager of another cluster, which the
+//! daemon can join. `already` in a response means that the host was a member before the command.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,6 +25,13 @@ use crate::tests::fixture::{TestManager, free_address};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Values of the `--reset` flag of `join`.
+const RESET: bool = true;
+const NO_RESET: bool = false;
+/// Values of the `--force` flag of `leave`.
+const FORCE: bool = true;
+const NO_FORCE: bool = false;
+
 /// A complete daemon that runs inside the test process.
 struct TestDaemon {
     args: RunArgs,
@@ -29,6 +39,7 @@ struct TestDaemon {
     ended: JoinHandle<Result<Exit, DaemonError>>,
 }
 
+/// Returns the arguments of a daemon with its own directories, loopback ports and machine id.
 fn args(temp_dir: &TempDir) -> RunArgs {
     let machine_id_file = temp_dir.path().join("machine-id");
     std::fs::write(&machine_id_file, temp_dir.path().display().to_string()).unwrap();
@@ -169,12 +180,12 @@ async fn init_on_a_former_member_requires_reset() {
     let temp_dir = tempfile::tempdir().unwrap();
     let daemon = TestDaemon::start(&args(&temp_dir));
     let first = daemon.init().await.unwrap();
-    let error = daemon.leave(false).await.unwrap_err();
+    let error = daemon.leave(NO_FORCE).await.unwrap_err();
     assert!(
         error.message().contains("only manager") && error.message().contains("--force"),
         "{error}"
     );
-    daemon.leave(true).await.unwrap();
+    daemon.leave(FORCE).await.unwrap();
     daemon.wait_for_state("waiting").await;
     let error = daemon.init().await.unwrap_err();
     assert!(
@@ -244,6 +255,7 @@ async fn init_validates_custom_address_pools() {
         .await
         .unwrap()
         .into_inner();
+    // The only network is the built-in ingress network, which takes a /16 from the pool.
     let subnets: Vec<_> = networks
         .networks
         .iter()
@@ -262,14 +274,14 @@ async fn joins_idempotently_and_leaves() {
     let fixture = TestManager::init().await;
     let temp_dir = tempfile::tempdir().unwrap();
     let daemon = TestDaemon::start(&args(&temp_dir));
-    let joined = daemon.join(&fixture, Role::Manager, false).await.unwrap();
+    let joined = daemon.join(&fixture, Role::Manager, NO_RESET).await.unwrap();
     assert_eq!(joined.cluster_id, fixture.cluster().id.to_string());
     assert_eq!(fixture.manager.raft.members().voters.len(), 2);
-    assert!(daemon.join(&fixture, Role::Manager, false).await.unwrap().already);
+    assert!(daemon.join(&fixture, Role::Manager, NO_RESET).await.unwrap().already);
     daemon
         .wait_for_state_with("running", |status| status.managers.len() == 2)
         .await;
-    daemon.leave(false).await.unwrap();
+    daemon.leave(NO_FORCE).await.unwrap();
     daemon.wait_for_state("waiting").await;
     assert_eq!(fixture.manager.raft.members().voters.len(), 1);
     assert!(!temp_dir.path().join("data/identity/manager.key").exists());
@@ -283,13 +295,13 @@ async fn joining_another_cluster_requires_reset() {
     let temp_dir = tempfile::tempdir().unwrap();
     let daemon = TestDaemon::start(&args(&temp_dir));
     let initialized = daemon.init().await.unwrap();
-    let error = daemon.join(&fixture, Role::Manager, false).await.unwrap_err();
+    let error = daemon.join(&fixture, Role::Manager, NO_RESET).await.unwrap_err();
     let other_cluster = fixture.cluster().id.to_string();
     assert!(
         error.message().contains(&initialized.cluster_id) && error.message().contains(&other_cluster),
         "{error}"
     );
-    let joined = daemon.join(&fixture, Role::Manager, true).await.unwrap();
+    let joined = daemon.join(&fixture, Role::Manager, RESET).await.unwrap();
     assert_eq!(joined.cluster_id, other_cluster);
     assert_eq!(daemon.wait_for_state("running").await.cluster_id, other_cluster);
     daemon.stop().await;
@@ -301,7 +313,7 @@ async fn rejected_join_leaves_the_daemon_waiting() {
     let fixture = TestManager::init().await;
     let temp_dir = tempfile::tempdir().unwrap();
     let daemon = TestDaemon::start(&args(&temp_dir));
-    let worker = daemon.join(&fixture, Role::Worker, false).await.unwrap_err();
+    let worker = daemon.join(&fixture, Role::Worker, NO_RESET).await.unwrap_err();
     assert!(worker.message().contains("worker token"), "{worker}");
     let dead_address = wire::JoinRequest {
         address: free_address().to_string(),
@@ -330,7 +342,7 @@ async fn removed_manager_exits() {
     let fixture = TestManager::init().await;
     let temp_dir = tempfile::tempdir().unwrap();
     let daemon = TestDaemon::start(&args(&temp_dir));
-    let joined = daemon.join(&fixture, Role::Manager, false).await.unwrap();
+    let joined = daemon.join(&fixture, Role::Manager, NO_RESET).await.unwrap();
     let node = joined.node_id.parse().unwrap();
     let raft_id = fixture
         .manager
@@ -394,10 +406,10 @@ async fn demoted_manager_can_rejoin_immediately() {
     let fixture = TestManager::init().await;
     let temp_dir = tempfile::tempdir().unwrap();
     let daemon = TestDaemon::start(&args(&temp_dir));
-    let joined = daemon.join(&fixture, Role::Manager, false).await.unwrap();
+    let joined = daemon.join(&fixture, Role::Manager, NO_RESET).await.unwrap();
     let node = joined.node_id.parse().unwrap();
     fixture.demote(node).await;
-    let repeated = daemon.join(&fixture, Role::Manager, false).await.unwrap();
+    let repeated = daemon.join(&fixture, Role::Manager, NO_RESET).await.unwrap();
     assert!(!repeated.already);
     assert_eq!(fixture.manager.raft.members().voters.len(), 2);
     daemon.stop().await;
@@ -443,6 +455,7 @@ async fn backup_restores_paused_on_another_host_and_survives_a_restart() {
         ..Default::default()
     };
     let daemon = TestDaemon::start(&args(&temp_dir));
+    // A dry run writes no files. The real restore starts the manager, and a second one is rejected.
     daemon.client().await.restore(restore(true)).await.unwrap();
     assert_eq!(std::fs::read_dir(daemon.args.state_dir()).unwrap().count(), 0);
     daemon.client().await.restore(restore(false)).await.unwrap();
@@ -453,6 +466,7 @@ async fn backup_restores_paused_on_another_host_and_survives_a_restart() {
         "{error}"
     );
 
+    // After a restart, this host is the only manager. The lost manager remains as the second node.
     let arguments = daemon.args.clone();
     daemon.stop().await;
     let daemon = TestDaemon::start(&arguments);

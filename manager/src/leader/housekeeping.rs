@@ -103,8 +103,8 @@ async fn run_pass(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Re
     Err(with_names(state, &errors.join("; ")))
 }
 
-/// Demotes a manager whose desired role is worker or that is about to be deleted, and then deletes a node that is
-/// being removed.
+/// Demotes a manager whose desired role is worker or that is about to be deleted. Deletes a node that is
+/// being removed once it is no longer a manager, so a manager's removal takes two passes.
 async fn reconcile_node(
     leader: &LeaderHandle,
     raft: &RaftHandle,

@@ -68,6 +68,8 @@ impl StepRunner {
         seen: Seen,
         now: Timestamp,
     ) -> Result<ReconcileStep, JoinError> {
+        // The reconciler moves to the blocking thread and comes back with the result. A panic drops it, so
+        // the next step creates a new one.
         let mut reconcile = self.reconcile.take().unwrap_or_else(&self.factory);
         let step_lock = self.step_lock.clone();
         let mut running = std::pin::pin!(async move {

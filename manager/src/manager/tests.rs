@@ -1,5 +1,9 @@
 //! Tests of complete managers over real TLS: joining, certificate renewal, restarts, recovery from quorum
 //! loss and root CA rotation.
+//!
+//! Each `TestManager` is a real manager. `init` creates a cluster on the host `first`, and `add_manager` adds
+//! a voter to it. `join` only exchanges a token for credentials, under the hostname `worker`, and starts no
+//! daemon.
 
 mod authorization;
 
@@ -43,14 +47,17 @@ async fn join_records_the_node_and_its_key() {
 async fn distinguishes_invalid_rotated_used_and_expired_tokens() {
     let fixture = TestManager::init().await;
     let good = fixture.token(Role::Worker);
+    // A wrong secret.
     let wrong = JoinToken::new(good.root(), Role::Worker, [9; 20]);
     let text = error_message(fixture.join(&wrong, Role::Worker).await.unwrap_err());
     assert!(
         text.contains("invalid join token") && text.contains("shoal cluster join-token worker"),
         "{text}"
     );
+    // A token of an earlier generation.
     fixture.change_cluster(|cluster| cluster.tokens.worker += 1).await;
     assert!(error_message(fixture.join(&good, Role::Worker).await.unwrap_err()).contains("rotated"));
+    // A one-use token that is used twice, and one that has expired.
     let authority = fixture.authority();
     let (one_use, record) = one_use_token(&authority, Role::Worker, None, system_now() + DAY_MS);
     let past = shoal_proto::time::Timestamp::from_ms(system_now().as_ms() - 1_000);
@@ -115,6 +122,7 @@ async fn does_not_renew_an_expired_certificate_with_an_unrecorded_key() {
         .join(&fixture.token(Role::Worker), Role::Worker)
         .await
         .unwrap();
+    // Sign an expired certificate for the worker's identity, but for a key that the state does not record.
     let key = PrivateKey::generate().unwrap();
     let public = PublicKey::from_csr(&key.signing_request().unwrap()).unwrap();
     let long_ago = shoal_proto::time::Timestamp::from_ms(system_now().as_ms() - 400 * DAY_MS);
@@ -320,6 +328,8 @@ async fn cluster_restarts_with_expired_certificates() {
     let first = TestManager::init().await;
     let second = first.add_manager("second").await;
     let authority = first.authority();
+    // Stop both managers, and restart them with expired certificates. They must still elect a leader and
+    // renew.
     let mut stopped = Vec::new();
     for fixture in [first, second] {
         let TestManager {
@@ -382,6 +392,7 @@ async fn pending_recovery_runs_at_startup_with_an_expired_certificate() {
     recovery::write_request(&dir, &plan.survivor).unwrap();
     second.manager.stop().await;
     let second = TestManager::start(second.temp_dir, second.store, second.address, expired).await;
+    // The recovery raises the cluster's incarnation from 1 to 2, and leaves one manager.
     assert_eq!(
         (
             second.cluster().incarnation,
@@ -435,6 +446,8 @@ async fn root_rotation_waits_for_every_node_then_drops_the_old_root() {
             .change_cluster(|cluster| cluster.rotation = Some(RootRotation::Announced(next.to_state())))
             .await;
     }
+    // In step 1 every node adds the new root to its trusted roots, and in step 2 it gets a certificate from
+    // that root. The manager does both on its own, so each step waits for the worker.
     let is_at_step = |step: &str| {
         let progress = rotation::progress(&fixture.manager.machine.state()).unwrap_or_default();
         progress.starts_with(step) && progress.ends_with("waiting for worker")
@@ -465,6 +478,7 @@ async fn root_rotation_waits_for_every_node_then_drops_the_old_root() {
     let key = PrivateKey::from_der(&operator.key().to_der()).unwrap();
     let stale = Credentials::new(both, operator.certificate().clone(), key).unwrap();
     assert!(try_renew(&fixture, &stale).await.is_none());
+    // A join token names its root, so only the new token works.
     assert!(fixture.join(&token, Role::Worker).await.is_err());
     fixture
         .join(&fixture.token(Role::Worker), Role::Worker)
@@ -482,6 +496,7 @@ async fn demotion_revokes_the_key_of_a_manager_that_never_joined_raft() {
         .unwrap();
     let id = unjoined.identity().node().unwrap();
     let plan = || fixture.manager.machine.state().node(id).unwrap().plan.clone();
+    // Wait for the leader's own write to the new node, which would conflict with the demotion.
     eventually("the node has an overlay number", || plan().overlay.is_some()).await;
     fixture.demote(id).await;
     eventually("the manager key is revoked", || plan().keys.manager.is_none()).await;

@@ -211,6 +211,7 @@ mod tests {
         floor_bytes: MIB / 4,
     };
 
+    /// Returns a monitor that sees `free` bytes, and the counter through which the test changes that number.
     fn disk(dir: &Path, free: u64) -> (DiskMonitor, Arc<AtomicU64>) {
         let free_space = Arc::new(AtomicU64::new(free));
         let probed = free_space.clone();

@@ -117,6 +117,7 @@ impl CaService {
         result.map_err(|limited| Status::resource_exhausted(limited.to_string()))
     }
 
+    /// Issues a first certificate to a joining host or operator. Denials are recorded in the audit log.
     pub(super) async fn issue(
         &self,
         caller: &Caller,
@@ -151,6 +152,7 @@ impl CaService {
         })
     }
 
+    /// Issues a new certificate to `caller`, which must already be a member.
     pub(super) async fn renew_for(
         &self,
         caller: &Caller,

@@ -1,7 +1,7 @@
-//! Handles `JoinRaft` and `LeaveRaft`.
+//! Handles `JoinRaft` and `LeaveRaft`, which a manager calls on the leader to enter or leave the Raft group.
 //!
 //! Both change the Raft membership first and the node's plan second, so retrying the request repairs a crash
-//! between the two steps.
+//! between the two steps. The plan is the node's configuration in the cluster state, including its role.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -29,6 +29,7 @@ impl Renewer for CaService {
                 .await?;
             return Ok(accept_renewal(current, key, response.into_inner())?.credentials);
         }
+        // This manager is the leader. Call the handler directly, as if the request had arrived over TLS.
         let caller = Caller {
             principal: Principal::Member(current.identity()),
             key: Some(current.certificate().key()),

@@ -10,6 +10,7 @@ use tonic::{Request, Status};
 use crate::api::filters::Filters;
 use crate::api::{Api, RpcResult};
 
+/// Returns the matching records, oldest first. A nonzero `tail` keeps only that many of the newest.
 pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListAuditRecordsRequest>,
@@ -20,6 +21,7 @@ pub(super) async fn list(
         &["operator", "source", "action", "object", "result"],
     )?;
     filters.validate_values("result", &["ok", "denied", "failed"])?;
+    // Commit this manager's queued records, so that the list includes them.
     api.auditor.flush().await;
     let view = api.view(request.stale).await?;
     if view.state.level() < LEVEL_MIN {

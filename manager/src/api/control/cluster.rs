@@ -36,6 +36,8 @@ const PROBLEMS_MAX: usize = 100;
 /// A manager that is more than this many log entries behind is reported as lagging.
 const LAG_ENTRIES_MAX: u64 = 5_000;
 
+/// Handles `GetClusterStatus`. A `brief` request skips the expensive parts: the health evaluation, the spare
+/// capacity check and the comparison with a restored backup.
 pub(super) async fn status(
     api: &Api,
     request: Request<wire::GetClusterStatusRequest>,
@@ -163,6 +165,7 @@ fn warnings(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus]) -> Vec
     warnings
 }
 
+/// Returns a warning for each ready node whose agent reports a network problem.
 fn network_warnings(state: &State) -> impl Iterator<Item = String> {
     let ready = state.nodes().filter(|node| node.status.state == NodeState::Ready);
     ready.filter_map(|node| {
@@ -214,6 +217,8 @@ fn lag_warnings(api: &Api, view: &ReadView) -> Vec<String> {
         .collect()
 }
 
+/// Handles `UpdateCluster`: replaces the cluster's settings. Those that an older client does not know keep
+/// their stored values.
 pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterRequest>) -> RpcResult<wire::Done> {
     let level = client_level(&request);
     let (caller, request) = split_request(request)?;
@@ -343,6 +348,7 @@ async fn one_use_token(
     ))
 }
 
+/// Builds the response with a join token and the addresses of the managers, starting with this one.
 pub(super) fn token_response(api: &Api, token: &JoinToken) -> Response<wire::JoinToken> {
     // Clients print the first address, and this manager is known to be up.
     let mut members = api.raft.members();

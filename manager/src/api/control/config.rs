@@ -23,6 +23,8 @@ pub(super) async fn list(
     }))
 }
 
+/// Returns a config with the content of its latest version. The content is left empty if the caller's role
+/// may not read it.
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> RpcResult<wire::ConfigDetail> {
     let redactor = Redactor::for_request(&request)?;
     let request = request.into_inner();

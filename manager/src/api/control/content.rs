@@ -1,4 +1,8 @@
 //! Handlers shared by secrets and configs: list, create from an uploaded blob, relabel, and remove if unused.
+//!
+//! "Content" is the common term for both. The type parameter `I` is `SecretId` or `ConfigId`, and selects the
+//! kind. `Api::write` runs a closure that plans one transaction from the current state, and commits it
+//! through Raft.
 
 mod users;
 
@@ -53,6 +57,8 @@ where
     Ok((view, matching, users))
 }
 
+/// Creates a secret or config from a blob that the client has uploaded. A non-empty `stack` adds it to that
+/// stack, which is created if needed.
 pub(super) async fn create<I: ContentId>(
     api: &Api,
     request: Request<wire::CreateContentRequest>,
@@ -77,6 +83,7 @@ pub(super) async fn create<I: ContentId>(
     outcome.to_created(I::KIND).map(Response::new)
 }
 
+/// Replaces the labels. Writes nothing if they are unchanged.
 pub(super) async fn relabel<I: ContentId>(
     api: &Api,
     request: Request<wire::RelabelRequest>,
@@ -107,6 +114,7 @@ pub(super) async fn relabel<I: ContentId>(
     Ok(Response::new(outcome.to_done()))
 }
 
+/// Deletes a secret or config. Fails while another object refers to it.
 pub(super) async fn remove<I: ContentId>(
     api: &Api,
     request: Request<wire::RemoveRequest>,

@@ -1,4 +1,5 @@
-//! Steps shared by the handlers that create and remove single services, networks, secrets and configs.
+//! Steps shared by the handlers that create and remove single services, networks, secrets and configs. These
+//! are the kinds of object that can be members of a stack.
 
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ pub(super) fn validate_stack_name(name: &str) -> Result<(), Status> {
 /// Waits while an object is in use by a task that no service needs any more. Fails if the task's node is down,
 /// because the task then cannot stop.
 pub(super) async fn wait_for_stopping_tasks(api: &Api, object: ObjectKey) -> Result<(), Status> {
+    // Returns `None` to keep waiting: a task still refers to the object, and its node is not down.
     let outcome = |state: &State| {
         let Some(ObjectKey::Task(id)) = state.referrer(&object) else {
             return Some(Ok(()));

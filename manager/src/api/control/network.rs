@@ -110,6 +110,7 @@ pub(super) async fn check_mtu(api: &Api, new_networks: &[&NetworkSpec]) -> Resul
     let reports: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
     for (name, encrypted, mtu) in requested {
         let limits = reports.iter().map(|(report, node)| {
+            // `sealed_mtu` is the MTU of the node's encrypted tunnel.
             let limit = if encrypted {
                 report.sealed_mtu
             } else {

@@ -1,4 +1,7 @@
 //! Node handlers: list, get and update.
+//!
+//! A node's plan is its configuration: role, availability, labels and reserved resources. An update edits the
+//! plan, and the leader and the agent then act on it.
 
 pub(super) mod remove;
 mod role;
@@ -62,6 +65,8 @@ fn matches_filters(filters: &Filters, node: &Node) -> bool {
         && filters.matches("role", |role| role == node.plan.role.to_string())
 }
 
+/// Builds a node's row for `node ls`. `silent_ms` is the time since its last heartbeat, which only the leader
+/// knows.
 fn node_row(api: &Api, view: &ReadView, managers: &[wire::ManagerStatus], node: &Arc<Node>) -> wire::NodeRow {
     let state = &view.state;
     let running = state
@@ -100,6 +105,7 @@ pub(super) fn resolve(api: &Api, state: &State, reference: &str) -> Result<Arc<N
     local_node.ok_or_else(|| Status::not_found("this manager's own node was not found"))
 }
 
+/// Changes a node's plan. A promotion or demotion also waits until the node has its new role.
 pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let action = format!("node update {}", request.r#ref);

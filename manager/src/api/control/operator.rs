@@ -1,4 +1,11 @@
-//! Operator handlers. `shoal_core::ops::operator` plans the changes.
+//! Handlers for operators, the users of the API. `shoal_core::ops::operator` plans the changes.
+//!
+//! A named operator has a role (admin, deployer or viewer), and exchanges a one-use token for its
+//! certificate. A deployer may be limited to some stacks, and needs grants for access outside them, such as
+//! to a host path. An unnamed operator joined with the shared operator token, and is an admin.
+//!
+//! The auditor records when an operator was last used. It queues these records, so handlers that depend on
+//! them flush it first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -61,6 +68,8 @@ pub(super) async fn list(
     }))
 }
 
+/// Returns the caller's operator record. A caller without one, such as a user of the local socket, is an
+/// admin.
 pub(super) async fn who_am_i(api: &Api, request: Request<wire::WhoAmIRequest>) -> RpcResult<wire::Operator> {
     let caller = Caller::from_request(&request)?;
     if let Some(operator) = &caller.operator {
@@ -98,6 +107,8 @@ fn to_wire(cluster: &Cluster, operator: &Operator, now: Timestamp) -> wire::Oper
     }
 }
 
+/// Creates a named operator and returns its one-use token. The state stores only the digest of the token's
+/// secret.
 pub(super) async fn add(api: &Api, request: Request<wire::AddOperatorRequest>) -> RpcResult<wire::JoinToken> {
     let (caller, request) = split_request(request)?;
     let settings = OperatorUpdate {
@@ -167,6 +178,7 @@ pub(super) async fn update(
     }))
 }
 
+/// Gives a named operator a new one-use token, and returns it.
 pub(super) async fn replace_token(
     api: &Api,
     request: Request<wire::ReplaceOperatorTokenRequest>,
@@ -208,6 +220,7 @@ pub(super) async fn revoke(api: &Api, request: Request<wire::RemoveRequest>) -> 
     }))
 }
 
+/// Revokes the shared operator token, and with it every unnamed operator.
 pub(super) async fn revoke_shared(
     api: &Api,
     request: Request<wire::RevokeSharedAccessRequest>,

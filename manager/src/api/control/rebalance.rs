@@ -12,6 +12,8 @@ use super::simulate;
 use crate::api::write::{WriteContext, split_request};
 use crate::api::{Api, RpcResult};
 
+/// Plans the moves by simulating the scheduler. A dry run returns them. Otherwise commits them, and returns
+/// all moves that are in progress.
 pub(super) async fn rebalance(
     api: &Api,
     request: Request<wire::RebalanceRequest>,

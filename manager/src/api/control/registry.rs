@@ -130,6 +130,8 @@ pub(super) fn store_credential(
     Ok(())
 }
 
+/// Resolves an image tag to its digest and platforms. If no node can, the response has an empty digest and
+/// the last error as a warning.
 pub(super) async fn resolve_image(
     api: &Api,
     request: Request<wire::ResolveImageRequest>,

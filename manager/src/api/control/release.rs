@@ -1,5 +1,6 @@
-//! Handlers that promote or abort canary and blue-green releases. `shoal_core::ops::service::release` plans the
-//! changes.
+//! Handlers that promote or abort a release, for one service or for all services of a stack. A release is a
+//! canary or blue-green update, in which the new tasks run next to the old ones until it is promoted.
+//! `shoal_core::ops::service::release` plans the changes.
 
 use std::sync::Arc;
 
@@ -63,7 +64,8 @@ fn parse(
     Ok((intent, request.r#ref, action.into()))
 }
 
-/// Applies the action to the services that `select` returns, together with their name for messages.
+/// Applies the action to the services that `select` returns, and responds with the ids of those that changed.
+/// `select` also returns the target's name for messages, such as `stack shop`.
 async fn control(
     api: &Api,
     intent: &WriteContext,

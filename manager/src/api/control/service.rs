@@ -1,5 +1,11 @@
 //! Service handlers. They validate requests and build responses; `shoal_core::ops::service` plans the
 //! changes.
+//!
+//! A service's spec has two parts. The settings, such as the replica count, are stored in the service. Each
+//! version of the task template is stored as a revision, to which the service can roll back.
+//!
+//! `Api::write` runs a closure that plans one transaction from the current state, and commits it through
+//! Raft. The `writer` is the operator's name, which is recorded with the settings that it changes.
 
 pub(super) mod port_conflicts;
 
@@ -147,6 +153,8 @@ pub(super) async fn revisions(
     Ok(view.respond(wire::ListRevisionsResponse { revisions }))
 }
 
+/// Creates a service. The same transaction records the existing volumes that it mounts, which `discover`
+/// finds on the nodes, and any registry credential in the request.
 pub(super) async fn create(
     api: &Api,
     request: Request<wire::CreateServiceRequest>,
@@ -189,6 +197,7 @@ async fn port_warnings(api: &Api, spec: &ServiceSpec) -> Vec<String> {
     port_conflicts::warnings(api, &state, std::slice::from_ref(spec)).await
 }
 
+/// Returns a service's current spec in its wire form.
 fn stored_spec(state: &State, reference: &str) -> Option<wire::ServiceSpec> {
     let service = refs::service_or_removed(state, reference).ok()?;
     Some(wire::ServiceSpec {
@@ -261,6 +270,7 @@ pub(super) const fn rollback_scope(settings: bool) -> RollbackScope {
     }
 }
 
+/// Pauses, resumes or aborts a rolling update. The request calls this action `steering`.
 pub(super) async fn control_rollout(
     api: &Api,
     request: Request<wire::SteerServiceRequest>,

@@ -88,6 +88,7 @@ fn events(
     Ok(kill.chain(drain.into_iter().map(SimulatedEvent::Drain)).collect())
 }
 
+/// Converts the predicted outcome for one task: it moves to another node, waits, stays or stops.
 pub(super) fn outcome_to_wire(state: &State, outcome: TaskOutcome) -> wire::TaskFate {
     let name = |id: NodeId| node_name(state, id);
     let (end, to, reason) = match outcome.result {

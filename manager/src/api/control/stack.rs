@@ -1,4 +1,9 @@
-//! Stack handlers. Each deploy is one transaction, and deploying an unchanged file is a no-op.
+//! Stack handlers. A stack is a named group of services, networks, secrets and configs that is deployed from
+//! one file. Each deploy is one transaction and adds a numbered revision to the stack's history. Deploying an
+//! unchanged file is a no-op.
+//!
+//! `shoal_core::ops::stack` computes a `StackPlan`: the transaction, and the list of changes for the
+//! response. The handlers authorize the request, check it against the nodes and commit that plan.
 
 mod host_paths;
 mod placement;
@@ -189,6 +194,7 @@ pub(super) async fn restart(
     .await
 }
 
+/// Stops the stack's services or, with `request.start`, starts them again.
 pub(super) async fn stop(
     api: &Api,
     request: Request<wire::StopStackRequest>,

@@ -194,6 +194,7 @@ impl TaskSelector {
         }
     }
 
+    /// Returns whether one of the `candidates` passes the remaining filters.
     fn matches(&self, state: &State, filters: &Filters, task: &Task) -> bool {
         let is_on_node = task.plan.node.is_some_and(|node| self.nodes.contains(&node));
         let service = state.service(task.plan.service);
@@ -302,7 +303,8 @@ pub(super) fn derived_columns(state: &State, task: &Task, task_progress: &TaskPr
     }
 }
 
-/// Returns the names of the nodes that have not acknowledged the task's connection drain.
+/// Returns the names of the nodes that have not confirmed that they send no new connections to a task that is
+/// being drained.
 fn unacked_node_names(state: &State, task: &Task) -> Vec<String> {
     let unacked = task.plan.connection_drain.iter().flat_map(|drain| &drain.unacked);
     unacked.map(|id| node_name(state, *id)).collect()

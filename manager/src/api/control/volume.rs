@@ -93,6 +93,7 @@ fn unresponsive_nodes(state: &State, node_volumes: &NodeVolumes) -> Vec<wire::Si
     unresponsive_nodes.collect()
 }
 
+/// Deletes a volume's record and then its data. Fails if a task, a container or a move uses the volume.
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let action = format!("volume rm {}", request.name);
@@ -212,6 +213,7 @@ fn select(
         rows.retain(is_on_member);
     }
     let row = rows::select_one(rows, &unresponsive_nodes, name, node)?;
+    // `answered` means that the node responded. The record on a removed node needs no response.
     if row.answered || row.hostname.is_empty() {
         return Ok(row);
     }

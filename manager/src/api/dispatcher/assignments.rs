@@ -1,6 +1,8 @@
-//! Converts assignment sets to their wire types. A set holds a node's tasks, its networks, and its view of
-//! the services and endpoints in those networks. `agent_level` is the newest feature level that the node's
-//! agent supports.
+//! Converts assignment sets to the messages that the leader sends to an agent. A set holds a node's tasks,
+//! its networks, and its view: the services and endpoints in those networks that the node needs to know.
+//!
+//! `agent_level` is the newest feature level that the node's agent supports. An older agent does not know the
+//! fields that later levels added.
 
 use shoal_core::dispatcher::assignment::{Assignment, AssignmentSet};
 use shoal_core::dispatcher::diff::AssignmentDiff;

@@ -3,6 +3,14 @@
 //! Large responses use a second connection, so that they never delay heartbeats or task reports. Each node
 //! has at most one shared bulk connection, which its agent opens when it receives `OpenBulk` on the session.
 //! Requests are multiplexed over the connection and matched to their responses by number.
+//!
+//! An exchange has these steps, in which "down" is towards the agent and "up" is towards the manager:
+//!
+//! 1. The manager sends `OpenBulk` with a new `bulk_id`, unless the node already has a connection.
+//! 2. The agent calls `Bulk`, and sends `Attach` with that id.
+//! 3. The manager sends a request. The agent sends its response, if the request has one, and then `End`.
+//!
+//! The same call also opens pipes, which are dedicated connections for one streaming request each.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

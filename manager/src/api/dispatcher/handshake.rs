@@ -1,5 +1,6 @@
-//! The session handshake: parses the agent's hello, records the node's arrival, and derives warnings for the
-//! operator.
+//! The handshake of an agent's session with the leader. The agent's first message, the hello, describes its
+//! host and reports all of its tasks. This module parses it, commits the node's new session to the state, and
+//! derives warnings for the operator.
 
 use std::net::IpAddr;
 
@@ -27,8 +28,11 @@ const HELLO_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct Hello {
     pub(super) description: NodeDescription,
+    /// Identifies the current boot of the host.
     pub(super) boot_id: String,
+    /// The version of the newest assignments that the agent has applied.
     pub(super) applied_version: AppliedVersion,
+    /// The status of every task on the node.
     pub(super) reports: Vec<(TaskId, TaskStatus)>,
     /// The time on the agent's host, or zero if the agent sent none.
     pub(super) clock: Timestamp,
@@ -149,6 +153,7 @@ pub(super) fn warnings(state: &State, node: NodeId, hello: &Hello, now: Timestam
     warnings
 }
 
+/// Returns a warning if the agent's clock differs from `now` by more than `SKEW_WARN_MS`.
 fn skew_warning(hello: &Hello, now: Timestamp) -> Option<String> {
     let hostname = &hello.description.hostname;
     let (skew_ms, direction) = match hello.clock.ms_since(now) {

@@ -1,5 +1,11 @@
-//! Handles the messages that an agent sends in a session. Replicated task states go to the report queue.
-//! Transient states only update `Seen`, the leader's in-memory record of sessions and task progress.
+//! Handles the messages that an agent sends in its session with the leader.
+//!
+//! - Task status reports update `Seen`, the leader's in-memory record of sessions and task progress. Those
+//!   with a lasting state, such as `Running`, are also queued for the Raft log.
+//! - A list of unknown tasks names containers that the node has but was not assigned. The response is a
+//!   verdict for each task: keep or remove its container.
+//! - An engine report states whether the node's Docker Engine responds.
+//! - A description has the host's properties, such as its hostname and resources.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +31,8 @@ pub(super) struct Inbox {
     pub(super) api: Api,
     pub(super) node: NodeId,
     pub(super) session: SessionId,
-    /// The node's session epoch, which is stored with every status that this session writes.
+    /// The node's session epoch, which counts its sessions. It is stored with every status that this session
+    /// writes.
     pub(super) epoch: u64,
     /// The highest assignment version that the agent had applied when it connected.
     pub(super) applied_version: AppliedVersion,
@@ -109,6 +116,7 @@ impl Inbox {
             seen.set_progress(task, self.session, progress).map(|()| now)
         });
         let Some(Ok(now)) = recorded else { return Ok(()) };
+        // Do not replicate the states before `Ready`, or the short-lived `Starting`.
         if is_transient(status.state) || status.state < TaskState::Ready {
             return Ok(());
         }

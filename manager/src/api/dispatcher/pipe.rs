@@ -1,7 +1,12 @@
-//! Pipes: bidirectional streams between a client's call and one request to a node.
+//! Pipes: bidirectional streams between a client's call and one request to a node, such as an exec, a log
+//! read or a volume transfer.
 //!
-//! Each pipe is a dedicated connection that the agent opens on request. HTTP/2 flow control therefore slows
-//! down only the sender that is too fast, and closing the connection cancels the request.
+//! Each pipe is a dedicated `Bulk` gRPC call that the agent opens when the manager requests it over the
+//! session. HTTP/2 flow control therefore slows down only the sender that is too fast, and closing the
+//! connection cancels the request.
+//!
+//! The manager sends the request, any input and `InputEnd`. These are the `bulk_down` messages. The agent
+//! sends `Open`, any output and `End`, which are the `bulk_up` messages.
 
 use std::time::Duration;
 

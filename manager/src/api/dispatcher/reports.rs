@@ -76,8 +76,8 @@ async fn drain(mut receiver: mpsc::Receiver<QueuedReport>, raft: &RaftHandle, le
     }
 }
 
-/// Takes the first report of each task, because a proposal may change an object only once. Later reports of
-/// the same task supersede it or stay queued, in order.
+/// Takes the first report of each task from `pending`, because a proposal may change an object only once. A
+/// later report of the same task either supersedes that one or stays in `pending`, in order.
 fn next_batch(pending: &mut Vec<QueuedReport>) -> BTreeMap<TaskId, QueuedReport> {
     let mut batch = BTreeMap::new();
     let mut deferred = Vec::new();

@@ -1,5 +1,10 @@
 //! One agent's session: receives task reports and sends assignments, until the agent disconnects or this
 //! manager loses leadership.
+//!
+//! The agent opens the stream with a hello. The leader responds with a welcome and the node's complete
+//! assignment set: its tasks and networks. After that, new log entries update the set, and the leader sends
+//! only the difference. The session also carries commands from API handlers, and verdicts: the decisions to
+//! keep or remove containers that the node was not assigned.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -434,6 +439,7 @@ impl AgentSession {
     fn record_update(&self, update: AssignmentUpdate) {
         let (node, session) = (self.inbox.node, self.inbox.session);
         let acknowledged = self.api().sessions.record_update(node, session, update);
+        // `seen` is the leader's in-memory record of each node's heartbeats and acknowledged index.
         let advanced = self.api().leader.with_seen(|seen, _| {
             let old_index = seen.node(node).map(|entry| entry.applied_index);
             // This is not a real heartbeat. The zero timestamp leaves the node's last-seen time unchanged.

@@ -1,5 +1,10 @@
 //! The table of open agent sessions, with at most one per node. It holds each session's command channel and
 //! tracks which assignments the agent has applied.
+//!
+//! An assignment set holds a node's tasks and networks, and is identified by the log index at which it was
+//! computed. The agent acknowledges a set in its heartbeats. Most log entries do not change a node's set and
+//! cause no message, so an agent that has applied the latest set also counts as up to date with those
+//! entries.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -334,6 +339,7 @@ mod tests {
         let _commands = sessions
             .register(node, session, instance("10.0.0.1:1", "b"), LONG_TIMEOUT)
             .unwrap();
+        // Each call returns the acknowledged index. It stays 0 until the agent applies the set at index 7.
         assert_eq!(
             sessions.record_update(node, session, AssignmentUpdate::Sent(7)),
             0
@@ -342,11 +348,13 @@ mod tests {
             sessions.record_update(node, session, AssignmentUpdate::Unchanged(9)),
             0
         );
+        // That set is still valid at 9 and at 12, so the agent is up to date with both.
         assert_eq!(sessions.record_applied(node, session, 7), Some(9));
         assert_eq!(
             sessions.record_update(node, session, AssignmentUpdate::Unchanged(12)),
             12
         );
+        // With a newer set outstanding, only the applied index counts, and the node is lagging.
         assert_eq!(
             sessions.record_update(node, session, AssignmentUpdate::Sent(13)),
             7

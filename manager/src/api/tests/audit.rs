@@ -1,5 +1,8 @@
 //! Tests the audit log on the leader and on a follower: records of changes, token disclosures and denied
 //! requests.
+//!
+//! `TestManager` is a real manager. `named_operator` adds an operator with a name and a role through that
+//! manager's local socket, and returns its client.
 
 use shoal_identity::Role;
 use shoal_proto::wire;
@@ -32,6 +35,7 @@ async fn audit_lines(admin: &mut Control, filter: &str) -> Vec<String> {
 async fn changes_disclosures_and_rejections_are_recorded_once() {
     let fixture = TestManager::init().await;
     let mut ann = named_operator(&fixture, "ann", "admin", &[]).await;
+    // Make a series of audited calls. The second deploy is a retry, and adds no record.
     let deploy = deploy_request_with_password("shop");
     for _attempt in 0..2 {
         ann.deploy_stack(deploy.clone()).await.unwrap();
@@ -73,6 +77,7 @@ async fn changes_disclosures_and_rejections_are_recorded_once() {
     ann.backup_cluster(wire::BackupClusterRequest {}).await.unwrap();
     ann.remove_service(remove_request(&id)).await.unwrap();
     ann.remove_secret(remove_request("absent")).await.unwrap_err();
+    // Ordinary reads, such as the cluster status, are not recorded. The removal by id is recorded by name.
     let expected = [
         "Ok | stack deploy shop | stack shop, service shop_web",
         "Ok | service logs | service shop_web",
@@ -87,6 +92,7 @@ async fn changes_disclosures_and_rejections_are_recorded_once() {
     // `first` is the manager's hostname.
     let added = audit_lines(&mut ann, "source=socket:first").await;
     assert_eq!(added, ["Ok | operator add --role admin ann | operator ann"]);
+    // A join with a wrong token is recorded as denied. The fixture joins with the hostname `worker`.
     let wrong_token =
         shoal_identity::JoinToken::new(fixture.authority().root().digest(), Role::Worker, [0; 20]);
     fixture.join(&wrong_token, Role::Worker).await.unwrap_err();
@@ -110,6 +116,7 @@ async fn records_a_retried_request_that_discloses_a_token() {
     for _attempt in 0..2 {
         ann.get_join_token(rotation.clone()).await.unwrap();
     }
+    // The retry rotates nothing, but it returns the token, so it is recorded as a read.
     let expected = [
         "Ok | cluster join-token --rotate worker | cluster",
         "Ok | cluster join-token worker | cluster",
@@ -134,6 +141,7 @@ async fn records_denials_and_local_callers_on_a_follower() {
         audit_lines(&mut local_admin(&leader).await, "operator=vic").await,
         ["Denied | stack rm shop | stack shop"]
     );
+    // `vic` was added through the follower's socket. That record names the Unix user and the manager.
     let added = records()
         .into_iter()
         .find(|record| record.action.starts_with("operator add"))
@@ -173,6 +181,7 @@ async fn aggregates_a_flood_of_denials() {
         .unwrap()
         .into_inner()
         .records;
+    // Beyond ten different denials in one interval, the rest are only counted, in a record "other calls".
     assert_eq!(records.iter().map(|record| record.count).sum::<u64>(), CALLS);
     assert!(
         records.iter().any(|record| record.action == "other calls"),

@@ -1,5 +1,8 @@
 //! A fake agent that serves volume, host path, port and image requests from an in-memory host. The manager
 //! sends these requests on a bulk connection: a gRPC stream that is separate from the agent's session.
+//!
+//! `Down` messages go to the agent, and `Up` messages to the manager. The agent starts a connection with
+//! `Attach`, acknowledges a streaming request with `Open`, and finishes every request with `End`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

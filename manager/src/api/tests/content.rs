@@ -1,4 +1,8 @@
 //! API tests of secrets, stacks, image pulls and watch history.
+//!
+//! `TestManager` is a real manager, and `operator` returns an admin's client. A `FakeAgent` is a worker node
+//! that the test drives. `web_spec` is the service `web` with one replica. The number in `create_request` and
+//! `request_id` is the request's idempotency key.
 
 use std::collections::BTreeMap;
 
@@ -40,6 +44,7 @@ fn content_spec(name: &str, digest: &str) -> wire::ContentSpec {
     }
 }
 
+/// Returns the service `web`, with the secret `name` mounted as a file.
 fn web_with_secret(name: &str) -> wire::ServiceSpec {
     let mut spec = web_spec();
     let file = wire::FileTarget {
@@ -63,6 +68,7 @@ fn web_with_secret(name: &str) -> wire::ServiceSpec {
     spec
 }
 
+/// Downloads one version of a secret, as an agent does before it starts a task.
 async fn fetch(agent: &mut FakeAgent, version: &str) -> Result<Vec<u8>, tonic::Status> {
     let request = wire::FetchContentRequest {
         version_id: version.to_owned(),
@@ -83,6 +89,7 @@ async fn only_a_node_that_uses_a_secret_can_fetch_it() {
         FakeAgent::join(&fixture, "host1").await,
         FakeAgent::join(&fixture, "host2").await,
     ];
+    // Create a secret that takes several chunks, and a service that uses it.
     let bytes = vec![7; 450_000];
     let digest = upload(&mut control, &bytes).await;
     let secret = wire::CreateContentRequest {
@@ -97,6 +104,7 @@ async fn only_a_node_that_uses_a_secret_can_fetch_it() {
         .unwrap()
         .into_inner();
 
+    // Look up the id of the secret's version, by which agents fetch it.
     let get = wire::GetRequest {
         r#ref: written.id,
         stale: false,
@@ -121,6 +129,7 @@ async fn only_a_node_that_uses_a_secret_can_fetch_it() {
     let error = fetch(&mut agents[without_task], &version).await.unwrap_err();
     assert_eq!(error.code(), Code::PermissionDenied, "{error}");
 
+    // The secret cannot be removed while the service uses it.
     let remove = wire::RemoveRequest {
         request_id: request_id(3),
         r#ref: "key".to_owned(),
@@ -189,6 +198,7 @@ async fn deploys_lists_and_removes_a_stack() {
         spec: Some(spec.clone()),
         ..wire::DeployStackRequest::default()
     };
+    // The first deploy creates three objects: the service, the network and the secret.
     let deployed = control.deploy_stack(deploy(1, &spec)).await.unwrap().into_inner();
     assert_eq!((deployed.revision, deployed.changes.len()), (1, 3));
     let repeated = control.deploy_stack(deploy(1, &spec)).await.unwrap().into_inner();
@@ -196,6 +206,7 @@ async fn deploys_lists_and_removes_a_stack() {
         repeated.changes.len() == 3 && repeated.changes.iter().all(|change| change.what == "created"),
         "a retry returns the same response: {repeated:?}"
     );
+    // A new request with the same spec adds no revision.
     let redeployed = control.deploy_stack(deploy(2, &spec)).await.unwrap().into_inner();
     assert_eq!(redeployed.revision, 1);
     assert!(
@@ -210,6 +221,7 @@ async fn deploys_lists_and_removes_a_stack() {
         .into_inner();
     assert_eq!(listed.stacks[0].services, 1);
 
+    // Removing the stack eventually deletes all of its objects.
     let remove = wire::RemoveRequest {
         request_id: request_id(3),
         r#ref: "shop".to_owned(),
@@ -233,6 +245,7 @@ fn image_of(detail: &wire::StackRevisionDetail) -> String {
     template.container.unwrap().image
 }
 
+/// Returns the stack `shop`, with the single service `shop_web`.
 fn shop_with_image(image: &str) -> wire::StackSpec {
     let mut service = wire::ServiceSpec {
         name: "shop_web".to_owned(),
@@ -258,6 +271,7 @@ async fn plans_updates_rolls_back_and_restarts_a_stack() {
         dry_run,
         ..wire::DeployStackRequest::default()
     };
+    // A dry run reports the changes without making them.
     let planned = control
         .deploy_stack(deploy(1, "a:1", true))
         .await
@@ -271,6 +285,7 @@ async fn plans_updates_rolls_back_and_restarts_a_stack() {
     let stacks = control.list_stacks(wire::ListRequest::default()).await.unwrap();
     assert!(stacks.into_inner().stacks.is_empty(), "a plan writes nothing");
 
+    // Two real deploys create revisions 1 and 2.
     control.deploy_stack(deploy(2, "a:1", false)).await.unwrap();
     control.deploy_stack(deploy(3, "a:2", false)).await.unwrap();
     let revision_request = |revision| wire::GetStackRevisionRequest {
@@ -291,6 +306,7 @@ async fn plans_updates_rolls_back_and_restarts_a_stack() {
         "{missing}"
     );
 
+    // A rollback adds revision 3, with the content of revision 1.
     let rollback = wire::RollbackStackRequest {
         request_id: request_id(4),
         r#ref: "shop".to_owned(),
@@ -310,6 +326,7 @@ async fn plans_updates_rolls_back_and_restarts_a_stack() {
     assert_eq!(image_of(&newest), "a:1");
     assert_eq!(newest.revision.unwrap().restores, Some(1));
 
+    // A restart adds no revision.
     let restart = wire::RestartStackRequest {
         request_id: request_id(5),
         r#ref: "shop".to_owned(),
@@ -323,6 +340,8 @@ async fn plans_updates_rolls_back_and_restarts_a_stack() {
     fixture.manager.stop().await;
 }
 
+/// Limits the history of each secret and config to two versions. Versions that a service revision refers to
+/// are never deleted.
 async fn keep_two_versions(control: &mut ControlClient<Channel>) {
     let status = control
         .get_cluster_status(wire::GetClusterStatusRequest::default())
@@ -346,6 +365,7 @@ async fn lists_secret_versions_and_their_users() {
     keep_two_versions(&mut control).await;
     let mut service = web_with_secret("shop_key");
     service.name = "shop_web".to_owned();
+    // Deploy five times, each time with new content for the secret.
     for number in 1..=5_u8 {
         let digest = upload(&mut control, &[number]).await;
         // Versions 3 and 4 stay unused: the service is deployed without the secret.
@@ -513,6 +533,7 @@ async fn watch_replays_events_with_previous_values() {
         }
         _ => None,
     };
+    // The watch started after the scaling, so it finds that event only by replaying the history.
     let scaled = async {
         loop {
             let event = events.message().await.unwrap().unwrap();

@@ -1,5 +1,11 @@
 //! Tests of `Exec`: streaming in both directions between a client and an agent, and cleanup when either side
 //! disconnects.
+//!
+//! `TestManager` is a real manager, and `operator` returns an admin's client. A `FakeAgent` is a worker node
+//! that the test drives. `web_spec` is the service `web` with one replica.
+//!
+//! For each command, the manager requests a pipe from the agent: a dedicated gRPC stream. On it, `Down`
+//! messages go to the agent and `Up` messages to the manager.
 
 use shoal_identity::Role;
 use shoal_proto::wire;
@@ -139,6 +145,7 @@ async fn echoes_a_megabyte_through_a_follower() {
         (started.task_id.as_str(), started.node_name.as_str()),
         (task.as_str(), "host1")
     );
+    // Send the input while reading the output. The sender is dropped at the end, which ends the input.
     let sent: Vec<u8> = (0..1_000_000_u32).map(|n| (n % 251) as u8).collect();
     let payload = sent.clone();
     tokio::spawn(async move {
@@ -223,6 +230,7 @@ async fn error_names_the_disconnected_node() {
     let mut control = operator(&fixture).await;
     let (task, agent) = start_task(&fixture, ExecBehaviour::Echo).await;
     agent.abort();
+    // Retry until the manager has noticed that the session is closed.
     let node_disconnected = async {
         loop {
             let error = exec_cat(&mut control, &task).await.unwrap_err();

@@ -1,4 +1,7 @@
 //! Tests of the API during leader failover: acknowledged writes survive, and running tasks are not restarted.
+//!
+//! Each `TestManager` is a real manager, and `first` is the initial leader. A `FakeAgent` is a worker node
+//! that the test drives. The number in `create_request` and `request_id` is the request's idempotency key.
 
 use shoal_identity::Role;
 use shoal_proto::wire;
@@ -80,6 +83,7 @@ async fn failover_keeps_tasks_running_and_any_manager_serves_requests() {
     let leader = wait_for_leader(&fixtures).await;
     let reconnected = FakeAgent::session(&fixtures[leader], &worker, "host1", "boot").await;
     let mut agent = reconnected.unwrap();
+    // The epoch counts the node's sessions, and survives the failover.
     assert_eq!(agent.welcome.epoch, 2);
     agent.report(&task, wire::TaskState::Running).await;
     assert_eq!(
@@ -129,6 +133,7 @@ async fn only_stale_reads_succeed_without_quorum() {
         .unwrap();
     first.manager.stop().await;
 
+    // One of two managers is not a quorum. Writes and linearizable reads fail.
     let error = control
         .create_service(create_request(2, spec_named("api")))
         .await
@@ -139,6 +144,7 @@ async fn only_stale_reads_succeed_without_quorum() {
         .await
         .unwrap_err();
     assert_eq!(error.code(), tonic::Code::Unavailable, "{error}");
+    // A stale read is served from the survivor's local state, and reports its age.
     let stale = wire::ListRequest {
         filters: vec![],
         stale: true,

@@ -1,4 +1,8 @@
 //! Tests of bind-mount path checks on nodes, and of sending images to nodes.
+//!
+//! `TestManager` is a real manager, and `operator` returns an admin's client. `run_fake_agent` serves the
+//! manager's requests from a `disk`: an in-memory map whose keys are the paths and images that exist on the
+//! host.
 
 use shoal_proto::wire;
 use tonic::Code;
@@ -21,6 +25,8 @@ async fn deploy_warns_about_missing_bind_mount_paths() {
         )));
     }
     let mut number = 0;
+    // Returns the warnings of a dry-run deploy that bind-mounts `path`. With `create`, the node would create
+    // a missing path.
     let mut warnings = async |path: &str, create| {
         number += 1;
         let bind = wire::BindMount {
@@ -71,6 +77,7 @@ async fn sends_an_image_unless_the_node_already_has_it() {
         FakeAgent::join(&fixture, "host1").await,
         node_disk.clone(),
     ));
+    // Sends the image `web:1` to `node`, with `chunks` as its data.
     let mut send = async |node: &str, chunks: &[&str]| {
         use wire::send_image_up::Message as Part;
         let start = wire::SendImageStart {
@@ -98,6 +105,7 @@ async fn sends_an_image_unless_the_node_already_has_it() {
     // The fake agent stores the image's data in `mountpoint`.
     send("host1", &["lay", "ers"]).await.unwrap();
     assert_eq!(node_disk.lock().unwrap()["web:1"].mountpoint, "layers");
+    // The node has the image now, so a second transfer ends early and changes nothing.
     tokio::time::timeout(TEST_TIMEOUT, send("host1", &["ignored"]))
         .await
         .unwrap()

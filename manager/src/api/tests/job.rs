@@ -1,4 +1,7 @@
 //! Tests a replicated job through the API, from creation to completion, with two tasks at a time.
+//!
+//! `TestManager` is a real manager, and `operator` returns an admin's client. A `FakeAgent` is a worker node
+//! that the test drives.
 
 use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
@@ -8,6 +11,7 @@ use tonic::transport::Channel;
 use super::{FakeAgent, TEST_TIMEOUT, create_request, operator, request_id, web_spec};
 use crate::tests::fixture::TestManager;
 
+/// Returns the job `batch`, which needs three completed tasks and runs at most two at once.
 fn batch_job_spec() -> wire::ServiceSpec {
     let mut spec = web_spec();
     "batch".clone_into(&mut spec.name);
@@ -52,15 +56,18 @@ async fn job_respects_max_concurrent_and_completes() {
         .create_service(create_request(1, batch_job_spec()))
         .await
         .unwrap();
+    // Two tasks start at first.
     let mut known = Vec::new();
     let first = start_new_tasks(&mut agent, &mut known, 2).await;
     let current = service_row(&mut control).await;
     assert_eq!((current.desired_tasks, current.completed_tasks), (2, 0));
+    // The third starts when one of them completes.
     agent.report(&first[0], wire::TaskState::Complete).await;
     let last = start_new_tasks(&mut agent, &mut known, 1).await;
     for task in [&first[1], &last[0]] {
         agent.report(task, wire::TaskState::Complete).await;
     }
+    // The job ends with no running tasks and three completed ones.
     let complete = async {
         loop {
             let current = service_row(&mut control).await;
@@ -75,6 +82,7 @@ async fn job_respects_max_concurrent_and_completes() {
         (0, 3)
     );
     assert_eq!(known.len(), 3, "nothing runs twice");
+    // Scaling a job sets its number of completions.
     let scale_up = wire::ScaleServicesRequest {
         request_id: request_id(2),
         scales: vec![wire::Scale {

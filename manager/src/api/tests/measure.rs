@@ -1,4 +1,8 @@
 //! Tests of task resource usage, which the manager requests from the tasks' nodes.
+//!
+//! `TestManager` is a real manager, and `operator` returns an admin's client. A `FakeAgent` is a worker node
+//! that the test drives. The manager sends its requests on a bulk connection: a gRPC stream that the agent
+//! opens when it receives `OpenBulk`. `Down` messages go to the agent, and `Up` messages to the manager.
 
 use shoal_proto::wire;
 use shoal_proto::wire::bulk_down::Message as Down;
@@ -54,6 +58,7 @@ async fn measures_tasks_and_reports_unreachable_nodes() {
         FakeAgent::join(&fixture, "host1").await,
         FakeAgent::join(&fixture, "host2").await,
     ];
+    // Run the global service `web`, with one task on each node.
     let mut spec = web_spec();
     let mode = wire::mode::Kind::Global(wire::Nothing {});
     spec.settings.as_mut().unwrap().mode = Some(wire::Mode { kind: Some(mode) });
@@ -64,6 +69,7 @@ async fn measures_tasks_and_reports_unreachable_nodes() {
         agent.report(&task, wire::TaskState::Running).await;
         tasks.push(task);
     }
+    // Only host1 responds. Its task is measured, the unknown task is ignored, and host2 is listed as missing.
     let [connected, disconnected] = agents;
     let agent_task = tokio::spawn(serve_usage(connected, tasks[0].clone()));
     drop(disconnected);

@@ -1,4 +1,8 @@
 //! Tests that a node can act only for itself: one node calls every node method on behalf of another.
+//!
+//! `ACCESS_RULES` is the table of all gRPC methods and their permitted callers. The test fails if a method
+//! that agents may call has no check here. The manager is real, and each `FakeAgent` is a worker node that
+//! the test drives.
 
 use shoal_identity::{ACCESS_RULES, AllowedCallers};
 use shoal_proto::wire;
@@ -48,6 +52,7 @@ impl TwoAgents {
         }
     }
 
+    /// Returns the only task, as `service ps` lists it.
     async fn task_row(&self) -> wire::TaskRow {
         let mut control = operator(&self.fixture).await;
         let listed = control
@@ -101,6 +106,7 @@ impl TwoAgents {
         tokio::time::timeout(super::TEST_TIMEOUT, running).await.unwrap();
     }
 
+    /// Checks that the other node cannot send a heartbeat for the owner's session.
     async fn check_heartbeat(&mut self) {
         let request = wire::HeartbeatRequest {
             session_id: self.owner.welcome.session_id.clone(),
@@ -114,6 +120,8 @@ impl TwoAgents {
         );
     }
 
+    /// Checks that the other node cannot fetch a secret or config version that none of its tasks uses. The
+    /// version id is made up.
     async fn check_fetch_content(&mut self) {
         let request = wire::FetchContentRequest {
             version_id: request_id(7),
@@ -147,7 +155,7 @@ async fn node_cannot_act_for_another_node() {
             "/shoal.v1.Dispatcher/Heartbeat" => agents.check_heartbeat().await,
             "/shoal.v1.Dispatcher/FetchContent" => agents.check_fetch_content().await,
             "/shoal.v1.Dispatcher/Bulk" => agents.check_bulk().await,
-            // The request names no node. The identity comes from the certificate, and the call table requires
+            // The request names no node. The identity comes from the certificate, and `ACCESS_RULES` requires
             // its recorded key.
             "/shoal.v1.Ca/RenewCertificate" => {}
             other => {

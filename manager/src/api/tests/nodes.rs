@@ -1,4 +1,9 @@
 //! Tests of request forwarding between managers, and of node promotion, demotion, removal and liveness.
+//!
+//! Each `TestManager` is a real manager. The one from `init` is the leader and has the hostname `first`.
+//! `operator` returns an admin's client. A `FakeAgent` is a worker node that the test drives. `web_spec` is
+//! the service `web` with one replica. The number in `create_request` and `request_id` is the request's
+//! idempotency key.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +20,7 @@ use super::{
 };
 use crate::tests::fixture::TestManager;
 
+/// Returns a request that promotes or demotes a node, with `number` as its request id.
 fn update_role(number: u128, node: &str, role: &str) -> wire::UpdateNodeRequest {
     wire::UpdateNodeRequest {
         request_id: request_id(number),
@@ -34,6 +40,7 @@ async fn follower_forwards_requests_with_the_original_caller() {
         .unwrap();
     let mut control = wire::control_client::ControlClient::new(channel(&second, &credentials).await);
 
+    // A write through the follower is recorded as the operator's, not as the follower's.
     let written = control
         .create_service(create_request(1, web_spec()))
         .await
@@ -186,6 +193,7 @@ async fn promotion_sends_a_one_use_token_to_the_agent() {
         .await
         .unwrap();
     let node = agent.node.clone();
+    // The request waits for a promotion that never completes here, so it runs in the background.
     let promoting = tokio::spawn(async move { control.update_node(update_role(1, &node, "manager")).await });
     let promote = agent
         .next_matching(|message| match message {
@@ -338,6 +346,7 @@ async fn node_is_down_after_missed_heartbeats_and_ready_after_the_next() {
     control.update_cluster(update).await.unwrap();
     let mut agent = FakeAgent::join(&fixture, "host1").await;
     assert_eq!(agent.welcome.heartbeat_period_ms, 100);
+    // The fake agent sends no heartbeats, so the node goes down.
     let (ready, down) = (
         i32::from(wire::NodeState::Ready),
         i32::from(wire::NodeState::Down),
@@ -349,6 +358,7 @@ async fn node_is_down_after_missed_heartbeats_and_ready_after_the_next() {
             "the node was not marked down after missed heartbeats"
         );
     }
+    // The session is still open, so a heartbeat brings the node back.
     let heartbeat = wire::HeartbeatRequest {
         session_id: agent.welcome.session_id.clone(),
         epoch: 1,
@@ -382,6 +392,7 @@ async fn transient_progress_is_listed_without_a_log_entry() {
         .await
         .unwrap();
     let task = agent.next_assignments().await.tasks[0].task.clone().unwrap().id;
+    // `Preparing` is kept only in the leader's memory. The stored state stays `Assigned`.
     let before = fixture.manager.machine.state().index();
     agent.report(&task, wire::TaskState::Preparing).await;
     let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
@@ -416,6 +427,7 @@ async fn repeated_failures_are_shown_as_a_crash_loop() {
     let mut spec = web_spec();
     spec.settings.as_mut().unwrap().restart = Some(wire::RestartPolicy::default());
     control.create_service(create_request(1, spec)).await.unwrap();
+    // Fail each new task once, until the task list shows the crash loop.
     let mut failed = BTreeSet::new();
     let progress = loop {
         let assigned = agent.next_assignments().await;
@@ -450,6 +462,7 @@ async fn quorum_error_names_the_managers() {
         first.add_manager("third").await,
     );
     let mut control = operator(&first).await;
+    // Demoting `second` would leave `first` and the stopped `third`, of which only one is reachable.
     third.manager.stop().await;
     let error = control
         .update_node(update_role(1, "second", "worker"))

@@ -1,7 +1,8 @@
 //! Tests of an operator's life cycle: tokens, naming, expiry, revocation and the last admin.
 //!
-//! A named operator has its own token and role. An unnamed one, or "context", is an admin that joined with
-//! the shared operator token.
+//! An operator is a user of the API. A named operator has its own token and role. An unnamed one, or
+//! "context", is an admin that joined with the shared operator token, as the client from `operator` does.
+//! `TestManager` is a real manager, and its `join` exchanges a token for a certificate.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -34,6 +35,8 @@ pub(super) async fn local_admin(fixture: &TestManager) -> Control {
     )
 }
 
+/// Returns a request that adds an operator. `stacks` are the name patterns of the stacks that a deployer
+/// manages.
 fn add_request(name: &str, role: &str, stacks: &[&str]) -> wire::AddOperatorRequest {
     wire::AddOperatorRequest {
         request_id: new_request_id(),
@@ -136,6 +139,7 @@ async fn operator_token_admits_one_key_and_its_replacement_revokes_that_key() {
         Code::AlreadyExists,
         &["operator token"],
     );
+    // The token admits the first key, and no second one.
     let credentials = fixture.join(&token, Role::Operator).await.unwrap();
     assert!(matches!(
         credentials.identity().subject,
@@ -154,6 +158,7 @@ async fn operator_token_admits_one_key_and_its_replacement_revokes_that_key() {
         ("ann", "viewer", "127.0.0.1")
     );
 
+    // A replacement token admits a new key, and the old key stops working.
     let request = wire::ReplaceOperatorTokenRequest {
         request_id: new_request_id(),
         r#ref: "ann".to_owned(),
@@ -245,6 +250,7 @@ async fn legacy_context_is_listed_on_first_use_and_can_be_named() {
         .unwrap();
     let refused = add_operator(&fixture, add_request("ann", "viewer", &[])).await;
     assert_fails(refused, Code::FailedPrecondition, &["upgrade --finish"]);
+    // At level 2, the context's first call creates its record.
     fixture.change_cluster(|cluster| cluster.level = 2).await;
     let mut context = ControlClient::new(channel(&fixture, &credentials).await);
     let listed = context
@@ -259,6 +265,7 @@ async fn legacy_context_is_listed_on_first_use_and_can_be_named() {
         ("", "admin", true)
     );
 
+    // The context can be given another role only together with a name.
     let demotion = |name: &str| {
         update_request(&row.id, |request| {
             request.name = name.to_owned();
@@ -276,6 +283,7 @@ async fn legacy_context_is_listed_on_first_use_and_can_be_named() {
         Code::PermissionDenied,
         &["ann"],
     );
+    // Its next certificate is that of a named operator.
     let renewed = renew(channel(&fixture, &credentials).await, &credentials)
         .await
         .unwrap();
@@ -294,6 +302,7 @@ async fn revoking_shared_access_ends_the_token_and_every_unnamed_context() {
     first.revoke_operator(remove_request(&id)).await.unwrap();
     assert_fails(who_am_i(&mut second).await, Code::PermissionDenied, &["revoked"]);
 
+    // Shared access can be revoked only once a named admin exists.
     let request = || wire::RevokeSharedAccessRequest {
         request_id: new_request_id(),
     };
@@ -369,6 +378,7 @@ async fn ca_rotation_revokes_all_operators_but_the_caller() {
     })
     .await
     .unwrap();
+    // The rotation revokes bob's certificate and eve's unused token. ann can still give bob a new token.
     assert_fails(who_am_i(&mut bob).await, Code::PermissionDenied, &["new token"]);
     fixture.join(&pending, Role::Operator).await.unwrap_err();
     let request = wire::ReplaceOperatorTokenRequest {

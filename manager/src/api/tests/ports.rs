@@ -1,4 +1,7 @@
 //! Tests the warning about publishing a port that another process on a node already uses.
+//!
+//! `TestManager` is a real manager, and `operator` returns an admin's client. `run_fake_agent` serves the
+//! manager's port queries, and reports the ports that its `disk` lists as in use.
 
 use shoal_proto::wire;
 

@@ -1,5 +1,8 @@
 //! Tests that service create, service update and stack deploy enforce the cluster's policy on privileged
 //! containers.
+//!
+//! `TestManager` is a real manager, and `operator` returns an admin's client. `web_spec` is the service `web`
+//! with one replica. The number in `create_request` and `request_id` is the request's idempotency key.
 
 use shoal_proto::wire;
 use tonic::Code;
@@ -8,6 +11,7 @@ use super::operators::{Control, new_request_id};
 use super::{create_request, operator, request_id, web_spec};
 use crate::tests::fixture::TestManager;
 
+/// Reads the cluster's settings, applies `edit`, and writes them back.
 async fn edit_policy(control: &mut Control, edit: impl FnOnce(&mut wire::ClusterSpec)) {
     let request = wire::GetClusterStatusRequest::default();
     let status = control.get_cluster_status(request).await.unwrap().into_inner();

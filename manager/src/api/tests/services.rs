@@ -1,4 +1,8 @@
 //! Tests of creating and listing services: idempotency, validation, dry runs and addresses.
+//!
+//! `TestManager` is a real manager, and `operator` returns an admin's client. A `FakeAgent` is a worker node
+//! that the test drives. `web_spec` is the service `web` with one replica. The number in `create_request` and
+//! `request_id` is the request's idempotency key.
 
 use shoal_proto::digest::Digest;
 use shoal_proto::net::ipv6_prefix::Ipv6Prefix;
@@ -98,12 +102,14 @@ async fn create_is_idempotent_and_rejects_duplicate_names() {
         .await
         .unwrap()
         .into_inner();
+    // The same request id returns the first result.
     let retried = control
         .create_service(create_request(1, web_spec()))
         .await
         .unwrap()
         .into_inner();
     assert_eq!((first.id, first.version), (retried.id, retried.version));
+    // A new request id conflicts with the existing name, and a missing one is rejected.
     let error = control
         .create_service(create_request(2, web_spec()))
         .await
@@ -182,6 +188,7 @@ async fn check_dry_run_validation(control: &mut ControlClient<Channel>) {
 async fn rejects_invalid_input_with_a_code_and_a_hint() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
+    // A constraint with an unknown key.
     let mut unknown_key = web_spec();
     let placement = wire::Placement {
         constraints: vec!["node.colour==red".to_owned()],
@@ -196,6 +203,7 @@ async fn rejects_invalid_input_with_a_code_and_a_hint() {
     assert!(error.message().contains("node.labels.NAME"), "{error}");
     check_dry_run_validation(&mut control).await;
 
+    // A network that does not exist.
     let mut no_network = web_spec();
     let network = wire::network_use::Network::Named("nope".to_owned());
     no_network.template.as_mut().unwrap().networks = vec![wire::NetworkUse {
@@ -211,6 +219,7 @@ async fn rejects_invalid_input_with_a_code_and_a_hint() {
 
     check_ingress_network_is_protected(&mut control).await;
 
+    // A node that does not exist.
     let get = wire::GetRequest {
         r#ref: "nobody".to_owned(),
         stale: false,
@@ -224,6 +233,8 @@ async fn rejects_invalid_input_with_a_code_and_a_hint() {
     fixture.manager.stop().await;
 }
 
+/// Checks that the built-in network `ingress` cannot be removed, and that its name is reserved in any letter
+/// case.
 async fn check_ingress_network_is_protected(control: &mut ControlClient<Channel>) {
     let create = |name: &str| wire::CreateNetworkRequest {
         stack: String::new(),
@@ -274,6 +285,8 @@ async fn reports_ipv6_prefix_and_service_addresses() {
     let ipv4_only = control.get_network(get("ipv4")).await.unwrap().into_inner();
     assert_eq!(ipv4_only.prefix, "");
 
+    // A service on both networks gets an IPv4 address in each. Only the dual-stack network adds an IPv6
+    // address, which is derived from its prefix and the IPv4 address.
     let mut spec = web_spec();
     let attach_to = |name: &str| wire::NetworkUse {
         network: Some(wire::network_use::Network::Named(name.to_owned())),

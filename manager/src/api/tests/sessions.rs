@@ -1,4 +1,8 @@
 //! Tests of agent sessions: duplicate sessions, heartbeats, and warnings about cloned hosts.
+//!
+//! A session is an agent's long-lived stream to the leader. `TestManager` is a real manager.
+//! `FakeAgent::session` opens a session with a hostname and a boot id. The manager's welcome message contains
+//! the session's id and its epoch, which counts the node's sessions.
 
 use shoal_identity::Role;
 use shoal_proto::wire;
@@ -53,6 +57,7 @@ async fn accepts_heartbeats_only_for_the_open_session() {
             .into_inner()
             .known
     );
+    // Any well-formed id serves as the id of a session that does not exist.
     let unknown_session = request_id(99);
     assert!(
         !agent

@@ -1,5 +1,9 @@
 //! Tests of `simulate` and `rebalance`. A simulation or dry run predicts task placement without changing the
 //! cluster.
+//!
+//! `TestManager` is a real manager, and `operator` returns an admin's client. A `FakeAgent` is a worker node
+//! that the test drives. `web_spec` is the service `web` with one replica. In a simulation, `losses` counts
+//! the tasks that could not be rescheduled.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -80,12 +84,14 @@ async fn simulates_a_node_failure_without_writing() {
         (0, "host2"),
         "{two_nodes:?}"
     );
+    // No node is at risk now. Only host1 has tasks, so it is the only node to check.
     let spare = spare_capacity(&mut control).await;
     assert_eq!(
         (spare.node_id.as_str(), spare.checked, spare.nodes),
         ("", 1, 1),
         "{spare:?}"
     );
+    // Draining the empty host2 affects no task.
     let drained = wire::SimulateRequest {
         drain: vec!["host2".to_owned()],
         ..wire::SimulateRequest::default()
@@ -108,6 +114,7 @@ async fn rebalance_moves_tasks_to_a_new_node() {
     let fixture = TestManager::init().await;
     let mut control = operator(&fixture).await;
     let mut host1 = FakeAgent::join(&fixture, "host1").await;
+    // Run four replicas on host1, and then add host2. Two of them should move.
     let mut spec = web_spec();
     let mode = wire::mode::Kind::Replicated(wire::Replicated { replicas: 4 });
     spec.settings.as_mut().unwrap().mode = Some(wire::Mode { kind: Some(mode) });

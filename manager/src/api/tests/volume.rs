@@ -1,4 +1,11 @@
 //! Tests of listing, removing, backing up and restoring volumes.
+//!
+//! `TestManager` is a real manager, and `operator` returns an admin's client. `run_fake_agent` serves the
+//! manager's requests from a `disk`: an in-memory map of the host's volumes. Removing a volume named `stuck`
+//! fails there. The number in `create_request` and `request_id` is the request's idempotency key.
+//!
+//! In a listing, `known` is the cluster's record of a volume, `seen` is the node's report, and `silent` lists
+//! the nodes that did not respond.
 
 use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
@@ -92,6 +99,7 @@ async fn list_merges_node_and_cluster_volumes_and_names_unreachable_nodes() {
         .unwrap();
     let mut host1 = FakeAgent::join(&fixture, "host1").await;
     host1.next_assignments().await;
+    // Placing the task recorded `db`, but the host has only a volume that no service mounts.
     let agent_task = tokio::spawn(run_fake_agent(host1, disk(&["unmanaged"])));
     let listing = list(&mut control).await;
     let rows: Vec<_> = listing.volumes.iter().map(summarize).collect();
@@ -220,6 +228,8 @@ async fn removes_only_unused_and_unambiguous_volumes() {
     fixture.manager.stop().await;
 }
 
+/// Restores the volume `name` from the archive `data END`, with `number` as the request id. The manager
+/// chooses the node. `replace` allows overwriting an existing volume.
 async fn restore(
     control: &mut ControlClient<Channel>,
     number: u128,
@@ -261,6 +271,7 @@ async fn backup_round_trips_and_a_restored_volume_pins_tasks() {
     let missing = control.backup_volume(backup.clone()).await.unwrap_err();
     assert_eq!(missing.code(), Code::NotFound, "{missing}");
 
+    // A restore creates both the volume and its record.
     restore(&mut control, 1, "db", false).await.unwrap();
     let listing = list(&mut control).await;
     assert_eq!(
@@ -272,6 +283,7 @@ async fn backup_round_trips_and_a_restored_volume_pins_tasks() {
         known.restored_at_ms.is_some(),
         "the restore time is recorded, so that tasks from a lost node follow the volume"
     );
+    // A second restore needs `replace`.
     let rejected = restore(&mut control, 2, "db", false).await.unwrap_err();
     assert_eq!(
         (rejected.code(), rejected.message()),
@@ -284,6 +296,7 @@ async fn backup_round_trips_and_a_restored_volume_pins_tasks() {
         "the volume is listed once"
     );
 
+    // A backup returns the restored data.
     let mut chunks = control.backup_volume(backup).await.unwrap().into_inner();
     let mut files = Vec::new();
     while let Some(piece) = chunks.message().await.unwrap() {
@@ -322,6 +335,7 @@ async fn aborted_restore_leaves_no_volume_record() {
         [Part::Start(start), Part::Piece(b"data ".to_vec())].map(|message| wire::RestoreVolumeUp {
             message: Some(message),
         });
+    // The upload stalls after its first chunk.
     let messages = futures::StreamExt::chain(futures::stream::iter(messages), futures::stream::pending());
     let mut restorer = control.clone();
     let restoring = tokio::spawn(async move { restorer.restore_volume(messages).await.map(drop) });

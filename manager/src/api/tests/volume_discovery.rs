@@ -1,5 +1,8 @@
 //! Tests of volumes that existed on a host before it joined: tasks are placed with their data, and a missing
 //! external volume is an error.
+//!
+//! `TestManager` is a real manager, and `operator` returns an admin's client. `run_fake_agent` reports the
+//! volumes that its `disk` lists. An external volume is one that a stack expects to exist already.
 
 use shoal_proto::wire;
 use tonic::Code;

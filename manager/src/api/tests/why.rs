@@ -1,4 +1,10 @@
 //! Tests of `shoal why` through the API: applying the suggested fix gets a pending task placed.
+//!
+//! `TestManager` is a real manager, and `operator` returns an admin's client. A `FakeAgent` is a worker node
+//! that the test drives.
+//!
+//! In an explanation, `verdicts` has the reasons (`words`) why each node cannot run a task, and `matters`
+//! lists the tasks of a service or node that are not in their desired state.
 
 use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
@@ -49,6 +55,7 @@ async fn suggested_fix_places_the_task() {
         .await
         .unwrap()
         .into_inner();
+    // Wait until the leader has created the task. It stays pending, because host1 lacks the label.
     let explanation = loop {
         let tasks = control
             .list_tasks(wire::ListTasksRequest::default())
@@ -78,6 +85,7 @@ async fn suggested_fix_places_the_task() {
         ["shoal node update --label-add zone=a host1"]
     );
 
+    // The explanations of the service and of the node both list the pending task.
     let service = why(&mut control, "web").await;
     assert_eq!(
         (service.kind.as_str(), service.matters.len()),

@@ -1,5 +1,9 @@
 //! Tests the admission of certificate requests: the node identity that each request gets, and the rejections
 //! and warnings.
+//!
+//! `CaFixture` is a cluster state with a root CA, and its `admit` also applies the resulting changes.
+//! `admission_request(token, key)` builds a request from the hostname `host`, in which the string `key`
+//! stands for a public key.
 
 use shoal_core::state::{Change, Transaction};
 use shoal_identity::{Role, Subject};
@@ -136,11 +140,14 @@ fn reconnecting_agent_keeps_its_node_id_and_cannot_take_another() {
         .unwrap()
         .node()
         .unwrap();
+    // A node's id contains its creation time. The backup below is taken at `NOW + 1`.
     let (joined_before_backup, joined_after_backup, removed) = (
         NodeId::new(Timestamp::ZERO, 1),
         NodeId::new(NOW + 5, 2),
         NodeId::new(NOW + 5, 3),
     );
+    // Joins as an agent that claims the id `node`. `has_manager` means that its host also has a manager's
+    // certificate.
     let reconnect = |fixture: &mut CaFixture, node, key, has_manager| {
         let request = AdmissionRequest {
             reconnection: Some(Reconnection { node, has_manager }),
@@ -204,6 +211,7 @@ fn rejects_a_clone_of_a_live_node_until_its_machine_id_changes() {
         status: original.status.into(),
     });
     fixture.write(transaction);
+    // The same machine id from another address is a clone.
     let error = fixture
         .admit(&host("b", [10, 0, 0, 2], b"machine-1"), NOW)
         .unwrap_err();

@@ -1,4 +1,8 @@
 //! Tests that membership follows a node's recorded key, across renewals and removal.
+//!
+//! `CaFixture` is a cluster state with a root CA. `admission_request(token, "a")` joins with a key whose
+//! digest is `Digest::of(b"a")`. A certificate is `Current` if the state records its key, and `Superseded` if
+//! it records another.
 
 use shoal_core::state::{Change, Transaction};
 use shoal_identity::{Identity, MembershipState, Role, Subject};
@@ -31,6 +35,7 @@ fn membership_follows_the_recorded_key() {
         membership_state(&fixture.state, &as_worker, &key),
         MembershipState::Superseded
     );
+    // Remove the node.
     let mut transaction = Transaction::new();
     transaction.delete(node.clone());
     let mut cluster = fixture.cluster();
@@ -48,6 +53,7 @@ fn renewal_writes_only_when_the_key_changes() {
     let mut fixture = CaFixture::new();
     let token = fixture.token(Role::Worker);
     let worker = fixture.admit(&admission_request(Some(token), "a"), NOW).unwrap();
+    // Requests a certificate for `key`, and always authenticates with the key `a`.
     let held = |key: &[u8]| HeldCredentials {
         key: Digest::of(key),
         roots: None,
@@ -57,6 +63,7 @@ fn renewal_writes_only_when_the_key_changes() {
     assert!(same_key.transaction.is_empty());
     let new_key = renew(&fixture.state, &worker, held(b"b"), NOW, NOW).unwrap();
     fixture.write(new_key.transaction);
+    // The state now records `b`, so `a` can no longer renew.
     let with_replaced_key = renew(&fixture.state, &worker, held(b"c"), NOW, NOW).unwrap_err();
     assert_eq!(
         with_replaced_key,

@@ -12,15 +12,16 @@ fn rate_limits_per_source_and_globally() {
     let admitted = (0..100)
         .filter(|_| limiter.try_acquire(source, start).is_ok())
         .count();
-    // One address gets a tenth of the rate, with a burst of 30 seconds.
+    // One address gets a tenth of the 10 requests per second, with a burst of 30 seconds.
     assert_eq!(admitted, 30);
+    // Another address has its own bucket, and the first one refills over time.
     limiter
         .try_acquire(Some("10.0.0.2".parse().unwrap()), start)
         .unwrap();
     limiter
         .try_acquire(source, start + Duration::from_secs(2))
         .unwrap();
-    // The global burst is 20 seconds of the full rate.
+    // The global burst is 20 seconds of the full rate: 200 requests, of which some are already used.
     let admitted_in_total = (0..10_000_u32)
         .filter(|n| {
             limiter

@@ -14,6 +14,7 @@ use crate::ca::{Authority, CSR_MAX_BYTES, CsrError, PublicKey};
 fn ignores_all_csr_fields_but_the_key() {
     let fixture = CaFixture::new();
     let pair = KeyPair::generate().unwrap();
+    // The CSR claims wildcard names, another cluster, the manager role and CA rights.
     let mut hostile = CertificateParams::new(vec!["*".to_owned(), "manager.example".to_owned()]).unwrap();
     hostile.distinguished_name = DistinguishedName::new();
     hostile
@@ -31,6 +32,7 @@ fn ignores_all_csr_fields_but_the_key() {
     hostile.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning];
     hostile.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let request = hostile.serialize_request(&pair).unwrap();
+    // The certificate has only the CSR's key, and the identity that the CA chose.
     let key = PublicKey::from_csr(request.der()).unwrap();
     let identity = Identity {
         cluster: fixture.cluster().id,
@@ -43,6 +45,7 @@ fn ignores_all_csr_fields_but_the_key() {
     assert!(!text.contains("example") && !text.contains("another cluster"));
     let (_, parsed) = x509_parser::parse_x509_certificate(signed.der()).unwrap();
     assert!(!parsed.is_ca() && parsed.subject_alternative_name().unwrap().is_none());
+    // It is backdated by an hour, and is due for renewal at half its lifetime.
     assert_eq!(signed.not_before().as_ms(), NOW.as_ms() - 3_600_000);
     assert_eq!(signed.renew_at().as_ms(), NOW.as_ms() + DAY_MS / 2);
 }

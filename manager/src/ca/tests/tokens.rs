@@ -1,4 +1,8 @@
 //! Tests of join tokens: roles, rotation, one-use tokens and expiry.
+//!
+//! `CaFixture` is a cluster state with a root CA, and its `token` returns a role's reusable token. In
+//! `admission_request(token, key)`, the string `key` stands for the requester's public key. `one_use_token`
+//! takes the node that the token is bound to, if any, and its expiry time.
 
 use shoal_identity::{JoinToken, Role, Subject};
 use shoal_proto::id::RequestId;
@@ -180,6 +184,7 @@ fn promotion_token_is_valid_only_for_its_node() {
     };
     let admitted = fixture.admit(&legitimate, NOW).unwrap();
     assert_eq!(admitted.subject, Subject::Manager(intended.node().unwrap()));
+    // The role changes only later, when the manager joins the Raft group.
     assert_eq!(
         fixture.state.node(intended.node().unwrap()).unwrap().plan.role,
         NodeRole::Worker

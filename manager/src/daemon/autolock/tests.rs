@@ -1,5 +1,10 @@
 //! Tests that each new lock replaces a manager's private key, and that no manager loses its membership in the
 //! process.
+//!
+//! With autolock, a manager keeps its keys encrypted with the cluster's unlock key. A new lock is a new
+//! generation of that setting. The manager then renews its certificate for a new key, which the cluster
+//! records as `manager_next` until the manager authenticates with it. The old key is then superseded. Each
+//! `TestManager` is a real manager.
 
 use shoal_identity::{Credentials, MembershipState, PrivateKey, renewal_request};
 use shoal_proto::digest::Digest;
@@ -32,6 +37,7 @@ fn current_key(fixture: &TestManager) -> Digest {
     fixture.manager.live_credentials.load().certificate().key()
 }
 
+/// Returns the keys that the cluster state records for the manager's node.
 fn recorded_keys(fixture: &TestManager) -> NodeKeys {
     let state = fixture.manager.machine.state();
     let node = fixture.manager.identity.node().unwrap();
@@ -41,6 +47,7 @@ fn recorded_keys(fixture: &TestManager) -> NodeKeys {
         .unwrap_or_default()
 }
 
+/// Writes the cluster's autolock setting, and retries if the write conflicts with another.
 async fn set_autolock(fixture: &TestManager, lock: Autolock) {
     while fixture.cluster().autolock != lock {
         fixture
@@ -89,6 +96,7 @@ async fn each_lock_replaces_the_key_and_the_old_key_is_rejected() {
             .unwrap_err();
         assert!(is_superseded(&error), "{error}");
     }
+    // The newest key survives a restart.
     let newest = current_key(&fixture);
     fixture = restart(fixture, autolock(2).key.unwrap()).await;
     eventually("the manager is a current member", || {
@@ -129,6 +137,7 @@ async fn lagging_manager_accepts_a_leader_with_a_new_key() {
         first.add_manager("third").await,
     );
     let old = [&first, &second, &lagging].map(credentials_of);
+    // One manager is down while the other two replace their keys. It must still accept them and catch up.
     lagging.manager.stop().await;
     set_autolock(&first, autolock(1)).await;
     wait_for_new_key(&first, &old[0]).await;
@@ -152,6 +161,7 @@ async fn recovery_keeps_a_key_that_only_the_lost_managers_recorded() {
     let identity = fixture.manager.identity;
     let unrecorded_key = Digest::of(b"next");
     let state = || fixture.manager.machine.state();
+    // Wait for the leader's own write to the node, which would conflict with the recovery.
     eventually("the node has an overlay number", || {
         state().nodes().all(|node| node.plan.overlay.is_some())
     })

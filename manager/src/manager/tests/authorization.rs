@@ -1,4 +1,8 @@
 //! Authorization tests: calls every gRPC method as every kind of caller, over real connections.
+//!
+//! `ACCESS_RULES` lists each method with the kinds of caller that may use it. The tests check that a real
+//! manager, `TestManager`, enforces that table. They send empty requests and check only whether the
+//! authorization layer denies them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,6 +42,7 @@ async fn denial_reason(channel: &Channel, method: &str) -> Option<String> {
         .map(|reason| reason.to_str().unwrap().to_owned())
 }
 
+/// Signs a certificate for a new key directly, so that the cluster state does not record the key.
 fn signed_credentials(authority: &Authority, root: &RootCertificate, identity: Identity) -> Credentials {
     let key = PrivateKey::generate().unwrap();
     let public = PublicKey::from_csr(&key.signing_request().unwrap()).unwrap();
@@ -56,6 +61,8 @@ async fn connect(fixture: &TestManager, credentials: Credentials) -> Channel {
     .unwrap()
 }
 
+/// Calls every method, and asserts that exactly those are admitted whose rule satisfies `is_allowed`.
+/// `caller` labels the failure message.
 async fn assert_access(channel: &Channel, caller: &str, is_allowed: impl Fn(AllowedCallers) -> bool) {
     let mut mismatches = BTreeMap::new();
     for row in ACCESS_RULES {
@@ -135,6 +142,7 @@ async fn local_socket_allows_operator_methods_but_not_node_methods() {
     let local = dial_local(&fixture.temp_dir.path().join("manager.sock"))
         .await
         .unwrap();
+    // `LOCAL` and `HOST` both admit callers on the socket. They differ only for forwarded calls.
     let local_allowed = |allow: AllowedCallers| {
         allows_anyone(allow) || allow.contains(AllowedCallers::LOCAL) || allow.contains(AllowedCallers::HOST)
     };

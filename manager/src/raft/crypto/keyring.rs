@@ -1,5 +1,6 @@
-//! The key file, which holds the keys for this manager's encryption at rest. It has mode 0600, and under
-//! autolock it is sealed with the unlock key.
+//! The key file, which holds the keys for this manager's encryption at rest. It has mode 0600. With the
+//! cluster's autolock setting enabled, it is sealed with the unlock key, which an operator enters after a
+//! restart. The file consists of `MAGIC`, a format byte and the encoded `KeyringContent`.
 //!
 //! All data that the unlock key protects directly is in this one file, so a crash during a rotation leaves it
 //! entirely under the old key or entirely under the new one.
@@ -36,8 +37,9 @@ pub struct Keyring {
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename = "Content")]
 struct KeyringContent {
-    /// The autolock generation that the file was written for.
+    /// The generation of the autolock setting that the file was written for. Each change increments it.
     generation: u64,
+    /// The root key for new log records and snapshots.
     key: RootKey,
     /// Previous keys, kept until no record on disk needs them.
     retiring: Vec<RootKey>,

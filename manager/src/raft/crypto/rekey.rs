@@ -3,6 +3,10 @@
 //!
 //! Both keys are on disk until the last step, so a crash loses no data and the next call finishes the
 //! rotation.
+//!
+//! A change of the cluster's autolock setting triggers the rotation. That setting has the unlock key, which
+//! encrypts the key file, and a generation that increases with each change. The locked data is stored in the
+//! key file for the caller, which keeps the manager's private keys there.
 
 use std::io;
 

@@ -1,4 +1,5 @@
-//! Tests of record sealing and the key file.
+//! Tests of encryption at rest: sealing and opening records, and the key file. `seal(context, plain)`
+//! authenticates `context` without storing it, so a record opens only with the same context.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -7,6 +8,7 @@ use std::path::Path;
 use super::*;
 use crate::raft::Keyring;
 
+/// Returns a sealer for the key file in `dir`, as after a restart. Creates the file if it is missing.
 fn open_sealer(dir: &Path) -> Sealer {
     Keyring::open(dir, None).unwrap().sealer()
 }
@@ -59,6 +61,7 @@ fn rejects_a_newer_format() {
     let dir = tempfile::tempdir().unwrap();
     let sealer = open_sealer(dir.path());
     let mut sealed = sealer.seal(b"x", b"y");
+    // The first byte is the format version.
     sealed[0] = 9;
     let message = sealer.open_record(b"x", &sealed).unwrap_err().to_string();
     assert!(
@@ -97,6 +100,7 @@ fn rejects_a_truncated_key_file() {
 fn reads_the_legacy_key_file_format() {
     let dir = tempfile::tempdir().unwrap();
     drop(open_sealer(dir.path()));
+    // The legacy file is the magic, the format byte 1, and one raw key.
     fs::write(
         dir.path().join("key"),
         [b"SHOALKEY\x01".as_slice(), &[7; 32]].concat(),

@@ -17,6 +17,7 @@ use crate::api::{Api, ResponseStream, RpcResult, error};
 /// Maximum number of concurrent backups. Each holds an encoded copy of the state in memory.
 pub(crate) const BACKUPS_MAX: usize = 3;
 
+/// Streams the manifest as the first chunk, followed by the snapshot.
 pub(crate) async fn stream(
     api: &Api,
     request: Request<wire::BackupClusterRequest>,
@@ -67,6 +68,7 @@ async fn record_backup_time(api: Api, created_at: Timestamp) {
     }
 }
 
+/// Builds the backup's header: its origin, its time, and the number of objects of each kind.
 fn manifest(state: &State, created_at: Timestamp) -> Result<Manifest, Status> {
     let stacks = state.stacks().filter(|stack| stack.removed_at.is_none());
     let stacks: Vec<String> = stacks.map(|stack| stack.name.clone()).collect();

@@ -1,5 +1,7 @@
-//! Handles CA rotation and autolock. These handlers only update the cluster object; each daemon applies the
-//! change on its own.
+//! Handles root CA rotation and autolock. With autolock, each manager keeps the keys on its disk encrypted
+//! with the cluster's unlock key, which an operator must enter after a restart.
+//!
+//! These handlers only update the cluster object; each daemon applies the change on its own.
 
 use shoal_proto::object::cluster::{Autolock, OperatorRevocation};
 use shoal_proto::unlock_key::UnlockKey;
@@ -14,6 +16,7 @@ use crate::api::{Api, RpcResult, error, managers};
 use crate::ca::{Authority, rotation};
 use crate::clock::system_now;
 
+/// Generates a new root CA and starts the rotation to it, unless a rotation is in progress.
 pub(crate) async fn rotate_ca(api: &Api, request: Request<wire::RotateCaRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let intent = WriteContext::new(&caller, &request.request_id, "cluster ca --rotate".to_owned())?;
@@ -31,6 +34,8 @@ pub(crate) async fn rotate_ca(api: &Api, request: Request<wire::RotateCaRequest>
     Ok(Response::new(outcome.await?.to_done()))
 }
 
+/// Enables or disables autolock, or rotates the unlock key. `Change::None` only reads the key. Returns the
+/// resulting key, which is empty while autolock is off.
 pub(crate) async fn autolock(
     api: &Api,
     request: Request<wire::AutolockRequest>,
@@ -80,6 +85,8 @@ pub(crate) async fn autolock(
     ))
 }
 
+/// Sets or clears the unlock key. A real change also increments the generation, which makes the managers
+/// apply it.
 fn apply_autolock_change(lock: &mut Autolock, requested_change: Change) -> Result<(), Status> {
     lock.key = match (requested_change, &lock.key) {
         (Change::None, _) | (Change::On, Some(_)) | (Change::Off, None) => return Ok(()),

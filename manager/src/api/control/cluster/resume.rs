@@ -1,5 +1,6 @@
-//! The scheduling pause after a cluster restore: lists the differences between the nodes and the backup, and
-//! handles `ResumeScheduling`.
+//! The scheduling pause after a cluster is restored from a backup. The pause lets the operator review how the
+//! nodes differ from the backup before any task is replaced. This module lists those differences for `cluster
+//! status`, and handles `ResumeScheduling`.
 
 use std::time::Duration;
 
@@ -68,6 +69,7 @@ fn compare_node(api: &Api, state: &State, restore: Restore, node: &Node) -> Vec<
             task_name(state, task)
         )
     }));
+    // Strays are tasks that have a container on the node but no record in the restored state.
     let strays = api.sessions.strays(node.id).into_values();
     descriptions.extend(strays.map(|name| {
         format!("container {name} is not in the backup; it is kept until `shoal cluster purge`")
@@ -93,6 +95,7 @@ fn missing_volumes<'a>(
     })
 }
 
+/// Ends the pause, if there is one. Without `force`, fails while any agent has not reconnected.
 pub(crate) async fn resume(
     api: &Api,
     request: Request<wire::ResumeSchedulingRequest>,
@@ -121,6 +124,7 @@ pub(crate) async fn resume(
             )));
         }
         restore.paused = false;
+        // The gap is the period in which the lost managers may have created tasks. The restore left it open.
         if let Some(Recovery::Gap { until, .. }) = &mut cluster.recovery {
             *until = api.leader.now();
         }

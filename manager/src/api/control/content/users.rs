@@ -1,5 +1,6 @@
-//! Finds the services that use each version of a secret or config, either currently or in a revision that
-//! they can roll back to.
+//! Finds the services that use each version of a secret or config, for `ListSecrets` and `ListConfigs`. A
+//! revision is one stored version of a service's task template. A service counts as a user through its
+//! current revision, and through any older one that it can roll back to.
 
 use std::collections::BTreeMap;
 

@@ -55,6 +55,8 @@ enum Destination {
     Manifest,
 }
 
+/// A streaming tar filter. A tar file is a series of entries, each a header block followed by its padded
+/// content. Input chunks may end anywhere, so this holds the position within the current entry.
 #[derive(Default)]
 struct Rewriter {
     /// The start of the next header.
@@ -62,6 +64,7 @@ struct Rewriter {
     /// The remaining length of the current entry, with its padding.
     remaining: u64,
     destination: Destination,
+    /// The content of the archive's own `manifest.json`, with its padding.
     manifest: Vec<u8>,
 }
 
@@ -212,6 +215,8 @@ mod tests {
         );
         let (repeated, link) = (format!("{}/layer.tar", "c".repeat(64)), format!("../{layer}"));
         let content = "x".repeat(1_000);
+        // `db:1` to `db:4` are foreign tags, in each place where an archive can declare one. The last two
+        // entries are symlinks that are not layer links, and must be dropped.
         let input = archive(&[
             (
                 "manifest.json",

@@ -1,5 +1,6 @@
-//! Handles `DiagnoseNetwork`: queries all agents concurrently, with a timeout, for their network status, and
-//! passes the reports to `findings`.
+//! Handles `DiagnoseNetwork` (`shoal network doctor`): queries all agents concurrently, with a timeout, for
+//! their network status. The response has each node's report, and the findings: messages about the problems
+//! that the reports show.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -60,6 +61,8 @@ pub(crate) async fn diagnose(
     }))
 }
 
+/// Converts an agent's response, or the error in its place, to the input of `findings`. `late` is true if the
+/// node has not applied its latest assignments.
 fn node_report(
     node: &Node,
     report: &Result<wire::NetworkReport, String>,
@@ -98,6 +101,7 @@ async fn lagging_nodes(api: &Api, state: &State) -> BTreeSet<NodeId> {
     let started_at = tokio::time::Instant::now();
     loop {
         let index = state.index();
+        // `seen` is the leader's in-memory record of the index that each agent has acknowledged.
         let late = api
             .leader
             .with_seen(|seen, _| {

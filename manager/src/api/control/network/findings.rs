@@ -1,5 +1,8 @@
-//! Derives network problems from the agents' reports. Each finding names the nodes, the cause and the remedy.
-//! Performs no I/O.
+//! Derives network problems from the agents' reports, for `shoal network doctor`. Performs no I/O.
+//!
+//! Agents probe other nodes directly, through the overlay tunnel with small and with full-size packets, and
+//! through the encrypted tunnel. The probes that fail show the cause. A finding is one message that names the
+//! nodes, the cause and the remedy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -148,6 +151,10 @@ mod tests {
 
     use super::{NodeNetworkReport, findings};
 
+    /// Consecutive losses of a probe that works, and of one that is broken. Three count as broken.
+    const OK: u32 = 0;
+    const BROKEN: u32 = 9;
+
     fn id(n: u64) -> NodeId {
         NodeId::new(Timestamp::from_ms(n), 0)
     }
@@ -170,6 +177,7 @@ mod tests {
         }
     }
 
+    /// Builds the report of the node `hN`, with a tunnel MTU of 1450 and no local problems.
     fn node(n: u64, reaches: Vec<Reachability>) -> NodeNetworkReport {
         NodeNetworkReport {
             node: id(n),
@@ -184,20 +192,20 @@ mod tests {
 
     #[test]
     fn healthy_cluster_has_no_findings() {
-        let reports = [node(1, vec![reach(2, 0, 0, 0)]), node(2, vec![reach(1, 0, 0, 0)])];
+        let reports = [node(1, vec![reach(2, OK, OK, OK)]), node(2, vec![reach(1, OK, OK, OK)])];
         assert_eq!(findings(&reports), Vec::<String>::new());
     }
 
     #[test]
     fn reports_a_broken_pair_once_with_its_cause() {
-        let reports = [node(1, vec![reach(2, 0, 9, 9)]), node(2, vec![reach(1, 0, 9, 9)])];
+        let reports = [node(1, vec![reach(2, OK, BROKEN, BROKEN)]), node(2, vec![reach(1, OK, BROKEN, BROKEN)])];
         let lines = findings(&reports);
         assert_eq!(lines.len(), 1, "{lines:?}");
         assert!(
             lines[0].starts_with("h1 <-> h2: the host is reachable, but the overlay is not"),
             "{lines:?}"
         );
-        let one_way = [node(1, vec![reach(2, 0, 0, 9)]), node(2, vec![reach(1, 0, 0, 0)])];
+        let one_way = [node(1, vec![reach(2, OK, OK, BROKEN)]), node(2, vec![reach(1, OK, OK, OK)])];
         let lines = findings(&one_way);
         assert!(
             lines[0].starts_with("h1 -> h2: small packets pass, but packets of 1450 bytes"),
@@ -207,14 +215,14 @@ mod tests {
 
     #[test]
     fn reports_a_blocked_wireguard_port() {
-        let mut no_wireguard = reach(2, 0, 0, 0);
+        let mut no_wireguard = reach(2, OK, OK, OK);
         no_wireguard.encrypted = ProbeStats {
             sent: 20,
             received: 0,
             consecutive_losses: 20,
             median_us: None,
         };
-        let lines = findings(&[node(1, vec![no_wireguard]), node(2, vec![reach(1, 0, 0, 0)])]);
+        let lines = findings(&[node(1, vec![no_wireguard]), node(2, vec![reach(1, OK, OK, OK)])]);
         assert!(
             lines[0].starts_with(
                 "h1 -> h2: the overlay is reachable, but encrypted networks are not: UDP port 4787"
@@ -228,7 +236,7 @@ mod tests {
         let mut unresponsive = node(2, Vec::new());
         unresponsive.error = Some("its agent did not answer within 5s".to_owned());
         unresponsive.tunnel_mtu = 0;
-        let mut first = node(1, vec![reach(2, 9, 9, 9)]);
+        let mut first = node(1, vec![reach(2, BROKEN, BROKEN, BROKEN)]);
         first.problems = vec!["port 80/tcp is taken by process nginx (pid 7)".to_owned()];
         first.late_at = Some(12);
         let lines = findings(&[first, unresponsive]);
@@ -236,6 +244,7 @@ mod tests {
             .iter()
             .map(|line| line.split(' ').next().unwrap_or(""))
             .collect();
+        // The order is the port conflict and the lag of h1, the error of h2, and then the pair `h1 -> h2`.
         assert_eq!(first_words, ["h1:", "h1:", "h2:", "h1"], "{lines:?}");
         assert!(
             lines[1].contains("index 12") && lines[3].contains("UDP ports 4603"),

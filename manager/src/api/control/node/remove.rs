@@ -24,6 +24,7 @@ use crate::names::node_name;
 /// Time that a request without `detach` waits for the drain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
+/// Removes a node, immediately or after a drain. Unless `detach` is set, waits for the drain.
 pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>) -> RpcResult<wire::Done> {
     let (caller, request) = split_request(request)?;
     let intent = WriteContext::new(&caller, &request.request_id, format!("node rm {}", request.r#ref))?;
@@ -45,6 +46,7 @@ pub(crate) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
             return Ok(Response::new(done));
         }
     }
+    // Mark the node for removal. The leader's housekeeping loop does the rest.
     let mut node_id = None;
     let outcome = api
         .write(&intent, |plan| {
@@ -80,6 +82,7 @@ fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
         .iter()
         .map(|(volume, service)| format!("volume {volume} of service {service}"))
         .collect();
+    // Build the commands that would move the volumes to another node, for the error message.
     let users: BTreeSet<&str> = needed.values().copied().collect();
     let users: Vec<_> = users
         .into_iter()

@@ -1,7 +1,9 @@
-//! Node promotion and demotion.
+//! Node promotion and demotion, as a part of `UpdateNode`.
 //!
-//! The node's plan records the desired role, and the request waits until the actual role matches. A promotion
-//! sends a one-use join token to the node's agent. A demotion is performed by the leader's housekeeping.
+//! The node's record holds the desired role, and the request waits until the actual role matches. A promotion
+//! sends a one-use join token to the node's agent, which passes it to the standby manager on its host: a
+//! `shoal-manager` that runs but belongs to no cluster. A demotion is performed by the leader's housekeeping
+//! loop.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Tests of service rows on a state that the leader has not reconciled yet.
+//! Tests the task counts in the rows of `service ls`, on a state in which the leader has not created any
+//! tasks yet.
 
 use shoal_core::ids::IdSource;
 use shoal_core::ops::service::revise::{ReviseRequest, create};
@@ -11,6 +12,7 @@ use shoal_proto::time::Timestamp;
 
 use super::{ReadView, row};
 
+/// Returns a transaction that adds a ready node.
 fn node(id: NodeId, availability: Availability) -> Transaction {
     let mut transaction = Transaction::new();
     transaction.put(Node {
@@ -31,6 +33,7 @@ fn node(id: NodeId, availability: Availability) -> Transaction {
 
 #[test]
 fn new_global_service_desires_one_task_per_active_node() {
+    // Add two active nodes, one drained node and a global service.
     let mut state = State::default();
     let mut ids = IdSource::from_seed(1);
     let now = Timestamp::from_ms(1_000);
@@ -53,6 +56,7 @@ fn new_global_service_desires_one_task_per_active_node() {
     };
     transactions.push(create(&mut request, spec, None).unwrap().transaction);
     state.apply(1, &Proposal::new(now, Cause::default(), transactions));
+    // No task exists yet, but the row already counts one desired task for each active node.
     let view = ReadView {
         state: state.into(),
         age_ms: None,

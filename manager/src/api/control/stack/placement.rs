@@ -21,6 +21,7 @@ pub(super) async fn add_predictions(
     transaction: Transaction,
     response: &mut wire::StackDeployed,
 ) -> Result<(), Status> {
+    // Select the services that the deploy creates or updates. A removed one has no `after` spec.
     let changes = response.changes.iter();
     let services = changes.filter(|change| change.kind == "service" && change.after.is_some());
     let services: BTreeSet<ServiceId> = services.filter_map(|change| change.id.parse().ok()).collect();

@@ -26,10 +26,12 @@ use crate::names::node_name;
 /// Number of results buffered for a slow client.
 const RESULT_BUFFER: usize = 64;
 
+/// Starts the pulls, and returns a stream with one result for each node and image.
 pub(crate) async fn pull(
     api: &Api,
     request: Request<wire::PullStackRequest>,
 ) -> RpcResult<ResponseStream<wire::ImagePulled>> {
+    // Pulls share the concurrency limit of log requests.
     let permit = api.log_readers.try_acquire()?;
     let (caller, mut request) = split_request(request)?;
     // With a spec, pull the images that its deploy would need. Otherwise pull those of the stored stack.
@@ -106,6 +108,8 @@ async fn state_after_deploy(api: &Api, intent: &WriteContext, spec: &StackSpec) 
             mode: RequestMode::DryRun,
         },
     };
+    // The write is a dry run, so it validates and authorizes the deploy without committing it. The
+    // transaction is applied to a copy of the state instead.
     let mut after = None;
     api.write(intent, |plan| {
         let transaction = deploy(plan, &command).map_err(from_rejection)?.transaction;
@@ -159,6 +163,7 @@ fn images_by_node(
     Ok(images_by_node)
 }
 
+/// Returns the request's credential for the image's registry, if it has one.
 fn given_credential<'r>(
     request: &'r wire::PullStackRequest,
     image: &str,

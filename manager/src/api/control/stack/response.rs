@@ -1,4 +1,5 @@
-//! Converts the results of stack operations to their wire types.
+//! Converts the result of a stack operation, such as a deploy or a rollback, to its gRPC response. The result
+//! lists the change to each service, network, secret and config.
 
 use shoal_core::ops::stack::response::{SpecNames, StackChange, StackResponse};
 use shoal_proto::wire;
@@ -17,6 +18,8 @@ pub(super) fn deployed(result: StackResponse, index: u64) -> wire::StackDeployed
     }
 }
 
+/// Converts the names of the networks and the numbers of the secret and config versions that specs refer to
+/// by id.
 pub(super) fn names(names: SpecNames) -> wire::SpecNames {
     let (networks, versions) = (names.networks.into_iter(), names.versions.into_iter());
     wire::SpecNames {
@@ -25,6 +28,7 @@ pub(super) fn names(names: SpecNames) -> wire::SpecNames {
     }
 }
 
+/// Converts the change to one object. The prediction of a dry run, `places` and `waits`, is added later.
 fn change_to_wire(change: StackChange) -> wire::StackChange {
     let reverted = change
         .reverted_settings

@@ -1,4 +1,5 @@
-//! Handles `GetStackRevision`: returns one stack revision with the full specs of its services.
+//! Handles `GetStackRevision`: returns one entry of a stack's deploy history, with the full specs of its
+//! services. A service whose spec is no longer stored is listed by name in `lost`.
 
 use shoal_core::ops::stack::detail::{names, service, service_name};
 use shoal_core::ops::stack::history;

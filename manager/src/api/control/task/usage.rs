@@ -34,6 +34,7 @@ pub(crate) async fn measure(
     let view = api.linearizable_view().await?;
     let state = &view.state;
     let selected = select_tasks(api, state, &refs)?;
+    // Group the tasks that have not ended by node, and query each of those nodes once.
     let mut by_node: BTreeMap<NodeId, BTreeMap<TaskId, Arc<Task>>> = BTreeMap::new();
     for task in selected {
         if let Some(node) = task.plan.node.filter(|_| !task.status.state.is_terminal()) {
@@ -46,6 +47,7 @@ pub(crate) async fn measure(
             .map(|node| query_agent(api, *node, AgentRequest::Measure(true))),
     )
     .await;
+    // An agent reports on all of its tasks. A node that fails adds a message instead of failing the request.
     let mut measured = wire::TasksMeasured::default();
     for ((node, tasks), response) in by_node.iter().zip(responses) {
         let error = match response {

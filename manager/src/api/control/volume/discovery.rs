@@ -3,6 +3,9 @@
 //!
 //! A service that mounts such a volume must get its data. The nodes are therefore queried before the first
 //! task is scheduled, and the discovered volumes are recorded together with the service.
+//!
+//! The same query checks the mounts against the existing volumes, because Docker would silently reuse a
+//! volume with other driver options, including one that binds a host path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -42,7 +45,7 @@ pub(crate) struct DiscoveredVolumes(BTreeSet<(String, NodeId)>);
 ///
 /// Fails if an unresponsive node that is not yet down could hold one of the volumes, because starting a task
 /// with an empty volume cannot be undone. Also fails if a volume exists with other driver options, or on more
-/// nodes than the service has slots, or if it gives host access that is not permitted.
+/// nodes than the service has replicas, or if it gives host access that is not permitted.
 pub(crate) async fn discover(
     api: &Api,
     intent: &WriteContext,
@@ -51,24 +54,14 @@ pub(crate) async fn discover(
 ) -> Result<DiscoveredVolumes, Status> {
     let state = api.state();
     // Collect the volumes that require a query to the nodes.
-    // Templated names differ by task, so they cannot be looked up.
-    let is_unrecorded = |name: &str| !name.contains("{{") && !is_recorded(&state, name);
-    let replicated = services
-        .iter()
-        .filter_map(|service| Some((service, copy_limit(&service.settings.mode)?)));
-    // Each entry is a service, its limit of copies, and the name of a volume that it mounts.
-    let unrecorded_mounts: Vec<(&ServiceSpec, u64, &str)> = replicated
-        .flat_map(|(service, max_copies)| {
-            node_bound(&service.template).map(move |name| (service, max_copies, name))
-        })
-        .filter(|(.., name)| is_unrecorded(name))
-        .collect();
+    let unrecorded_mounts = unrecorded_mounts(&state, services);
     let external: Vec<&str> = external
         .iter()
         .map(String::as_str)
-        .filter(|name| is_unrecorded(name))
+        .filter(|name| needs_lookup(&state, name))
         .collect();
     let changed_volumes = changed_options(&state, services);
+    // If host access is restricted, a newly mounted volume must not already exist as a bind of a host path.
     let added_patterns: Vec<_> = services
         .iter()
         .filter(|_| limits_host_access(&state, intent))
@@ -91,12 +84,17 @@ pub(crate) async fn discover(
     for mount in changed_volumes {
         inventory.check_options(&state, mount)?;
     }
-    for name in unrecorded_mounts.iter().map(|(.., name)| name).chain(&external) {
+    for name in unrecorded_mounts.iter().map(|mount| &mount.name).chain(&external) {
         inventory.check_absence(&state, name, external.contains(name))?;
     }
     // Keep the copies on nodes that are suitable for their service.
     let mut discovered = DiscoveredVolumes::default();
-    for (service, max_copies, name) in unrecorded_mounts {
+    for UnrecordedMount {
+        service,
+        name,
+        max_copies,
+    } in unrecorded_mounts
+    {
         let placement = PlacementRequest::for_template(&service.template);
         let is_suitable = |node: &NodeId| {
             state
@@ -116,6 +114,39 @@ pub(crate) async fn discover(
             .extend(nodes.into_iter().map(|node| (name.to_owned(), node)));
     }
     Ok(discovered)
+}
+
+/// A node-local volume that a service mounts, and that has no record in the state.
+struct UnrecordedMount<'a> {
+    service: &'a ServiceSpec,
+    /// The volume's name.
+    name: &'a str,
+    /// The number of nodes that may have a volume of this name before the choice is ambiguous.
+    max_copies: u64,
+}
+
+/// Returns the unrecorded volumes of all services that are not global.
+fn unrecorded_mounts<'a>(state: &State, services: &'a [ServiceSpec]) -> Vec<UnrecordedMount<'a>> {
+    let mut mounts = Vec::new();
+    for service in services {
+        let Some(max_copies) = copy_limit(&service.settings.mode) else {
+            continue;
+        };
+        for name in node_bound(&service.template).filter(|name| needs_lookup(state, name)) {
+            mounts.push(UnrecordedMount {
+                service,
+                name,
+                max_copies,
+            });
+        }
+    }
+    mounts
+}
+
+/// Returns whether a volume has no record and can be looked up. Templated names differ by task, so they
+/// cannot.
+fn needs_lookup(state: &State, name: &str) -> bool {
+    !name.contains("{{") && !is_recorded(state, name)
 }
 
 /// Queries all nodes, and retries while any node has neither responded nor been declared down. Such a node
@@ -178,6 +209,7 @@ fn added_mounts(state: &State, spec: &ServiceSpec) -> Vec<String> {
         .collect()
 }
 
+/// Returns the driver options of each volume that the service currently mounts, by volume name.
 fn running_options<'a>(state: &'a State, service: &str) -> BTreeMap<&'a str, &'a BTreeMap<String, String>> {
     let running = state
         .service_named(service)
@@ -192,6 +224,7 @@ fn running_options<'a>(state: &'a State, service: &str) -> BTreeMap<&'a str, &'a
 struct VolumeInventory(NodeVolumes);
 
 impl VolumeInventory {
+    /// Returns the nodes that have a volume of this name.
     fn nodes(&self, name: &str) -> impl Iterator<Item = NodeId> {
         let has_volume = move |(_, result): &(&NodeId, &Result<Vec<wire::VolumeSeen>, String>)| {
             result.iter().flatten().any(|volume| volume.name == name)

@@ -1,5 +1,7 @@
-//! Background job that executes volume moves on the leader. [`shoal_core::ops::relocation`] describes the
-//! steps.
+//! Background job that executes `shoal volume move` on the leader. A move is stored in its volume's
+//! `relocation` field, and has up to two steps: copy the files to the destination once the volume's tasks
+//! have stopped, then delete the source if that was requested. [`shoal_core::ops::relocation`] plans the
+//! state changes.
 //!
 //! A move always terminates. It fails if one of its nodes is lost or the copy fails repeatedly, and the
 //! volume then stays on its source node. A new leader restarts the copy.
@@ -40,12 +42,9 @@ pub(in crate::api) async fn run(api: Api) {
         let state = api.state();
         let term = *leader_term.borrow_and_update();
         let mut previous = std::mem::take(&mut jobs);
-        // `term` is `None` on a follower, which therefore runs no jobs.
-        for (term, volume) in term
-            .into_iter()
-            .flat_map(|term| state.volumes().map(move |volume| (term, volume)))
-        {
-            let Some(relocation) = &volume.relocation else {
+        for volume in state.volumes() {
+            // `term` is `None` on a follower, which therefore runs no jobs.
+            let (Some(term), Some(relocation)) = (term, &volume.relocation) else {
                 continue;
             };
             if !matches!(relocation.state, RelocationState::Failed(_)) {
@@ -125,6 +124,7 @@ async fn with_retries(api: &Api, volume: &Volume, relocation: &Relocation) -> Re
     }
 }
 
+/// Returns the nodes that the current step needs: the source and, during the copy, the destination.
 fn needed_nodes(relocation: &Relocation) -> impl Iterator<Item = shoal_proto::id::NodeId> {
     let destination = (relocation.state == RelocationState::Copying).then_some(relocation.to);
     std::iter::once(relocation.from).chain(destination)

@@ -23,6 +23,8 @@ use crate::api::{Api, RpcResult, error, refs};
 const LEVEL_MIN: u32 = 2;
 const VOLUMES_MAX: usize = 100;
 
+/// Starts or cancels the moves. Returns the ids of the volumes and of the services that mount them, without
+/// waiting for the copy.
 pub(crate) async fn handle(
     api: &Api,
     request: Request<wire::MoveVolumesRequest>,
@@ -39,6 +41,7 @@ pub(crate) async fn handle(
         let message = level::upgrade_needed("`shoal volume move`", LEVEL_MIN);
         return Err(Status::failed_precondition(message));
     }
+    // Resolve each name to one volume record.
     let from = (!request.from.is_empty())
         .then(|| refs::node(&state, &request.from))
         .transpose()?
@@ -52,6 +55,7 @@ pub(crate) async fn handle(
             .await?
     } else {
         let to = refs::node(&state, &request.to)?;
+        // Check the nodes only for new moves. A repeated command may find the copy already in progress.
         for volume in volumes
             .iter()
             .filter(|volume| needs_copy(volume, to.id) && volume.copying().is_none())

@@ -1,5 +1,8 @@
 //! Merges the volumes that nodes report with the cluster's volume records, into one row per volume and node.
 //! Performs no I/O.
+//!
+//! In a row, `known` is the cluster's record and `seen` is the node's report. Either may be absent.
+//! `answered` is true if the node responded, and `hostname` is empty if the node was removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

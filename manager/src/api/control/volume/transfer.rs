@@ -16,13 +16,15 @@ use crate::api::write::{WriteContext, actor_name, split_request};
 use crate::api::{Api, ResponseStream, RpcResult, refs};
 use crate::names::node_name;
 
+/// Streams an archive of the volume from its node to the client.
 pub(crate) async fn backup(
     api: &Api,
     request: Request<wire::BackupVolumeRequest>,
 ) -> RpcResult<ResponseStream<wire::VolumePiece>> {
     let (caller, request) = split_request(request)?;
     let row = resolve(api, &request.name, &request.node).await?;
-    // The hooks run in a task, like an exec. Their text may contain passwords.
+    // The hooks are commands that run in a task, like an exec. Their text may contain passwords, so the audit
+    // log gets only the flags.
     let hooks = [(" --before", &request.before), (" --after", &request.after)];
     let hooks: String = hooks
         .iter()
@@ -43,6 +45,8 @@ pub(crate) async fn backup(
     Ok(Response::new(pipe.download()))
 }
 
+/// Streams an archive from the client into a volume. The first message names the volume, and the others carry
+/// the data.
 pub(crate) async fn restore(
     api: &Api,
     request: Request<Streaming<wire::RestoreVolumeUp>>,

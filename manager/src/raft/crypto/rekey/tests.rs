@@ -1,4 +1,8 @@
 //! Tests that key rotation loses no data and leaves no record that an old key can open.
+//!
+//! `rekey(lock, locked_data)` encrypts the key file with the unlock key in `lock`, stores `locked_data` in
+//! it, and re-encrypts the log and the snapshots with a new record key. It rotates only if `lock` has a newer
+//! generation. `TestGroup` is an in-process Raft group, here with one manager.
 
 use std::fs;
 
@@ -16,7 +20,8 @@ fn autolock(generation: u8) -> Autolock {
     }
 }
 
-/// Starts one manager with snapshots and more log entries than fit in one reseal batch.
+/// Starts one manager and writes 70 entries. That creates snapshots, and leaves more entries in the log than
+/// are re-encrypted in one batch.
 async fn with_history() -> TestGroup {
     let group = TestGroup::start(1, |config| {
         config.snapshot.entries = 20;
@@ -56,6 +61,7 @@ async fn rotation_during_writes_and_snapshots_loses_no_data() {
     };
     tokio::join!(rotating, writing);
     let written = group.converged().await.len();
+    // Only the last unlock key opens the directory, and all entries are still there.
     for wrong_key in [None, autolock(11).key] {
         let error = restart(&mut group, wrong_key).await.unwrap_err();
         assert!(matches!(error, OpenError::Seal(SealError::Locked)), "{error}");
@@ -84,6 +90,7 @@ async fn finishes_an_interrupted_rotation_and_invalidates_the_old_key() {
         .unwrap();
     group.write("under the new key").await;
     assert_eq!(restart(&mut group, autolock(1).key).await.unwrap(), 71);
+    // The next rotation completes. The 70 old entries and the new one remain readable throughout.
     group.hosts[0].raft().rekey(&autolock(2), b"").await.unwrap();
     assert!(!group.hosts[0].raft().inner.keyring.lock().await.is_rotating());
     assert_eq!(restart(&mut group, autolock(2).key).await.unwrap(), 71);
@@ -98,6 +105,7 @@ async fn only_a_newer_generation_disables_autolock() {
     let mut group = TestGroup::start(1, |_| {}).await;
     let host = &group.hosts[0];
     host.raft().rekey(&autolock(2), b"").await.unwrap();
+    // The file is locked at generation 2. A setting without a key is ignored at 1 and applied at 3.
     for (generation, locked) in [(1, true), (3, false)] {
         host.raft()
             .rekey(
