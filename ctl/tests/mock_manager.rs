@@ -1,4 +1,9 @@
 //! Runs the `shoal` binary against a mock manager and checks its exit codes and output.
+//!
+//! Each test passes a responder, which maps a gRPC method name to an encoded response. Empty bytes decode as
+//! the default message. The canned responses describe a stack `shop` with one service, `shop_api`, that has
+//! one task. `deployed_network` and `deployed_service` accept a deploy as stack revision 2. `revision(n, s)`
+//! is stack revision `n`, deployed by `bob`, in which the service runs its own revision `s`.
 #![cfg(unix)]
 
 #[path = "mock_manager/responses.rs"]
@@ -96,6 +101,7 @@ fn lines(output: &Output) -> Vec<Value> {
     text.lines().map(read).collect()
 }
 
+/// The arguments of a deploy of `shop` that prints JSON lines and waits for the outcome.
 const DEPLOY: &str = "stack deploy --resolve-image never --format json --timeout 20s -c compose.yaml shop";
 
 #[tokio::test]
@@ -190,6 +196,7 @@ async fn reports_a_rollback_despite_unhealthy_services() {
         }),
         ..revision(number, u128::from(number))
     };
+    // The deploy, revision 2, has failed. Revision 3 is its automatic rollback to revision 1.
     let (failed, mut rollback) = (
         revision_in(2, DeployState::RolledBack),
         revision_in(3, DeployState::Converged),
@@ -200,6 +207,7 @@ async fn reports_a_rollback_despite_unhealthy_services() {
         "DeployStack" => Ok(deployed_service("updated")),
         "GetStack" => Ok(stack(&[failed.clone(), rollback.clone()])),
         "ListServices" => Ok(services()),
+        // The task runs only in the first listing, so the service is unhealthy from then on.
         "ListTasks" if calls.fetch_add(1, Ordering::Relaxed) == 0 => Ok(tasks(TaskState::Running)),
         "ListTasks" => Ok(tasks(TaskState::Starting)),
         _ => Ok(Vec::new()),
@@ -435,6 +443,8 @@ async fn resumed_event_stream_reports_missed_events() {
         what: Some(payload),
         ..Default::default()
     };
+    // `Resync` means that the manager no longer has the requested events. `Current` means that the stream has
+    // caught up.
     let calls = AtomicUsize::new(0);
     let output = run(
         "events --after 5 --until 0s --format json",
@@ -489,6 +499,7 @@ async fn volume_inspect_prints_one_entry_per_node() {
 
 #[tokio::test]
 async fn on_failure_flag_overrides_the_file() {
+    // `named.yaml` sets `on_failure: rollback`.
     for (flag, expected) in [
         ("", wire::OnFailure::Rollback),
         ("--on-failure pause ", wire::OnFailure::Pause),
@@ -574,6 +585,7 @@ async fn stack_config_resolves_image_digests() {
 
 #[tokio::test]
 async fn events_warn_only_if_some_of_the_requested_time_was_discarded() {
+    // The manager has discarded the events up to 60 s after the Unix epoch.
     for (since, warns) in [("1970-01-01T00:00:01Z", true), ("1h", false)] {
         let first = wire::WatchEvent {
             what: Some(What::Current(true)),

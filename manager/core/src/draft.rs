@@ -3,6 +3,10 @@
 //! The orchestrator, the scheduler and the allocator all write to the same draft and read each other's
 //! changes from it, so a step writes each object at most once. `Draft::into_transactions` converts the result into
 //! the transactions that make up a Raft proposal.
+//!
+//! A *step* is one reconcile pass. A *slot* is one replica's position in a service, which successive tasks
+//! fill, and its record holds the restart history. A task's *plan* is the part that the leader writes, and
+//! its *status* the part that the agent reports.
 
 mod transactions;
 
@@ -321,6 +325,7 @@ impl<'a> Draft<'a> {
     /// Stops a task without checking `min_available` or draining its connections.
     pub fn stop_immediately(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
         let now = self.now;
+        // Desired states are in lifecycle order and only move forward.
         let Some(task) = self.task(id).filter(|task| task.plan.desired < desired) else {
             return;
         };
@@ -334,6 +339,7 @@ impl<'a> Draft<'a> {
         task.plan.pending = None;
         task.plan.stop_reason.get_or_insert_with(|| Box::new(reason));
         task.plan.stop_since.get_or_insert(now);
+        // No agent will report the end of a task without a node.
         if task.plan.node.is_none() && !task.status.state.is_terminal() {
             set_terminal_state(task, TaskState::Shutdown, now);
         }

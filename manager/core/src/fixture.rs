@@ -1,6 +1,10 @@
 //! Test fixture that builds small clusters from objects with default settings.
 //!
 //! Each helper that changes the state applies one Raft log entry.
+//!
+//! Tests pass the replica count to `service` and the slot number to `task`. A slot is one replica's position
+//! in a service, counted from 1. Helpers write objects directly, so no reconciliation happens until a test
+//! calls `settle`.
 
 use std::sync::Arc;
 

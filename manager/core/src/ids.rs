@@ -59,6 +59,7 @@ impl IdSource {
         let count = self.counter % COUNTER_RANGE;
         self.counter += 1;
         let random = self.random.random_range(0..RANDOM_RANGE);
+        // The 16 digits are the counter (3), a zero (1) and the random part (12).
         u128::from(count) * 36_u128.pow(13) + u128::from(random)
     }
 }

@@ -1,6 +1,7 @@
 //! The leader's reconcile step. `Leader::step` takes the current state and `Seen`, the in-memory record of
-//! agent heartbeats and acknowledgements. It returns the changes to propose, as guarded transactions called
-//! transactions, and the time to run again.
+//! agent heartbeats and acknowledgements. It returns the transactions to propose through Raft, and the time
+//! to run again. A transaction has guards, and is rejected with a conflict if an object that it depends on
+//! has changed.
 //!
 //! A step has these phases:
 //!
@@ -64,7 +65,8 @@ pub struct Leader {
     retried_all_at: Timestamp,
     /// When each service must be reconciled again, even if nothing changes.
     service_timers: BTreeMap<ServiceId, Timestamp>,
-    /// Services that wait for dependencies, or may wait for other services of a release. They become dirty whenever any service does.
+    /// Services that wait for dependencies, or may wait for other services of a canary or blue-green release.
+    /// They become dirty whenever any service does.
     dependent_services: BTreeSet<ServiceId>,
     /// The scheduler's view of each node.
     nodes: NodeCache,
@@ -182,7 +184,8 @@ impl Leader {
         step
     }
 
-    /// Reconciles the dirty objects and schedules the pending tasks that `retry_scope` selects.
+    /// Reconciles the dirty objects and schedules the pending tasks that `retry_scope` selects. All phases
+    /// write to one `Draft`, an overlay on the state, which then becomes the transactions of `step`.
     fn decide(
         &mut self,
         (state, seen, now): (&State, &Seen, Timestamp),
@@ -213,6 +216,7 @@ impl Leader {
     /// Diffs `state` against the previous step's state and marks the changes as dirty.
     fn mark_changes(&mut self, state: &State) {
         let older = std::mem::replace(&mut self.last_state, state.clone());
+        // Check that the last step's placements and stops, which the node cache assumes, were committed.
         for (task, node) in std::mem::take(&mut self.in_flight) {
             let task = state.task(task).filter(|task| task.plan.node == Some(node));
             if !task.is_some_and(|task| self.nodes.reflects(task)) {
@@ -227,6 +231,7 @@ impl Leader {
             self.dirty_services
                 .extend(state.services().map(|service| service.id));
         }
+        // Mark the changed objects, kind by kind. Each `*_since` yields the old and the new version.
         self.mark_node_changes(state, &older);
         for (old, new) in state.services_since(&older) {
             let id = old.or(new).map(|service| service.id);
@@ -332,6 +337,7 @@ impl Leader {
         if ended || (old.is_some_and(is_replica) && !new.is_some_and(is_replica)) {
             self.freed_nodes.extend(old.and_then(|task| task.plan.node));
         }
+        // A node needs an address block only while it has an active task on the network.
         if old.is_some_and(is_active) != new.is_some_and(is_active) {
             let addresses = old.into_iter().chain(new).flat_map(|task| &task.plan.addresses);
             self.dirty_networks.extend(addresses.map(|(network, _)| *network));
@@ -410,11 +416,13 @@ impl Leader {
 
     /// Schedules the new tasks and the pending tasks that `retry_scope` selects.
     fn schedule(&mut self, draft: &mut Draft<'_>, retry_scope: RetryScope, reconciled: &BTreeSet<ServiceId>) {
+        // Update the node cache with the tasks that the orchestrator has just stopped.
         for (task, node) in draft.take_stopped() {
             self.nodes.change(node, |view| view.mark_stopping(task));
             self.freed_nodes.insert(node);
             self.in_flight.push((task, node));
         }
+        // Select the tasks and place them.
         let triggers = RetryTriggers {
             services: reconciled,
             freed_nodes: &self.freed_nodes,
@@ -430,6 +438,7 @@ impl Leader {
         scheduler::place(draft, &mut self.nodes, &tasks);
         let placement = |id: &TaskId| Some((*id, draft.task(*id)?.plan.node?));
         self.in_flight.extend(tasks.iter().filter_map(placement));
+        // Reset the triggers that this run has handled.
         if retry_scope == RetryScope::All {
             self.retry_all = false;
             self.retried_all_at = draft.now;

@@ -31,6 +31,7 @@ pub(crate) struct Bench {
     pub(crate) state: State,
     pub(crate) ids: IdSource,
     pub(crate) now: Timestamp,
+    /// The buffer of recent events from which a manager serves watches.
     ring: EventRing,
 }
 

@@ -1,5 +1,8 @@
 //! Benchmarks of the whole leader: throughput from new services to committed tasks, the latency of one change
 //! in a large state, the cost of a nearly idle step, and memory per task.
+//!
+//! A step is one reconcile pass of the leader, which returns the transactions to commit. There is no Raft and
+//! there are no agents: the benchmark applies the transactions and writes the status reports itself.
 
 use std::time::{Duration, Instant};
 
@@ -31,6 +34,7 @@ const HOUR_MS: u64 = 3_600_000;
 struct LeaderBench {
     bench: Bench,
     leader: Leader,
+    /// The leader's in-memory record of agent sessions and heartbeats.
     seen: Seen,
 }
 

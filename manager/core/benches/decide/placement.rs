@@ -52,6 +52,7 @@ pub(crate) fn one_off(nodes: usize) -> Vec<Row> {
 pub(crate) fn nearly_full(nodes: usize) -> Vec<Row> {
     let mut bench = Bench::new(nodes);
     fill(&mut bench);
+    // Each task reserves at most 500 millicores.
     let tasks = single_task_services(&mut bench, shapes::shuffled(nodes.min(ONE_OFF), 500));
     let timings = place_and_compare(&mut bench, &tasks);
     timings.rows((Metric::NearlyFull, Metric::NearlyFullCommitted), tasks.len())

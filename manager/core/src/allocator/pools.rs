@@ -1,7 +1,9 @@
-//! Tracks the addresses and blocks that one leader step allocates and releases.
+//! Tracks the addresses and blocks that one leader step, a single reconcile pass, allocates and releases. A
+//! task gets an address on each of its networks, and its node gets a block there: the range that holds the
+//! node's gateway. A released address is in quarantine for a while before it is reused.
 //!
-//! A network is loaded from the state on first use, and each changed network becomes one transaction
-//! in the Raft proposal. The allocation rules are in `address` and `block`.
+//! A network is loaded from the state on first use, and each changed network becomes one transaction in the
+//! Raft proposal. The allocation rules are in `address` and `block`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -220,6 +222,7 @@ impl NetworkPool {
         }
     }
 
+    /// Takes the address that `peek` returned, and gives the node a block if it has none.
     fn allocate(&mut self, node: NodeId, address: Ipv4Addr) -> Result<(), NetworkFull> {
         block::allocate(&mut self.network, node)?;
         if let Some(search) = &mut self.search {

@@ -218,6 +218,7 @@ fn parse_requested(spec: &NetworkSpec) -> Result<Subnet, SubnetError> {
     Ok(subnet)
 }
 
+/// Returns the first free subnet of the address pools after the newest network's, wrapping around.
 fn next_free(
     state: &State,
     spec: &NetworkSpec,

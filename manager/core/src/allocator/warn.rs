@@ -124,6 +124,7 @@ mod tests {
     #[test]
     fn warns_at_80_percent_utilisation() {
         let mut fixture = Fixture::new();
+        // The pool has four /26 subnets. Each has 31 task addresses, of which 25 are 80%.
         let mut cluster = Cluster::clone(fixture.state.cluster().unwrap());
         cluster.spec.address_pools = vec!["10.1.0.0/24".parse().unwrap()];
         cluster.spec.address_pool_prefix = 26;
@@ -159,6 +160,7 @@ mod tests {
     fn warns_about_a_host_route_that_overlaps_a_network() {
         let mut fixture = Fixture::new();
         fixture.network("net", "10.1.0.0/24");
+        // The third route overlaps the network, and the fourth the default overlay subnet.
         add_node_with_routes(
             &mut fixture,
             &["0.0.0.0/0", "10.2.0.0/24", "10.1.0.128/25", "10.255.7.0/24"],

@@ -1,4 +1,7 @@
 //! Classifies the events that concern one node by their effect on its assignments. Does not read the state.
+//!
+//! A node's assignment set holds its tasks, their networks, and its network view: the services and endpoints
+//! that the node must reach. `AssignmentSet::update` uses a `ChangeSet` to recompute only the affected parts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,9 @@
 //! Incremental updates of a node's assignment set. A diff lists the changed tasks and networks, and every
 //! removal explicitly.
+//!
+//! The assignment set is the manager's input to one agent: the node's tasks, their networks, and its network
+//! view, which lists the services and endpoints that the node must reach. `AssignmentDiff::between` compares
+//! two whole sets. `AssignmentSet::update` derives the same diff from the state's events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -4,6 +4,9 @@
 //! The heartbeats are in `Seen`, the leader's in-memory record of agent sessions. Deadlines use the leader's
 //! monotonic clock, and only state transitions are replicated. A new leader gives every node a fresh
 //! deadline.
+//!
+//! An *epoch* numbers a node's sessions. The leader keeps it with the session and also commits it to the
+//! node's status.
 
 use std::sync::Arc;
 
@@ -181,6 +184,7 @@ fn evaluate_with_session(node: &Node, session: &SeenNode, spec: &ClusterSpec, no
             wake_at: None,
         };
     }
+    // Use the period that the agent was last sent, which may differ from the current setting.
     let limit_ms = timeout_for_period_ms(spec, session.period_ms.unwrap_or(spec.heartbeat_period_ms));
     let deadline = session.last_heartbeat_at + limit_ms;
     if now >= deadline {
@@ -193,6 +197,7 @@ fn evaluate_with_session(node: &Node, session: &SeenNode, spec: &ClusterSpec, no
             wake_at: Some(deadline),
         };
     };
+    // The agent is alive, but its Engine is not responding.
     let engine_deadline = unresponsive_since + spec.engine_grace_ms;
     if now < engine_deadline {
         return unchanged(node, Some(deadline.min(engine_deadline)));

@@ -1,5 +1,9 @@
 //! Decides whether an agent keeps or removes containers that belong to the cluster but are not in its
 //! assignment set. A container is removed only if the state proves that it is obsolete.
+//!
+//! The assignment set lists the tasks that the manager has sent to the agent. The cluster's *incarnation*
+//! increases with each restore or quorum recovery, either of which can lose the records of running tasks. A
+//! *purge* is an operator's request to remove their containers.
 
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::cluster::Recovery;

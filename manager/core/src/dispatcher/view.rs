@@ -8,6 +8,9 @@
 //!
 //! A published port of 0 has not been allocated yet, and is left out. A node's *block* is the part of a network's
 //! subnet that holds its gateway and its standalone containers.
+//!
+//! An *endpoint* is a task's addresses and readiness. During a canary or blue-green *release*, a service has
+//! a second replica set next to the live one. Until it is promoted, that new set is the *preview*.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -279,6 +282,8 @@ impl<'a> ViewBuilder<'a> {
         let node = task.plan.node.filter(|_| is_unfinished(task))?;
         let is_local = node == self.node;
         let template = self.state.template_of(task);
+        // This node sees all addresses of its own tasks. Of other tasks, it sees those on shared networks and
+        // the one that serves the published ports.
         let publishes = !service.ports.is_empty();
         let mesh = template
             .filter(|_| publishes)
@@ -294,6 +299,7 @@ impl<'a> ViewBuilder<'a> {
         if addresses.is_empty() {
             return None;
         }
+        // A task gets new connections only if its node is up and its replica set receives traffic.
         let node_is_up = self.state.node(node).is_some_and(|node| !is_lost(node));
         let role = self.state.service(task.plan.service)?.role_of(&task.plan);
         let is_routed = matches!(role, TaskRole::Live | TaskRole::Preview);

@@ -1,7 +1,9 @@
-//! Converts a draft into transactions, the atomic units of a proposal.
+//! Converts a draft, the uncommitted changes of one reconcile pass of the leader, into the transactions of a
+//! Raft proposal. Each transaction is applied atomically, and only if its guards (preconditions) still hold.
 //!
-//! Each slot gets its own transaction, so a conflict in one slot does not affect the others. Each transaction is
-//! guarded by the objects that its decisions depended on.
+//! Each slot, which is one replica's position in a service, gets its own transaction, so a conflict in one
+//! slot does not affect the others. Each transaction is guarded by the objects that its decisions depended
+//! on.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +29,7 @@ impl Draft<'_> {
     #[must_use]
     pub fn into_transactions(mut self) -> Vec<Transaction> {
         self.release_addresses();
+        // Build one transaction per slot from its tasks, its record and its new volumes.
         let mut transactions = Vec::with_capacity(self.tasks.len() + self.slots.len());
         // `task_changes` searches `placed` by task id.
         self.placed.sort_unstable();
@@ -41,6 +44,7 @@ impl Draft<'_> {
         }
         merge_by_slot(&mut transactions);
         self.guard_service_versions(&mut transactions);
+        // Put them between the network changes and the deletions and service changes.
         let mut ordered = self.pools.transactions();
         ordered.extend(transactions.into_iter().map(|(_, transaction)| transaction));
         ordered.extend(self.deletions());
@@ -91,6 +95,7 @@ impl Draft<'_> {
             if task.meta.version == 0 {
                 transaction.guard(Guard::Exists(ObjectKey::Revision(task.plan.revision)));
             }
+            // A placement holds only while its node and its networks are unchanged.
             let placed_index = self.placed.binary_search_by_key(&task.id, |(id, _)| *id).ok();
             if let Some(node) = placed_index.and_then(|index| self.state.node(self.placed[index].1)) {
                 let (key, version) = (ObjectKey::Node(node.id), node.meta.version);
@@ -143,6 +148,7 @@ impl Draft<'_> {
     fn skipped_predecessor_node(&self, task: &Task) -> Option<&Arc<Node>> {
         let (predecessor, _) = task.plan.replaces()?;
         let before = self.state.task(task.id);
+        // A task with the desired state `Ready` is prepared, but held back from starting.
         let was_held = before.is_none_or(|before| before.plan.desired == DesiredState::Ready);
         let is_released =
             was_held && matches!(task.plan.desired, DesiredState::Running | DesiredState::Complete);

@@ -4,6 +4,9 @@
 //! change to the node, to the service, or to other tasks on the host. Candidates are sorted by cost. Before
 //! one is suggested, it is applied to copies of the node and the template and verified with the scheduler's
 //! own filters. Adding a node is suggested last.
+//!
+//! An *obstacle* is one reason why a scheduler filter rejects a node. A `PlacementQuery` holds the pending
+//! task and its placement inputs, and a `NodeView` is the scheduler's record of a node and its usage.
 
 use std::collections::BTreeSet;
 use std::mem::discriminant;
@@ -89,6 +92,7 @@ pub(super) fn fixes(query: &PlacementQuery<'_>) -> Vec<Fix> {
         }
     }
     candidates.sort_by_cached_key(|fix| (fix.cost(), fix.view.node.name().into_owned(), fix.view.id()));
+    // Keep the cheapest distinct candidates that pass the filters.
     let mut verified: Vec<Vec<SuggestedChange>> = Vec::new();
     for candidate in candidates.iter().take(CANDIDATES_MAX) {
         let changes = candidate.changes();
@@ -238,6 +242,7 @@ impl<'a> FixCandidate<'a> {
         let shortfalls = self.query.shortfalls(self.view);
         let mut freed = Resources::default();
         for shortfall in &shortfalls {
+            // This task lacks `missing`, and each further pending task needs its full amount.
             let missing = shortfall.missing + shortfall.needed * (self.query.pending_count - 1);
             if missing > shortfall.kind.get(&reserved_by_others) {
                 return None;
@@ -385,6 +390,7 @@ fn new_node(query: &PlacementQuery<'_>) -> Option<SuggestedNode> {
         return None;
     }
     let template = query.template;
+    // The node needs the labels that the constraints require, and capacity for all pending tasks.
     let mut suggested = SuggestedNode {
         labels: Default::default(),
         resources: template.resources.reservations,
@@ -429,6 +435,7 @@ fn zones(query: &PlacementQuery<'_>) -> BTreeSet<(String, String)> {
 
 /// Builds a suggested node as it would be right after joining.
 fn joined_node(query: &PlacementQuery<'_>, suggested: &SuggestedNode) -> Node {
+    // A node that reports zero has an unknown amount, so report at least one of each resource.
     let mut resources = suggested.resources;
     for kind in RESOURCE_KINDS {
         *kind.get_mut(&mut resources) = kind.get(&resources).max(1);

@@ -1,5 +1,8 @@
 //! Explains shortages of generic resources such as GPUs: the counts, the current holders, and the tasks that
 //! would have to release them.
+//!
+//! In these functions, `query` holds the pending task, and `view` is the scheduler's record of one node and
+//! its usage. An obstacle is one reason why the scheduler rejects that node.
 
 use shoal_proto::id::TaskId;
 use shoal_proto::object::reason::Obstacle;

@@ -1,4 +1,7 @@
-//! Explains a job: its progress, the state of its newest run, and its unfinished slots.
+//! Explains a job for `shoal why`: its progress, the state of its newest run, and its unfinished slots.
+//!
+//! A job has one slot per required completion, or per node if it is global. A slot is *exhausted* once the
+//! restart policy allows it no more tasks.
 
 use shoal_proto::object::job::{JobState, JobStatus};
 use shoal_proto::object::service::SchedulingMode;

@@ -1,4 +1,8 @@
-//! Explains a service: its task counts, its rollout, and each slot that is not in its desired state.
+//! Explains a service for `shoal why`: its task counts, its rollout, and each slot that is not in its desired
+//! state.
+//!
+//! A slot is one replica's position in the service, such as `web.1`, which successive tasks fill. Each slot
+//! with a problem becomes an `Issue`, one row of the output.
 
 use std::sync::Arc;
 
@@ -132,12 +136,14 @@ fn issues(ctx: &ExplainContext<'_>, service_ctx: &ServiceContext<'_>) -> Vec<Iss
     let mut issues: Vec<Issue> = relevant
         .filter_map(|slot| slot_issue(ctx, service_ctx, slot))
         .collect();
+    // Add the tasks of a canary or blue-green release that are still starting.
     let starting_previews = tasks.iter().filter(|task| {
         service.role_of(&task.plan) == TaskRole::Preview
             && task.plan.desired.wants_to_run()
             && is_starting(task)
     });
     issues.extend(starting_previews.map(|task| task::issue(ctx, task)));
+    // Add the slots that have no task at all.
     match service.settings.mode {
         SchedulingMode::Replicated { replicas } if replicas > slots.len() as u64 => {
             let missing = text::count(replicas - slots.len() as u64, "more task");

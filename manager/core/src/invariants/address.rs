@@ -20,6 +20,7 @@ use crate::state::{Object, ObjectKey, State, StateEvent};
 /// a mistake there is detected.
 const QUARANTINE_MS: u64 = 60_000;
 
+/// Checks the subnets, blocks and addresses that one log entry allocates.
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     if transition.events.iter().any(allocates_subnets) {
         check_subnets(transition.after, violations);

@@ -2,6 +2,9 @@
 //! most once, and the count is never lost.
 //!
 //! A node failure, a reboot, an Engine restart or a drain uses no attempt and causes no restart delay.
+//!
+//! A slot is one replica's position in a service, which successive tasks fill. Its record counts the
+//! attempts, and is *exhausted* once the restart policy allows no more.
 
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::Slot;
@@ -10,8 +13,10 @@ use shoal_proto::object::task::{Fault, Task};
 use super::rules::is_stop_requested;
 use super::{Transition, changed_slots, changed_tasks};
 
+/// Checks the attempt counts, restart delays and exhausted slots that one log entry writes.
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_slots(transition) {
+        // The count may grow by at most the number of failed tasks that this entry handles.
         let previous = before.filter(|slot| slot.revision == after.revision);
         let counted = after
             .attempts_total
@@ -149,6 +154,7 @@ mod tests {
 
     #[test]
     fn detects_a_lost_attempt_count() {
+        // Resetting the count to zero is allowed only for a slot that was exhausted.
         for (exhausted, expected) in [(Some(Reason::RestartNotRequired), None), (None, Some("attempts"))] {
             let mut fixture = Fixture::new();
             let web = fixture.service("web", 1);

@@ -13,6 +13,7 @@ use shoal_proto::spec::resources::Resources;
 use super::{Transition, newly_placed};
 use crate::state::State;
 
+/// Checks each node to which one log entry assigns a task.
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     // For each node that got a task, the largest amount of each resource that a new task reserves.
     let mut requested = BTreeMap::<NodeId, Resources>::new();
@@ -214,6 +215,7 @@ mod tests {
     fn detects_overcommitted_memory() {
         let mut fixture = Fixture::new();
         let node = fixture.node();
+        // The node has 8 GiB, so only one reservation of 5 GiB fits.
         let reservations = Resources {
             memory_bytes: 5 << 30,
             ..Resources::default()
@@ -254,7 +256,8 @@ mod tests {
         }
     }
 
-    /// Adds a node with two GPUs and two licences, and a task that holds one of each.
+    /// Adds a node with two GPUs and two licences, and a task that holds one of each. Returns the node, the
+    /// resources that the task holds, and the task.
     fn node_with_generic_resources(
         fixture: &mut Fixture,
     ) -> (shoal_proto::id::NodeId, GenericResources, shoal_proto::id::TaskId) {

@@ -1,6 +1,9 @@
 //! Invariant 17: restarts follow the restart policy. The replacement of a task that ended by its own fault
 //! waits for the full restart delay, which grows in a crash loop. No replacement is created once the attempts
 //! are exhausted.
+//!
+//! The attempts and crashes are recorded on the slot, which is one replica's position in a service. A task's
+//! `start_after` holds the start and the length of its delay.
 
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::RestartPolicy;
@@ -12,6 +15,7 @@ use super::{Transition, changed_tasks};
 /// Upper limit of the crash loop backoff.
 const BACKOFF_MAX_MS: u64 = 300_000;
 
+/// Checks the tasks that one log entry creates or allows to start.
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_tasks(transition) {
         if before.is_none() {
@@ -183,6 +187,7 @@ mod tests {
         let node = fixture.node();
         let web = fixture.service("web", 1);
         fixture.edit_service(web.id, |web| web.settings.restart.max_attempts = 2);
+        // Three tasks have failed, so the replacement would be the third restart of at most two.
         fixture.put(slot_with_attempts(web, vec![fixture.now; 3]));
         let old = fixture.task(web, 1, Some(node), TaskState::Failed);
         let since = fixture.now;

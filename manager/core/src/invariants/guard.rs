@@ -1,10 +1,8 @@
-//! Invariant 5: a transaction is applied only if its version guards hold, so of two changes that expect the same
-//! version, one is rejected.
+//! Invariant 5: a transaction is applied only if its version guards hold, so of two changes that expect the
+//! same version, one is rejected. A guard is a precondition of a transaction.
 //!
-//! Guards are checked against the state before the entry, because the versions in the events cannot reveal a
-//! skipped guard.
-//!
-//! A guard is a precondition of a transaction.
+//! Guards are checked against the state before the log entry, because the versions in the events cannot
+//! reveal a skipped guard.
 
 use std::collections::BTreeSet;
 

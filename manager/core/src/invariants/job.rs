@@ -1,7 +1,8 @@
 //! Invariant 17: a job never repeats a completed slot or exceeds its concurrency limit. In a settled cluster,
-//! it is complete or has a stored reason.
+//! where the leader has nothing left to change, it is complete or has a stored reason.
 //!
-//! A slot is complete when one of its tasks with the desired revision has completed successfully.
+//! A job has one slot per required completion, or per node if it is global. A slot is complete when one of
+//! its tasks with the desired revision has completed successfully.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +14,7 @@ use super::settled::is_running_or_explained;
 use super::{Transition, changed_tasks};
 use crate::state::State;
 
+/// Checks each job task that a leader step creates.
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (_, task) in changed_tasks(transition).filter(|(before, _)| before.is_none()) {
         let service = transition.before.service(task.plan.service);
@@ -116,6 +118,7 @@ mod tests {
     use super::super::check_settled;
     use crate::fixture::{Fixture, TestService};
 
+    /// Creates a cluster with one node and a job without tasks. A `max_concurrent` of 0 means no limit.
     fn job(total_completions: u64, max_concurrent: u64) -> (Fixture, NodeId, TestService) {
         let mut fixture = Fixture::new();
         let node = fixture.node();

@@ -3,6 +3,9 @@
 //! The update completes, and its revision is marked good, only after every task has run for the monitor
 //! period. A failure counts against the update if and only if the task had not run yet or was still being
 //! monitored.
+//!
+//! A service's *good* revision is its rollback target. A failure is counted by setting `update_failed_at` on
+//! the task's slot, the record of that replica's position in the service.
 
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::Actor;
@@ -21,6 +24,7 @@ use crate::state::State;
 /// A node that became ready this recently may still have been down in the state that the leader read.
 const RECENT_MS: u64 = 10_000;
 
+/// Checks the completed rollouts, good revisions, failed slots and stopped tasks of one log entry.
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_services(transition) {
         if after.meta.cause.actor != Actor::Leader {

@@ -93,6 +93,7 @@ mod tests {
         let old_task = fixture.get_task(task);
         let mut new_task = old_task.clone();
         new_task.status.version += 1;
+        // Any epoch that is not below the fixture's 1 is valid.
         new_task.status.epoch = 7;
         edit(&mut new_task);
         let events = [StateEvent::Put {

@@ -6,6 +6,10 @@
 //! - Until promotion, no task of the new revision joins the live set.
 //! - The blue-green services of a stack are promoted in one log entry.
 //! - In a settled cluster, every task that should run is live or belongs to a release.
+//!
+//! A release runs a new replica *set* next to the live one, in steps. Each step has a *weight*, the
+//! percentage of new connections for the new set, and may have a pause and a *check*, a one-shot test task.
+//! *Promotion* makes the new set live.
 
 use shoal_proto::object::Actor;
 use shoal_proto::object::release::{Release, ReleasePhase, Strategy};
@@ -18,6 +22,8 @@ use super::{Transition, changed_services, changed_tasks};
 use crate::state::State;
 use crate::state::predicates::is_reachable;
 
+/// Checks that a log entry changes the live set of an unpromoted release only by promotion, and promotes a
+/// stack's blue-green services together.
 pub(super) fn check_switch(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let awaits_switch = |service: &Service| {
         let release = service.unpromoted_release();
@@ -49,6 +55,7 @@ pub(super) fn check_switch(transition: &Transition<'_>, violations: &mut Vec<Str
     }
 }
 
+/// Checks the weights, ended steps and new tasks of releases against the state that the leader read.
 pub(super) fn check_decisions(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let state = transition.before;
     for (before, after) in changed_services(transition) {
@@ -111,6 +118,8 @@ fn check_step_end(state: &State, service: &Service, old: &Release, new: &Release
     ))
 }
 
+/// Checks that a task outside the live set should run only if it is in the other set of its service's
+/// release.
 pub(super) fn check_settled(state: &State, violations: &mut Vec<String>) {
     for task in state
         .tasks()
@@ -131,6 +140,7 @@ fn phase(service: &Service) -> Option<ReleasePhase> {
 
 /// Returns the replicas of the new set that should run.
 fn new_tasks<'a>(state: &'a State, service: &Service, release: &Release) -> impl Iterator<Item = &'a Task> {
+    // `false` excludes the check task.
     let set = (release.other_set, false);
     let tasks = state.tasks_of_service(service.id).map(AsRef::as_ref);
     tasks.filter(move |task| task.plan.desired.wants_to_run() && replica_set(task) == set)
@@ -176,6 +186,7 @@ mod tests {
 
     #[test]
     fn detects_a_weight_without_running_tasks() {
+        // A weight of 50% needs one of the two replicas to run in the new set.
         for (state, expected) in [(TaskState::Starting, &["release"][..]), (TaskState::Running, &[])] {
             let (mut fixture, web) = starting_canary();
             let node = fixture.node();

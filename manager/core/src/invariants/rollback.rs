@@ -1,6 +1,9 @@
 //! Invariant 26: the leader rolls back an update only if the update policy requires it, and never rolls back
 //! a rollback. The target is the last good revision or, if there is none, the revision that the update
 //! started from.
+//!
+//! A *good* revision has run in all replicas for the monitor period. A *rollout* is an update or a rollback,
+//! and a revision's *template* is its task definition.
 
 use shoal_proto::object::network::ingress_network;
 use shoal_proto::object::service::{NetworkTarget, Service, TaskTemplate};
@@ -8,6 +11,7 @@ use shoal_proto::object::update::{FailureAction, Rollout, RolloutDirection, Roll
 
 use super::{Transition, changed_services, is_by_leader};
 
+/// Checks each rollback that the leader starts in one log entry.
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_services(transition) {
         if !is_by_leader(transition, after) {
@@ -101,6 +105,7 @@ mod tests {
         });
         fixture.begin_rollout(web.id, new);
         let now = fixture.now + 1;
+        // Turns the rollout into a rollback that starts at the time `at`, and returns the violations.
         let mut roll_back = |from, to, at| {
             fixture.edit_service(web.id, |web| {
                 web.revision = to;
@@ -122,6 +127,7 @@ mod tests {
             revision: web_revision,
         } = fixture.service("web", 1);
         let new = fixture.revision(web, 2, template_for(2));
+        // The default failure action is to pause.
         fixture.begin_rollout(web, new);
         fixture.edit_service(web, |service| {
             service.revision = web_revision;

@@ -1,5 +1,8 @@
-//! Predicates that several checks share. They restate the rules of the deciding code on purpose, so that a bug
-//! there cannot hide itself.
+//! Predicates that several invariant checks share. They restate the rules of the scheduler and the
+//! orchestrator on purpose, so that a bug there cannot hide itself.
+//!
+//! During a canary or blue-green release, a service has two replica sets, of which one is *live*. Slot 0 of a
+//! set is reserved for the release's *check*, a one-shot test task. Replicas are numbered from 1.
 
 use shoal_proto::digest::Digest;
 use shoal_proto::id::RevisionId;
@@ -49,6 +52,7 @@ pub(super) fn meets_constraints(template: &TaskTemplate, node: &Node) -> bool {
     template.placement.constraints.iter().all(is_satisfied)
 }
 
+/// Returns the digest of a revision's template. Revisions with equal digests have the same template.
 pub(super) fn digest(state: &State, revision: RevisionId) -> Option<Digest> {
     state.revision(revision).map(|revision| revision.digest)
 }

@@ -2,6 +2,9 @@
 //! reason, each slot has one task left, drained nodes are empty, and the task history is bounded.
 //!
 //! A cluster is settled once faults have stopped and the leader has no more changes to propose.
+//!
+//! A slot is one replica's position in a service, which successive tasks fill. A stored reason is one that
+//! the leader has written to a task, slot or rollout to explain why it waits.
 
 use std::collections::BTreeMap;
 
@@ -63,6 +66,7 @@ fn is_blocked_with_reason(state: &State, service: &Service) -> bool {
         || state.tasks_of_service(service.id).any(has_reason)
 }
 
+/// Returns the number of slots that a replicated or global service should have.
 fn desired_slots(state: &State, service: &Service) -> usize {
     match service.settings.mode {
         SchedulingMode::Replicated { replicas } => usize::try_from(replicas).unwrap_or(usize::MAX),
@@ -228,6 +232,7 @@ mod tests {
     use super::super::check_settled;
     use crate::fixture::Fixture;
 
+    /// Returns the numbers of the invariants that the state violates.
     fn violated_invariants(fixture: &Fixture) -> Vec<u8> {
         check_settled(&fixture.state)
             .iter()

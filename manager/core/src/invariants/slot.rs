@@ -5,6 +5,9 @@
 //! two share no writable data, or if the old task's node is down. This is checked when the replacement is
 //! promoted, that is, allowed to start. A replacement that inherits the old task's reservation is promoted
 //! when the old task is stopped, and the agent enforces the order.
+//!
+//! A slot is one replica's position in a service, which successive tasks fill. A service has one replica set,
+//! and a second during a canary or blue-green release.
 
 use std::collections::BTreeSet;
 
@@ -23,6 +26,7 @@ use crate::state::State;
 /// `STOP_WAIT_MS`.
 const STOP_TIMEOUT_MS: u64 = 60_000;
 
+/// Checks the slots that gain a task in one log entry, and the tasks that the entry allows to start.
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     // Only a task that starts to occupy its slot can exceed the limit.
     let entering = changed_tasks(transition)
@@ -77,6 +81,7 @@ fn overlapping_predecessor<'a>(transition: &Transition<'a>, younger: &Task) -> O
     let older = state.task(id)?.as_ref();
     // The promotion was decided on the service as it was before the entry.
     let service = transition.before.service(older.plan.service)?;
+    // Decide whether the two tasks must not overlap.
     let is_move = matches!(reason, Reason::NodeDrained(_) | Reason::NodeUnsuitable(..));
     let has_writable_data = state
         .template_of(younger)
@@ -88,6 +93,7 @@ fn overlapping_predecessor<'a>(transition: &Transition<'a>, younger: &Task) -> O
     if younger.plan.inherits_from == Some(id) || order(service) == UpdateOrder::StartFirst {
         return None;
     }
+    // They must not. Decide whether the predecessor still holds back its replacement.
     let node_ready = is_on_ready_node(state, older);
     // Between ready and running, only the agent knows whether the container has started.
     let may_run = older.plan.node.is_some() && !older.status.state.is_terminal();
@@ -132,6 +138,7 @@ mod tests {
         let mut fixture = Fixture::new();
         let node = fixture.node();
         let web = fixture.service("web", 1);
+        // Stop-first is the default order. The replacement may be prepared, but must not start yet.
         let old = fixture.task(web, 1, Some(node), TaskState::Running);
         let replacement = |task: &mut Task| {
             task.plan.replaces = Some(Box::new((old, Reason::Updated)));

@@ -1,6 +1,9 @@
 //! Invariants 20 and 21: the leader spreads tasks evenly. Zones differ by at most `max_skew`, and a placement
 //! never leaves a node or zone two or more tasks ahead of another feasible one. Each slot counts once, on the
 //! node of its newest task.
+//!
+//! A slot is one replica's position in a service, which successive tasks fill. Only the tasks of one replica
+//! set are compared; a canary or blue-green release has a second one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -71,6 +74,7 @@ pub(super) fn check_even(transition: &Transition<'_>, violations: &mut Vec<Strin
             Some(spread_key) => label_value(spread_key, node).to_owned(),
             None => node.id.to_string(),
         };
+        // Count the tasks in each domain after the step.
         let unreplaced_counts = unreplaced_counts(after, tasks[0]);
         let mut counts = BTreeMap::<String, u64>::new();
         for node in before.nodes() {
@@ -78,6 +82,7 @@ pub(super) fn check_even(transition: &Transition<'_>, violations: &mut Vec<Strin
                 unreplaced_counts.get(&node.id).copied().unwrap_or_default();
         }
         let count = |node: &Node| counts.get(&domain(node)).copied().unwrap_or_default();
+        // Look for a feasible node in a domain that is at least two tasks behind.
         for task in tasks {
             let Some(node) = task.plan.node.and_then(|node| before.node(node)) else {
                 continue;
@@ -125,13 +130,13 @@ fn is_placed_by_spread(task: &Task) -> bool {
     matches!(task.plan.slot, SlotKey::Number(_)) && !pinned && task.plan.inherits_from.is_none()
 }
 
-/// Returns the active tasks in the replica set of `member`.
+/// Returns the active tasks in the replica set of the task `member`.
 fn active_tasks<'a>(state: &'a State, member: &'a Task) -> impl Iterator<Item = &'a Arc<Task>> {
     let tasks = state.tasks_of_service(member.plan.service);
     tasks.filter(|task| is_active(task) && replica_set(task) == replica_set(member))
 }
 
-/// Returns the node of the newest assigned task in each slot.
+/// Returns the node of the newest assigned task in each slot of the replica set of `member`.
 fn slot_nodes(state: &State, member: &Task) -> BTreeMap<SlotKey, NodeId> {
     let placed = || active_tasks(state, member).filter(|task| task.plan.node.is_some());
     let replaced: BTreeSet<TaskId> = placed().filter_map(|task| predecessor(task)).collect();

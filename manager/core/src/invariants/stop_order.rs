@@ -5,6 +5,9 @@
 //!   same data (30).
 //! - A scale-down stops a running task only if every remaining slot has a running task (16).
 //! - An update replaces a running task only if no outdated slot without a running task is left (25).
+//!
+//! A slot is one replica's position in a service, which successive tasks fill. It is *idle* if none of its
+//! tasks is running. A replacement is *prepared* once its agent has reported it as ready to start.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -100,6 +103,7 @@ pub(super) fn check_update_order(transition: &Transition<'_>, violations: &mut V
         let Some(service) = after.service(task.plan.service).filter(applies) else {
             continue;
         };
+        // This step replaces a serving task. Look for an idle slot that it should have updated first.
         let awaits_update = |tasks: &Vec<&Arc<Task>>| matches!(tasks[..], [only_task] if is_replaceable(before, service, only_task));
         let idle = slots(after, service)
             .into_iter()
@@ -161,11 +165,10 @@ fn is_replaceable(state: &State, service: &Service, task: &Task) -> bool {
     // A task that an earlier update stopped blocks the slot until it is terminal.
     let mut others = state.tasks_of_slot(service.id, task.plan.slot);
     let is_only_task = !others.any(|other| other.id != task.id && !other.status.state.is_terminal());
-    // A slot that was running falls back to its old revision if the new one cannot be placed.
     let has_run = |id| {
         state
             .task(id)
-            .is_none_or(|before| before.status.running_since.is_some())
+            .is_none_or(|older| older.status.running_since.is_some())
     };
     let requirements = |id| {
         let template = &state.revision(id)?.template;
@@ -173,11 +176,13 @@ fn is_replaceable(state: &State, service: &Service, task: &Task) -> bool {
     };
     let is_placeable =
         task.plan.node.is_some() && requirements(task.plan.revision) == requirements(service.revision);
-    let falls_back = task
+    // A replacement is exempt if no update created it. It is also exempt if its slot was running and the
+    // desired revision may not be placeable, because the slot then falls back to its old revision.
+    let is_exempt = task
         .plan
         .replaces()
-        .is_some_and(|(before, reason)| *reason != Reason::Updated || (!is_placeable && has_run(before)));
-    let waits = outdated && starting && is_only_task && !falls_back;
+        .is_some_and(|(older, reason)| *reason != Reason::Updated || (!is_placeable && has_run(older)));
+    let waits = outdated && starting && is_only_task && !is_exempt;
     waits && is_on_eligible_node(state, task) && !failed_in_rollout(state, service, task.plan.slot)
 }
 
@@ -250,6 +255,8 @@ mod tests {
         let replacement = scenario.fixture.task_with(scenario.web, 1, Some(node), |task| {
             task.plan.replaces = Some(Box::new((old, Reason::NodeDrained(node))));
         });
+        // Stop the old task while its replacement is only assigned. Then undo that, and stop it once the
+        // replacement runs.
         let earlier = scenario.fixture.state.clone();
         assert_eq!(scenario.stop_task(1, Reason::NodeDrained(node)), ["surge"]);
         scenario.fixture.state = earlier;

@@ -4,6 +4,9 @@
 //! Slots do not count if they failed in this update, had no running task, or hold only an unassigned
 //! replacement. The limit is checked when a replacement is created, with the policy and the state that the
 //! leader read. A node that recovers later does not cause a violation.
+//!
+//! A slot is one replica's position in a service, which successive tasks fill. A *rollout* is a running
+//! update or rollback.
 
 use std::collections::BTreeSet;
 
@@ -18,6 +21,7 @@ use super::slot::order;
 use super::{Transition, changed_tasks};
 use crate::state::State;
 
+/// Checks the tasks that a leader step stops or creates for an update.
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     for (before, after) in changed_tasks(transition) {
         if before.is_some_and(|before| stopped_too_early(transition, before, after)) {
@@ -27,6 +31,7 @@ pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
             ));
         }
     }
+    // Check the parallelism of each service for which this step creates a replacement. Zero means no limit.
     let updating_services: BTreeSet<_> = changed_tasks(transition)
         .filter(|(before, after)| before.is_none() && is_update(after))
         .map(|(_, after)| after.plan.service)
@@ -70,6 +75,7 @@ fn stopped_too_early(transition: &Transition<'_>, before: &Task, after: &Task) -
         && replacements.any(|replacement| replacement.status.state < TaskState::Running)
 }
 
+/// Returns whether an update created `task` as a replacement.
 fn is_update(task: &Task) -> bool {
     matches!(task.plan.replaces(), Some((_, Reason::Updated)))
 }

@@ -1,5 +1,7 @@
 //! Invariant 5: every accepted change increments the object's version by exactly one, so of two changes that
 //! expect the same version, one is rejected.
+//!
+//! A status report of a task or node instead increments only that object's separate status version.
 
 use super::Transition;
 use crate::state::{Object, StateEvent};

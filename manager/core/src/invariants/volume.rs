@@ -2,6 +2,9 @@
 //! that name, unless that copy belongs to another slot.
 //!
 //! This is checked against the volume records that the leader read and those created in the same step.
+//!
+//! A slot is one replica's position in a service, which successive tasks fill. Each slot may have its own
+//! copy of a volume, and records the node that holds it.
 
 use shoal_proto::id::NodeId;
 use shoal_proto::object::service::SlotKey;
@@ -10,6 +13,7 @@ use shoal_proto::spec::container::MountKind;
 
 use super::{Transition, newly_placed};
 
+/// Checks the local volumes of each replicated task that a leader step assigns to a node.
 pub(super) fn check(transition: &Transition<'_>, violations: &mut Vec<String>) {
     let replicated = |task: &&Task| matches!(task.plan.slot, SlotKey::Number(_));
     for task in newly_placed(transition).filter(replicated) {
@@ -58,16 +62,15 @@ fn other_data_node(transition: &Transition<'_>, task: &Task, name: &str, node: N
         let mut slots = slots.into_iter().flatten();
         slots.any(|slot| slot.key != task.plan.slot && slot.volume_node == Some(node))
     };
-    let mut service_volumes = volumes.iter().filter(|volume| volume.service == service);
-    let unclaimed = service_volumes
-        .clone()
-        .find(|volume| !belongs_to_other_slot(volume.node));
-    // If the service has volumes of this name, only one that no other slot uses counts. Otherwise, any volume
-    // of this name counts.
-    match service_volumes.next() {
-        Some(_) => unclaimed.map(|volume| volume.node),
-        None => volumes.first().map(|volume| volume.node),
+    // If the service has no volume of this name, it should have used that of another service.
+    if !volumes.iter().any(|volume| volume.service == service) {
+        return volumes.first().map(|volume| volume.node);
     }
+    // Otherwise, only a volume of its own that no other slot uses counts.
+    volumes
+        .iter()
+        .find(|volume| volume.service == service && !belongs_to_other_slot(volume.node))
+        .map(|volume| volume.node)
 }
 
 #[cfg(test)]
@@ -89,6 +92,7 @@ mod tests {
         fixture.put(Volume::new(id, "db", nodes[0], db.id));
         fixture.task(db, 1, Some(nodes[0]), TaskState::Assigned);
         assert!(fixture.decision_violations().is_empty());
+        // No slot has claimed the volume, so slot 2 must not start elsewhere until slot 1 is pinned to it.
         fixture.task(db, 2, Some(nodes[1]), TaskState::Assigned);
         assert_eq!(fixture.decision_violations(), ["volume"]);
         fixture.pin_slot(db, 1, nodes[0]);

@@ -136,6 +136,8 @@ pub fn keep_an_admin(plan: &PlanContext<'_>, transaction: &mut Transaction) -> R
         Some(Object::Cluster(cluster)) => cluster,
         _ => Arc::clone(stored),
     };
+    // `stored` is the cluster before the transaction and `cluster` the one after. An admin whose expiry moves
+    // earlier counts as lost.
     let is_admin = |operator: &Operator, cluster: &Cluster| {
         operator.rights.role == OperatorRole::Admin
             && operator.status(cluster, plan.now) == OperatorStatus::Active
@@ -156,6 +158,7 @@ pub fn keep_an_admin(plan: &PlanContext<'_>, transaction: &mut Transaction) -> R
     if !loses_an_admin && cluster.shared_access_revoked == stored.shared_access_revoked {
         return Ok(());
     }
+    // Guard the transaction by the versions of one remaining admin and of the cluster.
     let admin = plan.state.operators().find(remains_admin).cloned().ok_or_else(|| {
         ErrorKind::FailedPrecondition.error(
             "this would leave no admin who can connect: add another admin and use its token first, or run this command \

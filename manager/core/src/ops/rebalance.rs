@@ -263,6 +263,7 @@ impl RebalanceSearch {
             .with_skew(nodes.iter(), &PendingReplacements::default());
         request.remove_replica(&source.node);
         let branches = candidate.branches(nodes);
+        // Gains are compared lexicographically. Their last element is the total node load.
         let mut best: Option<(Vec<i64>, NodeId)> = None;
         for to in nodes.iter().filter(|to| to.id() != from) {
             self.comparisons += 1;

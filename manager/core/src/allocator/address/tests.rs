@@ -1,3 +1,8 @@
+//! Tests of the allocation and quarantine of task addresses and virtual IPs.
+//!
+//! Tasks use the lower half of a subnet, so the network 10.1.0.0/26 has the 31 addresses 10.1.0.1 to
+//! 10.1.0.31. A released address is in quarantine for `QUARANTINE_MS` before it can be reused.
+
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
@@ -9,6 +14,7 @@ use shoal_proto::object::task::TaskState;
 use super::{QUARANTINE_MS, cursor, next_free, quarantine, quarantined, usage, virtual_ips};
 use crate::fixture::{Fixture, TestService};
 
+/// Returns the address 10.1.0.`last`.
 fn ip(last: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 1, 0, last)
 }
@@ -27,8 +33,8 @@ fn allocates_round_robin_and_skips_used_addresses() {
     let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/26"));
     let web = fixture.service_on("web", 9, &[network]);
     assert_eq!(next(&fixture, network), Some(1));
-    // Each step gives a task the address `last`, and expects the next free one. A /26 has task addresses 1 to
-    // 31.
+    // Each step gives a new task the address `last`, and expects the next free one after it. After 31, the
+    // search wraps around and skips 1, which is in use.
     for (last, expected) in [(1, 2), (30, 31), (31, 2), (2, 3)] {
         fixture.now = fixture.now + 1;
         fixture.task_with(web, last.into(), Some(node), |task| {
@@ -75,6 +81,7 @@ fn full_network_error_includes_the_counts() {
             task.plan.addresses = vec![(network, ip(last))];
         });
         let utilisation = usage(&fixture.state, fixture.state.network(network).unwrap()).unwrap();
+        // The warning threshold is 80%, which 25 of 31 addresses reach.
         assert_eq!(utilisation.is_nearly_full(), last >= 25, "{utilisation:?}");
     }
     let stored = fixture.state.network(network).unwrap();
@@ -92,6 +99,7 @@ fn full_quarantine_drops_the_oldest_entries() {
     let id = fixture.network("net", "10.1.0.0/26");
     let now = fixture.now;
     let mut network = shoal_proto::object::network::Network::clone(fixture.state.network(id).unwrap());
+    // Address `last` is in quarantine for `last` ms. The list holds only the 8 that expire last.
     for last in 1..=20 {
         quarantine(&mut network, ip(last), now + u64::from(last), now);
     }
@@ -99,6 +107,7 @@ fn full_quarantine_drops_the_oldest_entries() {
     assert_eq!(max, 8);
     let remaining: Vec<_> = network.quarantined.iter().map(|entry| entry.address).collect();
     assert_eq!(remaining, (13..=20).map(ip).collect::<Vec<_>>());
+    // After 15 ms, only 16 to 20 are still in quarantine, and 21 joins them.
     quarantine(&mut network, ip(21), now + 100, now + 15);
     assert_eq!(
         network.quarantined.len(),
@@ -121,9 +130,11 @@ fn allocates_a_stable_virtual_ip_on_each_network() {
     let service = Service::clone(fixture.state.service(web).unwrap());
     let allocated = ips(&fixture, &service);
     assert_eq!(allocated, [(front, ip(1)), (back, Ipv4Addr::new(10, 2, 0, 1))]);
+    // With only the first address stored, that one is kept and the second is allocated again.
     fixture.edit_service(web, |web| web.addresses = allocated[..1].to_vec());
     let service = Service::clone(fixture.state.service(web).unwrap());
     assert_eq!(ips(&fixture, &service), allocated);
+    // A service in DNS round-robin mode gets no virtual IP.
     let mut round_robin = service.clone();
     round_robin.addresses.clear();
     round_robin.settings.endpoint = EndpointMode::DnsRoundRobin;
@@ -157,6 +168,7 @@ fn address_index_survives_a_snapshot() {
     let mut fixture = Fixture::new();
     let (node, network) = (fixture.node(), fixture.network("net", "10.1.0.0/26"));
     let web = fixture.service_on("web", 2, &[network]);
+    // Address 1 is the virtual IP, 2 belongs to an active task, and 3 to a task that has failed.
     fixture.edit_service(web.id, |web| web.addresses = vec![(network, ip(1))]);
     for last in [2, 3] {
         let task = fixture.task_with(web, last.into(), Some(node), |task| {

@@ -1,3 +1,8 @@
+//! Tests of the address blocks that nodes get from the upper half of a network's subnet.
+//!
+//! The first address of a block is the node's gateway. A block is a single address unless the network is
+//! attachable. It is then 1/256 of the subnet, but at least 4 and at most 16 addresses.
+
 use shoal_proto::id::NetworkId;
 use shoal_proto::object::network::Network;
 use shoal_proto::object::task::TaskState;
@@ -6,13 +11,15 @@ use super::{QUARANTINE_MS, allocate, is_reconciled, next_free, reconcile, size};
 use crate::fixture::Fixture;
 use crate::state::{Change, ObjectKey};
 
+/// Returns a copy of a stored network. The tests change the copy and never store it.
 fn network(fixture: &Fixture, id: NetworkId) -> Network {
     Network::clone(fixture.state.network(id).unwrap())
 }
 
 #[test]
 fn block_size_depends_on_subnet_and_attachable() {
-    for (subnet, attachable, first, count) in [
+    // Among single addresses, the broadcast address is not a block, which leaves 31 of 32 in a /26.
+    for (subnet, attachable, first_block, count) in [
         ("10.1.0.0/26", false, "10.1.0.32/32", 31),
         ("10.1.0.0/20", false, "10.1.8.0/32", 2_047),
         ("10.1.0.0/26", true, "10.1.0.32/30", 8),
@@ -22,8 +29,9 @@ fn block_size_depends_on_subnet_and_attachable() {
         let mut fixture = Fixture::new();
         let id = fixture.network_with("net", subnet, |spec| spec.attachable = attachable);
         let mut net = network(&fixture, id);
-        assert_eq!(next_free(&net).unwrap().unwrap().to_string(), first);
+        assert_eq!(next_free(&net).unwrap().unwrap().to_string(), first_block);
         assert_eq!(size(&net, net.subnet.unwrap()), count, "{subnet}");
+        // Exhaust the small subnets.
         if count < 100 {
             for _ in 0..count {
                 let node = fixture.node();
@@ -104,6 +112,7 @@ fn reuses_a_released_block_last() {
     let id = fixture.network("net", "10.1.0.0/26");
     let mut net = network(&fixture, id);
     let nodes = [fixture.node(), fixture.node(), fixture.node()];
+    // The first two nodes get .32 and .33. The third gets .34, although .32 is free again.
     allocate(&mut net, nodes[0]).unwrap();
     allocate(&mut net, nodes[1]).unwrap();
     net.blocks.remove(&nodes[0]);

@@ -1,3 +1,9 @@
+//! Tests of `AddressPools`, which collects the address allocations of one reconcile pass of the leader.
+//!
+//! A /26 network has 31 task addresses. A node's first task on a network also allocates the node's block,
+//! which holds its gateway. Blocks and quarantined addresses are stored on the network, so only those cause a
+//! write of it.
+
 use std::collections::BTreeSet;
 
 use shoal_proto::id::NodeId;
@@ -40,6 +46,7 @@ fn allocates_on_all_task_networks_or_none() {
         pools.allocate(context, &both, node).unwrap_err().network,
         "narrow"
     );
+    // The failed request took no address from `wide`, so its first one is still free.
     let next = pools.allocate(context, &BTreeSet::from([wide]), node).unwrap();
     assert_eq!(next, [(wide, [10, 2, 0, 1].into())]);
 }
@@ -54,6 +61,7 @@ fn quarantines_the_address_of_a_deleted_task() {
     });
     fixture.report(task, node, TaskState::Shutdown, 1);
     let ended = Object::from(fixture.get_task(task));
+    // The quarantine lasts 60 s from the end of the task. A later deletion has nothing to record.
     for (later_ms, quarantined) in [(0, true), (59_999, true), (60_000, false)] {
         let mut pools = AddressPools::default();
         pools.release(&fixture.state, fixture.now + later_ms, &ended);
@@ -84,6 +92,7 @@ fn task_transaction_is_guarded_by_the_network_version() {
         transactions.push(transaction);
         fixture.transactions(transactions).results.pop().unwrap()
     };
+    // The first task needs the write that gives the node its block. Later tasks do not change the network.
     assert!(place(&mut fixture, 1, true).is_err(), "without the node's block");
     assert!(place(&mut fixture, 2, false).is_ok());
     assert!(place(&mut fixture, 3, true).is_ok(), "the node has its block");

@@ -1,3 +1,8 @@
+//! Tests of the allocation of published ports. An ingress port is published on every node, and a host-mode
+//! port only on its task's node. Automatic ports come from 30000 to 32767.
+//!
+//! The last two arguments of `allocate` are the requested ports and the service's ports before the update.
+
 use shoal_proto::object::service::{HostPort, IngressPort, Protocol, SchedulingMode, TaskTemplate};
 
 use super::{AUTOMATIC_FIRST, PortError, allocate, validate_host_mode};
@@ -112,6 +117,7 @@ fn all_automatic_ports_taken_is_an_error_with_the_range() {
     );
 }
 
+/// Builds a template that publishes one TCP port in host mode, on `host_ip` or on all addresses.
 fn in_host_mode(published_port: u16, host_ip: Option<&str>) -> TaskTemplate {
     TaskTemplate {
         host_ports: vec![HostPort {
@@ -127,6 +133,7 @@ fn in_host_mode(published_port: u16, host_ip: Option<&str>) -> TaskTemplate {
 #[test]
 fn rejects_a_conflict_between_ingress_and_host_mode() {
     let mut fixture = Fixture::new();
+    // `web` has the ingress port 8080, and `dns` the host-mode port 53 on 10.0.0.1.
     let web = fixture.service("web", 1).id;
     fixture.edit_service(web, |web| web.settings.ingress_ports = vec![port(8080, 80)]);
     let dns = fixture
@@ -145,7 +152,8 @@ fn rejects_a_conflict_between_ingress_and_host_mode() {
         error.to_string().contains("in host mode by service dns"),
         "{error}"
     );
-    // No conflict: a different port, a different address, the same service, or two host-mode ports.
+
+    // Another port or another address does not conflict, but the wildcard address does.
     assert_eq!(
         validate_host_mode(state, web, &[port(54, 53)], &no_host_ports),
         Ok(())
@@ -163,6 +171,8 @@ fn rejects_a_conflict_between_ingress_and_host_mode() {
         ..other_address
     };
     assert!(validate_host_mode(state, web, &[wildcard], &no_host_ports).is_err());
+
+    // A service does not conflict with itself, and two host-mode ports are left to the scheduler.
     assert_eq!(
         validate_host_mode(state, web, &[port(8080, 80)], &in_host_mode(8080, None)),
         Ok(())
@@ -171,6 +181,8 @@ fn rejects_a_conflict_between_ingress_and_host_mode() {
         validate_host_mode(state, web, &[port(8080, 80)], &in_host_mode(53, None)),
         Ok(())
     );
+
+    // A removed service holds no port.
     let now = fixture.now;
     fixture.edit_service(web, |web| web.removed_at = Some(now));
     assert_eq!(

@@ -1,3 +1,9 @@
+//! Tests of the choice and validation of a new network's subnet.
+//!
+//! By default, automatic subnets are /20s from a pool that starts at 10.128.0.0, and the overlay subnet is
+//! 10.255.0.0/16. `fixture.network(name, "")` adds a network with the next automatic subnet. The first node
+//! is named `n1`.
+
 use shoal_proto::object::cluster::Cluster;
 use shoal_proto::object::network::NetworkSpec;
 
@@ -21,6 +27,7 @@ fn try_allocate(fixture: &Fixture, subnet: &str) -> String {
     }
 }
 
+/// Makes `pool` the only address pool, divided into subnets of length `prefix`.
 fn set_pool(fixture: &mut Fixture, pool: &str, prefix: u8) {
     let mut cluster = Cluster::clone(fixture.state.cluster().unwrap());
     cluster.spec.address_pools = vec![pool.parse().unwrap()];
@@ -42,11 +49,13 @@ fn add_node_with_route(fixture: &mut Fixture, route: &str) {
 #[test]
 fn allocates_the_subnet_after_the_newest_network() {
     let mut fixture = Fixture::new();
+    // Each network is named after its subnet.
     for expected in ["10.128.0.0/20", "10.128.16.0/20", "10.128.32.0/20"] {
         assert_eq!(try_allocate(&fixture, ""), expected);
         fixture.now = fixture.now + 1;
         fixture.network(expected, "");
     }
+    // The subnet of a deleted network is not reused at once.
     let second = fixture.state.network_named("10.128.16.0/20").unwrap().clone();
     fixture
         .transaction(|transaction| {
@@ -61,6 +70,7 @@ fn allocation_skips_networks_routes_and_the_overlay() {
     let mut fixture = Fixture::new();
     set_pool(&mut fixture, "10.254.0.0/15", 16);
     assert_eq!(try_allocate(&fixture, ""), "10.254.0.0/16");
+    // A host route takes the first of four subnets. The default route is ignored.
     set_pool(&mut fixture, "10.1.0.0/24", 26);
     add_node_with_route(&mut fixture, "10.1.0.0/26");
     add_node_with_route(&mut fixture, "0.0.0.0/0");
@@ -138,6 +148,7 @@ fn rejects_a_gateway_outside_the_subnet() {
 #[test]
 fn guard_rejects_a_duplicate_subnet() {
     let mut fixture = Fixture::new();
+    // A second writer chooses its subnet from a state that lacks the first network.
     let stale = fixture.state.clone();
     fixture.network("first", "");
     let subnet = allocate(&stale, &spec("")).unwrap();

@@ -1,3 +1,6 @@
+//! Tests of a node's assignment set: the tasks that the manager sends to its agent, with the secret versions,
+//! registry credentials and networks that they need.
+
 use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
@@ -97,6 +100,7 @@ fn assigns_a_node_only_its_own_tasks_and_their_dependencies() {
     assert_eq!(assignment.contents[0].version, version);
     assert_eq!(assignment.credential.as_ref().unwrap().host, "reg.example:5000");
     assert_eq!(set.networks.len(), 1);
+    // A cluster that was never restored or recovered has incarnation 1.
     assert_eq!((set.incarnation, set.index), (1, fixture.state.index()));
     assert!(assignments_for(&fixture.state, other).tasks.is_empty());
     assert!(may_fetch(&fixture.state, node, version).is_some());

@@ -1,3 +1,6 @@
+//! Tests of the diff between two assignment sets of a node. A set holds the node's tasks and networks at one
+//! Raft log index, and every change to the fixture advances that index.
+
 use shoal_proto::object::task::{DesiredState, TaskState};
 
 use super::AssignmentDiff;

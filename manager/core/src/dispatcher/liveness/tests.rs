@@ -1,5 +1,8 @@
 //! Tests of node failure detection. They use the default settings: a heartbeat every 2 s, a timeout of 6 s,
 //! and a grace period of 30 s for the Docker Engine.
+//!
+//! `Seen` is the leader's in-memory record of agent sessions and heartbeats. A new `Seen` stands for a newly
+//! elected leader.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +15,11 @@ use super::{LivenessCache, SessionStart, decide, heartbeat_timeout_ms, start_ses
 use crate::fixture::Fixture;
 use crate::seen::{EngineHealth, Seen};
 use crate::state::Change;
+
+/// The session number that is stored for a new fixture node.
+const EPOCH: u64 = 1;
+/// The log index that a heartbeat acknowledges. It has no effect on liveness.
+const APPLIED_INDEX: u64 = 0;
 
 /// Creates a cluster with one ready node and a newly elected leader.
 fn one_node() -> (Fixture, NodeId, Seen) {
@@ -36,7 +44,7 @@ fn check(fixture: &mut Fixture, seen: &Seen, node: NodeId) -> (NodeState, Option
 fn node_is_down_after_three_missed_heartbeats_and_ready_after_the_next() {
     let (mut fixture, node, mut seen) = one_node();
     let session = session(&mut fixture);
-    seen.session_opened(node, session, 1, fixture.now);
+    seen.session_opened(node, session, EPOCH, fixture.now);
     let deadline = fixture.now + 6_000;
     assert_eq!(
         check(&mut fixture, &seen, node),
@@ -48,7 +56,7 @@ fn node_is_down_after_three_missed_heartbeats_and_ready_after_the_next() {
     assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
     let reason = fixture.state.node(node).unwrap().status.reason.clone().unwrap();
     assert!(reason.to_string().contains("no heartbeat"), "{reason}");
-    seen.heartbeat(node, session, 0, fixture.now).unwrap();
+    seen.heartbeat(node, session, APPLIED_INDEX, fixture.now).unwrap();
     assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
 }
 
@@ -56,15 +64,15 @@ fn node_is_down_after_three_missed_heartbeats_and_ready_after_the_next() {
 fn host_shutdown_marks_the_node_down_until_its_next_session() {
     let (mut fixture, node, mut seen) = one_node();
     let first = session(&mut fixture);
-    seen.session_opened(node, first, 1, fixture.now);
+    seen.session_opened(node, first, EPOCH, fixture.now);
     seen.host_shutdown(node, first).unwrap();
     assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
     let reason = fixture.state.node(node).unwrap().status.reason.clone().unwrap();
     assert_eq!(reason.to_string(), "the host is shutting down");
-    seen.heartbeat(node, first, 0, fixture.now).unwrap();
+    seen.heartbeat(node, first, APPLIED_INDEX, fixture.now).unwrap();
     assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
     let second = session(&mut fixture);
-    seen.session_opened(node, second, 1, fixture.now);
+    seen.session_opened(node, second, EPOCH, fixture.now);
     assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
 }
 
@@ -72,7 +80,7 @@ fn host_shutdown_marks_the_node_down_until_its_next_session() {
 fn closed_session_does_not_mark_the_node_down() {
     let (mut fixture, node, mut seen) = one_node();
     let session = session(&mut fixture);
-    seen.session_opened(node, session, 1, fixture.now);
+    seen.session_opened(node, session, EPOCH, fixture.now);
     seen.session_closed(node, session);
     fixture.now = fixture.now + 5_000;
     assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
@@ -109,10 +117,10 @@ fn new_leader_extends_deadlines_while_agents_connect() {
     let (other, session) = (NodeId::new(fixture.now, 7), SessionId::new(fixture.now, 7));
     // A first session shortly before the deadline of 12 s extends it to two periods from now.
     fixture.now = fixture.now + 11_000;
-    seen.session_opened(other, session, 1, fixture.now);
+    seen.session_opened(other, session, EPOCH, fixture.now);
     fixture.now = fixture.now + 3_999;
     // An agent that keeps reconnecting does not count again.
-    seen.session_opened(other, session, 2, fixture.now);
+    seen.session_opened(other, session, EPOCH + 1, fixture.now);
     assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Ready);
     fixture.now = fixture.now + 1;
     assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
@@ -135,13 +143,14 @@ fn node_that_never_connected_stays_unknown() {
 fn unresponsive_engine_is_down_after_the_grace_period_until_it_responds() {
     let (mut fixture, node, mut seen) = one_node();
     let session = session(&mut fixture);
-    seen.session_opened(node, session, 1, fixture.now);
+    seen.session_opened(node, session, EPOCH, fixture.now);
     seen.set_engine_health(node, session, EngineHealth::Unresponsive, fixture.now)
         .unwrap();
     let grace_ends = fixture.now + 30_000;
+    // Sends a heartbeat with the Engine's health at the time `at`, and returns the node's state.
     let mut beat = |fixture: &mut Fixture, at, health| {
         fixture.now = at;
-        seen.heartbeat(node, session, 0, at).unwrap();
+        seen.heartbeat(node, session, APPLIED_INDEX, at).unwrap();
         seen.set_engine_health(node, session, health, at).unwrap();
         check(fixture, &seen, node).0
     };
@@ -168,8 +177,8 @@ fn unresponsive_engine_is_down_after_the_grace_period_until_it_responds() {
 fn waits_until_a_new_session_is_committed() {
     let (mut fixture, node, mut seen) = one_node();
     let session = session(&mut fixture);
-    // The stored epoch is still 1.
-    seen.session_opened(node, session, 2, fixture.now);
+    // The state still has the previous epoch.
+    seen.session_opened(node, session, EPOCH + 1, fixture.now);
     fixture.now = fixture.now + 100_000;
     assert_eq!(check(&mut fixture, &seen, node), (NodeState::Ready, None));
 }
@@ -197,7 +206,7 @@ fn new_session_updates_the_epoch_and_description() {
 fn timeout_uses_the_period_last_sent_to_the_node() {
     let (mut fixture, node, mut seen) = one_node();
     let session = session(&mut fixture);
-    seen.session_opened(node, session, 1, fixture.now);
+    seen.session_opened(node, session, EPOCH, fixture.now);
     seen.set_heartbeat_period(node, session, 2_000).unwrap();
     let mut cluster = fixture.state.cluster().unwrap().as_ref().clone();
     cluster.spec.heartbeat_period_ms = 100;
@@ -210,7 +219,8 @@ fn timeout_uses_the_period_last_sent_to_the_node() {
         NodeState::Ready,
         "the node has not received the new period yet"
     );
-    seen.heartbeat(node, session, 0, fixture.now).unwrap();
+    // Once the node has the period of 100 ms, three missed heartbeats take 300 ms.
+    seen.heartbeat(node, session, APPLIED_INDEX, fixture.now).unwrap();
     seen.set_heartbeat_period(node, session, 100).unwrap();
     fixture.now = fixture.now + 300;
     assert_eq!(check(&mut fixture, &seen, node).0, NodeState::Down);
@@ -230,7 +240,7 @@ proptest! {
             if case > 0 {
                 let session = session(&mut fixture);
                 let late_ms = if case == 1 { 0 } else { 1_000 };
-                seen.session_opened(node, session, 1, fixture.now + late_ms);
+                seen.session_opened(node, session, EPOCH, fixture.now + late_ms);
             }
             if case < 3 {
                 expected.insert(node, if case == 1 { NodeState::Down } else { NodeState::Ready });
@@ -255,8 +265,8 @@ proptest! {
             let (node, session) = nodes[node];
             let now = fixture.now;
             match kind {
-                0 => seen.session_opened(node, session, 1, now),
-                1 => drop(seen.heartbeat(node, session, 0, now)),
+                0 => seen.session_opened(node, session, EPOCH, now),
+                1 => drop(seen.heartbeat(node, session, APPLIED_INDEX, now)),
                 2 => drop(seen.set_heartbeat_period(node, session, ms)),
                 3 if ms % 2 == 0 => drop(seen.set_engine_health(node, session, EngineHealth::Unresponsive, now)),
                 3 => drop(seen.set_engine_health(node, session, EngineHealth::Responsive, now)),
@@ -266,6 +276,7 @@ proptest! {
             let cached = cache.decide(&fixture.state, &seen, fixture.now);
             let full = decide(&fixture.state, &seen, fixture.now);
             prop_assert_eq!(&cached.transactions, &full.transactions);
+            // The cache may wake the leader early, but never late.
             prop_assert!(full.wake_at.is_none_or(|due| cached.wake_at.is_some_and(|at| at <= due)));
             fixture.transactions(full.transactions);
         }

@@ -24,6 +24,7 @@ pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<
     if events.iter().any(is_local) && *builder.attached() != attached_networks(view) {
         return None;
     }
+    // Update the peers, which are the nodes in the overlay, and collect the entries that the events affect.
     let mut change = ViewChange::empty(view.node);
     change.peers = view.diff_peers(state.peers());
     view.peers = state.peers().clone();
@@ -58,6 +59,8 @@ pub fn update(view: &mut View, state: &State, events: &[&StateEvent]) -> Option<
         }
         set(&mut view.endpoints, &mut change.endpoints, id, endpoint);
     }
+    // A network that carries a service's published ports is in the view only while an endpoint or a local
+    // task uses it.
     for id in stale.meshes {
         if builder.includes_network(view, id) != view.networks.contains_key(&id) {
             stale.networks.insert(id);

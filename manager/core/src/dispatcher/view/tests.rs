@@ -1,5 +1,7 @@
-//! Tests of a node's network view. Unless a test says otherwise, it inspects the view of the node `here`, and
-//! `there` is a second node.
+//! Tests of a node's network view: the peers, networks, services and endpoints (task addresses) that the node
+//! must reach. An endpoint's `mesh` is the network over which published ports are forwarded to it.
+//!
+//! Unless a test says otherwise, it inspects the view of the node `here`, and `there` is a second node.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -34,6 +36,7 @@ fn node(fixture: &mut Fixture) -> NodeId {
     id
 }
 
+/// Applies `edit` to a node's status.
 fn status(fixture: &mut Fixture, id: NodeId, edit: impl FnOnce(&mut Node)) {
     let mut node = Node::clone(fixture.state.node(id).unwrap());
     edit(&mut node);
@@ -44,7 +47,7 @@ fn status(fixture: &mut Fixture, id: NodeId, edit: impl FnOnce(&mut Node)) {
     });
 }
 
-/// Adds a running task with the given address on a network.
+/// Adds a running task with the address 10.1.0.`last_octet` on `network`. The octet is also its slot number.
 fn task(
     fixture: &mut Fixture,
     web: TestService,
@@ -57,6 +60,7 @@ fn task(
     })
 }
 
+/// Publishes port 8080 of the service on every node.
 fn publish(fixture: &mut Fixture, service: ServiceId) {
     fixture.edit_service(service, |service| {
         service.settings.ingress_ports = vec![IngressPort {
@@ -181,6 +185,7 @@ fn every_view_has_published_endpoints_on_their_default_route_network() {
         task.status.state = TaskState::Running;
         task.plan.addresses = addresses.to_vec();
     });
+    // `here` shares no network with the service, so it sees it only while it publishes a port.
     assert!(view_for(&fixture.state, here).services.is_empty());
     publish(&mut fixture, web.id);
     let view = view_for(&fixture.state, here);
@@ -266,6 +271,7 @@ fn ingress_network_has_no_dns_names() {
 fn only_attachable_networks_include_the_blocks_of_other_nodes() {
     let mut fixture = Fixture::new();
     let (here, there) = (node(&mut fixture), node(&mut fixture));
+    // A block holds a node's gateway and standalone containers. `count` is the number of blocks in the view.
     for (attachable, count) in [(false, 1), (true, 2)] {
         let name = format!("net{count}");
         let net = fixture.network_with(&name, "", |spec| spec.attachable = attachable);

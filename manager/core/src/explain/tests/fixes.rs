@@ -1,4 +1,9 @@
-//! Tests of the fixes that are suggested for a pending task.
+//! Tests of the fixes that `shoal why` suggests for a pending task, least disruptive first.
+//!
+//! Nodes are named `n1`, `n2` and so on, in order of creation. Each is a linux/amd64 worker with four cores
+//! and 8 GiB of memory. `node_with_reservation` adds one on which another service reserves the given number
+//! of GiB. `pending_task` adds a task in slot 1. `commands` returns the CLI commands of the first fix, and
+//! `messages` the reasons why one node rejects the task.
 
 use shoal_proto::object::node::{Availability, NodeRole, NodeState, NodeStatus};
 use shoal_proto::object::service::{Platform, SchedulingMode, TaskTemplate};
@@ -91,6 +96,7 @@ fn suggests_removing_a_role_constraint() {
 #[test]
 fn lowers_reservations_to_fit_the_emptiest_node() {
     let mut fixture = Fixture::new();
+    // The nodes have 1 GiB and 2 GiB free, and four cores each.
     node_with_reservation(&mut fixture, 7);
     node_with_reservation(&mut fixture, 6);
     let web = service(&mut fixture, "web", |template| {
@@ -155,6 +161,8 @@ fn does_not_suggest_freeing_the_services_own_capacity() {
 #[test]
 fn fixes_respect_max_skew() {
     let mut fixture = Fixture::new();
+    // `web` needs host port 80 on a manager. The only manager, n1 in zone a, already runs `web`. The worker
+    // n2 is also in zone a, and `proxy` holds the port on n3 in zone c.
     let nodes = [fixture.node(), fixture.node(), fixture.node()];
     for (node, zone) in nodes.into_iter().zip(["a", "a", "c"]) {
         fixture.edit_node(node, |node| {
@@ -304,6 +312,7 @@ fn volume_restricts_fixes_to_its_node() {
 #[test]
 fn suggests_a_reservation_that_fits_every_pending_replica() {
     let mut fixture = Fixture::new();
+    // Four replicas must share the 2 GiB that are free.
     node_with_reservation(&mut fixture, 6);
     let mut template = TaskTemplate::default();
     template.resources.reservations.memory_bytes = 3 * GIB;

@@ -1,4 +1,7 @@
 //! Tests of the explanations and fixes for a shortage of GPUs.
+//!
+//! `messages` returns the reasons why the node `n1` rejects a pending task, and `commands` the CLI commands
+//! of the first suggested fix.
 
 use shoal_proto::object::service::TaskTemplate;
 use shoal_proto::object::task::TaskState;
@@ -13,7 +16,7 @@ fn request_generic(template: &mut TaskTemplate, text: &str) {
     template.generic.insert(kind, ResourceRequest::new(quantity));
 }
 
-/// Creates a node with two GPUs, of which `train.1` holds those in `held`.
+/// Creates a node with the GPUs `a` and `b`, of which the task `train.1` holds those in `held`.
 fn with_gpus(held: &str) -> Fixture {
     let mut fixture = Fixture::new();
     let node = fixture.node();
@@ -69,6 +72,7 @@ fn suggests_fewer_gpus_if_some_are_free() {
 fn named_gpu_reports_its_holder_or_the_alternatives() {
     let mut fixture = with_gpus("gpu=a");
     let web = service(&mut fixture, "web", |template| {
+        // Units are requested by index or by name: 0 is `a`, and the node has no `z`.
         request_generic(template, "gpu=0,z")
     });
     let task = pending_task(&mut fixture, web);

@@ -1,4 +1,5 @@
-//! Tests of the explanations for a node that is down or removed.
+//! Tests of the output of `shoal why` for a node that is down or removed. Nodes are named `n1`, `n2` and so
+//! on.
 
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::object::health::HealthState;
@@ -16,6 +17,8 @@ use crate::text;
 const BRING_BACK: &str = "bring node n1 back (check its host, shoal-agent and Docker Engine)";
 
 /// Creates two nodes and the service `db`, whose volume is on `n1`. That node has been down for 4 minutes.
+/// The task was running there if `is_assigned`, and is pending otherwise. Returns `n1`, the service and the
+/// task.
 fn lost_volume(fixture: &mut Fixture, is_assigned: bool) -> (NodeId, ServiceId, TaskId) {
     let (data_node, _other) = (fixture.node(), fixture.node());
     let db = service(fixture, "db", |template| {

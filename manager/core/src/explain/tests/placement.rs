@@ -1,4 +1,8 @@
-//! Tests of the obstacles that an explanation lists for each node.
+//! Tests of the obstacles that `shoal why` lists for a pending task: the reasons why each node rejects it.
+//!
+//! Nodes are workers named `n1`, `n2` and so on, with 8 GiB of memory each. `node_with_reservation` adds one
+//! on which another service reserves the given number of GiB. `messages` returns one node's obstacles as
+//! text.
 
 use shoal_proto::object::node::Availability;
 use shoal_proto::object::task::TaskState;
@@ -34,6 +38,7 @@ fn lists_all_obstacles_of_each_node() {
             "the task needs 2 GiB memory, but the node has 1 GiB free of 8 GiB: short by 1 GiB",
         ]
     );
+    // n2 is drained and fails both constraints, but has enough memory.
     assert_eq!(messages(&explanation, "n2").len(), 3);
     assert_eq!(
         explanation.node_results[0].name, "n2",

@@ -1,4 +1,8 @@
-//! Tests of the summary, issues and timeline of a task, service or node.
+//! Tests of the summary, issues and timeline that `shoal why` prints for a task, service or node.
+//!
+//! An issue is a task or slot (a replica's position, such as `web.1`) that is not in its desired state. The
+//! timeline is in `causes`, and `commands` returns the CLI commands of the first suggested fix. Nodes are
+//! named `n1`, `n2` and so on.
 
 use shoal_proto::id::{ServiceId, TaskId};
 use shoal_proto::object::job::JobStatus;
@@ -14,7 +18,8 @@ use crate::explain::ExplainContext;
 use crate::fixture::Fixture;
 use crate::state::Change;
 
-/// Creates a service with a task that was replaced after its node went down.
+/// Creates a service whose task on `n1` was replaced by one on `n2` after `n1` went down. Returns the service
+/// and the replacement.
 fn lost_and_replaced(fixture: &mut Fixture) -> (ServiceId, TaskId) {
     let (lost_node, other) = (fixture.node(), fixture.node());
     let web = service(fixture, "web", |template| {
@@ -95,6 +100,8 @@ fn timeline_shows_revision_node_loss_and_replacement() {
 fn service_reports_its_rollout_and_slot_issues() {
     let mut fixture = Fixture::new();
     let node = fixture.node();
+    // Slots 1 and 2 run revision 1. The update to revision 2 is paused, and its task in slot 3 is pending
+    // because no node has the required label.
     let old = fixture.service("web", 3);
     for slot in 1..=2 {
         fixture.task(old, slot, Some(node), TaskState::Running);

@@ -1,5 +1,8 @@
 //! Tests that the monitor period checks detect updates that complete too early and failures that are
 //! miscounted.
+//!
+//! The monitor period starts when a new task runs. `fixture.violations()` returns the names of the checks
+//! that the last change violates, and these checks are named `monitor`.
 
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::reason::Reason;
@@ -19,9 +22,12 @@ struct Scenario {
 
 const MONITOR_MS: u64 = 5_000;
 
+/// Creates an update of one replica whose old task has stopped and whose new task is assigned but not
+/// running.
 fn scenario() -> Scenario {
     let mut fixture = Fixture::new();
     let node = fixture.node();
+    // The completion check skips the tasks of a node that became ready only recently.
     fixture.now = fixture.now + 60_000;
     let web = fixture.service("web", 1);
     fixture.edit_service(web.id, |web| web.settings.update.monitor_ms = MONITOR_MS);

@@ -1,8 +1,12 @@
-//! Lists the grants that a service or another object needs: one for each use of the host, of another stack, or
-//! of something that the whole cluster shares.
+//! Lists the grants that a service or another object needs: one for each use of the host, of another stack,
+//! or of something that the whole cluster shares.
 //!
-//! A function that returns `Option<RequiredGrant>` returns `None` if no
-//! grant is needed.
+//! A *grant* is a permission that an admin gives to an operator who is otherwise confined to certain stacks.
+//! An object's *owner* is the stack that contains it or that its name starts with (`shop` for `shop_db`), or
+//! `None` if there is no such stack. *Host access* is any option that reaches outside the container, such as
+//! a bind mount.
+//!
+//! A function that returns `Option<RequiredGrant>` returns `None` if no grant is needed.
 
 use shoal_proto::id::{NetworkId, ServiceId};
 use shoal_proto::net::overlay::{ENCRYPTED_PORT, OVERLAY_PORT, WIREGUARD_PORT};
@@ -33,6 +37,7 @@ const CLUSTER_PORTS: [u16; 9] = [
     OVERLAY_PORT,
 ];
 
+/// Returns the grants required for the service's ingress ports.
 pub(super) fn for_ingress_ports(service: &Service) -> Vec<RequiredGrant> {
     let ports = service.settings.ingress_ports.iter();
     ports
@@ -70,6 +75,7 @@ impl Permissions<'_> {
                 .iter()
                 .filter_map(|port| grant_for_port(port.published_port)),
         );
+        // Networks, secrets and configs.
         let references = used_by(template).filter(|key| *key != ObjectKey::Network(ingress_network()));
         for object in references.filter_map(|key| self.object(&key)) {
             match self.owner_of(&object) {
@@ -77,6 +83,7 @@ impl Permissions<'_> {
                 _ => required.extend(self.grant_for_shared_object(&object, Some(service.id))),
             }
         }
+        // Volumes, and then DNS names.
         let volumes = template
             .container
             .mounts
@@ -237,6 +244,8 @@ impl Permissions<'_> {
         let owner = self.owner(service.stack, &service.name);
         let network_owner = self.owner_of(&self.object(&ObjectKey::Network(network))?);
         let foreign_aliases = self.foreign_aliases(network, &owner);
+        // No lookup can be captured on the ingress network, which has no DNS, or on one that only the owner
+        // uses.
         if network == ingress_network() || (network_owner == owner && foreign_aliases.is_none()) {
             return None;
         }
@@ -246,6 +255,8 @@ impl Permissions<'_> {
         let is_short_name = owner
             .as_ref()
             .is_some_and(|stack| format!("{stack}_{name}") == fold_name(&service.name));
+        // The name is taken if it is another owner's service name, has another stack's prefix, or is another
+        // owner's alias. A name with a dot could shadow an external domain.
         let namesake = self.state.service_named(&name);
         let is_taken = namesake.is_some_and(|other| self.owner(other.stack, &other.name) != owner)
             || self

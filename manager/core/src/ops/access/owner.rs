@@ -29,6 +29,7 @@ impl Permissions<'_> {
         self.owner(object.stack(), name_of(object)?)
     }
 
+    /// Returns the owner of an object from its stack or, if it is in none, from its name.
     pub(super) fn owner(&self, stack: Option<StackId>, name: &str) -> Owner {
         match stack {
             Some(id) => name_of(&self.object(&ObjectKey::Stack(id))?).map(fold_name),
@@ -36,8 +37,9 @@ impl Permissions<'_> {
         }
     }
 
-    /// Returns the existing stack with the longest name that is a prefix of `name`. If there is none, returns
-    /// a prefix that matches the operator's patterns, so that a secret can be created before its stack.
+    /// Returns the stack that owns `name`. The candidates are the parts of the name before each underscore:
+    /// `a` and `a_b` for `a_b_c`. The longest that is an existing stack wins. If there is none, the shortest
+    /// that matches the operator's patterns does, so that a secret can be created before its stack.
     pub(super) fn owner_of_name(&self, name: &str) -> Owner {
         let name = fold_name(name);
         let mut prefixes = name.match_indices('_').map(|(end, _)| &name[..end]);

@@ -1,4 +1,12 @@
 //! Tests of what a deployer of the stack `shop` may deploy next to an admin's stack `billing`.
+//!
+//! The deployer `ann` may manage only `shop`. Anything beyond that needs a grant from an admin, written as
+//! `kind:name`.
+//!
+//! `shop` has the services `shop_web` and `shop_api`, which each publish a port and share the network
+//! `shop_net`, the secret `shop_key` and the config `shop_conf`. `billing` has the service `billing_web`,
+//! which mounts the volume `pgdata`. It is on its own network `proxy`, and on `shop_net` with the alias
+//! `payments`. The cluster has credentials for the registry `private.example`.
 
 use shoal_proto::object::network::NetworkSpec;
 use shoal_proto::object::operator::{Operator, OperatorRole, Rights};
@@ -123,6 +131,7 @@ const NEEDS: [(&str, Edit); 19] = [
     ("port:22", |s| {
         s.services[0].settings.ingress_ports[0].published_port = 22
     }),
+    // Port 4600 is one of the cluster's own.
     ("port:4600", |s| {
         s.services[0].settings.ingress_ports[0].published_port = 4_600
     }),
@@ -205,6 +214,7 @@ fn only_matching_stacks_may_be_created() {
         reason.contains("only for shop") || reason.contains("stacks (shop)"),
         "{reason}"
     );
+    // Both names match the new pattern, but `billing_eu` has the prefix of another operator's stack.
     stacks.deployer.rights.stacks.insert("*_eu".to_owned());
     assert_eq!(stacks.check(rename("shop_eu")), Ok(()));
     let reason = stacks.check(rename("billing_eu")).unwrap_err().reason;
@@ -223,6 +233,8 @@ fn deployer_cannot_modify_a_privileged_service_or_mount_its_data() {
         web(spec).container.mounts[1].destination = "/bin".to_owned();
         spec.services.insert(1, service("shop_worker", "nginx:1"));
     });
+    // Any change to the privileged `shop_web` needs the grant, even its removal. So does the use of its
+    // volumes or its secret by `shop_worker`.
     let denied: [(&str, Edit); 6] = [
         ("option:privileged", |s| web(s).container.privileged = false),
         ("option:privileged", |s| drop(s.services.remove(0))),
@@ -302,6 +314,7 @@ fn exec_depends_on_the_template_that_the_task_runs() {
     let (plain, mut privileged) = (TaskTemplate::default(), TaskTemplate::default());
     privileged.container.privileged = true;
     let permissions = stacks.permissions();
+    // The last argument is whether the command itself is privileged.
     assert_eq!(permissions.check_exec(shop_web, &plain, false), Ok(()));
     assert!(permissions.check_exec(shop_web, &plain, true).is_err());
     assert!(permissions.check_exec(shop_web, &privileged, false).is_err());
@@ -312,6 +325,8 @@ fn exec_depends_on_the_template_that_the_task_runs() {
 fn shipped_image_needs_a_tag_that_no_other_stack_can_use() {
     let mut stacks = TwoStacks::new();
     stacks.deploy_as_admin(|spec| web(spec).container.image = "shop:1-aaaaaaaaaaaa".to_owned());
+    // `stack deploy --ship` appends 12 hex digits of the image id to the tag. `billing_web` runs the tag
+    // `1-0123456789ab`.
     for (image, is_allowed) in [
         ("shop:1-aaaaaaaaaaaa", true),
         ("shop:1-bbbbbbbbbbbb", true),

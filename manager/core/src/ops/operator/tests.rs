@@ -1,4 +1,8 @@
 //! Tests of the limit on operator records. The manager's API tests cover the operations themselves.
+//!
+//! At the limit, a new record may only replace one whose loss changes nobody's access. An unnamed operator is
+//! a CLI context that was created with the cluster's shared token. It is an admin even without a record, so
+//! the record of its revocation must stay.
 
 use shoal_proto::digest::Digest;
 use shoal_proto::object::operator::{LastUse, OPERATORS_MAX, Operator, OperatorRole, Rights};

@@ -1,3 +1,7 @@
+//! Tests of the task moves that `shoal rebalance` plans. Each cluster has three nodes, `a`, `b` and `c`, with
+//! 8 GiB of memory each. Tasks fill a service's slots, its numbered replica positions, in the order in which
+//! they are added.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::id::NodeId;
@@ -62,6 +66,7 @@ fn moves_only_enough_tasks_to_balance_a_new_node() {
 #[test]
 fn spreads_single_replica_services() {
     let (mut fixture, [a, b, c]) = three_nodes();
+    // The nodes start with 5, 1 and 1 tasks.
     for number in 0..7 {
         let service = fixture.service(&format!("s{number}"), 1);
         add_running_tasks(&mut fixture, service, &[([a, a, a, a, a, b, c][number], 1)]);
@@ -96,6 +101,7 @@ fn preferences_are_evened_out_before_nodes() {
     let web = fixture.service_with("web", SchedulingMode::Replicated { replicas: 4 }, template);
     add_running_tasks(&mut fixture, web, &[(a, 2), (b, 2)]);
     let moves = planned_moves(&fixture);
+    // Each rack gets two tasks, although rack r2 has only one node.
     assert_eq!(counts_after(&fixture, &moves), [1, 1, 2]);
 }
 
@@ -113,6 +119,7 @@ fn balances_within_a_zone_at_its_skew_limit() {
     let web = fixture.service_with("web", SchedulingMode::Replicated { replicas: 3 }, template);
     add_running_tasks(&mut fixture, web, &[(a, 2), (c, 1)]);
     let moves = planned_moves(&fixture);
+    // Rack r1 is already one task ahead, but a move from `a` to `b` does not change that.
     assert_eq!(counts_after(&fixture, &moves), [1, 1, 1]);
 }
 
@@ -152,6 +159,7 @@ fn moves_respect_capacity() {
     template.resources.reservations.memory_bytes = 2 << 30;
     let web = fixture.service_with("web", SchedulingMode::Replicated { replicas: 4 }, template);
     add_running_tasks(&mut fixture, web, &[(a, 4)]);
+    // `b` and `c` have 3 GiB left, which is enough for one `web` task each.
     let mut big = TaskTemplate::default();
     big.resources.reservations.memory_bytes = 5 << 30;
     let big = fixture.service_with("big", SchedulingMode::Replicated { replicas: 2 }, big);

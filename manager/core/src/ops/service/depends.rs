@@ -1,5 +1,8 @@
 //! Validates `depends_on` and sorts services by their dependencies. Required dependencies must exist, and
 //! cycles are rejected.
+//!
+//! A service's `waits_for` lists the dependencies that its latest deployment is still waiting for. This
+//! module also computes that list after a change.
 
 use std::collections::BTreeSet;
 

@@ -3,6 +3,9 @@
 //! The check is an allow-list: an option counts as host access unless it is known to be confined to the
 //! container. Only new templates are checked against the cluster's policy. Running services and rollbacks are
 //! never blocked.
+//!
+//! A template is a service's task definition. Each kind of host access maps to a *grant*, such as `path:/etc`
+//! or `option:pid`, which an admin can allow for the cluster or for one operator.
 
 use std::collections::BTreeMap;
 
@@ -197,6 +200,7 @@ fn local_volume_access(options: &BTreeMap<String, String>) -> Option<RequiredGra
         return None;
     }
     let option = |key: &str| options.get(key).map_or("", String::as_str);
+    // A placeholder could expand to any option, including `bind`.
     if option("o").contains("{{") {
         let description = "mount options with a placeholder";
         return Some(RequiredGrant::new(description, GrantKind::Option, "privileged"));
@@ -214,6 +218,7 @@ fn local_volume_access(options: &BTreeMap<String, String>) -> Option<RequiredGra
             "driver_opts",
         ));
     }
+    // Any other file system or device may expose the whole host.
     let description = format!(
         "a volume of type {} on the device {}",
         option("type"),

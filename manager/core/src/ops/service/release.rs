@@ -1,4 +1,9 @@
 //! Plans the start of a canary or blue-green release, and an operator's promotion or abort of one.
+//!
+//! A release runs the new revision as a second replica *set* next to the live one, and moves traffic to it in
+//! *steps*. Each step has a *weight*, the new set's percentage of new connections, and may run a *check*, a
+//! one-shot test task. Promotion makes the new set live, and an abort returns to the old one. The
+//! orchestrator carries out the steps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,6 +77,7 @@ pub(super) fn start(
     });
     service.release = Some(Box::new(Release {
         policy: policy.clone(),
+        // The new set is identified by its revision number.
         other_set: revision.number,
         step: 0,
         weight: 0,
@@ -93,6 +99,7 @@ fn needs_release(state: &State, service: &Service, template: &TaskTemplate) -> b
     else {
         return false;
     };
+    // Ignore `force_update`, the counter that a restart increments.
     let restarted = TaskTemplate {
         force_update: template.force_update,
         ..TaskTemplate::clone(&old.template)
@@ -168,6 +175,7 @@ pub fn control(
             }
         }
     }
+    // An empty transaction means that no release allowed the action.
     if !transaction.is_empty() {
         return Ok(transaction);
     }

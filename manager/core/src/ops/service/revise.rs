@@ -1,6 +1,11 @@
 //! Plans the creation, update, rollback, scaling and removal of a service.
 //!
 //! Each function returns the changes to propose. None of them writes to the state or changes a task.
+//!
+//! A service's *settings*, such as its replica count, change in place. Its *template* defines the tasks: a
+//! new template is stored as a numbered *revision* and starts a *rollout*. A revision becomes the *good* one
+//! once all replicas have run it for the monitor period. A *release* is a canary or blue-green rollout, which
+//! keeps the old set of replicas running next to the new one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,6 +71,7 @@ pub fn create(
     privilege::validate(request.state, &spec.name, &spec.template)?;
     depends::validate(request.state, None, &spec)?;
     resolve(request.state, &mut spec.template, &spec.settings)?;
+    // Allocate the ports, and build the first revision and the service.
     let id = request.ids.service(request.now);
     let mut settings = spec.settings;
     settings.ingress_ports = port::allocate(request.state, id, &settings.ingress_ports, &[])?;
@@ -128,6 +134,7 @@ pub fn update(
     let mut transaction = Transaction::new();
     let current = request.state.revision(before.revision);
     let same_template = current.is_some_and(|current| current.digest == template_digest(&spec.template));
+    // A new template gets a revision, and a rollout that replaces any unfinished one.
     if !same_template {
         privilege::validate(request.state, &spec.name, &spec.template)?;
         let number = before.last_revision_number + 1;

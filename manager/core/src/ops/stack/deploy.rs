@@ -3,6 +3,10 @@
 //! Networks, secrets and configs are planned first, then the services in dependency order. Changed secrets
 //! and configs get a new version, and changed templates get a new revision. Objects that already match the
 //! file are not written.
+//!
+//! "The file" is the stack's Compose file. The planner applies each part to `scratch`, a copy of the state,
+//! so that later parts see the earlier ones. A *stack* revision records one deployment, and names the
+//! revision of each service in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

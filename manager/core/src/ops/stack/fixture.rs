@@ -1,4 +1,8 @@
 //! Test fixture for stack operations, with an example stack named `shop`.
+//!
+//! The state has no nodes, so no task ever runs, and the clock stays at 1,000 ms. Stack requests are made by
+//! the operator `me`. A `plan_*` method only returns the plan; its counterpart without the prefix also
+//! applies it.
 
 use shoal_proto::digest::Digest;
 use shoal_proto::object::Cause;
@@ -43,6 +47,7 @@ impl StackFixture {
         }
     }
 
+    /// Applies a transaction as one log entry. Panics on a conflict.
     pub(in crate::ops) fn apply(&mut self, transaction: Transaction) {
         let proposal = Proposal::new(Timestamp::from_ms(1_000), Cause::default(), vec![transaction]);
         for result in self.state.apply(self.state.index() + 1, &proposal).results {
@@ -270,6 +275,8 @@ impl StackFixture {
         panic!("the leader did not settle");
     }
 
+    /// Plans a rollback of `shop` to stack revision `to`. Uses the dry-run mode, so the response includes the
+    /// specs.
     pub(in crate::ops) fn plan_rollback(
         &mut self,
         to: u64,
@@ -296,6 +303,7 @@ impl StackFixture {
         Ok(self.commit(planned))
     }
 
+    /// Plans and applies a restart of these services of `shop`. Returns one line per object.
     pub(in crate::ops) fn restart(&mut self, services: &[&str]) -> Result<Vec<String>, PlanError> {
         let services: Vec<String> = services.iter().map(|name| (*name).to_owned()).collect();
         let planned = self.planned(RequestMode::Apply, |plan, caller| {
@@ -320,6 +328,7 @@ impl StackFixture {
         })
     }
 
+    /// Stops or starts these services of `shop`. Returns one line per object.
     pub(in crate::ops) fn stop(
         &mut self,
         services: &[&str],

@@ -1,5 +1,8 @@
 //! Builds one stack transaction from its parts. Each part is applied to a scratch copy of the state, so later
 //! parts see the names, ports and networks that earlier parts created.
+//!
+//! A *part* is the transaction for one network, secret, config or service. Its *guards* are the preconditions
+//! that must still hold when the combined transaction is applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -317,6 +320,7 @@ pub(super) fn plan_services<'a, T: Copy>(
             result => result?,
         }
     }
+    // Retry the deferred services. On another conflict, ignore the allocated ports from then on.
     let mut conflict = None;
     for service in deferred {
         match plan_one(planner, service) {

@@ -2,6 +2,9 @@
 //!
 //! Problems that predate the deployment, in services that it did not change, neither fail nor delay it. This
 //! module only reads; the leader stores the result.
+//!
+//! A slot is one replica's position in a service. It is *exhausted* once the restart policy allows it no more
+//! tasks. A `ServiceContext` is a service with its desired revision and the state.
 
 use std::sync::Arc;
 
@@ -111,20 +114,21 @@ fn evaluate_service(
             RolloutState::Running | RolloutState::Paused => return DeployProgress::InProgress,
         }
     }
-    let Some(scope) = ServiceContext::new(state, service) else {
+    let Some(ctx) = ServiceContext::new(state, service) else {
         return DeployProgress::InProgress;
     };
     let preexisting = PreexistingProblems {
-        scope: &scope,
+        ctx: &ctx,
         revision,
     };
+    // The service is waiting for its dependencies.
     if !service.waits_for.is_empty() {
         return converged_if(preexisting.has_stuck_dependency());
     }
-    if is_condition_met(&scope, Condition::Completed) {
+    if is_condition_met(&ctx, Condition::Completed) {
         return DeployProgress::Converged;
     }
-    let exhausted_task = last_exhausted_task(&scope);
+    let exhausted_task = last_exhausted_task(&ctx);
     if let Some(exhausted_task) =
         exhausted_task.filter(|exhausted_task| exhausted_task.status.state != TaskState::Complete)
     {
@@ -140,14 +144,14 @@ fn evaluate_service(
         && state
             .tasks_of_service(service.id)
             .any(|task| lost_since(state, task).is_some());
-    if (exhausted_task.is_some() || has_lost_node) && is_complete_or_monitored(&scope, now) {
+    if (exhausted_task.is_some() || has_lost_node) && is_complete_or_monitored(&ctx, now) {
         return DeployProgress::Converged;
     }
     // A revision becomes the good one once all its tasks have passed the monitoring period.
     let is_monitored = service
         .good_revision
-        .is_some_and(|good| scope.has_desired_template(good));
-    let has_crashed = |slot: &Arc<Slot>| slot.crashes.is_some() && scope.has_desired_template(slot.revision);
+        .is_some_and(|good| ctx.has_desired_template(good));
+    let has_crashed = |slot: &Arc<Slot>| slot.crashes.is_some() && ctx.has_desired_template(slot.revision);
     let skips_monitoring = rule == ConvergenceRule::Immediate && !state.slots_of(service.id).any(has_crashed);
     if (is_monitored || skips_monitoring) && StatusEvaluator::new(state, now).is_converged(service) {
         return DeployProgress::Converged;
@@ -173,18 +177,18 @@ fn rolled_back_by<'s>(state: &'s State, revision: &StackRevision, service: &Serv
 
 /// Returns whether every slot has either completed without a restart, or is healthy and past the monitoring
 /// period.
-fn is_complete_or_monitored(scope: &ServiceContext<'_>, now: Timestamp) -> bool {
-    let settings = &scope.service.settings;
+fn is_complete_or_monitored(ctx: &ServiceContext<'_>, now: Timestamp) -> bool {
+    let settings = &ctx.service.settings;
     let is_acceptable = |task: &Task| {
-        let is_exhausted = scope.exhausted_slot(task.plan.slot).is_some();
+        let is_exhausted = ctx.exhausted_slot(task.plan.slot).is_some();
         let monitored = task
             .status
             .running_since
             .is_some_and(|since| since + settings.update.monitor_ms <= now);
-        (is_exhausted && is_current_and_meets(scope, task, Condition::Completed))
-            || (monitored && is_current_and_meets(scope, task, Condition::Healthy))
+        (is_exhausted && is_current_and_meets(ctx, task, Condition::Completed))
+            || (monitored && is_current_and_meets(ctx, task, Condition::Healthy))
     };
-    all_slots_match(scope, is_acceptable)
+    all_slots_match(ctx, is_acceptable)
 }
 
 const fn converged_if(converged: bool) -> DeployProgress {
@@ -207,20 +211,20 @@ fn paused_or_rolled_back_at(rollout: &Rollout) -> Option<Timestamp> {
 /// Detects problems that predate a deployment, in a service that the deployment did not change. They neither
 /// fail nor delay the deployment.
 struct PreexistingProblems<'f, 'a> {
-    scope: &'f ServiceContext<'a>,
+    ctx: &'f ServiceContext<'a>,
     revision: &'f StackRevision,
 }
 
 impl PreexistingProblems<'_, '_> {
     /// Returns whether both `since` and the service's desired revision are older than the deployment.
     fn predates_deploy(&self, since: Timestamp) -> bool {
-        let created_at = self.scope.desired.meta.created_at;
+        let created_at = self.ctx.desired.meta.created_at;
         created_at < self.revision.created_at && since < self.revision.created_at
     }
 
     /// Returns whether the unchanged service waits for a dependency that cannot be met without an operator.
     fn has_stuck_dependency(&self) -> bool {
-        let wait_reason = depends::reason(self.scope.state, self.scope.service);
+        let wait_reason = depends::reason(self.ctx.state, self.ctx.service);
         let is_stuck = matches!(
             wait_reason,
             Some(Reason::WaitsFor {
@@ -228,7 +232,7 @@ impl PreexistingProblems<'_, '_> {
                 ..
             })
         );
-        is_stuck && self.predates_deploy(self.scope.desired.meta.created_at)
+        is_stuck && self.predates_deploy(self.ctx.desired.meta.created_at)
     }
 
     fn is_crash_looping(&self, slot: &Slot) -> bool {
@@ -238,8 +242,8 @@ impl PreexistingProblems<'_, '_> {
     /// Returns whether a task was already pending, in a crash loop or on a lost node when the deployment
     /// began.
     fn affects_task(&self, task: &Task) -> bool {
-        let slot = self.scope.state.slot(task.plan.service, task.plan.slot);
-        let lost = lost_since(self.scope.state, task).filter(|_| task.plan.desired.wants_to_run());
+        let slot = self.ctx.state.slot(task.plan.service, task.plan.slot);
+        let lost = lost_since(self.ctx.state, task).filter(|_| task.plan.desired.wants_to_run());
         slot.is_some_and(|slot| self.is_crash_looping(slot))
             || lost.is_some_and(|since| self.predates_deploy(since))
             || (is_starting(task) && self.predates_deploy(task.meta.created_at))
@@ -247,19 +251,19 @@ impl PreexistingProblems<'_, '_> {
 
     /// Returns whether at least one slot has a pre-existing problem and all other slots are healthy.
     fn are_the_only_problems(&self) -> bool {
-        let mut tasks = self.scope.state.tasks_of_service(self.scope.service.id);
+        let mut tasks = self.ctx.state.tasks_of_service(self.ctx.service.id);
         let is_acceptable = |task: &Task| {
-            self.affects_task(task) || is_current_and_meets(self.scope, task, Condition::Healthy)
+            self.affects_task(task) || is_current_and_meets(self.ctx, task, Condition::Healthy)
         };
-        tasks.any(|task| self.affects_task(task)) && all_slots_match(self.scope, is_acceptable)
+        tasks.any(|task| self.affects_task(task)) && all_slots_match(self.ctx, is_acceptable)
     }
 }
 
 /// Returns the reason why a service is stuck, if a slot has been crashing or not running for longer than the
 /// progress deadline.
 fn stuck_reason(preexisting: &PreexistingProblems<'_, '_>, now: Timestamp) -> Option<Reason> {
-    let scope = preexisting.scope;
-    let (state, service) = (scope.state, scope.service);
+    let ctx = preexisting.ctx;
+    let (state, service) = (ctx.state, ctx.service);
     let deadline_ms = Some(service.settings.update.progress_deadline_ms).filter(|ms| *ms > 0)?;
     let is_overdue = |since: Timestamp| since.max(preexisting.revision.created_at) + deadline_ms <= now;
     let is_crash_looping = |slot: &&Arc<Slot>| {
@@ -274,7 +278,7 @@ fn stuck_reason(preexisting: &PreexistingProblems<'_, '_>, now: Timestamp) -> Op
     }
     let is_stalled = |task: &&Arc<Task>| {
         is_starting(task)
-            && scope.is_up_to_date(task)
+            && ctx.is_up_to_date(task)
             && is_overdue(task.meta.created_at)
             && !preexisting.affects_task(task)
     };

@@ -1,4 +1,8 @@
 //! Randomised tests that incrementally updated views and assignment sets equal fully recomputed ones.
+//!
+//! A node's view lists the networks, services and endpoints that it must reach. Its assignment set adds its
+//! own tasks. Each seed starts with three nodes, three networks and four services, and then changes them at
+//! random.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -118,6 +122,7 @@ impl Chaos {
             });
     }
 
+    /// Returns a random task and its node, or `None` if there are no tasks.
     fn any_task(&mut self) -> Option<(shoal_proto::id::TaskId, NodeId)> {
         let tasks: Vec<_> = self
             .fixture
@@ -277,6 +282,7 @@ fn incremental_view_matches_recomputation() {
             }
         }
     }
+    // The test would prove little if `update` mostly fell back to a recomputation.
     assert!(
         incremental > recomputed,
         "{incremental} incremental updates, {recomputed} recomputations"
@@ -326,6 +332,7 @@ fn all_views_share_one_peer_map() {
     let mut chaos = Chaos::new(1);
     let mut incremental = view_for(&chaos.fixture.state, chaos.nodes[0]);
     chaos.edit_node_status(|node| node.status.addr = Some(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))));
+    // `update` reads the peers from the state, so it needs no events.
     let change = update(&mut incremental, &chaos.fixture.state, &[]).unwrap();
     assert_eq!(change.peers.changed.len(), 1);
     assert!(

@@ -84,6 +84,7 @@ fn rejects_invalid_dependencies() {
         );
         checked.err().map(|error| error.to_string())
     };
+    // `cache` does not exist. That is accepted only if the dependency is optional or was already there.
     assert_eq!(error_message(&[], &[optional]), None);
     assert_eq!(
         error_message(&[dependency("cache")], &[dependency("cache")]),

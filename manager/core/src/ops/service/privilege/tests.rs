@@ -1,4 +1,7 @@
 //! Tests that the privilege policy names the offending option and does not affect existing services.
+//!
+//! A grant permits one kind of host access, and is written as `kind:name`. Access that cannot be limited to a
+//! known path or option needs `option:privileged`.
 
 use shoal_proto::object::cluster::{Cluster, PrivilegedPolicy};
 use shoal_proto::object::service::{NetworkTarget, ServiceSpec, TaskNetwork, TaskTemplate};
@@ -11,6 +14,7 @@ use crate::fixture::{Fixture, volume_mount};
 use crate::ops::service::ServiceEffect;
 use crate::ops::service::revise::{ReviseError, create, update};
 
+/// Returns a read-only bind mount of `source`.
 fn bind(source: &str) -> Mount {
     Mount {
         destination: "/x".to_owned(),
@@ -26,6 +30,7 @@ fn bind(source: &str) -> Mount {
 
 type Change = fn(&mut TaskTemplate);
 
+/// Returns one mount of a local volume with these driver options.
 fn volume_with(options: &[(&str, &str)]) -> Vec<Mount> {
     let mut mount = volume_mount("data");
     if let MountKind::Volume { driver_options, .. } = &mut mount.kind {
@@ -112,6 +117,7 @@ fn each_host_option_needs_its_grant() {
             };
             t.container.hooks.pre_stop = vec![Hook::default(), hook];
         }),
+        // Names are normalized, and every container has `CHOWN` anyway.
         ("capability:NET_ADMIN capability:ALL", |t| {
             t.container.cap_add = ["cap_net_admin", "CAP_CHOWN", "all"].map(str::to_owned).into();
         }),

@@ -1,4 +1,7 @@
 //! Tests for the automatic attachment to the ingress network.
+//!
+//! A service is attached if it has no other network, or if it publishes ports and all its networks are
+//! internal. The network modes `host` and `none` are never attached.
 
 use shoal_proto::id::NetworkId;
 use shoal_proto::object::network::ingress_network;

@@ -1,4 +1,8 @@
 //! Tests that service operations produce the expected settings, revisions and rollouts.
+//!
+//! Settings, such as the replica count, change in place. The template, such as the image, is stored in
+//! numbered revisions, and a rollback also creates a new one. No leader runs here, so a rollout never
+//! completes by itself.
 
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{
@@ -25,6 +29,7 @@ fn spec(image: &str, replicas: u64) -> ServiceSpec {
     spec
 }
 
+/// Plans and applies a request by the operator `writer`. Returns the stored service and the effect.
 fn submit(
     fixture: &mut Fixture,
     writer: &str,
@@ -33,6 +38,7 @@ fn submit(
     fixture.submit(writer, operation)
 }
 
+/// Creates the service `web` as `ann`, with the image `app:1` and two replicas.
 fn create_web(fixture: &mut Fixture) -> Service {
     submit(fixture, "ann", |request| create(request, spec("app:1", 2), None))
         .expect("created")
@@ -130,6 +136,7 @@ fn rollback_keeps_settings_by_default() {
         (after.last_revision_number, &after.settings.mode),
         (3, &SchedulingMode::Replicated { replicas: 7 })
     );
+    // A rollback with settings also restores the two replicas from before the update.
     let (restored, _) = submit(&mut fixture, "ann", roll_back(RollbackScope::TemplateAndSettings)).unwrap();
     assert_eq!(restored.settings.mode, SchedulingMode::Replicated { replicas: 2 });
 }
@@ -187,6 +194,7 @@ fn restore_rolls_back_and_applies_settings_only_if_given() {
         let old_template = old_template.clone();
         move |request: &mut ReviseRequest<'_>| restore(request, before.id, old_template, settings)
     };
+    // Without settings, the old template returns as revision 3 and the five replicas stay.
     let (after, effect) = submit(&mut fixture, "bob", restore_with(None)).unwrap();
     assert_eq!((effect, after.last_revision_number), (ServiceEffect::Rollout, 3));
     assert_eq!(after.settings.mode, SchedulingMode::Replicated { replicas: 5 });
@@ -269,6 +277,7 @@ fn settings_change_does_not_continue_a_failed_rollout() {
             RolloutState::Paused,
             "a label change does not continue the rollout"
         );
+        // The second submission is identical to the stored spec, so it continues a rollout that failed.
         let rollout = resubmit();
         assert_eq!((rollout.state, rollout.from), (expected, first.revision));
     }

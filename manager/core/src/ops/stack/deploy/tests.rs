@@ -1,4 +1,13 @@
 //! Tests that plan stack deployments and apply them to a state.
+//!
+//! `fixture_with_shop` deploys the stack `shop` as revision 1, and returns its spec, which stands for the
+//! Compose file. It has the services `shop_web` and `shop_api`, in that order, each with one replica of
+//! `nginx:1` and one automatic port. Both use the network `shop_net`, the secret `shop_key` and the config
+//! `shop_conf`.
+//!
+//! `fixture.deploy` returns one line per object, such as `updated service shop_web`. `fixture.edit` and
+//! `fixture.scale` change a service outside the stack, as the operator `ann`; such a change is *drift*. The
+//! clock stays at 1,000 ms.
 
 use shoal_proto::digest::Digest;
 use shoal_proto::object::network::NetworkSpec;
@@ -11,7 +20,7 @@ use super::Prune;
 use crate::ops::ErrorKind;
 use crate::ops::service::revise::RollbackScope;
 use crate::ops::stack::fixture::{StackFixture, describe_change, fixture_with_shop, replicas, service, shop};
-use crate::ops::stack::transaction::RequestMode;
+use crate::ops::stack::RequestMode;
 use crate::state::Transaction;
 
 #[test]
@@ -118,6 +127,7 @@ fn removes_an_omitted_service_only_with_prune() {
 #[test]
 fn prune_keeps_objects_needed_for_rollback() {
     let (mut fixture, mut spec) = fixture_with_shop();
+    // The file drops a network that no service ever used, and a secret that revision 1 still needs.
     spec.networks.push(NetworkSpec {
         name: "shop_idle".to_owned(),
         ..NetworkSpec::default()
@@ -151,6 +161,7 @@ fn moves_a_port_between_services() {
         let service = fixture.state.service_named(name).unwrap();
         service.settings.ingress_ports[0].published_port
     };
+    // Port 80 moves to the other service, whichever of the two is planned first.
     for old_holder in [0, 1] {
         let (mut fixture, mut spec) = fixture_with_shop();
         publish(&mut spec, old_holder, 80);
@@ -203,6 +214,7 @@ fn invalid_part_rejects_the_deployment() {
     assert_eq!(error.kind, ErrorKind::Invalid);
     assert!(error.message.starts_with("service shop_api: "), "{error}");
 
+    // Another stack cannot declare the same objects.
     let mut other = spec.clone();
     other.name = "other".to_owned();
     let error = fixture.deploy(&other, Prune::Nothing).unwrap_err();
@@ -433,6 +445,7 @@ fn manual_change_adopted_by_the_file_is_not_drift() {
         let drifted = changes.filter(|change| change.drifted_by.is_some());
         drifted.map(describe_change).collect::<Vec<_>>()
     };
+    // The file includes the whole manual change. Once it drops `A=1`, a deployment would revert part of it.
     assert_eq!(drifted(&mut fixture, &spec), [""; 0]);
     spec.services[1].template.container.env.remove(0);
     assert_eq!(drifted(&mut fixture, &spec), ["updated service shop_api"]);
@@ -570,6 +583,7 @@ fn enforces_the_stack_size_limit() {
             .collect(),
         ..StackSpec::default()
     };
+    // A transaction may write 1,000 objects: the stack, and each service with its revision.
     let mut fixture = StackFixture::new();
     let error = fixture
         .deploy(&stack(500, "app:1"), Prune::Services)

@@ -1,4 +1,8 @@
 //! Tests for deployment outcomes and automatic stack rollback.
+//!
+//! The stack `shop` has the services `shop_web` and `shop_api`, in that order, both with the image `nginx:1`.
+//! `fixture_with_shop` deploys it as revision 1. Each later deployment or rollback adds a revision. No tasks
+//! run, so the tests edit the services' rollouts to simulate success and failure.
 
 use shoal_proto::object::reason::Reason;
 use shoal_proto::object::service::{SchedulingMode, Service, ServiceSettings};
@@ -59,6 +63,7 @@ fn change_all_images(spec: &mut StackSpec) {
     }
 }
 
+/// Returns the number and the outcome of each stack revision, oldest first.
 fn outcomes(fixture: &StackFixture) -> Vec<(u64, DeployState)> {
     let revisions = fixture.stack().revisions.iter();
     revisions
@@ -113,6 +118,7 @@ fn rollback_reverts_deployed_settings_and_keeps_later_edits() {
     fixture.deploy(&spec, Prune::Nothing).unwrap();
     fixture.scale("shop_web", 4);
     fail_rollout(&mut fixture, "shop_api");
+    // The two actions record the failure and roll back.
     assert_eq!(drive(&mut fixture).len(), 2);
     let mode = SchedulingMode::Replicated { replicas: 4 };
     assert_eq!(settings(&fixture), ServiceSettings { mode, ..before });
@@ -249,6 +255,7 @@ fn automatic_rollback_does_not_rerun_jobs() {
     change_all_images(&mut spec);
     spec.on_failure = Some(StackFailureAction::Rollback);
     fixture.deploy(&spec, Prune::Nothing).unwrap();
+    // Mark the newest revision as due for a rollback, and the earlier ones as valid targets.
     let last = fixture.stack().revisions.last().unwrap().number;
     let mut stack = fixture.stack().clone();
     for revision in &mut stack.revisions {

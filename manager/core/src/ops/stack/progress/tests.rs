@@ -1,4 +1,7 @@
 //! Tests that a deployment fails only for problems that it could have caused.
+//!
+//! The default progress deadline is 10 minutes, so a problem that counts against a deployment leaves it in
+//! progress at minute 0 and has failed it by minute 60.
 
 use shoal_proto::object::Meta;
 use shoal_proto::object::reason::Reason;
@@ -120,6 +123,7 @@ fn ignores_an_update_that_was_already_paused() {
         let next = fixture.revision(web.id, 2, TaskTemplate::default());
         fixture.begin_rollout(web.id, next);
         fixture.now = fixture.now + MINUTE_MS;
+        // A pause after a deployment began fails it or delays it, depending on the reason.
         let earlier = deployment(&fixture, &[web]);
         assert_eq!(status_after(&fixture, &earlier, 0), "in progress");
         fixture.now = fixture.now + MINUTE_MS;
@@ -131,6 +135,7 @@ fn ignores_an_update_that_was_already_paused() {
         });
         assert_eq!(status_after(&fixture, &earlier, 2), expected);
         fixture.now = fixture.now + MINUTE_MS;
+        // A deployment after the pause ignores it.
         let deployed = deployment(&fixture, &[web]);
         assert_eq!(status_after(&fixture, &deployed, 0), "converged");
     }
