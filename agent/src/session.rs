@@ -14,6 +14,9 @@
 //! a round in which no manager accepts the session, it retries with jittered exponential backoff. It gives up
 //! only if the node has been removed from the cluster or the agent stops.
 //!
+//! The welcome accepts the session and carries its epoch, a number that increases with each of the node's
+//! sessions. The applied index shows the leader which assignments the node's network already reflects.
+//!
 //! Certificate renewal and polling of the node description run in the background, across sessions.
 
 mod backoff;
@@ -169,7 +172,7 @@ pub async fn run(context: SessionContext, mut stop: watch::Receiver<bool>) {
     let (description_tx, description) = watch::channel(None);
     let describer = tokio::spawn(describe::run(context.clone(), description_tx));
     let (engine, cluster) = (Arc::clone(&context.engine), context.node_info.cluster);
-    let sweeper = tokio::spawn(async move { crate::volumes::sweep(&*engine, cluster).await });
+    let volume_sweep = tokio::spawn(async move { crate::volumes::sweep(&*engine, cluster).await });
     let heartbeats = heartbeat::start(&context);
     tokio::select! {
         _ = stop.wait_for(|stop| *stop) => {}
@@ -177,7 +180,7 @@ pub async fn run(context: SessionContext, mut stop: watch::Receiver<bool>) {
     }
     renewal.abort();
     describer.abort();
-    sweeper.abort();
+    volume_sweep.abort();
 }
 
 /// Runs sessions one after another until the node is removed. Returns the manager's removal message.

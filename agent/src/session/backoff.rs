@@ -100,9 +100,11 @@ mod tests {
                 .iter()
                 .all(|wait| *wait.end() <= MAX_MS && *wait.start() * 2 == *wait.end())
         );
+        // Seven doublings take the upper bound from 100 ms past the maximum of 8 s.
         assert!(waits[7..].iter().all(|wait| *wait == (MAX_MS / 2..=MAX_MS)));
         // Over 12 hours without a manager, the agent keeps retrying every four to eight seconds.
         let night_ms = 12 * 3_600_000;
+        // Count the shortest possible delays that end within that time.
         let rounds = (0..).scan(0, |slept, _| {
             *slept += *backoff.next_ms().start();
             (*slept < night_ms).then_some(())

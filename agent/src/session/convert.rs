@@ -79,6 +79,7 @@ pub(super) fn decode_update(set: wire::Assignments) -> Result<AssignmentUpdate, 
     for id in &set.removed_networks {
         update.removed_networks.push(parse(id, "removed_networks")?);
     }
+    // The view is this node's part of the cluster's network state: peers, networks, services and endpoints.
     let view = set.view.map(ViewChange::try_from).transpose();
     update.view = view.map_err(|error| error.within("view"))?;
     Ok(update)
@@ -134,6 +135,7 @@ pub(super) fn decode_credentials(credential: wire::RegistryCredential) -> Regist
     }
 }
 
+/// Encodes task statuses, each stamped with `epoch`, the number of the node's session.
 pub(super) fn encode_reports(list: Vec<(TaskId, TaskStatus)>, epoch: u64) -> wire::TaskReports {
     let reports = list.into_iter().map(|(task, mut status)| {
         status.epoch = epoch;
@@ -147,6 +149,7 @@ pub(super) fn encode_reports(list: Vec<(TaskId, TaskStatus)>, epoch: u64) -> wir
     }
 }
 
+/// Encodes a report as the session message that carries it.
 pub(super) fn encode_report(report: Report, epoch: u64) -> Message {
     match report {
         Report::Tasks(list) => Message::Reports(encode_reports(list, epoch)),
@@ -210,6 +213,7 @@ pub(super) fn description(
         plugins: info.plugins,
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         live_restore: info.live_restore,
+        // `describe::run` fills in this field, the WireGuard key, the network problems and the full disk.
         has_standby_manager: false,
         wireguard_key: None,
         ipv6: node_info.ipv6.addresses(),
@@ -221,6 +225,7 @@ pub(super) fn description(
     }
 }
 
+/// Encodes the agent's repair of network objects that had drifted, for `shoal network doctor`.
 pub(super) fn encode_repair(repair: Repair) -> wire::Mended {
     let ago = repair.last.elapsed().as_millis();
     wire::Mended {

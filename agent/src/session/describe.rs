@@ -1,5 +1,6 @@
-//! Periodically builds the node description. If the Engine is unresponsive, its last known info is reused, so
-//! that it cannot delay a session.
+//! Periodically builds the node description: the host's resources, versions and problems, which the session
+//! sends to the leader. If the Engine is unresponsive, its last known info is reused, so that it cannot delay
+//! a session.
 
 use std::path::Path;
 use std::time::Duration;

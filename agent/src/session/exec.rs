@@ -1,6 +1,9 @@
 //! Serves `shoal exec`: runs an operator's command in a task's container and streams its input and output
 //! over the bulk connection, followed by its exit code. An attached command is terminated if the connection
 //! closes first.
+//!
+//! The bulk connection is the agent's separate connection to a manager for operators' requests. `Up` is a
+//! message to the manager.
 
 use std::pin::Pin;
 use std::sync::Arc;

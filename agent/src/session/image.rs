@@ -1,5 +1,8 @@
 //! Bulk request handlers for images: resolve, pull, inspect, and load an image that an operator uploads
 //! because it is in no registry.
+//!
+//! A bulk request is one that a manager sends over the agent's separate connection for large transfers. `Up`
+//! is a response to the manager.
 
 use std::io;
 

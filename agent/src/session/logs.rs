@@ -1,5 +1,7 @@
 //! Serves log requests: reads the container logs of several tasks on this node and merges their lines by
 //! timestamp.
+//!
+//! A manager sends the request over the agent's bulk connection, and receives each line as an `Up` message.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -37,6 +39,8 @@ pub(super) async fn read(
     let containers = engine.list(cluster).await?;
     let mut merge = Merge::new(options.follow.then_some(IDLE_TIMEOUT));
     for id in params.task_ids {
+        // Each task adds one stream of `(timestamp, line)` pairs. A notice has the timestamp 0, so it comes
+        // first.
         let container = containers.iter().find(|listed| listed.task.text() == *id);
         let name = id.parse().map_or_else(|_| id.clone(), &task_name);
         let task = LoggedTask { id, name };
@@ -179,7 +183,8 @@ impl LineAssembler {
         for byte in chunk.bytes {
             if byte == b'\n' || partial.len() >= LINE_MAX {
                 let bytes = std::mem::take(partial);
-                out.push(log_line(chunk.stderr, *since, bytes, byte != b'\n'));
+                let continues = byte != b'\n';
+                out.push(log_line(chunk.stderr, *since, bytes, continues));
                 *since = time_ns;
             }
             if byte != b'\n' {

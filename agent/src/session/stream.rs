@@ -49,7 +49,7 @@ pub(super) struct SessionStream<'a> {
     pub(super) heartbeats: &'a HeartbeatHandle,
     pub(super) address: &'a str,
     pub(super) channel: Channel,
-    /// The node's epoch in this session. `None` until the manager accepts the session.
+    /// The number of this session among the node's sessions. `None` until the manager accepts the session.
     pub(super) epoch: Option<u64>,
 }
 
@@ -61,6 +61,8 @@ impl SessionStream<'_> {
         let (up, queued) = mpsc::channel(OUTGOING_QUEUE_MAX);
         let requests = tokio_stream::once(hello).chain(ReceiverStream::new(queued));
         let mut client = client(self.channel.clone());
+        // The first response is a welcome if the manager accepts the session. A redirect or a removal ends
+        // it.
         let opened = tokio::time::timeout(Duration::from_millis(WELCOME_TIMEOUT_MS), async {
             let mut down = client.session(requests).await?.into_inner();
             let first = down.message().await?.and_then(|first| first.message);
@@ -118,6 +120,7 @@ impl SessionStream<'_> {
                     Ok(None) => return DisconnectReason::Lost(format!("{} ended the session", self.address)),
                     Err(status) => return DisconnectReason::Rejected(Box::new(status)),
                 },
+                // Reserve queue space before taking a report, so that a full queue never blocks receiving.
                 permit = up.reserve(), if has_pending => {
                     let Ok(permit) = permit else {
                         return DisconnectReason::Lost(format!("{} stopped accepting messages", self.address));

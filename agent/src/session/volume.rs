@@ -1,4 +1,7 @@
 //! Bulk request handlers for this node's volumes: list, and streamed backup and restore.
+//!
+//! A bulk request is one that a manager sends over the agent's separate connection for large transfers. `Up`
+//! is a response to the manager. The `volumes` module does the work on the Engine.
 
 use std::sync::Arc;
 
@@ -64,7 +67,8 @@ pub(super) async fn backup(
         volumes::backup_with_hooks(&engine, cluster, (&params.name, live), &hooks, sender).await
     });
     while let Some(chunk) = chunks.recv().await {
-        out.chunk(chunk.into(), false).await?;
+        let is_stderr = false;
+        out.chunk(chunk.into(), is_stderr).await?;
     }
     Ok(backup_task.await??)
 }
@@ -95,6 +99,7 @@ pub(super) async fn restore(
         tokio::spawn(
             async move { volumes::restore(&*engine, cluster, (&params.name, replace), incoming).await },
         );
+    // Any other input ends the upload. The restore then detects a truncated backup by its trailer.
     let forwarding = async move {
         while let Some(BulkInput::Chunk(bytes)) = input.recv().await {
             if sender.send(bytes.into()).await.is_err() {

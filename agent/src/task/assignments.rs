@@ -1,11 +1,12 @@
 //! The tasks and networks that the managers assigned to this node.
 //!
-//! The dispatcher sends a complete set and then incremental updates. Two rules protect running containers
-//! from a manager with stale state:
+//! The leader's dispatcher sends a complete set and then incremental updates. Two rules protect running
+//! containers from a manager with stale state:
 //!
 //! - Only an explicit removal deletes a task. A task that is missing from a complete set becomes unknown, and
 //!   the agent requests a decision on it from a manager.
-//! - An update from another cluster, an older incarnation or an older Raft index is ignored.
+//! - An update from another cluster, an older incarnation or an older Raft index is ignored. The incarnation
+//!   counts the cluster's restores and recoveries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

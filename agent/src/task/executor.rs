@@ -4,7 +4,8 @@
 //! executor holds no policy: it sends each job's outcome to the event loop, preceded by a fresh inspection of
 //! the container, so that the loop never decides on stale state.
 //!
-//! Preparing a task takes these steps, in order:
+//! A `ContainerPlan` is the Engine configuration of a task's container, networks and volumes. Preparing a
+//! task carries it out in these steps:
 //!
 //! 1. Check that required volumes exist and published ports are free.
 //! 2. Pull the images.
@@ -41,8 +42,8 @@ use crate::task::hook;
 use crate::task::reconcile::LocalState;
 use crate::task::{JobOutcome, TaskAction};
 
-/// Maximum number of concurrent jobs that call the Engine. Stops are exempt, because their duration depends
-/// on the task's grace period.
+/// Maximum number of jobs that concurrently create, start, inspect or remove containers. Pulls, hooks and
+/// stops are exempt, because they can take arbitrarily long.
 const JOBS_MAX: usize = 24;
 /// Docker's default stop grace period, used if the service sets none.
 const DEFAULT_STOP_GRACE_MS: u64 = 10_000;
@@ -384,6 +385,7 @@ impl Executor {
         if !message.contains("already in use") && !message.contains("already allocated") {
             return None;
         }
+        // The conflicting port is the first published port whose number appears in the message.
         let numbers = message.split(|c: char| !c.is_ascii_digit());
         let numbers: Vec<u16> = numbers.filter_map(|number| number.parse().ok()).collect();
         let mut published = ports.iter().filter(|port| port.published_port != 0);

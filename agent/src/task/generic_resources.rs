@@ -2,6 +2,10 @@
 //! resources file and from the NVIDIA driver's list of GPUs.
 //!
 //! Both sources are read on every use, so a change needs no agent restart and stops no task.
+//!
+//! A resource is either named, such as the GPU `GPU-1`, or discrete, such as four interchangeable licences.
+//! The managers allocate them to tasks. `attach` then adds the devices of a task's allocation to its
+//! `ContainerPlan`, the Engine configuration of its container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -199,6 +203,7 @@ impl ResourceInventory {
             for name in names_of(&amount) {
                 self.attachments.insert((kind.clone(), name), attachments.clone());
             }
+            // Several lines may list names of one kind. A count must be the kind's only declaration.
             let merged = match (self.resources.remove(&kind), amount) {
                 (None, amount) => amount,
                 (Some(ResourceAmount::Named(mut names)), ResourceAmount::Named(more)) => {
@@ -294,6 +299,7 @@ impl ResourceAttachment {
             request.ids.push(name.to_owned());
             return;
         }
+        // The request needs the service's capabilities and the kind itself, such as `gpu`.
         let extra = service_request
             .iter()
             .flat_map(|request| &request.capabilities)

@@ -1,4 +1,8 @@
 //! Updates a task's status from its observed container, independently of the desired state.
+//!
+//! This is part of the task state machine, `TaskRecord`. In every method, `seen` is the Engine's latest
+//! inspection of the container, and `instance` is an id that changes when an Engine restart stops its
+//! containers. Each change to the status increments `status.version`.
 
 use shoal_proto::object::container_id::ContainerId;
 use shoal_proto::object::reason::Reason;
@@ -111,6 +115,7 @@ impl TaskRecord {
                 (TaskState::Failed, external(Reason::Other(detail.to_owned())))
             }
             None => {
+                // The agent did not stop the container. Rule out external causes before blaming the task.
                 let boot = self
                     .started
                     .as_ref()

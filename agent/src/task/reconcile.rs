@@ -216,6 +216,7 @@ fn volume_wait_message(
     if local.records.get(&assigned.task)?.status.state != TaskState::Ready {
         return None;
     }
+    // Among the running containers that are unassigned or leaving, find one that shares a volume.
     let mounts = &assigned.template.container.mounts;
     let running = by_task
         .0

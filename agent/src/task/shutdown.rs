@@ -32,6 +32,7 @@ impl TaskRecord {
             return matches!(job, TaskJob::Prepare | TaskJob::PostStart)
                 .then_some(TaskAction::Cancel(self.task));
         }
+        // A task without a container is left as it is, so it is never prepared.
         let container = container?;
         if container.state != ContainerState::Running {
             // This includes a container that never started: its secret files do not survive the reboot.

@@ -158,6 +158,7 @@ impl StateStore {
                 .map(|()| bytes)
                 .ok()
         };
+        // Use the lowest format that can hold the state. Encoding fails if a format lacks a field in use.
         let bytes = (level::FIRST..=FORMAT)
             .find_map(encode)
             .expect("the current level can encode every record");

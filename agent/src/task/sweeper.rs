@@ -84,6 +84,8 @@ impl Sweeper {
         }
     }
 
+    /// Scans the cluster's Engine networks in the background, and removes those that have been missing from
+    /// `needed_ids` for the grace period.
     fn sweep_networks(&self, needed_ids: BTreeSet<String>, now: Timestamp) {
         let engine = Arc::clone(&self.engine);
         let cluster = self.cluster;

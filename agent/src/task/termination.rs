@@ -1,4 +1,7 @@
 //! Builds a task's terminal status: its exit code, its message and whether the task was at fault.
+//!
+//! `Fault::Own` means that the task ended by itself, even with exit code 0. `Fault::None` means that the
+//! cause was external, such as a reboot. `seen` is the Engine's inspection of the exited container.
 
 use shoal_proto::limits::MESSAGE_BYTES_MAX;
 use shoal_proto::object::reason::Reason;

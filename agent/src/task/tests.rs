@@ -1,4 +1,11 @@
-//! Tests of the task state machine on a simulated node. `settle` reconciles until no action is left.
+//! Tests of the task state machine on a simulated node.
+//!
+//! `SimulatedNode` runs the reconciler against an in-memory Docker Engine. `assigned(n, desired)` is the
+//! assignment of task `n`, `assign` replaces all assignments, and `settle` reconciles until no action is
+//! left. `engine.fail` makes the next call of one kind fail, and `engine.calls` logs the calls that changed
+//! the Engine's state.
+//!
+//! `Fault::Own` means that a task ended by itself, and `Fault::None` that the cause was external.
 
 use std::sync::Arc;
 
@@ -18,6 +25,7 @@ const SIGTERM_EXIT_CODE: i64 = 143;
 /// Longer than the delay before any retry of an Engine call.
 const RETRY_WAIT_MS: u64 = 60_000;
 
+/// Assigns only task `n`, and asserts that it reaches `Running`.
 fn run_task(node: &mut SimulatedNode, n: u64) {
     node.assign(vec![assigned(n, DesiredState::Running)]);
     node.settle();
@@ -69,6 +77,7 @@ fn task_is_running_once_healthy_and_fails_once_unhealthy() {
     assert!(status.message.contains("no answer"), "{}", status.message);
 }
 
+/// Returns the assignment of task `n` with one `post_start` hook.
 fn with_hook(n: u64) -> AssignedTask {
     let mut task = assigned(n, DesiredState::Running);
     let hook = Hook {
@@ -101,6 +110,7 @@ fn task_is_running_only_after_its_post_start_hooks() {
 #[test]
 fn failed_hook_fails_the_task_but_an_unresponsive_engine_does_not() {
     let mut node = SimulatedNode::new();
+    // The first attempt to run the hook cannot reach the Engine. The retry runs it, and it fails.
     node.engine
         .fail(FakeCall::Hook, EngineError::Unreachable("busy".to_owned()));
     node.engine.fail(
@@ -233,6 +243,7 @@ fn unresponsive_engine_fails_no_task_and_calls_are_retried() {
     node.settle();
     assert_eq!(node.status(1).state, TaskState::Running);
     assert_eq!(node.status(2).state, TaskState::Accepted);
+    // The Engine is back, but the first create call fails and is retried after a delay.
     node.engine.set_unreachable(false);
     node.engine
         .fail(FakeCall::Create, EngineError::Unreachable("busy".into()));
@@ -273,6 +284,7 @@ fn successor_starts_only_after_its_predecessor_is_gone() {
     let mut node = SimulatedNode::new();
     run_task(&mut node, 1);
     let mut successor = assigned(2, DesiredState::Running);
+    // Task 2 replaces task 1 on this node.
     successor.inherits = Some(task_id(1));
     node.assign(vec![assigned(1, DesiredState::Running), successor.clone()]);
     node.settle();
@@ -333,6 +345,7 @@ fn recreates_a_container_removed_before_its_start() {
 
 #[test]
 fn does_not_rerun_a_task_that_the_managers_saw_start() {
+    // The node has neither a record nor a container of the task, so even a running task has ended.
     for (reported, expected) in [
         (TaskState::Failed, TaskState::Failed),
         (TaskState::Running, TaskState::Failed),

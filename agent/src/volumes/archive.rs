@@ -1,5 +1,7 @@
 //! Streaming gzip compression of a volume's tar archive, followed by a checksum trailer. Buffers at most one
 //! chunk. The volume's labels are stored as JSON in the comment of the first gzip member.
+//!
+//! The archive holds the volume's files under `data/`.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};

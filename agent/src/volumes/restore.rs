@@ -1,5 +1,8 @@
 //! Restores a volume from a backup. The files are unpacked into a staging volume, verified and then swapped
 //! in atomically. A task never sees a partial restore, and the old data is kept until the swap has succeeded.
+//!
+//! A backup is a gzipped tar archive with the files under `data/`, followed by a checksum trailer. A
+//! `VolumePlan` holds the name, driver and labels with which the Engine creates a volume.
 
 use std::time::Duration;
 
@@ -135,6 +138,7 @@ async fn unpack(
     };
     let checked = tokio::time::timeout(timeout, &mut verification).await;
     verification.abort();
+    // A checksum error takes precedence over the Engine's error.
     match checked {
         Ok(checksum_result) => checksum_result.unwrap_or(Err(VolumeError::Interrupted))?,
         Err(_elapsed) if unpacked.is_ok() => return Err(VolumeError::Interrupted),

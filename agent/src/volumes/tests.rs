@@ -1,5 +1,9 @@
 //! Tests of volume backup, restore, removal and cleanup against the fake Engine. It stores a volume as opaque
 //! bytes, and keeps a restored backup compressed.
+//!
+//! A backup is a gzip stream followed by a checksum trailer. A restore unpacks it into a labelled staging
+//! volume and then swaps that with the target. As a hook, `exit N` prints `out` and `err` and exits with code
+//! N, and `sleep` never exits.
 
 use std::io::Read as _;
 use std::sync::Arc;
@@ -54,6 +58,7 @@ async fn start_task(engine: &FakeEngine, n: u64) -> String {
     container
 }
 
+/// Backs up the volume `db`, and returns the backup file.
 async fn take_backup(engine: &FakeEngine, live: LiveBackup) -> Result<Vec<u8>, VolumeError> {
     let (sender, mut receiver) = mpsc::channel(1);
     let saving = backup(engine, cluster(), ("db", live), sender);
@@ -67,6 +72,7 @@ async fn take_backup(engine: &FakeEngine, live: LiveBackup) -> Result<Vec<u8>, V
     saved.map(|()| file)
 }
 
+/// Restores `file` into the volume `name`, in small chunks of an arbitrary size.
 async fn restore_from(
     engine: &FakeEngine,
     name: &str,
@@ -122,7 +128,7 @@ async fn restores_a_backup_under_another_name() {
     assert_eq!(
         decompress(&file),
         files(),
-        "the backup is a standard tar archive, even with its trailer"
+        "the backup is a standard gzip stream, even with its trailer"
     );
     restore_from(&engine, "copy", ReplacePolicy::Forbidden, &file)
         .await
@@ -208,7 +214,7 @@ async fn disconnect_terminates_the_before_hook_and_runs_the_after_hook() {
         saved.expect("the backup ends before the timeout"),
         Err(VolumeError::Interrupted)
     );
-    // The hang-up is sent to the Engine from a background task.
+    // A background task terminates (hangs up) `x0`, the first exec, which is the `before` hook.
     while engine.with(|core| !core.calls.contains(&"hang up x0".to_owned())) {
         tokio::task::yield_now().await;
     }
@@ -351,6 +357,7 @@ async fn restore_succeeds_even_if_the_cleanup_fails() {
         .unwrap();
     let restored = engine.with(|core| core.files("db").unwrap().to_vec());
     assert_eq!(decompress(&restored), b"new");
+    // The staging volume remains until the sweep.
     assert_eq!(volume_names(&engine).await.len(), 2);
     sweep(&engine, cluster()).await;
     assert_eq!(volume_names(&engine).await, ["db"]);

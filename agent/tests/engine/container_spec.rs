@@ -1,7 +1,11 @@
 //! Tests each field of the container spec by its effect inside the container.
 //!
 //! The script of each test runs in `bed::IMAGE`, as slot 3 of the service `web` on the node `h1`. A closure
-//! changes the task template `t` first.
+//! changes the task template `t`, which holds the container's settings, first. The image has the user `user1`
+//! (1001:1002), the variable `FROM_IMAGE=yes` and the default command `echo "image command"`.
+//!
+//! `shared()` is a private Docker Engine that all tests use, and `plan` converts a task into the Engine
+//! configuration of its container.
 
 use shoal_proto::object::service::{HostPort, NetworkTarget, Protocol, TaskNetwork, TaskTemplate};
 use shoal_proto::spec::container::{Device, DnsConfig, LogDriver, Ulimit};
@@ -47,6 +51,7 @@ fn applies_entrypoint_and_command() {
 
 #[test]
 fn expands_and_unsets_environment_variables() {
+    // A name without a value unsets the image's variable.
     let env = |t: &mut TaskTemplate| {
         t.container.env = strings(&[
             "A=1=2",
@@ -148,6 +153,7 @@ fn applies_memory_cpu_and_pid_limits() {
     let script = "cat /sys/fs/cgroup/memory/memory.limit_in_bytes /sys/fs/cgroup/memory.max 2>/dev/null; \
                   cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us 2>/dev/null; cut -d' ' -f1 /sys/fs/cgroup/cpu.max 2>/dev/null; \
                   cat /sys/fs/cgroup/pids/pids.max /sys/fs/cgroup/pids.max 2>/dev/null";
+    // Half a CPU is a quota of 50,000 microseconds in each period of 100,000.
     assert_output(script, change, "67108864\n50000\n77");
     // Read the reservation from the Engine, because newer kernels accept the cgroup v1 soft limit but do not
     // store it.
@@ -369,6 +375,7 @@ fn log_size_is_limited_by_default() {
         config(shell_with("true", |t| t.log_driver = Some(local))),
         "local map[max-size:1m]"
     );
+    // The script prints over 100,000 bytes, more than two files of 50 kB hold, so old lines are dropped.
     let small = LogDriver {
         name: "json-file".to_owned(),
         options: [("max-size", "50k"), ("max-file", "2")]

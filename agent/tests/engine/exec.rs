@@ -1,4 +1,7 @@
 //! Tests of exec against a real Engine: input and output, exit codes, terminals and termination.
+//!
+//! `shared()` is a private Docker Engine that all tests use. The commands run in a busybox container whose
+//! image sets `FROM_IMAGE=yes`.
 
 use futures::StreamExt as _;
 use shoal_agent::engine::exec::Execution;
@@ -172,6 +175,7 @@ fn detached_command_keeps_running_and_an_unverified_pid_is_not_signalled() {
         let detached = container
             .exec("sleep 502", |command| command.attach = AttachMode::Detached)
             .await;
+        // `hang_up` terminates a command by signalling the PID that the Engine reports for it.
         // The test Engine runs in its own PID namespace, so here the reported PID belongs to no process or to
         // an unrelated one.
         let error = container

@@ -1,4 +1,8 @@
 //! Tests the exact error messages that users see when a task cannot run on a real Engine.
+//!
+//! A `TestNode` is an agent on the tests' shared Engine, and its number only gives it a cluster id of its
+//! own. Each task runs a script in a busybox image, after a closure has edited its settings `t`. A task ends
+//! as `Rejected` if its container cannot be created, and as `Failed` if the start or the process fails.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixListener;

@@ -1,4 +1,8 @@
 //! Tests of health checks that are defined by the service, inherited from the image or disabled.
+//!
+//! `shared()` is a private Docker Engine that all tests use. `shell_with(script, change)` builds a task that
+//! runs `script` in a busybox image, after `change` has edited its settings `t`, and `plan` converts a task
+//! into the Engine configuration of its container.
 
 use shoal_proto::spec::container::HealthCheck;
 
@@ -60,6 +64,7 @@ fn reports_health_and_the_last_check_output() {
                 }
                 other => panic!("{other:?}"),
             }
+            // A container list has the health too, but not the check's output.
             let listed = bed.engine.list(test_node_info().cluster).await.expect("list");
             let summary = &listed
                 .iter()
@@ -101,6 +106,7 @@ fn image_check_applies_unless_overridden_or_disabled() {
     let bed = shared();
     let check = "HEALTHCHECK --interval=200ms --retries=1 CMD echo from the image; false";
     let image = "shoal-test/unhealthy:1";
+    // Import the test image's files again, this time with a health check that always fails.
     let tar = bed.dir.join("rootfs.tar").to_string_lossy().into_owned();
     bed.docker(&["import", "-c", "ENV PATH=/bin", "-c", check, &tar, image]);
     let inherited = settled_health(image, "exec sleep 60", None);

@@ -1,7 +1,12 @@
 //! Task lifecycle tests that run the full agent loop against a real Engine, including agent crashes and
 //! Engine restarts.
 //!
-//! The number passed to `TestNode::new` only gives each test its own cluster id.
+//! A `TestNode` is an agent without managers, and the number passed to `TestNode::new` only gives each test
+//! its own cluster id. It uses the `shared()` Engine, or its own `Bed` if the test stops or freezes the
+//! Engine. `shell(script)` is a task in slot 3 of the service `web`, in a busybox image with the user `user1`
+//! (1001:1002).
+//!
+//! `Fault::Own` means that a task ended by itself, and `Fault::None` that the cause was external.
 
 use shoal_agent::agent::ManagerCommand;
 use shoal_proto::digest::Digest;
@@ -94,6 +99,7 @@ fn manual_removal_is_not_the_tasks_fault() {
     node.bed.docker(&["rm", "-f", &container]);
     let ended = node.wait_for_state(task.task, TaskState::Failed);
     assert!(
+        // `docker rm -f` kills before it removes. If the removal is slow, the agent sees only the kill.
         ended.fault == Fault::None || ended.exit_code == Some(SIGKILL_EXIT_CODE),
         "{ended:?}"
     );
@@ -147,6 +153,7 @@ fn mounts_secrets_and_configs_and_removes_them_with_the_task() {
         }];
         t.container.stop_grace_ms = Some(0);
     });
+    // `TestNode` serves these two contents as the versions 1 and 2.
     task.contents.insert(version(1), Digest::of(b"s3cret"));
     task.contents.insert(version(2), Digest::of(b"conf=1\n"));
     let container = node.run(&task);
@@ -257,6 +264,7 @@ fn hung_engine_fails_no_task() {
     let task = shell("sleep 600");
     node.assign(&[&task]);
     node.wait_for_state(task.task, TaskState::Running);
+    // `hang` freezes the Engine with SIGSTOP, and `go` continues it.
     bed.send_command("hang");
     node.wait("the Engine is reported unreachable", || {
         !node.handle().progress.borrow().engine_reachable

@@ -1,4 +1,8 @@
 //! Tests of bind, volume, tmpfs and image mounts, as seen from inside the container.
+//!
+//! `assert_output(script, change, expected)` runs `script` in a busybox container of the service `web`, after
+//! `change` has edited the task's settings `t`, and compares its output. The image contains the file
+//! `/data/from-image`. All tests use one private Engine, `shared()`, so named volumes outlive a container.
 
 use shoal_proto::object::service::TaskTemplate;
 use shoal_proto::spec::container::{Mount, MountKind};
@@ -75,6 +79,7 @@ fn volumes_keep_data_copy_the_images_and_may_be_anonymous() {
             subpath: String::new(),
         },
     };
+    // A named volume keeps its data and labels. Its name may be a template.
     assert_output(
         "echo kept > /v/f",
         |t| t.container.mounts = vec![volume("{{.Service.Name}}-data", "/v", false)],
@@ -89,6 +94,7 @@ fn volumes_keep_data_copy_the_images_and_may_be_anonymous() {
         shared().docker(&["volume", "inspect", "-f", "{{.Labels.kind}}", "web-data"]),
         "test"
     );
+    // A new volume gets the image's files, unless `no_copy` is set.
     assert_output(
         "ls /data",
         |t| t.container.mounts = vec![volume("copied", "/data", false)],
@@ -99,6 +105,7 @@ fn volumes_keep_data_copy_the_images_and_may_be_anonymous() {
         |t| t.container.mounts = vec![volume("bare", "/data", true)],
         "",
     );
+    // An empty name creates an anonymous volume.
     let before = shared().docker(&["volume", "ls", "-q"]);
     assert_output(
         "touch /v/x && echo ok",
@@ -154,6 +161,7 @@ fn applies_bind_mount_propagation() {
     );
 }
 
+/// Returns a mount at `/v` of an anonymous volume, after applying `change` to it.
 fn volume(change: impl FnOnce(&mut MountKind)) -> Mount {
     let mut kind = MountKind::Volume {
         name: String::new(),

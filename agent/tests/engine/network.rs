@@ -1,5 +1,8 @@
 //! Tests of the Engine bridge networks that implement cluster networks on a node: addressing, ownership and
 //! recreation after a change.
+//!
+//! `shared()` is a private Docker Engine that all tests use, so each test has its own network numbers. `plan`
+//! converts a task into the Engine configuration of its container and its networks.
 
 use std::sync::Arc;
 
@@ -53,6 +56,7 @@ fn task_gets_its_allocated_address_on_each_network() {
     let (front, back) = (network(91, "front"), network(92, "back"));
     let networks: Networks = [front.clone(), back.clone()].into();
     let both = [front.clone(), back.clone()];
+    // Start a server with the address 10.N.0.7 on both networks.
     let listen = "echo hello > /tmp/index.html; httpd -f -h /tmp -p 80";
     let listening = plan(&task_on(listen, &both, 7), &networks, &test_node_info()).expect("plan");
     let id = block_on(async {
@@ -67,6 +71,7 @@ fn task_gets_its_allocated_address_on_each_network() {
         bed.engine.start(&id).await.expect("start");
         id
     });
+    // A client on either network reaches it.
     for (octet, attached) in [(91, &front), (92, &back)] {
         let script = format!("until wget -q -O - http://10.{octet}.0.7/; do sleep 0.1; done; ip route");
         let client_task = task_on(&script, std::slice::from_ref(attached), 9);
@@ -91,6 +96,7 @@ fn task_gets_its_allocated_address_on_each_network() {
         seen.iter()
             .any(|seen| seen.name == "front" && seen.network == front.0.to_string())
     );
+    // A network can be removed only after its containers.
     let busy = block_on(bed.engine.remove_network("front")).expect_err("in use");
     assert!(busy.to_string().contains("active endpoints"), "{busy}");
     block_on(bed.engine.remove(&id)).expect("remove");
@@ -150,6 +156,7 @@ fn task_gets_ipv6_only_on_dual_stack_networks() {
         plan(&client_task, &networks, &test_node_info()).expect("plan")
     };
     let (_, output) = bed.run_plan(&plan_for(&dual_stack, 7));
+    // An IPv6 address is the cluster's /96 prefix followed by the IPv4 address, so a /20 becomes a /116.
     let address = prefix.address([10, 95, 0, 7].into());
     assert!(output.contains(&format!("inet6 {address}/116")), "{output}");
     let gateway = prefix.address([10, 95, 8, 16].into());
@@ -167,6 +174,7 @@ fn task_gets_ipv6_only_on_dual_stack_networks() {
     // Simulate a network that was created manually or before the node had IPv6.
     let mut without_ipv6 = plan_for(&dual_stack, 7).networks.remove(0);
     without_ipv6.prefix = None;
+    // Prints whether the network has IPv6, and its number of subnets.
     let families = || {
         bed.docker(&[
             "network",
@@ -228,6 +236,7 @@ fn reuses_the_subnet_of_a_deleted_network_before_the_sweep() {
         let container_plan = plan(&client_task, &[network].into(), &test_node_info()).expect("plan");
         container_plan.networks[0].clone()
     };
+    // Both networks have the same subnet. The agent's periodic sweep has not removed `before` yet.
     block_on(bed.engine.ensure_network(&network_plan("before"))).expect("made");
     block_on(bed.engine.ensure_network(&network_plan("after")))
         .expect("the new network replaces the old one");
@@ -254,6 +263,7 @@ fn does_not_adopt_a_foreign_network() {
 fn does_not_treat_a_name_as_an_id_prefix() {
     let bed = shared();
     let id = bed.docker(&["network", "create", "bystander"]);
+    // The Engine also looks networks up by id prefix, so this name could select the bystander.
     let name = &id[..4];
     block_on(bed.engine.remove_network(name)).expect("removing a missing network succeeds");
     let cluster_network = network(89, name);

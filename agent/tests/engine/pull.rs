@@ -1,5 +1,8 @@
 //! Tests of image pulls from a real registry with basic authentication, including the registry's error
 //! messages.
+//!
+//! A `TestNode` is an agent on the tests' shared Engine (a `Bed`), and its number only gives it a cluster id
+//! of its own.
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -38,6 +41,7 @@ fn registry() -> &'static Bed {
     bed
 }
 
+/// Waits for the registry, pushes the test image to it as tag `1`, and removes that name from the Engine.
 fn push(bed: &Bed) {
     let config = bed.dir.join("client").display().to_string();
     let login = ["--config", &config, "login", "-u", USER, "-p", PASSWORD, REGISTRY];
@@ -56,6 +60,7 @@ fn image(tag: &str) -> String {
     format!("{REGISTRY}/team/app:{tag}")
 }
 
+/// Returns a task that runs this tag of the registry's image, with credentials if there is a password.
 fn task(tag: &str, password: Option<&str>) -> AssignedTask {
     let mut task = shell_with("exec sleep 600", |t| {
         t.container.image = image(tag);
@@ -80,6 +85,7 @@ fn by_store<'a>(bed: &Bed, classic: &'a str, containerd: &'a str) -> &'a str {
     }
 }
 
+/// Assigns the task, and asserts that it is rejected with a pull error that contains `message`.
 fn assert_pull_fails(node: &mut TestNode<'_>, task: &AssignedTask, message: &str) {
     node.assign(&[task]);
     let ended = node.wait_for_terminal(task.task);

@@ -1,5 +1,8 @@
 //! Tests of volume backup and restore against a real Engine. A restore preserves owners, modes and links, and
 //! leaves no staging volume or helper container behind.
+//!
+//! A restore unpacks into a staging volume and swaps it with the target. The Engine reaches a volume's files
+//! through a temporary helper container, which has the label `io.shoal.carrier`.
 
 use bytes::Bytes;
 use shoal_agent::engine::{ContainerOwner, Engine as _, EngineError};
@@ -63,6 +66,7 @@ async fn restore_from(volume: &str, replace: ReplacePolicy, chunks: &[Bytes]) ->
     .await
 }
 
+/// Lists the volumes of `restore_is_exact_and_atomic`, including any staging volume.
 fn volume_names() -> String {
     shared().docker(&["volume", "ls", "-q", "-f", "name=vol-"])
 }
@@ -158,6 +162,7 @@ fn volume_in_use_blocks_removal_and_non_live_backup() {
             .expect("a live backup is allowed");
         let error = remove(&*bed.engine, cluster, "in-use").await.unwrap_err();
         assert!(matches!(error, VolumeError::InUse { .. }), "{error}");
+        // The swap that ends a restore fails too, and leaves both volumes as they were.
         run_in_volume("swap-source", "echo 1 > /v/file");
         let error = bed
             .engine
@@ -169,6 +174,7 @@ fn volume_in_use_blocks_removal_and_non_live_backup() {
             "1",
             "the volume swap was reverted"
         );
+        // The listing shows the empty volume with its one user, a container from outside the cluster.
         let all = list(&*bed.engine, cluster, SizeMode::Measure)
             .await
             .expect("list volumes");

@@ -1,5 +1,10 @@
 //! DNS tests against a real kernel. A container's UDP and TCP queries to port 53 of its gateway are
 //! redirected to the agent's port, even if a resolver on the host has bound port 53 on all addresses.
+//!
+//! `host()` sets up the test's network namespace as node 1 (10.99.0.11) of three, with the bridge of one
+//! network, 10.128.0.0/16, and its port `veth1`. A view is the network state that the managers send to one
+//! node, and `reconcile` applies it to the kernel. `web` resolves to the service's virtual IP, and
+//! `tasks.web` to its task.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
@@ -132,6 +137,8 @@ fn standalone_container_resolves_services_via_the_host_resolver_address() {
         );
         let kernel = LinuxKernel::open().expect("netlink");
         let mut observed = kernel.inspect(Some(HOST)).await.expect("inspect the kernel");
+        // A standalone container is one that Shoal did not start. It queries the host's resolver,
+        // 198.51.100.53.
         observed.local.resolver = Some([198, 51, 100, 53].into());
         let ops = diff(&desired(&view, &observed.local), &observed);
         let failed = apply_all(&kernel, &ops).await;
@@ -160,6 +167,7 @@ fn listener_binds_before_the_bridge_exists_and_survives_its_recreation() {
         let dns = DnsServer::start(DnsServerConfig::default());
         let view = cluster();
         dns.set_view(Arc::new(view.clone()));
+        // The server binds `GATEWAY` and `DNS_PORT`, although no interface has that address yet.
         spawn_blocking(|| {
             wait_until("the DNS listener", || {
                 run("ss -Hlnut").contains("10.128.128.16:4753")

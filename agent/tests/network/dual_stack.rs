@@ -1,6 +1,16 @@
 //! Tests that IPv6 traffic behaves like IPv4 traffic on two nodes with dual-stack networks.
 //!
-//! They run on the test bed `packets::Bed`, which describes the hosts, containers and addresses.
+//! They run on `packets::Bed`, a cluster of network namespaces. Node 1 (10.99.0.11) has the containers
+//! `task1` and `caller1`, and node 2 (10.99.0.12) has `task2` and `caller2`. On their network,
+//! 10.128.16.0/20, the addresses end in 101 and 102 for the tasks, 51 and 52 for the callers, and 2 for the
+//! virtual IP of the tasks' service, which publishes port 8001. `outsider` is on a second network, and
+//! `client` (10.99.0.99) is outside the cluster. `bed.nodes` is indexed from 0.
+//!
+//! `address(n, x)` is the IPv4 address that ends in `x` on network `n`, and `ipv6_host` gives its IPv6
+//! counterpart. A host 10.99.0.X also has the address `fd99::X`. `settle_as` configures both nodes from a
+//! view, the network state that the managers send to a node, in which the listed tasks are ready.
+//! `sample_backends` makes many requests, and returns the tasks that responded and the client addresses that
+//! they saw.
 
 mod firewall;
 mod wireguard;
@@ -36,6 +46,7 @@ fn prefix() -> Ipv6Prefix {
     "fd12:3456:789a::/96".parse().expect("a prefix")
 }
 
+/// Returns the IPv6 counterpart of a cluster address: the /96 prefix followed by the IPv4 address.
 pub(crate) fn to_ipv6(ipv4: Ipv4Addr) -> Ipv6Addr {
     prefix().address(ipv4)
 }
@@ -109,6 +120,7 @@ pub(crate) fn with_dual_stack(name: &str, scenario: impl Fn(Bed)) {
     });
 }
 
+/// Returns IPv6 addresses in brackets, as the tasks report their clients.
 pub(crate) fn bracketed_set(addresses: &[&str]) -> BTreeSet<String> {
     addresses.iter().map(|address| format!("[{address}]")).collect()
 }
@@ -235,6 +247,7 @@ fn published_port_of_isolated_tasks_works_over_ipv6() {
 fn service_without_ready_tasks_refuses_ipv6_connections() {
     with_dual_stack("refuse6", |bed| {
         bed.settle_as(&[], dual_stack_view);
+        // The address that ends in 3 and port 8003 belong to a service without any tasks.
         let calls = [
             (&bed.containers["caller1"], ipv6_host(address(1, 2))),
             (&bed.containers["caller2"], ipv6_host(address(1, 3))),
@@ -269,6 +282,7 @@ fn task_ipv6_addresses_are_unreachable_from_outside_their_network() {
 #[test]
 fn egress_is_masqueraded_and_blocked_on_internal_networks() {
     with_dual_stack("egress6", |bed| {
+        // Run the tasks' server on the external client, so that it reports the source address of a request.
         let scripts = bed.dir.join("task1");
         bed.client.run("sysctl -qw net.ipv6.bindv6only=1");
         let _serving = bed
@@ -278,6 +292,7 @@ fn egress_is_masqueraded_and_blocked_on_internal_networks() {
         bed.settle_as(&["task1", "task2"], dual_stack_view);
         let seen = sample_backends(&bed.containers["outsider"], "[fd99::99]").1;
         assert_eq!(seen, bracketed_set(&["fd99::11"]));
+        // Make the outsider's network internal.
         bed.settle_as(&["task1", "task2"], |node_index, ready| {
             let mut view = dual_stack_view(node_index, ready);
             let internal = view.networks.get_mut(&network(2)).expect("the network exists");

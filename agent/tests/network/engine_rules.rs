@@ -1,4 +1,9 @@
 //! Cluster traffic under the firewall rules of each Engine generation and under the operator's `DOCKER-USER` rules.
+//!
+//! The tests run on `packets::Bed`, a cluster of network namespaces. Node 1 (`nodes[0]`, 10.99.0.11) has the
+//! containers `caller1` (10.128.16.51) and `task1` (.101), and node 2 has `caller2` and `task2` (.102).
+//! `client` (10.99.0.99) is outside the cluster. `install_firewall` loads the rules of ufw and of an Engine
+//! older than 28. A firewall pass then inserts Shoal's allow rules into those chains.
 
 use shoal_agent::network::firewall::{AllowRules, FirewallStatus};
 use shoal_agent::network::kernel::Kernel as _;
@@ -12,7 +17,9 @@ use crate::packets::{Bed, address, cluster, http_get, network};
 
 /// Only the task on the second node is ready, so a request to the first node crosses the tunnel.
 const READY: [&str; 1] = ["task2"];
+/// The service's published port, on the first node.
 const PUBLISHED: &str = "10.99.0.11:8001";
+/// The address of `task2`.
 const TASK: &str = "10.128.16.102";
 
 fn bed(name: &str) -> Bed {
@@ -45,6 +52,7 @@ fn sync_all_firewalls(bed: &Bed) -> Vec<String> {
     problems
 }
 
+/// Returns whether a container on the first node reaches the task on the second.
 fn overlay_works(bed: &Bed) -> bool {
     http_get(&bed.containers["caller1"], TASK).is_ok()
 }
@@ -81,6 +89,7 @@ fn network_from_an_older_engine_works_under_engine_28() {
 fn internal_and_older_networks_work_under_the_nftables_backend() {
     let bed = bed("engine29");
     let bridge = naming::bridge(network(1));
+    // Imitate the Engine's nftables backend, with rules that confine traffic to the network's bridge.
     let table = format!(
         "table ip docker-bridges {{
             chain into {{ ct state established,related accept; iifname != {bridge} drop; accept; }}
@@ -107,6 +116,7 @@ fn internal_and_older_networks_work_under_the_nftables_backend() {
 fn docker_user_rules_restrict_published_ports_on_both_nodes() {
     let bed = bed("docker-user");
     bed.nodes.iter().for_each(install_firewall);
+    // Each rule blocks the client: the first on the node that it connects to, the second on the task's node.
     for (node, rule) in [
         (0, "-i eth0 ! -s 192.0.2.2 -j DROP"),
         (1, "-s 10.99.0.99 -j DROP"),
@@ -135,6 +145,7 @@ fn reports_a_docker_user_rule_that_breaks_the_overlay() {
 #[test]
 fn reports_a_table_owned_by_another_program_in_one_line() {
     let node = NetNamespace::new();
+    // `flags owner` lets only the creating process change the table, so Shoal cannot add its rules.
     let table = "add table inet wall { flags owner; }; \
                  add chain inet wall input { type filter hook input priority 0; policy drop; }";
     let mut owner = node.start("nft --interactive >/dev/null");

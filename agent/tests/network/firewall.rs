@@ -1,6 +1,10 @@
 //! Tests of the host firewall integration against the rules that ufw and firewalld install. Cluster traffic
 //! passes, other traffic is still dropped, Shoal's rules are restored after a reload, and leaving removes
 //! them all.
+//!
+//! `host()` sets up the test's network namespace as node 1 (10.99.0.11) of three, with the bridge of one
+//! network, 10.128.0.0/16, and its port `veth1`. `cluster()` is that node's view, the network state that the
+//! managers send to it, with one local task of the service `web`.
 
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
@@ -240,6 +244,7 @@ fn run_scenario(firewall: Firewall) {
             .expect("the rules are installed before the timeout")
             .expect("the reconciler is running")
             .clone();
+        // The rules go into two chains, one for input and one for forwarded traffic.
         assert_eq!(
             (status.installed.len(), status.problems.len()),
             (2, 0),
@@ -316,6 +321,7 @@ fn reports_a_blocking_rule_with_the_command_that_removes_it() {
     in_new_namespace(async || {
         host();
         let (allow_rules, peers) = (AllowRules::from_view(&cluster()), [PEER].into());
+        // Both rules drop the tunnel's UDP port, 4788, in a chain that Shoal's rules cannot precede.
         for fault in [
             "nft 'add table inet strict; add chain inet strict early { type filter hook prerouting priority -300; }'
              nft 'add rule inet strict early ip saddr 10.99.0.0/24 udp dport { 53, 4780-4790 } counter drop'",

@@ -42,7 +42,8 @@ pub(crate) fn subnet(first: impl Into<Ipv4Addr>, prefix: u8) -> Subnet {
     Subnet::containing(first.into(), prefix).expect("a valid prefix length")
 }
 
-/// Returns a view of three nodes that share one network.
+/// Returns a view of three nodes that share the network 10.128.0.0/16. Node N has the host address
+/// 10.99.0.(10+N), the tunnel address 10.255.0.N and the address block 10.128.128.(16N)/28.
 pub(crate) fn view() -> View {
     let peer = |n: u8| Peer {
         number: OverlayNumber::new(n.into()).expect("in range"),
@@ -78,7 +79,8 @@ pub(crate) fn view() -> View {
     }
 }
 
-/// Returns a service on `network`, with the virtual IP `address` and the given published TCP ports.
+/// Returns a service on `network`, with the virtual IP `address` and the given published TCP ports. Each port
+/// comes with the host address that it is limited to, if any.
 pub(crate) fn published_service(
     network: NetworkId,
     address: Ipv4Addr,
@@ -119,7 +121,7 @@ pub(crate) fn endpoint(service: ServiceId, network: NetworkId, address: Ipv4Addr
 }
 
 /// Adds service `number` to the view, with a virtual IP, two published ports and `tasks` tasks spread over
-/// the three nodes.
+/// the three nodes. Service 1 gets the virtual IP 10.128.0.1 and task addresses from 10.128.8.16.
 pub(crate) fn add_service(view: &mut View, number: u16, tasks: u16) {
     let [high, low] = number.to_be_bytes();
     for task in 0..tasks {

@@ -1,7 +1,13 @@
 //! Tests of unusual hosts: behind NAT, with a VPN's routing rules, upgraded in place, or with leftover
 //! bridges.
 //!
-//! Most run on the test bed `packets::Bed`, which describes the hosts, containers and addresses.
+//! Most run on `packets::Bed`, a cluster of network namespaces. Node 1 (`nodes[0]`, 10.99.0.11) has the
+//! containers `caller1` and `task1` (10.128.16.101), and node 2 (10.99.0.12) has `caller2` and `task2`
+//! (.102). A view is the network state that the managers send to a node.
+//!
+//! A connection to a published port may enter at one node and reach a task on another. The task's node gives
+//! it a firewall mark with the entry node's number, and a routing rule sends the replies back through that
+//! node.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -19,6 +25,7 @@ use crate::netns::{in_new_namespace, run};
 use crate::packets::{Bed, cluster, http_get};
 use crate::reconciler::{TIMINGS, apply_view};
 
+/// Only the task on the second node is ready, so a request to `PUBLISHED` crosses the tunnel.
 const READY: [&str; 1] = ["task2"];
 const PUBLISHED: &str = "10.99.0.11:8001";
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -79,6 +86,7 @@ const DOWNGRADE: &str = "set -e
 #[test]
 fn upgrade_replaces_old_marks_and_keeps_connections_open() {
     let mut bed = Bed::new("upgrade", Bridging::Plain);
+    // Stop the HTTP servers. The test listens in `task2` itself, to hold a connection open.
     bed.tasks.clear();
     bed.settle(&READY);
     bed.nodes[1].run(DOWNGRADE);
@@ -90,6 +98,7 @@ fn upgrade_replaces_old_marks_and_keeps_connections_open() {
         .within(async || TcpStream::connect_timeout(&entry, TIMEOUT));
     let mut client = client.expect("old and new nodes interoperate");
     let (mut server, _) = listener.accept().expect("a connection");
+    // Upgrade: the current reconciler replaces the old mask and the open connection's mark, 0x10000 (65536).
     bed.nodes[1].within(async || {
         let (reconciler, _task) =
             NetworkReconciler::start(Arc::new(LinuxKernel::open().expect("netlink")), TIMINGS);
@@ -111,6 +120,8 @@ fn upgrade_replaces_old_marks_and_keeps_connections_open() {
 #[test]
 fn deletes_a_leftover_bridge_on_subnet_reuse_or_leave() {
     in_new_namespace(async || {
+        // Shoal's device names start with `shl`. `shlstale` has the subnet of the view's network, and
+        // `shlidle` has an unused one.
         for (bridge, gateway) in [("shlstale", "10.128.128.16/16"), ("shlidle", "10.129.0.1/16")] {
             run(&format!(
                 "ip link add {bridge} type bridge && ip addr add {gateway} dev {bridge} && ip link set {bridge} up"

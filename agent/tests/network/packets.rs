@@ -194,7 +194,8 @@ pub(crate) fn cluster(node_index: usize, ready: &[&str]) -> View {
         let published = published_service(network(1), address(1, last_octet), &[(8_000 + number, None)]);
         view.services.insert(service(number), published);
     }
-    // The name, last octet, node number and service number of each container.
+    // The name, last octet, node number and service number of each container. The callers' service, 9, is
+    // not in the view.
     let placements = [
         ("task1", 101, 1, 1),
         ("task2", 102, 2, 1),
@@ -321,6 +322,7 @@ fn published_port_works_on_every_node_and_preserves_the_client_address() {
             both_tasks(),
             "from another network"
         );
+        // With one ready task, both nodes forward to it.
         bed.settle(&["task2"]);
         for target in ["10.99.0.11:8001", "10.99.0.12:8001"] {
             assert_eq!(
@@ -351,6 +353,7 @@ fn conntrack_entry_expires_soon_after_close() {
 fn service_without_ready_tasks_refuses_connections() {
     with_either_bridging("refuse", |bed| {
         bed.settle(&[]);
+        // 10.128.16.3 and port 8003 belong to service 3, which has no tasks at all.
         let calls = [
             (&bed.containers["caller1"], "10.128.16.2"),
             (&bed.containers["caller2"], "10.128.16.3"),

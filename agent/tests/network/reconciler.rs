@@ -1,5 +1,11 @@
 //! Tests of the network reconciler against a real kernel. It restores deleted objects, isolates a new bridge
 //! port before its task can send, and deletes the conntrack entries of removed tasks.
+//!
+//! `host()` sets up the test's network namespace as node 1 (10.99.0.11) of three, with the bridge of one
+//! network, 10.128.0.0/16, and its port `veth1`. A view is the network state that the managers send to one
+//! node. `add_service(view, 1, 6)` adds service 1 with six tasks, from 10.128.8.16 on, spread over the nodes.
+//! An isolated bridge port cannot reach the other ports directly, so its packets pass through Shoal's
+//! nftables rules.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -133,6 +139,7 @@ fn deletes_conntrack_entries_of_a_removed_task() {
                 .send_to(b"x", task.local_addr().expect("bound"))
                 .expect("send a datagram");
         }
+        // There is one UDP entry for each task. `delete_connections` returns how many it deleted.
         let removed_flows = StaleFlows {
             removed: [std::net::Ipv4Addr::from(addresses[0]).into()].into(),
             ..StaleFlows::default()
@@ -152,6 +159,7 @@ fn deletes_conntrack_entries_of_a_removed_task() {
             0,
             "the entry is already deleted"
         );
+        // A draining task loses its UDP entries too, so that those flows move to other tasks.
         let draining_flows = StaleFlows {
             draining: [std::net::Ipv4Addr::from(addresses[1]).into()].into(),
             ..StaleFlows::default()
@@ -185,6 +193,7 @@ fn skips_conntrack_entries_of_closed_connections() {
                 .into(),
             ..DnatFlows::default()
         };
+        // Open two connections and close the first.
         let closed = std::net::TcpStream::connect(address).expect("connect to the listener");
         let (server, _) = listener.accept().expect("accept the connection");
         let open = std::net::TcpStream::connect(address).expect("connect to the listener");

@@ -1,5 +1,10 @@
 //! Tests that one reconcile pass brings the kernel to the desired state after any drift, without touching
 //! objects that belong to other software.
+//!
+//! `host()` sets up the test's network namespace as node 1 (10.99.0.11) of three, with the bridge of one
+//! network, 10.128.0.0/16, and its port `veth1`. A view is the network state that the managers send to one
+//! node, and `add_service(view, n, tasks)` adds service `n` with that many tasks. `reconcile` applies a view,
+//! asserts that a second pass finds nothing to do, and returns the operations of the first.
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::kernel::{Kernel as _, apply_all};
@@ -18,6 +23,8 @@ fn repairs_drift_in_one_pass() {
         add_service(&mut service_view, 1, 6);
         add_service(&mut service_view, 2, 0);
         assert!(!reconcile(&kernel, &service_view).await.is_empty());
+        // 10.128.0.1 is the virtual IP of service 1, and 10.128.8.17 is its task on node 2. Node N has the
+        // tunnel address 10.255.0.N and the MAC address 02:5e:00:00:00:0N.
         // `shlvx` is the tunnel device, Shoal's routing rules have priorities from 17900, and table
         // 1397227522 routes replies to node 2.
         for fault in [

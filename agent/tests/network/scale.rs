@@ -1,5 +1,9 @@
 //! Scale tests of the network reconciler. They print timings and bound the work, to catch a step that grows
 //! with the total number of endpoints.
+//!
+//! An endpoint is one task's entry in the view, the network state that the managers send to a node.
+//! `add_service(view, n, tasks)` adds service `n` with that many endpoints, and `reconcile` returns the
+//! kernel operations that it applied.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,7 +1,15 @@
 //! Tests of encrypted networks on two nodes with userspace WireGuard. They check connectivity and inspect
 //! packet captures for plaintext.
 //!
-//! They run on the test bed `packets::Bed`, which describes the hosts, containers and addresses.
+//! They run on `packets::Bed`, a cluster of network namespaces. Node 1 (10.99.0.11) has the containers
+//! `task1` and `caller1`, and node 2 (10.99.0.12) has `task2` and `caller2`. On their network,
+//! 10.128.16.0/20, the addresses end in 101 and 102 for the tasks, 51 and 52 for the callers, and 2 for the
+//! virtual IP of the tasks' service, which publishes port 8001. `outsider` is on a second network, and
+//! `client` (10.99.0.99) is outside the cluster. `bed.nodes` is indexed from 0.
+//!
+//! A view is the network state that the managers send to a node. Every HTTP request contains `cgi-bin/who`,
+//! and every response the task's name. `sample_backends` makes many requests, and returns the tasks that
+//! responded and the client addresses that they saw.
 
 mod recovery;
 
@@ -38,8 +46,8 @@ pub(crate) fn encrypted_view(node_index: usize) -> View {
         .get_mut(&network(1))
         .expect("the network exists")
         .encryption = TrafficEncryption::Encrypted;
-    for (node_index, id) in view.peers.clone().keys().enumerate() {
-        view.peers[id].key = Some(key(node_index).public());
+    for (peer_index, id) in view.peers.clone().keys().enumerate() {
+        view.peers[id].key = Some(key(peer_index).public());
     }
     view
 }
@@ -52,6 +60,7 @@ pub(crate) fn wireguard_config(node_index: usize) -> WireguardConfig {
         let address = peer.number.wireguard_address_in(view.overlay.subnet);
         address.expect("the block is large enough")
     };
+    // Node ids count from 1, so the other node has the id 2 for index 0, and 1 for index 1.
     let remote = &view.peers[&node(u8::try_from(2 - node_index).expect("small"))];
     let peer = PeerConfig {
         endpoint: SocketAddrV4::new(remote.host, WIREGUARD_PORT),
@@ -60,12 +69,14 @@ pub(crate) fn wireguard_config(node_index: usize) -> WireguardConfig {
     WireguardConfig {
         key: key(node_index),
         host: local.host,
+        // WireGuard uses the upper half of the overlay's /16.
         address: IpNet::new_assert(tunnel_address(&local).into(), 17),
         port: WIREGUARD_PORT,
         peers: BTreeMap::from([(key(1 - node_index).public(), peer)]),
     }
 }
 
+/// Returns the path of the control socket of a node's userspace WireGuard.
 pub(crate) fn socket(bed: &Bed, node_index: usize) -> PathBuf {
     bed.dir.join(format!("node{node_index}.sock"))
 }
@@ -124,7 +135,7 @@ pub(crate) fn settle_as(
     })
 }
 
-/// A tcpdump capture of the traffic between the nodes. It stops on drop.
+/// A tcpdump capture on `p11`, the first node's port of the switch. It stops on drop.
 pub(crate) struct Capture {
     file: PathBuf,
     running: ChildGuard,
@@ -144,6 +155,7 @@ impl Capture {
         Self { file, running }
     }
 
+    /// Waits briefly for the last packets, stops the capture and returns the capture file's bytes.
     pub(crate) fn finish(self) -> Vec<u8> {
         std::thread::sleep(std::time::Duration::from_millis(300));
         drop(self.running);
@@ -232,6 +244,7 @@ fn no_plaintext_is_sent_while_wireguard_is_down_and_a_restart_recovers() {
     });
     let wire = Capture::start(&bed, "wg-down");
     let caller = &bed.containers["caller1"];
+    // Generate traffic towards the other node. Only the capture matters, not the responses.
     for target in ["10.128.16.102", "10.128.16.2"] {
         for _ in 0..4 {
             http_get(caller, target).ok();

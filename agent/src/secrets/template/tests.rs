@@ -9,7 +9,7 @@ use crate::engine::PlaceholderValues;
 use crate::secrets::FileKind;
 
 /// Renders `text` as the file `shop_site` of a task that also has the secret `key` and the config
-/// `/etc/part`.
+/// `/etc/part`. The latter contains `{{raw}}`, to show that an included file is not rendered itself.
 fn render_file(kind: FileKind, text: &str) -> Result<RenderedFile, String> {
     let source_file = |kind, name: &str, target: &str, path: &str, text: &str| SourceFile {
         kind,

@@ -2,6 +2,9 @@
 //!
 //! The fake Engine simulates three commands: `cat` echoes its input, `sleep` never exits, and `exit N` prints
 //! `out` to stdout and `err` to stderr and exits with code N. The first exec has the id `x0`.
+//!
+//! `Up` is a response from the agent: `Open` confirms the start, each `Piece` is a chunk of output, and
+//! `CommandEnd` has the exit code. To hang up a command is to terminate it with SIGHUP.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +21,7 @@ use crate::engine::fake::FakeEngine;
 use crate::session::bulk::BulkInput;
 use crate::testing::{SimulatedNode, assigned};
 
+/// A command in progress, with the client's ends of its input and response channels.
 struct ExecFixture {
     engine: FakeEngine,
     input: mpsc::Sender<BulkInput>,
@@ -53,6 +57,7 @@ fn start_exec(args: &[&str], attach: AttachMode) -> ExecFixture {
 }
 
 impl ExecFixture {
+    /// Returns the next response, or `None` once the request has ended.
     async fn next(&mut self) -> Option<Up> {
         let next = tokio::time::timeout(Duration::from_secs(30), self.responses.recv()).await;
         next.expect("a response").and_then(|up| up.message)

@@ -1,4 +1,7 @@
 //! Tests of log requests against the fake Engine.
+//!
+//! The agent responds with `Up::Open` and then one `Up::Log` for each line. The first argument of `chunk` and
+//! `line` is `true` for stderr.
 
 use std::sync::Arc;
 
@@ -13,6 +16,7 @@ use crate::engine::{Engine, EngineError, LogChunk};
 use crate::session::bulk::Responder;
 use crate::testing::{SimulatedNode, assigned, cluster, task_id};
 
+/// Returns container output that was written one second after the epoch.
 fn chunk(stderr: bool, text: &str) -> LogChunk {
     let bytes = bytes::Bytes::copy_from_slice(text.as_bytes());
     LogChunk {
@@ -22,6 +26,7 @@ fn chunk(stderr: bool, text: &str) -> LogChunk {
     }
 }
 
+/// Returns the complete line that `chunk(stderr, text)` is expected to yield.
 fn line(stderr: bool, text: &str) -> wire::LogLine {
     log_line(stderr, 1_000_000_000, text.into(), false)
 }
@@ -111,6 +116,7 @@ fn task_name(task: TaskId) -> String {
     format!("web.1.{task}")
 }
 
+/// Returns the notice for the third task. It precedes all log lines.
 fn missing_notice() -> String {
     let reason = "it has no container on this node any more";
     format!("the output of task web.1.{} is missing: {reason}", task_id(3))
@@ -129,6 +135,7 @@ async fn keeps_large_logs_in_time_order() {
         vec![chunk_at(2, "newer"); 3_000],
     ];
     let all = read_logs(written, wire::LogOptions::default()).await;
+    // The first line is the notice for the third task.
     assert_eq!(all.len(), 1 + 6_000);
     assert!(all[1..=3_000].iter().all(|line| line == "older"));
     assert!(all[3_001..].iter().all(|line| line == "newer"));
@@ -136,6 +143,7 @@ async fn keeps_large_logs_in_time_order() {
 
 #[tokio::test]
 async fn applies_tail_after_until() {
+    // `tail` applies to each task: the last line of the first is `d`, and that of the second is `c`.
     let newest = wire::LogOptions {
         tail: Some(1),
         ..wire::LogOptions::default()
@@ -144,6 +152,7 @@ async fn applies_tail_after_until() {
         read_sample_logs(newest).await,
         [missing_notice().as_str(), "c", "d"]
     );
+    // `d` is after second 3, so the first task's last line in range is `a`.
     let until = wire::LogOptions {
         until_ns: 3_000_000_000,
         ..newest

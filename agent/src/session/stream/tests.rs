@@ -1,4 +1,6 @@
-//! Tests the session client against a stub dispatcher that sends a single message.
+//! Tests that the session client accepts a message above the usual gRPC size limit, `CALL_BYTES_MAX`. A stub
+//! of the dispatcher, the managers' service for agents, sends a large network view: the list of task
+//! addresses (endpoints) that a node routes traffic to.
 
 use std::pin::Pin;
 
@@ -61,6 +63,7 @@ impl Dispatcher for StubDispatcher {
     }
 }
 
+/// Returns a view of `ENDPOINTS` endpoints, ten for each service, each with addresses on two networks.
 fn large_view() -> ViewChange {
     let mut view = ViewChange::empty(NodeId::new(Timestamp::from_ms(1), 1));
     let networks = [1, 2].map(|n| NetworkId::new(Timestamp::from_ms(2), n));

@@ -1,4 +1,8 @@
 //! Tests of applying complete and incremental assignment updates.
+//!
+//! `update(index, tasks)` is a complete update at that Raft index, in incarnation 0, and `assigned(n,
+//! desired)` is the assignment of task `n`. A restore of the cluster starts a new incarnation, which outranks
+//! any index.
 
 use shoal_proto::id::{ClusterId, NodeId};
 use shoal_proto::net::overlay::{OVERLAY_PORT, OVERLAY_VNI, OverlayNumber};
@@ -8,6 +12,7 @@ use shoal_proto::object::task::DesiredState;
 use super::{ApplyResult, AssignmentVersion, Assignments, UpdateKind};
 use crate::testing::{assigned, at, task_id, update};
 
+/// Returns a set with the tasks 1 and 2, at index 10.
 fn with_two_tasks() -> Assignments {
     let mut set = Assignments::default();
     let tasks = vec![
@@ -38,6 +43,7 @@ fn accepts_a_later_incarnation_without_removing_omitted_tasks() {
     };
     assert_eq!(set.apply(restored), ApplyResult::Applied);
     assert!(set.removed.is_empty());
+    // A higher index does not make up for the older incarnation.
     let mut lower = update(50, vec![]);
     lower.removed = vec![task_id(1)];
     assert_eq!(set.apply(lower), ApplyResult::Stale);
@@ -93,6 +99,7 @@ fn applies_complete_and_incremental_network_view_updates() {
         port: OVERLAY_PORT,
         prefix: None,
     };
+    // A complete update sets the view, the node's picture of the cluster network, with the peers 1 and 2.
     let mut view = View::new(node(1), overlay);
     view.peers
         .extend([1, 2].map(|number| (node(number), peer(number))));
@@ -101,6 +108,7 @@ fn applies_complete_and_incremental_network_view_updates() {
     next.view = Some(ViewChange::full(&view));
     assert_eq!(set.apply(next), ApplyResult::Applied);
     assert_eq!(set.view.as_deref(), Some(&view));
+    // An update without a view keeps it, and a diff then replaces peer 2 with peer 3.
     let mut changed_view = view.clone();
     changed_view.peers.remove(&node(2));
     changed_view.peers.insert(node(3), peer(3));

@@ -1,5 +1,9 @@
 //! Fetches a task's secrets and configs from a manager, renders those that are templates, and writes the
 //! files that the container mounts.
+//!
+//! This is one step of preparing a task. `plan` is the container's Engine configuration, and `plan.files` has
+//! one mount for each secret and config. A deferred task is retried later, whereas `EngineError::Rejected`
+//! ends it.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! Tests of parsing the resources file and attaching generic resources to containers.
+//!
+//! A line of the file is `KIND=NAMES` or `KIND=COUNT`, followed by the devices
+//! (`HOST[:CONTAINER[:PERMISSIONS]]`) or the `driver=NAME` that a container gets with the resource.
 
 use std::fs;
 use std::path::Path;
@@ -11,6 +14,7 @@ use crate::engine::{ContainerPlan, Networks, plan};
 use crate::task::assignments::AssignedTask;
 use crate::testing::{assigned, test_node_info};
 
+/// Writes `text` as the resources file in `dir`. `dir/gpus` stands in for the NVIDIA driver's directory.
 fn sources(dir: &Path, text: &str) -> ResourceSources {
     let file = dir.join("resources");
     fs::write(&file, text).unwrap();
@@ -26,6 +30,7 @@ fn task_with_resources(allocated: &str) -> AssignedTask {
     task
 }
 
+/// Returns the Engine configuration of the task's container, with its resources attached.
 fn container_plan(sources: &ResourceSources, task: &AssignedTask) -> Result<ContainerPlan, String> {
     let plan = plan(task, &Networks::new(), &test_node_info()).unwrap();
     sources.attach(task, plan).map_err(|error| error.to_string())
@@ -92,6 +97,7 @@ fn sends_one_device_request_per_driver() {
 #[test]
 fn discovers_nvidia_gpus_unless_the_file_declares_gpus() {
     let dir = tempfile::tempdir().unwrap();
+    // GPUs are listed in bus order. Question marks mean that the driver has not initialised the GPU yet.
     for (bus_address, name) in [
         ("0000:02:00.0", "GPU-b"),
         ("0000:01:00.0", "GPU-a"),

@@ -12,6 +12,7 @@ use crate::engine::Engine;
 use crate::engine::fake::FakeEngine;
 use crate::testing::{SimulatedNode, assigned};
 
+/// A running container. `engine` and `dyn_engine` are the same fake Engine, to inspect and to pass on.
 struct RunningTask {
     engine: FakeEngine,
     dyn_engine: Arc<dyn Engine>,
@@ -79,6 +80,7 @@ async fn all_pre_stop_hooks_run_within_the_grace_period() {
     let calls = task.engine.with(|core| core.calls.clone());
     assert_eq!(calls.iter().filter(|call| call.starts_with("exec")).count(), 2);
 
+    // A hook that hangs uses up the grace period of 1.5 s, but the container still gets the minimum to exit.
     let remaining_ms = pre_stop(&task.dyn_engine, &task.container, &hooks(&["sleep"]), 1_500).await;
     assert_eq!(remaining_ms, MIN_REMAINING_GRACE_MS);
     assert_eq!(pre_stop(&task.dyn_engine, &task.container, &[], 0).await, 0);

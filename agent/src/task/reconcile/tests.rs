@@ -1,4 +1,10 @@
 //! Tests of unknown and leftover containers, and a property test of the task state machine under faults.
+//!
+//! A container is unknown if its task is not assigned to the node, and a leftover if it is also not running.
+//!
+//! `SimulatedNode` runs the reconciler against an in-memory Docker Engine. `assigned(n, desired)` is the
+//! assignment of task `n`, `assign` replaces all assignments, and `settle` reconciles until no action is
+//! left.
 
 use std::collections::BTreeMap;
 
@@ -60,6 +66,7 @@ fn removes_a_leftover_after_a_complete_set_and_a_grace_period() {
     node.local.has_complete_set = false;
     node.assign(vec![]);
     node.settle();
+    // The exited container is now unassigned, but its grace period starts only with a complete set.
     node.now += 2 * LEFTOVER_GRACE_MS;
     node.settle();
     assert_eq!(
@@ -142,6 +149,7 @@ fn events() -> impl Strategy<Value = Event> {
     ]
 }
 
+/// Applies an event to the node. `desired_states` accumulates the assignments, by task number.
 fn apply_event(node: &mut SimulatedNode, desired_states: &mut BTreeMap<u64, DesiredState>, event: Event) {
     let find_container = |node: &SimulatedNode, n: u64| {
         let all = node.engine.containers();
@@ -175,6 +183,7 @@ fn apply_event(node: &mut SimulatedNode, desired_states: &mut BTreeMap<u64, Desi
         Event::EngineRestart(live) => node.engine.restart(live),
         Event::EngineUnresponsive(unresponsive) => node.engine.set_unreachable(unresponsive),
         Event::AgentRestart => {
+            // A restart loses the job in progress and the retry state, which are not persisted.
             for record in node.local.records.values_mut() {
                 (record.job, record.tries, record.not_before) = (None, 0, None);
             }
@@ -218,6 +227,7 @@ proptest! {
             apply_event(&mut node, &mut desired_states, event);
             assert_invariants(&mut node, &before);
         }
+        // Once the faults stop, every task gets at least to `Ready`, and those that should stop have ended.
         node.engine.set_unreachable(false);
         for _ in 0..3 {
             node.now += 60_000;

@@ -1,5 +1,15 @@
 //! Tests of host firewalls that drop IPv6 packets. Shoal's own allow rules suffice for the traffic of
 //! dual-stack networks, and all other traffic is still dropped.
+//!
+//! They run on `packets::Bed`, a cluster of network namespaces. Node 1 (10.99.0.11) has the containers
+//! `task1` and `caller1`, and node 2 (10.99.0.12) has `task2` and `caller2`. On their network,
+//! 10.128.16.0/20, the addresses end in 101 and 102 for the tasks, 51 and 52 for the callers, and 2 for the
+//! virtual IP of the tasks' service, which publishes port 8001. `outsider` is on a second network, and
+//! `client` (10.99.0.99) is outside the cluster. `bed.nodes` is indexed from 0.
+//!
+//! `address(n, x)` is the IPv4 address that ends in `x` on network `n`, and `ipv6_host` gives its IPv6
+//! counterpart. A host 10.99.0.X also has the address `fd99::X`. `sample_backends` makes many requests, and
+//! returns the tasks that responded and the client addresses that they saw.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +52,7 @@ struct Ipv6Firewall {
     expected_chain: &'static str,
 }
 
+/// Returns a firewall with the rules of ufw and the Engine, loaded through `program`.
 fn ip6tables(program: &str, list: &'static str, expected_chain: &'static str) -> Ipv6Firewall {
     let load = [UFW6, DOCKER].map(|rules| format!("{program}-restore --noflush <<'X'\n{rules}X\n"));
     Ipv6Firewall {

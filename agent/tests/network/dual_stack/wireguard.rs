@@ -1,7 +1,15 @@
 //! Tests of IPv6 on encrypted networks. IPv6 packets are encrypted like IPv4 packets, and are never sent in
 //! plaintext when WireGuard is unavailable.
 //!
-//! They run on the test bed `packets::Bed`, which describes the hosts, containers and addresses.
+//! They run on `packets::Bed`, a cluster of network namespaces. Node 1 (10.99.0.11) has the containers
+//! `task1` and `caller1`, and node 2 (10.99.0.12) has `task2` and `caller2`. On their network,
+//! 10.128.16.0/20, the addresses end in 101 and 102 for the tasks, 51 and 52 for the callers, and 2 for the
+//! virtual IP of the tasks' service, which publishes port 8001. `outsider` is on a second network, and
+//! `client` (10.99.0.99) is outside the cluster. `bed.nodes` is indexed from 0.
+//!
+//! `address(n, x)` is the IPv4 address that ends in `x` on network `n`, and `ipv6_host` gives its IPv6
+//! counterpart. A host 10.99.0.X also has the address `fd99::X`. `Capture` records the packets on the first
+//! node's link, and a view is the network state that the managers send to a node.
 
 use shoal_agent::network::kernel::linux::LinuxKernel;
 use shoal_agent::network::model::Bridging;
@@ -34,6 +42,7 @@ fn start_encryption(bed: &Bed) -> [ChildGuard; 2] {
     processes
 }
 
+/// Configures WireGuard and the encrypted dual-stack network on one node.
 fn settle(bed: &Bed, node_index: usize) {
     let backend = settle_as(
         bed,
@@ -52,6 +61,7 @@ fn unencrypted(mut view: View) -> View {
     view
 }
 
+/// Asserts that the tasks are reachable over IPv6 from the other node, by address and by virtual IP.
 fn assert_connectivity(bed: &Bed) {
     for (from, to) in [("caller1", 102), ("caller2", 101), ("task1", 102)] {
         let response = http_get(&bed.containers[from], &ipv6_host(address(1, to)));
@@ -112,6 +122,7 @@ fn no_ipv6_plaintext_is_sent_while_wireguard_is_down() {
     node.run("ip -6 route add default via fd99::12");
     let wire = Capture::start(&bed, "wg-down");
     let caller = &bed.containers["caller1"];
+    // Generate traffic towards the other node. Only the capture matters, not the responses.
     for to in [address(1, 102), address(1, 2)] {
         for from in [caller, node] {
             for _ in 0..4 {

@@ -1,7 +1,9 @@
 //! Tests that userspace WireGuard recovers from key rotation, a deleted device, a hung process, a port
 //! conflict and a closed log pipe.
 //!
-//! `settle` configures a node, and starts its WireGuard process if none is running.
+//! `Bed` is a cluster of two nodes, 0 and 1, made of network namespaces. The container `caller1` is on node
+//! 0, and the task at 10.128.16.102 is on node 1. `settle` configures a node, and starts its WireGuard
+//! process (`shoal-agent tunnel`) if none is running. That process creates the device `shlwg`.
 
 use std::net::UdpSocket;
 use std::process::{Command, Stdio};
@@ -35,6 +37,7 @@ impl Drop for WireguardGuard<'_> {
 /// Returns a node's WireGuard configuration after `rotations` rotations of all keys.
 fn rotated_config(index: usize, rotations: usize) -> WireguardConfig {
     let mut config = wireguard_config(index);
+    // Each rotation uses the next pair of keys, one for each node.
     config.key = key(2 * rotations + index);
     let peer = config.peers.values().next().copied().expect("the other node");
     config.peers = [(key(2 * rotations + 1 - index).public(), peer)].into();
@@ -58,6 +61,7 @@ fn enables_gro_for_decrypted_packets() {
     ));
     let (flush_timeout, flags) = settings.trim().split_once('\n').expect("two settings");
     let flags = u32::from_str_radix(flags.trim_start_matches("0x"), 16).expect("a number");
+    // GRO (generic receive offload) needs the TUN flag `IFF_NAPI`. The agent sets a timeout of 50,000 ns.
     const NAPI: u32 = 0x10;
     assert_eq!((flush_timeout, flags & NAPI), ("50000", NAPI), "{settings}");
 }
@@ -95,6 +99,8 @@ fn recreates_a_deleted_device_on_the_same_port() {
 fn reports_a_repair_of_the_wireguard_device() {
     let bed = Bed::new("reported", Bridging::Plain);
     let _guard = WireguardGuard(&bed);
+    // Syncs WireGuard and returns the object that it had to repair. `before` is the last applied
+    // configuration.
     let repaired = |before: Option<WireguardConfig>| {
         bed.nodes[0].within(async || {
             let kernel = LinuxKernel::open_with(wireguard_paths(&bed, 0)).expect("netlink");
