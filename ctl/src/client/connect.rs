@@ -1,5 +1,8 @@
 //! Connects to a manager: the `--host` address, one of the context's managers in random order, or the local
 //! socket. Also keeps the context's certificate and manager list up to date.
+//!
+//! A context is a named directory on the operator's workstation, with a client certificate and the addresses
+//! of one cluster's managers. A credential holds the same in one string, for CI.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -78,6 +78,7 @@ impl ClusterClient {
     }
 }
 
+/// Converts a node's report. `current_value` translates the wire spelling of a value that has been renamed.
 fn node_status(node: wire::NodeNetwork) -> anyhow::Result<NodeNetworkStatus> {
     let report = node.seen.unwrap_or_default();
     Ok(NodeNetworkStatus {

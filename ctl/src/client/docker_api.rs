@@ -14,6 +14,7 @@ impl ClusterClient {
     pub async fn into_docker_forwarder(mut self) -> anyhow::Result<Forwarder> {
         self.wait_for_leader().await?;
         let target = self.target;
+        // The forwarder calls this closure whenever it needs a connection to a manager.
         Ok(Forwarder::new(None, move || {
             let target = target.clone();
             let connect = async move {

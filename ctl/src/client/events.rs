@@ -115,6 +115,7 @@ impl EventStream {
         if let Some(notice) = event.notice {
             return Ok(Some((event.index, at, WatchItem::Notice(notice))));
         }
+        // `Current` is also the keepalive. `Resync` means that the requested index is no longer retained.
         let item = match event.what {
             _ if event.discarded_until_ms > 0 => {
                 WatchItem::Discarded(Timestamp::from_ms(event.discarded_until_ms))

@@ -123,6 +123,7 @@ impl ClusterClient {
         Ok(response.services.into_iter().filter_map(name).collect())
     }
 
+    /// Lists the tasks as `SERVICE.SLOT`. The slot is the replica number, or the node for a global service.
     async fn task_names(&mut self) -> anyhow::Result<Vec<ObjectName>> {
         let request = wire::ListTasksRequest {
             filters: vec!["desired-state=running".to_owned()],

@@ -1,4 +1,7 @@
 //! RPCs for services, tasks and logs.
+//!
+//! A revision is one numbered version of a service's task template. A rollout replaces the tasks with those
+//! of another revision, and a release is a canary or blue-green rollout.
 
 use futures::{Stream, StreamExt as _};
 use shoal_proto::object::release::ReleaseAction;
@@ -325,6 +328,7 @@ impl ClusterClient {
             }
             Ok(Response::from_parts(metadata, mapped, extensions))
         };
+        // Each row has its own decoding result. Fail on the first error.
         self.call(request, list).await?.into_iter().collect()
     }
 

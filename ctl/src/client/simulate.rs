@@ -122,6 +122,8 @@ impl ClusterClient {
     }
 }
 
+/// Converts a task's outcome. `current_value` translates the wire spelling of the result, such as `waits` for
+/// `pending`.
 fn task_outcome(message: wire::TaskFate) -> TaskOutcome {
     TaskOutcome {
         name: message.name,

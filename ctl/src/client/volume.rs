@@ -70,7 +70,7 @@ pub enum VolumeSizes {
     Skip,
 }
 
-/// A move that the cluster has recorded.
+/// A move of volumes to another node, as the cluster has recorded it.
 #[derive(Debug, Clone)]
 pub struct StartedMove {
     /// The Raft log index at which the move was recorded.
@@ -155,8 +155,8 @@ impl ClusterClient {
         self.call(request, async |c, r| c.remove_volume(r).await).await
     }
 
-    /// Streams an archive of a volume's files. The archive is complete only if it ends as
-    /// `shoal_proto::backup` specifies.
+    /// Streams an archive of a volume's files. The archive is complete only if it ends with the checksum
+    /// trailer that `shoal_proto::backup` specifies.
     ///
     /// # Errors
     /// Fails if the volume does not exist or is in use.

@@ -1,4 +1,8 @@
 //! `shoal stack wait` and `shoal service wait`: wait for a change that another command started.
+//!
+//! Each service gets a `Goal`, the condition to wait for. `Converged` means that it runs the requested spec,
+//! and treats a rollback as a failure. `Settled` accepts a rollback, and `Unchanged` also ignores the
+//! service's existing problems.
 
 use std::collections::BTreeMap;
 
@@ -76,6 +80,7 @@ pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Res
         let state = revision.outcome.as_ref().map(|outcome| outcome.state);
         let rows = cluster.services(vec![format!("stack={}", stack.name)]).await?;
         let goals = rows.iter().map(|row| {
+            // Problems that arose after the deploy converged are not its outcome.
             let goal = if state == Some(DeployState::Converged) {
                 Goal::Unchanged
             } else {

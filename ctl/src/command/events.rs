@@ -121,6 +121,7 @@ async fn follow(
         // manager.
         let mut pending = EventBatch::default();
         while let Some((index, at, item)) = events.next().await? {
+            // Print the buffered transaction once an item follows that is not part of it.
             if let Some(complete) = pending.take_if_complete(index, &item) {
                 from = WatchStart::After(complete.index);
                 if printer.print_batch(complete)? == EventFlow::Stop {
@@ -133,6 +134,7 @@ async fn follow(
                     pending.changes.push((before, after));
                 }
                 WatchItem::Notice(notice) => {
+                    // A notice is a leader election or a health change, and changes no object.
                     let kind = if notice.kind == "service" {
                         "service"
                     } else {
@@ -227,6 +229,7 @@ impl EventPrinter {
         Ok(EventFlow::Continue)
     }
 
+    /// Prints the rows that pass `--since` and the filters. Stops at `--until` or on a closed pipe.
     fn print_rows(&mut self, index: u64, rows: Vec<EventRow>) -> anyhow::Result<EventFlow> {
         for mut row in rows {
             let at = *row.at.get_or_insert(self.last_at);

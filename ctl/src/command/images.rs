@@ -97,7 +97,9 @@ impl<'a> ImageResolver<'a> {
         Ok(())
     }
 
-    /// Pins a service to its tag's current digest. If the lookup fails, keeps the digest of `current`.
+    /// Pins a service to its tag's current digest. `current` is the running task template, if it has the same
+    /// image. If the lookup fails, keeps the digest of `current`, or else leaves the image unpinned, and
+    /// warns once for each image. Fails if a new image is neither in its registry nor on a suitable node.
     pub(super) async fn pin(
         &mut self,
         service: &mut ServiceSpec,

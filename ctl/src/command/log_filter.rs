@@ -119,6 +119,7 @@ mod tests {
         assert_eq!(parse_time("1h30m"), Ok(TimeArg::Ago(Duration::from_secs(5_400))));
         assert_eq!(parse_time("0"), Ok(TimeArg::Ago(Duration::ZERO)));
         assert_eq!(parse_time("1970-01-01T00:01:00Z"), Ok(TimeArg::At(60 * second)));
+        // One day and one second, minus the zone's hour.
         assert_eq!(
             parse_time("1970-01-02T00:00:01+01:00"),
             Ok(TimeArg::At(82_801 * second))

@@ -145,6 +145,7 @@ async fn dry_run_drain(session: &Session, args: &NodeUpdateArgs) -> anyhow::Resu
     Ok(simulate::print_simulation(&simulation, args.wait.format))
 }
 
+/// Runs `node update`, and waits for a role change or a drain to complete.
 async fn update(session: &Session, args: NodeUpdateArgs) -> anyhow::Result<Exit> {
     if args.dry_run {
         return dry_run_drain(session, &args).await;
@@ -196,6 +197,7 @@ async fn poll_for_role(cluster: &mut ClusterClient, node: &str, role: &str) -> a
     }
 }
 
+/// Runs `node promote` or `node demote`.
 async fn set_role(session: &Session, nodes: Vec<String>, role: &str) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     for_each(&nodes, async |node| {

@@ -22,6 +22,7 @@ impl OutputFile {
     /// Opens `path`, where `-` is standard output.
     pub(super) fn create(path: &Path) -> anyhow::Result<Self> {
         let cannot_write = || format!("cannot write {}", path.display());
+        // Pipes and devices are written directly, with no rename.
         let stream = |file| Self { file, rename: None };
         if [Path::new("-"), Path::new("/dev/stdout")].contains(&path) {
             if io::stdout().is_terminal() {

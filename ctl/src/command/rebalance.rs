@@ -71,6 +71,7 @@ async fn verify_moves(cluster: &mut ClusterClient, moves: &[TaskOutcome]) -> any
     let tasks = cluster.tasks(filters).await?;
     let running = tasks.iter().filter(|row| row.task.plan.desired.wants_to_run());
     let running: BTreeSet<String> = running.map(|row| row.task.id.to_string()).collect();
+    // A move replaces the task with a new one, so an original task that should still run has not moved.
     let unmoved = moves.iter().filter(|task_move| running.contains(&task_move.task));
     let unmoved: Vec<&str> = unmoved.map(|task_move| task_move.name.as_str()).collect();
     if unmoved.is_empty() {

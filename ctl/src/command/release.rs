@@ -1,4 +1,7 @@
 //! `promote` and `abort`, for the canary and blue-green releases of a service or a stack.
+//!
+//! A release runs the new tasks alongside the old ones, and shifts traffic to them in steps. Promoting ends
+//! the current step, and aborting returns all traffic to the old tasks.
 
 use clap::Args;
 use shoal_proto::object::release::ReleaseAction;
@@ -42,6 +45,8 @@ pub(super) async fn abort(
         .await
 }
 
+/// Sends the action, prints the affected services and waits for them. With `Goal::Converged` a rollback is a
+/// failure, whereas `Goal::Settled` accepts the rollback that an abort requests.
 async fn control(
     session: &Session,
     target: ReleaseTarget<'_>,
@@ -61,7 +66,8 @@ async fn control(
         wait.print_accepted(&format!("{verb} {}\n", row.service.name));
     }
     if let (ReleaseTarget::Stack(stack), Goal::Converged) = (target, goal) {
-        // The rest of the deploy may have been waiting for this promotion.
+        // The rest of the deploy may have been waiting for this promotion. Also wait for the services that
+        // have unmet dependencies or an unpromoted release.
         let stack = cluster.stack(stack).await?.name;
         let rows = cluster.services(vec![format!("stack={stack}")]).await?;
         let services = rows.iter().map(|row| &row.service);

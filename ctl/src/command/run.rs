@@ -68,6 +68,7 @@ pub(crate) async fn run(session: &Session, args: RunArgs) -> anyhow::Result<Exit
     run_job(session, args).await.map_err(exit::into_exec_failure)
 }
 
+/// Builds the job's spec, creates the job, follows it until it ends, and removes it unless `--keep` is set.
 async fn run_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let mut spec = match &args.service {
@@ -210,6 +211,7 @@ async fn follow(cluster: &mut ClusterClient, id: &str) -> anyhow::Result<Exit> {
         }
         if state.is_none_or(|state| state != JobState::Running) {
             let newest = newest.context("the job has finished, but none of its tasks were found")?;
+            // `note` describes why the task ended.
             let mut reason = note(newest);
             cluster.name_nodes(&mut reason).await;
             return outcome(newest, &reason);

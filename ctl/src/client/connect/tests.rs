@@ -1,4 +1,7 @@
 //! Tests for target selection and for certificate renewal against a fake manager over real TLS.
+//!
+//! A context is the operator's stored certificate and manager list. Connecting in `ConnectMode::Full` renews
+//! the certificate once it is past half its lifetime.
 
 use std::fs;
 use std::path::PathBuf;
@@ -60,10 +63,12 @@ enum RenewalBehavior {
     Hangs,
 }
 
+/// A manager's certificate service, which counts the renewal requests.
 #[derive(Clone)]
 struct FakeCaServer {
     ca: Arc<TestCa>,
     behavior: RenewalBehavior,
+    /// The operator's private key as DER, for which a renewal issues the new certificate.
     key: Arc<Mutex<Vec<u8>>>,
     renewals: Arc<AtomicUsize>,
 }
@@ -132,9 +137,11 @@ struct Workstation {
 }
 
 impl Workstation {
+    /// Issues a certificate that is `age_ms` old and expires in `remaining_ms`, which may be negative.
     async fn new(behavior: RenewalBehavior, age_ms: u64, remaining_ms: i64) -> Self {
         let ca = Arc::new(TestCa::new());
         let now = clock::now().as_ms();
+        // Start the fake manager.
         let serving = ca.issue(
             manager(),
             PrivateKey::generate().unwrap(),
@@ -161,6 +168,7 @@ impl Workstation {
         );
         let server = tonic::transport::Server::builder().add_service(CaServer::new(service));
         tokio::spawn(server.serve_with_incoming(incoming));
+        // Create the context `prod`, which points to it.
         let dir = tempfile::tempdir().unwrap();
         let folder = IdentityDir::new(dir.path().join("prod"));
         let credentials = ca.issue(

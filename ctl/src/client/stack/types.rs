@@ -1,4 +1,7 @@
 //! Response types of the stack RPCs, and their conversion from protobuf messages.
+//!
+//! A stack is the set of services, networks, secrets and configs of a Compose project. Its revisions are the
+//! numbered records of its deploys. A service has drifted if it was changed directly after the latest one.
 
 use std::collections::BTreeMap;
 

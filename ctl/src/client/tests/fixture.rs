@@ -26,6 +26,7 @@ impl TestCa {
         Self { cluster, root, key }
     }
 
+    /// Issues a certificate for `subject` and `key` that is valid between two Unix times in milliseconds.
     pub(crate) fn issue(
         &self,
         subject: Subject,

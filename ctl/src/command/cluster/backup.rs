@@ -284,6 +284,8 @@ mod tests {
         for name in all {
             std::fs::write(directory.path().join(name), "").unwrap();
         }
+        // The new backup has the oldest name, as after a clock change. It stays, with the latest of the
+        // others.
         prune(
             directory.path(),
             &directory.path().join(all[1]),

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use crate::client::simulate::SpareCapacity;
 use crate::render::legacy::{Output, with_old_keys};
 
+/// Formats the text of the `Spare:` line. The manager may have checked only the fullest nodes.
 pub(super) fn format_line(spare: &SpareCapacity) -> String {
     let scope = if spare.checked < spare.nodes {
         format!(" among the {} fullest (of {})", spare.checked, spare.nodes)
@@ -25,6 +26,8 @@ pub(super) fn format_line(spare: &SpareCapacity) -> String {
     }
 }
 
+/// Returns the `Spare` object of the JSON output. `with_old_keys` also adds the former names of renamed JSON
+/// keys, so that existing scripts keep working.
 pub(super) fn to_json(spare: &SpareCapacity) -> Value {
     let loss = spare.loss.as_ref().map(|loss| {
         let object = json!({

@@ -61,6 +61,7 @@ fn health_report(status: &ClusterStatus) -> String {
     format!("{heading}\n{table}\n")
 }
 
+/// Formats the labelled lines from `Cluster:` to `Version:`.
 fn summary(status: &ClusterStatus) -> String {
     // Without quorum, the counts date from the last time there was one.
     let suffix = if status.quorum_lost { " (last known)" } else { "" };
@@ -107,6 +108,7 @@ fn managers_table(managers: &[ManagerRow]) -> String {
     format!("\n{table}")
 }
 
+/// Formats the notice that scheduling is paused after a restore, with the nodes' differences from the backup.
 fn pause_report(paused: &PausedRestore) -> String {
     let heading = format!(
         "\n\
@@ -135,6 +137,8 @@ fn pause_json(paused: &PausedRestore) -> serde_json::Value {
     })
 }
 
+/// Returns the JSON output. `with_old_keys` also adds the former names of renamed JSON keys, so that existing
+/// scripts keep working.
 fn to_json(status: &ClusterStatus) -> serde_json::Value {
     let manager = |m: &ManagerRow| json!({"NodeID": m.node, "Hostname": m.hostname, "Addr": m.addr, "Leader": m.leader, "Reachable": m.reachable, "Voter": m.voter, "DiskFull": m.disk_full, "Version": m.version});
     let problem = |entry: &Problem| json!({"Kind": entry.kind, "Name": entry.name, "Health": inspect::health(&entry.health)});

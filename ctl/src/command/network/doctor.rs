@@ -1,4 +1,8 @@
 //! `shoal network doctor`: prints a node-to-node connectivity matrix and the problems found.
+//!
+//! Every agent probes every other node. A matrix cell shows the probes over the overlay, the tunnel that
+//! tasks use, or `?` if there are no results. Findings are the problems that the managers derive from the
+//! nodes' reports.
 
 use std::collections::BTreeMap;
 
@@ -121,6 +125,8 @@ fn format_probe_stats(stats: &ProbeStats) -> String {
     }
 }
 
+/// Returns the JSON output. `with_old_keys` also adds the former names of renamed JSON keys, so that existing
+/// scripts keep working.
 fn to_json(diagnosis: &NetworkDiagnosis) -> Value {
     let stats = |stats: &ProbeStats| {
         let object = json!({

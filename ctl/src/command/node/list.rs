@@ -51,6 +51,8 @@ fn generic_resources(row: &NodeRow) -> String {
     pairs.collect::<Vec<_>>().join(" ")
 }
 
+/// Returns a node's table cells and JSON object. The last cell is the optional RESOURCES column. `node.plan`
+/// is what the managers decided for the node, and `node.status` is its observed state.
 fn list_item(row: &NodeRow) -> ListItem {
     let node = &row.node;
     let star = if row.is_self { " *" } else { "" };
@@ -63,6 +65,7 @@ fn list_item(row: &NodeRow) -> ListItem {
         node.plan.availability.to_string()
     };
     let status = match &node.status.state {
+        // No agent has a key for this node.
         NodeState::Unknown if node.plan.keys.agent.is_none() => "no agent".to_owned(),
         state => state.to_string(),
     };

@@ -1,4 +1,7 @@
 //! `shoal node rm`: requests the removal of nodes and shows the progress of their drain.
+//!
+//! The manager drains the node and normally responds only once it is gone. Meanwhile, a second client,
+//! `observer`, polls the drain for the progress display.
 
 use std::time::Duration;
 

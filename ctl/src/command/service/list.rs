@@ -103,10 +103,13 @@ fn update_status(row: &ServiceRow) -> String {
     }
 }
 
+/// Prints a service's revisions, the numbered versions of its task template, newest first.
 pub(super) async fn history(session: &Session, args: ServiceHistoryArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let row = cluster.service(&args.service).await?.row;
-    let old_set = row
+    // During a canary or blue-green release, the old revision's tasks run alongside the new ones. They are
+    // `live` until the release is promoted, and on `standby` afterwards.
+    let old_revision = row
         .service
         .release
         .as_ref()
@@ -117,7 +120,7 @@ pub(super) async fn history(session: &Session, args: ServiceHistoryArgs) -> anyh
         let state = match row.release_status() {
             Some(release) if is_current => format!("current: {release}"),
             None if is_current => "current".to_owned(),
-            _ if old_set != Some(revision.id) => String::new(),
+            _ if old_revision != Some(revision.id) => String::new(),
             _ if row.service.unpromoted_release().is_some() => "live".to_owned(),
             _ => "standby".to_owned(),
         };

@@ -215,6 +215,7 @@ impl<'a> LogPrinter<'a> {
                 }
                 line => line?,
             };
+            // After a reconnect, continue after this line, without applying `--tail` again.
             resume.since_ns = resume.since_ns.max(line.time_ns + 1);
             resume.tail = None;
             if !self.passes_filter(&line) {

@@ -1,5 +1,9 @@
 //! `shoal service create`, `update` and `rollback`: the commands that change a service's revision. They build
 //! a spec from the flags, pin its image to a digest, submit it and wait for the rollout.
+//!
+//! A spec has a task template, whose change creates a new revision and replaces the tasks, and settings such
+//! as the replica count. When waiting, `Goal::Converged` treats a rollback as a failure, and `Goal::Settled`
+//! accepts it.
 
 use clap::{Arg, ArgMatches, Args, FromArgMatches};
 use shoal_proto::object::network::ingress_network;
@@ -217,6 +221,7 @@ pub(crate) async fn update(session: &Session, args: ServiceUpdateArgs) -> anyhow
         let message = "nothing to change: specify at least one flag; see `shoal service update --help`";
         return Err(usage_error(message));
     }
+    // Apply the flags to the current spec, and submit it on condition that the service has not changed since.
     let mut cluster = session.cluster().await?;
     let detail = cluster.service(&args.service).await?;
     let mut spec = ServiceSpec {
@@ -296,6 +301,7 @@ async fn update_rollback(session: &Session, args: ServiceUpdateArgs) -> anyhow::
     rollback(session, options).await
 }
 
+/// Handles `--pause`, `--resume`, `--continue` and `--abort`.
 async fn control_rollout(
     session: &Session,
     args: ServiceUpdateArgs,

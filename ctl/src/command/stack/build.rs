@@ -1,5 +1,8 @@
 //! Builds, and optionally pushes, the images of services with `build:`. Runs the local `docker` CLI and
 //! forwards its output to standard error. Does not contact a manager.
+//!
+//! To ship an image (`--ship`) is to upload it directly to the nodes, without a registry. This module only
+//! tags such an image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

@@ -4,6 +4,10 @@
 //!    stage leave the stack unchanged. `stack diff` and `stack pull` share this phase.
 //! 2. Apply: upload the secret and config data, and submit the whole stack as one transaction.
 //! 3. Wait: follow the services until the deploy converges, fails or is rolled back.
+//!
+//! In the last phase, each service has a `Goal`. `Converged` means that it runs the requested spec, and
+//! treats a rollback as a failure. `Settled` accepts an earlier rollback, and `Unchanged` also ignores the
+//! service's existing problems.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -108,6 +112,7 @@ pub(super) struct PreparedStack {
     pub(super) credentials: Vec<RegistryCredential>,
     /// The stack's services before the deploy.
     before: Vec<ServiceRow>,
+    /// The file and line of each published port, to add to an error that names the port.
     ports: PortLocations,
 }
 
@@ -243,6 +248,7 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
     if args.dry_run {
         return dry_run(prepared, deploy_options, args.wait.format).await;
     }
+    // Apply. The blobs are the data of the secrets and configs.
     for blob in &prepared.converted.blobs {
         prepared.cluster.upload(&blob.bytes).await?;
     }
@@ -255,6 +261,7 @@ async fn deploy(session: &Session, args: StackDeployArgs) -> anyhow::Result<Exit
     } = prepared;
     warn(&deployed.warnings);
     print_result(&stack, &deployed, args.wait.format);
+    // Wait for the outcome.
     let mut exit = Exit::Success;
     if !args.wait.detach {
         let after = stack_services(&mut cluster, &stack).await?;
@@ -299,6 +306,7 @@ async fn dry_run(
             let base_revision = json!({"Type": "plan", "Stack": stack, "Revision": latest_revision});
             print_line(base_revision);
         }
+        // Print the hint only if the deploy would create a revision.
         Format::Table if planned.revision > latest_revision => {
             write_stdout(&format!(
                 "dry run: no changes made. To apply this plan only if the stack has not been deployed \

@@ -1,4 +1,7 @@
 //! Tests image builds against a fake `docker` script that records its arguments.
+//!
+//! Every Compose file is loaded as the stack `st`, so its service `web` is named `st_web`. The environment
+//! has `TOKEN=t` and `PASSED=on`. The second argument of `fake_docker` is the exit code of `docker build`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -89,6 +92,8 @@ async fn passes_build_options_and_pins_the_pushed_digest() {
     assert_eq!(built, ["st_inline", "st_web"]);
     let calls = fs::read_to_string(folder.path().join("calls")).unwrap();
     let dir = folder.path().display();
+    // Build argument values go through the environment, except `HOME`, which would affect `docker` itself.
+    // `UNKNOWN` has no value and is omitted.
     let expected = format!(
         "build --tag registry.example/inline --file - {dir}\npush registry.example/inline\n\
          image inspect --format {{{{.Id}}}} {{{{.Os}}}} {{{{.Architecture}}}} registry.example/inline\n\
@@ -108,6 +113,7 @@ async fn passes_build_options_and_pins_the_pushed_digest() {
         fs::read_to_string(folder.path().join("token")).unwrap(),
         "\nt3on\n"
     );
+    // The debug output hides the values of build arguments, which may be passwords.
     let text = format!("{:?}", builds["st_web"]);
     assert!(!text.contains("/srv") && text.contains("--build-arg"), "{text}");
     let web = services.iter().find(|service| service.name == "st_web").unwrap();
@@ -222,6 +228,7 @@ async fn dry_run_skips_builds_and_errors_name_the_service() {
 #[test]
 fn appends_the_image_id_to_the_tag() {
     let id = "sha256:0123456789abcdef0123";
+    // A tag has at most 128 characters, which leaves 115 before the dash and the 12 of the ID.
     let long = format!("shop:{}", "t".repeat(128));
     for (image, expected) in [
         ("shop-api", "shop-api:latest-0123456789ab".to_owned()),

@@ -1,4 +1,8 @@
 //! Tests for a deploy's wait goals and for the image data it carries over from running services.
+//!
+//! A goal is the condition that the deploy waits for in one service. `Converged` means that the service runs
+//! the requested spec, and treats a rollback as a failure. `Settled` accepts an earlier rollback, and
+//! `Unchanged` also ignores the service's existing problems.
 
 use serde_json::json;
 use shoal_proto::id::{RevisionId, ServiceId};
@@ -49,6 +53,8 @@ fn service(revision: u128, rollout: Option<(RolloutDirection, RolloutState)>) ->
     serde_json::from_value(value).unwrap()
 }
 
+/// Returns the goal for a service that the deploy reports with this `action`, given its state before and
+/// after.
 fn goal_of(action: &str, before: Option<&Service>, after: Option<&Service>) -> Goal {
     let change = StackChange {
         kind: "service".to_owned(),
@@ -106,6 +112,8 @@ fn does_not_wait_for_an_update_that_stays_paused() {
     let paused = service(2, Some((RolloutDirection::Update, RolloutState::Paused)));
     let mut after = paused.clone();
     after.settings.labels = [("team".to_owned(), "a".to_owned())].into();
+    // Returns the flag that the deploy suggests for a rollout that stays paused, or `None` if it waits as
+    // usual.
     let flag = |after: &Service| still_paused_rollout(Some(&paused), Some(after)).map(unpause_flag);
     assert_eq!(flag(&after), Some("--resume"));
     let rollout = after.rollout.as_mut().unwrap();
@@ -135,6 +143,7 @@ fn drops_a_platform_removed_from_the_file() {
     let mut running = TaskTemplate::default();
     running.container.image_digest = Some("sha256:ab".to_owned());
     running.placement.platforms = vec![platform("arm64")];
+    // A platform that the old file set explicitly is dropped. One that came from the image is carried over.
     for (explicit, expected) in [(true, vec![]), (false, vec![platform("arm64")])] {
         running.placement.platforms_explicit = explicit;
         let mut service = ServiceSpec {
